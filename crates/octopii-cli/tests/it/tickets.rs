@@ -131,7 +131,7 @@ fn a_killed_receiver_continues_with_the_same_ticket() {
         let entries = std::fs::read_dir(to.path()).unwrap().map(|entry| entry.unwrap());
         let journal =
             entries.into_iter().find(|entry| entry.path().extension().is_some_and(|e| e == "journal"));
-        journal.and_then(|entry| Some(entry.metadata().ok()?.len()))
+        journal.and_then(|entry| Some(entry.metadata().ok()?.len())).filter(|len| *len > 0)
     };
     // The journal grows when the receiver has synced the first 16 MiB.
     let (begun, mut header) = (std::time::Instant::now(), None);
@@ -185,9 +185,9 @@ wait $receiving
 
 #[test]
 fn two_machines_need_no_prepared_file() {
-    let allowed = Command::new("unshare").args(["-n", "true"]).output();
+    let allowed = Command::new("unshare").args(["-n", "ip", "link"]).output();
     if !allowed.is_ok_and(|output| output.status.success()) {
-        println!("skipped: creating network namespaces needs root and `unshare`");
+        println!("skipped: creating network namespaces needs root, `unshare` and `ip`");
         return;
     }
     let home = Home::new();

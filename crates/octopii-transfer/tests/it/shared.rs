@@ -132,7 +132,9 @@ async fn senders_of_the_same_content_continue_each_others_partial_files() {
     send_and_cut(&Node::new(1), &other, &b, 16 * BLOCK, options.clone()).await;
     let verified = send_and_cut(&Node::new(3), &path, &b, 24 * BLOCK, options.clone()).await;
     let receipt = Node::new(4).transfer.send(b.addr(), &ChunkSource::File(path), options).await.unwrap();
-    assert!(receipt.resumed >= verified, "{} of {verified}", receipt.resumed);
+    // Transfers resume at multiples of 4 MiB.
+    let checkpoint = verified - verified % (4 << 20);
+    assert!(receipt.resumed >= checkpoint, "{} of {verified}", receipt.resumed);
     assert_eq!(receipt.resumed + receipt.sent_bytes, receipt.bytes, "nothing was sent twice");
     assert!(read(&b.inbox().join("source")) == data);
 }
