@@ -20,6 +20,17 @@ pub struct Timestamp {
     pub nanoseconds: u32,
 }
 
+impl Timestamp {
+    /// Converts nanoseconds since 1970.
+    pub fn from_nanos(nanoseconds: i128) -> Self {
+        const SECOND: i128 = 1_000_000_000;
+        Self {
+            seconds: nanoseconds.div_euclid(SECOND) as i64,
+            nanoseconds: nanoseconds.rem_euclid(SECOND) as u32,
+        }
+    }
+}
+
 /// Metadata of a file or directory, returned by [`VfsDir::attributes`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attributes {

@@ -14,8 +14,11 @@ const MIN_PIECE: usize = 16 << 10;
 const AVERAGE_PIECE: usize = 64 << 10;
 const MAX_PIECE: usize = 256 << 10;
 
-/// Maximum number of pieces in the list of a file. They cover about 32 GiB.
+/// Maximum number of pieces in the list of a file.
 pub(crate) const MAX_PIECES: usize = 1 << 19;
+
+/// Length of a file that a list of pieces covers, unless its pieces are unusually short.
+pub(crate) const COVERED: u64 = MAX_PIECES as u64 * AVERAGE_PIECE as u64;
 
 /// A file of this length or less is sent without references.
 pub(crate) const WORTHWHILE: u64 = 1 << 20;

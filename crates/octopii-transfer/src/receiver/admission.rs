@@ -156,9 +156,9 @@ async fn prepare(
     if let Destination::File { dir, name, existing } = &destination {
         check_destination_name(name).map_err(refuse)?;
         let (vfs, target) = (&shared.resources.vfs, (dir.as_path(), name.as_str(), *existing));
-        let sample = body.extension.and_then(|extension| extension.sample);
-        if let Some((size, sample)) = body.size.zip(sample)
-            && let Some(file) = ExistingFile::find(&shared.executor, vfs, target, (size, sample)).await
+        if let Some(offered) = body.size.zip(body.extension)
+            && let Some(file) =
+                ExistingFile::find(&shared.executor, vfs, target, offered, &shared.failed_syncs).await
             && policy.required_digest(offer).is_none_or(|required| required == file.digest)
         {
             return Ok(Content::Existing(Box::new(file), level));

@@ -211,7 +211,7 @@ impl OpenDestination {
 const OWNER_ACCESS: u16 = 0o600;
 
 /// Sets mode and time of a received file. Some file systems support neither, so an error is only logged.
-fn set_attributes(file: &FileHandle, mode: u16, modified: Timestamp) {
+pub(super) fn set_attributes(file: &FileHandle, mode: u16, modified: Timestamp) {
     if let Err(e) = file.set_attributes(mode.into(), Some(modified)) {
         tracing::warn!("cannot set mode and time of a received file: {e}");
     }

@@ -1,15 +1,18 @@
 //! Existing files with the offered content.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use octopii_transport::Executor;
-use octopii_vfs::{FileHandle, FileKind, FileVersion, OpenMode, Vfs, VfsFile};
+use octopii_vfs::{FileHandle, FileKind, FileVersion, OpenMode, Timestamp, Vfs, VfsFile};
 
 use crate::digest::PrefixHasher;
+use crate::protocol::Extension;
+use crate::protocol::references::COVERED;
 use crate::protocol::sample::sample;
-use crate::receiver::destination::Finished;
+use crate::receiver::destination::{Finished, set_attributes};
 use crate::receiver::file_name::numbered;
 use crate::{AckLevel, Digest, Existing, FailureCode, Location, TransferError};
 
@@ -26,12 +29,35 @@ pub(crate) struct ExistingFile {
     file: FileHandle,
     /// Version of the file before it was hashed.
     version: FileVersion,
+    /// Mode and time that the file gets, because the offered file replaces it.
+    attributes: Option<(u16, Timestamp)>,
     pub(crate) size: u64,
     pub(crate) digest: Digest,
 }
 
 /// Highest number of a file that is compared. Each offer reads a sample of all these files.
 const MAX_COMPARED: u32 = 16;
+
+/// Existing files with a failed sync, by device and inode.
+///
+/// Linux reports a failed writeback once, and keeps the content in the page cache. A second sync would succeed,
+/// although the content is not on the disk.
+#[derive(Debug, Default)]
+pub(crate) struct FailedSyncs(Mutex<BTreeSet<(u64, u64)>>);
+
+/// Number of failed syncs after which no existing file counts as durable.
+const MAX_FAILED: usize = 1024;
+
+impl FailedSyncs {
+    fn contains(&self, file: &FileVersion) -> bool {
+        let failed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        failed.len() >= MAX_FAILED || failed.contains(&(file.device, file.inode))
+    }
+
+    fn insert(&self, file: &FileVersion) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert((file.device, file.inode));
+    }
+}
 
 impl ExistingFile {
     /// Searches and hashes a file with the offered size and sample.
@@ -44,8 +70,11 @@ impl ExistingFile {
         executor: &Executor,
         vfs: &Arc<dyn Vfs>,
         (dir, name, existing): (&Path, &str, Existing),
-        (size, sample): (u64, Digest),
+        (size, offered): (u64, Extension),
+        failed_syncs: &FailedSyncs,
     ) -> Option<Self> {
+        let sample = offered.sample?;
+        let attributes = offered.attributes.filter(|_| existing == Existing::Replace);
         let (vfs, dir, name) = (Arc::clone(vfs), dir.to_owned(), name.to_owned());
         let last = if existing == Existing::KeepBoth { MAX_COMPARED } else { 0 };
         let searching = move || {
@@ -66,11 +95,19 @@ impl ExistingFile {
                 path,
                 file,
                 version,
+                attributes,
                 size,
                 digest: Digest::of(b""),
             })
         };
         let mut found = executor.blocking(searching).await?;
+        // A sample misses most small changes. References find them without this pass over both files.
+        let is_older_version = offered.references
+            && size <= COVERED
+            && attributes.is_some_and(|(_, time)| time != Timestamp::from_nanos(found.version.modified_ns));
+        if is_older_version || failed_syncs.contains(&found.version) {
+            return None;
+        }
         let (mut hasher, mut at) = (PrefixHasher::default(), 0);
         while at < found.size {
             let (file, end) = (FileHandle::clone(&found.file), found.size.min(at + STEP));
@@ -86,7 +123,12 @@ impl ExistingFile {
     }
 
     /// Checks the digest of the sender, and that the file has not changed. At the level `durable`, syncs the file.
-    pub(crate) fn finish(self, expected: Digest, level: AckLevel) -> Result<Finished, TransferError> {
+    pub(crate) fn finish(
+        self,
+        expected: Digest,
+        level: AckLevel,
+        failed_syncs: &FailedSyncs,
+    ) -> Result<Finished, TransferError> {
         if self.digest != expected {
             return Err(TransferError::Protocol("the sender has confirmed another digest"));
         }
@@ -96,14 +138,24 @@ impl ExistingFile {
             let message = "the existing file changed while it was compared; send it again";
             return Err(TransferError::unacceptable(FailureCode::Busy, message));
         }
+        // Setting equal attributes would change the version, and so fail other transfers of the same content.
+        if let Some((mode, modified)) = self.attributes
+            && (self.file.mode().map_err(failed)? != Some(mode.into())
+                || Timestamp::from_nanos(self.version.modified_ns) != modified)
+        {
+            set_attributes(&self.file, mode, modified);
+        }
         if level == AckLevel::Durable {
-            self.file.sync_data().map_err(|e| TransferError::store("syncing", &self.path, e))?;
-            if let Some(dir) = self.path.parent() {
-                self.vfs.sync_dir(dir).map_err(|e| TransferError::store("syncing directory", dir, e))?;
-            }
+            self.sync().inspect_err(|_| failed_syncs.insert(&self.version))?;
         }
         let (location, level) = (Location::File(self.path), level.max(AckLevel::Verified));
         Ok(Finished { location, digest: self.digest, level, size: self.size })
+    }
+
+    fn sync(&self) -> Result<(), TransferError> {
+        self.file.sync_data().map_err(|e| TransferError::store("syncing", &self.path, e))?;
+        let Some(dir) = self.path.parent() else { return Ok(()) };
+        self.vfs.sync_dir(dir).map_err(|e| TransferError::store("syncing directory", dir, e))
     }
 
     /// Returns whether the path still leads to this file.

@@ -460,7 +460,8 @@ async fn confirm(
     let limit = shared.options.idle_timeout + Duration::from_secs(file.size / SLOW_DISK);
     let confirmed = timeout(limit, read_confirmation(recv)).await;
     let digest = confirmed.unwrap_or(Err(TransferError::Stalled { idle: limit })).map_err(abandoned)?;
-    shared.executor.blocking(move || file.finish(digest, level)).await
+    let state = Arc::clone(shared);
+    shared.executor.blocking(move || file.finish(digest, level, &state.failed_syncs)).await
 }
 
 /// Passes a finished chunk to the policy and records it.

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
+use crate::receiver::existing_file::FailedSyncs;
 use crate::receiver::finished::FinishedFile;
 use crate::receiver::memory_budget::MemoryBudget;
 use crate::receiver::partial_file::{RetentionLimits, SweepResult, sweep};
@@ -37,6 +38,7 @@ pub(crate) struct ReceiverState {
     pub(crate) resources: Arc<Resources>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) claims: Arc<ResumeClaims>,
+    pub(crate) failed_syncs: FailedSyncs,
     /// Record of finished transfers for the next process, if there is a state directory.
     pub(crate) outcomes: Option<FinishedFile>,
     pub(crate) slots: Arc<Semaphore>,
@@ -90,6 +92,7 @@ impl ReceiverState {
             }),
             registry,
             claims: Arc::default(),
+            failed_syncs: FailedSyncs::default(),
             outcomes,
             slots: Arc::new(Semaphore::new(options.max_incoming)),
             relay_store: RelayStore::new(options.max_incoming.saturating_mul(LENT_PER_SLOT)),

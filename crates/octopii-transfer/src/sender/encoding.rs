@@ -62,7 +62,9 @@ impl Block {
     pub(crate) fn refer(&mut self, parts: Vec<Part>) {
         let is_sent = |part: &&Part| part.older.is_none();
         let len = parts.iter().filter(is_sent).map(|part| part.len as usize).sum::<usize>();
-        if len + parts.len() * PART >= self.sent_len() {
+        // Even a short block does not travel if the receiver has all of it.
+        let cost = if len == 0 { 0 } else { len + parts.len() * PART };
+        if cost >= self.sent_len() {
             return;
         }
         // A copy, so that the rest of the block does not stay in memory until the receiver has it.

@@ -112,7 +112,7 @@ impl OpenSource {
             // Set-id and sticky bits are not sent.
             let mode =
                 file.mode().map_err(|error| unreadable(path, error))?.map(|mode| (mode & 0o777) as u16);
-            self.extension.attributes = mode.map(|mode| (mode, timestamp(version.modified_ns)));
+            self.extension.attributes = mode.map(|mode| (mode, Timestamp::from_nanos(version.modified_ns)));
         }
         // An unreadable source fails when it is sent.
         self.extension.sample = sample(self.size, |offset, len| self.content_at(offset, len)).ok();
@@ -309,14 +309,6 @@ impl BlockReader {
             self.checkpoints.note(self.offset, chain);
         }
         Ok(Some(Block::new(offset, content, self.hasher.prefix())))
-    }
-}
-
-fn timestamp(nanoseconds: i128) -> Timestamp {
-    const SECOND: i128 = 1_000_000_000;
-    Timestamp {
-        seconds: nanoseconds.div_euclid(SECOND) as i64,
-        nanoseconds: nanoseconds.rem_euclid(SECOND) as u32,
     }
 }
 

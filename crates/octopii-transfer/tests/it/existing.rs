@@ -14,6 +14,7 @@ use octopii_transport::StreamKind;
 use crate::nodes::{BLOCK, Node, content, endpoint, names, quick};
 use crate::raw::{ACCEPT, ACK, FAIL, REFUSE, Raw, accept_body, ack_body, data, done, message, opening};
 use crate::recording::{Op, RecordingVfs};
+use crate::tree::put;
 
 const ALL: [Existing; 4] = [Existing::KeepBoth, Existing::Replace, Existing::Skip, Existing::Refuse];
 
@@ -225,4 +226,28 @@ async fn older_receiver_gets_an_offer_of_its_version() {
     let sending = a.transfer.send(older.local_addr(), &source, SendOptions::new("file"));
     let (receipt, ()) = tokio::join!(sending, receiving);
     assert_eq!(receipt.unwrap().name, None);
+}
+
+/// Linux reports a failed writeback once. A second sync succeeds, although the content is only in memory.
+#[tokio::test(flavor = "multi_thread")]
+async fn existing_file_with_a_failed_sync_is_received_again() {
+    let vfs = RecordingVfs::default();
+    let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
+    b.transfer.receive("file", InboxPolicy::new(b.inbox()).existing(Existing::Replace));
+    put(&b.inbox(), "f.txt", b"same");
+    vfs.fail(Op::SyncData, 0, 1, std::io::ErrorKind::Other);
+    send(&a, &b, b"same").await.unwrap_err();
+    assert_eq!(send(&a, &b, b"same").await.unwrap().sent_bytes, 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn equal_content_gets_the_new_mode_only_if_it_is_replaced() {
+    for existing in ALL {
+        let (a, b) = nodes(existing, b"same");
+        let path = a.source("f.txt", b"same");
+        fs::set_permissions(&path, PermissionsExt::from_mode(0o751)).unwrap();
+        a.transfer.send(b.addr(), &ChunkSource::File(path), SendOptions::new("file")).await.unwrap();
+        let mode = fs::metadata(b.inbox().join("f.txt")).unwrap().mode() & 0o777;
+        assert_eq!(mode == 0o751, existing == Existing::Replace, "{existing}");
+    }
 }

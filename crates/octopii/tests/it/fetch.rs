@@ -271,3 +271,20 @@ fn interrupted_fetch_continues_after_a_restart_of_the_sharing_node() {
         assert!(fs::read(home.path().join("big")).unwrap() == data);
     });
 }
+
+/// The sharing node offers the file twice with one id, because the existing file has the same sample.
+#[test]
+fn file_with_a_small_change_is_fetched_again() {
+    let home = tempdir().unwrap();
+    let (files, copies, mut data) = (home.path().join("files"), home.path().join("copies"), content(500_000));
+    put(&copies, "f", &data);
+    data[5000] ^= 1;
+    put(&files, "f", &data);
+    let runtime = OctopiiRuntime::new(2);
+    runtime.block_on(async {
+        let holder = start(&runtime, config(home.path(), "a"), |node| node.share(&files)).await;
+        let node = start(&runtime, config(home.path(), "b"), |node| node).await;
+        let fetched = node.fetch(holder.local_addr(), "files/f", &copies).await.unwrap();
+        assert!(fs::read(fetched.path).unwrap() == data);
+    });
+}

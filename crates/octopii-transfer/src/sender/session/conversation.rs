@@ -75,8 +75,15 @@ impl SendSession {
             drop(hashing);
             let Some(feed) = feed else {
                 send.reset(u32::from(FailureCode::Cancelled.to_u16()));
-                // Another existing file is no reason to give up the partial file.
-                if !exists {
+                if exists {
+                    // The next offer can have the same id, so the receiver must end this transfer first. Its
+                    // partial file stays valid.
+                    while let Ok(header) = recv.header().await
+                        && header.tag == Tag::Progress
+                    {
+                        recv.body(header).await?;
+                    }
+                } else {
                     content.renew().await;
                 }
                 return Ok(None);
