@@ -6,7 +6,11 @@ use std::sync::Mutex;
 use crate::revocation::{
     Added, Authorities, Revocation, RevocationList, RevocationSubject, Signer, Verified,
 };
-use crate::{Connection, IdentityError};
+use crate::{Connection, IdentityError, Limits};
+
+/// Number of connections of one node id that get the whole [`Limits::connection_window`]. Two nodes have
+/// several for a moment if they dial at the same time, or after a restart.
+const FULL_WINDOWS: usize = 4;
 
 /// Open connections and revocations. Both share one lock, so a peer cannot enter while its revocation is
 /// being added.
@@ -14,6 +18,7 @@ use crate::{Connection, IdentityError};
 pub(crate) struct Connections {
     inner: Mutex<Inner>,
     per_peer: usize,
+    window: u32,
 }
 
 #[derive(Debug)]
@@ -33,8 +38,9 @@ pub(crate) enum PeerRejection {
 pub(crate) const REVOKED: u32 = 3;
 
 impl Connections {
-    pub(crate) fn new(revoked: RevocationList, per_peer: usize) -> Self {
-        Self { inner: Mutex::new(Inner { live: BTreeMap::new(), revoked }), per_peer }
+    pub(crate) fn new(revoked: RevocationList, limits: &Limits) -> Self {
+        let (per_peer, window) = (limits.connections_per_peer, limits.connection_window);
+        Self { inner: Mutex::new(Inner { live: BTreeMap::new(), revoked }), per_peer, window }
     }
 
     /// Adds the connection of a verified peer, until [`leave`](Self::leave). Fails if the peer is revoked or
@@ -45,8 +51,12 @@ impl Connections {
             return Err(PeerRejection::Revoked);
         }
         let same = |other: &&Connection| other.peer().node_id == connection.peer().node_id;
-        if inner.live.values().filter(same).count() >= self.per_peer {
+        let others = inner.live.values().filter(same).count();
+        if others >= self.per_peer {
             return Err(PeerRejection::TooMany);
+        }
+        if others < FULL_WINDOWS {
+            connection.quic().set_receive_window(self.window.into());
         }
         inner.live.insert(connection.quic().stable_id(), connection.clone());
         Ok(())

@@ -176,9 +176,18 @@ pub struct Limits {
     pub stream_window: u32,
     /// Unread bytes of one connection. Default: 256 MiB, so that fifteen stalled streams do not block the
     /// others.
+    ///
+    /// Four connections of a node id get this window. Its further connections get two stream windows each.
     pub connection_window: u32,
     /// Unacknowledged bytes that one connection holds for sending. Default: 64 MiB.
     pub send_window: u64,
+}
+
+impl Limits {
+    /// Returns the window with which every connection starts.
+    pub(crate) fn initial_window(&self) -> u32 {
+        self.connection_window.min(self.stream_window.saturating_mul(2))
+    }
 }
 
 impl Default for Limits {

@@ -55,7 +55,7 @@ fn transport_config(options: &EndpointOptions, mtu: u16) -> TransportConfig {
         .max_concurrent_uni_streams(1u32.into())
         .datagram_receive_buffer_size(None)
         .stream_receive_window(limits.stream_window.into())
-        .receive_window(limits.connection_window.into())
+        .receive_window(limits.initial_window().into())
         .send_window(limits.send_window)
         // Without fairness, quinn completes a stream before it sends data of a higher priority. Calls would wait
         // for all buffered content of a transfer.

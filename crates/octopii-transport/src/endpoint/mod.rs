@@ -119,7 +119,7 @@ impl Endpoint {
             dispatch: Dispatch::new(options.limits.accept_queue),
             join_server,
             instance: rand::random_range(1..=u64::MAX),
-            connections: Connections::new(revoked, options.limits.connections_per_peer),
+            connections: Connections::new(revoked, &options.limits),
             stored_generation: tokio::sync::Mutex::new(stored_generation),
             credentials: Mutex::new(Arc::new(credentials)),
             names,

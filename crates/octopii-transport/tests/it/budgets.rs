@@ -83,6 +83,28 @@ async fn open_streams_and_unread_bytes_are_limited() {
     }
 }
 
+/// Otherwise, one certificate could fill 64 whole windows: 16 GiB.
+#[tokio::test(flavor = "multi_thread")]
+async fn further_connections_of_a_node_have_small_windows() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let a = limited(&authority, Limits { stream_window: 64 << 10, ..Limits::default() });
+    let _unread = a.acceptor(StreamKind::Rpc).unwrap();
+    let client = bare_client(&authority.issue(2).unwrap());
+    let mut open = Vec::new();
+    for n in 0..5 {
+        let connection = dial(&client, a.local_addr(), &authority).await;
+        let filling = async {
+            for _ in 0..8 {
+                let (mut send, recv) = connection.open_bi().await.unwrap();
+                send.write_all(&[StreamKind::Rpc as u8; 60 << 10]).await.unwrap();
+                open.push((send, recv));
+            }
+        };
+        let limit = if n < 4 { SOON } else { Duration::from_millis(500) };
+        assert_eq!(tokio::time::timeout(limit, filling).await.is_ok(), n < 4, "connection {n}");
+    }
+}
+
 fn resident_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
