@@ -16,20 +16,15 @@ use octopii_transfer::{
 };
 use octopii_transport::Endpoint;
 use octopii_vfs::{Attributes, EntryKind, Vfs};
-use tokio::sync::{Semaphore, watch};
-use tokio::time::{sleep, timeout};
+use tokio::sync::watch;
+use tokio::time::sleep;
 
 use super::digests::Digests;
 use super::message::{
     FETCH, FetchProgress, FetchRequest, LIST, PURPOSE, Requested, SharedFile, SharedKind, refusal_status,
 };
 use super::shares::{Shares, missing, nothing_shared};
-
-/// Maximum number of fetches that are served at once. Each takes about 8 MiB. Others wait.
-const MAX_FETCHES: usize = 32;
-
-/// Maximum time for which a fetch waits.
-const PLACE_TIMEOUT: Duration = Duration::from_secs(20);
+use super::slots::Slots;
 
 /// Maximum level of compression. The caller requests a level, but this node needs its processor for others too.
 const MAX_LEVEL: i32 = 3;
@@ -54,7 +49,9 @@ struct ShareServer {
     vfs: Arc<dyn Vfs>,
     shares: Shares,
     digests: Digests,
-    places: Semaphore,
+    fetches: Slots,
+    /// A list holds all names of its directory in memory.
+    lists: Slots,
 }
 
 /// Registers the methods. Without shared directories, they say so.
@@ -71,7 +68,8 @@ pub(crate) fn register(
         vfs: Arc::clone(vfs),
         shares,
         digests: Digests::default(),
-        places: Semaphore::new(MAX_FETCHES),
+        fetches: Slots::new(),
+        lists: Slots::new(),
     });
     let listing = Arc::clone(&server);
     router.register_server_stream(FETCH, move |context: Context, request: FetchRequest| {
@@ -134,9 +132,7 @@ impl ShareServer {
                 (dir, path, Some(digest))
             }
         };
-        let busy = || Status::new(Code::Unavailable, "this node serves too many fetches: try again later");
-        let place = timeout(PLACE_TIMEOUT, self.places.acquire()).await;
-        let _place = place.map_err(|_| busy())?.map_err(|_| busy())?;
+        let _slot = self.fetches.acquire(context.peer.node_id).await?;
         let send = SendOptions {
             id: Some(TransferId(u128::from_le_bytes(request.transfer))),
             node: Some(context.peer.node_id),
@@ -209,6 +205,7 @@ impl ShareServer {
         context: Context,
         path: String,
     ) -> Result<impl Stream<Item = Result<Vec<SharedFile>, Status>> + Send + 'static, Status> {
+        let slot = self.lists.acquire(context.peer.node_id).await?;
         let server = Arc::clone(&self);
         let listing = move || {
             if path.trim_matches('/').is_empty() {
@@ -235,17 +232,16 @@ impl ShareServer {
         };
         let executor = self.transfer.executor().clone();
         let listing = executor.blocking(listing).await?;
-        Ok(unfold(Some(listing), move |listing| {
+        Ok(unfold((listing, slot), move |(mut listing, slot)| {
             let executor = executor.clone();
             async move {
-                let mut listing = listing?;
                 let (page, rest) = executor
                     .blocking(move || {
                         let page = listing.next_page();
                         (page, listing)
                     })
                     .await;
-                (!page.is_empty()).then_some((Ok(page), Some(rest)))
+                (!page.is_empty()).then_some((Ok(page), (rest, slot)))
             }
         }))
     }

@@ -1,0 +1,68 @@
+//! Limits the requests that a sharing node serves at once.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use octopii_rpc::{Code, Status};
+use octopii_transport::NodeId;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+/// Maximum number of concurrent requests. A fetch takes about 8 MiB, and more on a long path.
+const SLOTS: usize = 32;
+
+/// The same limit for one node id. A slow caller therefore cannot block the others.
+const SLOTS_PER_CALLER: usize = SLOTS / 4;
+
+/// Maximum wait for a slot.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Slots for one kind of request.
+#[derive(Debug)]
+pub(super) struct Slots {
+    all: Arc<Semaphore>,
+    callers: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+}
+
+/// Permission to serve a request. Dropping it frees the slot.
+pub(super) type Slot = [OwnedSemaphorePermit; 2];
+
+impl Slots {
+    pub(super) fn new() -> Self {
+        Self { all: Arc::new(Semaphore::new(SLOTS)), callers: Mutex::default() }
+    }
+
+    /// Waits for a slot. Cancel-safe.
+    pub(super) async fn acquire(&self, caller: NodeId) -> Result<Slot, Status> {
+        let own = {
+            let mut callers = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
+            callers.retain(|_, slots| Arc::strong_count(slots) > 1);
+            Arc::clone(callers.entry(caller).or_insert_with(|| Arc::new(Semaphore::new(SLOTS_PER_CALLER))))
+        };
+        let all = Arc::clone(&self.all);
+        let both = async { Some([own.acquire_owned().await.ok()?, all.acquire_owned().await.ok()?]) };
+        let busy = || Status::new(Code::Unavailable, "this node serves too many requests: try again later");
+        timeout(TIMEOUT, both).await.ok().flatten().ok_or_else(busy)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn one_caller_cannot_take_all_slots() {
+        let slots = Slots::new();
+        let take_all = |caller| -> Vec<Slot> {
+            std::iter::from_fn(|| tokio::task::unconstrained(slots.acquire(caller)).now_or_never()?.ok())
+                .collect()
+        };
+        let taken = [1, 2, 3, 4, 5].map(take_all);
+        assert_eq!(taken.each_ref().map(Vec::len), [8, 8, 8, 8, 0]);
+        drop(taken);
+        assert_eq!(take_all(5).len(), 8);
+    }
+}
