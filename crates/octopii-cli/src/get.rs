@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::args::{Get, GetFrom, exit_with_usage_error};
 use crate::exit::Failure;
 use crate::identity::{require_identity, start_fetching_node};
-use crate::output::{Output, bytes};
+use crate::output::{Output, bytes, counted};
 use crate::progress::TransferBars;
 use crate::resolve::{Resolution, resolve_all};
 use crate::signals::stop_signal;
@@ -110,9 +110,9 @@ fn print_directory(output: Output, fetched: &Fetched, report: &TreeReport) -> Re
     }
     output.result(
         format_args!(
-            "{}  {} files ({}), {} unchanged, {omitted} omitted, {failed} failed in {duration:.2?} from {peer}",
+            "{}  {} ({}), {} unchanged, {omitted} omitted, {failed} failed in {duration:.2?} from {peer}",
             display_path(path),
-            report.stored,
+            counted(report.stored, "file"),
             bytes(report.stored_bytes),
             report.unchanged,
         ),

@@ -21,7 +21,7 @@ use crate::args::{Recv, exit_with_usage_error};
 use crate::exit::Failure;
 use crate::identity::start_temporary_node;
 use crate::local_cluster::shell_quoted;
-use crate::output::{Output, bytes};
+use crate::output::{Output, bytes, counted};
 use crate::signals::stop_signal;
 use crate::ticket;
 
@@ -226,8 +226,8 @@ fn print_received_tree(output: Output, tree: &ReceivedTree) {
     let from = tree.offer.peer.node_id;
     output.result(
         format_args!(
-            "{path}  {} files ({}), {} unchanged, {} not received, from node {from}",
-            report.stored,
+            "{path}  {} ({}), {} unchanged, {} not received, from node {from}",
+            counted(report.stored, "file"),
             bytes(report.stored_bytes),
             report.unchanged,
             report.failed,

@@ -19,7 +19,7 @@ use crate::args::{Send, Target, exit_with_usage_error};
 use crate::cluster;
 use crate::exit::{Failure, one_line};
 use crate::identity::{require_identity, start_temporary_node};
-use crate::output::Output;
+use crate::output::{Output, counted};
 use crate::signals::stop_signal;
 use crate::ticket;
 
@@ -163,7 +163,7 @@ fn invalid_byte(name: &OsStr) -> Option<u8> {
 
 fn print_summary(output: Output, results: &[ItemResult], peers: usize) {
     let good = results.iter().filter(|result| result.failure.is_none()).count();
-    let mut lines = vec![format!("{good} of {} sent to {peers} peers", results.len())];
+    let mut lines = vec![format!("{good} of {} sent to {}", results.len(), counted(peers as u64, "peer"))];
     for result in results {
         let digest = result.digest.map_or_else(|| "-".repeat(64), |digest| digest.to_string());
         let reason = result.failure.as_ref().map(|failure| format!("  ({failure})")).unwrap_or_default();

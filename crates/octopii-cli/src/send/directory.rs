@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::{ItemResult, Sender, is_skipped};
 use crate::args;
 use crate::exit::{Failure, one_line};
-use crate::output::{Output, bytes};
+use crate::output::{Output, bytes, counted};
 use crate::progress::TransferBars;
 use crate::resolve::{Resolution, ResolvedPeer, resolve_all};
 
@@ -184,9 +184,12 @@ fn line(peer: &Address, report: &TreeReport, dry_run: bool) -> String {
     let TreeReport { unchanged, directories, omitted, duration, .. } = report;
     let failed = report.failed - omitted;
     let failed = if *omitted > 0 { format!("{omitted} omitted, {failed}") } else { failed.to_string() };
+    let stored = counted(stored, "file");
+    let directories =
+        format!("{directories} {}", if *directories == 1 { "directory" } else { "directories" });
     if dry_run {
         return format!(
-            "{peer}  {name}: would send {stored} files ({size}) and remove {}; {unchanged} are unchanged, {failed} would fail",
+            "{peer}  {name}: would send {stored} ({size}) and remove {}; {unchanged} are unchanged, {failed} would fail",
             report.removed
         );
     }
@@ -207,8 +210,8 @@ fn line(peer: &Address, report: &TreeReport, dry_run: bool) -> String {
         }
     };
     format!(
-        "{peer}  {name}: {stored} files sent ({size}), {unchanged} unchanged{before}, {failed} failed, \
-         {directories} directories{removed}, in {duration:.2?}, durable"
+        "{peer}  {name}: {stored} sent ({size}), {unchanged} unchanged{before}, {failed} failed, \
+         {directories}{removed}, in {duration:.2?}, durable"
     )
 }
 

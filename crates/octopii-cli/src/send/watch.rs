@@ -11,7 +11,7 @@ use serde_json::json;
 use super::directory::{object, print_failures, with_options};
 use super::{ItemResult, Sender};
 use crate::exit::{Failure, one_line};
-use crate::output::{Output, bytes};
+use crate::output::{Output, bytes, counted};
 
 /// Sends a directory and its changes until `stop`. Prints a line for each transfer.
 pub(super) async fn watch(
@@ -83,7 +83,8 @@ fn print_sent(output: Output, peer: &Address, report: &TreeReport, (in_step, is_
     value["in_step"] = json!(in_step);
     output.result(
         format_args!(
-            "{peer}  {back}{stored} files sent ({size}){removed}{failed} in {duration:.2?}: {state}"
+            "{peer}  {back}{} sent ({size}){removed}{failed} in {duration:.2?}: {state}",
+            counted(stored, "file")
         ),
         &value,
     );

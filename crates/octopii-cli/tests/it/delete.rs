@@ -67,7 +67,7 @@ fn dry_run_lists_changes_and_only_delete_removes() {
     assert_eq!(Value::from(counts.to_vec()), json!([true, 1, 1, 3, 0]));
     assert_eq!(paths(&home.path().join("in")), before, "the dry run changed something");
     let printed = succeeded(&home.run(&["send", "--dry-run", "photos", &address]));
-    assert!(printed.contains("would send 1 files") && printed.contains("remove 0"), "{printed}");
+    assert!(printed.contains("would send 1 file (") && printed.contains("remove 0"), "{printed}");
     assert_eq!(paths(&home.path().join("in")), before, "the dry run changed something");
 
     // Without `--delete` nothing is removed.

@@ -11,6 +11,7 @@ mod delete;
 mod demo;
 mod interrupted;
 mod joining;
+mod readme;
 mod sending;
 mod sharing;
 mod syscalls;
@@ -76,7 +77,7 @@ struct Running {
 }
 
 impl Running {
-    fn start(command: &mut Command) -> Self {
+    fn spawn(command: &mut Command) -> Self {
         let mut child = command
             .arg("--json")
             .stdin(Stdio::piped())
@@ -85,7 +86,11 @@ impl Running {
             .spawn()
             .unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap());
-        let mut running = Self { child, lines };
+        Self { child, lines }
+    }
+
+    fn start(command: &mut Command) -> Self {
+        let mut running = Self::spawn(command);
         let first = running.line();
         assert_eq!(first["event"], "listening", "{first}");
         running

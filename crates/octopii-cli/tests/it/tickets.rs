@@ -92,6 +92,19 @@ fn files_travel_in_both_directions_and_no_log_contains_the_ticket() {
     }
 }
 
+/// Changes one bit of the secret, and corrects the checksum (`docs/formats/identity.md`).
+fn with_another_secret(ticket: &str) -> String {
+    const DIGITS: &str = "abcdefghijklmnopqrstuvwxyz234567";
+    let bits: String = ticket[4..].chars().map(|c| format!("{:05b}", DIGITS.find(c).unwrap())).collect();
+    let byte = |n: usize| u8::from_str_radix(&bits[8 * n..][..8], 2).unwrap();
+    let mut bytes: Vec<u8> = (0..bits.len() / 8 - 3).map(byte).collect();
+    bytes[20] ^= 1;
+    bytes.extend(&octopii::transfer::Digest::of(&bytes).0[..3]);
+    let bits = bytes.iter().map(|byte| format!("{byte:08b}")).collect::<String>() + "0000";
+    let digit = |n: usize| &DIGITS[usize::from_str_radix(&bits[5 * n..][..5], 2).unwrap()..][..1];
+    format!("octo{}", (0..bits.len() / 5).map(digit).collect::<String>())
+}
+
 #[test]
 fn wrong_tickets_are_refused_with_one_line() {
     let (from, to) = (sender(), Home::new());
@@ -101,6 +114,7 @@ fn wrong_tickets_are_refused_with_one_line() {
     failed(&to.run(&["recv", &mistyped]), 1, "typing mistake");
     failed(&to.run(&["recv", ".", "octo"]), 1, "not a ticket");
     failed(&from.run(&["send", "file", &text]), 1, "this ticket is for receiving");
+    failed(&to.run(&["recv", &with_another_secret(&text)]), 1, "does not know this ticket");
     issuer.child.kill().unwrap();
     issuer.child.wait().unwrap();
     // Another command answers at the address.
