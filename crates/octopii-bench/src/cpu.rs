@@ -1,4 +1,4 @@
-//! Processor time of this process, read from `/proc`.
+//! Processor time, read from `/proc`.
 
 use octopii_bench::Outcome;
 
@@ -17,4 +17,15 @@ pub(crate) fn seconds() -> Outcome<f64> {
         Ok(fields.get(at).ok_or("/proc/self/stat is too short")?.parse::<u64>()? as f64)
     };
     Ok((ticks(11)? + ticks(12)?) / TICKS_PER_SECOND)
+}
+
+/// Returns the processor time of all processes and of the kernel, in seconds.
+pub(crate) fn machine_seconds() -> Outcome<f64> {
+    let stat = std::fs::read_to_string("/proc/stat")?;
+    let ticks: Vec<f64> =
+        stat.split_whitespace().skip(1).take(7).map(str::parse).collect::<Result<_, _>>()?;
+    let [user, nice, system, _idle, _waiting, interrupts, soft_interrupts] = ticks[..] else {
+        return Err("/proc/stat is too short".into());
+    };
+    Ok((user + nice + system + interrupts + soft_interrupts) / TICKS_PER_SECOND)
 }

@@ -10,47 +10,28 @@ use octopii_bench::Outcome;
 use octopii_bench::report::median;
 use octopii_transport::ClusterAuthority;
 
+use crate::hosts::Host;
 use crate::process::{Receiving, Sent};
 
-/// Network namespaces `<prefix>-0` to `<prefix>-<n>`, connected by a bridge. Dropping this value deletes
-/// them.
+/// Network namespaces that a bridge connects.
 struct LimitedNetwork {
-    prefix: String,
-    made: Vec<String>,
+    nodes: Vec<Host>,
+    _hub: Host,
 }
 
 impl LimitedNetwork {
     fn make(nodes: usize, mbit: u32) -> Outcome<Self> {
-        let prefix = format!("octopii-{}", std::process::id());
-        let mut links = Self { prefix, made: Vec::new() };
-        let hub = links.namespace("hub")?;
-        run(&["ip", "-n", &hub, "link", "add", "bridge", "type", "bridge"])?;
-        run(&["ip", "-n", &hub, "link", "set", "bridge", "up"])?;
-        for i in 0..nodes {
-            let node = links.namespace(&i.to_string())?;
-            let (port, address) = (format!("port{i}"), format!("{}/16", Self::ip(i)));
-            run(&[
-                "ip", "-n", &hub, "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns",
-                &node,
-            ])?;
-            run(&["ip", "-n", &hub, "link", "set", &port, "master", "bridge", "up"])?;
-            run(&["ip", "-n", &node, "address", "add", &address, "dev", "eth0"])?;
-            run(&["ip", "-n", &node, "link", "set", "eth0", "up"])?;
-            run(&["ip", "-n", &node, "link", "set", "lo", "up"])?;
-            let rate = format!("{mbit}mbit");
-            for (namespace, device) in [(&hub, port.as_str()), (&node, "eth0")] {
-                let limit = ["root", "tbf", "rate", &rate, "burst", "256kb", "latency", "50ms"];
-                run(&[&["tc", "-n", namespace, "qdisc", "add", "dev", device][..], &limit].concat())?;
-            }
-        }
-        Ok(links)
-    }
-
-    fn namespace(&mut self, name: &str) -> Outcome<String> {
-        let name = format!("{}-{name}", self.prefix);
-        run(&["ip", "netns", "add", &name])?;
-        self.made.push(name.clone());
-        Ok(name)
+        let hub = Host::new("hub")?;
+        hub.run("ip link add bridge up type bridge")?;
+        let connect = |i: usize| -> Outcome<Host> {
+            let (node, port) = (Host::new(&i.to_string())?, format!("port{i}"));
+            node.connect(&hub, &port, &Self::ip(i))?;
+            hub.run(&format!("ip link set {port} master bridge"))?;
+            hub.limit(&port, mbit)?;
+            node.limit("eth0", mbit)?;
+            Ok(node)
+        };
+        Ok(Self { nodes: (0..nodes).map(connect).collect::<Outcome<_>>()?, _hub: hub })
     }
 
     fn ip(i: usize) -> String {
@@ -62,29 +43,10 @@ impl LimitedNetwork {
     }
 
     fn command(&self, i: usize) -> Outcome<Command> {
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", &format!("{}-{i}", self.prefix)]).arg(std::env::current_exe()?);
+        let mut command = self.nodes[i].command(std::env::current_exe()?);
         command.arg("--bind").arg(Self::address(i).to_string());
         Ok(command)
     }
-}
-
-impl Drop for LimitedNetwork {
-    fn drop(&mut self) {
-        for name in &self.made {
-            if let Err(error) = run(&["ip", "netns", "delete", name]) {
-                eprintln!("cannot remove network namespace {name}: {error}");
-            }
-        }
-    }
-}
-
-fn run(command: &[&str]) -> Outcome<()> {
-    let output = Command::new(command[0]).args(&command[1..]).output()?;
-    if output.status.success() {
-        return Ok(());
-    }
-    Err(format!("`{}`: {}", command.join(" "), String::from_utf8_lossy(&output.stderr).trim()).into())
 }
 
 pub(crate) fn measure(dir: &Path, rounds: usize, mib: usize, peers: usize, mbit: u32) -> Outcome<()> {

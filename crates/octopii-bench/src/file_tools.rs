@@ -1,71 +1,42 @@
-//! One file between two processes, compared with rsync and scp.
+//! The `octopii` command, compared with rsync and scp: whole files, changed files and long links.
 //!
-//! Each measurement covers a whole client process from start to end. The server is already running, and the
-//! file is synced at the receiver.
+//! Each measurement covers a whole client process, and a sync at the receiver. The server is already running.
 
-use std::net::{TcpListener, TcpStream};
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+mod servers;
 
+use std::fs::File;
+use std::io::{Read, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use octopii_bench::Outcome;
 use octopii_bench::report::{Subject, in_turn, median, ratios};
-use octopii_bench::{Outcome, raw_file};
+use rand::rngs::SmallRng;
+use rand::{Rng, RngCore, SeedableRng};
 
-use crate::process::ProcessPair;
+use self::servers::{Cost, Servers, Tool};
+use crate::hosts::Link;
 
-pub(crate) fn measure(dir: &Path, rounds: usize, mib: usize) -> Outcome<()> {
+const MIB: usize = 1 << 20;
+
+/// Measures a new file over loopback.
+pub(crate) fn whole(dir: &Path, rounds: usize, mib: usize) -> Outcome<()> {
     println!(
         "\n### {mib} MiB, disk to disk on one machine, whole processes, durable\n\n\
          | tool | seconds | octopii's seconds | times as fast | lowest to highest |\n|---|---|---|---|---|"
     );
-    let dir = dir.canonicalize()?;
-    let file = dir.join("whole.bin");
-    raw_file::write_file(&file, mib << 20)?;
-    let pair = ProcessPair::start(&dir)?;
-    let mut others = Vec::new();
-    let rsync = Rsync::start(&dir);
-    match &rsync {
-        Ok(rsync) => others.push(("rsync daemon, plaintext, --fsync", rsync.command(&file))),
-        Err(error) => println!("| rsync daemon: skipped, {error} | | | | |"),
-    }
-    let ssh = Ssh::start(&dir);
-    match &ssh {
-        Ok(ssh) => {
-            others.push(("rsync over ssh, --fsync", ssh.rsync(&file, &dir)));
-            others.push(("scp, then a sync", ssh.scp(&file, &dir)));
-        }
-        Err(error) => println!("| ssh: skipped, {error} | | | | |"),
-    }
-    let arrived = dir.join("there").join("whole.bin");
-    std::fs::create_dir_all(dir.join("there"))?;
-    let mut names = Vec::new();
-    let mut subjects: Vec<Subject<'_, f64>> = vec![Box::new(|| {
-        let begun = Instant::now();
-        pair.send(&file)?;
-        Ok(begun.elapsed().as_secs_f64())
-    })];
-    for (name, mut command) in others {
-        names.push(name);
-        let arrived = &arrived;
-        subjects.push(Box::new(move || {
-            let begun = Instant::now();
-            let output = command.output()?;
-            if !output.status.success() {
-                return Err(format!("{name}: {}", String::from_utf8_lossy(&output.stderr)).into());
-            }
-            // Costs nothing if the tool has already synced the file.
-            std::fs::File::open(arrived)?.sync_all()?;
-            let seconds = begun.elapsed().as_secs_f64();
-            std::fs::remove_file(arrived)?;
-            Ok(seconds)
-        }));
-    }
-    let mut taken = in_turn(rounds, &mut subjects)?;
-    for (name, other) in names.iter().zip(1..) {
+    let (file, servers) = (&dir.join("whole.bin"), &Servers::start(dir, Link::loopback()?)?);
+    write_random(file, mib * MIB)?;
+    let tools = [Tool::Octopii, Tool::RsyncDaemon, Tool::RsyncSsh, Tool::Scp];
+    let subject =
+        |tool| -> Subject<'_, f64> { Box::new(move || Ok(servers.copy(tool, file, None)?.seconds)) };
+    let mut taken = in_turn(rounds, &mut tools.map(subject))?;
+    for (other, tool) in tools.iter().enumerate().skip(1) {
         let mut ratios = ratios(&taken[other], &taken[0]);
         let (theirs, ours) = (median(&mut taken[other]), median(&mut taken[0].clone()));
         println!(
-            "| {name} | {theirs:.2} | {ours:.2} | {:.2} | {:.2} to {:.2} |",
+            "| {tool:?} | {theirs:.2} | {ours:.2} | {:.2} | {:.2} to {:.2} |",
             median(&mut ratios),
             ratios[0],
             ratios[ratios.len() - 1]
@@ -74,127 +45,93 @@ pub(crate) fn measure(dir: &Path, rounds: usize, mib: usize) -> Outcome<()> {
     Ok(())
 }
 
-/// A server process. Dropping this value ends it.
-struct Server {
-    child: Child,
-    port: u16,
-}
-
-impl Server {
-    /// Starts `command` with a free port and waits until the server accepts connections on it.
-    fn start(command: impl FnOnce(u16) -> Outcome<Command>) -> Outcome<Self> {
-        let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
-        let child = command(port)?.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
-        let mut server = Self { child, port };
-        for _ in 0..100 {
-            if TcpStream::connect(("127.0.0.1", port)).is_ok() {
-                return Ok(server);
-            }
-            if let Some(status) = server.child.try_wait()? {
-                return Err(format!("the server ended with {status}").into());
-            }
-            std::thread::sleep(Duration::from_millis(50));
+/// Measures files that replace an older version: pairs of an older and a newer file, or else random content.
+pub(crate) fn changed(dir: &Path, mib: usize, versions: &[PathBuf]) -> Outcome<()> {
+    println!(
+        "\n### Changed files\n\n| change | tool | seconds | CPU seconds | MiB on the network | of the file |\n\
+         |---|---|---|---|---|---|"
+    );
+    let servers = Servers::start(dir, Link::loopback()?)?;
+    let row = |change: &str, tool, older: Option<&Path>, newer: &Path| -> Outcome<()> {
+        let Cost { seconds, cpu_seconds, sent_bytes } = servers.copy(tool, newer, older)?;
+        let (mib, percent) =
+            (sent_bytes as f64 / MIB as f64, 100.0 * sent_bytes as f64 / newer.metadata()?.len() as f64);
+        println!("| {change} | {tool:?} | {seconds:.2} | {cpu_seconds:.1} | {mib:.1} | {percent:.2} % |");
+        Ok(())
+    };
+    let compare = |change: &str, older: &Path, newer: &Path| {
+        let tools = [Tool::Octopii, Tool::RsyncSsh, Tool::RsyncDaemon];
+        tools.into_iter().try_for_each(|tool| row(change, tool, Some(older), newer))
+    };
+    for [older, newer] in versions.as_chunks().0 {
+        compare(&newer.display().to_string(), older, &newer.canonicalize()?)?;
+    }
+    if versions.is_empty() {
+        let (older, newer, len) = (dir.join("older.bin"), dir.join("newer.bin"), mib * MIB);
+        // rsync skips a file with the same size and time.
+        write_random(&older, len)?.set_modified(SystemTime::UNIX_EPOCH)?;
+        let with_prefix = |prefix| -> Outcome<File> {
+            let mut file = write_random(&newer, prefix)?;
+            std::io::copy(&mut File::open(&older)?.take(len as u64), &mut file)?;
+            Ok(file)
+        };
+        let (file, mut random, mut part) =
+            (with_prefix(0)?, SmallRng::seed_from_u64(1), vec![0; len / 100_000]);
+        for _ in 0..1000 {
+            random.fill_bytes(&mut part);
+            file.write_all_at(&part, random.random_range(0..len - part.len()) as u64)?;
         }
-        Err("the server does not listen".into())
+        compare("1 % in 1,000 places", &older, &newer)?;
+        with_prefix(MIB)?;
+        compare("1 MiB inserted at the start", &older, &newer)?;
+        write_random(&newer, len)?;
+        row("everything", Tool::Octopii, Some(&older), &newer)?;
+        row("no older version", Tool::Octopii, None, &newer)?;
     }
+    println!("\nPeak memory of `octopii recv`: {} MiB", servers.receiver_peak_mib()?);
+    Ok(())
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        // The process may have ended already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-struct Rsync(Server);
-
-impl Rsync {
-    fn start(dir: &Path) -> Outcome<Self> {
-        let config = dir.join("rsyncd.conf");
-        let there = dir.join("there");
-        std::fs::create_dir_all(&there)?;
-        // Started by root, the daemon would otherwise store files as `nobody`.
-        let user = if is_root()? { "uid = root\ngid = root\n" } else { "" };
-        let text = format!("{user}use chroot = no\n[there]\npath = {}\nread only = no\n", there.display());
-        std::fs::write(&config, text)?;
-        let server = Server::start(|port| {
-            let mut command = Command::new("rsync");
-            command.args(["--daemon", "--no-detach", "--address=127.0.0.1"]);
-            command.arg(format!("--port={port}")).arg(format!("--config={}", config.display()));
-            Ok(command)
-        })?;
-        Ok(Self(server))
-    }
-
-    fn command(&self, file: &Path) -> Command {
-        let mut command = Command::new("rsync");
-        command.args(["-a", "--fsync"]).arg(file).arg(format!("rsync://127.0.0.1:{}/there/", self.0.port));
-        command
-    }
-}
-
-fn is_root() -> Outcome<bool> {
-    Ok(Command::new("id").arg("-u").output()?.stdout == b"0\n")
-}
-
-/// An SSH server with new keys for host and user. Clients use the cipher that is fastest on processors with
-/// AES instructions.
-struct Ssh {
-    server: Server,
-    options: Vec<String>,
-}
-
-impl Ssh {
-    fn start(dir: &Path) -> Outcome<Self> {
-        for name in ["host", "user"] {
-            let mut command = Command::new("ssh-keygen");
-            command.args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(dir.join(name));
-            if !command.status()?.success() {
-                return Err("ssh-keygen failed".into());
+/// Measures one file and 1,000 small ones over emulated links.
+pub(crate) fn distant(dir: &Path, mib: usize, mbit: u32) -> Outcome<()> {
+    println!(
+        "\n### {mib} MiB, and 1,000 files of 4 KiB, over {mbit} Mbit/s, in seconds\n\n\
+         | round trip | loss | file: Octopii | rsync over ssh | scp | small files: Octopii | rsync over ssh |\n\
+         |---|---|---|---|---|---|---|"
+    );
+    let (file, small) = (dir.join("distant.bin"), dir.join("small"));
+    write_random(&file, mib * MIB)?;
+    std::fs::create_dir(&small)?;
+    (0..1000).try_for_each(|n| write_random(&small.join(n.to_string()), 4096).map(drop))?;
+    // scp needs several round trips for each file, which would take many minutes.
+    let copies = [
+        (Tool::Octopii, &file),
+        (Tool::RsyncSsh, &file),
+        (Tool::Scp, &file),
+        (Tool::Octopii, &small),
+        (Tool::RsyncSsh, &small),
+    ];
+    for round_trip in [10, 50, 200] {
+        for loss in [0.0, 0.1, 1.0] {
+            let sockets = tempfile::tempdir()?;
+            let link = Link::distant(sockets.path(), mbit, Duration::from_millis(round_trip), loss)?;
+            let servers = Servers::start(dir, link)?;
+            print!("| {round_trip} ms | {loss} % |");
+            for (tool, source) in copies {
+                print!(" {:.2} |", servers.copy(tool, source, None)?.seconds);
             }
+            println!();
         }
-        let config = dir.join("sshd.conf");
-        let server = Server::start(|port| {
-            let text = format!(
-                "ListenAddress 127.0.0.1:{port}\nHostKey {0}/host\nAuthorizedKeysFile {0}/user.pub\nStrictModes no\n\
-                 UsePAM no\nPidFile none\nPermitRootLogin prohibit-password\nSubsystem sftp internal-sftp\n",
-                dir.display()
-            );
-            std::fs::write(&config, text)?;
-            // sshd requires an absolute path to itself.
-            let mut command = Command::new("/usr/sbin/sshd");
-            command.arg("-D").arg("-e").arg("-f").arg(&config).stderr(Stdio::null());
-            Ok(command)
-        })?;
-        let key = dir.join("user").display().to_string();
-        let options = ["-F", "none", "-i", &key, "-c", "aes128-gcm@openssh.com"]
-            .into_iter()
-            .chain([
-                "-o",
-                "StrictHostKeyChecking=no",
-                "-o",
-                "UserKnownHostsFile=/dev/null",
-                "-o",
-                "BatchMode=yes",
-            ])
-            .map(str::to_owned)
-            .collect();
-        Ok(Self { server, options })
     }
+    Ok(())
+}
 
-    fn rsync(&self, file: &Path, dir: &Path) -> Command {
-        let mut command = Command::new("rsync");
-        command.args(["-a", "--fsync", "-e"]);
-        command.arg(format!("ssh -p {} {}", self.server.port, self.options.join(" ")));
-        command.arg(file).arg(format!("127.0.0.1:{}/there/", dir.display()));
-        command
+fn write_random(path: &Path, len: usize) -> Outcome<File> {
+    let (mut file, mut random, mut block) =
+        (File::create(path)?, SmallRng::from_os_rng(), vec![0; len.min(MIB)]);
+    for at in (0..len).step_by(MIB) {
+        random.fill_bytes(&mut block);
+        file.write_all(&block[..MIB.min(len - at)])?;
     }
-
-    fn scp(&self, file: &Path, dir: &Path) -> Command {
-        let mut command = Command::new("scp");
-        command.args(&self.options).arg("-q").arg("-P").arg(self.server.port.to_string());
-        command.arg(file).arg(format!("127.0.0.1:{}/there/", dir.display()));
-        command
-    }
+    Ok(file)
 }

@@ -8,6 +8,7 @@ mod beside;
 mod cpu;
 mod distribute;
 mod file_tools;
+mod hosts;
 mod large;
 mod limited;
 mod memory;
@@ -49,12 +50,15 @@ struct Args {
     /// Stream window in KiB for the calls beside a transfer; without it, the library's default
     #[arg(long)]
     window: Option<u32>,
-    /// Rate of the link of each node in a distribution, in Mbit/s
+    /// Rate of emulated links, in Mbit/s
     #[arg(long, default_value_t = 100)]
     mbit: u32,
     /// Seconds per round of the benchmarks with a fixed time
     #[arg(long, default_value_t = 2)]
     seconds: u64,
+    /// Two versions of a file for `changed`, on the file system of `--dir`; repeatable
+    #[arg(long, num_args = 2, value_names = ["OLDER", "NEWER"])]
+    versions: Vec<PathBuf>,
     /// Directory for all files
     #[arg(long, default_value = "target")]
     dir: PathBuf,
@@ -78,8 +82,12 @@ enum Layer {
     Limited,
     /// A file of `--gib` between two processes; not measured by default
     Large,
-    /// A file of `--mib`, compared with rsync and scp if they are installed; not measured by default
+    /// A file of `--mib`, compared with rsync and scp; needs root; not measured by default
     FileTools,
+    /// A changed file of `--mib`, or `--versions`, compared with rsync; needs root; not measured by default
+    Changed,
+    /// A file of `--mib` over long links of `--mbit`, compared with rsync and scp; needs root; not measured by default
+    Distant,
     /// One file for many receivers; needs root; not measured by default
     Distribute,
 }
@@ -93,7 +101,7 @@ fn main() -> Outcome<()> {
         return Ok(());
     }
     std::fs::create_dir_all(&args.dir)?;
-    let scratch = tempfile::Builder::new().prefix("octopii-bench-").tempdir_in(&args.dir)?;
+    let scratch = tempfile::Builder::new().prefix("octopii-bench-").tempdir_in(args.dir.canonicalize()?)?;
     let (dir, rounds) = (scratch.path(), args.rounds);
     let time = std::time::Duration::from_secs(args.seconds);
     for layer in args.layers {
@@ -109,7 +117,9 @@ fn main() -> Outcome<()> {
             Layer::Large => large::measure(dir, args.gib)?,
             Layer::Trees => trees::measure(dir, rounds)?,
             Layer::Propose => propose::measure(dir, rounds, time)?,
-            Layer::FileTools => file_tools::measure(dir, rounds, args.mib)?,
+            Layer::FileTools => file_tools::whole(dir, rounds, args.mib)?,
+            Layer::Changed => file_tools::changed(dir, args.mib, &args.versions)?,
+            Layer::Distant => file_tools::distant(dir, args.mib, args.mbit)?,
             Layer::Distribute => distribute::measure(dir, rounds, args.mib, args.receivers, args.mbit)?,
         }
     }

@@ -1,0 +1,123 @@
+//! Servers and clients of the compared tools.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use octopii_bench::Outcome;
+
+use crate::hosts::{Daemon, Link, output};
+use crate::process::octopii_command;
+use crate::{cpu, memory};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tool {
+    Octopii,
+    RsyncDaemon,
+    RsyncSsh,
+    Scp,
+}
+
+/// Cost of one copy.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Cost {
+    pub(super) seconds: f64,
+    /// Processor time of the whole machine.
+    pub(super) cpu_seconds: f64,
+    pub(super) sent_bytes: u64,
+}
+
+/// The servers of all tools. They store files in the same directory.
+pub(super) struct Servers {
+    octopii: Daemon,
+    _others: [Daemon; 2],
+    link: Link,
+    dir: tempfile::TempDir,
+}
+
+/// Selects the cipher that is fastest on processors with AES instructions.
+const SSH_OPTIONS: &str = "-F none -i user -c aes128-gcm@openssh.com -o StrictHostKeyChecking=no \
+                           -o UserKnownHostsFile=/dev/null -o BatchMode=yes";
+
+impl Servers {
+    pub(super) fn start(parent: &Path, link: Link) -> Outcome<Self> {
+        let (dir, program) = (tempfile::tempdir_in(parent)?, octopii_command()?);
+        let home = dir.path().display();
+        let prepare = r#"mkdir -p there /run/sshd
+            for key in host user; do ssh-keygen -q -t ed25519 -N '' -f $key; done
+            "$0" cluster init; "$0" cluster issue --id 2 --out receiver.pem"#;
+        output(Command::new("sh").args(["-ec", prepare]).arg(&program).current_dir(&dir))?;
+        let rsyncd = format!(
+            "uid = root\ngid = root\nuse chroot = no\nreverse lookup = no\n[there]\npath = {home}/there\nread only = no\n"
+        );
+        std::fs::write(dir.path().join("rsyncd.conf"), rsyncd)?;
+        let sshd = format!(
+            "HostKey {home}/host\nAuthorizedKeysFile {home}/user.pub\nStrictModes no\nUsePAM no\nPidFile none\n\
+             SetEnv HOME={home}\nSubsystem sftp internal-sftp\n"
+        );
+        std::fs::write(dir.path().join("sshd.conf"), sshd)?;
+        let start = |program: &Path, args: &str| {
+            let mut command = link.server().command(program);
+            command
+                .args(args.split(' '))
+                .current_dir(&dir)
+                .env("OCTOPII_STATE_DIR", dir.path().join("receiver"));
+            Daemon::start(command.stderr(Stdio::null()))
+        };
+        let receive =
+            format!("recv there --existing replace --identity receiver.pem --bind {}:4700", link.server_ip);
+        let octopii = start(&program, &receive)?;
+        let others = [
+            start("rsync".as_ref(), "--daemon --no-detach --config=rsyncd.conf")?,
+            // sshd requires an absolute path to itself.
+            start("/usr/sbin/sshd".as_ref(), "-D -e -f sshd.conf")?,
+        ];
+        std::thread::sleep(Duration::from_millis(700));
+        Ok(Self { octopii, _others: others, link, dir })
+    }
+
+    fn inbox(&self) -> PathBuf {
+        self.dir.path().join("there")
+    }
+
+    /// Copies a file or a directory durably, compares the copy, and removes it. The copy replaces `older`.
+    pub(super) fn copy(&self, tool: Tool, source: &Path, older: Option<&Path>) -> Outcome<Cost> {
+        let copy = self.inbox().join(source.file_name().ok_or("the source has no name")?);
+        if let Some(older) = older {
+            // Octopii and rsync write a new file, so the link keeps its content.
+            std::fs::hard_link(older, &copy)?;
+        }
+        let sync = || output(Command::new("sync").arg("-f").arg(self.inbox()));
+        sync()?;
+        let (sent, cpu, begun) = (self.link.sent_bytes()?, cpu::machine_seconds()?, Instant::now());
+        output(&mut self.client(tool, source)?)?;
+        sync()?;
+        let (seconds, cpu_seconds) = (begun.elapsed().as_secs_f64(), cpu::machine_seconds()? - cpu);
+        output(Command::new("diff").arg("-rq").arg(source).arg(&copy))?;
+        if source.is_dir() {
+            std::fs::remove_dir_all(copy)?
+        } else {
+            std::fs::remove_file(copy)?
+        }
+        Ok(Cost { seconds, cpu_seconds, sent_bytes: self.link.sent_bytes()? - sent })
+    }
+
+    fn client(&self, tool: Tool, source: &Path) -> Outcome<Command> {
+        let ip = self.link.server_ip;
+        let line = match tool {
+            Tool::Octopii => format!(r#""$0" send --identity octopii-operator.pem "$1" {ip}:4700"#),
+            Tool::RsyncDaemon => format!(r#"rsync -a "$1" rsync://{ip}/there/"#),
+            Tool::RsyncSsh => format!(r#"rsync -a -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there/""#),
+            Tool::Scp => format!(r#"scp -qr {SSH_OPTIONS} "$1" "{ip}:$PWD/there/""#),
+        };
+        let mut command = self.link.client().command("sh");
+        command.args(["-c", &line]).arg(octopii_command()?).arg(source);
+        command.current_dir(&self.dir).env("OCTOPII_STATE_DIR", self.dir.path().join("sender"));
+        Ok(command)
+    }
+
+    /// Returns the peak resident memory of `octopii recv` in MiB.
+    pub(super) fn receiver_peak_mib(&self) -> Outcome<u64> {
+        Ok(memory::peak_kib(&self.octopii.id())? >> 10)
+    }
+}
