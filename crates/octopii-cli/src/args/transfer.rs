@@ -92,7 +92,7 @@ pub(crate) struct Send {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TicketArgs {
     /// Printed ticket: let several machines use it, until Ctrl-C
-    #[arg(long)]
+    #[arg(long, conflicts_with = "ttl")]
     pub(crate) keep: bool,
     /// Printed ticket: time for which it works
     #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "1h")]

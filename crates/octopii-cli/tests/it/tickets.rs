@@ -115,6 +115,8 @@ fn wrong_tickets_are_refused_with_one_line() {
     failed(&to.run(&["recv", ".", "octo"]), 1, "not a ticket");
     failed(&from.run(&["send", "file", &text]), 1, "this ticket is for receiving");
     failed(&to.run(&["recv", &with_another_secret(&text)]), 1, "does not know this ticket");
+    // A ticket for several machines does not expire, so the command must not accept a time.
+    assert_eq!(from.run(&["send", "file", "--keep", "--ttl", "1s"]).status.code(), Some(2));
     issuer.child.kill().unwrap();
     issuer.child.wait().unwrap();
     // Another command answers at the address.
