@@ -152,7 +152,7 @@ async fn first_transfer_sweeps_the_directory() {
     assert_eq!(names(&dir), ["f"]);
 }
 
-/// The stream window would allow 16 MiB more.
+/// The stream window alone would allow 16 MiB, besides the blocks in the receiver's queues.
 #[tokio::test(flavor = "multi_thread")]
 async fn sender_does_not_run_ahead_of_a_blocked_disk() {
     let vfs = RecordingVfs::default();
@@ -180,5 +180,5 @@ async fn sender_does_not_run_ahead_of_a_blocked_disk() {
     };
     let (receipt, sent) = tokio::join!(sending, watching);
     receipt.unwrap();
-    assert!(sent <= 24 * BLOCK as u64, "{sent} bytes were sent");
+    assert!(sent <= 16 * BLOCK as u64, "{sent} bytes were sent");
 }

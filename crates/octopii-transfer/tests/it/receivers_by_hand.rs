@@ -268,7 +268,8 @@ async fn resume_key_is_bound_to_receiver() {
         raw.read_version().await;
         let (_, offer) = raw.read().await;
         assert_eq!(offer[0] & 8, 8, "the offer contains no resume key");
-        let key = offer[offer.len() - 16..].try_into().unwrap();
+        // The fixed fields, the purpose, the name and the relay key come first.
+        let key = offer[36 + "file".len() + "f".len() + 16..][..16].try_into().unwrap();
         raw.write(&message(ACCEPT, &accept_body(0, b""))).await;
         began.notified().await;
         let mut thief = Raw::open(&receiver, target).await;

@@ -343,6 +343,9 @@ mod tests {
             // If the response was lost, the same key gets the same result.
             assert_eq!(redeem(store, &token, 1, now(), &authority), Ok((id, role)));
             assert_eq!(redeem(store, &token, 2, now(), &authority), Err(JoinRefusal::Used));
+            let refused =
+                store.redeem(&token.verifier(), &[2; 32], now(), |_, _| panic!("another key is certified"));
+            assert!(matches!(refused, Err(JoinRefusal::Used)));
             assert_eq!(store.list(now())[0].state, TokenState::Used);
         }
     }
