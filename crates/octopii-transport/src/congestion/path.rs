@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 ///
 /// On short paths, both machines take longer than the network, so the measured values are too low. The value
 /// is a compromise between bulk data and the latency of calls beside it (docs/BENCHMARK_METHOD.md).
-const MIN_LIMIT: u64 = 768 << 10;
+const MIN_LIMIT: u64 = 256 << 10;
 
 /// Limit as a multiple of the measured content of the path, while its bandwidth is unknown. The window doubles
 /// in each round trip, and a measured rate is one round trip old.
