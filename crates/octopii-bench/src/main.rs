@@ -17,6 +17,7 @@ mod process;
 mod propose;
 mod raw_quic;
 mod rpc;
+mod store;
 mod transfer;
 mod trees;
 mod wal;
@@ -41,7 +42,7 @@ struct Args {
     /// Size in GiB of the log to open, and of the large file; needs as much disk space
     #[arg(long, default_value_t = 1)]
     gib: u64,
-    /// Millions of entries of 100 B in the log whose memory is measured
+    /// Millions of entries of 100 B for the memory of a log, and of keys for `growth`
     #[arg(long, default_value_t = 5)]
     millions: u64,
     /// Number of receivers of a distribution
@@ -90,6 +91,12 @@ enum Layer {
     Distant,
     /// One file for many receivers; needs root; not measured by default
     Distribute,
+    /// Writes and reads of three processes, compared with etcd, which it installs; not measured by default
+    Etcd,
+    /// A store that grows to `--millions` of keys, gets a member and restarts; not measured by default
+    Growth,
+    /// Wakeups of idle nodes, and changes of the leader; not measured by default
+    Failover,
 }
 
 fn main() -> Outcome<()> {
@@ -116,6 +123,9 @@ fn main() -> Outcome<()> {
             Layer::Limited => limited::measure(dir, rounds, time)?,
             Layer::Large => large::measure(dir, args.gib)?,
             Layer::Trees => trees::measure(dir, rounds)?,
+            Layer::Etcd => store::compare(dir, rounds, time)?,
+            Layer::Growth => store::grow(dir, args.millions)?,
+            Layer::Failover => store::fail_over(dir, rounds, time)?,
             Layer::Propose => propose::measure(dir, rounds, time)?,
             Layer::FileTools => file_tools::whole(dir, rounds, args.mib)?,
             Layer::Changed => file_tools::changed(dir, args.mib, &args.versions)?,

@@ -18,7 +18,7 @@ use clap::{Args as ClapArgs, CommandFactory, Parser, Subcommand};
 use octopii::Address;
 
 pub(crate) use self::client::{Call, Kv, KvCommand};
-pub(crate) use self::cluster::{Cluster, ClusterCommand, Token, TokenCommand};
+pub(crate) use self::cluster::{Cluster, ClusterCommand, MemberName, Token, TokenCommand};
 pub(crate) use self::fetch::{Get, GetFrom, Ls, Share};
 pub(crate) use self::node::{DEFAULT_PORT, Demo, Node, Sabotage, Up};
 pub(crate) use self::transfer::{Ack, Recv, Send, TicketArgs};
@@ -72,7 +72,7 @@ pub(crate) struct IdentityArgs {
     pub(crate) identity: Option<PathBuf>,
 }
 
-#[derive(Debug, ClapArgs)]
+#[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct Target {
     /// Nodes to ask; the next one is tried if a node does not answer
     #[arg(long = "node", value_name = "ADDR", value_parser = parse::peer, env = "OCTOPII_NODES", value_delimiter = ',', global = true,

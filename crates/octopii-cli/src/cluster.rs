@@ -1,5 +1,6 @@
 //! `octopii cluster`.
 
+mod backup;
 mod status;
 
 use std::path::Path;
@@ -39,9 +40,23 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Cluster
         ClusterCommand::Issue { authority, id, role, out } => {
             return issue(*output, &authority, (id, role), &out);
         }
+        ClusterCommand::Backup { file } => return backup::save(runtime, *output, args.target, &file).await,
+        ClusterCommand::Restore { file, data_dir } => return backup::restore(*output, &file, &data_dir),
+        ClusterCommand::Recover { data_dir, yes } => return backup::recover(*output, &data_dir, yes),
         ClusterCommand::Add { id, addr } => MembershipChange::Add { id, addr },
         ClusterCommand::Promote { id } => MembershipChange::Promote { id },
-        ClusterCommand::Remove { id } => MembershipChange::Remove { id },
+        ClusterCommand::Remove { member } => {
+            MembershipChange::Remove { id: status::member_id(runtime, &args.target, member).await? }
+        }
+        ClusterCommand::Replace { old, new } => {
+            let old = status::member_id(runtime, &args.target, old).await?;
+            let new = match new {
+                Some(new) => new,
+                None => status::spare(runtime, &args.target, old).await?,
+            };
+            MembershipChange::Replace { old, new }
+        }
+        ClusterCommand::Move { id, addr } => MembershipChange::Move { id, addr },
         ClusterCommand::TransferLeader { id } => MembershipChange::TransferLeader { to: id },
     };
     let client = client(runtime, args.target)?;

@@ -1,7 +1,8 @@
 //! Errors of the command: a line of text and an exit code.
 
 use std::fmt;
-use std::process::ExitCode;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{ExitCode, ExitStatus};
 
 use octopii::transfer::FetchError;
 use octopii::{Code, Status, TransferError};
@@ -9,7 +10,7 @@ use octopii::{Code, Status, TransferError};
 /// Shown at the end of `--help`.
 pub(crate) const HELP_FOOTER: &str =
     "Exit codes: 0 success; 1 failure; 2 wrong usage; 3 unknown outcome (a change may have been \
-made); 4 no node could be reached; 5 the key does not exist; 130 interrupted.
+made); 4 no node could be reached; 5 the key does not exist; 6 a condition does not hold; 130 interrupted.
 
 Environment:
   OCTOPII_NODES      nodes to ask, for client commands (--node)
@@ -35,11 +36,13 @@ pub(crate) struct Failure {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    Failed = 1,
-    Unknown = 3,
-    Unreachable = 4,
-    NoSuchKey = 5,
-    Stopped = 130,
+    Failed,
+    Unknown,
+    Unreachable,
+    NoSuchKey,
+    ConditionFailed,
+    Stopped,
+    Child(u8),
 }
 
 impl Failure {
@@ -76,12 +79,30 @@ impl Failure {
         Self { kind: Kind::NoSuchKey, message: one_line(format!("no such key: {key}")) }
     }
 
+    pub(crate) fn condition(message: impl fmt::Display) -> Self {
+        Self { kind: Kind::ConditionFailed, message: one_line(message) }
+    }
+
+    /// A program that this command has started failed. Passes its exit code on, as a shell does.
+    pub(crate) fn child(status: ExitStatus) -> Self {
+        let code = status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1);
+        Self { kind: Kind::Child(code as u8), message: format!("the command failed ({status})") }
+    }
+
     pub(crate) fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.code())
     }
 
     pub(crate) fn code(&self) -> u8 {
-        self.kind as u8
+        match self.kind {
+            Kind::Failed => 1,
+            Kind::Unknown => 3,
+            Kind::Unreachable => 4,
+            Kind::NoSuchKey => 5,
+            Kind::ConditionFailed => 6,
+            Kind::Stopped => 130,
+            Kind::Child(code) => code,
+        }
     }
 }
 

@@ -41,17 +41,30 @@ use crate::output::Output;
 /// Permanent errors of a node also end its command, which prints them. Their log messages are off.
 const DEFAULT_LOG: &str = "warn,quinn=error,openraft=off,octopii::node=off";
 
-/// Number of threads of the runtime. An endpoint is a single task, so more threads would not make one node
-/// faster.
-const THREADS: usize = 2;
+/// Returns the number of worker threads. An endpoint is a single task, so more threads would not make one node
+/// faster. With one thread, the tasks of consensus pass their messages on without waking another one.
+fn threads(command: &Command) -> usize {
+    if matches!(command, Command::Node(_)) { 1 } else { 2 }
+}
+
+/// Lets all threads share one heap. By default, glibc keeps freed memory for each blocking thread separately.
+#[cfg(target_env = "gnu")]
+#[expect(unsafe_code, reason = "glibc has no other way to set this in a running process")]
+fn share_heap() {
+    // SAFETY: the call takes no pointers, and no other thread exists yet.
+    unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
+}
 
 fn main() -> ExitCode {
+    #[cfg(target_env = "gnu")]
+    share_heap();
     let hidden = ticket::hide();
     let args = Args::parse();
     let filter = EnvFilter::try_from_env("OCTOPII_LOG").unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_target(false).init();
     let output = Output::new(args.json);
-    let start = || OctopiiRuntime::try_new(THREADS);
+    let threads = threads(&args.command);
+    let start = || OctopiiRuntime::try_new(threads);
     let outcome = hidden
         .and_then(|()| start().map_err(|e| Failure::failed(format!("cannot start threads: {e}"))))
         .and_then(|runtime| {

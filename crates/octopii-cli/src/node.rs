@@ -1,7 +1,6 @@
 //! `octopii node`.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use octopii::raft::BootstrapError;
 use octopii::transfer::InboxPolicy;
@@ -17,8 +16,17 @@ use crate::signals::{reload_signal, stop_signal};
 use crate::token::read_join_token;
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -> Result<(), Failure> {
-    let until_eof = args.until_eof;
+    let Node { until_eof, replace, no_add, .. } = args;
     let config = config(args)?;
+    let members: Vec<Address> = match &config.identity {
+        IdentitySource::Token(token) if config.consensus && config.members.is_empty() && !no_add => {
+            token.addresses().iter().filter_map(|addr| addr.parse().ok()).collect()
+        }
+        _ if replace.is_some() => {
+            return Err(Failure::failed("--replace is for a new node: add --join TOKEN"));
+        }
+        _ => Vec::new(),
+    };
     let (arrived, mut arrivals) = mpsc::channel(1024);
     let policy = InboxPolicy::new(config.data_dir.join("inbox")).on_received(move |chunk| {
         let _ = arrived.blocking_send(chunk);
@@ -40,9 +48,9 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
         ),
         &json!({ "event": "listening", "node": node.node_id(), "addr": node.local_addr() }),
     );
-    let joined = node.joined();
-    tokio::pin!(joined);
-    let mut joining = true;
+    let (joined, added) = (node.joined(), node.join_cluster(&members, replace));
+    tokio::pin!(joined, added);
+    let (mut joining, mut adding) = (true, false);
     let mut reload = reload_signal()?;
     let outcome = loop {
         tokio::select! {
@@ -58,7 +66,8 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
                 joining = false;
                 match outcome {
                     Ok(()) => match node.unreachable_member_address() {
-                        None => output.result("ready", &json!({ "event": "ready", "node": node.node_id() })),
+                        None if members.is_empty() => ready(*output, &node),
+                        None => adding = true,
                         Some(listed) => unreachable(*output, &node, &listed),
                     },
                     // The node has logged the removal, and redirects clients to other nodes.
@@ -69,7 +78,23 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
                     Err(e) => break Err(Failure::failed(e)),
                 }
             }
-            why = consensus_stopped(&node) => break Err(Failure::failed(why)),
+            outcome = &mut added, if adding => {
+                adding = false;
+                match outcome {
+                    Ok(true) => output.line("joined the cluster as a voter"),
+                    Ok(false) => output.line("joined the cluster as a learner, because it has enough voters"),
+                    // A member must keep running, because the quorum may depend on it.
+                    Err(e) if node.consensus_status().is_some_and(|status| !status.members.is_empty()) => {
+                        tracing::warn!("the join is incomplete: {}; see `octopii cluster status`", e.message);
+                    }
+                    Err(e) => break Err(Failure::failed(format!("cannot join the cluster: {}", e.message))),
+                }
+                ready(*output, &node);
+            }
+            reason = node.consensus_stopped() => {
+                let advice = "fix the cause, then start the node again";
+                break Err(Failure::failed(format!("consensus on this node has stopped: {reason} ({advice})")));
+            }
             Some(chunk) = arrivals.recv() => print_received(*output, &chunk),
         }
     };
@@ -81,6 +106,10 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
     outcome
 }
 
+fn ready(output: Output, node: &OctopiiNode) {
+    output.result("ready", &json!({ "event": "ready", "node": node.node_id() }));
+}
+
 /// Reports that the members expect the node at another address, and explains how to start it there.
 fn unreachable(output: Output, node: &OctopiiNode, listed: &Address) {
     let (id, local) = (node.node_id(), node.local_addr());
@@ -88,23 +117,10 @@ fn unreachable(output: Output, node: &OctopiiNode, listed: &Address) {
     output.result(
         format_args!(
             "not ready: the members expect node {id} at {listed}, but it listens on {local}. Start it with --bind {bind}. If this \
-             machine has a new address, remove the node (octopii cluster remove {id}) and join again with a new id"
+             machine has a new address, run `octopii cluster move {id} {local}`"
         ),
         &json!({ "event": "unreachable", "node": id, "addr": local, "listed": listed }),
     );
-}
-
-/// Waits until consensus stops because of an error, such as a failed write to the log. Returns the reason.
-/// The node is then useless for its cluster until it is restarted.
-async fn consensus_stopped(node: &OctopiiNode) -> String {
-    loop {
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        if let Some(reason) = node.consensus_status().and_then(|status| status.stopped) {
-            return format!(
-                "consensus on this node has stopped: {reason} (fix the cause, then start the node again)"
-            );
-        }
-    }
 }
 
 fn config(args: Node) -> Result<Config, Failure> {

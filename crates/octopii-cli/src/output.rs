@@ -37,10 +37,14 @@ impl Output {
         if self.json { escape_json_controls(&value.to_string()) } else { escape_controls(&line.to_string()) }
     }
 
-    /// Prints a result that is itself a text. Escapes control characters only on a terminal and in JSON, so
-    /// that files and programs receive the exact text.
-    pub(crate) fn text(self, text: &str, value: &Value) {
-        if self.json || io::stdout().is_terminal() { self.result(text, value) } else { print(text) }
+    /// Prints stored bytes followed by `end`. Escapes control characters only on a terminal and in JSON, so that
+    /// files and programs receive the exact bytes.
+    pub(crate) fn binary(self, bytes: &[u8], end: &str, value: &Value) {
+        if self.json || io::stdout().is_terminal() {
+            self.result(String::from_utf8_lossy(bytes), value);
+        } else {
+            write(&[bytes, end.as_bytes()].concat());
+        }
     }
 
     /// Prints a result that is always JSON: on one line with `--json`, otherwise indented.
@@ -96,8 +100,12 @@ impl Output {
 }
 
 fn print(line: impl Display) {
+    write(format!("{line}\n").as_bytes());
+}
+
+fn write(bytes: &[u8]) {
     let mut out = io::stdout().lock();
-    if let Err(e) = writeln!(out, "{line}").and_then(|()| out.flush()) {
+    if let Err(e) = out.write_all(bytes).and_then(|()| out.flush()) {
         CLOSED.store(true, Ordering::Relaxed);
         if e.kind() == io::ErrorKind::BrokenPipe {
             STDOUT_CLOSED.notify_one();

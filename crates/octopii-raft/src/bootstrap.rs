@@ -15,8 +15,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
 use tokio::time::{Instant, timeout_at};
 
-use crate::core::{SHUT_DOWN, catch_core_panic};
-use crate::error::{BootstrapError, UnreachableMember};
+use crate::core::catch_core_panic;
+use crate::error::{BootstrapError, SHUT_DOWN, UnreachableMember};
 use crate::log::store::LogStore;
 use crate::member::Member;
 use crate::network::message::{HELLO_TIMEOUT, Hello};

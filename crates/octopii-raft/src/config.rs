@@ -30,24 +30,30 @@ pub struct RaftConfig {
     /// Time limit of [`bootstrap`](crate::Consensus::bootstrap), which can exceed it by up to a second.
     /// Default: 30 s.
     pub bootstrap_timeout: Duration,
-    /// Time limit for a follower to store and acknowledge one batch of entries. Default: 2 s.
+    /// Time limit for a follower to store and acknowledge one batch of entries. Each 16 KiB add a second.
+    /// Default: 2 s.
     pub append_timeout: Duration,
-    /// Time limit for the transfer of one snapshot to a member, and for its installation there. Default: 10
-    /// min.
+    /// Time limit for the transfer of one snapshot to a member, and for its installation there. Default: 1 h.
     pub snapshot_timeout: Duration,
-    /// Number of log entries between two snapshots. A lower value shortens the replay at start, but writes
-    /// more. Default: 10,000.
+    /// Rate at which a snapshot is sent, in bytes per second. A higher rate delays writes more. Default: 64 MiB.
+    pub snapshot_rate: u64,
+    /// Number of commands between two snapshots, unless they take 16 MiB first. A state machine in memory also
+    /// waits until they outweigh its latest snapshot. Default: 100,000.
     pub snapshot_every: u64,
-    /// Number of entries that the log keeps although a snapshot contains them. Members that lag by fewer
-    /// entries need no snapshot. Default: 5,000.
-    pub keep_entries: u64,
-    /// Maximum lag in entries. A member that lags more receives a snapshot instead of entries. A learner can
-    /// be promoted if it lags by at most this, and by at most 1,000 entries. Must exceed `snapshot_every`.
-    /// Default: 15,000.
-    pub lag_threshold: u64,
+    /// Bytes of log that stay although a snapshot contains them. Members that lag by less need no snapshot.
+    /// Default: 64 MiB.
+    pub keep_bytes: u64,
+    /// Bytes of log that the leader keeps while a member receives a snapshot or catches up. Default: 4 GiB.
+    pub catch_up_bytes: u64,
+    /// Size of the cache of a state machine on disk, in bytes. Default: 64 MiB.
+    pub cache_bytes: u64,
+    /// Bytes of changes that the key-value store keeps for watchers. Default: 64 MiB.
+    pub history_bytes: u64,
+    /// Number of voters up to which joining nodes become voters by themselves. Default: 3.
+    pub voters: usize,
     /// Maximum size of a command in bytes. Default: 1 MiB.
     pub max_command: usize,
-    /// Maximum number of concurrent proposals on this node. Further proposals wait. Default: 4,096.
+    /// Maximum number of concurrent proposals on this node, and of queries. Further ones wait. Default: 4,096.
     pub max_in_flight: usize,
 }
 
@@ -62,10 +68,14 @@ impl Default for RaftConfig {
             append_timeout,
             request_timeout: Duration::from_secs(5),
             bootstrap_timeout: Duration::from_secs(30),
-            snapshot_timeout: Duration::from_secs(600),
-            snapshot_every: 10_000,
-            keep_entries: 5_000,
-            lag_threshold: 15_000,
+            snapshot_timeout: Duration::from_secs(3600),
+            snapshot_every: 100_000,
+            snapshot_rate: 64 << 20,
+            keep_bytes: 64 << 20,
+            catch_up_bytes: 4 << 30,
+            cache_bytes: 64 << 20,
+            history_bytes: 64 << 20,
+            voters: 3,
             max_command: 1 << 20,
             max_in_flight: 4096,
         }
@@ -98,8 +108,8 @@ impl RaftConfig {
         if millis(self.heartbeat_interval) == 0 {
             return invalid("heartbeat_interval must be at least 1 ms");
         }
-        if self.snapshot_every == 0 || self.lag_threshold <= self.snapshot_every {
-            return invalid("snapshot_every must be at least 1 and lag_threshold greater than it");
+        if self.snapshot_every == 0 || self.snapshot_rate == 0 {
+            return invalid("snapshot_every and snapshot_rate must be at least 1");
         }
         if self.max_command == 0 || self.max_command > COMMAND_LIMIT {
             return invalid("max_command must be between 1 byte and 8 MiB");
@@ -114,9 +124,9 @@ impl RaftConfig {
             election_timeout_max: millis(self.election_timeout_max),
             install_snapshot_timeout: millis(self.snapshot_timeout),
             max_payload_entries: MAX_BATCH_ENTRIES,
-            replication_lag_threshold: self.lag_threshold,
-            snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.snapshot_every),
-            max_in_snapshot_log_to_keep: self.keep_entries,
+            // `background::compaction` decides about snapshots and purges.
+            snapshot_policy: openraft::SnapshotPolicy::Never,
+            max_in_snapshot_log_to_keep: u64::MAX,
             // Pre-vote: a node that cannot win must not depose a leader that the other members can reach.
             enable_pre_vote: Some(true),
             // Without this probe, a leader that lost its quorum could prevent the members it still reaches

@@ -1,65 +1,61 @@
 //! The consensus handle of a node: start, proposals, queries and membership changes.
 
+mod start;
+
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_rpc::{Client, Server, ServerOptions};
+use futures_util::stream::BoxStream;
+use octopii_rpc::Server;
 use octopii_transfer::Transfer;
-use octopii_transport::{Address, Endpoint, Executor, NodeId, StreamKind};
+use octopii_transport::{Address, Endpoint, Executor, NodeId};
 use octopii_vfs::Vfs;
-use octopii_wal::{Durability, WriteAheadLog};
-use openraft::errors::Fatal;
-use tokio::sync::Semaphore;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout_at};
+use octopii_wal::WriteAheadLog;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::bootstrap::bootstrap;
 use crate::config::RaftConfig;
-use crate::core::{Raft, catch_core_panic, shutdown};
-use crate::error::{BootstrapError, ConsensusError, SnapshotError, StartError};
-use crate::log::incarnation::ensure_incarnation;
+use crate::core::{Raft, shutdown};
+use crate::disk::machine::AnyStateMachine;
+use crate::error::{BootstrapError, ConsensusError, SHUT_DOWN, StartError};
 use crate::log::store::LogStore;
-use crate::machine::adapter::RaftMachine;
 use crate::machine::state::SharedMachine;
-use crate::network::append_order::AppendOrder;
-use crate::network::local_node::LocalNode;
-use crate::network::member_client::Network;
 use crate::network::message::Change;
-use crate::proposal::{Command, Outcome, Proposer};
-use crate::recovery::SnapshotRecovery;
+use crate::proposal::{Command, OpenProposal, Proposer};
 use crate::removal::Removal;
-use crate::request::leader_client::{LeaderAnswer, LeaderClient, LeaderRequest, Proposal};
-use crate::request::leader_operations::LeaderOperations;
-use crate::request::read_index::ReadIndex;
-use crate::round_trip::monitor_round_trips;
-use crate::service::Service;
-use crate::snapshot::received::{ReceivedSnapshots, SNAPSHOT_PURPOSE, SnapshotReceivePolicy};
-use crate::state_machine::{Rejected, StateMachine};
+use crate::request::leader_client::{LeaderClient, LeaderRequest};
+use crate::request::proposals::Proposal;
+use crate::request::queries::Query;
+use crate::snapshot::stream::to_stream;
+use crate::state_machine::Rejected;
 use crate::status::{self, PeerProgress, Status};
-use crate::storage;
 
 /// Resources and settings for [`Consensus::start`].
 pub struct ConsensusOptions {
     /// Network endpoint. Its node id becomes the member id. Consensus registers the acceptor for
-    /// [`StreamKind::Raft`] on it.
+    /// `StreamKind::Raft` on it.
     pub endpoint: Endpoint,
     /// Transfer service for snapshots. Consensus registers the purpose `raft-snapshot` on it.
     pub transfer: Transfer,
     /// Write-ahead log for entries and votes, on the topic `raft`. Its durability must be
-    /// [`Durability::Synced`]. It also contains the incarnation of this node; see [`ensure_incarnation`].
+    /// `Durability::Synced`. It also contains the incarnation of this node; see
+    /// [`ensure_incarnation`](crate::ensure_incarnation).
     pub wal: WriteAheadLog,
-    /// File system that holds `state_dir`.
+    /// File system that holds `state_dir`. Outside a simulation, the store uses the real file system.
     pub vfs: Arc<dyn Vfs>,
-    /// Directory for snapshots. Created if it is missing.
+    /// Directory for snapshots and the store. Created if it is missing.
     pub state_dir: PathBuf,
     /// Timeouts and limits. Use the same values on every member.
     pub config: RaftConfig,
-    /// The application's state machine, in its initial state.
-    pub state_machine: Box<dyn StateMachine>,
+    /// The application's state machine.
+    pub state_machine: AnyStateMachine,
 }
 
 /// Handle to the consensus of one node. Clones refer to the same instance.
@@ -80,13 +76,13 @@ struct Inner {
     log: LogStore,
     machine: Arc<SharedMachine>,
     leader: LeaderClient,
-    reads: Arc<ReadIndex>,
+    queries: Queue<Query>,
     proposer: Arc<Proposer>,
-    permits: Semaphore,
+    proposals: Queue<Proposal>,
     config: Arc<RaftConfig>,
     removal: Arc<Removal>,
-    /// Task that monitors the other members. `None` after it was stopped.
-    monitor: Mutex<Option<JoinHandle<()>>>,
+    /// Dropping the set ends these tasks.
+    tasks: Mutex<JoinSet<()>>,
     _server: Server,
 }
 
@@ -100,14 +96,14 @@ impl Consensus {
     /// Starts consensus from the content of `wal` and `state_dir`. Verifies and restores the newest snapshot,
     /// then applies the committed entries after it.
     ///
-    /// If the snapshot is damaged and the log cannot replace it, this node asks the other members for one,
+    /// If the snapshot or the store is damaged and the log cannot replace it, this node asks the other members,
     /// for up to [`bootstrap_timeout`](RaftConfig::bootstrap_timeout).
     ///
     /// A node with an empty log waits until it joins a cluster. Call [`bootstrap`](Consensus::bootstrap) on
     /// every initial member, or [`add_learner`](Consensus::add_learner) on a member of an existing cluster.
     pub async fn start(options: ConsensusOptions) -> Result<Self, StartError> {
         let executor = options.endpoint.executor().clone();
-        let started = executor.run(start(options)).await;
+        let started = executor.run(Box::pin(start::start(options))).await;
         let inner = started.unwrap_or(Err(StartError::ShuttingDown))?;
         Ok(Self { inner: Arc::new(inner) })
     }
@@ -143,8 +139,8 @@ impl Consensus {
     /// Works on every node: the node forwards the command to the leader. If the leader fails, the node asks
     /// the next one. Fails after [`request_timeout`](RaftConfig::request_timeout).
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Bytes, ConsensusError> {
-        let proposal = Proposal::Own { open: self.inner.proposer.open(), payload: command.into() };
-        self.submit(proposal).await
+        let open = self.inner.proposer.open();
+        self.submit(Command { id: open.id(), payload: command.into() }, Some(open)).await
     }
 
     /// Proposes a command that a client has numbered with a [`Proposer`](crate::Proposer). Otherwise like
@@ -152,15 +148,18 @@ impl Consensus {
     /// several members.
     pub async fn propose_numbered(&self, numbered: Bytes) -> Result<Bytes, ConsensusError> {
         match Command::decode(numbered) {
-            Ok(command) => self.submit(Proposal::Client(command)).await,
+            Ok(command) => self.submit(command, None).await,
             Err(error) => Err(Rejected::new(error.to_string()).into()),
         }
     }
 
-    async fn submit(&self, proposal: Proposal) -> Result<Bytes, ConsensusError> {
-        let inner = Arc::clone(&self.inner);
-        let proposed = self.run(async move { inner.propose(proposal).await }).await;
-        proposed.unwrap_or_else(|| Err(ConsensusError::Stopped(SHUTTING_DOWN.to_owned())))
+    async fn submit(&self, command: Command, open: Option<OpenProposal>) -> Result<Bytes, ConsensusError> {
+        let (size, limit) = (command.payload.len(), self.inner.config.max_command);
+        if size > limit {
+            return Err(ConsensusError::TooLarge { size, limit });
+        }
+        let proposal = |_permit, deadline, reply| Proposal { command, _open: open, _permit, deadline, reply };
+        self.inner.enqueue(&self.inner.proposals, proposal).await
     }
 
     /// Sends a query to the state machine. Queries are linearizable: the answer reflects every command that
@@ -172,15 +171,35 @@ impl Consensus {
     /// A query changes nothing and writes nothing to the log. Fails after
     /// [`request_timeout`](RaftConfig::request_timeout).
     pub async fn query(&self, query: &[u8]) -> Result<Bytes, ConsensusError> {
-        let (inner, query) = (Arc::clone(&self.inner), query.to_vec());
-        let answered = self.run(async move {
-            tokio::select! {
-                biased;
-                () = inner.removal.wait_until_removed() => Err(ConsensusError::Removed { node: inner.node_id }),
-                answer = inner.query(&query) => answer,
-            }
-        });
-        answered.await.unwrap_or_else(|| Err(ConsensusError::Stopped(SHUTTING_DOWN.to_owned())))
+        self.read(Some(Bytes::copy_from_slice(query))).await
+    }
+
+    /// Waits until this node has applied every command that was acknowledged before this call, and returns its
+    /// revision. Fails like [`query`](Self::query).
+    pub async fn current_revision(&self) -> Result<u64, ConsensusError> {
+        self.read(None).await?;
+        Ok(self.inner.machine.applied().borrow().revision)
+    }
+
+    async fn read(&self, query: Option<Bytes>) -> Result<Bytes, ConsensusError> {
+        let query = |_permit, deadline, reply| Query { query, _permit, deadline, reply };
+        self.inner.enqueue(&self.inner.queries, query).await
+    }
+
+    /// Returns a backup with its revision. It contains every command that was acknowledged before this call.
+    /// The node applies further commands meanwhile. [`stage_backup`](crate::stage_backup) restores it.
+    pub async fn backup(&self) -> Result<(u64, BoxStream<'static, io::Result<Bytes>>), ConsensusError> {
+        self.read(None).await?;
+        let (machine, unreadable) =
+            (&self.inner.machine, |e: io::Error| ConsensusError::Unreadable(e.to_string()));
+        let last = machine.applied().borrow().index.unwrap_or(0);
+        let (_, snapshot) = machine.snapshot_with(last).await.map_err(unreadable)?;
+        let (revision, parts) = machine.open_outgoing(snapshot).await.map_err(unreadable)?;
+        Ok((revision, to_stream(self.inner.executor.clone(), parts)))
+    }
+
+    pub(crate) fn machine(&self) -> &Arc<SharedMachine> {
+        &self.inner.machine
     }
 
     /// Returns whether this node has been removed from its cluster. If no leader sends to this node, asks the
@@ -212,6 +231,12 @@ impl Consensus {
     /// Returns the state of this node and its view of the group. Sends no requests.
     pub fn status(&self) -> Status {
         status::status(&self.inner.raft, self.inner.removal.is_removed())
+    }
+
+    /// Waits until consensus has stopped, after an error or a shutdown, and returns the reason. Cancel-safe.
+    pub async fn stopped(&self) -> String {
+        self.inner.leader.operations.local.wait_while(|| true).await;
+        self.status().stopped.unwrap_or_else(|| SHUT_DOWN.to_owned())
     }
 
     /// Returns the replication progress of every member. Empty unless this node is the leader.
@@ -247,6 +272,22 @@ impl Consensus {
         self.change(Change::Promote { id }).await
     }
 
+    /// Like [`promote_learner`](Self::promote_learner), but does nothing if the cluster has the configured number
+    /// of [`voters`](RaftConfig::voters).
+    pub async fn promote_if_needed(&self, id: NodeId) -> Result<(), ConsensusError> {
+        self.change(Change::PromoteIfNeeded { id }).await
+    }
+
+    /// Gives the vote of `old` to the learner `new` and removes `old`, in one change. `old` need not run.
+    pub async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), ConsensusError> {
+        self.change(Change::Replace { old, new }).await
+    }
+
+    /// Changes the address of a member. The member must already run at `addr`, with its data.
+    pub async fn move_member(&self, id: NodeId, addr: impl Into<Address>) -> Result<(), ConsensusError> {
+        self.change(Change::Move { id, addr: addr.into() }).await
+    }
+
     /// Removes a voter or a learner. A leader that removes itself steps down. Succeeds if the node is not a
     /// member.
     pub async fn remove(&self, id: NodeId) -> Result<(), ConsensusError> {
@@ -264,10 +305,8 @@ impl Consensus {
     pub async fn shutdown(&self) {
         let inner = Arc::clone(&self.inner);
         self.run(async move {
-            if let Some(monitor) = inner.stop_monitor() {
-                // The result is a cancellation, or success if the task ended before.
-                let _ = monitor.await;
-            }
+            let mut tasks = std::mem::take(&mut *inner.tasks.lock().unwrap_or_else(PoisonError::into_inner));
+            tasks.shutdown().await;
             shutdown(&inner.raft).await;
             inner.machine.close().await;
             inner.log.flush_committed().await;
@@ -277,7 +316,8 @@ impl Consensus {
 
     async fn change(&self, change: Change) -> Result<(), ConsensusError> {
         let inner = Arc::clone(&self.inner);
-        let removes_this_node = change == Change::Remove { id: inner.node_id };
+        let removes_this_node =
+            matches!(change, Change::Remove { id } | Change::Replace { old: id, .. } if id == inner.node_id);
         let changed = self.run(async move {
             let deadline = Instant::now() + inner.config.request_timeout;
             inner.leader.ask(&LeaderRequest::Change(change), deadline).await
@@ -298,192 +338,57 @@ impl Consensus {
     }
 }
 
-/// Maximum number of proposals that this node forwards at the same time. The remaining streams of the
-/// connection are for votes and other requests.
-const MAX_FORWARDED: usize = 512;
-
-/// Maximum number of concurrent requests from other members. Sufficient for all proposals that the members of
-/// a large group can forward, with room for votes and entries.
-const CONCURRENT_CALLS: usize = 16_384;
-
 const SHUTTING_DOWN: &str = "the runtime is shutting down";
-
-async fn start(options: ConsensusOptions) -> Result<Inner, StartError> {
-    let ConsensusOptions { endpoint, transfer, wal, vfs, state_dir, config, state_machine } = options;
-    if wal.durability() != Durability::Synced {
-        return Err(StartError::NotSynced);
-    }
-    let executor = endpoint.executor().clone();
-    let node_id = endpoint.node_id();
-    let library_config = Arc::new(config.build(endpoint.cluster().to_string())?);
-    let config = Arc::new(config);
-    let incarnation = {
-        let wal = wal.clone();
-        executor.blocking(move || ensure_incarnation(&wal, None)).await?
-    };
-    let client = Client::new(&endpoint, StreamKind::Raft);
-    let open = || {
-        let (tasks, wal, vfs, state_dir) =
-            (executor.clone(), wal.clone(), Arc::clone(&vfs), state_dir.clone());
-        executor.blocking(move || storage::open(tasks, wal, vfs, &state_dir))
-    };
-    let (log, store) = match open().await {
-        Err(StartError::Snapshot(SnapshotError::Damaged { path, what })) => {
-            tracing::warn!(
-                "the snapshot {} is damaged: {what}; requesting one from the other members",
-                path.display()
-            );
-            let recovery = SnapshotRecovery {
-                endpoint: endpoint.clone(),
-                client: client.clone(),
-                transfer: transfer.clone(),
-                vfs: Arc::clone(&vfs),
-                state_dir: state_dir.clone(),
-                incarnation,
-                config: Arc::clone(&config),
-            };
-            if let Err(reason) = recovery.replace(&path).await {
-                let damage = SnapshotError::Damaged { path, what };
-                return Err(StartError::NoReplacement { damage, reason });
-            }
-            open().await?
-        }
-        opened => opened?,
-    };
-    let machine = RaftMachine::new(executor.clone(), store, state_machine);
-    let shared = machine.shared();
-    let network = Network {
-        node_id,
-        incarnation,
-        endpoint: endpoint.clone(),
-        client: client.clone(),
-        transfer: transfer.clone(),
-        config: Arc::clone(&config),
-        machine: Arc::clone(&shared),
-        sequences: Arc::default(),
-    };
-    let raft = Raft::new(node_id, library_config, network.clone(), log.clone(), machine).await;
-    let raft = raft.map_err(|error| match error {
-        Fatal::StorageError(error) => StartError::InvalidState(error.to_string()),
-        other => StartError::InvalidState(other.to_string()),
-    })?;
-    // openraft publishes the state on disk before it answers its first request. Until then the membership
-    // looks empty, and this node could not check the senders of requests.
-    catch_core_panic(raft.with_raft_state(|_| ()))
-        .await
-        .map_err(|error| StartError::InvalidState(error.to_string()))?;
-    let local = LocalNode { node_id, incarnation, raft: raft.clone() };
-    let received = {
-        let local = local.clone();
-        ReceivedSnapshots::new(
-            Arc::clone(&vfs),
-            shared.store().incoming(),
-            Box::new(move |from| {
-                let membership = local.membership();
-                membership.nodes().next().is_none() || membership.get_node(&from).is_some()
-            }),
-        )
-    };
-    transfer.receive(SNAPSHOT_PURPOSE, SnapshotReceivePolicy(Arc::clone(&received)));
-    let operations = LeaderOperations {
-        local: local.clone(),
-        endpoint: endpoint.clone(),
-        client,
-        config: Arc::clone(&config),
-        change_lock: Arc::default(),
-    };
-    let removal = Removal::new(local.clone(), network.clone());
-    let monitor = {
-        let (removal, network) = (Arc::clone(&removal), network.clone());
-        let (local, operations) = (local.clone(), operations.clone());
-        async move {
-            tokio::join!(removal.watch(), monitor_round_trips(local, network), operations.complete_changes());
-        }
-    };
-    let service = Arc::new(Service {
-        local,
-        operations: operations.clone(),
-        received,
-        machine: Arc::clone(&shared),
-        network: network.clone(),
-        append_order: AppendOrder::default(),
-        removal: Arc::clone(&removal),
-        log: log.clone(),
-    });
-    let server = ServerOptions { concurrent_calls: CONCURRENT_CALLS, ..ServerOptions::default() };
-    let server = Server::spawn(&endpoint, StreamKind::Raft, service.router(), server)
-        .map_err(|_| StartError::EndpointInUse)?;
-    let leader = LeaderClient {
-        operations,
-        network,
-        removal: Arc::clone(&removal),
-        forwarded: Arc::new(Semaphore::new(MAX_FORWARDED)),
-    };
-    Ok(Inner {
-        reads: ReadIndex::new(executor.clone(), leader.clone(), config.request_timeout),
-        monitor: Mutex::new(Some(executor.spawn(monitor))),
-        removal,
-        executor,
-        node_id,
-        raft,
-        log,
-        machine: shared,
-        leader,
-        proposer: Proposer::new(rand::random()),
-        permits: Semaphore::new(config.max_in_flight),
-        config,
-        _server: server,
-    })
-}
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.stop_monitor();
         // The receive policy for snapshots keeps a handle to the core, so the core does not stop by itself. A
         // repeated shutdown has no effect.
-        let raft = self.raft.clone();
-        self.executor.spawn(async move { shutdown(&raft).await });
+        let (raft, machine) = (self.raft.clone(), Arc::clone(&self.machine));
+        self.executor.spawn(async move {
+            shutdown(&raft).await;
+            machine.close().await;
+        });
     }
 }
 
 impl Inner {
-    fn stop_monitor(&self) -> Option<JoinHandle<()>> {
-        let monitor = self.monitor.lock().unwrap_or_else(PoisonError::into_inner).take();
-        monitor.inspect(JoinHandle::abort)
-    }
-
-    async fn propose(&self, proposal: Proposal) -> Result<Bytes, ConsensusError> {
-        let size = proposal.size();
-        if size > self.config.max_command {
-            return Err(ConsensusError::TooLarge { size, limit: self.config.max_command });
-        }
-        let start = Instant::now();
-        let deadline = start + self.config.request_timeout;
-        let Ok(permit) = timeout_at(deadline, self.permits.acquire()).await else {
-            return Err(ConsensusError::NoLeader { waited: start.elapsed() });
+    /// Waits for a place in the queue, adds a request, and waits for its answer.
+    async fn enqueue<T>(
+        &self,
+        queue: &Queue<T>,
+        request: impl FnOnce(OwnedSemaphorePermit, Instant, oneshot::Sender<Result<Bytes, ConsensusError>>) -> T,
+    ) -> Result<Bytes, ConsensusError> {
+        let waited = self.config.request_timeout;
+        let deadline = self.executor.deadline(waited);
+        let permit = match Arc::clone(&queue.permits).try_acquire_owned() {
+            Ok(permit) => Some(permit),
+            Err(_) => self
+                .executor
+                .timeout(waited, Arc::clone(&queue.permits).acquire_owned())
+                .await
+                .and_then(Result::ok),
         };
-        let asked = self.leader.ask(&LeaderRequest::Propose(proposal), deadline).await;
-        drop(permit);
-        match asked {
-            Ok(LeaderAnswer::Outcome(Outcome::Reply(reply))) => Ok(reply),
-            Ok(LeaderAnswer::Outcome(Outcome::Rejected(rejected))) => Err(rejected.into()),
-            Ok(LeaderAnswer::Outcome(Outcome::AlreadyApplied)) => Err(ConsensusError::ReplyLost),
-            Ok(other) => Err(ConsensusError::Stopped(format!("unexpected answer to a proposal: {other:?}"))),
-            Err(error) => Err(error),
-        }
+        let (reply, answer) = oneshot::channel();
+        // After a shutdown, this drops `reply`.
+        drop(queue.requests.send(request(
+            permit.ok_or(ConsensusError::NoLeader { waited })?,
+            deadline,
+            reply,
+        )));
+        answer.await.unwrap_or_else(|_| Err(ConsensusError::stopped(SHUT_DOWN)))
     }
+}
 
-    async fn query(&self, query: &[u8]) -> Result<Bytes, ConsensusError> {
-        let start = Instant::now();
-        let deadline = start + self.config.request_timeout;
-        let index = self.reads.get(deadline).await?;
-        let left = deadline.saturating_duration_since(Instant::now());
-        let wait = self.raft.wait(Some(left));
-        if let Err(error) = wait.applied_index_at_least(Some(index), "read index").await {
-            let last = format!("this node has not yet applied entry {index}: {error}");
-            return Err(ConsensusError::NoQuorum { waited: start.elapsed(), last });
-        }
-        let answer = self.machine.query(query).map_err(|e| ConsensusError::Stopped(e.to_string()))?;
-        Ok(answer?)
+/// Requests for a task. A request holds its permit until it is answered.
+struct Queue<T> {
+    requests: mpsc::UnboundedSender<T>,
+    permits: Arc<Semaphore>,
+}
+
+impl<T> Queue<T> {
+    fn new(limit: usize) -> (Self, mpsc::UnboundedReceiver<T>) {
+        let (requests, receiver) = mpsc::unbounded_channel();
+        (Self { requests, permits: Arc::new(Semaphore::new(limit)) }, receiver)
     }
 }

@@ -15,9 +15,6 @@ use crate::types::TypeConfig;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, RaftMachine>;
 
-/// Reason in errors after a shutdown.
-pub(crate) const SHUT_DOWN: &str = "it was shut down";
-
 /// Awaits a call into the core.
 pub(crate) async fn catch_core_panic<T, E>(call: impl Future<Output = Result<T, E>>) -> Result<T, E>
 where

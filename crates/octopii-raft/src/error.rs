@@ -13,6 +13,14 @@ use crate::state_machine::Rejected;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotError {
+    /// The store of a state machine on disk is damaged, or has lost content.
+    #[error("the store {} is damaged: {reason}", path.display())]
+    DamagedStore {
+        /// Directory of the store.
+        path: PathBuf,
+        /// Description of the damage.
+        reason: String,
+    },
     /// The content of the file is damaged.
     #[error("the snapshot {} is damaged: {what}", path.display())]
     Damaged {
@@ -70,6 +78,14 @@ pub enum StartError {
     /// The log cannot be read, or it does not match the snapshot.
     #[error("cannot use the consensus log: {0}")]
     Log(#[from] io::Error),
+    /// The store of a state machine on disk cannot be opened.
+    #[error("cannot open the store {}: {source}", path.display())]
+    Store {
+        /// Directory of the store.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
     /// Another [`Consensus`](crate::Consensus) uses this endpoint.
     #[error("another consensus instance uses this endpoint")]
     EndpointInUse,
@@ -135,6 +151,9 @@ pub enum ConsensusError {
         "the command was applied, but its reply cannot be decoded ({0}): run the same version on every node"
     )]
     UnknownReply(String),
+    /// This node cannot read its state from the disk. Other nodes can answer.
+    #[error("{0}")]
+    Unreadable(String),
     /// Consensus on this node has stopped. A command may have been proposed before.
     #[error("consensus on this node has stopped: {0}")]
     Stopped(String),
@@ -225,4 +244,13 @@ pub enum BootstrapError {
     /// Consensus on this node has stopped.
     #[error("consensus on this node has stopped: {0}")]
     Stopped(String),
+}
+
+/// Reason in errors after a shutdown.
+pub(crate) const SHUT_DOWN: &str = "it was shut down";
+
+impl ConsensusError {
+    pub(crate) fn stopped(reason: impl fmt::Display) -> Self {
+        Self::Stopped(reason.to_string())
+    }
 }

@@ -2,8 +2,8 @@
 //! Octopii's transport.
 //!
 //! [`Consensus`] runs one member of a group. [`Consensus::propose`] changes the replicated [`StateMachine`],
-//! and [`Consensus::query`] reads it linearizably. Both work on every node. [`KvStore`] is a ready-made state
-//! machine.
+//! and [`Consensus::query`] reads it linearizably. Both work on every node. A [`DiskStateMachine`] keeps its
+//! state on disk instead of in memory. [`KvStore`] is a ready-made one.
 //!
 //! Guarantees:
 //!
@@ -18,10 +18,12 @@
 //! The consensus algorithm is that of the `openraft` crate. No type of `openraft` appears in this API, on
 //! disk or on the wire.
 
+mod background;
 mod bootstrap;
 mod config;
 mod consensus;
 mod core;
+mod disk;
 mod error;
 mod kv;
 mod log;
@@ -32,21 +34,32 @@ mod proposal;
 mod recovery;
 mod removal;
 mod request;
-mod round_trip;
+mod restore;
 mod service;
 mod session;
 mod snapshot;
 mod state_machine;
 mod status;
 mod storage;
+mod store;
+pub mod testing;
 mod types;
 mod wire;
 
 pub use config::RaftConfig;
 pub use consensus::{Consensus, ConsensusOptions};
+pub use disk::machine::{AnyStateMachine, DiskStateMachine, MachineError};
+pub use disk::state::{StateView, StateWriter};
 pub use error::{BootstrapError, ConsensusError, SnapshotError, StartError, UnreachableMember};
-pub use kv::{KvCommand, KvDecodeError, KvQuery, KvResponse, KvStore};
+pub use kv::machine::KvStore;
+pub use kv::message::{
+    Condition, KeyRange, KvChange, KvCommand, KvDecodeError, KvEntry, KvEvent, KvQuery, KvReply, KvResponse,
+    KvTransaction, Operation,
+};
 pub use log::incarnation::{ensure_incarnation, incarnation};
 pub use proposal::{OpenProposal, Proposer};
+pub use restore::{Survivor, adopt_backup, stage_backup};
+pub use snapshot::stream::BackupVerifier;
 pub use state_machine::{Rejected, SnapshotSource, StateMachine};
 pub use status::{MemberStatus, PeerProgress, Role, Status};
+pub use store::Entries;

@@ -5,4 +5,5 @@ mod durability;
 pub(crate) mod entry;
 mod entry_cache;
 pub(crate) mod incarnation;
+pub(crate) mod new_cluster;
 pub(crate) mod store;

@@ -2,4 +2,7 @@
 
 pub(crate) mod adapter;
 mod exchange;
+pub(crate) mod growth;
+mod replicated;
+mod snapshots;
 pub(crate) mod state;

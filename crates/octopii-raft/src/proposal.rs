@@ -21,12 +21,6 @@ pub(crate) struct ProposalId {
     pub(crate) settled: u64,
 }
 
-impl fmt::Display for ProposalId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "proposal {:08x}/{}", self.client as u32, self.sequence)
-    }
-}
-
 /// A command in the log: the application's bytes, with an id that identifies retries.
 ///
 /// The encoding is the client (16 bytes), the sequence number (8), `settled` (8) and the application's bytes.
@@ -60,21 +54,80 @@ impl Command {
     }
 }
 
-impl fmt::Display for Command {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({} bytes)", self.id, self.payload.len())
+/// Encodes commands, each after its length (4 bytes).
+pub(crate) fn encode_batch(commands: &[Command], out: &mut BytesMut) {
+    out.reserve(commands.iter().map(|command| 4 + command.encoded_len()).sum());
+    for command in commands {
+        out.put_u32_le(command.encoded_len() as u32);
+        command.encode_to(out);
     }
 }
 
-/// Result of applying an entry.
+pub(crate) fn decode_batch(mut bytes: Bytes) -> io::Result<Arc<[Command]>> {
+    std::iter::from_fn(|| (!bytes.is_empty()).then(|| Command::decode(take_part(&mut bytes)?))).collect()
+}
+
+/// Removes a length (4 bytes) and this number of bytes from the start of `bytes`.
+pub(crate) fn take_part(bytes: &mut Bytes) -> io::Result<Bytes> {
+    let len = bytes.try_get_u32_le()? as usize;
+    if len > bytes.len() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(bytes.split_to(len)) }
+}
+
+/// Content of a log entry for the state machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Commands {
+    /// Each applied command gets the next revision.
+    Batch(Arc<[Command]>),
+    /// A command of a version without revisions. It gets none, because the members have replaced different
+    /// numbers of these commands by snapshots.
+    Legacy(Command),
+    /// Skips the revisions that a lost part of the log may have used.
+    SkipRevisions,
+}
+
+impl Commands {
+    pub(crate) fn as_slice(&self) -> &[Command] {
+        match self {
+            Self::Batch(commands) => commands,
+            Self::Legacy(command) => std::slice::from_ref(command),
+            Self::SkipRevisions => &[],
+        }
+    }
+}
+
+impl fmt::Display for Commands {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} commands", self.as_slice().len())
+    }
+}
+
+/// Result of applying a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// The entry contained no command.
-    NoCommand,
     Reply(Bytes),
     Rejected(Rejected),
     /// The command was applied before, and its reply is no longer stored. It was not applied again.
     AlreadyApplied,
+}
+
+impl Outcome {
+    /// Returns the kind and the content, for snapshots and messages.
+    pub(crate) fn parts(&self) -> (u8, &[u8]) {
+        match self {
+            Self::Reply(reply) => (1, reply),
+            Self::Rejected(rejected) => (2, rejected.reason().as_bytes()),
+            Self::AlreadyApplied => (3, &[]),
+        }
+    }
+
+    pub(crate) fn from_parts(kind: u8, content: Bytes) -> io::Result<Self> {
+        match kind {
+            1 => Ok(Self::Reply(content)),
+            2 => Ok(Self::Rejected(Rejected::new(String::from_utf8_lossy(&content)))),
+            3 => Ok(Self::AlreadyApplied),
+            _ => Err(io::Error::new(io::ErrorKind::InvalidData, "unknown kind of outcome")),
+        }
+    }
 }
 
 /// Numbers the proposals of one client, so that the replicated state machine recognizes copies.

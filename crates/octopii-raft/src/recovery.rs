@@ -1,4 +1,4 @@
-//! Replaces a damaged snapshot at start by the snapshot of another member.
+//! Replaces a damaged snapshot or store at start by the snapshot of another member.
 //!
 //! The log and the vote of this node are intact, so the node keeps its id. It lacks the entries that its log
 //! has purged. These entries are committed, so the state of every member that has applied them contains them.
@@ -41,16 +41,15 @@ pub(crate) struct SnapshotRecovery {
 }
 
 impl SnapshotRecovery {
-    /// Asks the members that the snapshot `damaged` lists, until one of them has sent a replacement. Returns
-    /// the reason if none has within `bootstrap_timeout`.
+    /// Asks the members that `damaged` lists, until one of them has sent a replacement. `damaged` is a snapshot,
+    /// or the record of a checkpoint. Returns the reason if none has within `bootstrap_timeout`.
     pub(crate) async fn replace(&self, damaged: &Path) -> Result<(), String> {
         let executor = self.endpoint.executor();
-        let last = position(damaged).ok_or("its name contains no log position")?;
-        let members = {
-            let (vfs, path) = (Arc::clone(&self.vfs), damaged.to_owned());
-            executor.blocking(move || file::read_members(&*vfs, &path)).await
-        };
-        let mut members = members.map_err(|e| format!("its list of members cannot be read: {e}"))?;
+        let (vfs, path) = (Arc::clone(&self.vfs), damaged.to_owned());
+        let meta = executor.blocking(move || file::read_unverified(&*vfs, &path)).await;
+        let meta = meta.map_err(|e| format!("its list of members cannot be read: {e}"))?;
+        let last = position(damaged).or(meta.last.map(Into::into)).ok_or("its log position is unknown")?;
+        let mut members = meta.membership.nodes;
         members.remove(&self.endpoint.node_id());
         if members.is_empty() {
             return Err("the cluster has no other member".to_owned());

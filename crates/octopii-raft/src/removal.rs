@@ -36,6 +36,11 @@ impl Removal {
         self.removed.send_if_modified(std::mem::take);
     }
 
+    /// Returns the time of the latest request from a leader.
+    pub(crate) fn last_leader_request(&self) -> Option<Instant> {
+        *self.last_leader_request.borrow()
+    }
+
     /// Returns whether this node has detected its removal.
     pub(crate) fn is_removed(&self) -> bool {
         *self.removed.borrow()
@@ -48,8 +53,9 @@ impl Removal {
     }
 
     /// Runs [`check`](Self::check) repeatedly. Never returns.
-    pub(crate) async fn watch(&self) {
+    pub(crate) async fn watch(self: Arc<Self>) {
         loop {
+            self.local.wait_while(|| self.local.raft.is_leader()).await;
             self.check().await;
             tokio::time::sleep(self.leader_timeout()).await;
         }

@@ -2,4 +2,5 @@
 
 pub(crate) mod leader_client;
 pub(crate) mod leader_operations;
-pub(crate) mod read_index;
+pub(crate) mod proposals;
+pub(crate) mod queries;

@@ -180,18 +180,17 @@ impl Service {
                 "the snapshot has not arrived: send its file first".to_owned(),
             ));
         };
-        let data = SnapshotData { path };
-        if let Err(error) = self.machine.check_incoming(&meta, &data).await {
-            self.machine.discard(data).await;
+        if let Err(error) = self.machine.check_incoming(&meta, &path).await {
+            self.machine.discard(path).await;
             tracing::warn!(from = context.peer.node_id, "refused a received snapshot: {error}");
             return Err(Status::new(Code::Unavailable, format!("{error}: send another snapshot")));
         }
-        let snapshot = Snapshot { meta, snapshot: data.clone() };
+        let snapshot = Snapshot { meta, snapshot: SnapshotData::File(path.clone()) };
         // Returns when the snapshot has its final name durably and the state machine has restored it.
         let installed = catch_core_panic(self.local.raft.install_full_snapshot(vote.into(), snapshot)).await;
         // The file remains if the core did not need the snapshot: this node may have caught up, or follow
         // another leader.
-        self.machine.discard(data).await;
+        self.machine.discard(path).await;
         let installed = installed.map_err(fatal)?;
         Ok(installed.vote.into())
     }
@@ -210,16 +209,16 @@ impl Service {
         let unavailable = |reason: String| Status::new(Code::Unavailable, reason);
         let taken = self.machine.snapshot_with(request.body.last).await;
         let (meta, snapshot) = taken.map_err(|e| unavailable(e.to_string()))?;
-        let sending = self.network.send_file(from, context.remote_addr, snapshot.path);
+        let sending = self.network.send_snapshot(from, context.remote_addr, snapshot);
         let digest = sending.await.map_err(|e| unavailable(e.to_string()))?;
         Ok(message::SnapshotReply { meta: (&meta).into(), digest })
     }
 
     async fn propose(&self, context: Context, request: Bytes) -> Response<Bytes> {
-        let (header, command) = message::decode_propose(request).map_err(malformed)?;
+        let (header, commands) = message::decode_propose(request).map_err(malformed)?;
         self.local.check(&context, header)?;
-        let proposed = match self.operations.propose(command).await {
-            Attempt::Done(outcome) => Proposed::Applied(outcome),
+        let proposed = match self.operations.propose(commands).await {
+            Attempt::Done(outcomes) => Proposed::Applied(outcomes),
             Attempt::NotLeader => Proposed::NotLeader,
             Attempt::Refused(reason) | Attempt::Failed(reason) => Proposed::Failed(reason),
             Attempt::Stopped(reason) => return Err(Status::new(Code::Unavailable, reason)),

@@ -6,13 +6,12 @@
 use std::io;
 use std::io::{Read, Write};
 
-use bytes::Bytes;
 use imbl::OrdMap;
 
 use crate::proposal::{Outcome, ProposalId};
-use crate::state_machine::Rejected;
+use crate::wire::{read_array, read_bytes};
 
-/// Maximum number of stored clients. The client with the oldest last command, by log index, is dropped first.
+/// Maximum number of stored clients. The client with the oldest last command is dropped first.
 ///
 /// A client retries a proposal only until its deadline. Therefore a command can be applied twice only if this
 /// many *other* clients propose within that time.
@@ -24,13 +23,13 @@ pub(crate) const MAX_CLIENTS: usize = 4096;
 ///
 /// Every member must drop the same replies at the same log position. Therefore the decision depends only on
 /// values that a snapshot contains.
-const MAX_REPLY_BYTES: usize = 64 << 20;
+pub(crate) const MAX_REPLY_BYTES: usize = 64 << 20;
 
 /// Recent outcomes of all clients. Cloning takes constant time, and the clone is a snapshot.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Sessions {
     clients: OrdMap<u128, Session>,
-    /// Clients by the log index of their last command. No two clients share an index.
+    /// Clients in the order of their last commands.
     clients_by_use: OrdMap<u64, u128>,
     /// Size of the replies in `clients`, in bytes.
     reply_bytes: usize,
@@ -47,11 +46,11 @@ impl Sessions {
     /// Starts a command. Returns the outcome if the command was applied before. Returns `None` if it must be
     /// applied now; call [`finish`] afterwards.
     ///
-    /// `index` is the log index of the command. Must be called for every command, in log order.
+    /// Must be called for every command, in log order.
     ///
     /// [`finish`]: Sessions::finish
-    pub(crate) fn begin(&mut self, id: ProposalId, index: u64) -> Option<Outcome> {
-        self.mark_used(id.client, index);
+    pub(crate) fn begin(&mut self, id: ProposalId) -> Option<Outcome> {
+        self.mark_used(id.client);
         let session = self.clients.get_mut(&id.client)?;
         session.settled = session.settled.max(id.settled);
         while let Some(&(sequence, _)) = session.outcomes.get_min()
@@ -92,7 +91,11 @@ impl Sessions {
         }
     }
 
-    fn mark_used(&mut self, client: u128, index: u64) {
+    fn mark_used(&mut self, client: u128) {
+        let index = match self.clients_by_use.get_max() {
+            Some((_, latest)) if *latest == client => return,
+            latest => latest.map_or(0, |(index, _)| index + 1),
+        };
         match self.clients.get_mut(&client) {
             Some(session) => {
                 self.clients_by_use.remove(&session.last_used);
@@ -122,12 +125,7 @@ impl Sessions {
             out.write_all(&session.settled.to_le_bytes())?;
             out.write_all(&(session.outcomes.len() as u64).to_le_bytes())?;
             for (sequence, outcome) in &session.outcomes {
-                let (kind, bytes): (u8, &[u8]) = match outcome {
-                    Outcome::NoCommand => (NOTHING, &[]),
-                    Outcome::Reply(bytes) => (REPLY, bytes),
-                    Outcome::Rejected(rejected) => (REJECTED, rejected.reason().as_bytes()),
-                    Outcome::AlreadyApplied => (SETTLED, &[]),
-                };
+                let (kind, bytes) = outcome.parts();
                 out.write_all(&sequence.to_le_bytes())?;
                 out.write_all(&[kind])?;
                 out.write_all(&(bytes.len() as u64).to_le_bytes())?;
@@ -138,30 +136,17 @@ impl Sessions {
     }
 
     /// Reads the output of [`write_to`](Sessions::write_to).
-    pub(crate) fn read_from(mut from: &mut dyn Read) -> io::Result<Self> {
+    pub(crate) fn read_from(from: &mut dyn Read) -> io::Result<Self> {
         let mut sessions = Self::default();
-        for _ in 0..u64::from_le_bytes(array(from)?) {
-            let client = u128::from_le_bytes(array(from)?);
-            let last_used = u64::from_le_bytes(array(from)?);
-            let settled = u64::from_le_bytes(array(from)?);
+        for _ in 0..u64::from_le_bytes(read_array(from)?) {
+            let client = u128::from_le_bytes(read_array(from)?);
+            let last_used = u64::from_le_bytes(read_array(from)?);
+            let settled = u64::from_le_bytes(read_array(from)?);
             let mut outcomes = OrdMap::new();
-            for _ in 0..u64::from_le_bytes(array(from)?) {
-                let sequence = u64::from_le_bytes(array(from)?);
-                let [kind] = array(from)?;
-                let len = u64::from_le_bytes(array(from)?);
-                let mut bytes = Vec::new();
-                // `take` grows the buffer only with bytes that arrive, so a false length cannot exhaust the
-                // memory.
-                if (&mut from).take(len).read_to_end(&mut bytes)? as u64 != len {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
-                }
-                let outcome = match kind {
-                    NOTHING => Outcome::NoCommand,
-                    REPLY => Outcome::Reply(Bytes::from(bytes)),
-                    REJECTED => Outcome::Rejected(Rejected::new(String::from_utf8_lossy(&bytes))),
-                    SETTLED => Outcome::AlreadyApplied,
-                    _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "unknown kind of outcome")),
-                };
+            for _ in 0..u64::from_le_bytes(read_array(from)?) {
+                let sequence = u64::from_le_bytes(read_array(from)?);
+                let [kind] = read_array(from)?;
+                let outcome = Outcome::from_parts(kind, read_bytes(from)?)?;
                 sessions.reply_bytes += size(&outcome);
                 outcomes.insert(sequence, outcome);
             }
@@ -174,27 +159,15 @@ impl Sessions {
 
 /// Returns the size of the application's bytes in an outcome.
 fn size(outcome: &Outcome) -> usize {
-    match outcome {
-        Outcome::Reply(reply) => reply.len(),
-        Outcome::Rejected(rejected) => rejected.reason().len(),
-        Outcome::NoCommand | Outcome::AlreadyApplied => 0,
-    }
-}
-
-const NOTHING: u8 = 0;
-const REPLY: u8 = 1;
-const REJECTED: u8 = 2;
-const SETTLED: u8 = 3;
-
-fn array<const N: usize>(from: &mut dyn Read) -> io::Result<[u8; N]> {
-    let mut out = [0; N];
-    from.read_exact(&mut out)?;
-    Ok(out)
+    outcome.parts().1.len()
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
+    use crate::state_machine::Rejected;
 
     fn id(client: u128, sequence: u64, settled: u64) -> ProposalId {
         ProposalId { client, sequence, settled }
@@ -207,21 +180,21 @@ mod tests {
     #[test]
     fn copies_return_the_first_outcome_in_any_order() {
         let mut sessions = Sessions::default();
-        assert_eq!(sessions.begin(id(1, 5, 4), 10), None);
+        assert_eq!(sessions.begin(id(1, 5, 4)), None);
         sessions.finish(id(1, 5, 4), reply("five"));
-        assert_eq!(sessions.begin(id(1, 4, 4), 11), None, "smaller numbers can arrive later");
+        assert_eq!(sessions.begin(id(1, 4, 4)), None, "smaller numbers can arrive later");
         sessions.finish(id(1, 4, 4), reply("four"));
-        assert_eq!(sessions.begin(id(1, 5, 4), 12), Some(reply("five")));
-        assert_eq!(sessions.begin(id(2, 5, 4), 13), None, "each client has its own numbers");
+        assert_eq!(sessions.begin(id(1, 5, 4)), Some(reply("five")));
+        assert_eq!(sessions.begin(id(2, 5, 4)), None, "each client has its own numbers");
     }
 
     #[test]
     fn settled_proposals_are_dropped_and_never_applied_again() {
         let mut sessions = Sessions::default();
-        assert_eq!(sessions.begin(id(1, 0, 0), 1), None);
+        assert_eq!(sessions.begin(id(1, 0, 0)), None);
         sessions.finish(id(1, 0, 0), reply("zero"));
-        assert_eq!(sessions.begin(id(1, 1, 1), 2), None);
-        assert_eq!(sessions.begin(id(1, 0, 0), 3), Some(Outcome::AlreadyApplied));
+        assert_eq!(sessions.begin(id(1, 1, 1)), None);
+        assert_eq!(sessions.begin(id(1, 0, 0)), Some(Outcome::AlreadyApplied));
         assert!(sessions.clients[&1].outcomes.is_empty());
     }
 
@@ -229,10 +202,10 @@ mod tests {
     fn least_recent_client_is_dropped_first() {
         let mut sessions = Sessions::default();
         for client in 0..MAX_CLIENTS as u128 {
-            sessions.begin(id(client, 0, 0), client as u64);
+            sessions.begin(id(client, 0, 0));
         }
-        sessions.begin(id(0, 1, 0), 1 << 40);
-        sessions.begin(id(1 << 64, 0, 0), 1 << 41);
+        sessions.begin(id(0, 1, 0));
+        sessions.begin(id(1 << 64, 0, 0));
         assert_eq!(sessions.clients.len(), MAX_CLIENTS);
         assert_eq!(sessions.clients_by_use.len(), MAX_CLIENTS);
         assert!(sessions.clients.contains_key(&0) && !sessions.clients.contains_key(&1));
@@ -244,12 +217,12 @@ mod tests {
         let mut sessions = Sessions::default();
         let large = Bytes::from(vec![7; 1 << 20]);
         for client in 0..200 {
-            assert_eq!(sessions.begin(id(client, 0, 0), client as u64), None);
+            assert_eq!(sessions.begin(id(client, 0, 0)), None);
             sessions.finish(id(client, 0, 0), Outcome::Reply(large.clone()));
             assert!(sessions.reply_bytes <= MAX_REPLY_BYTES, "{}", sessions.reply_bytes);
         }
-        assert_eq!(sessions.begin(id(0, 0, 0), 1000), Some(Outcome::AlreadyApplied));
-        assert_eq!(sessions.begin(id(199, 0, 0), 1001), Some(Outcome::Reply(large)));
+        assert_eq!(sessions.begin(id(0, 0, 0)), Some(Outcome::AlreadyApplied));
+        assert_eq!(sessions.begin(id(199, 0, 0)), Some(Outcome::Reply(large)));
         let kept: usize =
             sessions.clients.values().flat_map(|session| session.outcomes.values()).map(size).sum();
         assert_eq!(sessions.reply_bytes, kept);
@@ -261,12 +234,12 @@ mod tests {
         let mut sessions = Sessions::default();
         let large = Bytes::from(vec![7; 1 << 20]);
         for sequence in 1..200 {
-            assert_eq!(sessions.begin(id(1, sequence, 0), sequence), None);
+            assert_eq!(sessions.begin(id(1, sequence, 0)), None);
             sessions.finish(id(1, sequence, 0), Outcome::Reply(large.clone()));
             assert!(sessions.reply_bytes <= MAX_REPLY_BYTES, "{}", sessions.reply_bytes);
         }
-        assert_eq!(sessions.begin(id(1, 1, 0), 1000), Some(Outcome::AlreadyApplied));
-        assert_eq!(sessions.begin(id(1, 199, 0), 1001), Some(Outcome::Reply(large)));
+        assert_eq!(sessions.begin(id(1, 1, 0)), Some(Outcome::AlreadyApplied));
+        assert_eq!(sessions.begin(id(1, 199, 0)), Some(Outcome::Reply(large)));
     }
 
     /// Otherwise a copy of a command would have another answer after a change of the leader.
@@ -283,7 +256,7 @@ mod tests {
                 second = Sessions::read_from(&mut written(&first).as_slice()).unwrap();
             }
             for sessions in [&mut first, &mut second] {
-                sessions.begin(id(client, 0, 0), client as u64);
+                sessions.begin(id(client, 0, 0));
                 sessions.finish(id(client, 0, 0), Outcome::Reply(Bytes::from(vec![7; 1 << 20])));
             }
         }
@@ -293,23 +266,19 @@ mod tests {
     #[test]
     fn sessions_survive_a_snapshot() {
         let mut sessions = Sessions::default();
-        for (sequence, outcome) in [
-            reply("done"),
-            Outcome::NoCommand,
-            Outcome::Rejected(Rejected::new("no")),
-            Outcome::AlreadyApplied,
-        ]
-        .into_iter()
-        .enumerate()
+        for (sequence, outcome) in
+            [reply("done"), reply(""), Outcome::Rejected(Rejected::new("no")), Outcome::AlreadyApplied]
+                .into_iter()
+                .enumerate()
         {
-            sessions.begin(id(7, sequence as u64, 0), sequence as u64);
+            sessions.begin(id(7, sequence as u64, 0));
             sessions.finish(id(7, sequence as u64, 0), outcome);
         }
         let mut bytes = Vec::new();
         sessions.write_to(&mut bytes).unwrap();
         let mut restored = Sessions::read_from(&mut bytes.as_slice()).unwrap();
-        assert_eq!(restored.begin(id(7, 0, 0), 9), Some(reply("done")));
-        assert_eq!(restored.begin(id(7, 2, 0), 10), Some(Outcome::Rejected(Rejected::new("no"))));
+        assert_eq!(restored.begin(id(7, 0, 0)), Some(reply("done")));
+        assert_eq!(restored.begin(id(7, 2, 0)), Some(Outcome::Rejected(Rejected::new("no"))));
         assert!(Sessions::read_from(&mut &bytes[..bytes.len() - 1]).is_err());
     }
 }

@@ -1,33 +1,127 @@
-//! Opens the durable state of a node: its log and its snapshots.
+//! Opens the durable state of a node: its log, its snapshots and its store.
 
 #[cfg(test)]
 mod conformance;
 
-use std::path::Path;
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use octopii_transport::Executor;
 use octopii_vfs::Vfs;
 use octopii_wal::WriteAheadLog;
 
-use crate::error::StartError;
+use crate::disk::machine::DiskStateMachine;
+use crate::error::{SnapshotError, StartError};
 use crate::log::store::LogStore;
-use crate::snapshot::store::SnapshotStore;
+use crate::machine::state::OpenMachine;
+use crate::snapshot::checkpoint::{Checkpoint, CheckpointStore, record_path};
+use crate::snapshot::file;
+use crate::snapshot::store::{SnapshotStore, read_meta};
+use crate::store::lsm::LsmStore;
+use crate::store::simulated::SimulatedStore;
+use crate::store::{Store, damaged};
+use crate::types::LogId;
 
-/// Opens the log and the snapshots, and makes them consistent after a power cut or damage on the disk.
-/// Blocks.
-pub(crate) fn open(
-    executor: Executor,
-    wal: WriteAheadLog,
-    vfs: Arc<dyn Vfs>,
-    state_dir: &Path,
-) -> Result<(LogStore, SnapshotStore), StartError> {
-    let log = LogStore::open(executor, wal)?;
-    let snapshots = SnapshotStore::open(vfs, state_dir, |after, last| log.holds(after, last))?;
-    if let Some(last) = snapshots.current().and_then(|(meta, _)| meta.last_log_id) {
-        log.finish_install(last)?;
+/// Location of the durable state.
+#[derive(Clone)]
+pub(crate) struct Storage {
+    pub(crate) executor: Executor,
+    pub(crate) wal: WriteAheadLog,
+    pub(crate) vfs: Arc<dyn Vfs>,
+    pub(crate) state_dir: PathBuf,
+    pub(crate) cache_bytes: u64,
+}
+
+impl Storage {
+    /// Opens the log, the snapshots and the store of a state machine on disk. Makes them consistent after a power
+    /// cut or damage on the disk. Blocks.
+    pub(crate) fn open(
+        &self,
+        on_disk: Option<Arc<dyn DiskStateMachine>>,
+    ) -> Result<(LogStore, SnapshotStore, Option<OpenMachine>), StartError> {
+        let log = LogStore::open(self.executor.clone(), self.wal.clone())?;
+        let snapshots = SnapshotStore::open(Arc::clone(&self.vfs), &self.state_dir, |after, last| {
+            log.holds(after, last)
+        })?;
+        let (mut last, mut opened) = (snapshots.current().and_then(|(meta, _)| meta.last_log_id), None);
+        if let Some(machine) = on_disk {
+            let (mut checkpoints, mut latest) = self.open_or_clear_store(&log, last)?;
+            // A file comes from an earlier version, from a backup, or from a member that repairs this store.
+            if let Some((_, path)) = snapshots.current() {
+                let imported = match last > latest.header.meta.last_log_id {
+                    true => checkpoints.import(&*machine, file::open(&*self.vfs, &path)?, || false),
+                    false => checkpoints.record(&latest.header).map(|()| latest),
+                };
+                latest = imported.map_err(|source| SnapshotError::Io { path, source })?;
+                snapshots.remove_current();
+            }
+            last = latest.header.meta.last_log_id;
+            opened = Some(OpenMachine::OnDisk(machine, checkpoints, Box::new(latest)));
+        }
+        if last < log.purged() {
+            return Err(StartError::InvalidState(format!(
+                "{} lacks the snapshot that the log continues: start the node with its own state machine, or replace it",
+                self.state_dir.display()
+            )));
+        }
+        if let Some(last) = last {
+            log.finish_install(last)?;
+        }
+        Ok((log, snapshots, opened))
     }
-    Ok((log, snapshots))
+
+    /// Opens the store. Clears a damaged one only if the log and the snapshot file that ends at `file` contain
+    /// all of its content.
+    fn open_or_clear_store(
+        &self,
+        log: &LogStore,
+        file: Option<LogId>,
+    ) -> Result<(CheckpointStore, Checkpoint), StartError> {
+        let path = self.state_dir.join("store");
+        let failed = |source| StartError::Store { path: path.clone(), source };
+        let recorded = match read_meta(&*self.vfs, &record_path(&self.state_dir)) {
+            Ok(meta) => meta.last_log_id,
+            Err(SnapshotError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => None,
+            Err(error @ SnapshotError::Damaged { .. }) => {
+                tracing::warn!("{error}; the next checkpoint replaces it");
+                None
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let open = || {
+            let store: Box<dyn Store> = match self.executor.is_simulated() {
+                true => Box::new(SimulatedStore::open(Arc::clone(&self.vfs), &path)?),
+                false => Box::new(LsmStore::open(&path, self.cache_bytes)?),
+            };
+            // After a killed process, the name of the store may not be durable yet.
+            self.vfs.sync_dir(&self.state_dir)?;
+            let checkpoints = CheckpointStore::new(store, Arc::clone(&self.vfs), &self.state_dir);
+            checkpoints.latest().map(|latest| (checkpoints, latest))
+        };
+        let needed = recorded.max(log.purged());
+        let damage = match open() {
+            Ok(opened) if opened.1.header.meta.last_log_id.max(file) >= needed => return Ok(opened),
+            Ok(_) => damaged("it has lost its latest checkpoint"),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => error,
+            Err(error) => return Err(failed(error)),
+        };
+        let damage = SnapshotError::DamagedStore { path: path.clone(), reason: damage.to_string() };
+        if let Some(needed) = needed
+            && file < Some(needed)
+            && !log.holds(file, needed)?
+        {
+            return Err(damage.into());
+        }
+        tracing::warn!("{damage}; building it again");
+        // fjall uses the real file system directly.
+        let removed = if self.executor.is_simulated() {
+            self.vfs.remove_file(&path)
+        } else {
+            std::fs::remove_dir_all(&path)
+        };
+        removed.and_then(|()| open()).map_err(failed)
+    }
 }
 
 #[cfg(test)]
@@ -43,7 +137,6 @@ mod tests {
 
     use super::*;
     use crate::error::SnapshotError;
-    use crate::kv::KvStore;
     use crate::machine::adapter::RaftMachine;
     use crate::types::{Entry, LeaderId, LogId, TypeConfig};
 
@@ -57,7 +150,14 @@ mod tests {
 
     fn open_in(dir: &TempDir) -> Result<(LogStore, SnapshotStore), StartError> {
         let wal = WriteAheadLog::open(dir.path().join("wal"), Options::default()).unwrap();
-        open(executor(), wal, Arc::new(RealVfs), &dir.path().join("state"))
+        let storage = Storage {
+            executor: executor(),
+            wal,
+            vfs: RealVfs::shared(),
+            state_dir: dir.path().join("state"),
+            cache_bytes: 0,
+        };
+        storage.open(None).map(|(log, snapshots, _)| (log, snapshots))
     }
 
     fn executor() -> Executor {
@@ -71,9 +171,10 @@ mod tests {
     }
 
     /// Takes a snapshot that ends with entry `last`.
-    async fn take_snapshot(machine: &mut RaftMachine, last: LogId) -> crate::snapshot::store::SnapshotData {
+    async fn take_snapshot(machine: &mut RaftMachine, last: LogId) -> PathBuf {
         machine.apply(futures_util::stream::iter([Ok((entry(last), None))])).await.unwrap();
-        machine.get_snapshot_builder().await.build_snapshot().await.unwrap().snapshot
+        machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+        machine.shared.store.current().unwrap().1
     }
 
     /// A follower that installs a snapshot truncates and purges its log. The snapshot can become durable
@@ -88,18 +189,18 @@ mod tests {
         ] {
             let (sender, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
             let (_, snapshots) = open_in(&sender).unwrap();
-            let mut leader = RaftMachine::new(executor(), snapshots, Box::new(KvStore::new()));
+            let mut leader = RaftMachine::for_tests(snapshots);
             take_snapshot(&mut leader, last).await;
             let sent = leader.get_current_snapshot().await.unwrap().unwrap();
 
             {
                 let (mut log, snapshots) = open_in(&dir).unwrap();
                 append(&mut log, term, log_before).await;
-                let mut follower = RaftMachine::new(executor(), snapshots, Box::new(KvStore::new()));
+                let mut follower = RaftMachine::for_tests(snapshots);
                 follower.install_snapshot(&sent.meta, sent.snapshot).await.unwrap();
             }
             let (mut log, snapshots) = open_in(&dir).unwrap();
-            let mut machine = RaftMachine::new(executor(), snapshots, Box::new(KvStore::new()));
+            let mut machine = RaftMachine::for_tests(snapshots);
             let started = StorageHelper::new(&mut log, &mut machine).with_id(1).get_initial_state().await;
             assert!(started.is_ok(), "{what}: {}", started.unwrap_err());
             assert_eq!(machine.applied_state().await.unwrap().0, Some(last), "{what}");
@@ -123,9 +224,9 @@ mod tests {
             let newest = {
                 let (mut log, snapshots) = open_in(&dir).unwrap();
                 append(&mut log, 1, 0..end + 1).await;
-                let mut machine = RaftMachine::new(executor(), snapshots, Box::new(KvStore::new()));
+                let mut machine = RaftMachine::for_tests(snapshots);
                 take_snapshot(&mut machine, id(1, 4)).await;
-                let newest = take_snapshot(&mut machine, id(1, 9)).await.path;
+                let newest = take_snapshot(&mut machine, id(1, 9)).await;
                 if let Some(purged) = purged {
                     log.purge(id(1, purged)).await.unwrap();
                 }

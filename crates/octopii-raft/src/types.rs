@@ -3,12 +3,12 @@
 use openraft::type_config::alias;
 
 use crate::member::Member;
-use crate::proposal::{Command, Outcome};
+use crate::proposal::{Commands, Outcome};
 
 openraft::declare_raft_types!(
     pub(crate) TypeConfig:
-        D = Command,
-        R = Outcome,
+        D = Commands,
+        R = Vec<Outcome>,
         Node = Member,
 );
 
@@ -19,3 +19,5 @@ pub(crate) type LeaderId = alias::LeaderIdOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, Member>;
 pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+pub(crate) type ServerMetrics =
+    alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;

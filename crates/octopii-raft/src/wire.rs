@@ -2,8 +2,9 @@
 //! types, so that a release of openraft cannot change these bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::io::{self, Read};
 
+use bytes::Bytes;
 use octopii_rpc::{Bincode, Codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -17,6 +18,23 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     Bincode::decode(bytes).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
+}
+
+pub(crate) fn read_array<const N: usize>(from: &mut dyn Read) -> io::Result<[u8; N]> {
+    let mut out = [0; N];
+    from.read_exact(&mut out)?;
+    Ok(out)
+}
+
+/// Reads a length (8 bytes) and this number of bytes.
+pub(crate) fn read_bytes(from: &mut dyn Read) -> io::Result<Bytes> {
+    let len = u64::from_le_bytes(read_array(from)?);
+    // Beyond this capacity, the buffer grows only with bytes that arrive. A false length cannot exhaust the memory.
+    let mut bytes = Vec::with_capacity(len.min(64 << 10) as usize);
+    if from.take(len).read_to_end(&mut bytes)? as u64 != len {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(bytes.into())
 }
 
 /// A leader, identified by its term and its node id.

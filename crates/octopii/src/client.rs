@@ -8,9 +8,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_raft::Proposer;
+use futures_util::StreamExt;
+use octopii_raft::{KeyRange, KvReply, Proposer};
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Status, StreamKind};
-use octopii_transport::{Address, BindError, Endpoint, EndpointOptions, Identity, JoinToken, NodeId};
+use octopii_transport::{
+    Address, BindError, Endpoint, EndpointOptions, Executor, Identity, JoinToken, NodeId,
+};
 
 use self::failover::RetryRule;
 use crate::OctopiiRuntime;
@@ -19,9 +22,13 @@ use crate::issuing::{
 };
 use crate::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, RevokedSummary};
 use crate::rotation::ROTATE;
+use crate::service::streams::{LongRead, Part, WATCH};
 use crate::service::{
-    MEMBER, MembershipChange, NodeStatus, PROPOSE, PROPOSE_NUMBERED, QUERY, STATUS, connect_to_member,
+    ECHO, MEMBER, MembershipChange, NodeStatus, PROPOSE, PROPOSE_NUMBERED, QUERY, STATUS, connect_to_member,
 };
+
+/// Time limit for all parts of a list or a backup.
+const LONG_READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Client of a cluster, with a certificate from the cluster's authority. Cloning is cheap.
 ///
@@ -119,19 +126,19 @@ impl Client {
 
     /// Creates a join token on the first node that issues certificates. Requires the role `operator`.
     pub async fn create_token(&self, request: &TokenRequest) -> Result<JoinToken, Status> {
-        let text: String = self.administer(CREATE_TOKEN, request, RetryRule::OnlyIfNotExecuted).await?;
+        let text: String = self.ask_typed(CREATE_TOKEN, request, RetryRule::OnlyIfNotExecuted).await?;
         text.parse().map_err(|e: octopii_transport::TokenError| Status::new(Code::DataLoss, e.to_string()))
     }
 
     /// Returns the join tokens of the first node that issues certificates.
     pub async fn tokens(&self) -> Result<Vec<TokenSummary>, Status> {
-        self.administer(LIST_TOKENS, &(), RetryRule::ReadOnly).await
+        self.ask_typed(LIST_TOKENS, &(), RetryRule::ReadOnly).await
     }
 
     /// Revokes a join token by its short name. Returns whether the token existed. Requires the role
     /// `operator`.
     pub async fn revoke_token(&self, id: &str) -> Result<bool, Status> {
-        self.administer(REVOKE_TOKEN, &id, RetryRule::Idempotent).await
+        self.ask_typed(REVOKE_TOKEN, &id, RetryRule::Idempotent).await
     }
 
     /// Revokes a node or a certificate. On return, the revocation is durable and in force on the node that
@@ -142,17 +149,17 @@ impl Client {
     /// [`Code::Unavailable`] means that this call has revoked nothing. [`Code::Unknown`] and
     /// [`Code::DeadlineExceeded`] mean that the revocation may have been made. It is safe to repeat the call.
     pub async fn revoke(&self, request: &RevokeRequest) -> Result<(), Status> {
-        self.administer(REVOKE, request, RetryRule::Idempotent).await
+        self.ask_typed(REVOKE, request, RetryRule::Idempotent).await
     }
 
     /// Returns the revocations in force on the first node that answers.
     pub async fn revoked(&self) -> Result<Vec<RevokedSummary>, Status> {
-        self.administer(LIST_REVOKED, &(), RetryRule::ReadOnly).await
+        self.ask_typed(LIST_REVOKED, &(), RetryRule::ReadOnly).await
     }
 
     /// Returns the certificates that the first issuing node has issued: those of `node`, or all of them.
     pub async fn issued(&self, node: Option<NodeId>) -> Result<IssuedList, Status> {
-        self.administer(LIST_ISSUED, &node, RetryRule::ReadOnly).await
+        self.ask_typed(LIST_ISSUED, &node, RetryRule::ReadOnly).await
     }
 
     /// Replaces the key and certificate of one node. The node requests the certificate from `issuer`. `None`
@@ -182,12 +189,51 @@ impl Client {
         self.endpoint.close(Duration::ZERO).await;
     }
 
-    async fn administer<Req, Resp>(
+    pub(crate) fn executor(&self) -> &Executor {
+        self.endpoint.executor()
+    }
+
+    pub(crate) async fn watch_keys(&self, keys: &KeyRange, from: u64) -> Result<KvReply, Status> {
+        self.ask_typed(WATCH, &(keys, from), RetryRule::ReadOnly).await
+    }
+
+    /// Starts a list or a backup on the first node that can serve it.
+    pub(crate) async fn long_read(
         &self,
         method: &str,
-        request: &Req,
-        rule: RetryRule,
-    ) -> Result<Resp, Status>
+        request: &(impl serde::Serialize + Sync),
+    ) -> Result<LongRead, Status> {
+        // This moves a running member to the front.
+        self.ask(ECHO, Bytes::new(), RetryRule::ReadOnly).await?;
+        let malformed = || Status::new(Code::DataLoss, "the node has sent its responses in a wrong order");
+        let mut first_error = None;
+        for node in self.in_order() {
+            let opening = async {
+                let addr = connect_to_member(&self.endpoint, &node).await?.remote_addr();
+                let mut parts = self.rpc.server_stream(addr, method, request, LONG_READ_TIMEOUT).await?;
+                let Some(Part::Revision(revision)) = parts.next().await.transpose()? else {
+                    return Err(malformed());
+                };
+                let content = move |part| match part? {
+                    Part::Content(content) => Ok(Bytes::from(content)),
+                    Part::Revision(_) => Err(malformed()),
+                };
+                Ok((revision, parts.map(content).boxed()))
+            };
+            match self
+                .executor()
+                .timeout(self.timeout, opening)
+                .await
+                .unwrap_or_else(|| Err(no_answer(&node)))
+            {
+                Err(status) if status.code == Code::Unavailable => first_error = first_error.or(Some(status)),
+                opened => return opened,
+            }
+        }
+        Err(first_error.expect("a node has answered, so there is one"))
+    }
+
+    async fn ask_typed<Req, Resp>(&self, method: &str, request: &Req, rule: RetryRule) -> Result<Resp, Status>
     where
         Req: serde::Serialize,
         Resp: serde::de::DeserializeOwned,

@@ -164,8 +164,9 @@ impl Config {
     /// - `[limits]`: the fields of [`Limits`], as numbers, sizes in bytes or durations.
     /// - `[external_identity]`: `certificate`, `key` and `roots` (paths of PEM files), `cluster` (its name),
     ///   `names` (patterns, see [`NameRules`]) and `role` (for names without a role).
-    /// - `[raft]`: `heartbeat_interval`, `election_timeout_min`, `election_timeout_max`, `request_timeout`
-    ///   and `snapshot_every`.
+    /// - `[raft]`: `heartbeat_interval`, `election_timeout_min`, `election_timeout_max`, `request_timeout`,
+    ///   `snapshot_every`, `snapshot_rate`, `keep_bytes`, `catch_up_bytes`, `cache_bytes`, `history_bytes` and
+    ///   `voters`.
     ///
     /// Unknown keys are errors. So is a `durability` other than `"synced"`.
     ///
@@ -230,12 +231,12 @@ impl Config {
         );
         set(&mut self.raft.request_timeout, duration("raft.request_timeout", file.raft.request_timeout)?);
         set(&mut self.raft.snapshot_every, file.raft.snapshot_every);
-        if let Some(every) = file.raft.snapshot_every {
-            // These proportions are those of the defaults. A member that lags by more than one and a half
-            // snapshot intervals receives a snapshot.
-            self.raft.keep_entries = every / 2;
-            self.raft.lag_threshold = every.saturating_add(every / 2).saturating_add(1);
-        }
+        set(&mut self.raft.snapshot_rate, file.raft.snapshot_rate);
+        set(&mut self.raft.keep_bytes, file.raft.keep_bytes);
+        set(&mut self.raft.catch_up_bytes, file.raft.catch_up_bytes);
+        set(&mut self.raft.cache_bytes, file.raft.cache_bytes);
+        set(&mut self.raft.history_bytes, file.raft.history_bytes);
+        set(&mut self.raft.voters, file.raft.voters);
         if let Some(text) = file.durability.filter(|text| text != "synced") {
             return Err(invalid(format!(
                 "durability: {text:?}: the log of a node is always \"synced\", because a crash could otherwise undo acknowledged \
@@ -422,6 +423,12 @@ struct RaftFile {
     election_timeout_max: Option<String>,
     request_timeout: Option<String>,
     snapshot_every: Option<u64>,
+    snapshot_rate: Option<u64>,
+    keep_bytes: Option<u64>,
+    catch_up_bytes: Option<u64>,
+    cache_bytes: Option<u64>,
+    history_bytes: Option<u64>,
+    voters: Option<usize>,
 }
 
 fn set<T>(field: &mut T, value: Option<T>) {
@@ -479,6 +486,7 @@ mod tests {
             [raft]
             heartbeat_interval = "20ms"
             snapshot_every = 100
+            voters = 5
         "#;
         config.apply_toml(text, "test").expect("valid");
         assert_eq!(config.node_id, Some(1));
@@ -494,7 +502,7 @@ mod tests {
         assert_eq!(config.raft.heartbeat_interval, Duration::from_millis(20));
         let far = RaftConfig::default().with_profile(Profile::Wan);
         assert_eq!(config.raft.election_timeout_max, far.election_timeout_max, "differs from the profile");
-        assert!(config.raft.lag_threshold > config.raft.snapshot_every);
+        assert_eq!((config.raft.snapshot_every, config.raft.voters), (100, 5));
         config
             .apply_env(|name| (name == "OCTOPII_BIND").then(|| "127.0.0.1:6001".to_owned()))
             .expect("valid");

@@ -14,7 +14,8 @@ use octopii_vfs::{LockGuard, Vfs, create_dir_all_durable, read_file, write_file_
 use octopii_wal::{Options as LogOptions, WriteAheadLog};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 
-use self::record::{LastStart, NodeRecord};
+use self::record::LastStart;
+pub(crate) use self::record::NodeRecord;
 use crate::error::{DataDirError, StartError, io_error};
 use crate::identity_files::{MAX_FILE, authority_at, read_external, read_identity, write_identity};
 use crate::local_authority::{local_authority, state_dir};

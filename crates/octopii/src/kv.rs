@@ -1,9 +1,36 @@
-//! Handle to the replicated key-value store.
+//! The replicated key-value store: revisions, transactions, watches, leases and locks.
+//!
+//! Each change has a *revision*, a number that grows. Begin with [`Kv`].
+//!
+//! ```no_run
+//! # async fn example(kv: octopii::Kv) -> Result<(), Box<dyn std::error::Error>> {
+//! let revision = kv.put("limits/api", "100").await?;
+//! kv.transaction().when_revision("limits/api", revision).put("limits/api", "200").commit().await?;
+//!
+//! let mut changes = kv.watch("limits/").from(revision).await?;
+//! while let Some(change) = changes.next().await {
+//!     println!("{:?}", change?.events);
+//! }
+//! # Ok(())
+//! # }
+//! ```
 
-use bytes::Bytes;
-use octopii_raft::{KvCommand, KvQuery, KvResponse};
+mod lease;
+mod list;
+mod lock;
+mod transaction;
+mod watch;
+
+pub use octopii_raft::{Condition, KeyRange, KvChange, KvEntry, KvEvent, Operation};
+use octopii_raft::{KvCommand, KvQuery, KvReply, KvResponse};
 use octopii_rpc::{Code, Status};
+use octopii_transport::Executor;
 
+pub use self::lease::Lease;
+pub use self::list::List;
+pub use self::lock::Lock;
+pub use self::transaction::{Committed, Transaction};
+pub use self::watch::{KeyWatch, WatchError, WatchRequest};
 use crate::service::{change_status, query_status};
 use crate::{Client, OctopiiNode};
 
@@ -28,19 +55,28 @@ enum Store {
 impl Kv {
     /// Returns the value of `key`.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Status> {
-        match self.query(&KvQuery::Get { key: key.as_ref().to_vec() }).await? {
+        match self.query(&KvQuery::Get { key: key.as_ref().to_vec() }).await?.response {
             KvResponse::Value(value) => Ok(value),
             _ => Err(other_machine()),
         }
     }
 
-    /// Sets `key` and returns its previous value.
-    pub async fn put(
-        &self,
-        key: impl AsRef<[u8]>,
-        value: impl Into<Vec<u8>>,
-    ) -> Result<Option<Vec<u8>>, Status> {
-        self.replace(KvCommand::Put { key: key.as_ref().to_vec(), value: value.into() }).await
+    /// Returns the current revision of the store, and `key` with its revisions.
+    pub async fn entry(&self, key: impl AsRef<[u8]>) -> Result<(u64, Option<KvEntry>), Status> {
+        match self.query(&KvQuery::Entry(key.as_ref().to_vec())).await? {
+            KvReply { revision, response: KvResponse::Found(mut entries) } => Ok((revision, entries.pop())),
+            _ => Err(other_machine()),
+        }
+    }
+
+    /// Returns the current revision of the store.
+    pub async fn revision(&self) -> Result<u64, Status> {
+        Ok(self.query(&KvQuery::Revision).await?.revision)
+    }
+
+    /// Sets `key` and returns the revision of the change.
+    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<u64, Status> {
+        Ok(self.transaction().put(key, value).commit().await?.revision)
     }
 
     /// Removes `key` and returns its previous value.
@@ -61,20 +97,31 @@ impl Kv {
             expected: expected.map(<[u8]>::to_vec),
             value: value.map(<[u8]>::to_vec),
         };
-        match self.propose(&command).await? {
+        match self.propose(&command).await?.response {
             KvResponse::Swapped { swapped, .. } => Ok(swapped),
             _ => Err(other_machine()),
         }
     }
 
+    fn executor(&self) -> &Executor {
+        match &self.store {
+            Store::Node(node) => node.executor(),
+            Store::Remote(client) => client.executor(),
+        }
+    }
+
+    async fn sleep(&self, time: std::time::Duration) {
+        self.executor().timeout(time, std::future::pending::<()>()).await;
+    }
+
     async fn replace(&self, command: KvCommand) -> Result<Option<Vec<u8>>, Status> {
-        match self.propose(&command).await? {
+        match self.propose(&command).await?.response {
             KvResponse::Previous(value) => Ok(value),
             _ => Err(other_machine()),
         }
     }
 
-    async fn propose(&self, command: &KvCommand) -> Result<KvResponse, Status> {
+    async fn propose(&self, command: &KvCommand) -> Result<KvReply, Status> {
         let command = command.encode();
         decode(&match &self.store {
             Store::Node(node) => node.propose(command).await.map_err(change_status)?,
@@ -82,7 +129,7 @@ impl Kv {
         })
     }
 
-    async fn query(&self, query: &KvQuery) -> Result<KvResponse, Status> {
+    async fn query(&self, query: &KvQuery) -> Result<KvReply, Status> {
         let query = query.encode();
         decode(&match &self.store {
             Store::Node(node) => node.query(&query).await.map_err(query_status)?,
@@ -108,7 +155,7 @@ impl Client {
 
     /// Sets a key and returns its previous value.
     pub async fn put(&self, key: &[u8], value: &[u8]) -> Result<Option<Vec<u8>>, Status> {
-        self.kv().put(key, value).await
+        self.kv().replace(KvCommand::Put { key: key.to_vec(), value: value.to_vec() }).await
     }
 
     /// Removes a key and returns its previous value.
@@ -122,8 +169,8 @@ impl Client {
     }
 }
 
-fn decode(response: &Bytes) -> Result<KvResponse, Status> {
-    KvResponse::decode(response).map_err(|_| other_machine())
+fn decode(response: &[u8]) -> Result<KvReply, Status> {
+    KvReply::decode(response).map_err(|_| other_machine())
 }
 
 fn other_machine() -> Status {

@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | copy files and directories | [`OctopiiNode::transfer`], [`OctopiiNode::transfer_to_all`] | [`transfer`] |
 //! | copy files between two machines without a cluster | [`transfer::Pairing`] | [`transfer::Ticket`] |
-//! | share configuration between services | [`OctopiiNode::kv`], [`Client::kv`] | [`raft`] |
+//! | share configuration and locks between services | [`OctopiiNode::kv`], [`Client::kv`] | [`kv`] |
 //! | call methods of a peer, and send messages | [`Peer::call`], [`service!`], [`Peer::send`] | [`rpc`] |
 //! | replicate state of your own | [`Replicated`] | [`raft`] |
 //! | keep a durable log | [`WriteAheadLog`] | [`wal`] |
@@ -80,6 +80,7 @@
 //! # }
 //! ```
 
+mod backup;
 mod client;
 mod config;
 mod data_dir;
@@ -88,8 +89,9 @@ mod identity_files;
 mod inbox;
 mod issuing;
 mod joining;
-mod kv;
+pub mod kv;
 mod local_authority;
+mod membership;
 mod node;
 mod peer;
 mod replicated;
@@ -98,6 +100,7 @@ mod rotation;
 mod runtime;
 mod service;
 mod sharing;
+mod slots;
 pub mod testing;
 pub mod transfer;
 
@@ -156,12 +159,21 @@ pub mod rpc {
 /// status. [`Replicated`] has an example.
 pub mod raft {
     pub use octopii_raft::{
-        BootstrapError, ConsensusError, KvCommand, KvQuery, KvResponse, KvStore, PeerProgress, RaftConfig,
-        Rejected, Role, SnapshotSource, StateMachine, Status as ConsensusStatus, UnreachableMember,
+        BootstrapError, ConsensusError, DiskStateMachine, Entries, KvCommand, KvQuery, KvReply, KvResponse,
+        KvStore, KvTransaction, MachineError, PeerProgress, RaftConfig, Rejected, Role, SnapshotSource,
+        StateMachine, StateView, StateWriter, Status as ConsensusStatus, Survivor, UnreachableMember,
     };
 
+    pub use crate::backup::{Backup, Recovery, RestoreError, restore};
     pub use crate::replicated::{Replica, ReplicaBuilder, Replicated};
     pub use crate::service::{Member, MembershipChange, NodeStatus};
+
+    /// Conformance tests for state machines of your own. They need no cluster.
+    pub mod testing {
+        pub use octopii_raft::testing::{InMemory, Violation, check};
+
+        pub use crate::replicated::check_replicated;
+    }
 }
 
 /// Certificates, join tokens, revocation and renewal. The program `examples/join_and_revoke.rs` shows all of

@@ -185,18 +185,12 @@ impl OctopiiNode {
     /// Proposes a command to the replicated state machine and returns its reply. Works on every node. A reply
     /// means that the command is durable on a majority of the voters and was applied exactly once.
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Bytes, ConsensusError> {
-        match &self.parts.consensus {
-            Some(consensus) => consensus.propose(command).await,
-            None => Err(ConsensusError::Stopped(NO_CONSENSUS.to_owned())),
-        }
+        self.consensus()?.propose(command).await
     }
 
     /// Queries the replicated state machine, linearizably. Works on every node and changes nothing.
     pub async fn query(&self, query: &[u8]) -> Result<Bytes, ConsensusError> {
-        match &self.parts.consensus {
-            Some(consensus) => consensus.query(query).await,
-            None => Err(ConsensusError::Stopped(NO_CONSENSUS.to_owned())),
-        }
+        self.consensus()?.query(query).await
     }
 
     /// Returns whether this node is the leader, according to its own state.
@@ -209,25 +203,13 @@ impl OctopiiNode {
         self.parts.consensus.as_ref().map(Consensus::status)
     }
 
-    /// Adds a running, empty node as a learner, which receives the log but does not vote. Works on every
-    /// node.
-    pub async fn add_learner(&self, id: NodeId, addr: impl Into<Address>) -> Result<(), ConsensusError> {
-        self.membership()?.add_learner(id, addr).await
-    }
-
-    /// Makes a learner a voter after it has caught up. Works on every node.
-    pub async fn promote_learner(&self, id: NodeId) -> Result<(), ConsensusError> {
-        self.membership()?.promote_learner(id).await
-    }
-
-    /// Removes a member. Works on every node.
-    pub async fn remove_member(&self, id: NodeId) -> Result<(), ConsensusError> {
-        self.membership()?.remove(id).await
-    }
-
-    /// Asks the leader to transfer its leadership to another voter. Works on every node.
-    pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ConsensusError> {
-        self.membership()?.transfer_leader(to).await
+    /// Waits until consensus has stopped, for example after a failed write, and returns the reason. The node is then
+    /// useless for its cluster until it restarts. Never returns without consensus. Cancel-safe.
+    pub async fn consensus_stopped(&self) -> String {
+        match &self.parts.consensus {
+            Some(consensus) => consensus.stopped().await,
+            None => std::future::pending().await,
+        }
     }
 
     /// Returns the replication progress of every member. Empty unless this node is the leader.
@@ -277,7 +259,7 @@ impl OctopiiNode {
         self.parts.data_dir.release(self.executor(), DISK_TIMEOUT).await;
     }
 
-    fn membership(&self) -> Result<&Consensus, ConsensusError> {
+    pub(crate) fn consensus(&self) -> Result<&Consensus, ConsensusError> {
         self.parts.consensus.as_ref().ok_or_else(|| ConsensusError::Stopped(NO_CONSENSUS.to_owned()))
     }
 }

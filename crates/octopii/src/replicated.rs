@@ -6,6 +6,7 @@ use std::ops::Deref;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
+use octopii_raft::testing::Violation;
 use octopii_raft::{ConsensusError, Rejected, SnapshotSource, StateMachine};
 use octopii_rpc::{Bincode, Codec};
 use serde::Serialize;
@@ -116,7 +117,8 @@ pub struct ReplicaBuilder<T> {
 impl<T: Replicated> ReplicaBuilder<T> {
     fn new(builder: NodeBuilder, initial: T) -> Self {
         let state = Arc::new(RwLock::new(Arc::new(initial)));
-        Self { builder: builder.state_machine(ReplicatedAdapter(Arc::clone(&state))), state }
+        let adapter = ReplicatedAdapter { state: Arc::clone(&state), show: |_| String::new() };
+        Self { builder: builder.state_machine(adapter), state }
     }
 
     /// Starts the node. See [`NodeBuilder::start`].
@@ -126,12 +128,16 @@ impl<T: Replicated> ReplicaBuilder<T> {
 }
 
 /// Adapts a [`Replicated`] type to the [`StateMachine`] trait, which works with bytes.
-struct ReplicatedAdapter<T>(SharedState<T>);
+struct ReplicatedAdapter<T> {
+    state: SharedState<T>,
+    /// Answers every query. Only the conformance test needs an answer.
+    show: fn(&T) -> String,
+}
 
 impl<T: Replicated> StateMachine for ReplicatedAdapter<T> {
     fn apply(&mut self, command: &[u8]) -> Result<Bytes, Rejected> {
         let command = Bincode::decode(command).map_err(Rejected::new)?;
-        let mut state = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         let reply = Arc::make_mut(&mut state).apply(command);
         Ok(Bincode::encode(&reply).expect("replies must be serializable").into())
     }
@@ -139,11 +145,11 @@ impl<T: Replicated> StateMachine for ReplicatedAdapter<T> {
     /// Returns an empty answer. [`Replica::read`] uses the query only to wait for the state, and then reads
     /// the state directly.
     fn query(&self, _query: &[u8]) -> Result<Bytes, Rejected> {
-        Ok(Bytes::new())
+        Ok((self.show)(&self.state.read().unwrap_or_else(PoisonError::into_inner)).into())
     }
 
     fn capture(&self) -> Box<dyn SnapshotSource> {
-        Box::new(CapturedState(Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))))
+        Box::new(CapturedState(Arc::clone(&self.state.read().unwrap_or_else(PoisonError::into_inner))))
     }
 
     fn restore(&mut self, snapshot: &mut dyn Read) -> io::Result<()> {
@@ -151,7 +157,7 @@ impl<T: Replicated> StateMachine for ReplicatedAdapter<T> {
         snapshot.read_to_end(&mut bytes)?;
         let state: T =
             Bincode::decode_verified(&bytes).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(state);
+        *self.state.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(state);
         Ok(())
     }
 }
@@ -162,4 +168,20 @@ impl<T: Replicated> SnapshotSource for CapturedState<T> {
     fn write_to(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(&Bincode::encode(&*self.0).map_err(io::Error::other)?)
     }
+}
+
+/// Checks the rules of [`Replicated`] with your commands, like [`check`](octopii_raft::testing::check). `show`
+/// returns a text that is equal for equal states, such as the `Debug` output of sorted collections.
+///
+/// # Panics
+///
+/// If a command cannot be serialized.
+pub fn check_replicated<T: Replicated>(
+    initial: &T,
+    commands: &[T::Command],
+    show: fn(&T) -> String,
+) -> Result<(), Violation> {
+    let encode = |command| Bincode::encode(command).expect("commands must be serializable");
+    let new = || ReplicatedAdapter { state: Arc::new(RwLock::new(Arc::new(initial.clone()))), show };
+    octopii_raft::testing::check(new, &commands.iter().map(encode).collect::<Vec<_>>(), &[b""])
 }

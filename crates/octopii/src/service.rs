@@ -1,6 +1,8 @@
 //! RPC methods of every node: access to the replicated state machine, and status and membership of the
 //! cluster.
 
+pub(crate) mod streams;
+
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -86,6 +88,22 @@ pub enum MembershipChange {
         /// Node id.
         to: NodeId,
     },
+    /// Gives the vote of a member to a learner, and removes the member.
+    Replace {
+        /// Id of the member. It need not run.
+        old: NodeId,
+        /// Id of the learner.
+        new: NodeId,
+    },
+    /// Changes the address of a member.
+    Move {
+        /// Node id.
+        id: NodeId,
+        /// Address at which the member runs now.
+        addr: Address,
+    },
+    /// Adds the calling node as a learner, with the address that it calls from. Does nothing for a member.
+    AddCaller,
 }
 
 pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, consensus: Option<&Consensus>) {
@@ -106,6 +124,7 @@ pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, consensus: Opti
         .describe_response::<NodeStatus>(STATUS)
         .describe(ECHO, "(bytes) -> bytes", "Returns the request.", true);
     let Some(consensus) = consensus.cloned() else { return };
+    streams::register(router, &consensus);
     let proposing = consensus.clone();
     router.register_raw(PROPOSE, move |_: Context, command: Bytes| {
         let consensus = proposing.clone();
@@ -130,6 +149,13 @@ pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, consensus: Opti
                 MembershipChange::Promote { id } => consensus.promote_learner(id).await,
                 MembershipChange::Remove { id } => consensus.remove(id).await,
                 MembershipChange::TransferLeader { to } => consensus.transfer_leader(to).await,
+                MembershipChange::Replace { old, new } => consensus.replace(old, new).await,
+                MembershipChange::Move { id, addr } => consensus.move_member(id, addr).await,
+                MembershipChange::AddCaller => {
+                    let id = context.peer.node_id;
+                    let is_member = consensus.status().members.iter().any(|member| member.id == id);
+                    if is_member { Ok(()) } else { consensus.add_learner(id, context.remote_addr).await }
+                }
             }
             .map_err(change_status)
         }

@@ -11,7 +11,6 @@ mod digests;
 mod message;
 mod serve;
 mod shares;
-mod slots;
 
 pub(crate) use self::arrivals::{ArrivalState, Arrivals, Arrived, Target};
 pub(crate) use self::message::{FETCH, FetchPhase, FetchProgress, FetchRequest, LIST, Requested, refusal_of};

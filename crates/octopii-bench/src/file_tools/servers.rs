@@ -95,9 +95,9 @@ impl Servers {
         let (seconds, cpu_seconds) = (begun.elapsed().as_secs_f64(), cpu::machine_seconds()? - cpu);
         output(Command::new("diff").arg("-rq").arg(source).arg(&copy))?;
         if source.is_dir() {
-            std::fs::remove_dir_all(copy)?
+            std::fs::remove_dir_all(copy)?;
         } else {
-            std::fs::remove_file(copy)?
+            std::fs::remove_file(copy)?;
         }
         Ok(Cost { seconds, cpu_seconds, sent_bytes: self.link.sent_bytes()? - sent })
     }

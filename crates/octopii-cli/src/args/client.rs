@@ -1,5 +1,7 @@
 //! Arguments of `octopii kv` and `call`.
 
+use std::ffi::OsString;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -15,14 +17,84 @@ pub(crate) struct Kv {
     pub(crate) command: KvCommand,
 }
 
+const TRANSACTION_HELP: &str = "\
+Conditions: value KEY VALUE, revision KEY REVISION, absent KEY
+Operations: put KEY VALUE, del KEY, get KEY
+If a condition does not hold, the exit code is 6.
+
+Example: octopii kv txn if value owner ann then put owner bob del offer else get owner";
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum KvCommand {
     /// Print the value of a key
-    Get { key: String },
+    Get {
+        key: OsString,
+        /// Write exactly the bytes of the value, without a line break
+        #[arg(long)]
+        raw: bool,
+    },
     /// Set a key
-    Put { key: String, value: String },
+    Put {
+        key: OsString,
+        /// The value; without it and --file, standard input
+        value: Option<OsString>,
+        /// Take the value from this file
+        #[arg(long, value_name = "PATH", conflicts_with = "value")]
+        file: Option<PathBuf>,
+        /// Only if the key was last changed at this revision; 0 if it must not exist
+        #[arg(long, value_name = "REVISION")]
+        if_revision: Option<u64>,
+        /// Remove the key after this time, such as 30s
+        #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+        ttl: Option<Duration>,
+    },
     /// Remove a key
-    Del { key: String },
+    Del {
+        key: OsString,
+        /// Remove all keys that begin with KEY
+        #[arg(long)]
+        prefix: bool,
+    },
+    /// Print keys and values, all at one revision
+    List {
+        /// Only keys that begin with this text
+        prefix: Option<OsString>,
+        /// Print no values
+        #[arg(long)]
+        keys: bool,
+    },
+    /// Print changes as they happen, until Ctrl-C
+    Watch {
+        /// Only keys that begin with this text
+        prefix: Option<OsString>,
+        /// Only the key PREFIX itself
+        #[arg(long, requires = "prefix")]
+        exact: bool,
+        /// Begin at this revision instead of now
+        #[arg(long, value_name = "REVISION")]
+        from: Option<u64>,
+        /// Stop after N revisions with changes
+        #[arg(long, value_name = "N")]
+        count: Option<u64>,
+    },
+    /// Check and change several keys in one step
+    #[command(after_help = TRANSACTION_HELP)]
+    Txn {
+        /// [if CONDITION... then] OPERATION... [else OPERATION...]
+        #[arg(required = true, value_name = "WORD", allow_negative_numbers = true)]
+        words: Vec<OsString>,
+    },
+    /// Run a command while holding a lock; $OCTOPII_LOCK_TOKEN is its fencing token
+    #[command(after_help = "Example: octopii kv lock nightly -- ./make-report")]
+    Lock {
+        name: String,
+        /// Time after which the lock is free if this process is gone
+        #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "10s")]
+        ttl: Duration,
+        /// The command and its arguments. It is killed if the lock is lost
+        #[arg(last = true, required = true)]
+        command: Vec<OsString>,
+    },
 }
 
 #[derive(Debug, Args)]

@@ -17,6 +17,17 @@ pub(crate) struct Cluster {
     pub(crate) command: ClusterCommand,
 }
 
+/// A member, as the user names it.
+#[derive(Debug, Clone)]
+pub(crate) enum MemberName {
+    Id(NodeId),
+    At(Address),
+}
+
+fn member(text: &str) -> Result<MemberName, String> {
+    text.parse().map(MemberName::Id).or_else(|_| parse::peer(text).map(MemberName::At))
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Show the members, the leader and the progress of each node; fails without a quorum
@@ -31,7 +42,47 @@ pub(crate) enum ClusterCommand {
     /// Turn a learner that has caught up into a voter
     Promote { id: NodeId },
     /// Remove a member
-    Remove { id: NodeId },
+    Remove {
+        /// Id or address of the member
+        #[arg(value_parser = member)]
+        member: MemberName,
+    },
+    /// Give the vote of a member, such as a dead one, to a learner, and remove the member
+    Replace {
+        /// Id or address of the member
+        #[arg(value_parser = member)]
+        old: MemberName,
+        /// Id of the learner [default: the most advanced one that runs]
+        new: Option<NodeId>,
+    },
+    /// Change the address of a member that already runs there, with its data
+    Move {
+        id: NodeId,
+        #[arg(value_parser = parse::peer)]
+        addr: Address,
+    },
+    /// Save the replicated state at one revision, while the cluster runs
+    Backup {
+        /// New file for the backup (mode 0600); - for standard output
+        file: PathBuf,
+    },
+    /// Prepare the first node of a new cluster from a backup
+    Restore {
+        /// The backup; - for standard input
+        file: PathBuf,
+        /// New data directory for the node
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+    },
+    /// Turn a stopped survivor into a cluster of its own, after the majority is lost for good
+    Recover {
+        /// Data directory of the survivor
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+        /// Do not ask, although acknowledged writes can be lost
+        #[arg(long)]
+        yes: bool,
+    },
     /// Transfer leadership to another voter
     TransferLeader { id: NodeId },
     /// Create the authority of a new cluster, which issues identities, and the identity of an operator

@@ -65,9 +65,15 @@ pub(crate) struct Node {
     #[arg(long, value_name = "FILE")]
     pub(crate) identity: Option<PathBuf>,
     /// Join a cluster with the token in this file (- for standard input), or with the token in $OCTOPII_JOIN.
-    /// Later starts use the node's own identity
+    /// The node adds itself, and votes if the cluster has too few voters. Later starts need no token
     #[arg(long, value_name = "FILE", conflicts_with = "identity")]
     pub(crate) join: Option<PathBuf>,
+    /// With a token: take the place of this member, such as a dead one
+    #[arg(long, value_name = "ID")]
+    pub(crate) replace: Option<NodeId>,
+    /// With a token: only get an identity, and wait for `octopii cluster add`
+    #[arg(long, conflicts_with = "replace")]
+    pub(crate) no_add: bool,
     /// Issue certificates with the authority in this file, created by `octopii cluster init`
     #[arg(long, value_name = "FILE")]
     pub(crate) authority: Option<PathBuf>,

@@ -162,7 +162,8 @@ fn authority_is_replaced_in_a_running_cluster() {
     let mut cluster = Cluster::new();
     let second = free_addresses(1)[0].to_string();
     cluster.write("token", &cluster.token(&[]));
-    let _node = cluster.home.start(&["node", "--join", "token", "--bind", &second, "--data-dir", "two"]);
+    let _node =
+        cluster.home.start(&["node", "--no-add", "--join", "token", "--bind", &second, "--data-dir", "two"]);
     let issue = |authority: &str, out: &str| {
         let role = ["--role", "operator", "--id", "900", "--authority", authority, "--out", out];
         succeeded(&cluster.home.run(&[&["cluster", "issue"], &role[..]].concat()));
@@ -222,7 +223,8 @@ fn revoked_node_stays_revoked() {
     let mut cluster = Cluster::new();
     let second = free_addresses(1)[0].to_string();
     cluster.write("token", &cluster.token(&["--id", "7"]));
-    let _node = cluster.home.start(&["node", "--join", "token", "--bind", &second, "--data-dir", "two"]);
+    let _node =
+        cluster.home.start(&["node", "--no-add", "--join", "token", "--bind", &second, "--data-dir", "two"]);
     let _client = cluster.client(&cluster.token(&["--id", "8", "--role", "client"]), "c");
     let put = |cluster: &Cluster, identity: &str| {
         cluster.home.run(&["kv", "put", "k", "v", "--node", &cluster.first, "--identity", identity])

@@ -9,8 +9,10 @@ mod calling;
 mod cluster;
 mod delete;
 mod demo;
+mod drills;
 mod interrupted;
 mod joining;
+mod kv;
 mod readme;
 mod sending;
 mod sharing;
@@ -41,7 +43,11 @@ impl Home {
     }
 
     fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_octopii"));
+        self.program(env!("CARGO_BIN_EXE_octopii"), args)
+    }
+
+    fn program(&self, program: &str, args: &[&str]) -> Command {
+        let mut command = Command::new(program);
         command.current_dir(self.path()).args(args).env("OCTOPII_STATE_DIR", self.path().join("state"));
         for name in [
             "OCTOPII_NODES",

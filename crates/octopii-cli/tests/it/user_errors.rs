@@ -240,6 +240,11 @@ fn secrets_are_not_overwritten() {
     failed(&home.run(&["node", "--identity", "n.pem", "--id", "2", "--data-dir", "d"]), 1, "node 1");
 }
 
+/// Starts a node once. A new store has a sparse file, which needs no space but exceeds a limit on the file size.
+fn create_store(home: &Home, args: &[&str]) {
+    home.start(args).kill();
+}
+
 /// Runs the command with a limit on the file size, to simulate a full disk. The limit is in blocks of `ulimit
 /// -f`.
 fn on_a_full_disk(home: &Home, blocks: u32, args: &[&str]) -> std::process::Command {
@@ -272,6 +277,7 @@ fn node_exits_when_log_fails() {
     let bind = free_addresses(1)[0].to_string();
     let member = format!("1={bind}");
     let args = ["--json", "node", "--data-dir", "one", "--id", "1", "--bind", &bind, "--member", &member];
+    create_store(&home, &args[1..]);
     let mut command = on_a_full_disk(&home, 4096, &args);
     let mut node =
         command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped()).spawn().unwrap();
@@ -303,6 +309,7 @@ fn follower_reports_log_failure() {
     let home = Home::new();
     let addresses = free_addresses(3).iter().map(ToString::to_string).collect::<Vec<_>>();
     let members: Vec<_> = (1..).zip(&addresses).map(|(id, addr)| format!("--member={id}={addr}")).collect();
+    create_store(&home, &member("3", &addresses[2], &members));
     let _others = [1, 2].map(|id| home.start(&member(&id.to_string(), &addresses[id - 1], &members)));
     let mut command = on_a_full_disk(&home, 4096, &member("3", &addresses[2], &members));
     let mut third =

@@ -14,7 +14,7 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 
 use crate::log::store::LogStore;
-use crate::proposal::{Command, ProposalId};
+use crate::proposal::{Command, Commands, ProposalId};
 use crate::types::TypeConfig;
 use crate::types::{Entry, LeaderId, LogId, Vote};
 
@@ -74,7 +74,7 @@ fn entry(index: u64, payload: &[u8]) -> Entry {
     let id = ProposalId { client: 1, sequence: index, settled: 0 };
     let command = Command { id, payload: Bytes::copy_from_slice(payload) };
     let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
-    Entry { log_id, payload: openraft::EntryPayload::Normal(command) }
+    Entry { log_id, payload: openraft::EntryPayload::Normal(Commands::Batch([command].into())) }
 }
 
 /// Sufficient for every answer that does not wait for the disk.

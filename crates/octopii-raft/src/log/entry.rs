@@ -2,11 +2,11 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 1 | kind: 0 blank, 1 command, 2 membership |
+//! | 1 | kind: 0 blank, 1 command without a revision, 2 membership, 3 commands, 4 skipped revisions |
 //! | 8 | log index |
 //! | 8 | term of the leader that wrote it |
 //! | 8 | node id of that leader |
-//! | rest | command: client (16), sequence (8), settled (8), the application's bytes; membership: bincode |
+//! | rest | content; see `docs/formats/raft.md` |
 //!
 //! Integers are little-endian. The encoding has no checksum, because the write-ahead log and the transport
 //! detect damage.
@@ -16,30 +16,35 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
 
-use crate::proposal::Command;
+use crate::proposal::{Command, Commands, decode_batch, encode_batch};
 use crate::types::{Entry, LeaderId, LogId};
 use crate::wire::{self, WireMembership};
 
 const BLANK: u8 = 0;
 const COMMAND: u8 = 1;
 const MEMBERSHIP: u8 = 2;
+const BATCH: u8 = 3;
+const SKIP: u8 = 4;
 
 const HEADER: usize = 1 + 8 + 8 + 8;
 
 pub(crate) fn encode(entry: &Entry) -> Bytes {
-    let (kind, rest) = match &entry.payload {
-        EntryPayload::Blank => (BLANK, 0),
-        EntryPayload::Normal(command) => (COMMAND, command.encoded_len()),
-        EntryPayload::Membership(_) => (MEMBERSHIP, 256),
+    let kind = match &entry.payload {
+        EntryPayload::Blank => BLANK,
+        EntryPayload::Normal(Commands::Legacy(_)) => COMMAND,
+        EntryPayload::Normal(Commands::Batch(_)) => BATCH,
+        EntryPayload::Normal(Commands::SkipRevisions) => SKIP,
+        EntryPayload::Membership(_) => MEMBERSHIP,
     };
-    let mut out = BytesMut::with_capacity(HEADER + rest);
+    let mut out = BytesMut::with_capacity(HEADER);
     out.put_u8(kind);
     out.put_u64_le(entry.log_id.index);
     out.put_u64_le(entry.log_id.leader_id.term);
     out.put_u64_le(entry.log_id.leader_id.node_id);
     match &entry.payload {
-        EntryPayload::Blank => {}
-        EntryPayload::Normal(command) => command.encode_to(&mut out),
+        EntryPayload::Blank | EntryPayload::Normal(Commands::SkipRevisions) => {}
+        EntryPayload::Normal(Commands::Legacy(command)) => command.encode_to(&mut out),
+        EntryPayload::Normal(Commands::Batch(commands)) => encode_batch(commands, &mut out),
         EntryPayload::Membership(membership) => {
             out.put_slice(&wire::encode(&WireMembership::from(membership)));
         }
@@ -57,7 +62,9 @@ pub(crate) fn decode(mut bytes: Bytes) -> io::Result<Entry> {
     let leader_id = LeaderId { term: bytes.get_u64_le(), node_id: bytes.get_u64_le() };
     let payload = match kind {
         BLANK if bytes.is_empty() => EntryPayload::Blank,
-        COMMAND => EntryPayload::Normal(Command::decode(bytes)?),
+        COMMAND => EntryPayload::Normal(Commands::Legacy(Command::decode(bytes)?)),
+        BATCH => EntryPayload::Normal(Commands::Batch(decode_batch(bytes)?)),
+        SKIP if bytes.is_empty() => EntryPayload::Normal(Commands::SkipRevisions),
         MEMBERSHIP => EntryPayload::Membership(wire::decode::<WireMembership>(&bytes)?.try_into()?),
         _ => return Err(invalid("the entry has an unknown kind: use the newer program that wrote it")),
     };
@@ -77,7 +84,7 @@ mod tests {
     use crate::proposal::ProposalId;
     use crate::types::Membership;
 
-    fn round_trip(payload: EntryPayload<Command, u64, Member>) {
+    fn round_trip(payload: EntryPayload<Commands, u64, Member>) {
         let entry =
             Entry { log_id: LogId { leader_id: LeaderId { term: 3, node_id: 9 }, index: 77 }, payload };
         assert_eq!(decode(encode(&entry)).unwrap(), entry);
@@ -87,8 +94,10 @@ mod tests {
     fn entries_survive_encoding() {
         let id = ProposalId { client: u128::MAX - 5, sequence: 6, settled: 2 };
         round_trip(EntryPayload::Blank);
-        round_trip(EntryPayload::Normal(Command { id, payload: Bytes::from_static(b"put") }));
-        round_trip(EntryPayload::Normal(Command { id, payload: Bytes::new() }));
+        let commands = ["put", ""].map(|payload| Command { id, payload: payload.into() });
+        round_trip(EntryPayload::Normal(Commands::Legacy(commands[0].clone())));
+        round_trip(EntryPayload::Normal(Commands::Batch(commands.into())));
+        round_trip(EntryPayload::Normal(Commands::SkipRevisions));
         let nodes = BTreeMap::from([(1, Member::default()), (2, Member::default()), (3, Member::default())]);
         let membership = Membership::new(vec![BTreeSet::from([1, 2])], nodes).unwrap();
         round_trip(EntryPayload::Membership(membership));
@@ -128,7 +137,10 @@ mod tests {
         let id = ProposalId { client: 1, sequence: 2, settled: 3 };
         let entry = Entry {
             log_id: LogId { leader_id: LeaderId { term: 5, node_id: 6 }, index: 4 },
-            payload: EntryPayload::Normal(Command { id, payload: Bytes::from_static(b"x") }),
+            payload: EntryPayload::Normal(Commands::Legacy(Command {
+                id,
+                payload: Bytes::from_static(b"x"),
+            })),
         };
         let mut expected = vec![1, 4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0];
         expected.extend([1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);

@@ -11,7 +11,7 @@ use octopii_wal::{Topic, WriteAheadLog};
 use crate::log::store::{TOPIC, VOTE};
 use crate::wire;
 
-const INCARNATION: &str = "incarnation";
+pub(super) const INCARNATION: &str = "incarnation";
 
 /// Reads the incarnation of the consensus log in `wal`. Writes nothing.
 ///

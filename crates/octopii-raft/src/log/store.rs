@@ -17,6 +17,7 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use futures_util::{Stream, TryStreamExt, stream};
 use octopii_transport::Executor;
 use octopii_wal::{Batch, Ticket, Topic, WriteAheadLog};
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
@@ -76,6 +77,11 @@ impl LogStore {
     pub(crate) fn is_blank(&self) -> bool {
         let topic = &self.shared.topic;
         topic.metadata(VOTE).is_none() && topic.metadata(PURGED).is_none() && topic.next_index() == 0
+    }
+
+    /// Returns the last entry that was purged.
+    pub(crate) fn purged(&self) -> Option<LogId> {
+        self.shared.state().purged
     }
 
     /// Returns whether the log contains every entry after `after`, up to and including `last`. Blocks.
@@ -176,7 +182,7 @@ impl SharedLog {
     }
 }
 
-fn metadata<T: serde::de::DeserializeOwned>(topic: &Topic, key: &str) -> io::Result<Option<T>> {
+pub(super) fn metadata<T: serde::de::DeserializeOwned>(topic: &Topic, key: &str) -> io::Result<Option<T>> {
     topic.metadata(key).map(|bytes| wire::decode(&bytes)).transpose()
 }
 
@@ -192,22 +198,41 @@ fn decode(index: u64, bytes: Bytes) -> io::Result<Entry> {
     Ok(entry)
 }
 
+fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+    let start = match range.start_bound() {
+        Bound::Included(start) => *start,
+        Bound::Excluded(start) => start.saturating_add(1),
+        Bound::Unbounded => 0,
+    };
+    let end = match range.end_bound() {
+        Bound::Included(end) => end.saturating_add(1),
+        Bound::Excluded(end) => *end,
+        Bound::Unbounded => u64::MAX,
+    };
+    (start, end)
+}
+
 impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> io::Result<Vec<Entry>>
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let start = match range.start_bound() {
-            Bound::Included(start) => *start,
-            Bound::Excluded(start) => start.saturating_add(1),
-            Bound::Unbounded => 0,
-        };
-        let end = match range.end_bound() {
-            Bound::Included(end) => end.saturating_add(1),
-            Bound::Excluded(end) => *end,
-            Bound::Unbounded => u64::MAX,
-        };
+        let (start, end) = bounds(&range);
         self.shared.read(start, end, usize::MAX).await
+    }
+
+    /// Reads in steps, because a member that catches up can have gigabytes to apply.
+    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        let ((start, end), shared) = (bounds(&range), &self.shared);
+        let steps = stream::try_unfold(start, move |next| async move {
+            let entries = shared.read(next, end, BATCH_BYTES).await?;
+            let next = entries.last().map(|last| last.log_id.index + 1);
+            io::Result::Ok(next.map(|next| (stream::iter(entries.into_iter().map(Ok)), next)))
+        });
+        steps.try_flatten()
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {

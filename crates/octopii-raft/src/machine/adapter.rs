@@ -1,92 +1,97 @@
 //! Implements openraft's state machine traits.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::path::PathBuf;
+use std::sync::Arc;
 
-use futures_util::{Stream, TryStreamExt};
-use octopii_transport::{Executor, NodeId};
+use futures_util::{Stream, StreamExt};
+use octopii_transport::NodeId;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{OptionalSend, Snapshot};
 
-use crate::machine::state::{CapturedState, Panicked, SharedMachine};
+use crate::machine::state::SharedMachine;
 use crate::member::Member;
-use crate::snapshot::store::{SnapshotData, SnapshotStore};
-use crate::state_machine::StateMachine;
+use crate::snapshot::store::SnapshotData;
 use crate::types::{LeaderId, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 
+/// Maximum number of entries that are applied in one step.
+const STEP: usize = 16;
+
+/// Memory of unsaved changes at which commands wait for a checkpoint, in bytes.
+const MAX_UNSAVED: u64 = 96 << 20;
+
 /// The state machine that openraft drives.
+#[derive(Clone)]
 pub(crate) struct RaftMachine {
-    shared: Arc<SharedMachine>,
-}
-
-impl RaftMachine {
-    pub(crate) fn new(executor: Executor, store: SnapshotStore, machine: Box<dyn StateMachine>) -> Self {
-        Self { shared: SharedMachine::new(executor, store, machine) }
-    }
-
-    pub(crate) fn shared(&self) -> Arc<SharedMachine> {
-        Arc::clone(&self.shared)
-    }
+    pub(crate) shared: Arc<SharedMachine>,
 }
 
 impl RaftStateMachine<TypeConfig> for RaftMachine {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = StateSnapshotBuilder;
+    type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        self.shared.position().map_err(io::Error::other)
+        let meta = self.shared.with_state(|state| state.header.meta.clone())?;
+        Ok((meta.last_log_id, meta.last_membership))
     }
 
-    async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
+    async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        while let Some((entry, responder)) = entries.try_next().await? {
-            let outcome = self.shared.apply(entry.log_id, &entry.payload)?;
-            if let Some(responder) = responder {
-                responder.send(outcome);
+        let mut steps = entries.ready_chunks(STEP);
+        while let Some(step) = steps.next().await {
+            let applying = self.shared.run(|shared| {
+                for item in step {
+                    let (entry, responder) = item?;
+                    let outcomes = shared.apply(&entry)?;
+                    if let Some(responder) = responder {
+                        responder.send(outcomes);
+                    }
+                }
+                io::Result::Ok(())
+            });
+            applying.await?;
+            if self.shared.applied().borrow().unsaved_bytes > MAX_UNSAVED {
+                let shared = Arc::clone(&self.shared);
+                self.shared.executor.blocking(move || shared.write_snapshot(false)).await?;
             }
         }
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> StateSnapshotBuilder {
-        StateSnapshotBuilder {
-            shared: Arc::clone(&self.shared),
-            captured: Mutex::new(Some(self.shared.capture())),
-        }
+    async fn get_snapshot_builder(&mut self) -> Self {
+        self.clone()
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
+        let SnapshotData::File(path) = snapshot else {
+            return Err(io::Error::other("only files can be installed"));
+        };
         let (shared, meta) = (Arc::clone(&self.shared), meta.clone());
-        let installed = self.shared.executor.blocking(move || shared.install(&meta, &snapshot)).await;
+        let installed = self.shared.executor.blocking(move || shared.install(&meta, &path)).await;
         installed.map_err(io::Error::other)
     }
 
     async fn get_current_snapshot(
         &mut self,
     ) -> io::Result<Option<Snapshot<LeaderId, NodeId, Member, SnapshotData>>> {
-        Ok(self.shared.store.current().map(|(meta, snapshot)| Snapshot { meta, snapshot }))
+        Ok(self.shared.current_snapshot().map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
 }
 
-/// Writes a captured state as a snapshot, while the state machine applies further commands.
-pub(crate) struct StateSnapshotBuilder {
-    shared: Arc<SharedMachine>,
-    /// `None` after the snapshot was written. The mutex is never contended. It makes the builder `Sync`, as
-    /// openraft requires, although a [`SnapshotSource`] is not.
-    captured: Mutex<Option<Result<CapturedState, Panicked>>>,
-}
-
-impl RaftSnapshotBuilder<TypeConfig> for StateSnapshotBuilder {
+impl RaftSnapshotBuilder<TypeConfig> for RaftMachine {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot<LeaderId, NodeId, Member, SnapshotData>> {
-        let captured = self.captured.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let captured = captured.ok_or_else(|| io::Error::other("the captured state was already written"))?;
         let shared = Arc::clone(&self.shared);
-        let (meta, snapshot) = self.shared.executor.blocking(move || shared.write_snapshot(captured)).await;
-        Ok(Snapshot { meta, snapshot })
+        if !std::mem::take(&mut self.shared.growth().is_unreported) {
+            self.shared.executor.blocking(move || shared.write_snapshot(true)).await?;
+        }
+        // openraft ignores a snapshot without a position.
+        let none =
+            || Snapshot { meta: SnapshotMeta::default(), snapshot: SnapshotData::File(PathBuf::new()) };
+        Ok(self.get_current_snapshot().await?.unwrap_or_else(none))
     }
 }
 
@@ -96,20 +101,38 @@ mod tests {
     use openraft::EntryPayload;
 
     use super::*;
-    use crate::kv::{KvCommand, KvResponse, KvStore};
-    use crate::proposal::{Command, Outcome, ProposalId};
+    use crate::proposal::{Command, Commands, Outcome, ProposalId};
+    use crate::snapshot::store::SnapshotStore;
+    use crate::types::Entry;
+    use crate::{KvCommand, KvResponse};
+
+    impl RaftMachine {
+        /// Returns the key-value store in memory, with its snapshots in `store`.
+        pub(crate) fn for_tests(store: SnapshotStore) -> Self {
+            let executor = octopii_transport::Executor::new(tokio::runtime::Handle::current());
+            let machine = Box::new(crate::testing::InMemory::new(crate::KvStore));
+            Self {
+                shared: SharedMachine::new(
+                    executor,
+                    store,
+                    crate::machine::state::OpenMachine::InMemory(machine),
+                    0,
+                ),
+            }
+        }
+    }
 
     fn machine(dir: &std::path::Path) -> RaftMachine {
-        let executor = Executor::new(tokio::runtime::Handle::current());
         let store = SnapshotStore::open(Arc::new(RealVfs), dir, |_, _| Ok(false)).unwrap();
-        RaftMachine::new(executor, store, Box::new(KvStore::new()))
+        RaftMachine::for_tests(store)
     }
 
     fn put(machine: &RaftMachine, index: u64, sequence: u64) -> KvResponse {
         let id = ProposalId { client: 5, sequence, settled: 0 };
         let payload = KvCommand::Put { key: b"k".to_vec(), value: vec![sequence as u8] }.encode();
         let at = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
-        let applied = machine.shared.apply(at, &EntryPayload::Normal(Command { id, payload })).unwrap();
+        let payload = EntryPayload::Normal(Commands::Batch([Command { id, payload }].into()));
+        let applied = machine.shared.apply(&Entry { log_id: at, payload }).unwrap().remove(0);
         let Outcome::Reply(reply) = applied else { panic!("{applied:?}") };
         KvResponse::decode(&reply).unwrap()
     }
@@ -154,8 +177,8 @@ mod tests {
         let mut older = Vec::new();
         for index in 0..2 {
             put(&follower, index, index);
-            let snapshot = follower.get_snapshot_builder().await.build_snapshot().await.unwrap();
-            older.push(snapshot.snapshot.path);
+            follower.get_snapshot_builder().await.build_snapshot().await.unwrap();
+            older.push(follower.shared.store.current().unwrap().1);
         }
         for index in 0..3 {
             put(&leader, index, index);

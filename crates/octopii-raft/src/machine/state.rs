@@ -1,214 +1,238 @@
-//! The replicated state of a node: the application's state machine, the client sessions and the log position.
+//! The state of a node, for the apply task, queries and snapshots.
 
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transport::Executor;
 use openraft::EntryPayload;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
-use crate::error::SnapshotError;
-use crate::member::Member;
-use crate::proposal::{Command, Outcome};
-use crate::session::Sessions;
-use crate::snapshot::file;
-use crate::snapshot::store::{SnapshotData, SnapshotStore};
-use crate::state_machine::{Rejected, SnapshotSource, StateMachine};
-use crate::types::{LogId, SnapshotMeta, StoredMembership};
-use crate::wire::WireSnapshotMeta;
+use crate::disk::machine::{DiskStateMachine, MachineError};
+use crate::disk::state::StateView;
+use crate::error::{ConsensusError, SHUT_DOWN};
+use crate::machine::growth::LogGrowth;
+use crate::machine::replicated::{Application, ReplicatedState, catch_panic};
+use crate::proposal::Outcome;
+use crate::snapshot::checkpoint::{Checkpoint, CheckpointStore};
+use crate::snapshot::header::Header;
+use crate::snapshot::store::SnapshotStore;
+use crate::state_machine::{Rejected, StateMachine};
+use crate::types::Entry;
 
-/// The state of a node, for the apply task, queries and snapshots.
+/// Work that takes longer than this sends the next [`STEPS_AFTER_SLOW`] steps to blocking threads.
+const SLOW: Duration = Duration::from_millis(5);
+const STEPS_AFTER_SLOW: u32 = 50;
+
+/// The state of a node. Locks are taken in the order of the fields.
 pub(crate) struct SharedMachine {
-    pub(super) executor: Executor,
-    pub(super) store: SnapshotStore,
-    state: Mutex<MachineState>,
-    /// Whether the last attempt to write a snapshot failed. Limits the warnings to one per series of
-    /// failures.
-    has_failed: AtomicBool,
+    pub(crate) executor: Executor,
+    pub(crate) store: SnapshotStore,
+    /// Present for a state machine on disk, until the shutdown.
+    pub(super) checkpoints: Mutex<Option<CheckpointStore>>,
+    /// The error is the reason why the state is no longer usable.
+    state: Mutex<Result<ReplicatedState, String>>,
+    pub(super) latest_checkpoint: Mutex<Option<Checkpoint>>,
+    growth: Mutex<LogGrowth>,
+    applied: watch::Sender<Applied>,
+    pub(crate) snapshot_written: Notify,
+    /// Number of the next steps that run on blocking threads.
+    blocking_steps: AtomicU32,
+    pub(crate) is_on_disk: bool,
+    history_bytes: u64,
+    /// Whether the last attempt to write a snapshot failed. Limits the warnings to one per series of failures.
+    pub(super) has_failed: AtomicBool,
 }
 
-struct MachineState {
-    machine: Box<dyn StateMachine>,
-    sessions: Sessions,
-    last: Option<LogId>,
-    membership: StoredMembership,
-    /// The application's state machine has panicked, or it contains only a part of a snapshot.
-    is_poisoned: bool,
+/// A state machine with its storage.
+pub(crate) enum OpenMachine {
+    InMemory(Box<dyn StateMachine>),
+    OnDisk(Arc<dyn DiskStateMachine>, CheckpointStore, Box<Checkpoint>),
 }
 
-/// The application's state machine has panicked, so its state is undefined.
-#[derive(Debug, thiserror::Error)]
-#[error("the state machine panicked: restart this node")]
-pub(crate) struct Panicked;
+/// Progress of the state machine.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Applied {
+    pub(crate) index: Option<u64>,
+    pub(crate) revision: u64,
+    pub(crate) latest_timer: u64,
+    /// Memory of the changes that wait for a checkpoint.
+    pub(crate) unsaved_bytes: u64,
+}
 
-fn catch_panic<T>(f: impl FnOnce() -> T) -> Result<T, Panicked> {
-    catch_unwind(AssertUnwindSafe(f)).map_err(|_| Panicked)
+impl Applied {
+    fn of(state: &mut ReplicatedState) -> Self {
+        let (latest_timer, unsaved_bytes) =
+            state.on_disk().map_or((0, 0), |disk| (disk.latest_timer, disk.unsaved_bytes()));
+        let index = state.header.meta.last_log_id.map(|id| id.index);
+        Self { index, revision: state.header.revision, latest_timer, unsaved_bytes }
+    }
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl SharedMachine {
-    pub(crate) fn new(executor: Executor, store: SnapshotStore, machine: Box<dyn StateMachine>) -> Arc<Self> {
-        let state = MachineState {
-            machine,
-            sessions: Sessions::default(),
-            last: None,
-            membership: StoredMembership::default(),
-            is_poisoned: false,
+    pub(crate) fn new(
+        executor: Executor,
+        store: SnapshotStore,
+        machine: OpenMachine,
+        history_bytes: u64,
+    ) -> Arc<Self> {
+        let (application, checkpoints, latest) = match machine {
+            OpenMachine::InMemory(machine) => (Application::InMemory(machine), None, None),
+            OpenMachine::OnDisk(machine, checkpoints, latest) => {
+                (Application::OnDisk(machine, latest.state()), Some(checkpoints), Some(*latest))
+            }
         };
-        let has_failed = AtomicBool::new(false);
-        Arc::new(Self { executor, store, state: Mutex::new(state), has_failed })
+        let header = latest.as_ref().map_or_else(Header::default, |latest| latest.header.clone());
+        let mut state = ReplicatedState { header, application };
+        let applied = Applied::of(&mut state);
+        Arc::new(Self {
+            executor,
+            store,
+            is_on_disk: checkpoints.is_some(),
+            checkpoints: Mutex::new(checkpoints),
+            state: Mutex::new(Ok(state)),
+            latest_checkpoint: Mutex::new(latest),
+            growth: Mutex::new(LogGrowth::after(applied.index, 0)),
+            applied: watch::Sender::new(applied),
+            history_bytes,
+            snapshot_written: Notify::new(),
+            blocking_steps: AtomicU32::new(STEPS_AFTER_SLOW),
+            has_failed: AtomicBool::new(false),
+        })
     }
 
-    /// Queries the current state.
-    pub(crate) fn query(&self, query: &[u8]) -> Result<Result<Bytes, Rejected>, Panicked> {
-        let state = self.state()?;
+    /// Runs commands or queries. Most steps need no disk, and take less time than a change of the thread. They
+    /// run in place, unless a recent one was slow.
+    pub(crate) async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
+        let shared = Arc::clone(self);
+        let timed = move || {
+            let (begun, result) = (Instant::now(), work(&shared));
+            if begun.elapsed() > SLOW {
+                shared.blocking_steps.store(STEPS_AFTER_SLOW, Ordering::Relaxed);
+            }
+            result
+        };
+        let was_slow = self
+            .blocking_steps
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |steps| steps.checked_sub(1))
+            .is_ok();
+        if was_slow || self.state.try_lock().is_err() { self.executor.blocking(timed).await } else { timed() }
+    }
+
+    pub(crate) fn applied(&self) -> watch::Receiver<Applied> {
+        self.applied.subscribe()
+    }
+
+    pub(crate) fn growth(&self) -> MutexGuard<'_, LogGrowth> {
+        lock(&self.growth)
+    }
+
+    /// Applies an entry of the log.
+    pub(super) fn apply(&self, entry: &Entry) -> io::Result<Vec<Outcome>> {
+        self.change(|state| {
+            if let EntryPayload::Normal(commands) = &entry.payload {
+                self.growth().applied(commands.as_slice());
+            }
+            state.apply(entry, self.history_bytes)
+        })
+    }
+
+    /// Answers queries from the current state.
+    pub(crate) fn query<'a>(
+        &self,
+        queries: impl Iterator<Item = &'a [u8]>,
+    ) -> io::Result<Vec<Result<Bytes, ConsensusError>>> {
         // A query cannot change the state, so the state machine remains usable after a panic.
-        let answer = catch_panic(|| state.machine.query(query));
-        Ok(answer.unwrap_or_else(|_| Err(Rejected::new("the state machine panicked during this query"))))
+        let answer_all = |answer: &dyn Fn(&[u8]) -> Result<Bytes, MachineError>| {
+            let answers = queries.map(|query| match catch_panic(|| answer(query)) {
+                Ok(answer) => Ok(answer?),
+                Err(_) => Err(Rejected::new("the state machine panicked during this query").into()),
+            });
+            Ok(answers.collect())
+        };
+        let mut locked = lock(&self.state);
+        match &usable(&mut locked)?.application {
+            Application::InMemory(machine) => answer_all(&|query| Ok(machine.query(query)?)),
+            Application::OnDisk(machine, state) => {
+                let (machine, state) = (Arc::clone(machine), state.clone());
+                drop(locked);
+                answer_all(&|query| machine.query(&state, query))
+            }
+        }
     }
 
-    /// Stops writing snapshots. openraft does not wait for them when it shuts down.
+    /// Reads the current map of a state machine on disk.
+    pub(crate) async fn read<T: Send + 'static>(
+        self: &Arc<Self>,
+        read: impl FnOnce(&StateView) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, ConsensusError> {
+        let shared = Arc::clone(self);
+        let reading = self.executor.blocking(move || {
+            let state =
+                shared.with_state(|state| state.on_disk().cloned()).map_err(ConsensusError::stopped)?;
+            let state =
+                state.ok_or_else(|| Rejected::new("this cluster replicates a state machine in memory"))?;
+            Ok(read(&state).map_err(MachineError::Io)?)
+        });
+        reading.await
+    }
+
+    /// Stops writing snapshots and closes the store. openraft does not wait for snapshots when it shuts down.
     pub(crate) async fn close(self: &Arc<Self>) {
         // An interrupted snapshot is not worth a warning.
         self.has_failed.store(true, Ordering::Relaxed);
         let shared = Arc::clone(self);
-        self.executor.blocking(move || shared.store.close()).await;
-    }
-
-    pub(crate) fn store(&self) -> &SnapshotStore {
-        &self.store
-    }
-
-    /// Returns the last applied entry and the membership at this position.
-    pub(super) fn position(&self) -> Result<(Option<LogId>, StoredMembership), Panicked> {
-        let state = self.state()?;
-        Ok((state.last, state.membership.clone()))
-    }
-
-    fn state(&self) -> Result<MutexGuard<'_, MachineState>, Panicked> {
-        let state = self.state.lock().map_err(|_: PoisonError<_>| Panicked)?;
-        if state.is_poisoned { Err(Panicked) } else { Ok(state) }
-    }
-
-    /// Applies an entry of the log.
-    pub(super) fn apply(
-        &self,
-        id: LogId,
-        payload: &EntryPayload<Command, u64, Member>,
-    ) -> io::Result<Outcome> {
-        let mut state = self.state().map_err(io::Error::other)?;
-        let outcome = match payload {
-            EntryPayload::Blank => Outcome::NoCommand,
-            EntryPayload::Normal(command) => {
-                state.apply_command(id.index, command).map_err(io::Error::other)?
-            }
-            EntryPayload::Membership(membership) => {
-                state.membership = StoredMembership::new(Some(id), membership.clone());
-                Outcome::NoCommand
-            }
+        let closing = move || {
+            shared.store.close();
+            let mut checkpoints = lock(&shared.checkpoints);
+            *lock(&shared.state) = Err(SHUT_DOWN.to_owned());
+            (*lock(&shared.latest_checkpoint), *checkpoints) = (None, None);
         };
-        state.last = Some(id);
-        Ok(outcome)
+        self.executor.blocking(closing).await;
     }
 
-    /// Captures the state for a snapshot.
-    pub(super) fn capture(&self) -> Result<CapturedState, Panicked> {
-        let state = self.state()?;
-        Ok(CapturedState {
-            meta: SnapshotMeta { last_log_id: state.last, last_membership: state.membership.clone() },
-            sessions: state.sessions.clone(),
-            source: catch_panic(|| state.machine.capture())?,
-        })
+    pub(super) fn with_state<T>(&self, read: impl FnOnce(&mut ReplicatedState) -> T) -> io::Result<T> {
+        usable(&mut lock(&self.state)).map(read)
     }
 
-    /// Writes a captured state as the current snapshot.
-    ///
-    /// If the write fails, for example on a full disk, returns the previous snapshot, and the node continues.
-    /// The log keeps its entries. openraft requests the next snapshot after the configured number of entries.
-    pub(super) fn write_snapshot(
+    /// Changes the state. After an error, the state is undefined, so all later calls fail.
+    pub(super) fn change<T>(
         &self,
-        captured: Result<CapturedState, Panicked>,
-    ) -> (SnapshotMeta, SnapshotData) {
-        let written =
-            captured.map_err(io::Error::other).and_then(|CapturedState { meta, sessions, source }| {
-                Ok((meta.clone(), self.store.write(&meta, &sessions, source)?))
-            });
-        let had_failed = self.has_failed.swap(written.is_err(), Ordering::Relaxed);
-        match written {
-            Ok(snapshot) => snapshot,
-            Err(error) => {
-                if !had_failed {
-                    tracing::warn!(
-                        "cannot write a snapshot, so the log keeps growing; the next attempt follows after more entries: {error}"
-                    );
-                }
-                self.store.current().unwrap_or_default()
-            }
+        change: impl FnOnce(&mut ReplicatedState) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let mut locked = lock(&self.state);
+        let state = usable(&mut locked)?;
+        let changed = change(state);
+        match &changed {
+            Ok(_) => self.applied.send_modify(|applied| *applied = Applied::of(state)),
+            Err(error) => *locked = Err(error.to_string()),
         }
-    }
-
-    /// Replaces the state by the content of a snapshot, and makes its file the current snapshot.
-    pub(super) fn install(&self, meta: &SnapshotMeta, data: &SnapshotData) -> Result<(), SnapshotError> {
-        let io = |source| SnapshotError::Io { path: data.path.clone(), source };
-        let mut verified = self.open_received(meta, &data.path)?;
-        let sessions = Sessions::read_from(&mut verified.payload).map_err(io)?;
-        let mut state = self.state().map_err(io::Error::other).map_err(io)?;
-        // Until `restore` succeeds, the state is neither the old nor the new one.
-        state.is_poisoned = true;
-        let restored = catch_panic(|| state.machine.restore(&mut verified.payload)).map_err(io::Error::other);
-        restored.and_then(|restored| restored).map_err(io)?;
-        state.is_poisoned = false;
-        state.sessions = sessions;
-        state.last = meta.last_log_id;
-        state.membership = meta.last_membership.clone();
-        drop(state);
-        self.store.install_file(meta, &data.path).map_err(io)
-    }
-
-    /// Verifies a received snapshot. Its metadata must be `meta`.
-    pub(super) fn open_received(
-        &self,
-        meta: &SnapshotMeta,
-        path: &Path,
-    ) -> Result<file::VerifiedSnapshot, SnapshotError> {
-        let verified = file::open(&**self.store.vfs(), path)?;
-        if verified.meta == WireSnapshotMeta::from(meta) {
-            Ok(verified)
-        } else {
-            Err(SnapshotError::Damaged {
-                path: verified.path,
-                what: "its metadata differs from the announced metadata",
-            })
-        }
+        changed
     }
 }
 
-/// A copy of the state for a snapshot.
-pub(super) struct CapturedState {
-    pub(super) meta: SnapshotMeta,
-    sessions: Sessions,
-    source: Box<dyn SnapshotSource>,
+fn usable(state: &mut Result<ReplicatedState, String>) -> io::Result<&mut ReplicatedState> {
+    state.as_mut().map_err(|reason| io::Error::other(reason.clone()))
 }
 
-impl MachineState {
-    /// Applies a command, unless it is a copy of an earlier one.
-    fn apply_command(&mut self, index: u64, command: &Command) -> Result<Outcome, Panicked> {
-        if let Some(seen) = self.sessions.begin(command.id, index) {
-            return Ok(seen);
-        }
-        // An uncaught panic would end openraft's apply task, but not its core. The node would continue
-        // without ever applying another entry.
-        let outcome = match catch_panic(|| self.machine.apply(&command.payload)) {
-            Ok(Ok(reply)) => Outcome::Reply(reply),
-            Ok(Err(rejected)) => Outcome::Rejected(rejected),
-            Err(panicked) => {
-                self.is_poisoned = true;
-                return Err(panicked);
+impl From<MachineError> for ConsensusError {
+    fn from(error: MachineError) -> Self {
+        match error {
+            MachineError::Rejected(rejected) => rejected.into(),
+            MachineError::Io(_) => {
+                tracing::error!("{error}");
+                Self::Unreadable(error.to_string())
             }
-        };
-        self.sessions.finish(command.id, outcome.clone());
-        Ok(outcome)
+        }
     }
 }

@@ -31,6 +31,17 @@ impl LocalNode {
         self.raft.server_metrics().borrow_watched().committed_membership_config.clone()
     }
 
+    /// Waits while this node leads and is the only member.
+    pub(crate) async fn wait_while_alone(&self) {
+        self.wait_while(|| self.raft.is_leader() && self.membership().nodes().count() == 1).await;
+    }
+
+    /// Waits while a condition on the role or the membership holds, and consensus runs.
+    pub(crate) async fn wait_while(&self, condition: impl Fn() -> bool) {
+        let mut metrics = self.raft.server_metrics();
+        while condition() && metrics.changed().await.is_ok() {}
+    }
+
     pub(crate) fn member(&self, id: NodeId) -> Option<Member> {
         self.membership().get_node(&id).cloned()
     }

@@ -1,8 +1,9 @@
 //! Sends consensus requests to other members, over RPC and transfers.
 
 use std::future::Future;
+use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,8 +13,9 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, Stream, StreamExt};
 use octopii_rpc::{Client, Code, Status};
-use octopii_transfer::{ChunkSource, SendOptions, Transfer, TransferError};
+use octopii_transfer::{SendOptions, Transfer};
 use octopii_transport::{Connection, Endpoint, NodeId};
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{
@@ -21,6 +23,8 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2, Snapshot};
+use tokio::io::AsyncWriteExt;
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::RaftConfig;
@@ -29,11 +33,15 @@ use crate::member::Member;
 use crate::network::message::{self, Append, AppendPosition, AppendReply, Request, RequestHeader};
 use crate::snapshot::received::SNAPSHOT_PURPOSE;
 use crate::snapshot::store::SnapshotData;
-use crate::types::{LeaderId, LogId, TypeConfig, Vote};
+use crate::snapshot::stream::to_stream;
+use crate::types::{LeaderId, LogId, ServerMetrics, TypeConfig, Vote};
 use crate::wire::{self, WireVote};
 
 /// Maximum number of concurrent append requests to one member.
 const MAX_CONCURRENT_APPENDS: usize = 16;
+
+/// Rate at which each of these requests must arrive, in bytes per second.
+const MIN_APPEND_RATE: u64 = 16 << 10;
 
 /// Sends requests to all other members.
 #[derive(Clone)]
@@ -47,6 +55,10 @@ pub(crate) struct Network {
     pub(crate) machine: Arc<SharedMachine>,
     /// Number of append sequences so far; see [`AppendPosition`].
     pub(crate) sequences: Arc<AtomicU64>,
+    /// Source of the current addresses. openraft keeps its clients when a member moves.
+    pub(crate) metrics: Arc<OnceLock<ServerMetrics>>,
+    /// Has one receiver for each snapshot in transit. The value is the time at which the latest one was installed.
+    pub(crate) snapshots_in_transit: watch::Sender<Option<Instant>>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -81,15 +93,18 @@ impl MemberClient {
         request: AppendEntriesRequest<TypeConfig>,
         position: Option<(AppendPosition, &MemberInstance)>,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let deadline = self.network.config.append_timeout;
+        let body =
+            Append { header: self.header(), position: position.map(|(position, _)| position), request }
+                .encode();
+        // With a fixed limit, large requests would never arrive over a slow link.
+        let deadline =
+            self.network.config.append_timeout + Duration::from_secs(body.len() as u64 / MIN_APPEND_RATE);
         let end = Instant::now() + deadline;
         let failed = |status: Status| self.to_rpc_error(RPCTypes::AppendEntries, &status, deadline);
         let connection = self.network.connect(self.target, &self.member, end).await.map_err(failed)?;
         if let Some((_, instance)) = position {
             instance.check(&connection).map_err(failed)?;
         }
-        let position = position.map(|(position, _)| position);
-        let body = Append { header: self.header(), position, request }.encode();
         let left = end.saturating_duration_since(Instant::now());
         let reply = self.network.client.call_on(&connection, message::APPEND, body, left).await;
         let reply = reply.map_err(failed)?;
@@ -132,15 +147,10 @@ impl MemberClient {
         snapshot: Snapshot<LeaderId, NodeId, Member, SnapshotData>,
     ) -> Result<SnapshotResponse<TypeConfig>, RPCError<TypeConfig>> {
         let timeout = self.network.config.snapshot_timeout;
-        let checked = self.network.machine.check_outgoing(&snapshot.snapshot).await;
-        checked.map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))?;
-        let connection = self
-            .network
-            .endpoint
-            .connect_to(self.target, &self.member.addr)
-            .await
-            .map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))?;
-        let sending = self.network.send_file(self.target, connection.remote_addr(), snapshot.snapshot.path);
+        let connected = self.network.connect(self.target, &self.member, Instant::now() + timeout).await;
+        let connection = connected.map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))?;
+        let _in_transit = self.network.snapshots_in_transit.subscribe();
+        let sending = self.network.send_snapshot(self.target, connection.remote_addr(), snapshot.snapshot);
         let digest = sending.await.map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))?;
         let body = message::InstallRequest { vote: vote.into(), meta: (&snapshot.meta).into(), digest };
         let vote: WireVote = self
@@ -148,6 +158,7 @@ impl MemberClient {
             .call(self.target, &self.member, message::INSTALL, body, timeout)
             .await
             .map_err(|status| self.to_rpc_error(RPCTypes::InstallSnapshot, &status, timeout))?;
+        self.network.snapshots_in_transit.send_replace(Some(Instant::now()));
         Ok(SnapshotResponse { vote: vote.into() })
     }
 
@@ -172,17 +183,38 @@ impl Network {
         RequestHeader { to, to_incarnation: member.incarnation, from_incarnation: self.incarnation }
     }
 
-    /// Sends a snapshot file to node `to`. Returns its SHA-256, which identifies the file at the receiver.
-    pub(crate) async fn send_file(
+    /// Sends a snapshot to node `to`. Returns its SHA-256, which identifies the file at the receiver.
+    pub(crate) async fn send_snapshot(
         &self,
         to: NodeId,
         addr: SocketAddr,
-        path: PathBuf,
-    ) -> Result<[u8; 32], TransferError> {
-        let timeout = Some(self.config.snapshot_timeout);
-        // Another node may take over the address at any time. It must not receive the state.
-        let options = SendOptions { timeout, node: Some(to), ..SendOptions::new(SNAPSHOT_PURPOSE) };
-        let receipt = self.transfer.send(addr, &ChunkSource::File(path), options).await?;
+        snapshot: SnapshotData,
+    ) -> io::Result<[u8; 32]> {
+        let (_, parts) = self.machine.open_outgoing(snapshot).await?;
+        let mut parts = to_stream(self.machine.executor.clone(), parts);
+        let (mut writer, reader) = tokio::io::duplex(1 << 20);
+        let reading = async {
+            while let Some(part) = parts.next().await {
+                let part = part.inspect_err(|error| {
+                    tracing::error!("cannot read the snapshot for node {to}: {error}");
+                })?;
+                // The transfer has ended, and returns the reason.
+                if writer.write_all(&part).await.is_err() {
+                    break;
+                }
+            }
+            writer.shutdown().await
+        };
+        let options = SendOptions {
+            timeout: Some(self.config.snapshot_timeout),
+            rate_limit: NonZeroU64::new(self.config.snapshot_rate),
+            // Another node may take over the address at any time. It must not receive the state.
+            node: Some(to),
+            ..SendOptions::new(SNAPSHOT_PURPOSE)
+        };
+        let sending =
+            async { self.transfer.send_stream(addr, reader, options).await.map_err(io::Error::other) };
+        let ((), receipt) = tokio::try_join!(reading, sending)?;
         Ok(receipt.digest.0)
     }
 
@@ -224,11 +256,13 @@ impl Network {
 
     async fn connect(&self, to: NodeId, member: &Member, end: Instant) -> Result<Connection, Status> {
         let unavailable = |reason: String| Status::new(Code::Unavailable, reason);
-        match timeout_at(end, self.endpoint.connect_to(to, &member.addr)).await {
+        let current = |metrics: &ServerMetrics| {
+            Some(metrics.borrow_watched().membership_config.get_node(&to)?.addr.clone())
+        };
+        let addr = self.metrics.get().and_then(current).unwrap_or_else(|| member.addr.clone());
+        match timeout_at(end, self.endpoint.connect_to(to, &addr)).await {
             Ok(connected) => connected.map_err(|e| unavailable(e.to_string())),
-            Err(_) => {
-                Err(unavailable(format!("no connection to node {to} at {} before the deadline", member.addr)))
-            }
+            Err(_) => Err(unavailable(format!("no connection to node {to} at {addr} before the deadline"))),
         }
     }
 }

@@ -5,6 +5,7 @@
 //! those bytes field by field. All other messages use bincode.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -13,8 +14,7 @@ use openraft::raft::AppendEntriesRequest;
 use serde::{Deserialize, Serialize};
 
 use crate::log::entry;
-use crate::proposal::{Command, Outcome};
-use crate::state_machine::Rejected;
+use crate::proposal::{Command, Outcome, decode_batch, encode_batch, take_part};
 use crate::types::TypeConfig;
 use crate::wire::{self, WireLogId, WireSnapshotMeta, WireVote};
 
@@ -30,8 +30,8 @@ pub(crate) const TRANSFER: &str = "raft.transfer_leader";
 pub(crate) const INSTALL: &str = "raft.install_snapshot";
 /// Requests a snapshot: [`SnapshotRequest`] → [`SnapshotReply`], after the transfer of the file.
 pub(crate) const SNAPSHOT: &str = "raft.snapshot";
-/// Forwards a command to the leader; see [`encode_propose`].
-pub(crate) const PROPOSE: &str = "raft.propose";
+/// Forwards commands to the leader; see [`encode_propose`].
+pub(crate) const PROPOSE: &str = "raft.propose_batch";
 /// Asks the leader for the log position that a query must wait for: `()` → [`LeaderReply`].
 pub(crate) const READ_INDEX: &str = "raft.read_index";
 /// Asks the leader for a membership change: [`Change`] → [`LeaderReply`].
@@ -142,6 +142,9 @@ pub(crate) enum Change {
     Promote { id: NodeId },
     Remove { id: NodeId },
     TransferLeader { to: NodeId },
+    PromoteIfNeeded { id: NodeId },
+    Replace { old: NodeId, new: NodeId },
+    Move { id: NodeId, addr: octopii_transport::Address },
 }
 
 /// Response of a node to a request for the leader.
@@ -227,27 +230,17 @@ impl Append {
     }
 }
 
-fn take_part(bytes: &mut Bytes) -> io::Result<Bytes> {
-    if bytes.len() >= 4 {
-        let len = bytes.get_u32_le() as usize;
-        if len <= bytes.len() {
-            return Ok(bytes.split_to(len));
-        }
-    }
-    Err(io::ErrorKind::UnexpectedEof.into())
-}
-
-/// Encodes a command for the leader: the header (3 × 8 bytes), then the command as in the log.
-pub(crate) fn encode_propose(header: RequestHeader, command: &Command) -> Bytes {
-    let mut out = BytesMut::with_capacity(24 + command.encoded_len());
+/// Encodes commands for the leader: the header (3 × 8 bytes), then the commands as in the log.
+pub(crate) fn encode_propose(header: RequestHeader, commands: &[Command]) -> Bytes {
+    let mut out = BytesMut::with_capacity(24);
     out.put_u64_le(header.to);
     out.put_u64_le(header.to_incarnation);
     out.put_u64_le(header.from_incarnation);
-    command.encode_to(&mut out);
+    encode_batch(commands, &mut out);
     out.freeze()
 }
 
-pub(crate) fn decode_propose(mut bytes: Bytes) -> io::Result<(RequestHeader, Command)> {
+pub(crate) fn decode_propose(mut bytes: Bytes) -> io::Result<(RequestHeader, Arc<[Command]>)> {
     if bytes.len() < 24 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
@@ -256,53 +249,56 @@ pub(crate) fn decode_propose(mut bytes: Bytes) -> io::Result<(RequestHeader, Com
         to_incarnation: bytes.get_u64_le(),
         from_incarnation: bytes.get_u64_le(),
     };
-    Ok((header, Command::decode(bytes)?))
+    Ok((header, decode_batch(bytes)?))
 }
 
-/// Response of a node to a command for the leader.
+/// Response of a node to commands for the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Proposed {
-    Applied(Outcome),
+    /// Outcomes of the first commands. The sender proposes the others again, and then gets their stored outcomes.
+    Applied(Vec<Outcome>),
     NotLeader,
     Failed(String),
 }
 
+/// Maximum size of a response with several outcomes, in bytes.
+const MAX_OUTCOME_BYTES: usize = 4 << 20;
+
 impl Proposed {
-    /// Encodes the kind in one byte, followed by the reply or the reason.
+    /// Encodes the kind in one byte. The reason follows, or kind, length and content of each outcome.
     pub(crate) fn encode(&self) -> Bytes {
-        let (kind, rest): (u8, &[u8]) = match self {
-            Self::Applied(Outcome::NoCommand) => (0, &[]),
-            Self::Applied(Outcome::Reply(reply)) => (1, reply),
-            Self::Applied(Outcome::Rejected(rejected)) => (2, rejected.reason().as_bytes()),
-            Self::Applied(Outcome::AlreadyApplied) => (3, &[]),
-            Self::NotLeader => (4, &[]),
-            Self::Failed(reason) => (5, reason.as_bytes()),
+        let outcomes = match self {
+            Self::Applied(outcomes) => outcomes,
+            Self::NotLeader => return Bytes::from_static(&[1]),
+            Self::Failed(reason) => return [&[2], reason.as_bytes()].concat().into(),
         };
-        let mut out = BytesMut::with_capacity(1 + rest.len());
-        out.put_u8(kind);
-        out.put_slice(rest);
-        out.freeze()
+        let mut out = vec![0];
+        for (kind, content) in outcomes.iter().map(Outcome::parts) {
+            if out.len() > 1 && out.len() + content.len() > MAX_OUTCOME_BYTES {
+                break;
+            }
+            out.put_u8(kind);
+            out.put_u32_le(content.len() as u32);
+            out.put_slice(content);
+        }
+        out.into()
     }
 
     pub(crate) fn decode(mut bytes: Bytes) -> io::Result<Self> {
-        if bytes.is_empty() {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        let kind = bytes.get_u8();
-        let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
-        Ok(match kind {
-            0 => Self::Applied(Outcome::NoCommand),
-            1 => Self::Applied(Outcome::Reply(bytes)),
-            2 => Self::Applied(Outcome::Rejected(Rejected::new(text(&bytes)))),
-            3 => Self::Applied(Outcome::AlreadyApplied),
-            4 => Self::NotLeader,
-            5 => Self::Failed(text(&bytes)),
-            _ => {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    "the response to a proposal has an unknown kind",
-                ));
+        match bytes.try_get_u8()? {
+            0 if !bytes.is_empty() => {
+                let mut outcomes = Vec::new();
+                while let Ok(kind) = bytes.try_get_u8() {
+                    outcomes.push(Outcome::from_parts(kind, take_part(&mut bytes)?)?);
+                }
+                Ok(Self::Applied(outcomes))
             }
-        })
+            1 => Ok(Self::NotLeader),
+            2 => Ok(Self::Failed(String::from_utf8_lossy(&bytes).into_owned())),
+            _ => Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the response to a proposal has an unknown kind",
+            )),
+        }
     }
 }

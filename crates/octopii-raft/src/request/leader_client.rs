@@ -4,58 +4,32 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use octopii_rpc::{Code, Status};
 use octopii_transport::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
-use crate::core::SHUT_DOWN;
-use crate::error::ConsensusError;
+use crate::error::{ConsensusError, SHUT_DOWN};
 use crate::member::Member;
 use crate::network::member_client::Network;
 use crate::network::message::{self, Change, LeaderReply, Proposed};
-use crate::proposal::{Command, OpenProposal, Outcome};
+use crate::proposal::{Command, Outcome};
 use crate::removal::Removal;
 use crate::request::leader_operations::{Attempt, LeaderOperations};
+use crate::types::ServerMetrics;
 
 /// A request that only the leader can answer.
 pub(crate) enum LeaderRequest {
-    Propose(Proposal),
+    Propose(Arc<[Command]>),
     ReadIndex,
     Change(Change),
-}
-
-/// A command with its number.
-pub(crate) enum Proposal {
-    /// Numbered by this node.
-    Own { open: OpenProposal, payload: Bytes },
-    /// Numbered by a client, which may have sent it to other nodes too.
-    Client(Command),
-}
-
-impl Proposal {
-    /// Returns the size of the application's command in bytes.
-    pub(crate) fn size(&self) -> usize {
-        match self {
-            Self::Own { payload, .. } | Self::Client(Command { payload, .. }) => payload.len(),
-        }
-    }
-
-    /// Returns the command with its current id.
-    fn command(&self) -> Command {
-        match self {
-            Self::Own { open, payload } => Command { id: open.id(), payload: payload.clone() },
-            Self::Client(command) => command.clone(),
-        }
-    }
 }
 
 /// Answer of the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum LeaderAnswer {
-    Outcome(Outcome),
+    /// Outcomes of the first commands, at least one.
+    Outcomes(Vec<Outcome>),
     ReadIndex(u64),
     Changed,
 }
@@ -71,8 +45,6 @@ pub(crate) struct LeaderClient {
     pub(crate) operations: LeaderOperations,
     pub(crate) network: Network,
     pub(crate) removal: Arc<Removal>,
-    /// Limits the proposals that this node forwards at the same time.
-    pub(crate) forwarded: Arc<Semaphore>,
 }
 
 impl LeaderClient {
@@ -155,8 +127,8 @@ impl LeaderClient {
     ) -> Attempt<LeaderAnswer> {
         if leader == self.network.node_id {
             return match request {
-                LeaderRequest::Propose(proposal) => {
-                    self.operations.propose(proposal.command()).await.map(LeaderAnswer::Outcome)
+                LeaderRequest::Propose(commands) => {
+                    self.operations.propose(Arc::clone(commands)).await.map(LeaderAnswer::Outcomes)
                 }
                 LeaderRequest::ReadIndex => self.operations.read_index().await.map(LeaderAnswer::ReadIndex),
                 LeaderRequest::Change(change) => Box::pin(self.operations.change(change.clone(), deadline))
@@ -166,8 +138,8 @@ impl LeaderClient {
         }
         let left = deadline.saturating_duration_since(Instant::now());
         let reply = match request {
-            LeaderRequest::Propose(proposal) => {
-                return self.propose_to(leader, member, &proposal.command(), left).await;
+            LeaderRequest::Propose(commands) => {
+                return self.propose_to(leader, member, commands, left).await;
             }
             LeaderRequest::ReadIndex => {
                 self.network.call(leader, member, message::READ_INDEX, (), left).await
@@ -190,19 +162,16 @@ impl LeaderClient {
         &self,
         leader: NodeId,
         member: &Member,
-        command: &Command,
+        commands: &[Command],
         left: Duration,
     ) -> Attempt<LeaderAnswer> {
-        let Ok(_permit) = self.forwarded.acquire().await else {
-            return Attempt::Stopped(SHUT_DOWN.to_owned());
-        };
-        let body = message::encode_propose(self.network.header(leader, member), command);
+        let body = message::encode_propose(self.network.header(leader, member), commands);
         let reply = match self.network.call_raw(leader, member, message::PROPOSE, body, left).await {
             Ok(reply) => reply,
             Err(status) => return to_attempt(&status),
         };
         match Proposed::decode(reply) {
-            Ok(Proposed::Applied(outcome)) => Attempt::Done(LeaderAnswer::Outcome(outcome)),
+            Ok(Proposed::Applied(outcomes)) => Attempt::Done(LeaderAnswer::Outcomes(outcomes)),
             Ok(Proposed::NotLeader) => Attempt::NotLeader,
             Ok(Proposed::Failed(reason)) => Attempt::Failed(reason),
             Err(error) => Attempt::Failed(error.to_string()),
@@ -240,16 +209,11 @@ fn timeout_error(start: Instant, last: Option<String>) -> ConsensusError {
 }
 
 /// Observes the current leader, as seen by this node.
-struct LeaderWatch<M> {
-    metrics: M,
+struct LeaderWatch {
+    metrics: ServerMetrics,
 }
 
-type Metrics = openraft::type_config::alias::WatchReceiverOf<
-    crate::types::TypeConfig,
-    openraft::metrics::RaftServerMetrics<crate::types::TypeConfig>,
->;
-
-impl LeaderWatch<Metrics> {
+impl LeaderWatch {
     fn current(&self) -> Option<(NodeId, Member)> {
         let metrics = self.metrics.borrow_watched();
         let leader = metrics.current_leader?;

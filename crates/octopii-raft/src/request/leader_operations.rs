@@ -1,6 +1,6 @@
 //! Operations that only the leader can perform.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,11 +13,12 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::RaftConfig;
-use crate::core::{SHUT_DOWN, catch_core_panic};
+use crate::core::catch_core_panic;
+use crate::error::SHUT_DOWN;
 use crate::member::Member;
 use crate::network::local_node::LocalNode;
 use crate::network::message::{self, Change, Hello, HelloRequest};
-use crate::proposal::{Command, Outcome};
+use crate::proposal::{Command, Commands, Outcome};
 use crate::types::{StoredMembership, TypeConfig};
 use crate::wire;
 
@@ -47,9 +48,9 @@ pub(crate) struct LeaderOperations {
 }
 
 impl LeaderOperations {
-    /// Commits and applies a command. Waits for a quorum without a time limit; the caller must set one.
-    pub(crate) async fn propose(&self, command: Command) -> Attempt<Outcome> {
-        match catch_core_panic(self.local.raft.client_write(command)).await {
+    /// Commits and applies commands as one entry. The caller must limit the wait for a quorum.
+    pub(crate) async fn propose(&self, commands: Arc<[Command]>) -> Attempt<Vec<Outcome>> {
+        match catch_core_panic(self.local.raft.client_write(Commands::Batch(commands))).await {
             Ok(response) => Attempt::Done(response.data),
             Err(error) => from_write_error(error),
         }
@@ -75,14 +76,24 @@ impl LeaderOperations {
             return Attempt::Failed("an earlier membership change is still in progress".to_owned());
         }
         match change {
-            Change::AddLearner { id, addr } => self.add_learner(id, addr, deadline).await,
-            Change::Promote { id } => self.promote(id, deadline).await,
+            Change::AddLearner { id, addr } => match self.find(id, addr, deadline).await {
+                Ok(member) => self.add_learner(id, member).await,
+                Err(reason) => Attempt::Refused(reason),
+            },
+            Change::Move { id, addr } => match self.find(id, addr, deadline).await {
+                Ok(member) => self.move_member(id, member).await,
+                Err(reason) => Attempt::Refused(reason),
+            },
+            Change::Promote { id } => self.promote(id, usize::MAX, deadline).await,
+            Change::PromoteIfNeeded { id } => self.promote(id, self.config.voters, deadline).await,
+            Change::Replace { old, new } => self.replace(old, new, deadline).await,
             Change::Remove { id } => self.remove(id).await,
             Change::TransferLeader { to } => self.transfer(to).await,
         }
     }
 
-    async fn add_learner(&self, id: NodeId, addr: Address, deadline: Instant) -> Attempt<()> {
+    /// Checks that node `id` answers at `addr`, and that it has not lost the log of a member.
+    async fn find(&self, id: NodeId, addr: Address, deadline: Instant) -> Result<Member, String> {
         // A host name must be resolved first, which takes longer.
         let hello_timeout =
             if addr.host().is_some() { 3 * message::HELLO_TIMEOUT } else { message::HELLO_TIMEOUT };
@@ -90,23 +101,36 @@ impl LeaderOperations {
         let hello = match self.hello(id, &addr, wait).await {
             Ok(hello) => hello,
             Err(HelloError::OtherNode(found)) => {
-                return Attempt::Refused(format!(
+                return Err(format!(
                     "node {found} answers at {addr} instead of node {id}: correct the id or the address"
                 ));
             }
             Err(HelloError::NoAnswer(reason)) => {
-                return Attempt::Refused(format!("node {id} does not answer at {addr}: {reason}"));
+                return Err(format!("node {id} does not answer at {addr}: {reason}"));
             }
         };
-        let member = Member { addr, incarnation: hello.incarnation };
+        if self.local.member(id).is_some_and(|known| known.incarnation != hello.incarnation) {
+            return Err(format!(
+                "node {id} is a member already, with another data directory: start the new node under a new id, add and \
+                 promote it, then remove node {id}"
+            ));
+        }
+        Ok(Member { addr, incarnation: hello.incarnation })
+    }
+
+    async fn move_member(&self, id: NodeId, member: Member) -> Attempt<()> {
+        match self.local.member(id) {
+            None => Attempt::Refused(format!("node {id} is not a member: add it instead")),
+            Some(known) if known == member => Attempt::Done(()),
+            Some(_) => {
+                self.change_membership(ChangeMembers::SetNodes(BTreeMap::from([(id, member)])), true).await
+            }
+        }
+    }
+
+    async fn add_learner(&self, id: NodeId, member: Member) -> Attempt<()> {
         match self.local.member(id) {
             Some(known) if known == member => return Attempt::Done(()),
-            Some(known) if known.incarnation != member.incarnation => {
-                return Attempt::Refused(format!(
-                    "node {id} is a member already, with another data directory: start the new node under a new id, add and \
-                     promote it, then remove node {id}"
-                ));
-            }
             Some(known) => {
                 return Attempt::Refused(format!(
                     "node {id} is a member already, with the address {}",
@@ -147,7 +171,41 @@ impl LeaderOperations {
         if hello.node == id { Ok(hello) } else { Err(HelloError::OtherNode(hello.node)) }
     }
 
-    async fn promote(&self, id: NodeId, deadline: Instant) -> Attempt<()> {
+    /// Makes a learner a voter, unless there are `enough` voters.
+    async fn promote(&self, id: NodeId, enough: usize, deadline: Instant) -> Attempt<()> {
+        let ready = self.wait_for_learner(id, deadline).await;
+        let _changing = self.change_lock.lock().await;
+        let voters: Vec<NodeId> = self.local.membership().voter_ids().collect();
+        if ready != Attempt::Done(()) || voters.len() >= enough || voters.contains(&id) {
+            return ready;
+        }
+        self.commit_change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
+    }
+
+    /// Gives the vote of `old` to `new` and removes `old`, in one change.
+    async fn replace(&self, old: NodeId, new: NodeId, deadline: Instant) -> Attempt<()> {
+        if old == new {
+            return Attempt::Refused(format!(
+                "node {old} cannot replace itself: give the new node another id"
+            ));
+        }
+        let ready = self.wait_for_learner(new, deadline).await;
+        let is_voter = |id| self.local.membership().voter_ids().any(|voter| voter == id);
+        if ready != Attempt::Done(()) {
+            ready
+        } else if is_voter(old) {
+            let both =
+                vec![ChangeMembers::AddVoterIds([new].into()), ChangeMembers::RemoveVoters([old].into())];
+            self.change_membership(ChangeMembers::Batch(both), false).await
+        } else if self.local.member(old).is_some() || is_voter(new) {
+            self.remove(old).await
+        } else {
+            Attempt::Refused(format!("node {old} is not a member: check its id"))
+        }
+    }
+
+    /// Waits until a learner has caught up. Returns at once for a voter.
+    async fn wait_for_learner(&self, id: NodeId, deadline: Instant) -> Attempt<()> {
         let membership = self.local.membership();
         if membership.voter_ids().any(|voter| voter == id) {
             return Attempt::Done(());
@@ -156,7 +214,6 @@ impl LeaderOperations {
             return Attempt::Refused(format!("node {id} is not a learner: add it first"));
         }
         // A lagging voter would delay every commit that needs its vote.
-        let allowed = self.config.lag_threshold.min(PROMOTE_LAG);
         let mut metrics = self.local.raft.metrics();
         // The last quarter of the time is for the commit of the change.
         let wait_until = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
@@ -167,7 +224,7 @@ impl LeaderOperations {
                 let matched = replication.get(&id).copied().flatten().map_or(0, |matched| matched.index + 1);
                 metrics.last_log_index.map_or(0, |last| last + 1).saturating_sub(matched)
             };
-            if lag <= allowed {
+            if lag <= PROMOTE_LAG {
                 break;
             }
             match timeout_at(wait_until, metrics.changed()).await {
@@ -175,12 +232,12 @@ impl LeaderOperations {
                 Ok(Err(_)) => return Attempt::Stopped(SHUT_DOWN.to_owned()),
                 Err(_) => {
                     return Attempt::Refused(format!(
-                        "learner {id} lags by {lag} entries, and can be promoted from {allowed} on: try again later"
+                        "learner {id} lags by {lag} entries, and can be promoted from {PROMOTE_LAG} on: try again later"
                     ));
                 }
             }
         }
-        self.change_membership(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
+        Attempt::Done(())
     }
 
     async fn remove(&self, id: NodeId) -> Attempt<()> {
@@ -201,6 +258,11 @@ impl LeaderOperations {
 
     async fn change_membership(&self, change: ChangeMembers<u64, Member>, retain: bool) -> Attempt<()> {
         let _changing = self.change_lock.lock().await;
+        self.commit_change(change, retain).await
+    }
+
+    /// Commits a change. The caller holds `change_lock`.
+    async fn commit_change(&self, change: ChangeMembers<u64, Member>, retain: bool) -> Attempt<()> {
         match catch_core_panic(self.local.raft.change_membership(change, retain)).await {
             Ok(_) => Attempt::Done(()),
             Err(error) => from_write_error(error),
@@ -282,7 +344,7 @@ fn is_joint(membership: &StoredMembership) -> bool {
 }
 
 /// Maximum lag of a learner in entries. A learner that lags more cannot be promoted.
-const PROMOTE_LAG: u64 = 1000;
+const PROMOTE_LAG: u64 = 100;
 
 fn from_write_error<T>(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Attempt<T> {
     match error {

@@ -1,41 +1,23 @@
-//! File format of a snapshot.
+//! File format of a snapshot: a [`Header`], the state, then the length (8 bytes) and the CRC32C (4) of both.
 //!
-//! | bytes | field |
-//! |---|---|
-//! | 8 | magic `OCTOSNAP` |
-//! | 4 | version, 1 |
-//! | 4 | length of the metadata |
-//! | … | metadata: last log id, membership (bincode) |
-//! | … | sessions |
-//! | … | the state machine's own bytes |
-//! | 8 | length of everything before this field |
-//! | 4 | CRC32C of the same bytes; it does not cover the length |
-//!
-//! Integers are little-endian. `docs/formats/raft.md` describes the sessions. A file gets its final name only
-//! when it is complete and synced.
+//! `docs/formats/raft.md` has the details. A file gets its final name only when it is complete and synced.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::io::{Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use octopii_transport::NodeId;
 use octopii_vfs::{FileHandle, OpenMode, Vfs};
 
 use crate::error::SnapshotError;
-use crate::member::Member;
-use crate::session::Sessions;
+use crate::snapshot::header::{Header, read_meta};
 use crate::state_machine::SnapshotSource;
-use crate::wire::{self, WireSnapshotMeta};
+use crate::wire::WireSnapshotMeta;
 
-const MAGIC: &[u8; 8] = b"OCTOSNAP";
-const VERSION: u32 = 1;
-const HEADER: u64 = 16;
-const TRAILER: u64 = 12;
-/// Maximum length of the metadata in bytes. The metadata of thousands of nodes is far shorter.
-const META_LIMIT: u32 = 4 << 20;
+pub(super) const TRAILER: u64 = 12;
+/// Magic, version and length of the metadata.
+const MIN_HEADER: u64 = 16;
 const BUFFER: usize = 256 << 10;
 
 /// Free space that a snapshot must leave on the disk, in bytes. The log grows while a snapshot is written or
@@ -49,8 +31,7 @@ pub(crate) const RESERVED_FOR_LOG: u64 = 16 << 20;
 pub(crate) fn write(
     vfs: &dyn Vfs,
     path: &Path,
-    meta: &WireSnapshotMeta,
-    sessions: &Sessions,
+    header: &Header,
     source: Box<dyn SnapshotSource>,
     is_closed: &AtomicBool,
 ) -> io::Result<()> {
@@ -59,7 +40,7 @@ pub(crate) fn write(
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
     }
-    let writing = || write_temporary(vfs, &temporary, meta, sessions, source, is_closed);
+    let writing = || write_temporary(vfs, &temporary, header, source, is_closed);
     let written = catch_unwind(AssertUnwindSafe(writing));
     if let Err(e) = written.unwrap_or_else(|_| Err(io::Error::other("the state machine panicked"))) {
         // The first error is the cause. If the removal fails, the next start removes the file.
@@ -73,25 +54,17 @@ pub(crate) fn write(
 fn write_temporary(
     vfs: &dyn Vfs,
     path: &Path,
-    meta: &WireSnapshotMeta,
-    sessions: &Sessions,
+    header: &Header,
     source: Box<dyn SnapshotSource>,
     is_closed: &AtomicBool,
 ) -> io::Result<()> {
     let file = vfs.open(path, OpenMode::CreateNew)?;
     let mut out =
         SnapshotWriter { vfs, path, file, at: 0, crc: 0, buffer: Vec::with_capacity(BUFFER), is_closed };
-    let meta = wire::encode(meta);
-    out.write_all(MAGIC)?;
-    out.write_all(&VERSION.to_le_bytes())?;
-    out.write_all(&(meta.len() as u32).to_le_bytes())?;
-    out.write_all(&meta)?;
-    sessions.write_to(&mut out)?;
+    out.write_all(&header.encode())?;
     source.write_to(&mut out)?;
     out.flush()?;
-    let (len, crc) = (out.at, out.crc);
-    out.write_all(&len.to_le_bytes())?;
-    out.write_all(&crc.to_le_bytes())?;
+    out.write_all(&trailer(out.at, out.crc))?;
     out.flush()?;
     out.file.sync_data()
 }
@@ -102,7 +75,7 @@ pub(crate) fn open(vfs: &dyn Vfs, path: &Path) -> Result<VerifiedSnapshot, Snaps
     let io = |source| SnapshotError::Io { path: path.to_owned(), source };
     let file = vfs.open(path, OpenMode::Read).map_err(io)?;
     let size = file.len().map_err(io)?;
-    let Some(end) = size.checked_sub(TRAILER).filter(|end| *end >= HEADER) else {
+    let Some(end) = size.checked_sub(TRAILER).filter(|end| *end >= MIN_HEADER) else {
         return Err(damaged("it is too short"));
     };
     let mut trailer = [0; TRAILER as usize];
@@ -115,38 +88,23 @@ pub(crate) fn open(vfs: &dyn Vfs, path: &Path) -> Result<VerifiedSnapshot, Snaps
         return Err(damaged("its checksum does not match"));
     }
     let mut payload = SnapshotReader { file, at: 0, end, buffer: Vec::new(), taken: 0 };
-    let meta = read_header(path, &mut payload)?;
-    Ok(VerifiedSnapshot { path: path.to_owned(), meta, payload })
+    let header = Header::read(path, &mut payload)?;
+    Ok(VerifiedSnapshot { path: path.to_owned(), header, size, payload })
 }
 
-/// Returns the members in the metadata of the snapshot at `path`. Verifies nothing: the caller only needs
+/// Returns the metadata of the snapshot at `path`. Verifies nothing: the caller only needs
 /// candidates to ask for another snapshot.
-pub(crate) fn read_members(vfs: &dyn Vfs, path: &Path) -> Result<BTreeMap<NodeId, Member>, SnapshotError> {
+pub(crate) fn read_unverified(vfs: &dyn Vfs, path: &Path) -> Result<WireSnapshotMeta, SnapshotError> {
     let io = |source| SnapshotError::Io { path: path.to_owned(), source };
     let file = vfs.open(path, OpenMode::Read).map_err(io)?;
     let end = file.len().map_err(io)?;
-    let meta = read_header(path, &mut SnapshotReader { file, at: 0, end, buffer: Vec::new(), taken: 0 })?;
-    Ok(meta.membership.nodes)
+    let (_, meta) = read_meta(path, &mut SnapshotReader { file, at: 0, end, buffer: Vec::new(), taken: 0 })?;
+    Ok(meta)
 }
 
-fn read_header(path: &Path, payload: &mut SnapshotReader) -> Result<WireSnapshotMeta, SnapshotError> {
-    let damaged = |what| SnapshotError::Damaged { path: path.to_owned(), what };
-    let io = |source| SnapshotError::Io { path: path.to_owned(), source };
-    let mut header = [0; HEADER as usize];
-    payload.read_exact(&mut header).map_err(io)?;
-    if &header[..8] != MAGIC {
-        return Err(damaged("it is not a snapshot"));
-    }
-    let word = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
-    if word(8) != VERSION {
-        return Err(SnapshotError::Version { path: path.to_owned(), found: word(8), supported: VERSION });
-    }
-    if word(12) > META_LIMIT {
-        return Err(damaged("its metadata is too long"));
-    }
-    let mut meta = vec![0; word(12) as usize];
-    payload.read_exact(&mut meta).map_err(io)?;
-    wire::decode(&meta).map_err(|_| damaged("its metadata cannot be decoded"))
+/// Returns the end of a snapshot with `len` bytes and this checksum before it.
+pub(super) fn trailer(len: u64, crc: u32) -> Vec<u8> {
+    [&len.to_le_bytes()[..], &crc.to_le_bytes()].concat()
 }
 
 fn checksum(file: &FileHandle, end: u64) -> io::Result<u32> {
@@ -165,8 +123,9 @@ fn checksum(file: &FileHandle, end: u64) -> io::Result<u32> {
 #[derive(Debug)]
 pub(crate) struct VerifiedSnapshot {
     pub(crate) path: PathBuf,
-    pub(crate) meta: WireSnapshotMeta,
-    /// Sessions, then the state machine's bytes.
+    pub(crate) header: Header,
+    pub(crate) size: u64,
+    /// The state.
     pub(crate) payload: SnapshotReader,
 }
 
@@ -239,12 +198,10 @@ impl Read for SnapshotReader {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use octopii_vfs::{RealVfs, VfsLayer};
 
     use super::*;
-    use crate::wire::{WireLeader, WireLogId, WireMembership};
+    use crate::types::{LeaderId, LogId};
 
     static OPEN: AtomicBool = AtomicBool::new(false);
 
@@ -265,10 +222,10 @@ mod tests {
         }
     }
 
-    fn meta() -> WireSnapshotMeta {
-        let last = Some(WireLogId { leader: WireLeader { term: 2, node: 1 }, index: 9 });
-        let membership = WireMembership { voters: vec![], nodes: BTreeMap::new() };
-        WireSnapshotMeta { last, membership_at: None, membership }
+    fn header() -> Header {
+        let mut header = Header { revision: 7, ..Header::default() };
+        header.meta.last_log_id = Some(LogId { leader_id: LeaderId { term: 2, node_id: 1 }, index: 9 });
+        header
     }
 
     #[test]
@@ -276,10 +233,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s.snap");
         let body: Vec<u8> = (0..3 * BUFFER as u32 + 17).map(|i| (i * 31) as u8).collect();
-        write(&RealVfs, &path, &meta(), &Sessions::default(), Box::new(Bytes(body.clone())), &OPEN).unwrap();
+        write(&RealVfs, &path, &header(), Box::new(Bytes(body.clone())), &OPEN).unwrap();
         let mut verified = open(&RealVfs, &path).unwrap();
-        assert_eq!(verified.meta, meta());
-        Sessions::read_from(&mut verified.payload).unwrap();
+        assert_eq!(verified.header.encode(), header().encode());
         let mut read = Vec::new();
         verified.payload.read_to_end(&mut read).unwrap();
         assert_eq!(read, body);
@@ -289,7 +245,7 @@ mod tests {
     fn damaged_and_truncated_snapshots_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s.snap");
-        write(&RealVfs, &path, &meta(), &Sessions::default(), Box::new(Bytes(vec![5; 40])), &OPEN).unwrap();
+        write(&RealVfs, &path, &header(), Box::new(Bytes(vec![5; 40])), &OPEN).unwrap();
         let whole = octopii_vfs::read_file(&RealVfs, &path, 1 << 20).unwrap();
         for at in 0..whole.len() {
             let mut damaged = whole.clone();
@@ -305,8 +261,7 @@ mod tests {
     fn failed_write_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s.snap");
-        let error =
-            write(&RealVfs, &path, &meta(), &Sessions::default(), Box::new(Failing), &OPEN).unwrap_err();
+        let error = write(&RealVfs, &path, &header(), Box::new(Failing), &OPEN).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
         assert!(RealVfs.read_dir(dir.path()).unwrap().is_empty());
     }
@@ -331,7 +286,7 @@ mod tests {
         let path = dir.path().join("s.snap");
         let write = |free| {
             let source = Box::new(Bytes(vec![5; 1000]));
-            write(&SmallDisk(free), &path, &meta(), &Sessions::default(), source, &OPEN)
+            write(&SmallDisk(free), &path, &header(), source, &OPEN)
         };
         assert_eq!(write(RESERVED_FOR_LOG + 1000).unwrap_err().kind(), io::ErrorKind::StorageFull);
         assert!(RealVfs.read_dir(dir.path()).unwrap().is_empty());

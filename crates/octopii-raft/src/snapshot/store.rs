@@ -8,8 +8,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use octopii_vfs::{FileKind, Vfs, create_dir_all_durable};
 
 use crate::error::SnapshotError;
-use crate::session::Sessions;
+use crate::snapshot::checkpoint::Checkpoint;
 use crate::snapshot::file;
+use crate::snapshot::header::Header;
 use crate::state_machine::SnapshotSource;
 use crate::types::{LeaderId, LogId, SnapshotMeta};
 
@@ -18,10 +19,11 @@ const INCOMING: &str = "incoming";
 const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".snap";
 
-/// Path of a complete snapshot file. openraft passes it around as the data of a snapshot.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct SnapshotData {
-    pub(crate) path: PathBuf,
+/// Location of a snapshot. openraft passes it around as the data of the snapshot.
+#[derive(Clone)]
+pub(crate) enum SnapshotData {
+    File(PathBuf),
+    Checkpoint(Box<Checkpoint>),
 }
 
 /// The current snapshot and its files.
@@ -124,27 +126,34 @@ impl SnapshotStore {
         incoming(&self.dir)
     }
 
-    pub(crate) fn current(&self) -> Option<(SnapshotMeta, SnapshotData)> {
+    pub(crate) fn current(&self) -> Option<(SnapshotMeta, PathBuf)> {
         let files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
-        files.current.as_ref().map(|(meta, path)| (meta.clone(), SnapshotData { path: path.clone() }))
+        files.current.clone()
     }
 
-    /// Writes a captured state and makes it the current snapshot. After an error, the previous snapshot
-    /// remains the current one.
-    pub(crate) fn write(
-        &self,
-        meta: &SnapshotMeta,
-        sessions: &Sessions,
-        source: Box<dyn SnapshotSource>,
-    ) -> io::Result<SnapshotData> {
+    /// Writes a captured state and makes it the current snapshot. Returns its size. After an error, the previous
+    /// snapshot remains the current one.
+    pub(crate) fn write(&self, header: &Header, source: Box<dyn SnapshotSource>) -> io::Result<u64> {
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.is_closed.load(Ordering::Relaxed) {
+        if self.is_closed() {
             return Err(io::Error::other("consensus has been shut down"));
         }
-        let path = path_of(&self.dir, meta);
-        file::write(&*self.vfs, &path, &meta.into(), sessions, source, &self.is_closed)?;
-        self.adopt(meta, path.clone());
-        Ok(SnapshotData { path })
+        let path = path_of(&self.dir, &header.meta);
+        file::write(&*self.vfs, &path, header, source, &self.is_closed)?;
+        let size = self.vfs.metadata(&path)?.len;
+        self.adopt(&header.meta, path);
+        Ok(size)
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
+    }
+
+    /// Removes the current snapshot, after a checkpoint has replaced it.
+    pub(crate) fn remove_current(&self) {
+        if let Some((_, path)) = self.files.lock().unwrap_or_else(PoisonError::into_inner).current.take() {
+            self.remove(&path);
+        }
     }
 
     /// Interrupts the write of a snapshot and prevents later ones. On return, nothing is being written.
@@ -222,7 +231,5 @@ pub(crate) fn position(path: &Path) -> Option<LogId> {
 
 /// Verifies a snapshot and returns its position and membership.
 pub(crate) fn read_meta(vfs: &dyn Vfs, path: &Path) -> Result<SnapshotMeta, SnapshotError> {
-    let verified = file::open(vfs, path)?;
-    let what = "its membership is invalid";
-    verified.meta.try_into().map_err(|_| SnapshotError::Damaged { path: path.to_owned(), what })
+    Ok(file::open(vfs, path)?.header.meta)
 }

@@ -11,10 +11,9 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
 use tempfile::TempDir;
 
-use crate::kv::KvStore;
 use crate::log::store::LogStore;
 use crate::machine::adapter::RaftMachine;
-use crate::proposal::{Command, ProposalId};
+use crate::proposal::{Command, Commands, ProposalId};
 use crate::snapshot::store::SnapshotStore;
 use crate::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
 
@@ -34,7 +33,7 @@ fn open(dir: &TempDir) -> (LogStore, RaftMachine) {
     let wal = WriteAheadLog::open(dir.path().join("wal"), options).unwrap();
     let log = LogStore::open(executor.clone(), wal).unwrap();
     let store = SnapshotStore::open(Arc::new(RealVfs), &dir.path().join("state"), |_, _| Ok(false)).unwrap();
-    (log, RaftMachine::new(executor, store, Box::new(KvStore::new())))
+    (log, RaftMachine::for_tests(store))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -49,7 +48,10 @@ fn id(term: u64, index: u64) -> LogId {
 fn entry(term: u64, index: u64, bytes: usize) -> Entry {
     let proposal = ProposalId { client: 1, sequence: index, settled: 0 };
     let command = Command { id: proposal, payload: vec![index as u8; bytes].into() };
-    Entry { log_id: id(term, index), payload: openraft::EntryPayload::Normal(command) }
+    Entry {
+        log_id: id(term, index),
+        payload: openraft::EntryPayload::Normal(Commands::Batch([command].into())),
+    }
 }
 
 async fn append(log: &mut LogStore, entries: Vec<Entry>) {

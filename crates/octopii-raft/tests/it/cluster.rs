@@ -7,9 +7,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_raft::testing::InMemory;
 use octopii_raft::{
-    Consensus, ConsensusError, ConsensusOptions, KvCommand, KvQuery, KvResponse, KvStore, RaftConfig,
-    StartError, StateMachine, ensure_incarnation,
+    AnyStateMachine, Consensus, ConsensusError, ConsensusOptions, KvCommand, KvQuery, KvResponse, KvStore,
+    RaftConfig, StartError, ensure_incarnation,
 };
 use octopii_transfer::{Transfer, TransferOptions};
 use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor, Identity, NodeId, Resolve};
@@ -43,6 +44,7 @@ pub(crate) struct Cluster {
     /// File system of the snapshots.
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) transfer: TransferOptions,
+    is_in_memory: bool,
 }
 
 impl Cluster {
@@ -58,18 +60,35 @@ impl Cluster {
             resolver: None,
             vfs: RealVfs::shared(),
             transfer: TransferOptions::default(),
+            is_in_memory: false,
         }
     }
 
     /// Starts three nodes, forms a cluster and waits for a leader.
     pub(crate) async fn of_three(config: RaftConfig) -> (Self, Vec<Node>) {
-        let mut cluster = Self::new(config);
+        Self::new(config).start_three().await
+    }
+
+    /// Returns a cluster with a state machine in memory, which has snapshot files.
+    pub(crate) fn in_memory(config: RaftConfig) -> Self {
+        Self { is_in_memory: true, ..Self::new(config) }
+    }
+
+    pub(crate) fn machine(&self) -> AnyStateMachine {
+        if self.is_in_memory {
+            AnyStateMachine::in_memory(InMemory::new(KvStore))
+        } else {
+            AnyStateMachine::on_disk(KvStore)
+        }
+    }
+
+    pub(crate) async fn start_three(mut self) -> (Self, Vec<Node>) {
         let mut nodes = Vec::new();
         for id in 1..=3 {
-            nodes.push(cluster.start(id).await);
+            nodes.push(self.start(id).await);
         }
         form(&nodes).await;
-        (cluster, nodes)
+        (self, nodes)
     }
 
     pub(crate) fn dir_of(&self, id: NodeId) -> PathBuf {
@@ -77,17 +96,17 @@ impl Cluster {
     }
 
     pub(crate) async fn start(&mut self, id: NodeId) -> Node {
-        self.start_with(id, Box::new(KvStore::new())).await
+        self.start_with(id, self.machine()).await
     }
 
     /// Starts a node with all its tasks on `executor`. Ending the executor kills the node.
     pub(crate) async fn start_on(&mut self, id: NodeId, executor: &Executor) -> Node {
         let endpoint = self.bind_on(id, executor).await;
-        let consensus = self.open(&endpoint, Box::new(KvStore::new())).await.unwrap();
+        let consensus = self.open(&endpoint, self.machine()).await.unwrap();
         Node { id, endpoint, consensus }
     }
 
-    pub(crate) async fn start_with(&mut self, id: NodeId, machine: Box<dyn StateMachine>) -> Node {
+    pub(crate) async fn start_with(&mut self, id: NodeId, machine: AnyStateMachine) -> Node {
         let endpoint = self.bind(id).await;
         let consensus = self.open(&endpoint, machine).await.unwrap();
         Node { id, endpoint, consensus }
@@ -117,7 +136,7 @@ impl Cluster {
     pub(crate) async fn open(
         &self,
         endpoint: &Endpoint,
-        machine: Box<dyn StateMachine>,
+        machine: AnyStateMachine,
     ) -> Result<Consensus, StartError> {
         let dir = self.dir_of(endpoint.node_id());
         let wal = loop {

@@ -1,27 +1,28 @@
 //! Tests of the key-value store without consensus.
 
+use octopii_raft::testing::InMemory;
 use octopii_raft::{KvCommand, KvQuery, KvResponse, KvStore, StateMachine};
 
-fn apply(store: &mut KvStore, command: KvCommand) -> KvResponse {
+fn apply(store: &mut InMemory<KvStore>, command: KvCommand) -> KvResponse {
     KvResponse::decode(&store.apply(&command.encode()).unwrap()).unwrap()
 }
 
-fn put(store: &mut KvStore, key: &str, value: &str) -> KvResponse {
+fn put(store: &mut InMemory<KvStore>, key: &str, value: &str) -> KvResponse {
     apply(store, KvCommand::Put { key: key.into(), value: value.into() })
 }
 
-fn query(store: &KvStore, query: KvQuery) -> KvResponse {
+fn query(store: &InMemory<KvStore>, query: KvQuery) -> KvResponse {
     KvResponse::decode(&store.query(&query.encode()).unwrap()).unwrap()
 }
 
-fn get(store: &KvStore, key: &str) -> Option<String> {
+fn get(store: &InMemory<KvStore>, key: &str) -> Option<String> {
     match query(store, KvQuery::Get { key: key.into() }) {
         KvResponse::Value(value) => value.map(|v| String::from_utf8(v).unwrap()),
         other => panic!("{other:?}"),
     }
 }
 
-fn range(store: &KvStore, start: &str, end: Option<&str>, limit: u32) -> (Vec<String>, bool) {
+fn range(store: &InMemory<KvStore>, start: &str, end: Option<&str>, limit: u32) -> (Vec<String>, bool) {
     let range = KvQuery::Range { start: start.into(), end: end.map(Into::into), limit };
     match query(store, range) {
         KvResponse::Entries { entries, more } => {
@@ -33,7 +34,7 @@ fn range(store: &KvStore, start: &str, end: Option<&str>, limit: u32) -> (Vec<St
 
 #[test]
 fn values_are_put_replaced_and_deleted() {
-    let mut store = KvStore::new();
+    let mut store = InMemory::new(KvStore);
     assert_eq!(put(&mut store, "a", "1"), KvResponse::Previous(None));
     assert_eq!(put(&mut store, "a", "2"), KvResponse::Previous(Some(b"1".to_vec())));
     assert_eq!(get(&store, "a").as_deref(), Some("2"));
@@ -47,7 +48,7 @@ fn values_are_put_replaced_and_deleted() {
 
 #[test]
 fn compare_and_set_requires_the_expected_value() {
-    let mut store = KvStore::new();
+    let mut store = InMemory::new(KvStore);
     let mut cas = |expected: Option<&str>, value: Option<&str>| {
         let (expected, value) = (expected.map(Into::into), value.map(Into::into));
         match apply(&mut store, KvCommand::CompareAndSet { key: b"k".to_vec(), expected, value }) {
@@ -67,7 +68,7 @@ fn compare_and_set_requires_the_expected_value() {
 
 #[test]
 fn ranges_are_sorted_and_limited() {
-    let mut store = KvStore::new();
+    let mut store = InMemory::new(KvStore);
     for key in ["b", "a", "d", "c"] {
         put(&mut store, key, key);
     }
@@ -84,7 +85,7 @@ fn ranges_are_sorted_and_limited() {
 
 #[test]
 fn invalid_commands_are_rejected() {
-    let mut store = KvStore::new();
+    let mut store = InMemory::new(KvStore);
     put(&mut store, "a", "1");
     let long = KvCommand::Put { key: vec![0; KvStore::KEY_LIMIT + 1], value: vec![] }.encode();
     for bad in [&b""[..], b"\xff", b"\x00\xff\xff\xff\xff", &long] {
@@ -99,7 +100,7 @@ fn invalid_commands_are_rejected() {
 
 #[test]
 fn captured_state_does_not_change() {
-    let mut store = KvStore::new();
+    let mut store = InMemory::new(KvStore);
     for i in 0..1000 {
         put(&mut store, &format!("{i:04}"), &format!("value {i}"));
     }
@@ -108,11 +109,11 @@ fn captured_state_does_not_change() {
     apply(&mut store, KvCommand::Delete { key: b"0999".to_vec() });
     let mut bytes = Vec::new();
     captured.write_to(&mut bytes).unwrap();
-    let mut restored = KvStore::new();
+    let mut restored = InMemory::new(KvStore);
     put(&mut restored, "gone", "x");
     restored.restore(&mut bytes.as_slice()).unwrap();
     assert_eq!(get(&restored, "0000").as_deref(), Some("value 0"));
     assert_eq!(get(&restored, "0999").as_deref(), Some("value 999"));
     assert_eq!(get(&restored, "gone"), None);
-    assert!(KvStore::new().restore(&mut &bytes[..bytes.len() - 1]).is_err());
+    assert!(InMemory::new(KvStore).restore(&mut &bytes[..bytes.len() - 1]).is_err());
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_raft::{
-    BootstrapError, ConsensusError, KvStore, RaftConfig, Rejected, Role, SnapshotError, SnapshotSource,
-    StartError, StateMachine,
+    AnyStateMachine, BootstrapError, ConsensusError, RaftConfig, Rejected, Role, SnapshotError,
+    SnapshotSource, StartError, StateMachine,
 };
 use octopii_rpc::{Bincode, Codec};
 use octopii_vfs::{RealVfs, Vfs};
@@ -19,7 +19,7 @@ use crate::cluster::{Cluster, Node, eventually, form, leader, members};
 
 /// Takes snapshots often enough for a short test.
 fn compacting() -> RaftConfig {
-    RaftConfig { snapshot_every: 40, keep_entries: 10, lag_threshold: 60, ..RaftConfig::default() }
+    RaftConfig { snapshot_every: 40, keep_bytes: 0, ..RaftConfig::default() }
 }
 
 async fn fill(node: &Node, keys: std::ops::Range<u32>) {
@@ -155,7 +155,7 @@ async fn logs_without_synced_durability_are_refused() {
     for durability in [Durability::None, Durability::Interval(Duration::from_millis(1))] {
         cluster.log.durability = durability;
         let endpoint = cluster.bind(1).await;
-        let started = cluster.open(&endpoint, Box::new(KvStore::new())).await;
+        let started = cluster.open(&endpoint, cluster.machine()).await;
         assert!(matches!(started, Err(StartError::NotSynced)), "{started:?}");
         endpoint.close(Duration::ZERO).await;
     }
@@ -230,11 +230,11 @@ async fn nodes_that_have_voted_form_no_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_snapshot_without_replacement_prevents_the_start() {
-    let mut cluster = Cluster::new(compacting());
+    let mut cluster = Cluster::in_memory(compacting());
     let node = cluster.start(1).await;
     form(std::slice::from_ref(&node)).await;
     fill(&node, 0..60).await;
-    eventually("a snapshot", || node.consensus.status().snapshot.is_some()).await;
+    eventually("a purged log", || node.consensus.status().purged.is_some()).await;
     node.stop().await;
     let state = cluster.dir_of(1).join("state");
     let entries = RealVfs.read_dir(&state).unwrap();
@@ -246,7 +246,7 @@ async fn damaged_snapshot_without_replacement_prevents_the_start() {
     octopii_vfs::write_file_durable(&RealVfs, &state.join(&name), &bytes).unwrap();
 
     let endpoint = cluster.bind(1).await;
-    let error = cluster.open(&endpoint, Box::new(KvStore::new())).await.unwrap_err();
+    let error = cluster.open(&endpoint, cluster.machine()).await.unwrap_err();
     assert!(
         matches!(error, StartError::NoReplacement { damage: SnapshotError::Damaged { .. }, .. }),
         "{error:?}"
@@ -290,7 +290,7 @@ async fn retries_after_leader_changes_are_applied_once() {
     let mut cluster = Cluster::new(RaftConfig { snapshot_every: 200, ..RaftConfig::default() });
     let mut nodes = Vec::new();
     for id in 1..=3 {
-        nodes.push(cluster.start_with(id, Box::new(Counter::default())).await);
+        nodes.push(cluster.start_with(id, AnyStateMachine::in_memory(Counter::default())).await);
     }
     form(&nodes).await;
     // Every node sends proposals while the leadership moves from node to node.
@@ -346,7 +346,7 @@ impl StateMachine for Fragile {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn state_machine_panic_stops_consensus() {
     let mut cluster = Cluster::new(RaftConfig::default());
-    let node = cluster.start_with(1, Box::new(Fragile)).await;
+    let node = cluster.start_with(1, AnyStateMachine::in_memory(Fragile)).await;
     form(std::slice::from_ref(&node)).await;
     assert!(matches!(node.consensus.query(b"panic").await, Err(ConsensusError::Rejected(_))));
     node.consensus.propose(&b"fine"[..]).await.unwrap();

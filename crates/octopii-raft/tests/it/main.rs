@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod cluster;
+mod conformance;
 mod forged;
 mod killed;
 mod kv;
@@ -11,3 +12,4 @@ mod membership;
 mod names;
 mod replication;
 mod snapshots;
+mod store;

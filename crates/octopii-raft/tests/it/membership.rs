@@ -8,12 +8,15 @@ use crate::cluster::{Cluster, Node, eventually, form, leader, members, put};
 
 /// Takes snapshots often enough for a short test.
 fn compacting() -> RaftConfig {
-    RaftConfig { snapshot_every: 40, keep_entries: 5, lag_threshold: 50, ..RaftConfig::default() }
+    RaftConfig { snapshot_every: 40, keep_bytes: 0, ..RaftConfig::default() }
 }
 
 async fn fill(node: &Node, keys: std::ops::Range<u32>) {
     let puts = keys.map(|i| async move { node.put(&format!("key {i}"), &"x".repeat(2000)).await.unwrap() });
-    futures_util::future::join_all(puts).await;
+    // Concurrent commands would share entries.
+    for put in puts {
+        put.await;
+    }
 }
 
 async fn check(node: &Node, keys: std::ops::Range<u32>) {

@@ -7,23 +7,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use octopii_raft::{RaftConfig, Rejected, Role, SnapshotSource, StateMachine};
+use octopii_raft::{AnyStateMachine, RaftConfig, Rejected, Role, SnapshotSource, StateMachine};
 use octopii_transfer::TransferOptions;
 use octopii_vfs::{FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
 
 use crate::cluster::{Cluster, Node, eventually, form, leader};
 
 /// Takes snapshots often enough for a short test.
-fn compacting() -> RaftConfig {
-    RaftConfig { snapshot_every: 40, keep_entries: 5, lag_threshold: 50, ..RaftConfig::default() }
+pub(crate) fn compacting() -> RaftConfig {
+    RaftConfig { snapshot_every: 40, keep_bytes: 0, ..RaftConfig::default() }
 }
 
-async fn fill(node: &Node, keys: std::ops::Range<u32>) {
-    let puts = keys.map(|i| async move { node.put(&format!("key {i}"), &"x".repeat(2000)).await.unwrap() });
-    futures_util::future::join_all(puts).await;
+pub(crate) async fn fill(node: &Node, keys: std::ops::Range<u32>) {
+    // Concurrent commands would share entries.
+    for i in keys {
+        node.put(&format!("key {i}"), &"x".repeat(2000)).await.unwrap();
+    }
 }
 
-async fn check(node: &Node, keys: std::ops::Range<u32>) {
+pub(crate) async fn check(node: &Node, keys: std::ops::Range<u32>) {
     for i in keys {
         assert!(node.get(&format!("key {i}")).await.is_some(), "key {i} on node {}", node.id);
     }
@@ -35,7 +37,7 @@ fn newest_snapshot(dir: &Path) -> PathBuf {
     dir.join("state").join(name)
 }
 
-fn flip_a_byte(path: &Path) {
+pub(crate) fn flip_a_byte(path: &Path) {
     let mut bytes = octopii_vfs::read_file(&RealVfs, path, 1 << 30).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -64,7 +66,7 @@ async fn stop_until_snapshot_needed(cluster: &mut Cluster) -> (Vec<Node>, u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_replaces_its_damaged_snapshot() {
-    let mut cluster = Cluster::new(compacting());
+    let mut cluster = Cluster::in_memory(compacting());
     let (nodes, behind) = stop_until_snapshot_needed(&mut cluster).await;
     for node in &nodes {
         flip_a_byte(&newest_snapshot(&cluster.dir_of(node.id)));
@@ -81,7 +83,7 @@ async fn leader_replaces_its_damaged_snapshot() {
 /// send the state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_snapshot_is_replaced_by_another_member() {
-    let (mut cluster, mut nodes) = Cluster::of_three(compacting()).await;
+    let (mut cluster, mut nodes) = Cluster::in_memory(compacting()).start_three().await;
     for part in 0..3 {
         fill(&nodes[0], part * 50..(part + 1) * 50).await;
     }
@@ -105,7 +107,7 @@ async fn damaged_snapshot_is_replaced_by_another_member() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshots_may_use_reserved_space() {
-    let mut cluster = Cluster::new(compacting());
+    let mut cluster = Cluster::in_memory(compacting());
     cluster.transfer = TransferOptions { min_free_space: 1 << 60, ..TransferOptions::default() };
     let (_nodes, behind) = stop_until_snapshot_needed(&mut cluster).await;
     let back = cluster.start(behind).await;
@@ -145,7 +147,7 @@ impl FileLayer for FileOnFullDisk {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_only_delays_snapshots() {
     let disk = FullDisk::default();
-    let mut cluster = Cluster::new(compacting());
+    let mut cluster = Cluster::in_memory(compacting());
     cluster.vfs = Arc::new(disk.clone());
     let node = cluster.start(1).await;
     form(std::slice::from_ref(&node)).await;
@@ -199,8 +201,8 @@ impl SnapshotSource for Endless {
 /// The next process of the node may use the directory as soon as `shutdown` returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_interrupts_the_write_of_a_snapshot() {
-    let mut cluster = Cluster::new(compacting());
-    let node = cluster.start_with(1, Box::new(Endless)).await;
+    let mut cluster = Cluster::in_memory(compacting());
+    let node = cluster.start_with(1, AnyStateMachine::in_memory(Endless)).await;
     form(std::slice::from_ref(&node)).await;
     fill(&node, 0..50).await;
     let state = cluster.dir_of(1).join("state");

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use octopii_raft::{Consensus, KvCommand, KvStore, RaftConfig};
+use octopii_raft::{AnyStateMachine, Consensus, KvCommand, KvStore, RaftConfig};
 use octopii_sim::{Machine, Options, Outcome, Scenario};
 use octopii_transport::{ClusterAuthority, Identity, Profile};
 
@@ -53,14 +53,17 @@ async fn run(
     group: Group,
     write_every: Duration,
 ) -> Outcome {
-    let consensus = member::start(&machine, &identity, config, Box::new(KvStore::new())).await?;
+    let consensus =
+        member::start(&machine, &identity, config, AnyStateMachine::on_disk(KvStore), Default::default())
+            .await?;
     // Fails as long as the members are too far apart.
     while consensus.bootstrap(member::members(&machine)).await.is_err() {}
     group.nodes.borrow_mut().insert(machine.name().to_owned(), consensus.clone());
     loop {
         tokio::time::sleep(write_every).await;
         if consensus.is_leader() {
-            let command = KvCommand::Put { key: b"key".to_vec(), value: vec![7; 100] };
+            // A few of these commands fill the congestion window.
+            let command = KvCommand::Put { key: b"key".to_vec(), value: vec![7; 5000] };
             // Fails while there is no quorum.
             let _ = consensus.propose(command.encode()).await;
         }
@@ -71,27 +74,35 @@ async fn run(
 /// must not stay out of reach for as long again as it was cut off.
 #[test]
 fn member_is_reached_soon_after_a_partition() {
-    let late: Vec<_> = [3, 8]
-        .map(|seconds| {
-            let late = Scenario::run(seconds, Options::default(), move |scenario| {
-                let group = Group::start(scenario, &RaftConfig::default(), Duration::from_millis(50));
-                scenario.run_until(Duration::from_secs(30), || group.leader().is_some()).unwrap();
-                scenario.run_for(Duration::from_secs(2));
-                let leader = group.leader().unwrap();
-                let away = NODES.into_iter().find(|name| *name != leader).unwrap();
-                let others = NODES.into_iter().filter(|name| *name != away);
-                others.clone().for_each(|other| scenario.partition(away, other));
-                scenario.run_for(Duration::from_secs(seconds));
-                let goal = group.applied(&leader);
-                others.for_each(|other| scenario.repair(away, other));
-                let repaired = scenario.elapsed();
-                scenario.run_until(Duration::from_secs(60), || group.applied(away) >= goal).unwrap();
-                scenario.elapsed() - repaired
-            });
-            (seconds, late)
-        })
-        .into();
-    assert!(late.iter().all(|(_, late)| *late < Duration::from_secs(2)), "{late:?}");
+    let late = [3, 8].map(|seconds| catch_up_time(seconds, apart(2)));
+    assert!(late.iter().all(|late| *late < Duration::from_secs(2)), "{late:?}");
+}
+
+/// The missed entries take longer to arrive than `append_timeout`.
+#[test]
+fn member_catches_up_over_a_slow_link() {
+    let mut options = apart(2);
+    options.packet_faults.uplink = Some(octopii_sim::Uplink { rate: 300_000, queue: 10_000 });
+    assert!(catch_up_time(15, options) > RaftConfig::default().append_timeout);
+}
+
+/// Cuts a follower off for `seconds`, and returns the time in which it then gets the missed entries.
+fn catch_up_time(seconds: u64, options: Options) -> Duration {
+    Scenario::run(seconds, options, move |scenario| {
+        let group = Group::start(scenario, &RaftConfig::default(), Duration::from_millis(50));
+        scenario.run_until(Duration::from_secs(30), || group.leader().is_some()).unwrap();
+        scenario.run_for(Duration::from_secs(2));
+        let leader = group.leader().unwrap();
+        let away = NODES.into_iter().find(|name| *name != leader).unwrap();
+        let others = NODES.into_iter().filter(|name| *name != away);
+        others.clone().for_each(|other| scenario.partition(away, other));
+        scenario.run_for(Duration::from_secs(seconds));
+        let goal = group.applied(&leader);
+        others.for_each(|other| scenario.repair(away, other));
+        let repaired = scenario.elapsed();
+        scenario.run_until(Duration::from_secs(60), || group.applied(away) >= goal).unwrap();
+        scenario.elapsed() - repaired
+    })
 }
 
 fn apart(one_way: u64) -> Options {

@@ -3,33 +3,35 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::net::SocketAddr;
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use octopii_raft::{Consensus, ConsensusOptions, RaftConfig, StateMachine};
+use octopii_raft::{AnyStateMachine, Consensus, ConsensusOptions, RaftConfig};
 use octopii_sim::Machine;
 use octopii_transfer::{Transfer, TransferOptions};
 use octopii_transport::{Endpoint, EndpointOptions, Identity, NodeId};
 use octopii_wal::{CommitDelay, Committer, WriteAheadLog};
 
-const PORT: u16 = 7000;
+pub(crate) const PORT: u16 = 7000;
 
 /// The machines of a group. The first one has the id 1.
 pub(crate) const NODES: [&str; 3] = ["node1", "node2", "node3"];
 
-/// Starts consensus from the state on the machine's disk.
+/// Starts consensus from the state on the machine's disk. Syncs take longer while `is_slow` is true.
 pub(crate) async fn start(
     machine: &Machine,
     identity: &Identity,
     config: RaftConfig,
-    state_machine: Box<dyn StateMachine>,
+    state_machine: AnyStateMachine,
+    is_slow: Arc<AtomicBool>,
 ) -> Result<Consensus, Box<dyn Error>> {
     let wal = octopii_wal::Options {
         vfs: machine.vfs(),
         committer: Committer::Caller,
         segment_size: 64 << 10,
         seed: Some(machine.rng("wal").next()),
-        commit_delay: Some(commit_delay(machine)),
+        commit_delay: Some(commit_delay(machine, is_slow)),
         ..octopii_wal::Options::default()
     };
     let endpoint = EndpointOptions {
@@ -56,10 +58,11 @@ pub(crate) fn members(machine: &Machine) -> BTreeMap<NodeId, SocketAddr> {
 }
 
 /// Delays every sync by up to 15 ms, so that a power cut can happen between a write and its acknowledgement.
-fn commit_delay(machine: &Machine) -> CommitDelay {
+fn commit_delay(machine: &Machine, is_slow: Arc<AtomicBool>) -> CommitDelay {
     let rng = Mutex::new(machine.rng("disk latency"));
     CommitDelay::new(move || {
-        let latency = Duration::from_millis(rng.lock().unwrap().below(16));
+        let limit = if is_slow.load(Ordering::Relaxed) { 600 } else { 16 };
+        let latency = Duration::from_millis(rng.lock().unwrap().below(limit));
         async move { tokio::time::sleep(latency).await }
     })
 }

@@ -6,7 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use octopii_raft::{BootstrapError, Consensus, ConsensusOptions, KvStore, StateMachine};
+use octopii_raft::{
+    AnyStateMachine, BootstrapError, Consensus, ConsensusOptions, DiskStateMachine, KvStore, StateMachine,
+    adopt_backup,
+};
 use octopii_rpc::{Client as RpcClient, Messenger, Router, Server, StreamKind};
 use octopii_transfer::{ReceivePolicy, Transfer, TreeInbox, TreePolicy};
 use octopii_transport::{
@@ -34,7 +37,7 @@ use crate::{Config, IdentitySource, OctopiiRuntime, issuing, service};
 pub struct NodeBuilder {
     config: Config,
     router: Router,
-    state_machine: Box<dyn StateMachine>,
+    state_machine: AnyStateMachine,
     policies: Vec<InstallPolicy>,
     shared: Vec<(PathBuf, Permits)>,
     interfaces: SystemInterfaces,
@@ -57,7 +60,7 @@ impl NodeBuilder {
         Self {
             config,
             router: Router::new(),
-            state_machine: Box::new(KvStore::new()),
+            state_machine: AnyStateMachine::on_disk(KvStore),
             policies: Vec::new(),
             shared,
             interfaces: SystemInterfaces {
@@ -81,7 +84,14 @@ impl NodeBuilder {
     /// [`KvStore`].
     #[must_use]
     pub fn state_machine(mut self, machine: impl StateMachine) -> Self {
-        self.state_machine = Box::new(machine);
+        self.state_machine = AnyStateMachine::in_memory(machine);
+        self
+    }
+
+    /// Sets a replicated state machine that keeps its state on disk. Use the same type on every member.
+    #[must_use]
+    pub fn disk_state_machine(mut self, machine: impl DiskStateMachine) -> Self {
+        self.state_machine = AnyStateMachine::on_disk(machine);
         self
     }
 
@@ -258,8 +268,7 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
         return Err(StartError::ListensElsewhere { node: node_id, listens, listed: listed.clone() });
     }
     let listens = endpoint.local_addr();
-    // The address of a member never changes. An address at which no member reaches this node must not be used
-    // again at the next start.
+    // An address at which no member reaches this node must not be used again at the next start.
     let reachable =
         consensus.as_ref().is_none_or(|consensus| unreachable_member_address(consensus, listens).is_none());
     let data_dir = {
@@ -357,6 +366,8 @@ fn open_disk(vfs: &Arc<dyn Vfs>, mut config: Config, simulated: bool) -> Result<
         ..WalOptions::default()
     };
     let wal = data_dir.open_log(options)?;
+    let alone_at = config.members.values().next().filter(|_| config.members.len() == 1);
+    adopt_backup(&wal, &**vfs, &data_dir.path.join("state"), alone_at)?;
     Ok(DiskState { config, data_dir, wal: Some(wal), issuer, revocation_file, revocations, reset_secret })
 }
 

@@ -57,7 +57,8 @@ fn first_data_directory_opens_with_everything_in_it() {
             assert!(node.consensus_status().unwrap().term > 1, "the node keeps its vote of term 1");
             let revoked: Vec<_> = node.revocations().iter().map(|revocation| revocation.subject()).collect();
             assert_eq!(revoked, [RevocationSubject::Node(741_740)]);
-            node.kv().put("more", "1").await.unwrap();
+            // Members have snapshots at different positions, so old commands in the log must use no revisions.
+            assert_eq!(node.kv().put("more", "1").await.unwrap(), 1 + round);
             assert_eq!(fs::read(node.inbox_dir().join("photos/b.txt")).unwrap(), b"b\n");
             node.shutdown().await;
         });

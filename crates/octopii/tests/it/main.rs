@@ -14,6 +14,7 @@ mod executors;
 mod fetch;
 mod isolation;
 mod joining;
+mod kv;
 mod module_cycles;
 mod pairing;
 mod peers;

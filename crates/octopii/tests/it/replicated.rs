@@ -37,7 +37,7 @@ fn replicated_state_survives_restarts() {
         .map(|config| {
             let mut config = config.clone();
             // The nodes take snapshots during the test and purge the entries before them.
-            (config.raft.snapshot_every, config.raft.keep_entries, config.raft.lag_threshold) = (20, 10, 31);
+            (config.raft.snapshot_every, config.raft.keep_bytes) = (20, 0);
             config
         })
         .collect();
@@ -87,7 +87,7 @@ fn nodes_and_clients_share_the_key_value_handle() {
         let addresses = cluster.iter().map(|node| node.local_addr());
         let client = Client::new(&runtime, &identity, addresses, Duration::from_secs(30)).unwrap();
         let (near, far) = (cluster[0].kv(), client.kv());
-        assert_eq!(near.put("a", "1").await.unwrap(), None);
+        assert_eq!(near.put("a", "1").await.unwrap(), 2, "an empty store has revision 1");
         assert_eq!(far.get("a").await.unwrap().as_deref(), Some(&b"1"[..]));
         assert!(far.compare_and_set("a", Some(b"1"), Some(b"2")).await.unwrap());
         assert!(!near.compare_and_set("a", Some(b"1"), Some(b"3")).await.unwrap());

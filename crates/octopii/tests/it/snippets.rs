@@ -16,6 +16,7 @@ use crate::config;
 fn documented_lines_run() {
     let home = tempdir().unwrap();
     // The other tests of this binary use only absolute paths.
+    let before = std::env::current_dir().unwrap();
     std::env::set_current_dir(home.path()).unwrap();
     std::fs::write("bigfile.dat", vec![3; 5_000_000]).unwrap();
 
@@ -41,4 +42,6 @@ fn documented_lines_run() {
     assert_eq!(runtime.block_on(taking).unwrap(), "ping");
     assert_eq!(std::fs::read(inbox.join("bigfile.dat")).unwrap(), vec![3; 5_000_000]);
     assert!(!inbox.join("bigfile (1).dat").exists(), "the receiver already had the content");
+    // Stores need a working directory that exists.
+    std::env::set_current_dir(before).unwrap();
 }

@@ -10,8 +10,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_raft::testing::InMemory;
 use octopii_raft::{
-    Consensus, KvCommand, KvQuery, KvResponse, KvStore, RaftConfig, Rejected, SnapshotSource, StateMachine,
+    AnyStateMachine, Consensus, KvCommand, KvQuery, KvResponse, KvStore, RaftConfig, Rejected,
+    SnapshotSource, StateMachine,
 };
 use octopii_sim::{Machine, Options, Outcome, PacketFaults, Scenario, Trace};
 use octopii_transport::{ClusterAuthority, Identity};
@@ -120,8 +122,15 @@ fn check(world: &World) {
 }
 
 async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome {
-    let recorded = Recorded { machine: machine.clone(), store: KvStore::new() };
-    let consensus = member::start(&machine, &identity, RaftConfig::default(), Box::new(recorded)).await?;
+    let recorded = Recorded { machine: machine.clone(), store: InMemory::new(KvStore) };
+    let consensus = member::start(
+        &machine,
+        &identity,
+        RaftConfig::default(),
+        AnyStateMachine::in_memory(recorded),
+        Default::default(),
+    )
+    .await?;
     world.nodes.borrow_mut().insert(machine.name().to_owned(), consensus.clone());
     consensus.bootstrap(member::members(&machine)).await?;
     write(&machine, &consensus, &world).await;
@@ -172,7 +181,7 @@ async fn read_all(consensus: &Consensus) -> Result<Contents, Box<dyn std::error:
 /// Records every applied command in the trace.
 struct Recorded {
     machine: Machine,
-    store: KvStore,
+    store: InMemory<KvStore>,
 }
 
 impl StateMachine for Recorded {

@@ -1,5 +1,6 @@
 //! Scenarios that run in the simulator.
 
+mod chaos;
 mod cluster;
 mod echo;
 
@@ -8,6 +9,7 @@ use octopii_sim::Trace;
 /// Runs the scenario called `name` and returns its trace.
 pub(crate) fn run(name: &str, seed: u64) -> Trace {
     match name {
+        "chaos" => chaos::run(seed),
         "cluster" => cluster::run(seed),
         "echo" => echo::run(seed),
         _ => panic!("there is no scenario {name}"),

@@ -18,6 +18,7 @@ const SLOW_LIMIT: u32 = 5;
 pub(crate) async fn monitor_round_trips(local: LocalNode, network: Network) {
     let mut slow = 0;
     while slow < SLOW_LIMIT {
+        local.wait_while_alone().await;
         tokio::time::sleep(CHECK_EVERY).await;
         let Some((node, round_trip)) = farthest(&local, &network) else { continue };
         let Some(advice) = advice(&network.config, round_trip) else {

@@ -1,4 +1,4 @@
-//! Limits the requests that a sharing node serves at once.
+//! Limits the long requests that a node serves at once: fetches, lists and backups.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,21 +20,21 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Slots for one kind of request.
 #[derive(Debug)]
-pub(super) struct Slots {
+pub(crate) struct Slots {
     all: Arc<Semaphore>,
     callers: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
 }
 
 /// Permission to serve a request. Dropping it frees the slot.
-pub(super) type Slot = [OwnedSemaphorePermit; 2];
+pub(crate) type Slot = [OwnedSemaphorePermit; 2];
 
 impl Slots {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { all: Arc::new(Semaphore::new(SLOTS)), callers: Mutex::default() }
     }
 
     /// Waits for a slot. Cancel-safe.
-    pub(super) async fn acquire(&self, caller: NodeId) -> Result<Slot, Status> {
+    pub(crate) async fn acquire(&self, caller: NodeId) -> Result<Slot, Status> {
         let own = {
             let mut callers = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
             callers.retain(|_, slots| Arc::strong_count(slots) > 1);

@@ -1,0 +1,99 @@
+//! Three processes of etcd with mutual TLS, and a minimal gRPC client for them.
+
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use octopii_bench::Outcome;
+use rustls::pki_types::PrivateKeyDer;
+
+use super::load::Store;
+use crate::hosts::{Daemon, output};
+
+/// A connection to the leader.
+#[derive(Clone)]
+pub(super) struct Etcd(h2::client::SendRequest<Bytes>);
+
+pub(super) async fn start(dir: &Path) -> Outcome<(Etcd, Vec<Daemon>)> {
+    if output(Command::new("sh").args(["-c", "command -v etcd && command -v etcdctl"])).is_err() {
+        eprintln!("installing the packages etcd-server and etcd-client");
+        output(Command::new("apt-get").args(["install", "-y", "etcd-server", "etcd-client"]))?;
+    }
+    let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
+    std::fs::write(dir.join("cert"), own.cert.pem())?;
+    std::fs::write(dir.join("key"), own.signing_key.serialize_pem())?;
+    let sockets = (0..6).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
+    let free: Vec<SocketAddr> =
+        sockets.into_iter().map(|socket| socket.local_addr()).collect::<Result<_, _>>()?;
+    let members = [0, 1, 2].map(|n| format!("etcd{n}=https://{}", free[3 + n])).join(",");
+    let start = |n: usize| {
+        let (client, peer) = (free[n], free[3 + n]);
+        let args = format!(
+            "--name etcd{n} --initial-cluster {members} --quota-backend-bytes 8589934592 \
+             --listen-client-urls https://{client} --advertise-client-urls https://{client} \
+             --listen-peer-urls https://{peer} --initial-advertise-peer-urls https://{peer} \
+             --client-cert-auth --trusted-ca-file cert --cert-file cert --key-file key \
+             --peer-client-cert-auth --peer-trusted-ca-file cert --peer-cert-file cert --peer-key-file key"
+        );
+        Daemon::start(Command::new("etcd").args(args.split(' ')).current_dir(dir).stderr(Stdio::null()))
+    };
+    let processes = (0..3).map(start).collect::<Outcome<_>>()?;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let leads = |addr: &&SocketAddr| {
+        let args = format!("--cacert cert --cert cert --key key --endpoints https://{addr} endpoint status");
+        output(Command::new("etcdctl").args(args.split(' ')).current_dir(dir))
+            .is_ok_and(|status| status.contains("true"))
+    };
+    let leader = *free[..3].iter().find(leads).ok_or("etcd has no leader")?;
+
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(own.cert.der().clone())?;
+    let key = PrivateKeyDer::try_from(own.signing_key.serialize_der())?;
+    let mut tls = rustls::ClientConfig::builder()
+        .with_root_certificates(roots)
+        .with_client_auth_cert(vec![own.cert.der().clone()], key)?;
+    tls.alpn_protocols = vec![b"h2".to_vec()];
+    let stream = tokio::net::TcpStream::connect(leader).await?;
+    stream.set_nodelay(true)?;
+    let stream = tokio_rustls::TlsConnector::from(Arc::new(tls)).connect(leader.ip().into(), stream).await?;
+    let (requests, connection) =
+        h2::client::Builder::new().initial_connection_window_size(16 << 20).handshake(stream).await?;
+    tokio::spawn(connection);
+    Ok((Etcd(requests), processes))
+}
+
+impl Etcd {
+    /// Calls a method with these bytes as the first fields of its request. Each has less than 16 KiB.
+    async fn call(&self, uri: &'static str, fields: &[&[u8]]) -> Outcome<()> {
+        let mut message = Vec::new();
+        for (field, number) in fields.iter().zip(1..) {
+            message.extend([number << 3 | 2, field.len() as u8 | 0x80, (field.len() >> 7) as u8]);
+            message.extend(*field);
+        }
+        let request = http::Request::post(uri).header("content-type", "application/grpc").body(())?;
+        let (response, mut stream) = self.0.clone().ready().await?.send_request(request, false)?;
+        stream
+            .send_data([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into(), true)?;
+        let mut body = response.await?.into_body();
+        while let Some(data) = body.data().await {
+            body.flow_control().release_capacity(data?.len())?;
+        }
+        match body.trailers().await? {
+            Some(trailers) if trailers.get("grpc-status").is_some_and(|status| status == "0") => Ok(()),
+            other => Err(format!("etcd has refused a request: {other:?}").into()),
+        }
+    }
+}
+
+impl Store for Etcd {
+    async fn write(&self, key: &[u8], value: Vec<u8>) -> Outcome<()> {
+        self.call("https://127.0.0.1/etcdserverpb.KV/Put", &[key, &value]).await
+    }
+
+    async fn read(&self, key: &[u8]) -> Outcome<()> {
+        self.call("https://127.0.0.1/etcdserverpb.KV/Range", &[key]).await
+    }
+}

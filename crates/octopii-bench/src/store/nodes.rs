@@ -1,0 +1,77 @@
+//! Processes of `octopii node`.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use octopii::identity::{ClusterAuthority, PeerRole};
+use octopii::vfs::{RealVfs, create_file_durable};
+use octopii::{Client, OctopiiRuntime};
+use octopii_bench::Outcome;
+
+use crate::hosts::Daemon;
+use crate::process::octopii_command;
+
+/// A cluster. The id of a node is its position. One more address is free for a new member.
+pub(super) struct Nodes {
+    pub(super) processes: Vec<Daemon>,
+    pub(super) addresses: Vec<SocketAddr>,
+    authority: ClusterAuthority,
+    runtime: OctopiiRuntime,
+    dir: tempfile::TempDir,
+}
+
+impl Nodes {
+    pub(super) fn start(runtime: &OctopiiRuntime, parent: &Path, count: usize) -> Outcome<Self> {
+        let sockets = (0..=count).map(|_| UdpSocket::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
+        let addresses = sockets.into_iter().map(|socket| socket.local_addr()).collect::<Result<_, _>>()?;
+        let (authority, dir) = (ClusterAuthority::generate()?, tempfile::tempdir_in(parent)?);
+        for id in 0..=count as u64 {
+            create_file_durable(
+                &RealVfs,
+                &dir.path().join(format!("{id}.pem")),
+                authority.issue(id)?.to_pem().as_bytes(),
+            )?;
+        }
+        let mut nodes = Self { processes: Vec::new(), addresses, authority, runtime: runtime.clone(), dir };
+        (0..count).try_for_each(|id| nodes.start_node(id))?;
+        Ok(nodes)
+    }
+
+    pub(super) fn start_node(&mut self, id: usize) -> Outcome<()> {
+        let (mut command, members) = (Command::new(octopii_command()?), 0..self.addresses.len() - 1);
+        command.args(
+            format!("node --data-dir {id} --identity {id}.pem --bind {}", self.addresses[id]).split(' '),
+        );
+        if members.contains(&id) {
+            command.args(members.map(|n| format!("--member={n}={}", self.addresses[n])));
+        }
+        self.processes.insert(id, Daemon::start(command.current_dir(&self.dir))?);
+        Ok(())
+    }
+
+    /// Returns a client of one node.
+    pub(super) fn client(&self, id: usize) -> Outcome<Client> {
+        let identity = self.authority.issue_as(rand::random_range(10..1 << 40), PeerRole::Operator)?;
+        Ok(Client::new(&self.runtime, &identity, [self.addresses[id]], Duration::from_secs(30))?)
+    }
+
+    /// Waits until node `id` answers a linearizable read, and returns its leader.
+    pub(super) async fn serving(&self, id: usize) -> Outcome<usize> {
+        let mut attempts = 0;
+        loop {
+            let client = self.client(id)?;
+            match client.kv().revision().await {
+                Ok(_) => {
+                    return Ok(
+                        client.status_of(self.addresses[id]).await?.leader.ok_or("no leader")? as usize
+                    );
+                }
+                Err(error) if attempts == 500 => return Err(error.into()),
+                Err(_) => attempts += 1,
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+}

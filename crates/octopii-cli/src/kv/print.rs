@@ -1,0 +1,49 @@
+//! Keys and values as text and as JSON.
+
+use octopii::kv::{KvChange, KvEntry};
+use serde_json::{Value, json};
+
+use crate::output::Output;
+
+/// Formats a key and its value as one line. Escapes line breaks and binary content.
+pub(super) fn line(key: &[u8], value: Option<&[u8]>) -> String {
+    let text = |bytes: &[u8]| match std::str::from_utf8(bytes) {
+        Ok(text) if !text.contains(char::is_control) => text.to_owned(),
+        _ => bytes.escape_ascii().to_string(),
+    };
+    value.map_or_else(|| text(key), |value| format!("{} = {}", text(key), text(value)))
+}
+
+pub(super) fn key(revision: u64, key: &[u8]) -> Value {
+    with(json!({ "revision": revision }), "key", Some(key))
+}
+
+pub(super) fn object(revision: u64, name: &[u8], field: &str, value: Option<&[u8]>) -> Value {
+    with(key(revision, name), field, value)
+}
+
+pub(super) fn entry(revision: u64, entry: &KvEntry) -> Value {
+    let numbers = json!({ "revision": revision, "created": entry.created, "modified": entry.modified, "lease": entry.lease });
+    with(with(numbers, "key", Some(&entry.key)), "value", Some(&entry.value))
+}
+
+pub(super) fn change(output: Output, KvChange { revision, events }: &KvChange) {
+    for event in events {
+        let (verb, value) = (if event.value.is_some() { "put" } else { "del" }, event.value.as_deref());
+        let mut object = object(*revision, &event.key, "value", value);
+        object["event"] = json!(verb);
+        output.result(format_args!("{revision} {verb} {}", line(&event.key, value)), &object);
+    }
+}
+
+/// Adds a field with text. Bytes that are not UTF-8 become hexadecimal, and the name ends with `_hex`.
+fn with(mut object: Value, name: &str, bytes: Option<&[u8]>) -> Value {
+    match bytes.map(std::str::from_utf8).transpose() {
+        Ok(text) => object[name] = json!(text),
+        Err(_) => {
+            let hex: String = bytes.unwrap_or_default().iter().map(|b| format!("{b:02x}")).collect();
+            object[format!("{name}_hex")] = json!(hex);
+        }
+    }
+    object
+}

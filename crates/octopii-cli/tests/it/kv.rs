@@ -1,0 +1,132 @@
+//! Tests of `octopii kv` with one node.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Output, Stdio};
+use std::time::Duration;
+
+use octopii::identity::read_identity;
+use octopii::vfs::RealVfs;
+use octopii::{Address, Client, OctopiiRuntime};
+
+use crate::{Home, Running, failed, free_addresses, stdout, succeeded};
+
+struct Store {
+    node: Running,
+    address: String,
+    home: Home,
+}
+
+impl Store {
+    fn start() -> Self {
+        let (home, address) = (Home::new(), free_addresses(1)[0].to_string());
+        let node = home.start(&[
+            "node",
+            "--data-dir",
+            "data",
+            "--id",
+            "1",
+            "--bind",
+            &address,
+            "--member",
+            &format!("1={address}"),
+        ]);
+        Self { node, address, home }
+    }
+
+    fn command(&self, words: &str) -> Command {
+        let mut command = self.home.command(&["kv", "--node", &self.address]);
+        command.args(words.split(' '));
+        command
+    }
+
+    fn run(&self, words: &str) -> Output {
+        self.command(words).output().unwrap()
+    }
+}
+
+#[test]
+fn values_keep_their_bytes_and_watches_resume_after_a_kill() {
+    let mut store = Store::start();
+    let (path, binary) = (store.home.path().join("file"), b"\xff\n\0");
+    std::fs::write(&path, binary).unwrap();
+    succeeded(&store.run("put k/a --file file"));
+    succeeded(&store.command("put k/b").stdin(std::fs::File::open(path).unwrap()).output().unwrap());
+    assert_eq!(store.run("get k/b --raw").stdout, binary);
+    assert_eq!(succeeded(&store.run("list k/a")), "k/a = \\xff\\n\\x00\n");
+    failed(&store.run("put k/a 1 --if-revision 3"), 6, "changed at revision 2");
+    succeeded(&store.run("txn if revision k/a 2 and absent c then put k/a 1 put c -1"));
+    let refused = store.run("txn if value c 1 then del c else get c");
+    failed(&refused, 6, "does not hold");
+    assert_eq!(stdout(&refused), "c = -1\n");
+    failed(&store.run("txn if absent c put c 1"), 1, "`put` does not begin a whole condition");
+    assert_eq!(succeeded(&store.run("del k/ --prefix")), "2 keys removed\n");
+    succeeded(&store.run("put k/c 1 --ttl 3s"));
+
+    store.node.kill();
+    store.node = store.home.start(&["node", "--data-dir", "data"]);
+    let changes = succeeded(&store.run("watch k/ --from 4 --count 4"));
+    assert!(
+        changes.starts_with("5 put k/a = 1\n7 del k/a\n7 del k/b\n") && changes.ends_with("del k/c\n"),
+        "{changes}"
+    );
+}
+
+/// The holder is paused for longer than its lease.
+#[test]
+fn paused_holder_loses_its_lock() {
+    let store = Store::start();
+    let mut holder = store.command("lock job --ttl 3s -- sh -c");
+    holder.arg("echo $OCTOPII_LOCK_TOKEN; exec sleep 100").stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut holder = holder.spawn().unwrap();
+    let token = BufReader::new(holder.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    let signal = |name: &str| {
+        assert!(Command::new("kill").args([name, &holder.id().to_string()]).status().unwrap().success());
+    };
+    let write = format!("txn if revision locks/job {token} then put result 1");
+    succeeded(&store.run(&write));
+    signal("-STOP");
+    let next = store.command("lock job -- sh -c").arg("exit 42").output().unwrap();
+    signal("-CONT");
+    failed(&next, 42, "the command failed");
+    failed(&store.run(&write), 6, "does not hold");
+    failed(&holder.wait_with_output().unwrap(), 1, "the lock is lost");
+}
+
+/// The simulator does not run the real store. Here, kills hit its checkpoints and compactions.
+#[test]
+fn acknowledged_keys_survive_kills_during_checkpoints() {
+    let (mut store, runtime) = (Store::start(), OctopiiRuntime::new(1));
+    std::fs::write(store.home.path().join("config"), "[raft]\nsnapshot_every = 1\nkeep_bytes = 0").unwrap();
+    succeeded(&store.run("put count 0"));
+    let identity = read_identity(&RealVfs, &store.home.path().join("data/identity.pem")).unwrap().unwrap();
+    let (address, mut acknowledged) = (store.address.parse::<Address>().unwrap(), 0);
+    for round in 0..12 {
+        store.node.kill();
+        store.node = store.home.start(&["node", "--data-dir", "data", "--config", "config"]);
+        let kv = Client::new(&runtime, &identity, [address.clone()], Duration::from_secs(30)).unwrap().kv();
+        runtime.block_on(async {
+            let (mut list, mut found) = (kv.list("k/").await.unwrap(), 0);
+            while list.next().await.transpose().unwrap().is_some() {
+                found += 1;
+            }
+            assert!(found >= acknowledged, "{found} of {acknowledged} keys");
+            assert_eq!(
+                (kv.get("count").await.unwrap(), list.revision()),
+                (Some(found.to_string().into()), 2 + found)
+            );
+            let writing = async {
+                for n in found + 1.. {
+                    kv.transaction()
+                        .put(format!("k/{n}"), [7; 2000])
+                        .put("count", n.to_string())
+                        .commit()
+                        .await
+                        .unwrap();
+                    acknowledged = n;
+                }
+            };
+            tokio::time::timeout(Duration::from_millis(150 + 17 * round), writing).await.unwrap_err();
+        });
+    }
+    assert!(acknowledged > 0);
+}

@@ -1,0 +1,6 @@
+//! Tasks that run as long as consensus does. They sleep while there is nothing to do.
+
+pub(crate) mod compaction;
+pub(crate) mod heartbeat;
+pub(crate) mod round_trip;
+pub(crate) mod timers;

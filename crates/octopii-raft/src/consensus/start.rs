@@ -1,0 +1,230 @@
+//! Starts consensus: first the state on disk, then the core, then the server and the tasks.
+
+use std::io::ErrorKind;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use octopii_rpc::{Client, Server, ServerOptions};
+use octopii_transport::StreamKind;
+use octopii_wal::Durability;
+use openraft::errors::Fatal;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::{ConsensusOptions, Inner, Queue};
+use crate::background::round_trip::monitor_round_trips;
+use crate::background::{compaction, heartbeat, timers};
+use crate::core::{Raft, catch_core_panic};
+use crate::disk::machine::AnyStateMachine;
+use crate::error::{SnapshotError, StartError};
+use crate::log::incarnation::ensure_incarnation;
+use crate::log::new_cluster;
+use crate::log::store::LogStore;
+use crate::machine::adapter::RaftMachine;
+use crate::machine::state::{OpenMachine, SharedMachine};
+use crate::network::append_order::AppendOrder;
+use crate::network::local_node::LocalNode;
+use crate::network::member_client::Network;
+use crate::proposal::Proposer;
+use crate::recovery::SnapshotRecovery;
+use crate::removal::Removal;
+use crate::request::leader_client::LeaderClient;
+use crate::request::leader_operations::LeaderOperations;
+use crate::request::proposals::propose_all;
+use crate::request::queries::answer_all;
+use crate::service::Service;
+use crate::snapshot::checkpoint::record_path;
+use crate::snapshot::received::{ReceivedSnapshots, SNAPSHOT_PURPOSE, SnapshotReceivePolicy};
+use crate::storage::Storage;
+use crate::types::TypeConfig;
+
+/// Maximum wait for a dropped node in this process to close its store.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time limit for the arrival of a request. Several large ones can share a slow link.
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(70);
+
+pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError> {
+    let ConsensusOptions { endpoint, transfer, wal, vfs, state_dir, config, state_machine } = options;
+    if wal.durability() != Durability::Synced {
+        return Err(StartError::NotSynced);
+    }
+    let (executor, node_id) = (endpoint.executor().clone(), endpoint.node_id());
+    let library_config = Arc::new(config.build(endpoint.cluster().to_string())?);
+    let incarnation = {
+        let wal = wal.clone();
+        executor.blocking(move || ensure_incarnation(&wal, None)).await?
+    };
+    let storage = Storage {
+        executor: executor.clone(),
+        wal: wal.clone(),
+        vfs: Arc::clone(&vfs),
+        state_dir: state_dir.clone(),
+        cache_bytes: config.cache_bytes,
+    };
+    let (client, config) = (Client::new(&endpoint, StreamKind::Raft), Arc::new(config));
+    let recovery = SnapshotRecovery { endpoint, client, transfer, vfs, state_dir, incarnation, config };
+    let (mut log, machine) = open(&storage, &recovery, state_machine).await?;
+    let SnapshotRecovery { endpoint, client, transfer, config, .. } = recovery;
+    let network = Network {
+        node_id,
+        incarnation,
+        endpoint,
+        client,
+        transfer,
+        config,
+        machine: Arc::clone(&machine),
+        sequences: Arc::default(),
+        metrics: Arc::default(),
+        snapshots_in_transit: watch::Sender::new(None),
+    };
+    let old_log_end = new_cluster::begin(&wal, &mut log, node_id, incarnation).await?;
+    let raft =
+        Raft::new(node_id, library_config, network.clone(), log.clone(), RaftMachine { shared: machine })
+            .await;
+    let raft = raft.map_err(invalid_state)?;
+    // openraft publishes the state on disk before it answers its first request. Until then the membership
+    // looks empty, and this node could not check the senders of requests.
+    catch_core_panic(raft.with_raft_state(|_| ())).await.map_err(invalid_state)?;
+    network.metrics.get_or_init(|| raft.server_metrics());
+    if let Some(last) = old_log_end {
+        purge_old_log(&raft, &network, last).await?;
+        new_cluster::end(&wal).await?;
+    }
+    serve(LocalNode { node_id, incarnation, raft }, network, log)
+}
+
+/// Opens the state on disk. Asks the other members for a snapshot if it is damaged.
+async fn open(
+    storage: &Storage,
+    recovery: &SnapshotRecovery,
+    machine: AnyStateMachine,
+) -> Result<(LogStore, Arc<SharedMachine>), StartError> {
+    let (in_memory, on_disk) = match machine {
+        AnyStateMachine::InMemory(machine) => (Some(OpenMachine::InMemory(machine)), None),
+        AnyStateMachine::OnDisk(machine) => (None, Some(machine)),
+    };
+    let (executor, begun, mut is_replaced) = (&storage.executor, Instant::now(), false);
+    let (log, snapshots, on_disk) = loop {
+        let (storage, machine) = (storage.clone(), on_disk.clone());
+        let damage = match executor.blocking(move || storage.open(machine)).await {
+            Err(StartError::Store { source, .. })
+                if source.kind() == ErrorKind::WouldBlock && begun.elapsed() < CLOSE_TIMEOUT =>
+            {
+                sleep(Duration::from_millis(20)).await;
+                continue;
+            }
+            Err(StartError::Snapshot(damage)) if !is_replaced => damage,
+            opened => break opened?,
+        };
+        let path = match &damage {
+            SnapshotError::Damaged { path, .. } => path.clone(),
+            SnapshotError::DamagedStore { .. } => record_path(&recovery.state_dir),
+            _ => return Err(damage.into()),
+        };
+        tracing::warn!("{damage}; requesting a snapshot from the other members");
+        recovery.replace(&path).await.map_err(|reason| StartError::NoReplacement { damage, reason })?;
+        is_replaced = true;
+    };
+    let machine = on_disk.or(in_memory).expect("a state machine has one of both kinds");
+    Ok((log, SharedMachine::new(executor.clone(), snapshots, machine, recovery.config.history_bytes)))
+}
+
+/// Replaces the log of the previous cluster by a snapshot. New members must not see its memberships, because
+/// they would refuse the new incarnation of this node.
+async fn purge_old_log(raft: &Raft, network: &Network, last: u64) -> Result<(), StartError> {
+    let failed = |error: &dyn std::fmt::Display| StartError::InvalidState(error.to_string());
+    let wait = || raft.wait(Some(network.config.snapshot_timeout));
+    // openraft does not report a snapshot that cannot be written.
+    network.machine.snapshot_with(last).await.map_err(|e| failed(&e))?;
+    raft.trigger().snapshot().await.map_err(invalid_state)?;
+    wait()
+        .metrics(|now| now.snapshot.is_some_and(|id| id.index >= last), "a snapshot")
+        .await
+        .map_err(|e| failed(&e))?;
+    raft.trigger().purge_log(last).await.map_err(invalid_state)?;
+    wait()
+        .metrics(|now| now.purged.is_some_and(|id| id.index >= last), "a purge")
+        .await
+        .map_err(|e| failed(&e))?;
+    Ok(())
+}
+
+fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, StartError> {
+    let Network { node_id, endpoint, client, config, machine, .. } = network.clone();
+    let (executor, raft) = (endpoint.executor().clone(), local.raft.clone());
+    let is_member = {
+        let local = local.clone();
+        move |from| local.membership().nodes().next().is_none() || local.member(from).is_some()
+    };
+    let received = ReceivedSnapshots::new(
+        Arc::clone(machine.store.vfs()),
+        machine.store.incoming(),
+        Box::new(is_member),
+    );
+    network.transfer.receive(SNAPSHOT_PURPOSE, SnapshotReceivePolicy(Arc::clone(&received)));
+    let operations = LeaderOperations {
+        local: local.clone(),
+        endpoint: endpoint.clone(),
+        client,
+        config: Arc::clone(&config),
+        change_lock: Arc::default(),
+    };
+    let removal = Removal::new(local.clone(), network.clone());
+    let service = Arc::new(Service {
+        local: local.clone(),
+        operations: operations.clone(),
+        received,
+        machine: Arc::clone(&machine),
+        network: network.clone(),
+        append_order: AppendOrder::default(),
+        removal: Arc::clone(&removal),
+        log: log.clone(),
+    });
+    let max_deadline = ServerOptions::default().max_deadline.max(config.snapshot_timeout);
+    let server = ServerOptions { max_deadline, request_timeout: ARRIVAL_TIMEOUT, ..ServerOptions::default() };
+    let server = Server::spawn(&endpoint, StreamKind::Raft, service.router(), server)
+        .map_err(|_| StartError::EndpointInUse)?;
+    let leader = LeaderClient {
+        operations: operations.clone(),
+        network: network.clone(),
+        removal: Arc::clone(&removal),
+    };
+    let ((proposals, proposed), (queries, asked)) =
+        (Queue::new(config.max_in_flight), Queue::new(config.max_in_flight));
+    let (mut tasks, on, proposer) = (JoinSet::new(), executor.handle(), Proposer::new(rand::random()));
+    tasks.spawn_on(propose_all(leader.clone(), proposed), on);
+    tasks.spawn_on(answer_all(leader.clone(), Arc::clone(&machine), asked), on);
+    tasks.spawn_on(heartbeat::run(local.clone(), Arc::clone(&removal), Arc::clone(&config)), on);
+    tasks.spawn_on(compaction::run(raft.clone(), network.clone()), on);
+    tasks.spawn_on(Arc::clone(&removal).watch(), on);
+    tasks.spawn_on(monitor_round_trips(local, network), on);
+    tasks.spawn_on(operations.complete_changes(), on);
+    if machine.is_on_disk {
+        tasks.spawn_on(timers::run(leader.clone(), Arc::clone(&proposer)), on);
+    }
+    let tasks = Mutex::new(tasks);
+    Ok(Inner {
+        executor,
+        node_id,
+        raft,
+        log,
+        machine,
+        leader,
+        queries,
+        proposer,
+        proposals,
+        config,
+        removal,
+        tasks,
+        _server: server,
+    })
+}
+
+fn invalid_state(error: Fatal<TypeConfig>) -> StartError {
+    match error {
+        Fatal::StorageError(error) => StartError::InvalidState(error.to_string()),
+        other => StartError::InvalidState(other.to_string()),
+    }
+}

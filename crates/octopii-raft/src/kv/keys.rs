@@ -1,0 +1,120 @@
+//! Keys in the map of the key-value store, and their changes in its history.
+//!
+//! A key is stored behind a `k`. Its value follows three numbers: the revisions of its creation and of its last
+//! change, and its lease or 0. An event has the length of the key (2 bytes), the key, and unless it was removed,
+//! a 1 and the value.
+
+use std::io;
+
+use bytes::{Buf, Bytes};
+
+use crate::disk::machine::MachineError;
+use crate::disk::state::{StateView, StateWriter, check_key};
+use crate::kv::leases::Lease;
+use crate::kv::message::{KeyRange, KvChange, KvEntry, KvEvent, KvResponse};
+use crate::snapshot::header::FIRST_REVISION;
+use crate::store::damaged;
+
+pub(super) const KEY_LIMIT: usize = 65_000;
+
+/// Size after which a page of entries or changes ends, in bytes.
+pub(super) const PAGE: usize = 1 << 20;
+
+pub(super) fn stored_key(key: &[u8]) -> Vec<u8> {
+    [b"k", key].concat()
+}
+
+pub(super) fn stored_value(created: u64, modified: u64, lease: Option<u64>, value: &[u8]) -> Bytes {
+    [[created, modified, lease.unwrap_or(0)].map(u64::to_le_bytes).as_flattened(), value].concat().into()
+}
+
+fn decode(key: &[u8], mut stored: &[u8]) -> io::Result<KvEntry> {
+    let (created, modified) = (stored.try_get_u64_le()?, stored.try_get_u64_le()?);
+    let lease = Some(stored.try_get_u64_le()?).filter(|lease| *lease != 0);
+    Ok(KvEntry { key: key.to_vec(), value: stored.to_vec(), created, modified, lease })
+}
+
+pub(super) fn get(state: &StateView, key: &[u8]) -> io::Result<Option<KvEntry>> {
+    state.get(&stored_key(key))?.map(|stored| decode(key, &stored)).transpose()
+}
+
+pub(super) fn range(
+    state: &StateView,
+    keys: &KeyRange,
+) -> Box<dyn Iterator<Item = io::Result<KvEntry>> + Send> {
+    // A lookup uses the filters of the store, and a search does not.
+    if keys.is_one_key() {
+        return Box::new(get(state, &keys.start).transpose().into_iter());
+    }
+    let end = keys.end.as_deref().map_or_else(|| vec![b'k' + 1], stored_key);
+    let entries = state.range(&stored_key(&keys.start), Some(&end));
+    Box::new(entries.map(|entry| entry.and_then(|(key, stored)| decode(&key[1..], &stored))))
+}
+
+/// Returns the next entries, up to about [`PAGE`] bytes.
+pub(super) fn page(mut entries: impl Iterator<Item = io::Result<KvEntry>>) -> io::Result<Vec<KvEntry>> {
+    let (mut page, mut bytes) = (Vec::new(), 0);
+    while bytes < PAGE
+        && let Some(entry) = entries.next().transpose()?
+    {
+        bytes += size_of::<KvEntry>() + entry.key.len() + entry.value.len();
+        page.push(entry);
+    }
+    Ok(page)
+}
+
+/// Sets or removes a key, and returns its previous value.
+pub(super) fn set(
+    state: &mut StateWriter<'_>,
+    key: &[u8],
+    value: Option<&[u8]>,
+    lease: Option<u64>,
+) -> Result<Option<Vec<u8>>, MachineError> {
+    // Earlier versions have acknowledged keys of up to 64 KiB. A rejection would drop them silently.
+    if state.revision() == FIRST_REVISION && (KEY_LIMIT + 1..=64 << 10).contains(&key.len()) {
+        return Err(damaged(format!(
+            "the log of an earlier version has a key of more than {KEY_LIMIT} bytes"
+        ))
+        .into());
+    }
+    check_key(key, KEY_LIMIT)?;
+    let (previous, revision) = (get(state, key)?, state.revision());
+    if let Some(old) = previous.as_ref().and_then(|previous| previous.lease) {
+        Lease::require(state, old)?.detach(state, key)?;
+    }
+    if let Some(new) = lease {
+        Lease::require(state, new)?.attach(state, key)?;
+    }
+    let key_len = (key.len() as u16).to_le_bytes();
+    if let Some(value) = value {
+        let created = previous.as_ref().map_or(revision, |previous| previous.created);
+        state.put(&stored_key(key), stored_value(created, revision, lease, value))?;
+        state.record(&[&key_len, key, &[1], value]);
+    } else if previous.is_some() {
+        state.delete(&stored_key(key));
+        state.record(&[&key_len, key]);
+    }
+    Ok(previous.map(|previous| previous.value))
+}
+
+/// Returns the changes of `keys` in one page of the history, from the revision `from` on.
+pub(super) fn changes(state: &StateView, keys: &KeyRange, from: u64) -> io::Result<KvResponse> {
+    let first = state.history_start()?;
+    if from < first {
+        return Ok(KvResponse::Compacted { first });
+    }
+    let mut changes: Vec<KvChange> = Vec::new();
+    let next = state.read_history(from, PAGE, |revision, mut event| {
+        let key_len = usize::from(event.try_get_u16_le()?);
+        let (key, rest) = event.split_at_checked(key_len).ok_or_else(|| damaged("an event is too short"))?;
+        if keys.contains(key) {
+            let event = KvEvent { key: key.to_vec(), value: rest.get(1..).map(<[u8]>::to_vec) };
+            match changes.last_mut() {
+                Some(last) if last.revision == revision => last.events.push(event),
+                _ => changes.push(KvChange { revision, events: vec![event] }),
+            }
+        }
+        Ok(())
+    })?;
+    Ok(KvResponse::Changes { changes, next })
+}

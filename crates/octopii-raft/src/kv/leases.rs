@@ -1,0 +1,103 @@
+//! Leases in the map of the key-value store.
+//!
+//! A lease is stored under `l` and its id. Each of its keys has an entry directly behind it: `l`, the id, `/` and
+//! the key.
+
+use std::io;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::disk::machine::MachineError;
+use crate::disk::state::{StateView, StateWriter};
+use crate::kv::message::{KeyRange, KvCommand};
+use crate::state_machine::Rejected;
+use crate::wire;
+
+const TTL: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(24 * 3600);
+
+/// Maximum [`weight`] of the keys that one command removes or returns.
+pub(super) const MAX_WEIGHT: usize = 4 << 20;
+
+/// Returns the approximate size of a key in the history, in bytes.
+pub(super) fn weight(key: &[u8]) -> usize {
+    key.len() + 16
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Lease {
+    id: u64,
+    ttl: Duration,
+    /// Revision of the latest renewal. It identifies the timer.
+    pub(super) renewed: u64,
+    /// Weight of its keys. The end of the lease removes all of them in one command.
+    weight: usize,
+}
+
+impl Lease {
+    pub(super) fn grant(state: &mut StateWriter<'_>, ttl: Duration) -> Result<(), Rejected> {
+        if !TTL.contains(&ttl) {
+            return Err(Rejected::new("the time to live of a lease must be between 100 ms and 24 h"));
+        }
+        Self { id: state.revision(), ttl, renewed: state.revision(), weight: 0 }.renew(state)
+    }
+
+    pub(super) fn find(state: &StateView, id: u64) -> io::Result<Option<Self>> {
+        state.get(&stored_key(id))?.map(|bytes| wire::decode(&bytes)).transpose()
+    }
+
+    pub(super) fn require(state: &StateView, id: u64) -> Result<Self, MachineError> {
+        let ended = || Rejected::new(format_args!("lease {id} has ended: request a new one"));
+        Ok(Self::find(state, id)?.ok_or_else(ended)?)
+    }
+
+    pub(super) fn renew(mut self, state: &mut StateWriter<'_>) -> Result<(), Rejected> {
+        state.cancel_timer(self.renewed);
+        self.renewed = state.revision();
+        state.set_timer(self.ttl, &KvCommand::ExpireLease { lease: self.id, renewed: self.renewed }.encode());
+        self.store(state)
+    }
+
+    pub(super) fn attach(mut self, state: &mut StateWriter<'_>, key: &[u8]) -> Result<(), Rejected> {
+        self.weight += weight(key);
+        if self.weight > MAX_WEIGHT {
+            return Err(Rejected::new(format_args!(
+                "lease {} has 4 MiB of keys: use several leases",
+                self.id
+            )));
+        }
+        state.put(&self.attachment(key), Bytes::new())?;
+        self.store(state)
+    }
+
+    pub(super) fn detach(mut self, state: &mut StateWriter<'_>, key: &[u8]) -> Result<(), Rejected> {
+        self.weight -= weight(key);
+        state.delete(&self.attachment(key));
+        self.store(state)
+    }
+
+    pub(super) fn keys(&self, state: &StateView) -> impl Iterator<Item = io::Result<Bytes>> + use<> {
+        let KeyRange { start, end } = KeyRange::prefix(self.attachment(&[]));
+        state.range(&start, end.as_deref()).map(move |entry| Ok(entry?.0.slice(start.len()..)))
+    }
+
+    /// Removes the lease, after its keys were removed.
+    pub(super) fn remove(self, state: &mut StateWriter<'_>) {
+        state.cancel_timer(self.renewed);
+        state.delete(&stored_key(self.id));
+    }
+
+    fn attachment(&self, key: &[u8]) -> Vec<u8> {
+        [&stored_key(self.id), &b"/"[..], key].concat()
+    }
+
+    fn store(&self, state: &mut StateWriter<'_>) -> Result<(), Rejected> {
+        state.put(&stored_key(self.id), wire::encode(self))
+    }
+}
+
+fn stored_key(id: u64) -> Vec<u8> {
+    [&b"l"[..], &id.to_be_bytes()].concat()
+}

@@ -1,0 +1,160 @@
+//! Applies the commands of the key-value store and answers its queries.
+
+use std::io::{self, Read};
+
+use bytes::Bytes;
+
+use crate::disk::machine::{DiskStateMachine, MachineError};
+use crate::disk::state::{StateView, StateWriter};
+use crate::kv::keys;
+use crate::kv::leases::{Lease, MAX_WEIGHT, weight};
+use crate::kv::message::{
+    Condition, KeyRange, KvCommand, KvQuery, KvReply, KvResponse, KvTransaction, Operation,
+};
+use crate::snapshot::header::FIRST_REVISION;
+use crate::state_machine::Rejected;
+use crate::store::{Entries, damaged};
+use crate::wire::{read_array, read_bytes};
+
+/// A sorted key-value store on disk. It applies [`KvCommand`]s, answers [`KvQuery`]s and returns [`KvReply`]s.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct KvStore;
+
+impl KvStore {
+    /// Maximum length of a key in bytes.
+    pub const KEY_LIMIT: usize = keys::KEY_LIMIT;
+}
+
+/// Maximum number of conditions and operations in a transaction. Each can read the disk while all writes wait.
+const MAX_STEPS: usize = 4096;
+
+/// Maximum number of removed ranges in a transaction. Each search also passes the keys that were removed before.
+const MAX_RANGES: usize = 16;
+
+impl DiskStateMachine for KvStore {
+    fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError> {
+        let response = match KvCommand::decode(command).map_err(Rejected::new)? {
+            KvCommand::Put { key, value } => {
+                KvResponse::Previous(keys::set(state, &key, Some(&value), None)?)
+            }
+            KvCommand::Delete { key } => KvResponse::Previous(keys::set(state, &key, None, None)?),
+            KvCommand::CompareAndSet { key, expected, value } => {
+                let previous = keys::get(state, &key)?.map(|entry| entry.value);
+                let swapped = previous == expected;
+                if swapped {
+                    keys::set(state, &key, value.as_deref(), None)?;
+                }
+                KvResponse::Swapped { swapped, previous }
+            }
+            KvCommand::Transaction(transaction) => commit(state, transaction)?,
+            KvCommand::GrantLease(ttl) => Lease::grant(state, ttl).map(|()| KvResponse::Done)?,
+            KvCommand::RenewLease(id) => {
+                Lease::require(state, id)?.renew(state).map(|()| KvResponse::Done)?
+            }
+            KvCommand::RevokeLease(id) => end_lease(Lease::find(state, id)?, state)?,
+            KvCommand::ExpireLease { lease, renewed } => {
+                end_lease(Lease::find(state, lease)?.filter(|lease| lease.renewed == renewed), state)?
+            }
+        };
+        Ok(KvReply { revision: state.revision(), response }.encode())
+    }
+
+    fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
+        let response = match KvQuery::decode(query).map_err(Rejected::new)? {
+            KvQuery::Get { key } => KvResponse::Value(keys::get(state, &key)?.map(|entry| entry.value)),
+            KvQuery::Entry(key) => KvResponse::Found(keys::get(state, &key)?.into_iter().collect()),
+            KvQuery::Range { start, end, limit } => {
+                let mut rest = keys::range(state, &KeyRange { start, end });
+                let page = keys::page(rest.by_ref().take(limit as usize))?;
+                let entries = page.into_iter().map(|entry| (entry.key, entry.value)).collect();
+                KvResponse::Entries { entries, more: rest.next().is_some() }
+            }
+            KvQuery::Revision => KvResponse::Done,
+        };
+        Ok(KvReply { revision: state.revision(), response }.encode())
+    }
+
+    /// Reads the snapshot of the earlier store in memory: the number of keys, then each key and value.
+    fn import<'a>(&self, snapshot: &'a mut (dyn Read + Send)) -> io::Result<Entries<'a>> {
+        let mut left = u64::from_le_bytes(read_array(snapshot)?);
+        let mut next = move || {
+            if left == 0 {
+                let is_end = snapshot.read(&mut [0])? == 0;
+                return if is_end { Ok(None) } else { Err(damaged("it belongs to another state machine")) };
+            }
+            left -= 1;
+            let (key, value) = (read_bytes(snapshot)?, read_bytes(snapshot)?);
+            Ok(Some((
+                keys::stored_key(&key).into(),
+                keys::stored_value(FIRST_REVISION, FIRST_REVISION, None, &value),
+            )))
+        };
+        Ok(Box::new(std::iter::from_fn(move || next().transpose())))
+    }
+}
+
+fn commit(state: &mut StateWriter<'_>, transaction: KvTransaction) -> Result<KvResponse, MachineError> {
+    let KvTransaction { conditions, then, otherwise } = transaction;
+    if conditions.len() + then.len().max(otherwise.len()) > MAX_STEPS {
+        return Err(
+            Rejected::new(format_args!("a transaction has at most {MAX_STEPS} steps: split it")).into()
+        );
+    }
+    let is_range = |step: &&Operation| matches!(step, Operation::Delete(keys) if !keys.is_one_key());
+    if then.iter().chain(&otherwise).filter(is_range).count() > MAX_RANGES {
+        return Err(Rejected::new(format_args!(
+            "a transaction removes at most {MAX_RANGES} ranges: split it"
+        ))
+        .into());
+    }
+    let mut succeeded = true;
+    for condition in conditions {
+        succeeded &= match condition {
+            Condition::Revision { key, revision } => {
+                keys::get(state, &key)?.map_or(0, |entry| entry.modified) == revision
+            }
+            Condition::Value { key, value } => {
+                keys::get(state, &key)?.is_some_and(|entry| entry.value == value)
+            }
+        };
+    }
+    let (mut deleted, mut entries, mut total) = (0, Vec::new(), 0);
+    let mut add_weight = |bytes| {
+        let fits = total < MAX_WEIGHT;
+        total += bytes;
+        if fits {
+            Ok(())
+        } else {
+            Err(Rejected::new("a transaction reads or removes at most 4 MiB: split it"))
+        }
+    };
+    for operation in if succeeded { then } else { otherwise } {
+        match operation {
+            Operation::Put { key, value, lease } => drop(keys::set(state, &key, Some(&value), lease)?),
+            Operation::Delete(range) => {
+                for entry in keys::range(state, &range) {
+                    let key = entry?.key;
+                    add_weight(weight(&key))?;
+                    keys::set(state, &key, None, None)?;
+                    deleted += 1;
+                }
+            }
+            Operation::Get(key) => {
+                let entry = keys::get(state, &key)?;
+                add_weight(weight(&key) + entry.as_ref().map_or(0, |entry| entry.value.len()))?;
+                entries.push(entry);
+            }
+        }
+    }
+    Ok(KvResponse::Committed { succeeded, deleted, entries })
+}
+
+fn end_lease(lease: Option<Lease>, state: &mut StateWriter<'_>) -> Result<KvResponse, MachineError> {
+    if let Some(lease) = lease {
+        for key in lease.keys(state) {
+            keys::set(state, &key?, None, None)?;
+        }
+        lease.remove(state);
+    }
+    Ok(KvResponse::Done)
+}

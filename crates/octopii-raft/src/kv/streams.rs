@@ -1,0 +1,73 @@
+//! Lists and watches of the key-value store.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+
+use crate::consensus::Consensus;
+use crate::error::ConsensusError;
+use crate::kv::keys;
+use crate::kv::message::{KeyRange, KvReply, KvResponse};
+use crate::snapshot::stream::to_stream;
+
+/// Pause of a watch after changes of other keys. It limits the cost of a watch in a busy store.
+const PAUSE: Duration = Duration::from_millis(10);
+
+impl Consensus {
+    /// Lists keys of a [`KvStore`](crate::KvStore) at one revision, linearizably. Returns the revision and pages
+    /// of about 1 MiB. Each is an encoded [`KvReply`] with [`KvResponse::Found`].
+    pub async fn list_keys(
+        &self,
+        keys: KeyRange,
+    ) -> Result<(u64, BoxStream<'static, io::Result<Bytes>>), ConsensusError> {
+        self.current_revision().await?;
+        let opening = self.machine().read(move |state| Ok((state.revision(), keys::range(state, &keys))));
+        let (revision, mut entries) = opening.await?;
+        let pages = std::iter::from_fn(move || match keys::page(&mut entries) {
+            Ok(page) if page.is_empty() => None,
+            page => Some(page.map(|page| KvReply { revision, response: KvResponse::Found(page) }.encode())),
+        });
+        Ok((revision, to_stream(self.machine().executor.clone(), Box::new(pages))))
+    }
+
+    /// Returns changes of a [`KvStore`](crate::KvStore) from the revision `from` on: [`KvResponse::Changes`] or
+    /// [`KvResponse::Compacted`]. Waits up to `wait` for the first change.
+    ///
+    /// The node keeps nothing for a watcher between two calls, so a slow one costs the others nothing.
+    pub async fn watch_keys(
+        &self,
+        keys: &KeyRange,
+        mut from: u64,
+        wait: Duration,
+    ) -> Result<KvReply, ConsensusError> {
+        let (machine, mut applied) = (self.machine(), self.machine().applied());
+        let (executor, end) = (&machine.executor, machine.executor.deadline(wait));
+        loop {
+            let reached = async { applied.wait_for(|applied| applied.revision >= from).await.is_ok() };
+            if executor.timeout(end.saturating_duration_since(executor.now()), reached).await.is_none() {
+                // A node that is cut off must not look like a store without changes.
+                let revision = self.current_revision().await?;
+                return Ok(KvReply {
+                    revision,
+                    response: KvResponse::Changes { changes: Vec::new(), next: from },
+                });
+            }
+            let keys = keys.clone();
+            let reading = machine.read(move |state| {
+                Ok(KvReply { revision: state.revision(), response: keys::changes(state, &keys, from)? })
+            });
+            let reply = reading.await?;
+            match &reply.response {
+                KvResponse::Changes { changes, next } if changes.is_empty() && executor.now() < end => {
+                    from = *next;
+                }
+                _ => return Ok(reply),
+            }
+            if from > reply.revision {
+                executor.timeout(PAUSE, std::future::pending::<()>()).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Turns the state of one node into a new cluster with this node as its only member.
+//!
+//! A request in the log's metadata stays until a start has carried it out. After a crash, the next start
+//! repeats the steps.
+
+use std::io;
+
+use octopii_transport::{Address, NodeId};
+use octopii_wal::{Ticket, WriteAheadLog};
+use openraft::EntryPayload;
+use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
+
+use crate::log::entry;
+use crate::log::incarnation::INCARNATION;
+use crate::log::store::{LogStore, TOPIC, metadata};
+use crate::member::Member;
+use crate::proposal::Commands;
+use crate::types::{Entry, LeaderId, LogId, Membership, Vote};
+use crate::wire;
+
+/// Key of the request. Its value is the address of the node, or `None` after the cluster has formed.
+const REQUEST: &str = "new-cluster";
+
+/// Stores the request, and with it a new incarnation if there is one. Blocks.
+pub(crate) fn request(wal: &WriteAheadLog, addr: &Address, incarnation: Option<u64>) -> io::Result<()> {
+    let (topic, mut batch) = (wal.topic(TOPIC).map_err(io::Error::other)?, wal.batch());
+    batch.set_metadata(&topic, REQUEST, wire::encode(&Some(addr)));
+    if let Some(incarnation) = incarnation {
+        batch.set_metadata(&topic, INCARNATION, wire::encode(&incarnation));
+    }
+    wal.commit(batch).and_then(Ticket::wait).map_err(io::Error::other)
+}
+
+/// If there is a request, appends the new membership and commits the whole log. Returns its last entry.
+pub(crate) async fn begin(
+    wal: &WriteAheadLog,
+    log: &mut LogStore,
+    node_id: NodeId,
+    incarnation: u64,
+) -> io::Result<Option<u64>> {
+    let topic = wal.topic(TOPIC).map_err(io::Error::other)?;
+    let Some(addr) = metadata::<Option<Address>>(&topic, REQUEST)?.flatten() else { return Ok(None) };
+    let (last, vote) = (log.get_log_state().await?.last_log_id, log.read_vote().await?);
+    let term = last.map(|id| id.leader_id.term).max(vote.map(|vote| vote.leader_id.term)).unwrap_or(0) + 1;
+    let (leader_id, index) = (LeaderId { term, node_id }, last.map_or(0, |id| id.index + 1));
+    let nodes = std::collections::BTreeMap::from([(node_id, Member { addr, incarnation })]);
+    let membership = Membership::new(vec![[node_id].into()], nodes).map_err(io::Error::other)?;
+    let end = LogId { leader_id, index: index + 1 };
+    let entries = [
+        Entry { log_id: LogId { leader_id, index }, payload: EntryPayload::Membership(membership) },
+        Entry { log_id: end, payload: EntryPayload::Normal(Commands::SkipRevisions) },
+    ];
+    log.save_committed(Some(end)).await?;
+    log.append(entries, IOFlushed::noop()).await?;
+    // This also waits for the entries.
+    log.save_vote(&Vote { leader_id, committed: true }).await?;
+    Ok(Some(end.index))
+}
+
+/// Removes the request.
+pub(crate) async fn end(wal: &WriteAheadLog) -> io::Result<()> {
+    let mut batch = wal.batch();
+    batch.set_metadata(&wal.topic(TOPIC).map_err(io::Error::other)?, REQUEST, wire::encode(&None::<Address>));
+    wal.commit_async(batch).await.map_err(io::Error::other)?.durable().await.map_err(io::Error::other)
+}
+
+/// Returns the last entry of the log, and its latest membership. Blocks.
+pub(crate) fn read_end(wal: &WriteAheadLog) -> io::Result<(Option<u64>, Option<Membership>)> {
+    let topic = wal.topic(TOPIC).map_err(io::Error::other)?;
+    let (mut unread, mut latest) = (topic.first_index()..topic.next_index(), None);
+    while !unread.is_empty() {
+        let entries = topic.read_range(unread.clone(), 1 << 20).map_err(io::Error::other)?;
+        unread.start = entries.last().map_or(unread.end, |(index, _)| index + 1);
+        for (_, bytes) in entries {
+            if let EntryPayload::Membership(membership) = entry::decode(bytes)?.payload {
+                latest = Some(membership);
+            }
+        }
+    }
+    Ok((unread.end.checked_sub(1), latest))
+}

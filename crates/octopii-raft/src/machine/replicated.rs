@@ -1,0 +1,111 @@
+//! The state that all members share: the application's state, the sessions and the revision.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use openraft::EntryPayload;
+
+use crate::disk::machine::{DiskStateMachine, MachineError};
+use crate::disk::state::StateView;
+use crate::proposal::{Command, Commands, Outcome};
+use crate::session::MAX_REPLY_BYTES;
+use crate::snapshot::header::Header;
+use crate::state_machine::StateMachine;
+use crate::types::{Entry, StoredMembership};
+
+/// Revisions that a restored or recovered cluster skips. At 30,000 commands per second, they last a year.
+const SKIPPED_REVISIONS: u64 = 1_000_000_000_000;
+
+pub(super) struct ReplicatedState {
+    pub(super) header: Header,
+    pub(super) application: Application,
+}
+
+pub(super) enum Application {
+    InMemory(Box<dyn StateMachine>),
+    OnDisk(Arc<dyn DiskStateMachine>, StateView),
+}
+
+/// Calls the application. An uncaught panic would end openraft's apply task, but not its core. The node would
+/// continue without ever applying another entry.
+pub(super) fn catch_panic<T>(f: impl FnOnce() -> T) -> io::Result<T> {
+    catch_unwind(AssertUnwindSafe(f))
+        .map_err(|_| io::Error::other("the state machine panicked: restart this node"))
+}
+
+impl ReplicatedState {
+    /// Applies an entry and returns the outcomes of its commands. After an error, the state is undefined.
+    pub(super) fn apply(&mut self, entry: &Entry, history_bytes: u64) -> io::Result<Vec<Outcome>> {
+        let (mut outcomes, mut events) = (Vec::new(), Vec::new());
+        match &entry.payload {
+            EntryPayload::Blank => {}
+            EntryPayload::Membership(membership) => {
+                self.header.meta.last_membership =
+                    StoredMembership::new(Some(entry.log_id), membership.clone());
+            }
+            EntryPayload::Normal(Commands::Batch(commands)) => {
+                // Short commands can have long replies.
+                let mut reply_bytes = 0;
+                for command in commands.iter() {
+                    let outcome = self.apply_command(command, self.header.revision + 1, &mut events)?;
+                    let is_dropped = reply_bytes > MAX_REPLY_BYTES && matches!(outcome, Outcome::Reply(_));
+                    reply_bytes += outcome.parts().1.len();
+                    outcomes.push(if is_dropped { Outcome::AlreadyApplied } else { outcome });
+                }
+                if let Application::OnDisk(_, state) = &mut self.application {
+                    state
+                        .extend_history(&events, history_bytes)
+                        .map_err(|e| io::Error::other(MachineError::Io(e)))?;
+                }
+            }
+            EntryPayload::Normal(Commands::Legacy(command)) => {
+                outcomes.push(self.apply_command(command, self.header.revision, &mut events)?);
+            }
+            EntryPayload::Normal(Commands::SkipRevisions) => {
+                self.header.revision += SKIPPED_REVISIONS;
+                if let Application::OnDisk(_, state) = &mut self.application {
+                    state.skip_to(self.header.revision)?;
+                }
+            }
+        }
+        self.header.meta.last_log_id = Some(entry.log_id);
+        Ok(outcomes)
+    }
+
+    /// Applies a command, unless it is a copy of an earlier one. Copies and rejected commands use no revision.
+    fn apply_command(
+        &mut self,
+        command: &Command,
+        revision: u64,
+        events: &mut Vec<u8>,
+    ) -> io::Result<Outcome> {
+        if let Some(seen) = self.header.sessions.begin(command.id) {
+            return Ok(seen);
+        }
+        let applied = catch_panic(|| match &mut self.application {
+            Application::InMemory(machine) => Ok(machine.apply(&command.payload)?),
+            Application::OnDisk(machine, state) => {
+                state.apply(&**machine, revision, &command.payload, events)
+            }
+        });
+        let outcome = match applied? {
+            Ok(reply) => {
+                self.header.revision = revision;
+                Outcome::Reply(reply)
+            }
+            Err(MachineError::Rejected(rejected)) => Outcome::Rejected(rejected),
+            Err(error) => return Err(io::Error::other(error)),
+        };
+        self.header.sessions.finish(command.id, outcome.clone());
+        Ok(outcome)
+    }
+
+    /// Returns the map of a state machine on disk.
+    pub(super) fn on_disk(&mut self) -> Option<&mut StateView> {
+        match &mut self.application {
+            Application::InMemory(_) => None,
+            Application::OnDisk(_, state) => Some(state),
+        }
+    }
+}

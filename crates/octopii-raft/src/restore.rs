@@ -1,0 +1,97 @@
+//! Starts a new cluster from a backup, or from the survivor of a lost majority. All functions block the thread,
+//! and consensus must not run on their directory.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use octopii_transport::{Address, NodeId};
+use octopii_vfs::{OpenMode, Vfs, create_dir_all_durable};
+use octopii_wal::WriteAheadLog;
+
+use crate::error::{SnapshotError, StartError};
+use crate::log::new_cluster;
+use crate::snapshot::checkpoint::record_path;
+use crate::snapshot::file;
+use crate::snapshot::store::{path_of, position, read_meta};
+
+fn staged(state_dir: &Path) -> PathBuf {
+    state_dir.join("backup")
+}
+
+/// Copies a [backup](crate::Consensus::backup) into the empty `state_dir` of a new node, verifies it, and returns
+/// its revision. Call [`adopt_backup`] before consensus starts.
+pub fn stage_backup(vfs: &dyn Vfs, state_dir: &Path, backup: &mut dyn Read) -> Result<u64, SnapshotError> {
+    let temporary = state_dir.join("backup.tmp");
+    let io = |source| SnapshotError::Io { path: temporary.clone(), source };
+    create_dir_all_durable(vfs, state_dir).map_err(io)?;
+    // An interrupted attempt leaves this file. If it cannot be removed, creating it fails.
+    let _ = vfs.remove_file(&temporary);
+    let mut copy = || {
+        let (file, mut part, mut at) = (vfs.open(&temporary, OpenMode::CreateNew)?, Vec::new(), 0);
+        while backup.take(1 << 20).read_to_end(&mut part)? > 0 {
+            file.write_all_at(&part, at)?;
+            at += part.len() as u64;
+            part.clear();
+        }
+        file.sync_data()
+    };
+    let verified = copy().map_err(io).and_then(|()| file::open(vfs, &temporary));
+    // The first error is the cause.
+    let revision = verified.inspect_err(|_| drop(vfs.remove_file(&temporary)))?.header.revision;
+    vfs.rename(&temporary, &staged(state_dir)).and_then(|()| vfs.sync_dir(state_dir)).map_err(io)?;
+    Ok(revision)
+}
+
+/// Makes a staged backup the state of a new cluster. Does nothing if there is none.
+///
+/// `addr` is the address of this node, if it is the only initial member. A backup requires that.
+pub fn adopt_backup(
+    wal: &WriteAheadLog,
+    vfs: &dyn Vfs,
+    state_dir: &Path,
+    addr: Option<&Address>,
+) -> Result<(), StartError> {
+    let path = staged(state_dir);
+    let meta = match read_meta(vfs, &path) {
+        Err(SnapshotError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => return Ok(()),
+        meta => meta?,
+    };
+    let message =
+        "a restored node must start as the only member (--member ID=ADDRESS); the others join later";
+    new_cluster::request(wal, addr.ok_or_else(|| StartError::Config(message.to_owned()))?, None)?;
+    let moved = vfs.rename(&path, &path_of(state_dir, &meta)).and_then(|()| vfs.sync_dir(state_dir));
+    Ok(moved.map_err(|source| SnapshotError::Io { path, source })?)
+}
+
+/// State of a member after the loss of its cluster's majority.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Survivor {
+    /// Last entry of its log. The cluster may have acknowledged later ones.
+    pub last_log: Option<u64>,
+    /// Members of the cluster, with this one.
+    pub members: BTreeMap<NodeId, Address>,
+}
+
+impl Survivor {
+    /// Reads the state from the disk.
+    pub fn read(wal: &WriteAheadLog, vfs: &dyn Vfs, state_dir: &Path) -> Result<Self, StartError> {
+        let (last_log, mut membership) = new_cluster::read_end(wal)?;
+        if membership.is_none() && last_log.is_some() {
+            let paths = vfs.read_dir(state_dir)?.into_iter().map(|entry| state_dir.join(entry.name));
+            let newest =
+                paths.filter(|path| position(path).is_some()).max().unwrap_or_else(|| record_path(state_dir));
+            membership = Some(read_meta(vfs, &newest)?.last_membership.membership().clone());
+        }
+        let members = membership.iter().flat_map(|membership| membership.nodes());
+        Ok(Self { last_log, members: members.map(|(id, member)| (*id, member.addr.clone())).collect() })
+    }
+
+    /// Makes the node the only member of a new cluster at its next start, with the address `addr`.
+    ///
+    /// The log gets a new incarnation. If old members return, they and this node therefore refuse each other.
+    pub fn form_new_cluster(wal: &WriteAheadLog, addr: &Address) -> Result<(), StartError> {
+        Ok(new_cluster::request(wal, addr, Some(rand::random()))?)
+    }
+}

@@ -1,0 +1,88 @@
+//! Start of a snapshot: the part of the replicated state that belongs to consensus.
+
+use std::io::Read;
+use std::path::Path;
+
+use crate::error::SnapshotError;
+use crate::session::Sessions;
+use crate::types::SnapshotMeta;
+use crate::wire::{self, WireSnapshotMeta, read_array};
+
+const MAGIC: &[u8; 8] = b"OCTOSNAP";
+const VERSION: u32 = 2;
+
+/// Maximum length of the metadata in bytes. The metadata of thousands of nodes is far shorter.
+const META_LIMIT: u32 = 4 << 20;
+
+/// Revision before the first command, and of all keys from versions without revisions.
+pub(crate) const FIRST_REVISION: u64 = 1;
+
+/// Log position, membership, revision and sessions of a state. Cloning is cheap.
+#[derive(Debug, Clone)]
+pub(crate) struct Header {
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) revision: u64,
+    /// Whether the state consists of the entries of a store. Otherwise, the state machine defines its format.
+    pub(crate) is_store: bool,
+    pub(crate) sessions: Sessions,
+}
+
+impl Default for Header {
+    fn default() -> Self {
+        Self {
+            meta: SnapshotMeta::default(),
+            revision: FIRST_REVISION,
+            is_store: false,
+            sessions: Sessions::default(),
+        }
+    }
+}
+
+impl Header {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let meta = wire::encode(&WireSnapshotMeta::from(&self.meta));
+        let mut out =
+            [&MAGIC[..], &VERSION.to_le_bytes(), &(meta.len() as u32).to_le_bytes(), &meta].concat();
+        out.extend(self.revision.to_le_bytes());
+        out.push(self.is_store.into());
+        self.sessions.write_to(&mut out).expect("writing to memory cannot fail");
+        out
+    }
+
+    /// Reads a header of any version. `path` is for errors.
+    pub(crate) fn read(path: &Path, from: &mut dyn Read) -> Result<Self, SnapshotError> {
+        let io = |source| SnapshotError::Io { path: path.to_owned(), source };
+        let (version, meta) = read_meta(path, from)?;
+        let invalid = |_| SnapshotError::Damaged { path: path.to_owned(), what: "its membership is invalid" };
+        let mut header = Self { meta: meta.try_into().map_err(invalid)?, ..Self::default() };
+        if version >= 2 {
+            header.revision = u64::from_le_bytes(read_array(from).map_err(io)?);
+            header.is_store = read_array(from).map_err(io)? == [1];
+        }
+        header.sessions = Sessions::read_from(from).map_err(io)?;
+        Ok(header)
+    }
+}
+
+/// Reads the start of a header: the version and the metadata.
+pub(super) fn read_meta(path: &Path, from: &mut dyn Read) -> Result<(u32, WireSnapshotMeta), SnapshotError> {
+    let damaged = |what| SnapshotError::Damaged { path: path.to_owned(), what };
+    let io = |source: std::io::Error| match source.kind() {
+        std::io::ErrorKind::UnexpectedEof => damaged("it is too short"),
+        _ => SnapshotError::Io { path: path.to_owned(), source },
+    };
+    if read_array(from).map_err(io)? != *MAGIC {
+        return Err(damaged("it is not a snapshot"));
+    }
+    let version = u32::from_le_bytes(read_array(from).map_err(io)?);
+    if !(1..=VERSION).contains(&version) {
+        return Err(SnapshotError::Version { path: path.to_owned(), found: version, supported: VERSION });
+    }
+    let len = u32::from_le_bytes(read_array(from).map_err(io)?);
+    if len > META_LIMIT {
+        return Err(damaged("its metadata is too long"));
+    }
+    let mut meta = vec![0; len as usize];
+    from.read_exact(&mut meta).map_err(io)?;
+    Ok((version, wire::decode(&meta).map_err(|_| damaged("its metadata cannot be decoded"))?))
+}

@@ -1,0 +1,132 @@
+//! Interface to the embedded store that holds the state of a [`DiskStateMachine`](crate::DiskStateMachine).
+
+pub(crate) mod lsm;
+pub(crate) mod simulated;
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use imbl::OrdMap;
+
+/// New values by key. `None` removes the key. Cloning takes constant time.
+pub(crate) type Changes = OrdMap<Bytes, Option<Bytes>>;
+
+/// Keys and values in the order of the keys.
+pub type Entries<'a> = Box<dyn Iterator<Item = io::Result<(Bytes, Bytes)>> + Send + 'a>;
+
+/// A sorted map on disk. Keys have 1 to 65,535 bytes. All methods block the thread.
+///
+/// Each write is atomic, and durable on return. Damage is an error of the kind [`io::ErrorKind::InvalidData`].
+pub(crate) trait Store: Send {
+    /// Returns the current content. Later writes do not change it.
+    fn view(&self) -> Arc<dyn StoreView>;
+
+    fn apply(&mut self, changes: &Changes) -> io::Result<()>;
+
+    /// Replaces the whole content by at least one entry.
+    fn replace(&mut self, entries: Entries<'_>) -> io::Result<()>;
+}
+
+/// Content of a [`Store`] at one time.
+///
+/// A view keeps the store open, and keeps its obsolete files on disk. Long reads therefore keep only the
+/// result of [`range`](Self::range), which does neither.
+pub(crate) trait StoreView: Send + Sync {
+    fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>>;
+
+    /// Returns the entries in `start..end`, which is not empty.
+    fn range(&self, start: Bytes, end: Bytes) -> Entries<'static>;
+}
+
+/// Returns the entries of `older` with the `changes` in `start..end`.
+pub(crate) fn merge(
+    changes: Changes,
+    start: &Bytes,
+    end: Bytes,
+    older: Entries<'static>,
+) -> Entries<'static> {
+    let first_from = move |from: &[u8]| {
+        let (key, value) = changes.get_next(from).filter(|(key, _)| **key < end)?;
+        Some((key.clone(), value.clone()))
+    };
+    let (mut change, mut older) = (first_from(start), older.peekable());
+    Box::new(std::iter::from_fn(move || {
+        while let Some((key, _)) = &change {
+            if let Some(before) = older.next_if(|entry| entry.as_ref().map_or(true, |(old, _)| old < key)) {
+                return Some(before);
+            }
+            older.next_if(|entry| entry.as_ref().is_ok_and(|(old, _)| old == key));
+            let next = first_from(&[key, &[0][..]].concat());
+            if let Some((key, Some(value))) = std::mem::replace(&mut change, next) {
+                return Some(Ok((key, value)));
+            }
+        }
+        older.next()
+    }))
+}
+
+/// Content in memory.
+impl StoreView for Changes {
+    fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
+        Ok(Self::get(self, key).cloned().flatten())
+    }
+
+    fn range(&self, start: Bytes, end: Bytes) -> Entries<'static> {
+        merge(self.clone(), &start, end, Box::new(std::iter::empty()))
+    }
+}
+
+pub(crate) fn damaged(reason: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use octopii_vfs::RealVfs;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    /// The simulator relies on its store behaving like the real one.
+    #[test]
+    fn stores_behave_like_a_map() {
+        let dir = tempfile::tempdir().unwrap();
+        check(|| lsm::LsmStore::open(&dir.path().join("real"), 1 << 20).unwrap());
+        check(|| simulated::SimulatedStore::open(RealVfs::shared(), &dir.path().join("file")).unwrap());
+    }
+
+    fn check<S: Store>(open: impl Fn() -> S) {
+        let mut random = rand::rngs::StdRng::seed_from_u64(1);
+        let byte = |n: u8| Bytes::from(vec![n]);
+        let list = |entries: Entries<'_>| entries.map(Result::unwrap).collect::<Vec<_>>();
+        let (mut store, mut model) = (open(), BTreeMap::new());
+        for round in 0..120 {
+            let mut change =
+                |_| (byte(random.random_range(0..30)), random.random_bool(0.6).then(|| byte(round)));
+            let changes: Changes = (0..10).map(&mut change).collect();
+            for (key, value) in changes.clone() {
+                model.remove(&key);
+                model.extend(value.map(|value| (key, value)));
+            }
+            let before = store.view();
+            if round % 50 == 6 {
+                store.replace(Box::new(model.clone().into_iter().map(Ok))).unwrap();
+            } else {
+                store.apply(&changes).unwrap();
+            }
+            let expected: Vec<_> =
+                model.range(byte(5)..byte(25)).map(|(k, v)| (k.clone(), v.clone())).collect();
+            assert!(list(before.range(byte(0), byte(30))).iter().all(|(_, value)| *value != byte(round)));
+            assert_eq!(list(merge(changes, &byte(5), byte(25), before.range(byte(5), byte(25)))), expected);
+            if round % 7 == 0 {
+                drop((before, store));
+                store = open();
+            }
+            assert_eq!(list(store.view().range(byte(5), byte(25))), expected, "round {round}");
+            assert_eq!(store.view().get(&[7]).unwrap().as_ref(), model.get(&byte(7)));
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Tests of the store on disk, and of batches.
+
+use std::path::{Path, PathBuf};
+
+use futures_util::future::join_all;
+use octopii_raft::{KvReply, KvResponse, RaftConfig, SnapshotError, StartError};
+
+use crate::cluster::{Cluster, eventually, form, leader, put};
+use crate::snapshots::{check, compacting, fill, flip_a_byte};
+
+/// Returns the file of the first checkpoint.
+fn table(store: &Path) -> PathBuf {
+    store.join("keyspaces/1/tables/0")
+}
+
+fn cut_table(store: &Path) {
+    std::fs::File::options().write(true).open(table(store)).unwrap().set_len(1000).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_store_is_replaced_by_another_member() {
+    let (mut cluster, mut nodes) = Cluster::of_three(compacting()).await;
+    fill(&nodes[0], 0..100).await;
+    eventually("purged logs", || nodes.iter().all(|node| node.consensus.status().purged.is_some())).await;
+    let faults: [fn(&Path); 3] = [
+        cut_table,
+        |store| std::fs::remove_dir_all(store).unwrap(),
+        |store| flip_a_byte(&store.join("version")),
+    ];
+    for (id, damage) in (1..).zip(faults) {
+        nodes.remove(0).stop().await;
+        damage(&cluster.dir_of(id).join("state/store"));
+        nodes.push(cluster.start(id).await);
+        check(&nodes[2], 0..100).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn single_node_rebuilds_its_store_only_from_a_whole_log() {
+    for keep_bytes in [u64::MAX, 0] {
+        let mut cluster = Cluster::new(RaftConfig { keep_bytes, ..compacting() });
+        let node = cluster.start(1).await;
+        form(std::slice::from_ref(&node)).await;
+        fill(&node, 0..50).await;
+        let status = || node.consensus.status();
+        eventually("a checkpoint", || {
+            if keep_bytes == 0 { status().purged } else { status().snapshot }.is_some()
+        })
+        .await;
+        node.stop().await;
+        cut_table(&cluster.dir_of(1).join("state/store"));
+        if keep_bytes > 0 {
+            check(&cluster.start(1).await, 0..50).await;
+        } else {
+            let endpoint = cluster.bind(1).await;
+            let error = cluster.open(&endpoint, cluster.machine()).await.unwrap_err();
+            assert!(
+                matches!(error, StartError::NoReplacement { damage: SnapshotError::DamagedStore { .. }, .. }),
+                "{error}"
+            );
+        }
+    }
+}
+
+/// Otherwise, a new member of a busy cluster would need one snapshot after the other.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn log_stays_while_a_snapshot_is_in_transit() {
+    let mut cluster = Cluster::new(RaftConfig { snapshot_rate: 2000, ..compacting() });
+    let (node, new) = (cluster.start(1).await, cluster.start(2).await);
+    form(std::slice::from_ref(&node)).await;
+    fill(&node, 0..50).await;
+    let status = || node.consensus.status();
+    eventually("a purged log", || status().purged.is_some()).await;
+    node.consensus.add_learner(2, new.addr()).await.unwrap();
+    let incoming = cluster.dir_of(2).join("state/incoming");
+    eventually("a transfer", || std::fs::read_dir(&incoming).unwrap().count() > 0).await;
+    let before = status().purged;
+    fill(&node, 50..250).await;
+    eventually("more checkpoints", || status().snapshot > Some(200)).await;
+    assert_eq!(status().purged, before);
+    new.stop().await;
+    eventually("a purge without the member", || status().purged > Some(200)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_commands_share_entries_but_not_revisions() {
+    let (_cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
+    let replies = join_all((0..900).map(|n| nodes[n % 3].consensus.propose(put("key", "value")))).await;
+    let mut revisions: Vec<_> =
+        replies.into_iter().map(|reply| KvReply::decode(&reply.unwrap()).unwrap().revision).collect();
+    revisions.sort_unstable();
+    assert_eq!(revisions, Vec::from_iter(2..902));
+    let entries = nodes[0].consensus.status().last_log;
+    assert!(entries < Some(450), "{entries:?}");
+}
+
+/// The replies to one batch of small commands are larger than a message can be.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_replies_reach_a_follower() {
+    let request_timeout = std::time::Duration::from_secs(60);
+    let (_cluster, nodes) = Cluster::of_three(RaftConfig { request_timeout, ..RaftConfig::default() }).await;
+    let (follower, large) = (&nodes[(leader(&nodes).await + 1) % 3], "x".repeat(1_000_000));
+    follower.put("key", &large).await.unwrap();
+    let compare = octopii_raft::KvCommand::CompareAndSet { key: "key".into(), expected: None, value: None };
+    for reply in join_all((0..24).map(|_| follower.consensus.propose(compare.encode()))).await {
+        let expected = KvResponse::Swapped { swapped: false, previous: Some(large.clone().into()) };
+        assert!(KvResponse::decode(&reply.unwrap()).unwrap() == expected);
+    }
+    assert_eq!(follower.consensus.current_revision().await.unwrap(), 2 + 24, "each command is applied once");
+}
+
+/// A backup writes a checkpoint, and so postpones the next regular one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn log_is_purged_despite_frequent_backups() {
+    let mut cluster = Cluster::new(compacting());
+    let node = cluster.start(1).await;
+    form(std::slice::from_ref(&node)).await;
+    for _ in 0..5 {
+        fill(&node, 0..20).await;
+        drop(node.consensus.backup().await.unwrap());
+    }
+    eventually("a purged log", || node.consensus.status().purged > Some(50)).await;
+}
+
+/// A start does not read the whole store.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_block_is_an_error_and_no_answer() {
+    let mut cluster = Cluster::new(RaftConfig { history_bytes: 0, ..RaftConfig::default() });
+    let node = cluster.start(1).await;
+    form(std::slice::from_ref(&node)).await;
+    fill(&node, 0..100).await;
+    drop(node.consensus.backup().await.unwrap());
+    node.stop().await;
+    flip_a_byte(&table(&cluster.dir_of(1).join("state/store")));
+    let all = octopii_raft::KvQuery::Range { start: Vec::new(), end: None, limit: 100 };
+    let error = cluster.start(1).await.consensus.query(&all.encode()).await.unwrap_err();
+    assert!(error.to_string().contains("a checksum does not match"), "{error}");
+}

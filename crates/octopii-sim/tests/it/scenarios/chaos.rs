@@ -1,0 +1,170 @@
+//! The key-value store under crashes, power cuts, partitions, slow and full disks, and replaced members.
+//!
+//! Each node runs clients with transactions, reads, leases and a watch. `model` compares every reply with the
+//! committed log. `linearizability` checks one key without any knowledge of the log.
+
+mod history;
+mod linearizability;
+mod model;
+mod workload;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use octopii_raft::{AnyStateMachine, Consensus, RaftConfig};
+use octopii_sim::{Machine, Options, Outcome, PacketFaults, Rng, Scenario, Trace};
+use octopii_transport::{ClusterAuthority, Identity};
+use tokio::time::sleep;
+
+use self::history::{History, RecordingStore};
+use crate::{member, replay};
+
+/// The first three form the cluster. The others replace members.
+const HOSTS: [&str; 5] = ["node1", "node2", "node3", "node4", "node5"];
+
+const FAULTS: usize = 12;
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// State shared between the test and the software of all nodes.
+#[derive(Default)]
+struct World {
+    history: Arc<Mutex<History>>,
+    nodes: [Node; HOSTS.len()],
+    /// Positions of a member and of its successor, until the change is done.
+    replacement: Cell<Option<(usize, usize)>>,
+    is_ending: Cell<bool>,
+}
+
+#[derive(Default)]
+struct Node {
+    consensus: RefCell<Option<Consensus>>,
+    has_slow_disk: Arc<AtomicBool>,
+    has_full_disk: Cell<bool>,
+    has_ended: Cell<bool>,
+}
+
+pub(super) fn run(seed: u64) -> Trace {
+    let packet_faults = PacketFaults { loss: 0.01, duplication: 0.01, ..PacketFaults::default() };
+    Scenario::run(seed, Options { packet_faults, ..Options::default() }, |scenario| {
+        let (world, authority) = (Rc::new(World::default()), ClusterAuthority::generate().unwrap());
+        for (name, id) in HOSTS.into_iter().zip(1..) {
+            let (identity, world) = (authority.issue(id).unwrap(), Rc::clone(&world));
+            scenario.host(name, move |machine| node(machine, identity.clone(), Rc::clone(&world)));
+        }
+        let (mut rng, mut members, mut spares) = (scenario.rng("faults"), [0, 1, 2], 3..HOSTS.len());
+        for _ in 0..FAULTS {
+            let goal = world.history.lock().unwrap().acknowledged + 10 + rng.below(30);
+            let works =
+                || world.history.lock().unwrap().acknowledged >= goal && world.replacement.get().is_none();
+            scenario.run_until(PATIENCE, works).expect("the cluster works after a fault");
+            let leads =
+                |at: &usize| world.nodes[*at].consensus.borrow().as_ref().is_some_and(Consensus::is_leader);
+            let leader = members.into_iter().find(leads).filter(|_| rng.one_in(2));
+            let victim = leader.unwrap_or(members[rng.below(3) as usize]);
+            if rng.one_in(5)
+                && let Some(spare) = spares.next()
+            {
+                world
+                    .replacement
+                    .set(Some((std::mem::replace(&mut members[rng.below(3) as usize], spare), spare)));
+                scenario.run_for(Duration::from_millis(rng.below(400)));
+            }
+            inject_fault(scenario, &world, victim, &mut rng);
+        }
+        world.is_ending.set(true);
+        let ended = || members.iter().all(|at| world.nodes[*at].has_ended.get());
+        scenario.run_until(PATIENCE, ended).expect("all members answer, and all leases expire");
+        let history = world.history.lock().unwrap();
+        model::check(&history);
+        assert!(linearizability::check(&history.register), "the register is not linearizable");
+        scenario.trace().clone()
+    })
+}
+
+/// Causes a fault, and ends it after up to 2 s.
+fn inject_fault(scenario: &mut Scenario, world: &World, victim: usize, rng: &mut Rng) {
+    let (name, node) = (HOSTS[victim], &world.nodes[victim]);
+    let others = || HOSTS.into_iter().filter(|other| *other != name);
+    match rng.below(8) {
+        0 => scenario.disk(name).kill_after(rng.below(60)),
+        1 => scenario.crash_after(name, rng.below(60)),
+        2 => HOSTS.into_iter().for_each(|name| scenario.crash(name)),
+        3 | 4 => others().for_each(|other| scenario.partition(name, other)),
+        5 => others().filter(|_| rng.one_in(2)).for_each(|other| scenario.partition(name, other)),
+        6 => node.has_slow_disk.store(true, Ordering::Relaxed),
+        _ => {
+            // The larger disk has room for the log, but not for checkpoints.
+            scenario.disk(name).set_capacity(if rng.one_in(2) { 0 } else { 8 << 20 });
+            node.has_full_disk.set(true);
+        }
+    }
+    scenario.run_for(Duration::from_millis(200 + rng.below(1800)));
+    others().for_each(|other| scenario.repair(name, other));
+    node.has_slow_disk.store(false, Ordering::Relaxed);
+    scenario.disk(name).cancel_scheduled_end();
+    if node.has_full_disk.take() {
+        scenario.disk(name).set_capacity(1 << 40);
+        scenario.kill(name);
+    }
+    for (name, node) in HOSTS.into_iter().zip(&world.nodes) {
+        if !scenario.is_up(name) {
+            node.consensus.take();
+            scenario.boot(name);
+        }
+    }
+}
+
+async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome {
+    let node = &world.nodes[identity.node_id() as usize - 1];
+    // Checkpoints, snapshots and compacted watches are frequent with these limits.
+    let config =
+        RaftConfig { snapshot_every: 15, keep_bytes: 20_000, history_bytes: 4000, ..RaftConfig::default() };
+    let store = RecordingStore { machine: machine.clone(), history: Arc::clone(&world.history) };
+    let store = AnyStateMachine::on_disk(store);
+    let consensus =
+        match member::start(&machine, &identity, config, store, Arc::clone(&node.has_slow_disk)).await {
+            Err(_) if node.has_full_disk.get() => std::future::pending().await,
+            started => started?,
+        };
+    node.consensus.replace(Some(consensus.clone()));
+    if member::NODES.contains(&machine.name()) && consensus.status().members.is_empty() {
+        consensus.bootstrap(member::members(&machine)).await?;
+    }
+    let working = async {
+        workload::run(&machine, &consensus, &world.history, &world.is_ending).await;
+        node.has_ended.set(true);
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        never = working => never,
+        stopped = administer(&machine, &consensus, &world) => stopped,
+    }
+}
+
+/// Carries out replacements while this node leads. Fails if consensus stops without a full disk.
+async fn administer(machine: &Machine, consensus: &Consensus, world: &World) -> Outcome {
+    loop {
+        sleep(Duration::from_millis(100)).await;
+        let may_stop = world.nodes[consensus.node_id() as usize - 1].has_full_disk.get();
+        if let Some(reason) = consensus.status().stopped.filter(|_| !may_stop) {
+            return Err(format!("{} has stopped: {reason}", machine.name()).into());
+        }
+        if let Some((old, new)) = world.replacement.get().filter(|_| consensus.is_leader())
+            && consensus.add_learner(new as u64 + 1, machine.lookup(HOSTS[new], member::PORT)).await.is_ok()
+            && consensus.replace(old as u64 + 1, new as u64 + 1).await.is_ok()
+        {
+            world.replacement.update(|pending| pending.filter(|pending| *pending != (old, new)));
+        }
+    }
+}
+
+#[test]
+fn store_survives_chaos() {
+    for seed in replay::seeds(0..16) {
+        replay::run("chaos", seed);
+    }
+}

@@ -1,0 +1,65 @@
+//! Record of the committed log, and of everything that the clients have seen.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use octopii_raft::{
+    DiskStateMachine, KeyRange, KvCommand, KvReply, KvStore, MachineError, StateView, StateWriter,
+};
+use octopii_sim::{Machine, world};
+
+use super::linearizability::Access;
+
+#[derive(Default)]
+pub(super) struct History {
+    /// Commands by revision, with the time at which the first node has applied each.
+    pub(super) log: BTreeMap<u64, (KvCommand, Duration)>,
+    /// The reply of each node to each command.
+    pub(super) applied: Vec<(KvCommand, KvReply)>,
+    pub(super) calls: Vec<Call>,
+    /// Highest revision that a client has received.
+    pub(super) acknowledged: u64,
+    pub(super) register: Vec<Access>,
+}
+
+/// A request with its reply.
+#[derive(Debug)]
+pub(super) struct Call {
+    pub(super) request: Request,
+    /// Highest revision that any client had received before the request.
+    pub(super) after: u64,
+    pub(super) reply: KvReply,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum Request {
+    Command(KvCommand),
+    Get(Vec<u8>),
+    List(KeyRange),
+    Watch(KeyRange, u64),
+}
+
+/// The key-value store. It records each command that it applies.
+pub(super) struct RecordingStore {
+    pub(super) machine: Machine,
+    pub(super) history: Arc<Mutex<History>>,
+}
+
+impl DiskStateMachine for RecordingStore {
+    fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError> {
+        let reply = KvStore.apply(state, command)?;
+        if self.machine.is_on() {
+            self.machine.record(format_args!("revision {}", state.revision()), command);
+            let (mut history, command) = (self.history.lock().unwrap(), KvCommand::decode(command).unwrap());
+            history.log.entry(state.revision()).or_insert((command.clone(), world::elapsed()));
+            history.applied.push((command, KvReply::decode(&reply).unwrap()));
+        }
+        Ok(reply)
+    }
+
+    fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
+        KvStore.query(state, query)
+    }
+}

@@ -1,0 +1,153 @@
+//! Backups, and new clusters from a backup or from a surviving member.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use octopii_raft::{BackupVerifier, SnapshotError, Survivor, stage_backup};
+use octopii_rpc::{Code, Status};
+use octopii_transport::NodeId;
+use octopii_vfs::{LockGuard, RealVfs, Vfs, create_dir_all_durable};
+use octopii_wal::{OpenError, Options, WriteAheadLog};
+
+use crate::data_dir::{NodeRecord, lock_dir};
+use crate::error::io_error;
+use crate::service::query_status;
+use crate::service::streams::{BACKUP, LongRead, convert};
+use crate::{Client, DataDirError, OctopiiNode};
+
+/// The replicated state at one revision, in parts. Write them to a file for [`restore`].
+pub struct Backup {
+    revision: u64,
+    parts: BoxStream<'static, Result<Bytes, Status>>,
+    verifier: BackupVerifier,
+}
+
+impl Backup {
+    /// Returns the revision. The backup contains every command that was acknowledged before it began.
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Returns the next part. `None` means that the backup is complete, and that its checksum matches.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        let part = self.parts.next().await.transpose()?;
+        match &part {
+            Some(part) => self.verifier.update(part),
+            None if self.verifier.is_complete() => {}
+            None => {
+                return Err(Status::new(
+                    Code::DataLoss,
+                    "the backup is damaged: make it again, from another node",
+                ));
+            }
+        }
+        Ok(part)
+    }
+
+    fn new((revision, parts): LongRead) -> Self {
+        Self { revision, parts, verifier: BackupVerifier::default() }
+    }
+}
+
+impl OctopiiNode {
+    /// Starts a backup of the replicated state. The cluster continues to work meanwhile.
+    pub async fn backup(&self) -> Result<Backup, Status> {
+        convert(self.consensus().map_err(query_status)?.backup().await).map(Backup::new)
+    }
+}
+
+impl Client {
+    /// Starts a backup of the replicated state. Requires the role `operator` or `member`.
+    pub async fn backup(&self) -> Result<Backup, Status> {
+        self.long_read(BACKUP, &()).await.map(Backup::new)
+    }
+}
+
+/// Error of [`restore`] and of a [`Recovery`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RestoreError {
+    /// A node has used the directory.
+    #[error("{} contains the data of a node: restore into a new directory", .0.display())]
+    NotEmpty(PathBuf),
+    /// The directory does not belong to a member of a cluster.
+    #[error("{} is not the data directory of a member of a cluster: name that of the survivor", .0.display())]
+    NotAMember(PathBuf),
+    /// The backup is damaged or incomplete. Contains the finding.
+    #[error("the backup is damaged or incomplete ({0}): use another one")]
+    Damaged(&'static str),
+    /// The directory is in use or inaccessible.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The log cannot be opened.
+    #[error(transparent)]
+    Log(#[from] OpenError),
+    /// The state of consensus cannot be read or written.
+    #[error(transparent)]
+    State(#[from] octopii_raft::StartError),
+}
+
+/// Prepares a new data directory from a [`Backup`], and returns its revision. Blocks the thread.
+///
+/// Then start a node in the directory as the only [member](crate::Config::members), and let the others join. The
+/// new cluster skips 10¹² revisions, so its fencing tokens are higher than those of the old one.
+pub fn restore(data_dir: &Path, backup: &mut dyn Read) -> Result<u64, RestoreError> {
+    create_dir_all_durable(&RealVfs, data_dir).map_err(|source| io_error(data_dir, source))?;
+    let _lock = lock_dir(&RealVfs, data_dir)?;
+    if NodeRecord::read(&RealVfs, data_dir)?.is_some() {
+        return Err(RestoreError::NotEmpty(data_dir.to_owned()));
+    }
+    stage_backup(&RealVfs, &data_dir.join("state"), backup).map_err(|error| match error {
+        SnapshotError::Damaged { what, .. } => RestoreError::Damaged(what),
+        other => RestoreError::State(other.into()),
+    })
+}
+
+/// Turns a stopped member into a cluster of its own, after the majority is lost for good. All methods block.
+///
+/// Acknowledged commands that have not reached this member are lost. Commands in its log take effect, even if
+/// they were never acknowledged.
+pub struct Recovery {
+    dir: PathBuf,
+    record: NodeRecord,
+    survivor: Survivor,
+    wal: WriteAheadLog,
+    _lock: Box<dyn LockGuard>,
+}
+
+impl Recovery {
+    /// Locks and reads the data directory of the survivor.
+    pub fn open(data_dir: &Path) -> Result<Self, RestoreError> {
+        let no_member = || RestoreError::NotAMember(data_dir.to_owned());
+        RealVfs.metadata(&data_dir.join("wal")).map_err(|_| no_member())?;
+        let _lock = lock_dir(&RealVfs, data_dir)?;
+        let record = NodeRecord::read(&RealVfs, data_dir)?.ok_or_else(no_member)?;
+        let wal = WriteAheadLog::open(data_dir.join("wal"), Options::default())?;
+        let survivor = Survivor::read(&wal, &RealVfs, &data_dir.join("state"))?;
+        if !survivor.members.contains_key(&record.node_id) {
+            return Err(no_member());
+        }
+        Ok(Self { dir: data_dir.to_owned(), record, survivor, wal, _lock })
+    }
+
+    /// Returns the id of the survivor.
+    pub fn node_id(&self) -> NodeId {
+        self.record.node_id
+    }
+
+    /// Returns the end of its log, and the members of its cluster.
+    pub fn survivor(&self) -> &Survivor {
+        &self.survivor
+    }
+
+    /// Makes the node the only member at its next start. This cannot be undone.
+    pub fn commit(mut self) -> Result<(), RestoreError> {
+        // The next start then adopts the incarnation in the log: the new one, or after a crash here the old one.
+        self.record.in_log = false;
+        self.record.write(&RealVfs, &self.dir)?;
+        Ok(Survivor::form_new_cluster(&self.wal, &self.survivor.members[&self.record.node_id])?)
+    }
+}

@@ -1,0 +1,56 @@
+//! Reads of many keys at one revision.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt, TryStreamExt};
+use octopii_raft::{KeyRange, KvEntry, KvResponse};
+use octopii_rpc::Status;
+
+use super::{Kv, Store, decode, other_machine};
+use crate::service::query_status;
+use crate::service::streams::{LIST, convert};
+
+impl Kv {
+    /// Lists the keys with a prefix, or in a [`KeyRange`], in their order and at one revision.
+    pub async fn list(&self, keys: impl Into<KeyRange>) -> Result<List, Status> {
+        let (revision, pages) = match &self.store {
+            Store::Node(node) => {
+                convert(node.consensus().map_err(query_status)?.list_keys(keys.into()).await)?
+            }
+            Store::Remote(client) => client.long_read(LIST, &keys.into()).await?,
+        };
+        let pages = pages.map(|page| match decode(&page?)?.response {
+            KvResponse::Found(entries) => Ok(stream::iter(entries).map(Ok)),
+            _ => Err(other_machine()),
+        });
+        Ok(List { revision, entries: pages.try_flatten().boxed() })
+    }
+}
+
+/// Stream of keys at one revision. Changes during the read do not appear in it. After an error, start a new list.
+pub struct List {
+    revision: u64,
+    entries: BoxStream<'static, Result<KvEntry, Status>>,
+}
+
+impl List {
+    /// Returns the revision. A watch from the next one continues the list without a gap.
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Returns the next key. Cancel-safe.
+    pub async fn next(&mut self) -> Option<Result<KvEntry, Status>> {
+        self.entries.next().await
+    }
+}
+
+impl Stream for List {
+    type Item = Result<KvEntry, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.entries.poll_next_unpin(cx)
+    }
+}

@@ -1,0 +1,110 @@
+//! Changes of the membership, and a new node that adds itself.
+
+use std::time::Duration;
+
+use octopii_raft::ConsensusError;
+use octopii_rpc::{Bincode, Code, Codec, Status};
+use octopii_transport::{Address, NodeId};
+
+use crate::OctopiiNode;
+use crate::service::{MEMBER, MembershipChange, change_status, connect_to_member};
+
+/// Attempts for each step of a join, and the pause between them. An election or another change can delay a step.
+const ATTEMPTS: u32 = 5;
+const PAUSE: Duration = Duration::from_millis(500);
+
+impl OctopiiNode {
+    /// Adds this node to the cluster of `members`, such as the addresses in its join token. Waits until it has
+    /// caught up, and returns whether it votes.
+    ///
+    /// The node takes the place of the member `replaces`. Without one, it becomes a voter if the cluster has
+    /// fewer than [`voters`](crate::raft::RaftConfig::voters). After an interruption, call this again.
+    pub async fn join_cluster(&self, members: &[Address], replaces: Option<NodeId>) -> Result<bool, Status> {
+        let (consensus, id) = (self.consensus().map_err(change_status)?, self.node_id());
+        // A removed node still has a membership, and must not return.
+        if consensus.status().members.is_empty() {
+            self.retry(|| self.ask_to_be_added(members)).await?;
+        }
+        let end = self.executor().deadline(self.parts.config.raft.snapshot_timeout);
+        while let Err(error) = consensus.current_revision().await {
+            let lags = matches!(error, ConsensusError::NoLeader { .. } | ConsensusError::NoQuorum { .. });
+            if !lags || self.executor().now() >= end {
+                return Err(change_status(error));
+            }
+            self.pause().await;
+        }
+        let promote = || async {
+            match replaces {
+                Some(old) => consensus.replace(old, id).await,
+                None => consensus.promote_if_needed(id).await,
+            }?;
+            // The status below must contain the change.
+            consensus.current_revision().await.map(drop)
+        };
+        self.retry(promote).await.map_err(change_status)?;
+        Ok(consensus.status().members.iter().any(|member| member.id == id && member.voter))
+    }
+
+    /// Adds a running, empty node as a learner, which receives the log but does not vote. Works on every
+    /// node.
+    pub async fn add_learner(&self, id: NodeId, addr: impl Into<Address>) -> Result<(), ConsensusError> {
+        self.consensus()?.add_learner(id, addr).await
+    }
+
+    /// Makes a learner a voter after it has caught up. Works on every node.
+    pub async fn promote_learner(&self, id: NodeId) -> Result<(), ConsensusError> {
+        self.consensus()?.promote_learner(id).await
+    }
+
+    /// Removes a member. Works on every node.
+    pub async fn remove_member(&self, id: NodeId) -> Result<(), ConsensusError> {
+        self.consensus()?.remove(id).await
+    }
+
+    /// Asks the leader to transfer its leadership to another voter. Works on every node.
+    pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ConsensusError> {
+        self.consensus()?.transfer_leader(to).await
+    }
+
+    /// Gives the vote of `old` to the learner `new` and removes `old`, in one change. Works on every node.
+    pub async fn replace_member(&self, old: NodeId, new: NodeId) -> Result<(), ConsensusError> {
+        self.consensus()?.replace(old, new).await
+    }
+
+    /// Changes the address of a member that already runs at `addr`, with its data. Works on every node.
+    pub async fn move_member(&self, id: NodeId, addr: impl Into<Address>) -> Result<(), ConsensusError> {
+        self.consensus()?.move_member(id, addr).await
+    }
+
+    async fn ask_to_be_added(&self, members: &[Address]) -> Result<(), Status> {
+        let mut result = Err(Status::new(Code::InvalidArgument, "name at least one member of the cluster"));
+        for member in members {
+            let asking = async {
+                let connection = connect_to_member(&self.parts.endpoint, member).await?;
+                let request = Bincode::encode(&MembershipChange::AddCaller)?.into();
+                self.rpc()
+                    .call_on(&connection, MEMBER, request, 2 * self.parts.config.raft.request_timeout)
+                    .await
+            };
+            result = asking.await.map(drop);
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
+    async fn retry<E, F: Future<Output = Result<(), E>>>(&self, attempt: impl Fn() -> F) -> Result<(), E> {
+        for _ in 1..ATTEMPTS {
+            if attempt().await.is_ok() {
+                return Ok(());
+            }
+            self.pause().await;
+        }
+        attempt().await
+    }
+
+    async fn pause(&self) {
+        self.executor().timeout(PAUSE, std::future::pending::<()>()).await;
+    }
+}

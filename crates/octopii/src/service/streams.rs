@@ -1,0 +1,72 @@
+//! RPC methods for long reads: lists, watches and backups.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt, TryStreamExt};
+use octopii_raft::{Consensus, ConsensusError, KeyRange};
+use octopii_rpc::{Code, Context, Router, Status};
+use serde::{Deserialize, Serialize};
+
+use super::{query_status, require_administrator};
+use crate::slots::{Slot, Slots};
+
+pub(crate) const LIST: &str = "octopii.list_keys";
+pub(crate) const WATCH: &str = "octopii.watch_keys";
+pub(crate) const BACKUP: &str = "octopii.backup";
+
+/// Time for which a request waits for a change. After 500 ms, a client would also ask the next node.
+pub(crate) const WATCH_WAIT: Duration = Duration::from_millis(400);
+
+/// Response in the stream of a list or a backup. The revision comes first.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Part {
+    Revision(u64),
+    Content(#[serde(with = "serde_bytes")] Vec<u8>),
+}
+
+/// A revision, and the parts of a read at this revision.
+pub(crate) type LongRead<E = Status> = (u64, BoxStream<'static, Result<Bytes, E>>);
+
+pub(super) fn register(router: &mut Router, consensus: &Consensus) {
+    let shared = Arc::new((consensus.clone(), Slots::new()));
+    let listing = Arc::clone(&shared);
+    router.register_server_stream(LIST, move |context: Context, keys: KeyRange| {
+        let shared = Arc::clone(&listing);
+        async move {
+            let (consensus, slots) = &*shared;
+            Ok(respond(slots.acquire(context.peer.node_id).await?, convert(consensus.list_keys(keys).await)?))
+        }
+    });
+    router.register_server_stream(BACKUP, move |context: Context, (): ()| {
+        let shared = Arc::clone(&shared);
+        async move {
+            require_administrator(&context)?;
+            let (consensus, slots) = &*shared;
+            Ok(respond(slots.acquire(context.peer.node_id).await?, convert(consensus.backup().await)?))
+        }
+    });
+    let consensus = consensus.clone();
+    router.register(WATCH, move |_: Context, (keys, from): (KeyRange, u64)| {
+        let consensus = consensus.clone();
+        async move { consensus.watch_keys(&keys, from, WATCH_WAIT).await.map_err(query_status) }
+    });
+}
+
+/// Converts the errors of a read on this node.
+pub(crate) fn convert(read: Result<LongRead<io::Error>, ConsensusError>) -> Result<LongRead, Status> {
+    let (revision, parts) = read.map_err(query_status)?;
+    let unreadable =
+        |e| Status::new(Code::Unavailable, format!("the node cannot read its state ({e}): ask another one"));
+    Ok((revision, parts.map_err(unreadable).boxed()))
+}
+
+fn respond(slot: Slot, (revision, parts): LongRead) -> impl Stream<Item = Result<Part, Status>> {
+    stream::iter([Ok(Part::Revision(revision))]).chain(parts.map_ok(move |part| {
+        let _held = &slot;
+        Part::Content(part.into())
+    }))
+}
