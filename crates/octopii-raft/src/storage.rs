@@ -90,7 +90,7 @@ impl Storage {
             Err(error) => return Err(error.into()),
         };
         let open = || {
-            let store: Box<dyn Store> = match self.executor.is_simulated() {
+            let store: Box<dyn Store> = match self.vfs.is_simulated() {
                 true => Box::new(SimulatedStore::open(Arc::clone(&self.vfs), &path)?),
                 false => Box::new(LsmStore::open(&path, self.cache_bytes)?),
             };
@@ -115,7 +115,7 @@ impl Storage {
         }
         tracing::warn!("{damage}; building it again");
         // fjall uses the real file system directly.
-        let removed = if self.executor.is_simulated() {
+        let removed = if self.vfs.is_simulated() {
             self.vfs.remove_file(&path)
         } else {
             std::fs::remove_dir_all(&path)

@@ -129,6 +129,10 @@ impl<T: VfsLayer> Vfs for T {
     fn canonicalize(&self, path: &Path) -> io::Result<PathBuf> {
         VfsLayer::canonicalize(self, path)
     }
+
+    fn is_simulated(&self) -> bool {
+        self.inner().is_simulated()
+    }
 }
 
 /// A file on top of another one. Every method that a layer does not override forwards to

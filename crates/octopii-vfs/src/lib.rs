@@ -149,6 +149,12 @@ pub trait Vfs: Send + Sync + fmt::Debug + 'static {
     /// Returns the canonical form of `path`: absolute, without symbolic links, `.` or `..`. All paths to the
     /// same directory have the same canonical form.
     fn canonicalize(&self, path: &Path) -> io::Result<std::path::PathBuf>;
+
+    /// Returns whether the files exist only in a simulation. A library that calls the operating system directly
+    /// cannot reach such files.
+    fn is_simulated(&self) -> bool {
+        false
+    }
 }
 
 /// An open file. All access is by offset, without a shared cursor, so several threads can use one handle.

@@ -185,6 +185,10 @@ impl Vfs for SimVfs {
     fn canonicalize(&self, path: &Path) -> io::Result<PathBuf> {
         self.state()?.canonicalize(path)
     }
+
+    fn is_simulated(&self) -> bool {
+        true
+    }
 }
 
 impl SimFile {
