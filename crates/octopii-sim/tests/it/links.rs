@@ -74,8 +74,8 @@ async fn run(
 /// must not stay out of reach for as long again as it was cut off.
 #[test]
 fn member_is_reached_soon_after_a_partition() {
-    let late = [3, 8].map(|seconds| catch_up_time(seconds, apart(2)));
-    assert!(late.iter().all(|late| *late < Duration::from_secs(2)), "{late:?}");
+    let late = [3, 4, 5, 6, 8].map(|seconds| catch_up_time(seconds, apart(2)));
+    assert!(late.iter().all(|late| *late < Duration::from_secs(1)), "{late:?}");
 }
 
 /// The missed entries take longer to arrive than `append_timeout`.
