@@ -73,7 +73,11 @@ impl Link {
             ..EndpointOptions::default()
         };
         let endpoint = Endpoint::bind(&machine.executor(), identity, options)?;
-        let transfer = Transfer::start(&endpoint, machine.vfs(), TransferOptions::default())?;
+        let transfer = Transfer::start(
+            &endpoint,
+            machine.vfs(),
+            TransferOptions { max_memory: 1 << 30, ..TransferOptions::default() },
+        )?;
         Ok((endpoint, transfer))
     }
 
@@ -160,23 +164,18 @@ fn calls_do_not_wait_behind_a_transfer() {
 #[test]
 #[ignore = "a benchmark"]
 fn long_links() {
-    println!(
-        "| round trip | loss | algorithm | MB/s | share of the link | calls: number, p50, p99 |\n|---|---|---|---|---|---|"
-    );
+    println!("| MiB | round trip | loss | share of the link | calls: p50, p99 |\n|---|---|---|---|---|");
+    let row = |mib: u64, round_trip, loss: f64| {
+        let link = Link::new(round_trip, loss, 25_000_000, mib * MIB);
+        let mut durations = link.measure();
+        let share = link.share(&durations);
+        let [half, most] = [0.5, 0.99].map(|share| quantile(&mut durations.calls, share).as_millis());
+        println!("| {mib} | {round_trip} ms | {} % | {share:.2} | {half} ms, {most} ms |", loss * 100.0);
+    };
     for round_trip in [10, 50, 200] {
         for loss in [0.0, 0.001, 0.01] {
-            for congestion in [Congestion::Cubic, Congestion::NewReno] {
-                let link = Link { congestion, ..Link::new(round_trip, loss, 25_000_000, 256 * MIB) };
-                let mut durations = link.measure();
-                let share = link.share(&durations);
-                let calls = durations.calls.len();
-                let [half, most] = [0.5, 0.99].map(|share| quantile(&mut durations.calls, share).as_millis());
-                println!(
-                    "| {round_trip} ms | {} % | {congestion:?} | {:.1} | {share:.2} | {calls}, {half} ms, {most} ms |",
-                    loss * 100.0,
-                    share * 25.0
-                );
-            }
+            row(256, round_trip, loss);
         }
     }
+    row(1024, 200, 0.0);
 }
