@@ -4,3 +4,4 @@ pub(crate) mod leader_client;
 pub(crate) mod leader_operations;
 pub(crate) mod proposals;
 pub(crate) mod queries;
+pub(crate) mod read_index;

@@ -7,6 +7,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use octopii_rpc::{Code, Context, Router, Status};
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest};
 use openraft::{Snapshot, raft};
@@ -22,6 +23,7 @@ use crate::network::message::{
 };
 use crate::removal::Removal;
 use crate::request::leader_operations::{Attempt, LeaderOperations};
+use crate::request::read_index::ReadIndex;
 use crate::snapshot::received::ReceivedSnapshots;
 use crate::snapshot::store::SnapshotData;
 use crate::types::TypeConfig;
@@ -31,6 +33,7 @@ use crate::wire::{self, WireVote};
 pub(crate) struct Service {
     pub(crate) local: LocalNode,
     pub(crate) operations: LeaderOperations,
+    pub(crate) read_index: Arc<ReadIndex>,
     pub(crate) received: Arc<ReceivedSnapshots>,
     pub(crate) machine: Arc<SharedMachine>,
     pub(crate) network: Network,
@@ -63,6 +66,7 @@ impl Service {
         register!(register, message::INSTALL, install_snapshot);
         register!(register, message::SNAPSHOT, snapshot);
         register!(register, message::READ_INDEX, read_index);
+        register!(register, message::CURRENT_VOTE, current_vote);
         register!(register, message::CHANGE, change);
         register!(register, message::MEMBERSHIP, membership);
         register!(register, message::HELLO, hello);
@@ -226,9 +230,20 @@ impl Service {
         Ok(proposed.encode())
     }
 
-    async fn read_index(&self, context: Context, request: Request<()>) -> Response<LeaderReply> {
+    async fn read_index(
+        &self,
+        context: Context,
+        request: Request<Option<WireVote>>,
+    ) -> Response<LeaderReply> {
         self.local.check(&context, request.header)?;
-        reply(self.operations.read_index().await, LeaderReply::ReadIndex)
+        reply(self.read_index.find(context.peer.node_id, request.body).await, LeaderReply::ReadIndex)
+    }
+
+    async fn current_vote(&self, context: Context, request: Request<()>) -> Response<Option<WireVote>> {
+        self.local.check(&context, request.header)?;
+        // After a shutdown, another instance of this node can open the log and vote.
+        self.local.raft.metrics().borrow_watched().running_state.clone().map_err(fatal)?;
+        Ok(self.read_index.vote())
     }
 
     async fn change(&self, context: Context, request: Request<message::Change>) -> Response<LeaderReply> {

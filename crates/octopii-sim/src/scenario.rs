@@ -240,6 +240,12 @@ impl Scenario {
         self.sim.repair(a, b);
     }
 
+    /// Sets the time that packets take between two hosts. Packets in flight keep their time.
+    pub fn set_latency(&mut self, a: &str, b: &str, one_way: Duration) {
+        self.trace.record(a, format_args!("latency of {one_way:?} to {b}"), &[]);
+        self.sim.set_link_latency(a, b, one_way);
+    }
+
     /// Returns the simulated time since the start.
     pub fn elapsed(&self) -> Duration {
         self.sim.elapsed()

@@ -33,6 +33,7 @@ use crate::request::leader_client::LeaderClient;
 use crate::request::leader_operations::LeaderOperations;
 use crate::request::proposals::propose_all;
 use crate::request::queries::answer_all;
+use crate::request::read_index::ReadIndex;
 use crate::service::Service;
 use crate::snapshot::checkpoint::record_path;
 use crate::snapshot::received::{ReceivedSnapshots, SNAPSHOT_PURPOSE, SnapshotReceivePolicy};
@@ -172,9 +173,11 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
         change_lock: Arc::default(),
     };
     let removal = Removal::new(local.clone(), network.clone());
+    let read_index = Arc::new(ReadIndex::new(local.clone(), network.clone(), log.clone()));
     let service = Arc::new(Service {
         local: local.clone(),
         operations: operations.clone(),
+        read_index: Arc::clone(&read_index),
         received,
         machine: Arc::clone(&machine),
         network: network.clone(),
@@ -187,6 +190,7 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
     let server = Server::spawn(&endpoint, StreamKind::Raft, service.router(), server)
         .map_err(|_| StartError::EndpointInUse)?;
     let leader = LeaderClient {
+        read_index,
         operations: operations.clone(),
         network: network.clone(),
         removal: Arc::clone(&removal),

@@ -79,6 +79,11 @@ impl LogStore {
         topic.metadata(VOTE).is_none() && topic.metadata(PURGED).is_none() && topic.next_index() == 0
     }
 
+    /// Returns the latest durable vote.
+    pub(crate) fn vote(&self) -> Option<Vote> {
+        self.shared.state().vote
+    }
+
     /// Returns the last entry that was purged.
     pub(crate) fn purged(&self) -> Option<LogId> {
         self.shared.state().purged
@@ -240,7 +245,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.shared.state().vote)
+        Ok(self.vote())
     }
 }
 

@@ -32,8 +32,10 @@ pub(crate) const INSTALL: &str = "raft.install_snapshot";
 pub(crate) const SNAPSHOT: &str = "raft.snapshot";
 /// Forwards commands to the leader; see [`encode_propose`].
 pub(crate) const PROPOSE: &str = "raft.propose_batch";
-/// Asks the leader for the log position that a query must wait for: `()` → [`LeaderReply`].
-pub(crate) const READ_INDEX: &str = "raft.read_index";
+/// Asks the leader for the log position that a query must wait for: the vote of the sender → [`LeaderReply`].
+pub(crate) const READ_INDEX: &str = "raft.read_position";
+/// Asks for the durable vote of the receiver: `()` → an optional [`WireVote`].
+pub(crate) const CURRENT_VOTE: &str = "raft.current_vote";
 /// Asks the leader for a membership change: [`Change`] → [`LeaderReply`].
 pub(crate) const CHANGE: &str = "raft.change";
 /// Asks whether the sender is a member: `()` → [`MembershipReply`].

@@ -16,6 +16,7 @@ use crate::network::message::{self, Change, LeaderReply, Proposed};
 use crate::proposal::{Command, Outcome};
 use crate::removal::Removal;
 use crate::request::leader_operations::{Attempt, LeaderOperations};
+use crate::request::read_index::ReadIndex;
 use crate::types::ServerMetrics;
 
 /// A request that only the leader can answer.
@@ -43,6 +44,7 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub(crate) struct LeaderClient {
     pub(crate) operations: LeaderOperations,
+    pub(crate) read_index: Arc<ReadIndex>,
     pub(crate) network: Network,
     pub(crate) removal: Arc<Removal>,
 }
@@ -130,7 +132,9 @@ impl LeaderClient {
                 LeaderRequest::Propose(commands) => {
                     self.operations.propose(Arc::clone(commands)).await.map(LeaderAnswer::Outcomes)
                 }
-                LeaderRequest::ReadIndex => self.operations.read_index().await.map(LeaderAnswer::ReadIndex),
+                LeaderRequest::ReadIndex => {
+                    self.read_index.find(leader, None).await.map(LeaderAnswer::ReadIndex)
+                }
                 LeaderRequest::Change(change) => Box::pin(self.operations.change(change.clone(), deadline))
                     .await
                     .map(|()| LeaderAnswer::Changed),
@@ -142,7 +146,7 @@ impl LeaderClient {
                 return self.propose_to(leader, member, commands, left).await;
             }
             LeaderRequest::ReadIndex => {
-                self.network.call(leader, member, message::READ_INDEX, (), left).await
+                self.network.call(leader, member, message::READ_INDEX, self.read_index.vote(), left).await
             }
             LeaderRequest::Change(change) => {
                 self.network.call(leader, member, message::CHANGE, change.clone(), left).await

@@ -7,8 +7,8 @@ use std::time::Duration;
 use octopii_rpc::Client;
 use octopii_transport::{Address, ConnectError, Endpoint, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ChangeMembershipError, ClientWriteError, LinearizableReadError, RaftError};
-use openraft::{ChangeMembers, ReadPolicy, ServerState};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::{ChangeMembers, ServerState};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
@@ -53,17 +53,6 @@ impl LeaderOperations {
         match catch_core_panic(self.local.raft.client_write(Commands::Batch(commands))).await {
             Ok(response) => Attempt::Done(response.data),
             Err(error) => from_write_error(error),
-        }
-    }
-
-    /// Returns the log position that a query must wait for. A node that has applied this position has applied
-    /// every command acknowledged before this call.
-    pub(crate) async fn read_index(&self) -> Attempt<u64> {
-        match catch_core_panic(self.local.raft.get_read_linearizer(ReadPolicy::ReadIndex)).await {
-            Ok(linearizer) => Attempt::Done(linearizer.read_log_id().index()),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Attempt::NotLeader,
-            Err(RaftError::APIError(error)) => Attempt::Failed(error.to_string()),
-            Err(RaftError::Fatal(error)) => Attempt::Stopped(error.to_string()),
         }
     }
 

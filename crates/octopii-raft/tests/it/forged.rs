@@ -195,17 +195,16 @@ async fn malformed_requests_are_refused() {
         "pre_vote",
         "transfer_leader",
         "install_snapshot",
-        "propose",
-        "read_index",
+        "propose_batch",
+        "read_position",
+        "current_vote",
         "change",
         "hello",
     ] {
         for garbage in [&[][..], &[0xff; 3], &[0xff; 64], &[0; 200]] {
             let body = bytes::Bytes::copy_from_slice(garbage);
-            assert!(
-                client.call_raw(addr, &format!("raft.{method}"), body, DEADLINE).await.is_err(),
-                "{method}"
-            );
+            let status = client.call_raw(addr, &format!("raft.{method}"), body, DEADLINE).await.unwrap_err();
+            assert_ne!(status.code, Code::Unimplemented, "{method}");
         }
     }
     attack.nodes[attack.victim()].put("k", "w").await.unwrap();

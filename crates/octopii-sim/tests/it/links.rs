@@ -3,15 +3,20 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use bytes::Bytes;
 use octopii_raft::{AnyStateMachine, Consensus, KvCommand, KvStore, RaftConfig};
 use octopii_sim::{Machine, Options, Outcome, Scenario};
 use octopii_transport::{ClusterAuthority, Identity, Profile};
 
 use crate::member::{self, NODES};
+
+const NEVER: Duration = Duration::from_secs(3600);
 
 /// Three members. The leader writes a key now and then.
 #[derive(Clone, Default)]
@@ -103,6 +108,60 @@ fn catch_up_time(seconds: u64, options: Options) -> Duration {
         scenario.run_until(Duration::from_secs(60), || group.applied(away) >= goal).unwrap();
         scenario.elapsed() - repaired
     })
+}
+
+/// Both followers have answered an entry, and then elect a new leader. Their answers reach the old leader during a
+/// read. They prove nothing about the time of that read.
+#[test]
+fn late_answers_to_entries_confirm_no_read() {
+    Scenario::run(1, apart(10), |scenario| {
+        let (group, ms) = (Group::start(scenario, &RaftConfig::default(), NEVER), Duration::from_millis);
+        scenario.run_for(ms(5000));
+        let (old, nodes) = (group.leader().unwrap(), group.nodes.borrow().clone());
+        let followers: Vec<_> = NODES.into_iter().filter(|name| *name != old).collect();
+        assert!(wait(scenario, ms(5), nodes[&old].propose(put())).is_none());
+        scenario.set_latency(&old, followers[0], ms(1500));
+        scenario.set_latency(&old, followers[1], ms(1550));
+        let answers_arrive = scenario.elapsed() + ms(1500);
+        wait(scenario, ms(1400), nodes[followers[0]].propose(put())).unwrap().unwrap();
+        scenario.run_for(answers_arrive - ms(20) - scenario.elapsed());
+        let read = wait(scenario, ms(300), nodes[&old].current_revision());
+        assert!(read.is_none(), "the old leader has answered: {read:?}");
+    });
+}
+
+/// The other members answer the old leader before it knows of the new one.
+#[test]
+fn members_confirm_no_read_of_a_replaced_leader() {
+    for seed in 1..=4 {
+        Scenario::run(seed, apart(2), |scenario| {
+            let (group, limit) =
+                (Group::start(scenario, &RaftConfig::default(), NEVER), Duration::from_secs(5));
+            scenario.run_for(limit);
+            let (old, nodes) = (group.leader().unwrap(), group.nodes.borrow().clone());
+            let followers: Vec<_> = NODES.into_iter().filter(|name| *name != old).collect();
+            followers.iter().for_each(|follower| scenario.partition(&old, follower));
+            wait(scenario, limit, nodes[followers[0]].propose(put())).unwrap().unwrap();
+            followers.iter().for_each(|follower| scenario.repair(&old, follower));
+            assert_eq!(wait(scenario, limit, nodes[&old].current_revision()).unwrap().unwrap(), 2);
+        });
+    }
+}
+
+fn put() -> Bytes {
+    KvCommand::Put { key: b"key".to_vec(), value: Vec::new() }.encode()
+}
+
+/// Runs the scenario until a call to a node returns, at most for `limit`.
+fn wait<T>(scenario: &mut Scenario, limit: Duration, call: impl Future<Output = T>) -> Option<T> {
+    let (mut call, end) = (pin!(call), scenario.elapsed() + limit);
+    while scenario.elapsed() < end {
+        match call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(result) => return Some(result),
+            Poll::Pending => scenario.step(),
+        }
+    }
+    None
 }
 
 fn apart(one_way: u64) -> Options {
