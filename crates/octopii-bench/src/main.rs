@@ -99,6 +99,10 @@ enum Layer {
     Failover,
 }
 
+/// The same as in the `octopii` command.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> Outcome<()> {
     let args = Args::parse();
     if let Some(dir) = args.memory_of {

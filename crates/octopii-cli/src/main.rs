@@ -47,17 +47,13 @@ fn threads(command: &Command) -> usize {
     if matches!(command, Command::Node(_)) { 1 } else { 2 }
 }
 
-/// Lets all threads share one heap. By default, glibc keeps freed memory for each blocking thread separately.
-#[cfg(target_env = "gnu")]
-#[expect(unsafe_code, reason = "glibc has no other way to set this in a running process")]
-fn share_heap() {
-    // SAFETY: the call takes no pointers, and no other thread exists yet.
-    unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
-}
+/// The allocator of glibc is slower, and keeps freed memory for each blocking thread separately.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    #[cfg(target_env = "gnu")]
-    share_heap();
+    // Returns freed memory after 1 ms instead of 1 s. Otherwise, a receiver of files needs twice as much.
+    mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, 1);
     let hidden = ticket::hide();
     let args = Args::parse();
     let filter = EnvFilter::try_from_env("OCTOPII_LOG").unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG));
