@@ -13,7 +13,7 @@ use crate::error::StartError;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftConfig {
     /// Interval between the leader's heartbeats, and time limit of one heartbeat. Must be at least twice the
-    /// round trip to the farthest member. Default: 100 ms.
+    /// round trip to the farthest member. Default: 150 ms.
     pub heartbeat_interval: Duration,
     /// Minimum random delay of a follower before it starts an election. The delay begins when the leader's
     /// lease has expired. Default: 200 ms.
@@ -86,7 +86,7 @@ impl Default for RaftConfig {
 fn times(profile: Profile) -> [Duration; 4] {
     match profile {
         Profile::Wan => [500, 1000, 2000, 10_000],
-        _ => [100, 200, 350, 2000],
+        _ => [150, 200, 350, 2000],
     }
     .map(Duration::from_millis)
 }
@@ -132,7 +132,8 @@ impl RaftConfig {
             // Without this probe, a leader that lost its quorum could prevent the members it still reaches
             // from electing another one. This affects liveness only.
             quorum_loss_probe_interval: Some(millis(self.election_timeout_max).saturating_mul(2)),
-            // A restarted leader has lost its lease, so it must win an election again.
+            // A restarted leader must win an election again. It has lost its lease, and its stored commit position
+            // can be too old for reads.
             enable_leader_restore: Some(false),
             backoff: "50ms 100ms 200ms ...1s".to_owned(),
             ..openraft::Config::default()

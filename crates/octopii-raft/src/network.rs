@@ -1,6 +1,7 @@
 //! Requests between the members: messages, client, order and checks.
 
 pub(crate) mod append_order;
+mod commit_notice;
 pub(crate) mod local_node;
 pub(crate) mod member_client;
 pub(crate) mod message;

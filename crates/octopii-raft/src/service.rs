@@ -236,7 +236,10 @@ impl Service {
         request: Request<Option<WireVote>>,
     ) -> Response<LeaderReply> {
         self.local.check(&context, request.header)?;
-        reply(self.read_index.find(context.peer.node_id, request.body).await, LeaderReply::ReadIndex)
+        let found = self.read_index.find(context.peer.node_id, request.body).await;
+        // The sender cannot apply the log up to this position without the commit notice.
+        self.network.flush_notices.notify_waiters();
+        reply(found, LeaderReply::ReadIndex)
     }
 
     async fn current_vote(&self, context: Context, request: Request<()>) -> Response<Option<WireVote>> {

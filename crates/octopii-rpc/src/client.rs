@@ -52,9 +52,7 @@ struct ClientShared {
 impl Client {
     /// Creates a client that opens streams of `kind` for its calls.
     pub fn new(endpoint: &Endpoint, kind: StreamKind) -> Self {
-        // On a lane, a lost packet delays all calls. Consensus needs calls that do not delay each other.
-        let lanes = kind != StreamKind::Raft;
-        Self::with_options(endpoint, kind, ClientOptions { lanes, ..ClientOptions::default() })
+        Self::with_options(endpoint, kind, ClientOptions::default())
     }
 
     /// Creates a client with its own limits and retry policy.

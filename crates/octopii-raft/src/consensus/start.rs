@@ -68,15 +68,18 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
     let recovery = SnapshotRecovery { endpoint, client, transfer, vfs, state_dir, incarnation, config };
     let (mut log, machine) = open(&storage, &recovery, state_machine).await?;
     let SnapshotRecovery { endpoint, client, transfer, config, .. } = recovery;
+    let write_client = Client::new(&endpoint, StreamKind::Raft);
     let network = Network {
         node_id,
         incarnation,
         endpoint,
         client,
+        write_client,
         transfer,
         config,
         machine: Arc::clone(&machine),
         sequences: Arc::default(),
+        flush_notices: Arc::default(),
         metrics: Arc::default(),
         snapshots_in_transit: watch::Sender::new(None),
     };

@@ -17,7 +17,7 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use futures_util::{Stream, TryStreamExt, stream};
+use futures_util::{FutureExt, Stream, TryStreamExt, stream};
 use octopii_transport::Executor;
 use octopii_wal::{Batch, Ticket, Topic, WriteAheadLog};
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
@@ -327,9 +327,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 state.cache.push(entry, len);
             }
         }
-        shared.executor.spawn(async move {
+        let mut flushing = Box::pin(async move {
             callback.io_completed(ticket.durable().await.map_err(io::Error::other));
         });
+        // The first poll starts the write. It must not wait behind other tasks.
+        if flushing.as_mut().now_or_never().is_none() {
+            shared.executor.spawn(flushing);
+        }
         Ok(())
     }
 

@@ -24,12 +24,13 @@ use openraft::raft::{
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2, Snapshot};
 use tokio::io::AsyncWriteExt;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::RaftConfig;
 use crate::machine::state::SharedMachine;
 use crate::member::Member;
+use crate::network::commit_notice::merge_notices;
 use crate::network::message::{self, Append, AppendPosition, AppendReply, Request, RequestHeader};
 use crate::snapshot::received::SNAPSHOT_PURPOSE;
 use crate::snapshot::store::SnapshotData;
@@ -49,12 +50,17 @@ pub(crate) struct Network {
     pub(crate) node_id: NodeId,
     pub(crate) incarnation: u64,
     pub(crate) endpoint: Endpoint,
+    /// For heartbeats, elections and reads.
     pub(crate) client: Client,
+    /// For commands and entries. Small requests of a client share a stream, and heartbeats must not wait for these.
+    pub(crate) write_client: Client,
     pub(crate) transfer: Transfer,
     pub(crate) config: Arc<RaftConfig>,
     pub(crate) machine: Arc<SharedMachine>,
     /// Number of append sequences so far; see [`AppendPosition`].
     pub(crate) sequences: Arc<AtomicU64>,
+    /// Sends the delayed commit notices at once.
+    pub(crate) flush_notices: Arc<Notify>,
     /// Source of the current addresses. openraft keeps its clients when a member moves.
     pub(crate) metrics: Arc<OnceLock<ServerMetrics>>,
     /// Has one receiver for each snapshot in transit. The value is the time at which the latest one was installed.
@@ -106,7 +112,8 @@ impl MemberClient {
             instance.check(&connection).map_err(failed)?;
         }
         let left = end.saturating_duration_since(Instant::now());
-        let reply = self.network.client.call_on(&connection, message::APPEND, body, left).await;
+        let client = if self.is_ordered { &self.network.write_client } else { &self.network.client };
+        let reply = client.call_on(&connection, message::APPEND, body, left).await;
         let reply = reply.map_err(failed)?;
         let reply: AppendReply =
             wire::decode(&reply).map_err(|e| RPCError::Network(NetworkError::new(&e)))?;
@@ -251,7 +258,8 @@ impl Network {
         let end = Instant::now() + deadline;
         let connection = self.connect(to, member, end).await?;
         let left = end.saturating_duration_since(Instant::now());
-        self.client.call_on(&connection, method, body, left).await
+        let client = if method == message::PROPOSE { &self.write_client } else { &self.client };
+        client.call_on(&connection, method, body, left).await
     }
 
     async fn connect(&self, to: NodeId, member: &Member, end: Instant) -> Result<Connection, Status> {
@@ -296,7 +304,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         let sequence = self.network.sequences.fetch_add(1, Ordering::Relaxed);
         let instance = Arc::new(MemberInstance::default());
         let mut number = 0;
-        let answers = input
+        let answers = merge_notices(input, &client.network.flush_notices)
             .map(move |request| {
                 let sequence = (request.vote.leader_id.term, sequence);
                 let position = client.is_ordered.then_some(AppendPosition { sequence, number });

@@ -16,8 +16,7 @@ pub struct ClientOptions {
     ///
     /// With many concurrent calls, a lane allows several times as many calls per second. A lost packet delays
     /// all calls on it, however. While [`Connection::is_lossy`](octopii_transport::Connection::is_lossy)
-    /// returns `true`, each call therefore uses its own stream. [`Client::new`](crate::Client::new) disables
-    /// lanes for consensus.
+    /// returns `true`, each call therefore uses its own stream.
     pub lanes: bool,
 }
 
