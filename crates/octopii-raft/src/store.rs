@@ -2,6 +2,7 @@
 
 pub(crate) mod lsm;
 pub(crate) mod simulated;
+mod verify;
 
 use std::io;
 use std::sync::Arc;
@@ -9,8 +10,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use imbl::OrdMap;
 
+pub(crate) const HOW_TO_REPAIR: &str =
+    "Start this node again: it then replaces a damaged store by that of another member";
+
 /// New values by key. `None` removes the key. Cloning takes constant time.
-pub(crate) type Changes = OrdMap<Bytes, Option<Bytes>>;
+pub(crate) type Changes = OrdMap<Key, Option<Bytes>>;
+
+/// A short key is stored in place, so a search of [`Changes`] reads less memory.
+pub(crate) type Key = fjall::Slice;
 
 /// Keys and values in the order of the keys.
 pub type Entries<'a> = Box<dyn Iterator<Item = io::Result<(Bytes, Bytes)>> + Send + 'a>;
@@ -47,8 +54,8 @@ pub(crate) fn merge(
     older: Entries<'static>,
 ) -> Entries<'static> {
     let first_from = move |from: &[u8]| {
-        let (key, value) = changes.get_next(from).filter(|(key, _)| **key < end)?;
-        Some((key.clone(), value.clone()))
+        let (key, value) = changes.get_next(from).filter(|(key, _)| key[..] < end[..])?;
+        Some((Bytes::copy_from_slice(key), value.clone()))
     };
     let (mut change, mut older) = (first_from(start), older.peekable());
     Box::new(std::iter::from_fn(move || {
@@ -105,9 +112,10 @@ mod tests {
         let (mut store, mut model) = (open(), BTreeMap::new());
         for round in 0..120 {
             let mut change =
-                |_| (byte(random.random_range(0..30)), random.random_bool(0.6).then(|| byte(round)));
+                |_| (Key::new(&[random.random_range(0..30)]), random.random_bool(0.6).then(|| byte(round)));
             let changes: Changes = (0..10).map(&mut change).collect();
             for (key, value) in changes.clone() {
+                let key = byte(key[0]);
                 model.remove(&key);
                 model.extend(value.map(|value| (key, value)));
             }

@@ -21,7 +21,7 @@ use crate::disk::state::StateView;
 use crate::snapshot::header::FIRST_REVISION;
 use crate::snapshot::stream::{encode_entries, read_entry};
 use crate::state_machine::{Rejected, SnapshotSource, StateMachine};
-use crate::store::Changes;
+use crate::store::{Changes, Key};
 use crate::wire::read_array;
 
 /// A rule that a state machine breaks. The numbers are positions in the list of commands.
@@ -153,7 +153,7 @@ impl<M: DiskStateMachine> StateMachine for InMemory<M> {
     fn restore(&mut self, snapshot: &mut dyn Read) -> io::Result<()> {
         let (revision, mut content) = (u64::from_le_bytes(read_array(snapshot)?), Changes::new());
         while let Some((key, value)) = read_entry(snapshot)? {
-            content.insert(key, Some(value));
+            content.insert(Key::new(&key), Some(value));
         }
         self.state = StateView::new(Arc::new(content), revision);
         Ok(())

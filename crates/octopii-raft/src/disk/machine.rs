@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::disk::state::{StateView, StateWriter};
 use crate::state_machine::{Rejected, StateMachine};
-use crate::store::{Entries, damaged};
+use crate::store::{Entries, HOW_TO_REPAIR, damaged};
 
 /// A state machine with its state in a sorted map on disk. The state can be far larger than the memory.
 ///
@@ -36,10 +36,7 @@ pub enum MachineError {
     #[error(transparent)]
     Rejected(#[from] Rejected),
     /// The state cannot be read. During a command, this stops consensus on the node.
-    #[error(
-        "cannot read the store: {0}. If it is damaged and other members run, remove `state/store` from the data \
-         directory and start this node again"
-    )]
+    #[error("cannot read the store: {0}. {HOW_TO_REPAIR}")]
     Io(#[from] io::Error),
 }
 

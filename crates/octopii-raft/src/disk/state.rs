@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::state_machine::Rejected;
-use crate::store::{Changes, Entries, StoreView, damaged, merge};
+use crate::store::{Changes, Entries, Key, StoreView, damaged, merge};
 
 /// First byte of a key in the store.
 #[derive(Debug, Clone, Copy)]
@@ -100,9 +100,9 @@ impl StateView {
     }
 
     /// Changes a key, and returns its previous change.
-    pub(super) fn write(&mut self, key: Bytes, value: Option<Bytes>) -> Option<Option<Bytes>> {
+    pub(super) fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Option<Option<Bytes>> {
         self.recent_bytes += (CHANGE_OVERHEAD + key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
-        self.recent.insert(key, value)
+        self.recent.insert(Key::new(key), value)
     }
 
     fn scan(&self, start: Bytes, end: Bytes) -> Entries<'static> {
@@ -217,15 +217,15 @@ impl<'a> StateWriter<'a> {
     }
 
     fn change(&mut self, key: Bytes, value: Option<Bytes>) {
-        let before = self.state.write(key.clone(), value);
+        let before = self.state.write(&key, value);
         self.undo.push((key, before));
     }
 
     pub(super) fn roll_back(self) {
         for (key, before) in self.undo.into_iter().rev() {
             match before {
-                Some(change) => self.state.recent.insert(key, change),
-                None => self.state.recent.remove(&key),
+                Some(change) => self.state.recent.insert(Key::new(&key), change),
+                None => self.state.recent.remove(&key[..]),
             };
         }
         self.state.revision = self.revision_before;

@@ -14,7 +14,7 @@ use crate::disk::state::{Space, StateView};
 use crate::snapshot::file::{VerifiedSnapshot, trailer};
 use crate::snapshot::header::Header;
 use crate::snapshot::stream::{self, Parts};
-use crate::store::{Changes, Entries, Store, StoreView, damaged};
+use crate::store::{Changes, Entries, Key, Store, StoreView, damaged};
 
 /// Returns the path of the record in the directory of the snapshots.
 pub(crate) fn record_path(dir: &Path) -> PathBuf {
@@ -70,7 +70,7 @@ impl CheckpointStore {
     pub(crate) fn write(&mut self, header: Header, changes: &mut Changes) -> io::Result<Checkpoint> {
         let encoded = header.encode();
         let header_bytes = encoded.len() as u64;
-        changes.insert(Space::Header.key(&[]), Some(encoded.into()));
+        changes.insert(Key::new(&Space::Header.key(&[])), Some(encoded.into()));
         self.store.apply(changes)?;
         self.record(&header)?;
         Ok(Checkpoint { header, stored: self.store.view(), header_bytes })

@@ -21,18 +21,23 @@ use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Sn
 use lsm_tree::{AbstractTree, Guard};
 use octopii_vfs::{RealVfs, Vfs};
 
-use super::{Changes, Entries, Store, StoreView, damaged};
+use super::verify::{Verifier, verify_manifests, verify_table};
+use super::{Changes, Entries, Key, Store, StoreView, damaged};
 
 /// Number of writes that one compaction merges.
-const MERGED_WRITES: u8 = 8;
+const MERGED_WRITES: u8 = 16;
 
 /// Number of writes without a compaction at which the next one waits. Each read looks into all of them.
-const MAX_UNMERGED: usize = 32;
+const MAX_UNMERGED: usize = 40;
+
+/// Time that a start waits for the verification of the files.
+const VERIFY_WAIT: Duration = Duration::from_secs(1);
 
 pub(crate) struct LsmStore {
     keyspace: Keyspace,
     number: u64,
     database: Database,
+    verifier: Arc<Verifier>,
 }
 
 impl LsmStore {
@@ -41,6 +46,7 @@ impl LsmStore {
         // fjall resolves a relative default path, although it does not use it.
         std::env::current_dir()
             .map_err(|_| io::Error::other("the working directory is gone: change to another one"))?;
+        verify_manifests(dir)?;
         // A second thread would spin while the first one compacts.
         let opening = || {
             Database::builder(dir)
@@ -57,7 +63,8 @@ impl LsmStore {
         let numbers: Vec<u64> =
             database.list_keyspace_names().iter().filter_map(|name| name.parse().ok()).collect();
         let number = numbers.iter().copied().min().unwrap_or(0);
-        let mut store = Self { keyspace: keyspace(&database, number)?, number, database };
+        let mut store =
+            Self { keyspace: keyspace(&database, number)?, number, database, verifier: Verifier::new(dir) };
         // An interrupted replacement leaves two keyspaces. An empty new one stays for the next attempt, because
         // fjall would reuse its id, and later take that keyspace for deleted.
         if numbers.len() > 1
@@ -66,6 +73,8 @@ impl LsmStore {
         {
             store.switch_to(new)?;
         }
+        let tables: Vec<_> = store.keyspace.tree.current_version().iter_tables().cloned().collect();
+        store.verifier.verify(tables.into_iter().map(|table| verify_table(&table)), VERIFY_WAIT)?;
         Ok(store)
     }
 
@@ -89,8 +98,10 @@ impl LsmStore {
     }
 }
 
+/// The first level holds 768 MiB, and each further one four times as much. The defaults rewrite each value more often.
 fn strategy() -> Arc<Leveled> {
-    Arc::new(Leveled::default().with_l0_threshold(MERGED_WRITES).with_table_target_size(32 << 20))
+    let strategy = Leveled::default().with_l0_threshold(MERGED_WRITES).with_table_target_size(48 << 20);
+    Arc::new(strategy.with_level_ratio_policy(vec![4.0]))
 }
 
 fn keyspace(database: &Database, number: u64) -> io::Result<Keyspace> {
@@ -113,17 +124,17 @@ fn keyspace(database: &Database, number: u64) -> io::Result<Keyspace> {
 
 fn ingest(
     keyspace: &Keyspace,
-    changes: impl Iterator<Item = io::Result<(Bytes, Option<Bytes>)>>,
+    changes: impl Iterator<Item = io::Result<(Key, Option<impl AsRef<[u8]>>)>>,
 ) -> io::Result<()> {
-    let (mut ingestion, mut previous) = (keyspace.start_ingestion().map_err(convert)?, Bytes::new());
+    let (mut ingestion, mut previous) = (keyspace.start_ingestion().map_err(convert)?, Key::empty());
     for change in changes {
         let (key, value) = change?;
         if key <= previous || key.len() > usize::from(u16::MAX) {
             return Err(damaged("a key is out of order or too long"));
         }
         match value {
-            Some(value) => ingestion.write(&key[..], &value[..]).map_err(convert)?,
-            None => ingestion.write_tombstone(&key[..]).map_err(convert)?,
+            Some(value) => ingestion.write(key.clone(), value.as_ref()).map_err(convert)?,
+            None => ingestion.write_tombstone(key.clone()).map_err(convert)?,
         }
         previous = key;
     }
@@ -132,17 +143,21 @@ fn ingest(
 
 impl Store for LsmStore {
     fn view(&self) -> Arc<dyn StoreView> {
-        Arc::new(LsmView { snapshot: self.database.snapshot(), keyspace: self.keyspace.clone() })
+        Arc::new(LsmView {
+            snapshot: self.database.snapshot(),
+            keyspace: self.keyspace.clone(),
+            verifier: Arc::clone(&self.verifier),
+        })
     }
 
     fn apply(&mut self, changes: &Changes) -> io::Result<()> {
-        self.wait_for_compactions()?;
-        ingest(&self.keyspace, changes.iter().map(|(key, value)| Ok((key.clone(), value.clone()))))
+        self.wait_for_compactions().inspect_err(|_| self.verifier.record_failure())?;
+        ingest(&self.keyspace, changes.iter().map(|(key, value)| Ok((key.clone(), value.as_ref()))))
     }
 
     fn replace(&mut self, entries: Entries<'_>) -> io::Result<()> {
         let new = keyspace(&self.database, self.number + 1)?;
-        ingest(&new, entries.map(|entry| entry.map(|(key, value)| (key, Some(value)))))?;
+        ingest(&new, entries.map(|entry| entry.map(|(key, value)| (Key::new(&key), Some(value)))))?;
         self.switch_to(new)
     }
 }
@@ -150,19 +165,23 @@ impl Store for LsmStore {
 struct LsmView {
     snapshot: Snapshot,
     keyspace: Keyspace,
+    verifier: Arc<Verifier>,
 }
 
 impl StoreView for LsmView {
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
-        Ok(self.snapshot.get(&self.keyspace, key).map_err(convert)?.map(Bytes::from_owner))
+        let value = self.snapshot.get(&self.keyspace, key).inspect_err(|_| self.verifier.record_failure());
+        Ok(value.map_err(convert)?.map(Bytes::from_owner))
     }
 
     fn range(&self, start: Bytes, end: Bytes) -> Entries<'static> {
         // An iterator of the snapshot would keep the store locked, and all files that later compactions replace.
         // An iterator of the tree keeps only the files that it reads.
         let entries = self.keyspace.tree.range(start..end, self.snapshot.seqno(), None);
-        Box::new(entries.map(|entry| {
-            let (key, value) = entry.into_inner().map_err(|e| convert(e.into()))?;
+        let verifier = Arc::clone(&self.verifier);
+        Box::new(entries.map(move |entry| {
+            let entry = entry.into_inner().inspect_err(|_| verifier.record_failure());
+            let (key, value) = entry.map_err(|e| convert(e.into()))?;
             Ok((Bytes::from_owner(key), Bytes::from_owner(value)))
         }))
     }

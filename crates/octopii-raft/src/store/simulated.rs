@@ -11,7 +11,7 @@ use bytes::Bytes;
 use octopii_vfs::{Vfs, read_file, write_file_durable};
 use serde_bytes::ByteBuf;
 
-use super::{Changes, Entries, Store, StoreView};
+use super::{Changes, Entries, Key, Store, StoreView};
 use crate::wire;
 
 pub(crate) struct SimulatedStore {
@@ -27,7 +27,7 @@ impl SimulatedStore {
             read => wire::decode(&read?)?,
         };
         let bytes = |buffer: ByteBuf| Bytes::from(buffer.into_vec());
-        let content = entries.into_iter().map(|(key, value)| (bytes(key), Some(bytes(value)))).collect();
+        let content = entries.into_iter().map(|(key, value)| (Key::new(&key), Some(bytes(value)))).collect();
         Ok(Self { vfs, path: path.to_owned(), content })
     }
 
@@ -54,7 +54,9 @@ impl Store for SimulatedStore {
 
     fn replace(&mut self, entries: Entries<'_>) -> io::Result<()> {
         self.write(
-            entries.map(|entry| entry.map(|(key, value)| (key, Some(value)))).collect::<io::Result<_>>()?,
+            entries
+                .map(|entry| entry.map(|(key, value)| (Key::new(&key), Some(value))))
+                .collect::<io::Result<_>>()?,
         )
     }
 }

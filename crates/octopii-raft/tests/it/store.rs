@@ -122,17 +122,22 @@ async fn log_is_purged_despite_frequent_backups() {
     eventually("a purged log", || node.consensus.status().purged > Some(50)).await;
 }
 
-/// A start does not read the whole store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_block_is_an_error_and_no_answer() {
-    let mut cluster = Cluster::new(RaftConfig { history_bytes: 0, ..RaftConfig::default() });
-    let node = cluster.start(1).await;
-    form(std::slice::from_ref(&node)).await;
-    fill(&node, 0..100).await;
-    drop(node.consensus.backup().await.unwrap());
-    node.stop().await;
-    flip_a_byte(&table(&cluster.dir_of(1).join("state/store")));
-    let all = octopii_raft::KvQuery::Range { start: Vec::new(), end: None, limit: 100 };
-    let error = cluster.start(1).await.consensus.query(&all.encode()).await.unwrap_err();
-    assert!(error.to_string().contains("a checksum does not match"), "{error}");
+async fn damaged_block_is_an_error_until_the_next_start() {
+    for is_read in [false, true] {
+        let mut cluster = Cluster::new(RaftConfig { history_bytes: 0, ..RaftConfig::default() });
+        let (node, store) = (cluster.start(1).await, cluster.dir_of(1).join("state/store"));
+        form(std::slice::from_ref(&node)).await;
+        fill(&node, 0..100).await;
+        drop(node.consensus.backup().await.unwrap());
+        flip_a_byte(&table(&store));
+        if is_read {
+            let all = octopii_raft::KvQuery::Range { start: Vec::new(), end: None, limit: 100 };
+            let error = node.consensus.query(&all.encode()).await.unwrap_err();
+            assert!(error.to_string().contains("a checksum does not match"), "{error}");
+            assert!(store.join("needs-verification").exists());
+        }
+        node.stop().await;
+        check(&cluster.start(1).await, 0..100).await;
+    }
 }

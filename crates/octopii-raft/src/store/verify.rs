@@ -1,0 +1,182 @@
+//! Compares the files of the store with their checksums at each start.
+//!
+//! A large store takes longer than a start may. Its verification continues while the node serves. This is safe,
+//! because each read also checks its block. Any failure leaves a marker file. The next start then waits for the
+//! whole verification, and so repairs the store.
+
+use std::fs::File;
+use std::io::{self, BufReader, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Buf;
+use lsm_tree::Table;
+use lsm_tree::checksum::ChecksummedWriter;
+use octopii_vfs::{RealVfs, Vfs, read_file, write_file_durable};
+use rustix::io::Errno;
+
+use super::{HOW_TO_REPAIR, damaged};
+
+/// Verifies a store, and records its failures. Dropping it ends the verification.
+pub(super) struct Verifier {
+    marker: PathBuf,
+    is_marked: Mutex<bool>,
+}
+
+impl Verifier {
+    pub(super) fn new(dir: &Path) -> Arc<Self> {
+        Arc::new(Self { marker: dir.join("needs-verification"), is_marked: Mutex::default() })
+    }
+
+    /// Runs `checks`. Without a marker, returns after `wait` at the latest and continues in the background.
+    pub(super) fn verify(
+        self: &Arc<Self>,
+        checks: impl Iterator<Item = io::Result<()>> + Send + 'static,
+        wait: Duration,
+    ) -> io::Result<()> {
+        if self.marker.try_exists()? {
+            tracing::warn!("the store has failed before: verifying all of it");
+            checks.collect::<io::Result<()>>()?;
+            return RealVfs.remove_file(&self.marker);
+        }
+        // Without a buffer, either the start takes the result, or the thread keeps it.
+        let (verifier, (done, result)) = (Arc::downgrade(self), sync_channel(0));
+        std::thread::Builder::new().name("octopii-verify".to_owned()).spawn(move || {
+            let result: io::Result<()> = checks.take_while(|_| verifier.strong_count() > 0).collect();
+            if let Err(error) = done.send(result).or_else(|unsent| unsent.0)
+                && let Some(verifier) = verifier.upgrade()
+            {
+                verifier.record_failure();
+                tracing::error!("cannot verify the store: {error}. {HOW_TO_REPAIR}");
+            }
+        })?;
+        match result.recv_timeout(wait) {
+            Ok(result) => result.inspect_err(|_| self.record_failure()),
+            Err(RecvTimeoutError::Timeout) => Ok(()),
+            Err(RecvTimeoutError::Disconnected) => Err(io::Error::other("the verification has panicked")),
+        }
+    }
+
+    /// Makes the next start wait for the whole verification.
+    pub(super) fn record_failure(&self) {
+        let mut is_marked = self.is_marked.lock().unwrap_or_else(PoisonError::into_inner);
+        if !*is_marked {
+            match write_file_durable(&RealVfs, &self.marker, &[]) {
+                Ok(()) => *is_marked = true,
+                Err(error) => tracing::warn!("cannot write {}: {error}", self.marker.display()),
+            }
+        }
+    }
+}
+
+/// Verifies the lists of tables in the store at `dir`. fjall records their checksums, but does not compare them.
+pub(super) fn verify_manifests(dir: &Path) -> io::Result<()> {
+    let verify = |keyspace: &Path| {
+        let mut current = &read_file(&RealVfs, &keyspace.join("current"), 1024)?[..];
+        let manifest = keyspace.join(format!("v{}", current.try_get_u64_le().unwrap_or(0)));
+        if Ok(checksum(&manifest)?) == current.try_get_u128_le() { Ok(()) } else { Err(mismatch(&manifest)) }
+    };
+    // Files are missing in a new store, and after an interrupted replacement. fjall knows which ones it needs.
+    let ignore_missing =
+        |error: io::Error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) };
+    match std::fs::read_dir(dir.join("keyspaces")) {
+        Ok(mut all) => all.try_for_each(|keyspace| verify(&keyspace?.path()).or_else(ignore_missing)),
+        Err(error) => ignore_missing(error),
+    }
+}
+
+pub(super) fn verify_table(table: &Table) -> io::Result<()> {
+    // The checksum of the file is fast, but fjall records a wrong one after a short write. Those of the blocks decide.
+    let is_intact =
+        checksum(&table.path)? == table.checksum().into_u128() || table.iter().all(|entry| entry.is_ok());
+    if is_intact { Ok(()) } else { Err(mismatch(&table.path)) }
+}
+
+#[expect(clippy::disallowed_methods, reason = "the files of fjall are always on the real file system")]
+fn checksum(path: &Path) -> io::Result<u128> {
+    let mut hasher = ChecksummedWriter::new(io::sink());
+    match io::copy(&mut BufReader::with_capacity(256 << 10, File::open(path)?), &mut hasher) {
+        Ok(_) => Ok(hasher.checksum().into_u128()),
+        // A bad sector, or a failed checksum of the file system.
+        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::IO | Errno::BADMSG)) => {
+            Err(damaged(format!("{} is unreadable: {error}", path.display())))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+fn mismatch(path: &Path) -> io::Error {
+    damaged(format!("the checksum of {} does not match", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::iter::once;
+    use std::os::unix::fs::FileExt;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::store::lsm::LsmStore;
+    use crate::store::{Changes, Key, Store};
+
+    #[tokio::test]
+    async fn damage_found_after_a_start_fails_the_next_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let ((found, checks), running) = (sync_channel(1), Verifier::new(dir.path()));
+        running.verify(checks.into_iter(), Duration::ZERO).unwrap();
+        found.send(Err(damaged("a block"))).unwrap();
+        let marked = async {
+            while !running.marker.exists() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), marked).await.unwrap();
+
+        let start = |check| Verifier::new(dir.path()).verify(once(check), Duration::ZERO);
+        start(Err(damaged("a block"))).unwrap_err();
+        start(Ok(())).unwrap();
+        assert!(!running.marker.exists());
+    }
+
+    #[test]
+    fn flipped_bit_fails_the_start_or_has_no_effect() {
+        let dir = tempfile::tempdir().unwrap();
+        let (open, byte) = (|| LsmStore::open(dir.path(), 1 << 20), |n| Bytes::from(vec![n]));
+        let mut store = open().unwrap();
+        for value in [1, 2] {
+            store.apply(&Changes::unit(Key::new(&[7]), Some(byte(value)))).unwrap();
+        }
+        drop(store);
+        let keyspace = dir.path().join("keyspaces/1");
+        let manifest = format!("v{}", read_file(&RealVfs, &keyspace.join("current"), 1024).unwrap()[0]);
+        for (name, step) in [("current", 1), (&manifest, 1), ("tables/1", 7)] {
+            let path = keyspace.join(name);
+            let file = File::options().write(true).open(&path).unwrap();
+            for (at, intact) in (0..).zip(read_file(&RealVfs, &path, 1 << 20).unwrap()).step_by(step) {
+                file.write_all_at(&[intact ^ 4], at).unwrap();
+                Verifier::new(dir.path()).record_failure();
+                match open() {
+                    Ok(store) => {
+                        let all: io::Result<Vec<_>> = store.view().range(byte(0), byte(9)).collect();
+                        assert_eq!(all.unwrap(), [(byte(7), byte(2))], "byte {at} of {name}");
+                        assert_eq!(store.view().get(&[7]).unwrap(), Some(byte(2)), "byte {at} of {name}");
+                    }
+                    Err(error) => {
+                        assert_eq!(error.kind(), ErrorKind::InvalidData, "byte {at} of {name}: {error}");
+                    }
+                }
+                file.write_all_at(&[intact], at).unwrap();
+            }
+        }
+        open().unwrap();
+    }
+
+    /// Reading this file fails like a bad sector.
+    #[test]
+    fn unreadable_file_is_damaged() {
+        assert_eq!(checksum(Path::new("/proc/self/mem")).unwrap_err().kind(), ErrorKind::InvalidData);
+    }
+}
