@@ -57,13 +57,14 @@ pub(crate) fn grow(dir: &Path, millions: u64) -> Outcome<()> {
     );
     let (runtime, dir) = (OctopiiRuntime::new(1), tempfile::tempdir_in(dir)?);
     runtime.block_on(async {
-        let (mut nodes, mut joined) = (Nodes::start(&runtime, dir.path(), 3)?, String::new());
+        let (mut nodes, mut joins) = (Nodes::start(&runtime, dir.path(), 3)?, String::new());
+        nodes.start_node(3)?;
         for million in 1..=millions {
             let kv = nodes.client(nodes.serving(0).await?)?.kv();
             let filling = GROWTH.run_while(&kv, |number| number < 1_000_000);
-            let speed = row(&format!("Octopii, million {million}"), &nodes.processes, filling).await?;
-            if million == millions.div_ceil(2) {
-                joined = join(&mut nodes, speed.per_second / 2.0).await?;
+            let speed = row(&format!("Octopii, million {million}"), &nodes.processes[..3], filling).await?;
+            if million <= millions.div_ceil(2) {
+                joins += &format!("| {million} M | {} |\n", join(&nodes, speed.per_second / 2.0).await?);
             }
         }
         let follower = (nodes.serving(0).await? + 1) % 3;
@@ -77,7 +78,9 @@ pub(crate) fn grow(dir: &Path, millions: u64) -> Outcome<()> {
         let keys =
             row("etcd", &processes, GROWTH.run_for(&etcd, Duration::from_secs(6 * millions))).await?.requests;
         println!(
-            "\netcd has reached {keys} keys.\n{joined}\nA killed node serves {restart:.2?} after its start."
+            "\netcd has reached {keys} keys. A killed node serves {restart:.2?} after its start.\n\n\
+             | keys | transfer | then, until it votes | peak memory | puts/s (p99) before | meanwhile |\n\
+             |---|---|---|---|---|---|\n{joins}"
         );
         Ok(())
     })
@@ -103,18 +106,18 @@ async fn row(
     Ok(speed)
 }
 
-/// Adds a voter while clients write at `rate`, and removes it again.
-async fn join(nodes: &mut Nodes, rate: f64) -> Outcome<String> {
+/// Adds a voter while clients write at `rate`, and removes it again. Returns the cells of a row.
+///
+/// The same process joins each time, so it receives one snapshot after the other.
+async fn join(nodes: &Nodes, rate: f64) -> Outcome<String> {
     let (client, load, addr) =
         (nodes.client(nodes.serving(0).await?)?, Load { limit: Some(rate), ..GROWTH }, nodes.addresses[3]);
-    nodes.start_node(3)?;
     let (kv, is_joining) = (client.kv(), Arc::new(AtomicBool::new(true)));
     let (before, begun, flag) =
         (load.run_for(&kv, Duration::from_secs(10)).await?, Instant::now(), Arc::clone(&is_joining));
     let joining = async {
         client.change_membership(&MembershipChange::Add { id: 3, addr: addr.into() }).await?;
-        // The node takes the membership from the snapshot, before it installs the content.
-        while client.status_of(addr).await?.members.is_empty() {
+        while !nodes.has_received_snapshot(3)? {
             sleep(Duration::from_millis(100)).await;
         }
         let transferred = begun.elapsed();
@@ -127,13 +130,12 @@ async fn join(nodes: &mut Nodes, rate: f64) -> Outcome<String> {
         tokio::try_join!(joining, load.run_while(&kv, move |_| flag.load(Ordering::Relaxed)))?;
     client.change_membership(&MembershipChange::Remove { id: 3 }).await?;
     Ok(format!(
-        "Halfway, a new node has its snapshot after {transferred:.1?}, and votes {later:.1?} later, with at most {} MiB of memory. \
-         Meanwhile: {:.0} puts/s, p99 {:.1?}. Before: {:.0} puts/s, p99 {:.1?}.",
-        memory::peak_kib(&nodes.processes.remove(3).id())? >> 10,
-        during.per_second,
-        during.p99,
+        "{transferred:.1?} | {later:.1?} | {} MiB | {:.0} ({:.1?}) | {:.0} ({:.1?})",
+        memory::peak_kib(&nodes.processes[3].id())? >> 10,
         before.per_second,
-        before.p99
+        before.p99,
+        during.per_second,
+        during.p99
     ))
 }
 

@@ -51,6 +51,12 @@ impl Nodes {
         Ok(())
     }
 
+    /// Returns whether a whole snapshot waits for its installation at node `id`.
+    pub(super) fn has_received_snapshot(&self, id: usize) -> Outcome<bool> {
+        let mut files = std::fs::read_dir(self.dir.path().join(format!("{id}/state/incoming")))?.flatten();
+        Ok(files.any(|file| file.path().extension().is_some_and(|extension| extension == "snap")))
+    }
+
     /// Returns a client of one node.
     pub(super) fn client(&self, id: usize) -> Outcome<Client> {
         let identity = self.authority.issue_as(rand::random_range(10..1 << 40), PeerRole::Operator)?;
@@ -68,7 +74,7 @@ impl Nodes {
                         client.status_of(self.addresses[id]).await?.leader.ok_or("no leader")? as usize
                     );
                 }
-                Err(error) if attempts == 500 => return Err(error.into()),
+                Err(error) if attempts == 3000 => return Err(error.into()),
                 Err(_) => attempts += 1,
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
