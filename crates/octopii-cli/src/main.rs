@@ -52,10 +52,11 @@ fn threads(command: &Command) -> usize {
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // Returns freed memory after 1 ms instead of 1 s. Otherwise, a receiver of files needs twice as much.
-    mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, 1);
     let hidden = ticket::hide();
     let args = Args::parse();
+    // By default, freed memory stays for a second, and a receiver of files needs twice as much.
+    let delay_ms = if matches!(args.command, Command::Node(_)) { 1 } else { 0 };
+    mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, delay_ms);
     let filter = EnvFilter::try_from_env("OCTOPII_LOG").unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_target(false).init();
     let output = Output::new(args.json);
