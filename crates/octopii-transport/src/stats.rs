@@ -24,6 +24,8 @@ pub struct PeerStats {
     pub open_for: Duration,
     /// Smoothed round-trip time.
     pub rtt: Duration,
+    /// Shortest round-trip time on the current path. Unlike `rtt`, it does not grow under load.
+    pub min_rtt: Duration,
     /// Congestion window: the maximum number of unacknowledged bytes in flight.
     pub congestion_window: u64,
     /// Largest UDP payload in use, in bytes.
@@ -89,6 +91,7 @@ pub(crate) fn describe(connection: &Connection, now: Instant, keep_alive: Durati
         dialled: state.dialled,
         open_for: now.duration_since(state.opened),
         rtt: stats.path.rtt,
+        min_rtt: stats.path.min_rtt,
         congestion_window: stats.path.cwnd,
         mtu: stats.path.current_mtu,
         bytes_sent: stats.udp_tx.bytes,

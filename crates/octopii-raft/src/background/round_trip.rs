@@ -10,7 +10,7 @@ use crate::network::member_client::Network;
 
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
-/// Number of consecutive slow round trips that cause a warning. A few of them are normal on a busy machine.
+/// Number of consecutive slow round trips that cause a warning. A new connection has few samples.
 const SLOW_LIMIT: u32 = 5;
 
 /// Monitors the round trips until a member is too far away for the heartbeat interval. Then logs a warning
@@ -42,7 +42,7 @@ fn farthest(local: &LocalNode, network: &Network) -> Option<(NodeId, Duration)> 
     // Without a membership, check every connection: nodes that are too far apart may fail to form a cluster.
     let is_formed = local.membership().nodes().next().is_some();
     let members = connections.iter().filter(|c| !is_formed || local.member(c.peer.node_id).is_some());
-    members.map(|c| (c.peer.node_id, c.rtt)).max_by_key(|(_, rtt)| *rtt)
+    members.map(|c| (c.peer.node_id, c.min_rtt)).max_by_key(|(_, rtt)| *rtt)
 }
 
 /// Returns the settings to change for members that are a round trip of `round_trip` apart, or `None` if the

@@ -61,39 +61,49 @@ impl ReadIndex {
         };
         let mut confirmed = BTreeSet::from([self.local.node_id]);
         confirmed.extend(is_for(leader, vote).then_some(from));
-        if is_majority(&membership, &confirmed) || self.confirm(leader, &membership, confirmed).await {
-            Attempt::Done(committed.index)
-        } else {
-            Attempt::Failed("no majority confirms the leader".to_owned())
+        match self.confirm(leader, &membership, confirmed).await {
+            Ok(()) => Attempt::Done(committed.index),
+            Err(causes) => {
+                Attempt::Failed(format!("no majority confirms the leader ({})", causes.join("; ")))
+            }
         }
     }
 
-    /// Asks further voters for their votes. Returns whether a majority is for `leader`.
+    /// Asks further voters until a majority is for `leader`. Otherwise, returns why each of the others is not.
     async fn confirm(
         &self,
         leader: LeaderId,
         membership: &StoredMembership,
         mut confirmed: BTreeSet<NodeId>,
-    ) -> bool {
+    ) -> Result<(), Vec<String>> {
+        if is_majority(membership, &confirmed) {
+            return Ok(());
+        }
         let majority = || self.majority.lock().unwrap_or_else(PoisonError::into_inner);
         let ask = async |id| {
             if !majority().contains(&id) {
                 tokio::time::sleep(ASK_ALL_AFTER).await;
             }
-            let (member, limit) = (membership.get_node(&id)?, self.network.config.election_timeout_max);
+            let (member, limit) = (membership.get_node(&id), self.network.config.election_timeout_max);
+            let member = member.ok_or_else(|| format!("node {id} has no address"))?;
             let vote = self.network.call(id, member, message::CURRENT_VOTE, (), limit).await;
-            is_for(leader, vote.ok()?).then_some(id)
+            let vote = vote.map_err(|status| format!("node {id}: {status}"))?;
+            if is_for(leader, vote) { Ok(id) } else { Err(format!("node {id} has another vote")) }
         };
         let others = membership.voter_ids().filter(|id| !confirmed.contains(id));
         let mut answers: FuturesUnordered<_> = others.map(&ask).collect();
+        let mut causes = Vec::new();
         while let Some(answer) = answers.next().await {
-            confirmed.extend(answer);
+            match answer {
+                Ok(id) => confirmed.extend([id]),
+                Err(cause) => causes.push(cause),
+            }
             if is_majority(membership, &confirmed) {
                 *majority() = confirmed;
-                return true;
+                return Ok(());
             }
         }
-        false
+        Err(causes)
     }
 }
 
