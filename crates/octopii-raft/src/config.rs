@@ -33,7 +33,7 @@ pub struct RaftConfig {
     /// Time limit for a follower to store and acknowledge one batch of entries. Each 16 KiB add a second.
     /// Default: 2 s.
     pub append_timeout: Duration,
-    /// Time limit for the transfer of one snapshot to a member, and for its installation there. Default: 1 h.
+    /// Time limit for the transfer of one snapshot or segment, and for its installation. Default: 1 h.
     pub snapshot_timeout: Duration,
     /// Rate at which a snapshot is sent, in bytes per second. A higher rate delays writes more. Default: 64 MiB.
     pub snapshot_rate: u64,

@@ -5,3 +5,4 @@ mod commit_notice;
 pub(crate) mod local_node;
 pub(crate) mod member_client;
 pub(crate) mod message;
+mod snapshots;

@@ -25,7 +25,6 @@ use crate::removal::Removal;
 use crate::request::leader_operations::{Attempt, LeaderOperations};
 use crate::request::read_index::ReadIndex;
 use crate::snapshot::received::ReceivedSnapshots;
-use crate::snapshot::store::SnapshotData;
 use crate::types::TypeConfig;
 use crate::wire::{self, WireVote};
 
@@ -175,7 +174,7 @@ impl Service {
         request: Request<message::InstallRequest>,
     ) -> Response<WireVote> {
         self.local.check(&context, request.header)?;
-        let message::InstallRequest { vote, meta, digest } = request.body;
+        let message::InstallRequest { vote, meta, digest, segment } = request.body;
         self.local.check_vote(&context, &vote)?;
         let meta = meta.try_into().map_err(malformed)?;
         let Some(path) = self.received.take(context.peer.node_id, &digest) else {
@@ -184,19 +183,27 @@ impl Service {
                 "the snapshot has not arrived: send its file first".to_owned(),
             ));
         };
-        if let Err(error) = self.machine.check_incoming(&meta, &path).await {
+        // A replaced leader must not interrupt the snapshot of its successor.
+        if let Some(newer) = self.read_index.vote().filter(|own| own.leader.term > vote.leader.term) {
             self.machine.discard(path).await;
-            tracing::warn!(from = context.peer.node_id, "refused a received snapshot: {error}");
-            return Err(Status::new(Code::Unavailable, format!("{error}: send another snapshot")));
+            return Ok(newer);
         }
-        let snapshot = Snapshot { meta, snapshot: SnapshotData::File(path.clone()) };
-        // Returns when the snapshot has its final name durably and the state machine has restored it.
-        let installed = catch_core_panic(self.local.raft.install_full_snapshot(vote.into(), snapshot)).await;
-        // The file remains if the core did not need the snapshot: this node may have caught up, or follow
-        // another leader.
+        let installed = match self.machine.prepare_incoming(&meta, segment, &path).await {
+            // Returns when the new state is durable. The core ignores the snapshot if this node has caught up, or
+            // follows another leader.
+            Ok(snapshot) if segment.is_last => {
+                let installing =
+                    self.local.raft.install_full_snapshot(vote.into(), Snapshot { meta, snapshot });
+                catch_core_panic(installing).await.map(|installed| installed.vote.into()).map_err(fatal)
+            }
+            Ok(_) => Ok(vote),
+            Err(error) => {
+                tracing::warn!(from = context.peer.node_id, "refused a received snapshot: {error}");
+                Err(Status::new(Code::Unavailable, format!("{error}: send another snapshot")))
+            }
+        };
         self.machine.discard(path).await;
-        let installed = installed.map_err(fatal)?;
-        Ok(installed.vote.into())
+        installed
     }
 
     /// Sends a snapshot to a member that found its own snapshot damaged.

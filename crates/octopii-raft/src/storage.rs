@@ -50,14 +50,14 @@ impl Storage {
             // A file comes from an earlier version, from a backup, or from a member that repairs this store.
             if let Some((_, path)) = snapshots.current() {
                 let imported = match last > latest.header.meta.last_log_id {
-                    true => checkpoints.import(&*machine, file::open(&*self.vfs, &path)?, || false),
+                    true => checkpoints.import(&*machine, file::open(&*self.vfs, &path)?),
                     false => checkpoints.record(&latest.header).map(|()| latest),
                 };
                 latest = imported.map_err(|source| SnapshotError::Io { path, source })?;
                 snapshots.remove_current();
             }
             last = latest.header.meta.last_log_id;
-            opened = Some(OpenMachine::OnDisk(machine, checkpoints, Box::new(latest)));
+            opened = Some(OpenMachine::OnDisk(machine, Box::new(checkpoints), Box::new(latest)));
         }
         if last < log.purged() {
             return Err(StartError::InvalidState(format!(

@@ -1,5 +1,7 @@
 //! Interface to the embedded store that holds the state of a [`DiskStateMachine`](crate::DiskStateMachine).
 
+mod blobs;
+mod compactor;
 pub(crate) mod lsm;
 pub(crate) mod simulated;
 mod verify;
@@ -12,6 +14,13 @@ use imbl::OrdMap;
 
 pub(crate) const HOW_TO_REPAIR: &str =
     "Start this node again: it then replaces a damaged store by that of another member";
+
+/// The lowest key. It is never removed.
+pub(crate) const HEADER_KEY: &[u8] = &[0];
+
+/// Minimum length of a header. It keeps the newest blob file in use. Otherwise, fjall would reuse the name of that
+/// file after a restart, and a reader from before the restart could delete it.
+pub(crate) const MIN_HEADER: usize = blobs::MIN_VALUE as usize;
 
 /// New values by key. `None` removes the key. Cloning takes constant time.
 pub(crate) type Changes = OrdMap<Key, Option<Bytes>>;
@@ -31,8 +40,14 @@ pub(crate) trait Store: Send {
 
     fn apply(&mut self, changes: &Changes) -> io::Result<()>;
 
-    /// Replaces the whole content by at least one entry.
-    fn replace(&mut self, entries: Entries<'_>) -> io::Result<()>;
+    /// Adds entries to a new content, which is invisible and is lost in a crash. Their keys must follow
+    /// [`HEADER_KEY`] and those of earlier calls. After an error, the new content must be discarded.
+    fn stage(&mut self, entries: Entries<'_>) -> io::Result<()>;
+
+    /// Replaces the whole content by the staged entries, and by `header` at [`HEADER_KEY`].
+    fn commit_staged(&mut self, header: Bytes) -> io::Result<()>;
+
+    fn discard_staged(&mut self) -> io::Result<()>;
 }
 
 /// Content of a [`Store`] at one time.
@@ -43,16 +58,11 @@ pub(crate) trait StoreView: Send + Sync {
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>>;
 
     /// Returns the entries in `start..end`, which is not empty.
-    fn range(&self, start: Bytes, end: Bytes) -> Entries<'static>;
+    fn range(&self, start: Key, end: Key) -> Entries<'static>;
 }
 
 /// Returns the entries of `older` with the `changes` in `start..end`.
-pub(crate) fn merge(
-    changes: Changes,
-    start: &Bytes,
-    end: Bytes,
-    older: Entries<'static>,
-) -> Entries<'static> {
+pub(crate) fn merge(changes: Changes, start: &[u8], end: Key, older: Entries<'static>) -> Entries<'static> {
     let first_from = move |from: &[u8]| {
         let (key, value) = changes.get_next(from).filter(|(key, _)| key[..] < end[..])?;
         Some((Bytes::copy_from_slice(key), value.clone()))
@@ -79,7 +89,7 @@ impl StoreView for Changes {
         Ok(Self::get(self, key).cloned().flatten())
     }
 
-    fn range(&self, start: Bytes, end: Bytes) -> Entries<'static> {
+    fn range(&self, start: Key, end: Key) -> Entries<'static> {
         merge(self.clone(), &start, end, Box::new(std::iter::empty()))
     }
 }
@@ -107,12 +117,14 @@ mod tests {
 
     fn check<S: Store>(open: impl Fn() -> S) {
         let mut random = rand::rngs::StdRng::seed_from_u64(1);
-        let byte = |n: u8| Bytes::from(vec![n]);
+        let (key, byte) = (|n: u8| Key::new(&[n]), |n: u8| Bytes::from(vec![n]));
         let list = |entries: Entries<'_>| entries.map(Result::unwrap).collect::<Vec<_>>();
         let (mut store, mut model) = (open(), BTreeMap::new());
         for round in 0..120 {
-            let mut change =
-                |_| (Key::new(&[random.random_range(0..30)]), random.random_bool(0.6).then(|| byte(round)));
+            let mut change = |_| {
+                let value = Bytes::from(vec![round; random.random_range(1..600)]);
+                (key(random.random_range(1..30)), random.random_bool(0.6).then_some(value))
+            };
             let changes: Changes = (0..10).map(&mut change).collect();
             for (key, value) in changes.clone() {
                 let key = byte(key[0]);
@@ -121,19 +133,27 @@ mod tests {
             }
             let before = store.view();
             if round % 50 == 6 {
-                store.replace(Box::new(model.clone().into_iter().map(Ok))).unwrap();
+                store.discard_staged().unwrap();
+                for part in [model.range(..byte(15)), model.range(byte(15)..)] {
+                    store.stage(Box::new(part.map(|(k, v)| Ok((k.clone(), v.clone()))))).unwrap();
+                }
+                store.commit_staged(byte(round)).unwrap();
             } else {
                 store.apply(&changes).unwrap();
             }
+            // A replacement begins, but a restart or another one follows.
+            if [0, 5, 14, 55].contains(&round) {
+                store.stage(Box::new([Ok((vec![9, 9].into(), byte(0)))].into_iter())).unwrap();
+            }
             let expected: Vec<_> =
                 model.range(byte(5)..byte(25)).map(|(k, v)| (k.clone(), v.clone())).collect();
-            assert!(list(before.range(byte(0), byte(30))).iter().all(|(_, value)| *value != byte(round)));
-            assert_eq!(list(merge(changes, &byte(5), byte(25), before.range(byte(5), byte(25)))), expected);
+            assert!(list(before.range(key(0), key(30))).iter().all(|(_, value)| value[0] != round));
+            assert_eq!(list(merge(changes, &[5], key(25), before.range(key(5), key(25)))), expected);
             if round % 7 == 0 {
                 drop((before, store));
                 store = open();
             }
-            assert_eq!(list(store.view().range(byte(5), byte(25))), expected, "round {round}");
+            assert_eq!(list(store.view().range(key(5), key(25))), expected, "round {round}");
             assert_eq!(store.view().get(&[7]).unwrap().as_ref(), model.get(&byte(7)));
         }
     }

@@ -61,7 +61,7 @@ impl StateView {
         }
         let mut bounds = self.bounds()?;
         bounds.bytes += events.len() as u64;
-        self.write(&Space::History.key(&self.revision().to_be_bytes()), Some(Bytes::copy_from_slice(events)));
+        self.write(Space::History.key(&self.revision().to_be_bytes()), Some(Bytes::copy_from_slice(events)));
         // With the surplus, one search of the store removes several records.
         if bounds.bytes > keep_bytes.saturating_add(keep_bytes / 256) {
             for record in self.by_revision(Space::History, bounds.first_record) {
@@ -70,7 +70,7 @@ impl StateView {
                 if rest < keep_bytes {
                     break;
                 }
-                self.write(&Space::History.key(&last.to_be_bytes()), None);
+                self.write(Space::History.key(&last.to_be_bytes()), None);
                 bounds = Bounds {
                     first_record: last + 1,
                     complete_from: bounds.complete_from.max(last + 1),
@@ -94,6 +94,6 @@ impl StateView {
     }
 
     fn set_bounds(&mut self, bounds: &Bounds) {
-        self.write(&Space::HistoryBounds.key(&[]), Some(wire::encode(bounds).into()));
+        self.write(Space::HistoryBounds.key(&[]), Some(wire::encode(bounds).into()));
     }
 }

@@ -24,12 +24,12 @@ pub(crate) enum Space {
 }
 
 impl Space {
-    pub(crate) fn key(self, rest: &[u8]) -> Bytes {
+    pub(crate) fn key(self, rest: &[u8]) -> Key {
         [&[self as u8], rest].concat().into()
     }
 
-    fn end(self) -> Bytes {
-        vec![self as u8 + 1].into()
+    fn end(self) -> Key {
+        Key::new(&[self as u8 + 1])
     }
 }
 
@@ -100,12 +100,12 @@ impl StateView {
     }
 
     /// Changes a key, and returns its previous change.
-    pub(super) fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Option<Option<Bytes>> {
+    pub(super) fn write(&mut self, key: Key, value: Option<Bytes>) -> Option<Option<Bytes>> {
         self.recent_bytes += (CHANGE_OVERHEAD + key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
-        self.recent.insert(Key::new(key), value)
+        self.recent.insert(key, value)
     }
 
-    fn scan(&self, start: Bytes, end: Bytes) -> Entries<'static> {
+    fn scan(&self, start: Key, end: Key) -> Entries<'static> {
         if start >= end {
             return Box::new(std::iter::empty());
         }
@@ -171,7 +171,7 @@ pub struct StateWriter<'a> {
     state: &'a mut StateView,
     events: &'a mut Vec<u8>,
     /// The changed keys with their previous changes.
-    undo: Vec<(Bytes, Option<Option<Bytes>>)>,
+    undo: Vec<(Key, Option<Option<Bytes>>)>,
     revision_before: u64,
     events_before: usize,
 }
@@ -216,15 +216,15 @@ impl<'a> StateWriter<'a> {
         self.change(Space::Timers.key(&revision.to_be_bytes()), None);
     }
 
-    fn change(&mut self, key: Bytes, value: Option<Bytes>) {
-        let before = self.state.write(&key, value);
+    fn change(&mut self, key: Key, value: Option<Bytes>) {
+        let before = self.state.write(key.clone(), value);
         self.undo.push((key, before));
     }
 
     pub(super) fn roll_back(self) {
         for (key, before) in self.undo.into_iter().rev() {
             match before {
-                Some(change) => self.state.recent.insert(Key::new(&key), change),
+                Some(change) => self.state.recent.insert(key, change),
                 None => self.state.recent.remove(&key[..]),
             };
         }

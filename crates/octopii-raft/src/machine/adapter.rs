@@ -65,12 +65,13 @@ impl RaftStateMachine<TypeConfig> for RaftMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
-        let SnapshotData::File(path) = snapshot else {
-            return Err(io::Error::other("only files can be installed"));
-        };
         let (shared, meta) = (Arc::clone(&self.shared), meta.clone());
-        let installed = self.shared.executor.blocking(move || shared.install(&meta, &path)).await;
-        installed.map_err(io::Error::other)
+        let installing = move || match snapshot {
+            SnapshotData::File(path) => shared.install_file(&meta, &path).map_err(io::Error::other),
+            SnapshotData::Staged(_guard) => shared.install_staged(),
+            SnapshotData::Checkpoint(_) => Err(io::Error::other("a checkpoint cannot be installed")),
+        };
+        self.shared.executor.blocking(installing).await
     }
 
     async fn get_current_snapshot(

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use crate::error::SnapshotError;
 use crate::machine::state::SharedMachine;
 use crate::snapshot::file;
+use crate::snapshot::segment::Segment;
 use crate::snapshot::store::SnapshotData;
 use crate::snapshot::stream::{self, Parts};
 use crate::types::SnapshotMeta;
@@ -21,6 +22,7 @@ impl SharedMachine {
         let shared = Arc::clone(self);
         let opening = move || match snapshot {
             SnapshotData::Checkpoint(checkpoint) => Ok((checkpoint.header.revision, checkpoint.into_parts())),
+            SnapshotData::Staged(_) => Err(io::Error::other("the snapshot is not installed")),
             SnapshotData::File(path) => {
                 let revision = shared.verify_or_replace(&path)?;
                 Ok((revision, stream::read_file(&**shared.store.vfs(), &path)?))
@@ -62,20 +64,26 @@ impl SharedMachine {
         Err(io::Error::other(error))
     }
 
-    /// Verifies a snapshot from another member. openraft stops the node if an installation fails, so the snapshot
-    /// must be intact, and the store must have room for it.
-    pub(crate) async fn check_incoming(
+    /// Verifies a file from another member, and stages it if the state is on disk. openraft stops the node if an
+    /// installation fails, so the steps that can fail are here.
+    pub(crate) async fn prepare_incoming(
         self: &Arc<Self>,
         meta: &SnapshotMeta,
+        segment: Segment,
         path: &Path,
-    ) -> Result<(), SnapshotError> {
+    ) -> Result<SnapshotData, SnapshotError> {
         let (shared, meta, path) = (Arc::clone(self), meta.clone(), path.to_owned());
-        let checking = move || {
-            let size = shared.open_received(&meta, &path)?.size;
-            let space = if shared.is_on_disk { shared.check_space(size + size / 8) } else { Ok(()) };
-            space.map_err(|source| SnapshotError::Io { path, source })
+        let preparing = move || {
+            let verified = shared.open_received(&meta, &path);
+            if !shared.is_on_disk {
+                return verified.map(|_| SnapshotData::File(path));
+            }
+            let staged = verified.map(|verified| shared.stage(segment, verified));
+            // The request can be cancelled by now.
+            shared.store.remove(&path);
+            staged?.map(SnapshotData::Staged).map_err(|source| SnapshotError::Io { path, source })
         };
-        self.executor.blocking(checking).await
+        self.executor.blocking(preparing).await
     }
 
     /// Removes the file of a received snapshot. Does nothing if the installation has moved the file.

@@ -9,7 +9,9 @@ use crate::error::{SHUT_DOWN, SnapshotError};
 use crate::machine::growth::LogGrowth;
 use crate::machine::replicated::{Application, catch_panic};
 use crate::machine::state::{SharedMachine, lock};
+use crate::snapshot::checkpoint::StagingGuard;
 use crate::snapshot::file::{self, RESERVED_FOR_LOG, VerifiedSnapshot};
+use crate::snapshot::segment::Segment;
 use crate::snapshot::store::SnapshotData;
 use crate::types::SnapshotMeta;
 
@@ -61,7 +63,8 @@ impl SharedMachine {
         let mut checkpoints = lock(&self.checkpoints);
         let checkpoints = checkpoints.as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?;
         let unsaved_bytes = self.applied().borrow().unsaved_bytes;
-        let space = self.check_space(2 * unsaved_bytes);
+        let check_space = || self.check_space(2 * unsaved_bytes);
+        let space = check_space().or_else(|_| checkpoints.discard_staged().and_then(|()| check_space()));
         let begun = self.change(|state| {
             self.growth().snapshot_begins(state.header.meta.last_log_id.map(|id| id.index));
             Ok(space.map(|()| (state.header.clone(), state.on_disk().expect(ON_DISK).begin_checkpoint())))
@@ -89,27 +92,48 @@ impl SharedMachine {
         Ok(())
     }
 
-    /// Replaces the state by the snapshot in a file. The new state is durable on return.
-    pub(super) fn install(&self, meta: &SnapshotMeta, path: &Path) -> Result<(), SnapshotError> {
+    /// Replaces a state in memory by the snapshot in a file. The new state is durable on return.
+    pub(super) fn install_file(&self, meta: &SnapshotMeta, path: &Path) -> Result<(), SnapshotError> {
         let mut verified = self.open_received(meta, path)?;
-        let (mut checkpoints, index) = (lock(&self.checkpoints), meta.last_log_id.map(|id| id.index));
-        let installed = self.change(|state| match &mut state.application {
-            Application::InMemory(machine) => {
-                catch_panic(|| machine.restore(&mut verified.payload))??;
-                (state.header, *self.growth()) = (verified.header, LogGrowth::after(index, verified.size));
-                self.store.install_file(meta, path)
-            }
-            Application::OnDisk(machine, view) => {
-                let checkpoints = checkpoints.as_mut().expect(ON_DISK);
-                let latest =
-                    catch_panic(|| checkpoints.import(&**machine, verified, || self.store.is_closed()))??;
-                (state.header, *view) = (latest.header.clone(), latest.state());
-                *lock(&self.latest_checkpoint) = Some(latest);
-                *self.growth() = LogGrowth::after(index, 0);
-                Ok(())
-            }
+        let installed = self.change(|state| {
+            let Application::InMemory(machine) = &mut state.application else {
+                return Err(io::Error::other("a store installs only staged snapshots"));
+            };
+            catch_panic(|| machine.restore(&mut verified.payload))??;
+            *self.growth() = LogGrowth::after(meta.last_log_id.map(|id| id.index), verified.size);
+            state.header = verified.header;
+            self.store.install_file(meta, path)
         });
         installed.map_err(|source| SnapshotError::Io { path: path.to_owned(), source })
+    }
+
+    /// Adds a segment to the snapshot that the store receives. An error leaves the state as it is.
+    pub(super) fn stage(&self, segment: Segment, file: VerifiedSnapshot) -> io::Result<StagingGuard> {
+        let mut checkpoints = lock(&self.checkpoints);
+        let checkpoints = checkpoints.as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?;
+        let machine = self.with_state(|state| match &state.application {
+            Application::OnDisk(machine, _) => Arc::clone(machine),
+            Application::InMemory(_) => unreachable!("{ON_DISK}"),
+        })?;
+        if let Err(no_space) = self.check_space(2 * file.size) {
+            return checkpoints.discard_staged().and(Err(no_space));
+        }
+        catch_panic(|| checkpoints.stage(&*machine, segment, file, || self.store.is_closed()))?
+    }
+
+    /// Replaces a state on disk by the staged snapshot. The new state is durable on return.
+    pub(super) fn install_staged(&self) -> io::Result<()> {
+        let mut checkpoints = lock(&self.checkpoints);
+        let committed = checkpoints.as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?.commit_staged();
+        let replaced = self.change(|state| {
+            let latest = committed?;
+            (state.header, *state.on_disk().expect(ON_DISK)) = (latest.header.clone(), latest.state());
+            let replaced = lock(&self.latest_checkpoint).replace(latest);
+            *self.growth() = LogGrowth::after(state.header.meta.last_log_id.map(|id| id.index), 0);
+            Ok(replaced)
+        });
+        // Deletes the old files, which can take seconds.
+        replaced.map(drop)
     }
 
     /// Verifies a received snapshot. Its metadata must be `meta`.

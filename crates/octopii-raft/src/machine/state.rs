@@ -50,7 +50,7 @@ pub(crate) struct SharedMachine {
 /// A state machine with its storage.
 pub(crate) enum OpenMachine {
     InMemory(Box<dyn StateMachine>),
-    OnDisk(Arc<dyn DiskStateMachine>, CheckpointStore, Box<Checkpoint>),
+    OnDisk(Arc<dyn DiskStateMachine>, Box<CheckpointStore>, Box<Checkpoint>),
 }
 
 /// Progress of the state machine.
@@ -86,7 +86,7 @@ impl SharedMachine {
         let (application, checkpoints, latest) = match machine {
             OpenMachine::InMemory(machine) => (Application::InMemory(machine), None, None),
             OpenMachine::OnDisk(machine, checkpoints, latest) => {
-                (Application::OnDisk(machine, latest.state()), Some(checkpoints), Some(*latest))
+                (Application::OnDisk(machine, latest.state()), Some(*checkpoints), Some(*latest))
             }
         };
         let header = latest.as_ref().map_or_else(Header::default, |latest| latest.header.clone());

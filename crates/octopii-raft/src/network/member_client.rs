@@ -1,9 +1,6 @@
-//! Sends consensus requests to other members, over RPC and transfers.
+//! Sends consensus requests to other members.
 
 use std::future::Future;
-use std::io;
-use std::net::SocketAddr;
-use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -13,7 +10,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, Stream, StreamExt};
 use octopii_rpc::{Client, Code, Status};
-use octopii_transfer::{SendOptions, Transfer};
+use octopii_transfer::Transfer;
 use octopii_transport::{Connection, Endpoint, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
@@ -23,7 +20,6 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2, Snapshot};
-use tokio::io::AsyncWriteExt;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -32,11 +28,9 @@ use crate::machine::state::SharedMachine;
 use crate::member::Member;
 use crate::network::commit_notice::merge_notices;
 use crate::network::message::{self, Append, AppendPosition, AppendReply, Request, RequestHeader};
-use crate::snapshot::received::SNAPSHOT_PURPOSE;
 use crate::snapshot::store::SnapshotData;
-use crate::snapshot::stream::to_stream;
 use crate::types::{LeaderId, LogId, ServerMetrics, TypeConfig, Vote};
-use crate::wire::{self, WireVote};
+use crate::wire;
 
 /// Maximum number of concurrent append requests to one member.
 const MAX_CONCURRENT_APPENDS: usize = 16;
@@ -57,7 +51,7 @@ pub(crate) struct Network {
     pub(crate) transfer: Transfer,
     pub(crate) config: Arc<RaftConfig>,
     pub(crate) machine: Arc<SharedMachine>,
-    /// Number of append sequences so far; see [`AppendPosition`].
+    /// Number of append sequences and snapshots so far; see [`AppendPosition`].
     pub(crate) sequences: Arc<AtomicU64>,
     /// Sends the delayed commit notices at once.
     pub(crate) flush_notices: Arc<Notify>,
@@ -148,27 +142,6 @@ impl MemberClient {
         })
     }
 
-    async fn send_snapshot(
-        &self,
-        vote: Vote,
-        snapshot: Snapshot<LeaderId, NodeId, Member, SnapshotData>,
-    ) -> Result<SnapshotResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let timeout = self.network.config.snapshot_timeout;
-        let connected = self.network.connect(self.target, &self.member, Instant::now() + timeout).await;
-        let connection = connected.map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))?;
-        let _in_transit = self.network.snapshots_in_transit.subscribe();
-        let sending = self.network.send_snapshot(self.target, connection.remote_addr(), snapshot.snapshot);
-        let digest = sending.await.map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))?;
-        let body = message::InstallRequest { vote: vote.into(), meta: (&snapshot.meta).into(), digest };
-        let vote: WireVote = self
-            .network
-            .call(self.target, &self.member, message::INSTALL, body, timeout)
-            .await
-            .map_err(|status| self.to_rpc_error(RPCTypes::InstallSnapshot, &status, timeout))?;
-        self.network.snapshots_in_transit.send_replace(Some(Instant::now()));
-        Ok(SnapshotResponse { vote: vote.into() })
-    }
-
     fn to_rpc_error(&self, action: RPCTypes, status: &Status, timeout: Duration) -> RPCError<TypeConfig> {
         match status.code {
             Code::DeadlineExceeded => {
@@ -188,41 +161,6 @@ impl MemberClient {
 impl Network {
     pub(crate) fn header(&self, to: NodeId, member: &Member) -> RequestHeader {
         RequestHeader { to, to_incarnation: member.incarnation, from_incarnation: self.incarnation }
-    }
-
-    /// Sends a snapshot to node `to`. Returns its SHA-256, which identifies the file at the receiver.
-    pub(crate) async fn send_snapshot(
-        &self,
-        to: NodeId,
-        addr: SocketAddr,
-        snapshot: SnapshotData,
-    ) -> io::Result<[u8; 32]> {
-        let (_, parts) = self.machine.open_outgoing(snapshot).await?;
-        let mut parts = to_stream(self.machine.executor.clone(), parts);
-        let (mut writer, reader) = tokio::io::duplex(1 << 20);
-        let reading = async {
-            while let Some(part) = parts.next().await {
-                let part = part.inspect_err(|error| {
-                    tracing::error!("cannot read the snapshot for node {to}: {error}");
-                })?;
-                // The transfer has ended, and returns the reason.
-                if writer.write_all(&part).await.is_err() {
-                    break;
-                }
-            }
-            writer.shutdown().await
-        };
-        let options = SendOptions {
-            timeout: Some(self.config.snapshot_timeout),
-            rate_limit: NonZeroU64::new(self.config.snapshot_rate),
-            // Another node may take over the address at any time. It must not receive the state.
-            node: Some(to),
-            ..SendOptions::new(SNAPSHOT_PURPOSE)
-        };
-        let sending =
-            async { self.transfer.send_stream(addr, reader, options).await.map_err(io::Error::other) };
-        let ((), receipt) = tokio::try_join!(reading, sending)?;
-        Ok(receipt.digest.0)
     }
 
     /// Sends a typed request to a member and decodes its response.
@@ -262,7 +200,12 @@ impl Network {
         client.call_on(&connection, method, body, left).await
     }
 
-    async fn connect(&self, to: NodeId, member: &Member, end: Instant) -> Result<Connection, Status> {
+    pub(super) async fn connect(
+        &self,
+        to: NodeId,
+        member: &Member,
+        end: Instant,
+    ) -> Result<Connection, Status> {
         let unavailable = |reason: String| Status::new(Code::Unavailable, reason);
         let current = |metrics: &ServerMetrics| {
             Some(metrics.borrow_watched().membership_config.get_node(&to)?.addr.clone())
@@ -360,10 +303,15 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let sending = self.network.install_snapshot(self.target, &self.member, vote.into(), snapshot);
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = self.send_snapshot(vote, snapshot) => Ok(sent?),
+            sent = sending => {
+                let timeout = self.network.config.snapshot_timeout;
+                let vote = sent.map_err(|status| self.to_rpc_error(RPCTypes::InstallSnapshot, &status, timeout))?;
+                Ok(SnapshotResponse { vote: vote.into() })
+            }
         }
     }
 

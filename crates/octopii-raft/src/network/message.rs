@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::log::entry;
 use crate::proposal::{Command, Outcome, decode_batch, encode_batch, take_part};
+use crate::snapshot::segment::Segment;
 use crate::types::TypeConfig;
 use crate::wire::{self, WireLogId, WireSnapshotMeta, WireVote};
 
@@ -26,7 +27,7 @@ pub(crate) const VOTE: &str = "raft.vote";
 pub(crate) const PRE_VOTE: &str = "raft.pre_vote";
 /// Announces the next leader to a member: [`TransferRequest`] → [`TransferReply`].
 pub(crate) const TRANSFER: &str = "raft.transfer_leader";
-/// Installs a snapshot after its transfer: [`InstallRequest`] → [`WireVote`].
+/// Installs a snapshot, or stages a segment of it, after its transfer: [`InstallRequest`] → [`WireVote`].
 pub(crate) const INSTALL: &str = "raft.install_snapshot";
 /// Requests a snapshot: [`SnapshotRequest`] → [`SnapshotReply`], after the transfer of the file.
 pub(crate) const SNAPSHOT: &str = "raft.snapshot";
@@ -97,6 +98,7 @@ pub(crate) struct InstallRequest {
     pub(crate) meta: WireSnapshotMeta,
     /// SHA-256 of the transferred file.
     pub(crate) digest: [u8; 32],
+    pub(crate) segment: Segment,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

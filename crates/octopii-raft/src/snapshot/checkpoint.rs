@@ -7,14 +7,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use octopii_vfs::{Vfs, write_file_durable};
 
 use crate::disk::machine::DiskStateMachine;
 use crate::disk::state::{Space, StateView};
 use crate::snapshot::file::{VerifiedSnapshot, trailer};
 use crate::snapshot::header::Header;
+use crate::snapshot::segment::Segment;
 use crate::snapshot::stream::{self, Parts};
-use crate::store::{Changes, Entries, Key, Store, StoreView, damaged};
+use crate::store::{Changes, Entries, HEADER_KEY, MIN_HEADER, Store, StoreView, damaged};
 
 /// Returns the path of the record in the directory of the snapshots.
 pub(crate) fn record_path(dir: &Path) -> PathBuf {
@@ -41,21 +43,32 @@ impl Checkpoint {
     }
 }
 
+/// Keeps the staged snapshot until its installation. openraft stops the node if it is gone by then.
+pub(crate) type StagingGuard = Arc<()>;
+
+/// A snapshot that the store has received in part or as a whole.
+struct Staged {
+    header: Header,
+    last: Segment,
+    guard: StagingGuard,
+}
+
 /// Reads and writes checkpoints. All methods block the thread.
 pub(crate) struct CheckpointStore {
     store: Box<dyn Store>,
     vfs: Arc<dyn Vfs>,
     record: PathBuf,
+    staged: Option<Staged>,
 }
 
 impl CheckpointStore {
     pub(crate) fn new(store: Box<dyn Store>, vfs: Arc<dyn Vfs>, dir: &Path) -> Self {
-        Self { store, vfs, record: record_path(dir) }
+        Self { store, vfs, record: record_path(dir), staged: None }
     }
 
     pub(crate) fn latest(&self) -> io::Result<Checkpoint> {
         let stored = self.store.view();
-        let Some(bytes) = stored.get(&Space::Header.key(&[]))? else {
+        let Some(bytes) = stored.get(HEADER_KEY)? else {
             return Ok(Checkpoint {
                 header: Header { is_store: true, ..Header::default() },
                 stored,
@@ -68,37 +81,82 @@ impl CheckpointStore {
 
     /// Writes the changes since the latest checkpoint and their header in one atomic step.
     pub(crate) fn write(&mut self, header: Header, changes: &mut Changes) -> io::Result<Checkpoint> {
-        let encoded = header.encode();
+        // The log of another leader can overtake an interrupted transfer.
+        if self.staged.as_ref().is_none_or(|staged| staged.header.meta.last_log_id <= header.meta.last_log_id)
+        {
+            self.discard_staged()?;
+        }
+        let mut encoded = header.encode();
+        encoded.resize(encoded.len().max(MIN_HEADER), 0);
         let header_bytes = encoded.len() as u64;
-        changes.insert(Key::new(&Space::Header.key(&[])), Some(encoded.into()));
+        changes.insert(HEADER_KEY.into(), Some(encoded.into()));
         self.store.apply(changes)?;
         self.record(&header)?;
         Ok(Checkpoint { header, stored: self.store.view(), header_bytes })
     }
 
-    /// Replaces the content of the store by a snapshot, in one atomic step. Fails as soon as `is_closed` is true.
+    /// Replaces the content of the store by a whole snapshot, in one atomic step.
     pub(crate) fn import(
         &mut self,
         machine: &dyn DiskStateMachine,
+        snapshot: VerifiedSnapshot,
+    ) -> io::Result<Checkpoint> {
+        self.stage(machine, Segment::WHOLE, snapshot, || false)?;
+        self.commit_staged()
+    }
+
+    /// Adds a segment to the staged snapshot. A first segment begins a new one, unless the guard of the previous one
+    /// still exists. Fails as soon as `is_closed` is true.
+    pub(crate) fn stage(
+        &mut self,
+        machine: &dyn DiskStateMachine,
+        segment: Segment,
         VerifiedSnapshot { header, mut payload, .. }: VerifiedSnapshot,
         is_closed: impl Fn() -> bool + Sync,
-    ) -> io::Result<Checkpoint> {
+    ) -> io::Result<StagingGuard> {
+        let mut staged = if segment.number == 0 {
+            self.discard_staged()?;
+            if self.staged.is_some() {
+                return Err(io::Error::other("another snapshot is being installed"));
+            }
+            Staged {
+                header: Header { is_store: true, ..header },
+                last: segment,
+                guard: StagingGuard::default(),
+            }
+        } else {
+            let staged = self.staged.take_if(|staged| segment.follows(staged.last));
+            staged.ok_or_else(|| io::Error::other("the previous segment of the snapshot is missing"))?
+        };
         let entries: Entries<'_> = if header.is_store {
             Box::new(std::iter::from_fn(|| stream::read_entry(&mut payload).transpose()))
         } else {
             Box::new(machine.import(&mut payload)?.map(|entry| match entry? {
                 (key, _) if key.len() > StateView::MAX_KEY => Err(damaged("a key is too long for the store")),
-                (key, value) => Ok((Space::Application.key(&key), value)),
+                (key, value) => Ok((Bytes::from_owner(Space::Application.key(&key)), value)),
             }))
         };
         let entries = entries.map(|entry| {
             if is_closed() { Err(io::Error::other("consensus has been shut down")) } else { entry }
         });
-        let header = Header { is_store: true, ..header };
-        let first = Ok((Space::Header.key(&[]), header.encode().into()));
-        self.store.replace(Box::new(std::iter::once(first).chain(entries)))?;
+        self.store.stage(Box::new(entries))?;
+        staged.last = segment;
+        Ok(Arc::clone(&self.staged.insert(staged).guard))
+    }
+
+    /// Replaces the content of the store by the staged snapshot, in one atomic step.
+    pub(crate) fn commit_staged(&mut self) -> io::Result<Checkpoint> {
+        let complete = self.staged.take_if(|staged| staged.last.is_last);
+        let Staged { header, .. } = complete.ok_or_else(|| io::Error::other("the snapshot is incomplete"))?;
+        self.store.commit_staged(header.encode().into())?;
         self.record(&header)?;
         self.latest()
+    }
+
+    /// Frees the disk space of the staged snapshot, unless its guard still exists.
+    pub(crate) fn discard_staged(&mut self) -> io::Result<()> {
+        self.staged.take_if(|staged| Arc::strong_count(&staged.guard) == 1);
+        if self.staged.is_none() { self.store.discard_staged() } else { Ok(()) }
     }
 
     /// Writes the record, as a snapshot file without sessions and state.

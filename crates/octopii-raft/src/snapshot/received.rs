@@ -18,12 +18,12 @@ pub(crate) const SNAPSHOT_PURPOSE: &str = "raft-snapshot";
 /// Returns whether a node may send snapshots to this node.
 pub(crate) type Admission = Box<dyn Fn(NodeId) -> bool + Send + Sync>;
 
-/// Received snapshots, at most one from each sender. A newer snapshot replaces the previous one.
+/// The latest two files from each sender. A segment can overtake the request for the previous one.
 pub(crate) struct ReceivedSnapshots {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
     admission: Admission,
-    received: Mutex<BTreeMap<NodeId, ReceivedSnapshot>>,
+    received: Mutex<BTreeMap<NodeId, Vec<ReceivedSnapshot>>>,
 }
 
 struct ReceivedSnapshot {
@@ -37,11 +37,19 @@ impl ReceivedSnapshots {
         Arc::new(Self { vfs, dir, admission, received: Mutex::default() })
     }
 
-    /// Removes the snapshot with the SHA-256 `digest` that `from` sent, and returns its path.
+    /// Removes the snapshot with the SHA-256 `digest` that `from` sent, and returns its path. Deletes older ones.
     pub(crate) fn take(&self, from: NodeId, digest: &[u8; 32]) -> Option<PathBuf> {
         let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
-        let found = received.get(&from).is_some_and(|r| r.digest == *digest);
-        found.then(|| received.remove(&from)).flatten().map(|r| r.path)
+        let files = received.get_mut(&from)?;
+        let position = files.iter().rposition(|file| file.digest == *digest)?;
+        files.drain(..position).for_each(|older| self.remove(&older));
+        Some(files.remove(0).path)
+    }
+
+    fn remove(&self, file: &ReceivedSnapshot) {
+        if let Err(error) = self.vfs.remove_file(&file.path) {
+            tracing::warn!(path = %file.path.display(), %error, "cannot remove an outdated snapshot");
+        }
     }
 }
 
@@ -61,8 +69,7 @@ impl ReceivePolicy for SnapshotReceivePolicy {
     }
 
     fn least_ack(&self) -> AckLevel {
-        // The snapshot must be durable, because the sender does not send it again after the installation.
-        AckLevel::Durable
+        AckLevel::Verified
     }
 
     fn min_free_space(&self) -> Option<u64> {
@@ -75,10 +82,10 @@ impl ReceivePolicy for SnapshotReceivePolicy {
         let Location::File(path) = chunk.location else { return };
         let new = ReceivedSnapshot { digest: chunk.digest.0, path };
         let mut received = self.0.received.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(old) = received.insert(chunk.offer.peer.node_id, new)
-            && let Err(error) = self.0.vfs.remove_file(&old.path)
-        {
-            tracing::warn!(path = %old.path.display(), %error, "cannot remove an outdated snapshot");
+        let files = received.entry(chunk.offer.peer.node_id).or_default();
+        files.push(new);
+        if files.len() > 2 {
+            self.0.remove(&files.remove(0));
         }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use octopii_vfs::{FileKind, Vfs, create_dir_all_durable};
 
 use crate::error::SnapshotError;
-use crate::snapshot::checkpoint::Checkpoint;
+use crate::snapshot::checkpoint::{Checkpoint, StagingGuard};
 use crate::snapshot::file;
 use crate::snapshot::header::Header;
 use crate::state_machine::SnapshotSource;
@@ -20,10 +20,11 @@ const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".snap";
 
 /// Location of a snapshot. openraft passes it around as the data of the snapshot.
-#[derive(Clone)]
 pub(crate) enum SnapshotData {
     File(PathBuf),
     Checkpoint(Box<Checkpoint>),
+    /// In the store, but not its content yet.
+    Staged(StagingGuard),
 }
 
 /// The current snapshot and its files.

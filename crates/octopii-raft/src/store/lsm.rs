@@ -3,8 +3,8 @@
 //! Each write adds sorted tables in one atomic step (*ingestion*). The journal of fjall stays empty: it would write
 //! everything twice, and a torn write in it can keep the store from opening.
 //!
-//! The content is in one keyspace with a number as its name. A replacement fills the keyspace with the next
-//! number, and then deletes the old one.
+//! The content is in one keyspace with a number as its name. A replacement fills a keyspace with a higher
+//! number, and writes the header last. The newest keyspace with a header is therefore the current one.
 
 use std::io;
 use std::path::Path;
@@ -12,30 +12,34 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fjall::compaction::Leveled;
 use fjall::config::{
     BlockSizePolicy, BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry, PartitioningPolicy,
     PinningPolicy,
 };
-use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot};
-use lsm_tree::{AbstractTree, Guard};
+use fjall::{Database, Keyspace, KeyspaceCreateOptions, Readable, Snapshot};
+use lsm_tree::file::{BLOBS_FOLDER, TABLES_FOLDER};
+use lsm_tree::{AbstractTree, Guard, SeqNo};
 use octopii_vfs::{RealVfs, Vfs};
 
-use super::verify::{Verifier, verify_manifests, verify_table};
-use super::{Changes, Entries, Key, Store, StoreView, damaged};
-
-/// Number of writes that one compaction merges.
-const MERGED_WRITES: u8 = 16;
-
-/// Number of writes without a compaction at which the next one waits. Each read looks into all of them.
-const MAX_UNMERGED: usize = 40;
+use super::blobs::{self, Collector};
+use super::compactor::{Compactor, idle_strategy};
+use super::verify::{Verifier, verify_files, verify_manifests};
+use super::{Changes, Entries, HEADER_KEY, Key, Store, StoreView, damaged};
+use crate::snapshot::file::RESERVED_FOR_LOG;
 
 /// Time that a start waits for the verification of the files.
 const VERIFY_WAIT: Duration = Duration::from_secs(1);
 
 pub(crate) struct LsmStore {
+    compactor: Compactor,
+    collector: Collector,
     keyspace: Keyspace,
-    number: u64,
+    /// Holds the staged entries.
+    spare: Option<Keyspace>,
+    /// Highest key in `spare`, or `None` if it is unused.
+    last_staged: Option<Key>,
+    /// Name of the newest keyspace.
+    last_number: u64,
     database: Database,
     verifier: Arc<Verifier>,
 }
@@ -47,7 +51,6 @@ impl LsmStore {
         std::env::current_dir()
             .map_err(|_| io::Error::other("the working directory is gone: change to another one"))?;
         verify_manifests(dir)?;
-        // A second thread would spin while the first one compacts.
         let opening = || {
             Database::builder(dir)
                 .cache_size(cache_bytes)
@@ -60,58 +63,74 @@ impl LsmStore {
             "fjall has panicked: if the store is damaged and other members run, remove it and start again";
         let database =
             std::panic::catch_unwind(opening).map_err(|_| io::Error::other(panicked))?.map_err(convert)?;
-        let numbers: Vec<u64> =
+        let mut numbers: Vec<u64> =
             database.list_keyspace_names().iter().filter_map(|name| name.parse().ok()).collect();
-        let number = numbers.iter().copied().min().unwrap_or(0);
-        let mut store =
-            Self { keyspace: keyspace(&database, number)?, number, database, verifier: Verifier::new(dir) };
-        // An interrupted replacement leaves two keyspaces. An empty new one stays for the next attempt, because
-        // fjall would reuse its id, and later take that keyspace for deleted.
-        if numbers.len() > 1
-            && let new = keyspace(&store.database, number + 1)?
-            && !new.is_empty().map_err(convert)?
-        {
-            store.switch_to(new)?;
+        numbers.sort_unstable();
+        let mut store = Self {
+            compactor: Compactor::default(),
+            collector: Collector::default(),
+            keyspace: keyspace(&database, numbers.first().copied().unwrap_or(0))?,
+            spare: None,
+            last_staged: None,
+            last_number: numbers.last().copied().unwrap_or(0),
+            database,
+            verifier: Verifier::new(dir),
+        };
+        for number in numbers.into_iter().skip(1) {
+            let newer = keyspace(&store.database, number)?;
+            store.set_spare(newer.clone())?;
+            if newer.contains_key(HEADER_KEY).map_err(convert)? {
+                store.switch_to(newer)?;
+            }
         }
-        let tables: Vec<_> = store.keyspace.tree.current_version().iter_tables().cloned().collect();
-        store.verifier.verify(tables.into_iter().map(|table| verify_table(&table)), VERIFY_WAIT)?;
+        if store.spare.as_ref().is_some_and(|spare| spare.table_count() > 0) {
+            store.renew_spare()?;
+        }
+        store.verifier.verify(verify_files(&store.keyspace.tree), VERIFY_WAIT)?;
         Ok(store)
     }
 
-    fn switch_to(&mut self, new: Keyspace) -> io::Result<()> {
-        self.number += 1;
-        self.database.delete_keyspace(std::mem::replace(&mut self.keyspace, new)).map_err(convert)
+    fn spare(&mut self) -> io::Result<Keyspace> {
+        self.spare.clone().map_or_else(|| self.renew_spare(), Ok)
     }
 
-    /// Waits for compactions that lag, and fails if one has failed. fjall does neither for an ingestion.
-    #[expect(clippy::disallowed_methods, reason = "fjall has no event for the end of a compaction")]
-    fn wait_for_compactions(&self) -> io::Result<()> {
-        loop {
-            self.database.persist(PersistMode::Buffer).map_err(convert)?;
-            if self.keyspace.tree.l0_run_count() < MAX_UNMERGED {
-                return Ok(());
-            }
-            // The thread of fjall makes only one step after each write.
-            self.keyspace.tree.compact(strategy(), 0).map_err(|e| convert(e.into()))?;
-            std::thread::sleep(Duration::from_millis(10));
-        }
+    /// Replaces the spare keyspace by an empty one. The newest keyspace is never deleted, because fjall would reuse
+    /// its id, and later take that keyspace for deleted.
+    fn renew_spare(&mut self) -> io::Result<Keyspace> {
+        let new = keyspace(&self.database, self.last_number + 1)?;
+        (self.last_number, self.last_staged) = (self.last_number + 1, None);
+        self.set_spare(new.clone()).map(|()| new)
     }
-}
 
-/// The first level holds 768 MiB, and each further one four times as much. The defaults rewrite each value more often.
-fn strategy() -> Arc<Leveled> {
-    let strategy = Leveled::default().with_l0_threshold(MERGED_WRITES).with_table_target_size(48 << 20);
-    Arc::new(strategy.with_level_ratio_policy(vec![4.0]))
+    fn set_spare(&mut self, new: Keyspace) -> io::Result<()> {
+        self.spare.replace(new).map_or(Ok(()), |old| delete(&self.database, old))
+    }
+
+    fn switch_to(&mut self, spare: Keyspace) -> io::Result<()> {
+        (self.compactor, self.collector, self.spare, self.last_staged) = Default::default();
+        delete(&self.database, std::mem::replace(&mut self.keyspace, spare))
+    }
+
+    /// Writes the live values of some blob files again, after a write of `bytes`. They get files of their own,
+    /// because they are likely to outlive new values.
+    fn collect_garbage(&mut self, bytes: u64) -> io::Result<()> {
+        // The log and the next write need the last free space more.
+        let room = RealVfs.free_space(self.keyspace.path())?.saturating_sub(4 * RESERVED_FOR_LOG) / 2;
+        let keys = self.collector.keys_to_move(&self.keyspace.tree, blobs::budget(bytes).min(room))?;
+        let current = |key: Key| self.keyspace.get(&key).map(|value| (key, value)).map_err(convert);
+        ingest(&self.keyspace, keys.into_iter().map(current)).map(drop)
+    }
 }
 
 fn keyspace(database: &Database, number: u64) -> io::Result<Keyspace> {
     let options = || {
         // Each command looks its key up first. For a new key, filters in memory answer without the disk.
         KeyspaceCreateOptions::default()
-            .compaction_strategy(strategy())
-            .data_block_size_policy(BlockSizePolicy::all(16 << 10))
+            .compaction_strategy(idle_strategy())
+            .with_kv_separation(Some(blobs::options()))
+            .data_block_size_policy(BlockSizePolicy::all(4 << 10))
             .filter_policy(FilterPolicy::all(FilterPolicyEntry::Bloom(BloomConstructionPolicy::BitsPerKey(
-                14.0,
+                18.0,
             ))))
             .filter_block_partitioning_policy(PartitioningPolicy::all(false))
             .filter_block_pinning_policy(PinningPolicy::all(true))
@@ -122,23 +141,46 @@ fn keyspace(database: &Database, number: u64) -> io::Result<Keyspace> {
     Ok(keyspace)
 }
 
+/// Deletes a keyspace. fjall would leave its files open, and they would keep their disk space.
+fn delete(database: &Database, keyspace: Keyspace) -> io::Result<()> {
+    if let Some(open_files) = &keyspace.tree.tree_config().descriptor_table {
+        for folder in [TABLES_FOLDER].into_iter().chain(keyspace.is_kv_separated().then_some(BLOBS_FOLDER)) {
+            for file in std::fs::read_dir(keyspace.path().join(folder))? {
+                if let Ok(number) = file?.file_name().to_string_lossy().parse::<u64>() {
+                    let id = (keyspace.tree.id(), number).into();
+                    open_files.remove_for_table(&id);
+                    open_files.remove_for_blob_file(&id);
+                }
+            }
+        }
+    }
+    database.delete_keyspace(keyspace).map_err(convert)
+}
+
+/// Writes sorted changes, and returns their size in bytes.
 fn ingest(
     keyspace: &Keyspace,
     changes: impl Iterator<Item = io::Result<(Key, Option<impl AsRef<[u8]>>)>>,
-) -> io::Result<()> {
-    let (mut ingestion, mut previous) = (keyspace.start_ingestion().map_err(convert)?, Key::empty());
+) -> io::Result<u64> {
+    let mut changes = changes.peekable();
+    if changes.peek().is_none() {
+        return Ok(0);
+    }
+    let (mut ingestion, mut bytes) = (keyspace.start_ingestion().map_err(convert)?, 0);
     for change in changes {
         let (key, value) = change?;
-        if key <= previous || key.len() > usize::from(u16::MAX) {
-            return Err(damaged("a key is out of order or too long"));
-        }
+        bytes += key.len() + value.as_ref().map_or(0, |value| value.as_ref().len());
         match value {
-            Some(value) => ingestion.write(key.clone(), value.as_ref()).map_err(convert)?,
-            None => ingestion.write_tombstone(key.clone()).map_err(convert)?,
+            Some(value) => ingestion.write(key, value.as_ref()).map_err(convert)?,
+            None => ingestion.write_tombstone(key).map_err(convert)?,
         }
-        previous = key;
     }
-    ingestion.finish().map_err(convert)
+    if keyspace.is_kv_separated() {
+        // fjall does not sync the names of blob files. All of them exist by now.
+        RealVfs.sync_dir(&keyspace.path().join(BLOBS_FOLDER))?;
+    }
+    ingestion.finish().map_err(convert)?;
+    Ok(bytes as u64)
 }
 
 impl Store for LsmStore {
@@ -151,14 +193,40 @@ impl Store for LsmStore {
     }
 
     fn apply(&mut self, changes: &Changes) -> io::Result<()> {
-        self.wait_for_compactions().inspect_err(|_| self.verifier.record_failure())?;
-        ingest(&self.keyspace, changes.iter().map(|(key, value)| Ok((key.clone(), value.as_ref()))))
+        let bytes =
+            ingest(&self.keyspace, changes.iter().map(|(key, value)| Ok((key.clone(), value.as_ref()))))?;
+        self.collect_garbage(bytes)
+            .and_then(|()| self.compactor.keep_up(&self.database, &self.keyspace))
+            .inspect_err(|_| self.verifier.record_failure())
     }
 
-    fn replace(&mut self, entries: Entries<'_>) -> io::Result<()> {
-        let new = keyspace(&self.database, self.number + 1)?;
-        ingest(&new, entries.map(|entry| entry.map(|(key, value)| (Key::new(&key), Some(value)))))?;
-        self.switch_to(new)
+    fn stage(&mut self, entries: Entries<'_>) -> io::Result<()> {
+        let spare = self.spare()?;
+        let last = self.last_staged.get_or_insert_with(|| HEADER_KEY.into());
+        let checked = entries.map(|entry| {
+            let (key, value) = entry?;
+            if key[..] <= last[..] || key.len() > usize::from(u16::MAX) {
+                return Err(damaged("a key is out of order or too long"));
+            }
+            *last = Key::new(&key);
+            Ok((last.clone(), Some(value)))
+        });
+        ingest(&spare, checked)?;
+        // No view needs the earlier versions.
+        spare.tree.get_version_history_lock().maintenance(spare.path(), SeqNo::MAX).map_err(convert)
+    }
+
+    fn commit_staged(&mut self, header: Bytes) -> io::Result<()> {
+        let spare = self.spare()?;
+        ingest(&spare, std::iter::once(Ok((HEADER_KEY.into(), Some(header)))))?;
+        self.switch_to(spare)
+    }
+
+    fn discard_staged(&mut self) -> io::Result<()> {
+        if self.last_staged.is_some() {
+            self.renew_spare()?;
+        }
+        Ok(())
     }
 }
 
@@ -174,24 +242,25 @@ impl StoreView for LsmView {
         Ok(value.map_err(convert)?.map(Bytes::from_owner))
     }
 
-    fn range(&self, start: Bytes, end: Bytes) -> Entries<'static> {
+    fn range(&self, start: Key, end: Key) -> Entries<'static> {
         // An iterator of the snapshot would keep the store locked, and all files that later compactions replace.
         // An iterator of the tree keeps only the files that it reads.
         let entries = self.keyspace.tree.range(start..end, self.snapshot.seqno(), None);
         let verifier = Arc::clone(&self.verifier);
         Box::new(entries.map(move |entry| {
             let entry = entry.into_inner().inspect_err(|_| verifier.record_failure());
-            let (key, value) = entry.map_err(|e| convert(e.into()))?;
+            let (key, value) = entry.map_err(convert)?;
             Ok((Bytes::from_owner(key), Bytes::from_owner(value)))
         }))
     }
 }
 
-fn convert(error: fjall::Error) -> io::Error {
-    use io::ErrorKind::{AlreadyExists, NotFound, UnexpectedEof};
-    match error {
+pub(super) fn convert(error: impl Into<fjall::Error>) -> io::Error {
+    use io::ErrorKind::{AlreadyExists, InvalidInput, NotFound, UnexpectedEof};
+    match error.into() {
         fjall::Error::Io(e) | fjall::Error::Storage(lsm_tree::Error::Io(e)) => match e.kind() {
             AlreadyExists | NotFound | UnexpectedEof => damaged(format!("its files are incomplete ({e})")),
+            InvalidInput => damaged(format!("a file contains an invalid offset ({e})")),
             _ => e,
         },
         fjall::Error::Locked => io::Error::new(io::ErrorKind::WouldBlock, "another node uses the store"),
@@ -204,3 +273,6 @@ fn convert(error: fjall::Error) -> io::Error {
         other => damaged(format!("its files cannot be decoded ({other})")),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -11,13 +11,14 @@ use bytes::Bytes;
 use octopii_vfs::{Vfs, read_file, write_file_durable};
 use serde_bytes::ByteBuf;
 
-use super::{Changes, Entries, Key, Store, StoreView};
+use super::{Changes, Entries, HEADER_KEY, Key, Store, StoreView};
 use crate::wire;
 
 pub(crate) struct SimulatedStore {
     vfs: Arc<dyn Vfs>,
     path: PathBuf,
     content: Changes,
+    staged: Changes,
 }
 
 impl SimulatedStore {
@@ -28,7 +29,7 @@ impl SimulatedStore {
         };
         let bytes = |buffer: ByteBuf| Bytes::from(buffer.into_vec());
         let content = entries.into_iter().map(|(key, value)| (Key::new(&key), Some(bytes(value)))).collect();
-        Ok(Self { vfs, path: path.to_owned(), content })
+        Ok(Self { vfs, path: path.to_owned(), content, staged: Changes::new() })
     }
 
     fn write(&mut self, content: Changes) -> io::Result<()> {
@@ -52,11 +53,21 @@ impl Store for SimulatedStore {
         self.write(content)
     }
 
-    fn replace(&mut self, entries: Entries<'_>) -> io::Result<()> {
-        self.write(
-            entries
-                .map(|entry| entry.map(|(key, value)| (Key::new(&key), Some(value))))
-                .collect::<io::Result<_>>()?,
-        )
+    fn stage(&mut self, entries: Entries<'_>) -> io::Result<()> {
+        for entry in entries {
+            let (key, value) = entry?;
+            self.staged.insert(Key::new(&key), Some(value));
+        }
+        Ok(())
+    }
+
+    fn commit_staged(&mut self, header: Bytes) -> io::Result<()> {
+        let content = std::mem::take(&mut self.staged).update(HEADER_KEY.into(), Some(header));
+        self.write(content)
+    }
+
+    fn discard_staged(&mut self) -> io::Result<()> {
+        self.staged.clear();
+        Ok(())
     }
 }

@@ -4,6 +4,7 @@
 //! because each read also checks its block. Any failure leaves a marker file. The next start then waits for the
 //! whole verification, and so repairs the store.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -12,11 +13,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Buf;
-use lsm_tree::Table;
 use lsm_tree::checksum::ChecksummedWriter;
-use octopii_vfs::{RealVfs, Vfs, read_file, write_file_durable};
+use lsm_tree::{AbstractTree, AnyTree, BlobFile, Table};
+use octopii_vfs::{OpenMode, RealVfs, Vfs, read_file, write_file_durable};
 use rustix::io::Errno;
 
+use super::blobs::read_keys;
+use super::lsm::convert;
 use super::{HOW_TO_REPAIR, damaged};
 
 /// Verifies a store, and records its failures. Dropping it ends the verification.
@@ -87,11 +90,45 @@ pub(super) fn verify_manifests(dir: &Path) -> io::Result<()> {
     }
 }
 
-pub(super) fn verify_table(table: &Table) -> io::Result<()> {
-    // The checksum of the file is fast, but fjall records a wrong one after a short write. Those of the blocks decide.
-    let is_intact =
-        checksum(&table.path)? == table.checksum().into_u128() || table.iter().all(|entry| entry.is_ok());
-    if is_intact { Ok(()) } else { Err(mismatch(&table.path)) }
+/// Verifies one table or blob file of `tree` with each item.
+///
+/// The checksum of a file is fast, but fjall records a wrong one after a short write. Those of its parts then decide.
+pub(super) fn verify_files(tree: &AnyTree) -> impl Iterator<Item = io::Result<()>> + use<> {
+    let version = tree.current_version();
+    let tables: Vec<_> = version.iter_tables().cloned().collect();
+    let blob_files: Vec<_> = version.blob_files.iter().cloned().collect();
+    let ids = blob_files.iter().map(BlobFile::id).collect();
+    let tables = tables.into_iter().map(move |table| {
+        if checksum(&table.path)? != table.checksum().into_u128() {
+            table.iter().try_for_each(|entry| entry.map(drop)).map_err(|error| match convert(error) {
+                error if error.kind() == ErrorKind::InvalidData => mismatch(&table.path),
+                error => error,
+            })?;
+        }
+        verify_references(&table, &ids)
+    });
+    tables.chain(blob_files.into_iter().map(|file| {
+        if checksum(file.path())? == file.checksum().into_u128() {
+            Ok(())
+        } else {
+            read_keys(&file).map(drop)
+        }
+    }))
+}
+
+/// Checks that the blob files of a table exist. Their list has no checksum, and fjall panics if it is wrong.
+fn verify_references(table: &Table, blob_files: &BTreeSet<u64>) -> io::Result<()> {
+    let Some(region) = &table.regions.linked_blob_files else { return Ok(()) };
+    let mut list = vec![0; region.size() as usize];
+    RealVfs.open(&table.path, OpenMode::Read)?.read_exact_at(&mut list, *region.offset())?;
+    // A count, then 32 bytes for each file, which begin with its id.
+    let mut rest = &list[..];
+    if rest.try_get_u32_le().is_ok_and(|count| 32 * u64::from(count) == rest.len() as u64)
+        && rest.chunks(32).all(|mut file| blob_files.contains(&file.get_u64_le()))
+    {
+        return Ok(());
+    }
+    Err(damaged(format!("{} refers to a missing blob file", table.path.display())))
 }
 
 #[expect(clippy::disallowed_methods, reason = "the files of fjall are always on the real file system")]
@@ -107,7 +144,7 @@ fn checksum(path: &Path) -> io::Result<u128> {
     }
 }
 
-fn mismatch(path: &Path) -> io::Error {
+pub(super) fn mismatch(path: &Path) -> io::Error {
     damaged(format!("the checksum of {} does not match", path.display()))
 }
 
@@ -141,28 +178,64 @@ mod tests {
         assert!(!running.marker.exists());
     }
 
+    fn value(n: u8) -> Bytes {
+        vec![n; 300].into()
+    }
+
+    /// Writes two values for the key 7, and returns the directory of the keyspace.
+    fn fill(dir: &Path) -> PathBuf {
+        let mut store = LsmStore::open(dir, 1 << 20).unwrap();
+        for n in [1, 2] {
+            store.apply(&Changes::unit(Key::new(&[7]), Some(value(n)))).unwrap();
+        }
+        dir.join("keyspaces/1")
+    }
+
+    fn open_verified(dir: &Path) -> io::Result<LsmStore> {
+        Verifier::new(dir).record_failure();
+        LsmStore::open(dir, 1 << 20)
+    }
+
+    #[test]
+    fn missing_blob_files_fail_the_start() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::remove_dir_all(fill(dir.path()).join("blobs")).unwrap();
+        assert_eq!(open_verified(dir.path()).err().unwrap().kind(), ErrorKind::InvalidData);
+    }
+
+    /// A changed byte that nothing reads has the same effect as a wrong record of the checksum.
+    #[test]
+    fn intact_parts_outweigh_the_checksum_of_a_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let keyspace = fill(dir.path());
+        let table = read_file(&RealVfs, &keyspace.join("tables/1"), 1 << 20).unwrap();
+        let referenced_bytes = table.windows(8).position(|bytes| bytes == 300_u64.to_le_bytes()).unwrap();
+        for (name, unused) in [("tables/1", referenced_bytes as u64), ("blobs/1", 20)] {
+            File::options()
+                .write(true)
+                .open(keyspace.join(name))
+                .unwrap()
+                .write_all_at(&[99], unused)
+                .unwrap();
+        }
+        assert_eq!(open_verified(dir.path()).unwrap().view().get(&[7]).unwrap(), Some(value(2)));
+    }
+
     #[test]
     fn flipped_bit_fails_the_start_or_has_no_effect() {
         let dir = tempfile::tempdir().unwrap();
-        let (open, byte) = (|| LsmStore::open(dir.path(), 1 << 20), |n| Bytes::from(vec![n]));
-        let mut store = open().unwrap();
-        for value in [1, 2] {
-            store.apply(&Changes::unit(Key::new(&[7]), Some(byte(value)))).unwrap();
-        }
-        drop(store);
-        let keyspace = dir.path().join("keyspaces/1");
+        let (keyspace, open) = (fill(dir.path()), || open_verified(dir.path()));
         let manifest = format!("v{}", read_file(&RealVfs, &keyspace.join("current"), 1024).unwrap()[0]);
-        for (name, step) in [("current", 1), (&manifest, 1), ("tables/1", 7)] {
+        for (name, step) in [("current", 1), (&manifest, 1), ("tables/1", 7), ("blobs/1", 3)] {
             let path = keyspace.join(name);
             let file = File::options().write(true).open(&path).unwrap();
             for (at, intact) in (0..).zip(read_file(&RealVfs, &path, 1 << 20).unwrap()).step_by(step) {
                 file.write_all_at(&[intact ^ 4], at).unwrap();
-                Verifier::new(dir.path()).record_failure();
                 match open() {
                     Ok(store) => {
-                        let all: io::Result<Vec<_>> = store.view().range(byte(0), byte(9)).collect();
-                        assert_eq!(all.unwrap(), [(byte(7), byte(2))], "byte {at} of {name}");
-                        assert_eq!(store.view().get(&[7]).unwrap(), Some(byte(2)), "byte {at} of {name}");
+                        let all: io::Result<Vec<_>> = store.view().range([0].into(), [9].into()).collect();
+                        assert_eq!(all.unwrap(), [(Bytes::from(vec![7]), value(2))], "byte {at} of {name}");
+                        assert_eq!(store.view().get(&[7]).unwrap(), Some(value(2)), "byte {at} of {name}");
                     }
                     Err(error) => {
                         assert_eq!(error.kind(), ErrorKind::InvalidData, "byte {at} of {name}: {error}");

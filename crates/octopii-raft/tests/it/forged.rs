@@ -226,9 +226,17 @@ async fn damaged_snapshots_are_refused() {
     let last = Some(LogId { term: 1, node: own, index: 5000 });
     let no_members = (Vec::<u64>::new(), Vec::<u64>::new());
     let meta = (last, None::<LogId>, no_members);
-    let request = (attack.address(Some(third)), (vote, meta, receipt.digest.0));
+    let only_segment = ([0_u64; 4], true);
+    let mut request = (attack.address(Some(third)), (vote, meta, receipt.digest.0, only_segment));
     let refused = client.call::<_, Vote>(victim.addr(), "raft.install_snapshot", &request, DEADLINE).await;
     let refused = refused.err().unwrap();
     assert!(refused.message.contains("too short") && refused.code == Code::Unavailable, "{refused}");
+
+    // The file of a replaced leader is not even read.
+    transfer.send(victim.addr(), &chunk, SendOptions::new("raft-snapshot")).await.unwrap();
+    let (_, (vote, ..)) = &mut request;
+    vote.term = 0;
+    let newer = client.call::<_, Vote>(victim.addr(), "raft.install_snapshot", &request, DEADLINE).await;
+    assert!(newer.unwrap().term > 0);
     victim.put("k", "w").await.unwrap();
 }

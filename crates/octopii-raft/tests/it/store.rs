@@ -1,11 +1,13 @@
 //! Tests of the store on disk, and of batches.
 
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
 use octopii_raft::{KvReply, KvResponse, RaftConfig, SnapshotError, StartError};
+use octopii_vfs::{RealVfs, read_file};
 
-use crate::cluster::{Cluster, eventually, form, leader, put};
+use crate::cluster::{Cluster, Node, eventually, form, leader, put};
 use crate::snapshots::{check, compacting, fill, flip_a_byte};
 
 /// Returns the file of the first checkpoint.
@@ -62,16 +64,35 @@ async fn single_node_rebuilds_its_store_only_from_a_whole_log() {
     }
 }
 
+/// Adds a second node, which needs a snapshot of 50 keys. Returns both nodes.
+async fn add_learner(cluster: &mut Cluster) -> (Node, Node) {
+    let (node, new) = (cluster.start(1).await, cluster.start(2).await);
+    form(std::slice::from_ref(&node)).await;
+    fill(&node, 0..50).await;
+    eventually("a purged log", || node.consensus.status().purged.is_some()).await;
+    node.consensus.add_learner(2, new.addr()).await.unwrap();
+    (node, new)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_begins_again_after_a_restart_between_its_segments() {
+    let mut cluster = Cluster::new(RaftConfig { snapshot_rate: 30_000, history_bytes: 0, ..compacting() });
+    let (_leader, new) = add_learner(&mut cluster).await;
+    let staged = cluster.dir_of(2).join("state/store/keyspaces/2/tables/0");
+    eventually("a staged segment", || staged.exists()).await;
+    new.stop().await;
+    let new = cluster.start(2).await;
+    eventually("a snapshot", || new.consensus.status().snapshot.is_some()).await;
+    check(&new, 0..50).await;
+    assert!(!staged.exists());
+}
+
 /// Otherwise, a new member of a busy cluster would need one snapshot after the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_stays_while_a_snapshot_is_in_transit() {
     let mut cluster = Cluster::new(RaftConfig { snapshot_rate: 2000, ..compacting() });
-    let (node, new) = (cluster.start(1).await, cluster.start(2).await);
-    form(std::slice::from_ref(&node)).await;
-    fill(&node, 0..50).await;
+    let (node, new) = add_learner(&mut cluster).await;
     let status = || node.consensus.status();
-    eventually("a purged log", || status().purged.is_some()).await;
-    node.consensus.add_learner(2, new.addr()).await.unwrap();
     let incoming = cluster.dir_of(2).join("state/incoming");
     eventually("a transfer", || std::fs::read_dir(&incoming).unwrap().count() > 0).await;
     let before = status().purged;
@@ -130,7 +151,12 @@ async fn damaged_block_is_an_error_until_the_next_start() {
         form(std::slice::from_ref(&node)).await;
         fill(&node, 0..100).await;
         drop(node.consensus.backup().await.unwrap());
-        flip_a_byte(&table(&store));
+        // In place, because the store has the file open.
+        let blobs = std::fs::File::options().write(true).open(store.join("keyspaces/1/blobs/0")).unwrap();
+        let bytes = read_file(&RealVfs, &store.join("keyspaces/1/blobs/0"), 1 << 20).unwrap();
+        blobs
+            .write_all_at(b"y", bytes.windows(4).position(|bytes| bytes == b"xxxx").unwrap() as u64)
+            .unwrap();
         if is_read {
             let all = octopii_raft::KvQuery::Range { start: Vec::new(), end: None, limit: 100 };
             let error = node.consensus.query(&all.encode()).await.unwrap_err();

@@ -119,9 +119,14 @@ fn inject_fault(scenario: &mut Scenario, world: &World, victim: usize, rng: &mut
 
 async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome {
     let node = &world.nodes[identity.node_id() as usize - 1];
-    // Checkpoints, snapshots and compacted watches are frequent with these limits.
-    let config =
-        RaftConfig { snapshot_every: 15, keep_bytes: 20_000, history_bytes: 4000, ..RaftConfig::default() };
+    // Checkpoints, snapshots in several segments and compacted watches are frequent with these limits.
+    let config = RaftConfig {
+        snapshot_every: 15,
+        keep_bytes: 20_000,
+        history_bytes: 4000,
+        snapshot_rate: 3000,
+        ..RaftConfig::default()
+    };
     let store = RecordingStore { machine: machine.clone(), history: Arc::clone(&world.history) };
     let store = AnyStateMachine::on_disk(store);
     let consensus =

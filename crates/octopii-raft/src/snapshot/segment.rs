@@ -1,0 +1,158 @@
+//! Splits a checkpoint into *segments*: snapshot files with consecutive ranges of its keys.
+//!
+//! A member imports one segment while it receives the next. It never holds the whole snapshot twice.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use serde::{Deserialize, Serialize};
+
+use crate::snapshot::checkpoint::Checkpoint;
+use crate::snapshot::header::Header;
+use crate::snapshot::stream::{self, Parts};
+use crate::store::Entries;
+use crate::wire::WireLeader;
+
+/// Position of a file in a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Segment {
+    /// The sender and a number that it uses only once. Each attempt can split a checkpoint differently.
+    pub(crate) attempt: (WireLeader, u64),
+    pub(crate) number: u64,
+    pub(crate) is_last: bool,
+}
+
+impl Segment {
+    /// A snapshot in one file.
+    pub(crate) const WHOLE: Self =
+        Self { attempt: (WireLeader { term: 0, node: 0 }, 0), number: 0, is_last: true };
+
+    pub(crate) fn follows(self, previous: Self) -> bool {
+        self.attempt == previous.attempt && self.number == previous.number + 1 && !previous.is_last
+    }
+}
+
+/// Encodes the segments of a checkpoint. Only the first one contains the sessions.
+pub(crate) struct Segments {
+    header: Header,
+    /// `None` after the last entry.
+    rest: Arc<Mutex<Option<Entries<'static>>>>,
+}
+
+impl Segments {
+    /// Blocks.
+    pub(crate) fn new(checkpoint: Checkpoint) -> Self {
+        Self { rest: Arc::new(Mutex::new(Some(checkpoint.state().content()))), header: checkpoint.header }
+    }
+
+    /// Returns the next segment, of about `bytes`. The previous one must have been read to its end.
+    pub(crate) fn next(&mut self, mut bytes: u64) -> Parts {
+        let rest = Arc::clone(&self.rest);
+        let entries = std::iter::from_fn(move || {
+            let mut rest = rest.lock().unwrap_or_else(PoisonError::into_inner);
+            let entry = rest.as_mut().filter(|_| bytes > 0)?.next();
+            match &entry {
+                Some(Ok((key, value))) => bytes = bytes.saturating_sub((key.len() + value.len()) as u64),
+                Some(Err(_)) => {}
+                None => *rest = None,
+            }
+            entry
+        });
+        let later = Header { meta: self.header.meta.clone(), is_store: true, ..Header::default() };
+        stream::encode(&std::mem::replace(&mut self.header, later), Box::new(entries))
+    }
+
+    /// Returns whether the segment that was just read is the last one.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.rest.lock().unwrap_or_else(PoisonError::into_inner).is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use bytes::Bytes;
+    use octopii_vfs::{RealVfs, write_file_durable};
+
+    use super::*;
+    use crate::KvStore;
+    use crate::snapshot::checkpoint::{CheckpointStore, StagingGuard};
+    use crate::snapshot::file;
+    use crate::store::lsm::LsmStore;
+    use crate::store::{Changes, Key};
+
+    /// A store, and the three segments of a snapshot with five keys at revision 7.
+    struct Receiver {
+        store: CheckpointStore,
+        dir: tempfile::TempDir,
+    }
+
+    impl Receiver {
+        fn new() -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            let content: Changes = (0..5).map(|n| (Key::new(&[1, n]), Some(Bytes::new()))).collect();
+            let header = Header { revision: 7, is_store: true, ..Header::default() };
+            let mut segments =
+                Segments::new(Checkpoint { header, stored: Arc::new(content), header_bytes: 0 });
+            for number in 0..3 {
+                let bytes: Vec<u8> = segments.next(4).flat_map(Result::unwrap).collect();
+                write_file_durable(&RealVfs, &dir.path().join(number.to_string()), &bytes).unwrap();
+                assert_eq!(segments.is_complete(), number == 2);
+            }
+            let store = Box::new(LsmStore::open(&dir.path().join("store"), 1 << 20).unwrap());
+            Self { store: CheckpointStore::new(store, RealVfs::shared(), dir.path()), dir }
+        }
+
+        fn stage(&mut self, attempt: u64, number: u64) -> io::Result<StagingGuard> {
+            let file = file::open(&RealVfs, &self.dir.path().join(number.to_string())).unwrap();
+            let segment =
+                Segment { attempt: (WireLeader { term: 1, node: 1 }, attempt), number, is_last: number == 2 };
+            self.store.stage(&KvStore, segment, file, || false)
+        }
+
+        fn install(mut self) {
+            let state = self.store.commit_staged().unwrap().state();
+            assert_eq!((state.revision(), state.content().count()), (7, 5));
+        }
+    }
+
+    #[test]
+    fn only_consecutive_segments_of_one_attempt_are_staged() {
+        let mut receiver = Receiver::new();
+        for (attempt, number, is_ok) in [
+            (1, 1, false),
+            (1, 0, true),
+            (1, 1, true),
+            (2, 0, true),
+            (1, 1, false),
+            (2, 2, false),
+            (2, 1, true),
+            (2, 2, true),
+        ] {
+            assert!(receiver.store.commit_staged().is_err());
+            assert_eq!(
+                receiver.stage(attempt, number).is_ok(),
+                is_ok,
+                "segment {number} of attempt {attempt}"
+            );
+        }
+        receiver.install();
+    }
+
+    #[test]
+    fn staged_snapshot_stays_until_its_installation() {
+        let mut receiver = Receiver::new();
+        let _guards = [0, 1, 2].map(|number| receiver.stage(1, number).unwrap());
+        receiver.stage(2, 0).unwrap_err();
+        receiver.store.write(Header::default(), &mut Changes::new()).unwrap();
+        receiver.install();
+    }
+
+    #[test]
+    fn checkpoint_discards_an_overtaken_snapshot() {
+        let mut receiver = Receiver::new();
+        receiver.stage(1, 0).unwrap();
+        receiver.store.write(Header::default(), &mut Changes::new()).unwrap();
+        receiver.stage(1, 1).unwrap_err();
+    }
+}

@@ -1,0 +1,139 @@
+use std::collections::BTreeMap;
+use std::iter::once;
+
+use super::*;
+
+fn open(dir: &Path) -> LsmStore {
+    LsmStore::open(dir, 1 << 20).unwrap()
+}
+
+fn content(store: &LsmStore) -> BTreeMap<Bytes, Bytes> {
+    store.view().range([1].into(), [255].into()).map(Result::unwrap).collect()
+}
+
+fn one_entry(key: &'static str) -> Entries<'static> {
+    Box::new(once(Ok((key.into(), Bytes::new()))))
+}
+
+/// Makes 160 writes. Each adds a key that stays, and overwrites `hot` others. Returns the sizes of the blob files.
+fn churn(hot: usize, key_len: usize, value_len: usize) -> Vec<u64> {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut store, mut model) = (open(dir.path()), BTreeMap::new());
+    for round in 0..160 {
+        let (mut changes, value) = (Changes::new(), Bytes::from(vec![round as u8; value_len]));
+        for key in (0..hot).chain([hot + round]).map(|n| format!("{n:<key_len$}")) {
+            changes.insert(key.as_str().into(), Some(value.clone()));
+            model.insert(Bytes::from(key), value.clone());
+        }
+        // The collector must not bring a removed key back.
+        if round % 5 == 4 {
+            let key = format!("{:<key_len$}", hot + round / 2);
+            changes.insert(key.as_str().into(), None);
+            model.remove(key.as_bytes());
+        }
+        store.apply(&changes).unwrap();
+        store.compactor.join().unwrap();
+        if round == 50 {
+            drop(store);
+            store = open(dir.path());
+        }
+    }
+    assert!(content(&store) == model);
+    let files = RealVfs.read_dir(&store.keyspace.path().join("blobs")).unwrap();
+    files.iter().map(|file| file.metadata.len).collect()
+}
+
+/// Without a collector, one live value would keep each file.
+#[test]
+fn overwritten_values_free_their_space() {
+    for (key_len, value_len) in [(10, 10_000), (9000, 1000)] {
+        let (written, used) = (160 * 60 * 10_000, churn(59, key_len, value_len).iter().sum::<u64>());
+        assert!(used < written / 3, "{used} of {written} bytes, with keys of {key_len}");
+    }
+}
+
+#[test]
+fn small_blob_files_are_merged() {
+    let files = churn(0, 10, 300).len();
+    assert!(files < 80, "{files} files");
+}
+
+#[test]
+fn reader_keeps_the_blob_files_that_it_needs() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut store, value) = (open(dir.path()), |n| Bytes::from(vec![n; 300]));
+    let changes = |n| Changes::unit([7].into(), Some(value(n)));
+    store.apply(&changes(0)).unwrap();
+    let (mut reader, first) =
+        (store.view().range([1].into(), [9].into()), store.keyspace.path().join("blobs/0"));
+    for n in 1..60 {
+        store.apply(&changes(n)).unwrap();
+        store.compactor.join().unwrap();
+    }
+    assert!(first.exists());
+    assert_eq!(reader.next().unwrap().unwrap().1, value(0));
+    drop(reader);
+    assert!(!first.exists());
+}
+
+#[test]
+fn failed_compaction_fails_a_later_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut store, changes) = (open(dir.path()), Changes::unit([7].into(), Some(Bytes::new())));
+    store.apply(&changes).unwrap();
+    RealVfs.remove_file(&store.keyspace.path().join("tables/0")).unwrap();
+    let error = (0..50).try_for_each(|_| store.apply(&changes)).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
+    assert!(dir.path().join("needs-verification").exists());
+}
+
+#[test]
+fn header_decides_about_an_interrupted_replacement() {
+    let dir = tempfile::tempdir().unwrap();
+    open(dir.path()).apply(&Changes::unit("old".into(), Some(Bytes::new()))).unwrap();
+    for (staged, has_header, expected) in
+        [("lost", false, "old"), ("new", true, "new"), ("lost", false, "new")]
+    {
+        let mut store = open(dir.path());
+        store.stage(one_entry(staged)).unwrap();
+        if has_header {
+            ingest(&store.spare().unwrap(), once(Ok((HEADER_KEY.into(), Some("header"))))).unwrap();
+        }
+        drop(store);
+        assert_eq!(Vec::from_iter(content(&open(dir.path())).into_keys()), [expected]);
+    }
+}
+
+#[test]
+fn discarded_files_are_closed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path());
+    store.stage(Box::new(once(Ok(("key".into(), vec![7; 300].into()))))).unwrap();
+    let blobs = store.spare().unwrap().path().join("blobs").canonicalize().unwrap();
+    let is_open = || {
+        let mut files = std::fs::read_dir("/proc/self/fd").unwrap();
+        files.any(|file| file.unwrap().path().read_link().is_ok_and(|path| path.parent() == Some(&blobs)))
+    };
+    assert!(is_open());
+    store.discard_staged().unwrap();
+    assert!(!is_open());
+}
+
+#[test]
+fn staged_keys_must_ascend() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path());
+    let accepted = ["\0", "b", "b", "a"].map(|key| store.stage(one_entry(key)).is_ok());
+    assert_eq!(accepted, [false, true, false, false]);
+}
+
+/// Earlier versions have kept all values in the tables.
+#[test]
+fn store_without_blob_files_still_works() {
+    let (dir, value) = (tempfile::tempdir().unwrap(), Bytes::from(vec![7; 300]));
+    Database::builder(&dir).open().unwrap().keyspace("0", KeyspaceCreateOptions::default).unwrap();
+    for key in 1..=20 {
+        open(dir.path()).apply(&Changes::unit([key].into(), Some(value.clone()))).unwrap();
+    }
+    assert_eq!(Vec::from_iter(content(&open(dir.path())).into_values()), vec![value; 20]);
+}
