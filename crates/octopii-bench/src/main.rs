@@ -42,7 +42,7 @@ struct Args {
     /// Size in GiB of the log to open, and of the large file; needs as much disk space
     #[arg(long, default_value_t = 1)]
     gib: u64,
-    /// Millions of entries of 100 B for the memory of a log, and of keys for `growth`
+    /// Millions of entries of 100 B for the memory of a log, and of puts for `growth`, `join` and `overwrite`
     #[arg(long, default_value_t = 5)]
     millions: u64,
     /// Number of receivers of a distribution
@@ -93,8 +93,12 @@ enum Layer {
     Distribute,
     /// Writes and reads of three processes, compared with etcd, which it installs; not measured by default
     Etcd,
-    /// A store that grows to `--millions` of keys, gets a member and restarts; not measured by default
+    /// A store that grows to `--millions` of keys and restarts; not measured by default
     Growth,
+    /// A new member of a busy store with up to `--millions` of keys; not measured by default
+    Join,
+    /// `--millions` of puts to the same million keys; not measured by default
+    Overwrite,
     /// Wakeups of idle nodes, and changes of the leader; not measured by default
     Failover,
 }
@@ -129,6 +133,8 @@ fn main() -> Outcome<()> {
             Layer::Trees => trees::measure(dir, rounds)?,
             Layer::Etcd => store::compare(dir, rounds, time)?,
             Layer::Growth => store::grow(dir, args.millions)?,
+            Layer::Join => store::join(dir, args.millions)?,
+            Layer::Overwrite => store::overwrite(dir, args.millions)?,
             Layer::Failover => store::fail_over(dir, rounds, time)?,
             Layer::Propose => propose::measure(dir, rounds, time)?,
             Layer::FileTools => file_tools::whole(dir, rounds, args.mib)?,

@@ -5,6 +5,7 @@ mod load;
 mod nodes;
 
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -13,14 +14,17 @@ use octopii::OctopiiRuntime;
 use octopii::raft::MembershipChange;
 use octopii_bench::Outcome;
 use octopii_bench::report::{median, quantile};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use self::load::{Load, Speed};
 use self::nodes::Nodes;
 use crate::hosts::Daemon;
 use crate::memory;
 
-const GROWTH: Load = Load { clients: 128, value: Some(500), limit: None };
+const GROWTH: Load = Load { clients: 128, value: Some(500), limit: None, keys: u64::MAX };
+
+const COLUMNS: &str =
+    "| store | puts/s | p99 | written per put by all nodes | peak memory of a node |\n|---|---|---|---|---|";
 
 pub(crate) fn compare(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> {
     println!(
@@ -32,7 +36,7 @@ pub(crate) fn compare(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> 
             (Nodes::start(&runtime, dir.path(), 3)?, etcd::start(dir.path()).await?);
         let kv = nodes.client(nodes.serving(0).await?)?.kv();
         for (clients, value) in [(1, Some(100)), (64, Some(100)), (256, Some(100)), (1, None), (64, None)] {
-            let (load, mut ours, mut theirs) = (Load { clients, value, limit: None }, Vec::new(), Vec::new());
+            let (load, mut ours, mut theirs) = (Load { clients, value, ..GROWTH }, Vec::new(), Vec::new());
             for _ in 0..rounds {
                 ours.push(load.run_for(&kv, time).await?);
                 theirs.push(load.run_for(&etcd, time).await?);
@@ -51,21 +55,13 @@ pub(crate) fn compare(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> 
 }
 
 pub(crate) fn grow(dir: &Path, millions: u64) -> Outcome<()> {
-    println!(
-        "\n### Values of 500 B from 128 clients\n\n\
-         | store | puts/s | p99 | written per put by all nodes | peak memory of a node |\n|---|---|---|---|---|"
-    );
+    println!("\n### Values of 500 B from 128 clients\n\n{COLUMNS}");
     let (runtime, dir) = (OctopiiRuntime::new(1), tempfile::tempdir_in(dir)?);
     runtime.block_on(async {
-        let (mut nodes, mut joins) = (Nodes::start(&runtime, dir.path(), 3)?, String::new());
-        nodes.start_node(3)?;
+        let mut nodes = Nodes::start(&runtime, dir.path(), 3)?;
         for million in 1..=millions {
-            let kv = nodes.client(nodes.serving(0).await?)?.kv();
-            let filling = GROWTH.run_while(&kv, |number| number < 1_000_000);
-            let speed = row(&format!("Octopii, million {million}"), &nodes.processes[..3], filling).await?;
-            if million <= millions.div_ceil(2) {
-                joins += &format!("| {million} M | {} |\n", join(&nodes, speed.per_second / 2.0).await?);
-            }
+            row(&format!("Octopii, million {million}"), &nodes.processes, put_million(&nodes, GROWTH))
+                .await?;
         }
         let follower = (nodes.serving(0).await? + 1) % 3;
         nodes.processes.remove(follower);
@@ -74,16 +70,35 @@ pub(crate) fn grow(dir: &Path, millions: u64) -> Outcome<()> {
         nodes.serving(follower).await?;
         let restart = begun.elapsed();
         drop(nodes);
+        // The speed of a shared machine drifts during the run.
+        let nodes = Nodes::start(&runtime, dir.path(), 3)?;
+        row("Octopii, million 1 of a new cluster", &nodes.processes, put_million(&nodes, GROWTH)).await?;
+        drop(nodes);
         let (etcd, processes) = etcd::start(dir.path()).await?;
         let keys =
             row("etcd", &processes, GROWTH.run_for(&etcd, Duration::from_secs(6 * millions))).await?.requests;
-        println!(
-            "\netcd has reached {keys} keys. A killed node serves {restart:.2?} after its start.\n\n\
-             | keys | transfer | then, until it votes | peak memory | puts/s (p99) before | meanwhile |\n\
-             |---|---|---|---|---|---|\n{joins}"
-        );
+        println!("\netcd has reached {keys} keys. A killed node serves {restart:.2?} after its start.");
         Ok(())
     })
+}
+
+pub(crate) fn overwrite(dir: &Path, millions: u64) -> Outcome<()> {
+    println!("\n### Values of 500 B for the same million keys\n\n{COLUMNS}");
+    let (runtime, load) = (OctopiiRuntime::new(1), Load { keys: 1_000_000, ..GROWTH });
+    runtime.block_on(async {
+        let (nodes, mut sizes) = (Nodes::start(&runtime, dir, 3)?, Vec::new());
+        for million in 1..=millions {
+            row(&format!("Octopii, million {million}"), &nodes.processes, put_million(&nodes, load)).await?;
+            sizes.push(nodes.store_bytes(0)? >> 20);
+        }
+        println!("\nMiB in the store of one node after each million: {sizes:?}");
+        Ok(())
+    })
+}
+
+async fn put_million(nodes: &Nodes, load: Load) -> Outcome<Speed> {
+    let kv = nodes.client(nodes.serving(0).await?)?.kv();
+    load.run_while(&kv, |number| number < 1_000_000).await
 }
 
 async fn row(
@@ -106,22 +121,44 @@ async fn row(
     Ok(speed)
 }
 
-/// Adds a voter while clients write at `rate`, and removes it again. Returns the cells of a row.
-///
-/// The same process joins each time, so it receives one snapshot after the other.
-async fn join(nodes: &Nodes, rate: f64) -> Outcome<String> {
+/// Lets the same process join three times while the store grows, so it receives one snapshot after the other.
+pub(crate) fn join(dir: &Path, millions: u64) -> Outcome<()> {
+    println!(
+        "\n### A new member at half the rate of puts\n\n\
+         | keys | transfer | then, until it votes | peak memory | puts/s (p99) before | meanwhile |\n\
+         |---|---|---|---|---|---|"
+    );
+    let runtime = OctopiiRuntime::new(1);
+    runtime.block_on(async {
+        let mut nodes = Nodes::start(&runtime, dir, 3)?;
+        nodes.start_node(3)?;
+        let (kv, mut keys) = (nodes.client(nodes.serving(0).await?)?.kv(), 0);
+        for wanted in [200_000, 600_000, 1_000_000].map(|share| share * millions) {
+            // The puts during a join add keys too. The rate needs some puts in any case.
+            let missing = wanted.saturating_sub(keys).max(200_000);
+            let speed = GROWTH.run_while(&kv, move |number| number < missing).await?;
+            keys = join_once(&nodes, keys + missing, speed.per_second / 2.0).await?;
+        }
+        Ok(())
+    })
+}
+
+/// Adds a voter while clients write at `rate`, and removes it again. Prints a row and returns the new number of keys.
+async fn join_once(nodes: &Nodes, keys: u64, rate: f64) -> Outcome<u64> {
     let (client, load, addr) =
         (nodes.client(nodes.serving(0).await?)?, Load { limit: Some(rate), ..GROWTH }, nodes.addresses[3]);
     let (kv, is_joining) = (client.kv(), Arc::new(AtomicBool::new(true)));
     let (before, begun, flag) =
-        (load.run_for(&kv, Duration::from_secs(10)).await?, Instant::now(), Arc::clone(&is_joining));
+        (load.run_for(&kv, Duration::from_secs(30)).await?, Instant::now(), Arc::clone(&is_joining));
     let joining = async {
         client.change_membership(&MembershipChange::Add { id: 3, addr: addr.into() }).await?;
-        while !nodes.has_received_snapshot(3)? {
-            sleep(Duration::from_millis(100)).await;
+        let (mut serving, mut transferred) = (pin!(nodes.serving(3)), None);
+        while timeout(Duration::from_millis(50), &mut serving).await.ok().transpose()?.is_none() {
+            if nodes.is_receiving(3)? {
+                transferred = Some(begun.elapsed());
+            }
         }
-        let transferred = begun.elapsed();
-        nodes.serving(3).await?;
+        let transferred = transferred.ok_or("the new member has received no snapshot")?;
         client.change_membership(&MembershipChange::Promote { id: 3 }).await?;
         is_joining.store(false, Ordering::Relaxed);
         Ok((transferred, begun.elapsed() - transferred))
@@ -129,14 +166,17 @@ async fn join(nodes: &Nodes, rate: f64) -> Outcome<String> {
     let ((transferred, later), during) =
         tokio::try_join!(joining, load.run_while(&kv, move |_| flag.load(Ordering::Relaxed)))?;
     client.change_membership(&MembershipChange::Remove { id: 3 }).await?;
-    Ok(format!(
-        "{transferred:.1?} | {later:.1?} | {} MiB | {:.0} ({:.1?}) | {:.0} ({:.1?})",
+    let keys = keys + before.requests as u64;
+    println!(
+        "| {:.1} M | {transferred:.1?} | {later:.1?} | {} MiB | {:.0} ({:.1?}) | {:.0} ({:.1?}) |",
+        keys as f64 / 1e6,
         memory::peak_kib(&nodes.processes[3].id())? >> 10,
         before.per_second,
         before.p99,
         during.per_second,
         during.p99
-    ))
+    );
+    Ok(keys + during.requests as u64)
 }
 
 pub(crate) fn fail_over(dir: &Path, rounds: usize, time: Duration) -> Outcome<()> {

@@ -29,8 +29,10 @@ impl Store for octopii::Kv {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Load {
     pub(super) clients: usize,
-    /// Length of the values for new, random keys of 16 bytes. `None` reads one existing key per client.
+    /// Length of the values for random keys of 16 bytes. `None` reads one existing key per client.
     pub(super) value: Option<usize>,
+    /// Number of different keys.
+    pub(super) keys: u64,
     /// Requests per second of all clients together.
     pub(super) limit: Option<f64>,
 }
@@ -71,7 +73,7 @@ impl Load {
                     let asked = Instant::now();
                     if self.value.is_some() || times.is_empty() {
                         let mut value = vec![0; self.value.unwrap_or(100)];
-                        random.fill_bytes(&mut key);
+                        SmallRng::seed_from_u64(random.next_u64() % self.keys).fill_bytes(&mut key);
                         random.fill_bytes(&mut value);
                         store.write(&key, value).await?;
                     } else {

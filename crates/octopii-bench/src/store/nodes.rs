@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use octopii::identity::{ClusterAuthority, PeerRole};
 use octopii::vfs::{RealVfs, create_file_durable};
@@ -51,10 +51,18 @@ impl Nodes {
         Ok(())
     }
 
-    /// Returns whether a whole snapshot waits for its installation at node `id`.
-    pub(super) fn has_received_snapshot(&self, id: usize) -> Outcome<bool> {
-        let mut files = std::fs::read_dir(self.dir.path().join(format!("{id}/state/incoming")))?.flatten();
-        Ok(files.any(|file| file.path().extension().is_some_and(|extension| extension == "snap")))
+    /// Returns whether a file of a snapshot is arriving at node `id`.
+    pub(super) fn is_receiving(&self, id: usize) -> Outcome<bool> {
+        let files = std::fs::read_dir(self.dir.path().join(format!("{id}/state/incoming")))?;
+        let files = files.collect::<Result<Vec<_>, _>>()?;
+        Ok(files.iter().any(|file| file.path().extension().is_none_or(|extension| extension != "snap")))
+    }
+
+    pub(super) fn store_bytes(&self, id: usize) -> Outcome<u64> {
+        // `du` fails if a compaction removes a file meanwhile, but still prints the total.
+        let output =
+            Command::new("du").arg("-sB1").arg(self.dir.path().join(format!("{id}/state/store"))).output()?;
+        Ok(String::from_utf8(output.stdout)?.split_whitespace().next().ok_or("du prints no size")?.parse()?)
     }
 
     /// Returns a client of one node.
@@ -65,7 +73,8 @@ impl Nodes {
 
     /// Waits until node `id` answers a linearizable read, and returns its leader.
     pub(super) async fn serving(&self, id: usize) -> Outcome<usize> {
-        let mut attempts = 0;
+        // A new member needs its snapshot first.
+        let deadline = Instant::now() + Duration::from_secs(300);
         loop {
             let client = self.client(id)?;
             match client.kv().revision().await {
@@ -74,8 +83,8 @@ impl Nodes {
                         client.status_of(self.addresses[id]).await?.leader.ok_or("no leader")? as usize
                     );
                 }
-                Err(error) if attempts == 3000 => return Err(error.into()),
-                Err(_) => attempts += 1,
+                Err(error) if Instant::now() > deadline => return Err(error.into()),
+                Err(_) => {}
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
