@@ -2,6 +2,7 @@
 
 mod blobs;
 mod compactor;
+mod error;
 pub(crate) mod lsm;
 pub(crate) mod simulated;
 mod verify;

@@ -17,7 +17,7 @@ use crate::member::Member;
 use crate::network::member_client::Network;
 use crate::network::message;
 use crate::snapshot::received::SNAPSHOT_PURPOSE;
-use crate::snapshot::segment::{Segment, Segments};
+use crate::snapshot::segment::Segment;
 use crate::snapshot::store::SnapshotData;
 use crate::snapshot::stream::{Parts, to_stream};
 use crate::types::LeaderId;
@@ -44,7 +44,7 @@ impl Network {
             self.call::<_, WireVote>(to, member, message::INSTALL, body, timeout)
         };
         let answer = if let SnapshotData::Checkpoint(checkpoint) = snapshot {
-            let mut segments = self.machine.executor.blocking(|| Segments::new(*checkpoint)).await;
+            let mut segments = self.machine.executor.blocking(|| checkpoint.into_segments()).await;
             // The store of the member makes the content durable.
             let send = |parts| self.send_parts(to, addr, parts, AckLevel::Verified).map_err(unavailable);
             let attempt = (vote.leader, self.sequences.fetch_add(1, Ordering::Relaxed));

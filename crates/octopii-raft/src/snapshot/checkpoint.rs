@@ -14,7 +14,7 @@ use crate::disk::machine::DiskStateMachine;
 use crate::disk::state::{Space, StateView};
 use crate::snapshot::file::{VerifiedSnapshot, trailer};
 use crate::snapshot::header::Header;
-use crate::snapshot::segment::Segment;
+use crate::snapshot::segment::{Segment, Segments};
 use crate::snapshot::stream::{self, Parts};
 use crate::store::{Changes, Entries, HEADER_KEY, MIN_HEADER, Store, StoreView, damaged};
 
@@ -35,6 +35,12 @@ pub(crate) struct Checkpoint {
 impl Checkpoint {
     pub(crate) fn state(&self) -> StateView {
         StateView::new(Arc::clone(&self.stored), self.header.revision)
+    }
+
+    /// Returns the content as several snapshot files. Blocks.
+    pub(crate) fn into_segments(self) -> Segments {
+        let entries = self.state().content();
+        Segments::new(self.header, entries)
     }
 
     /// Returns the content of a snapshot file. Blocks.

@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-use crate::snapshot::checkpoint::Checkpoint;
 use crate::snapshot::header::Header;
 use crate::snapshot::stream::{self, Parts};
 use crate::store::Entries;
@@ -39,9 +38,8 @@ pub(crate) struct Segments {
 }
 
 impl Segments {
-    /// Blocks.
-    pub(crate) fn new(checkpoint: Checkpoint) -> Self {
-        Self { rest: Arc::new(Mutex::new(Some(checkpoint.state().content()))), header: checkpoint.header }
+    pub(crate) fn new(header: Header, entries: Entries<'static>) -> Self {
+        Self { header, rest: Arc::new(Mutex::new(Some(entries))) }
     }
 
     /// Returns the next segment, of about `bytes`. The previous one must have been read to its end.
@@ -76,7 +74,7 @@ mod tests {
 
     use super::*;
     use crate::KvStore;
-    use crate::snapshot::checkpoint::{CheckpointStore, StagingGuard};
+    use crate::snapshot::checkpoint::{Checkpoint, CheckpointStore, StagingGuard};
     use crate::snapshot::file;
     use crate::store::lsm::LsmStore;
     use crate::store::{Changes, Key};
@@ -93,7 +91,7 @@ mod tests {
             let content: Changes = (0..5).map(|n| (Key::new(&[1, n]), Some(Bytes::new()))).collect();
             let header = Header { revision: 7, is_store: true, ..Header::default() };
             let mut segments =
-                Segments::new(Checkpoint { header, stored: Arc::new(content), header_bytes: 0 });
+                Checkpoint { header, stored: Arc::new(content), header_bytes: 0 }.into_segments();
             for number in 0..3 {
                 let bytes: Vec<u8> = segments.next(4).flat_map(Result::unwrap).collect();
                 write_file_durable(&RealVfs, &dir.path().join(number.to_string()), &bytes).unwrap();

@@ -21,8 +21,7 @@ use lsm_tree::coding::Encode;
 use lsm_tree::{AbstractTree, AnyTree, BlobFile, SeqNo, ValueType};
 
 use super::Key;
-use super::lsm::convert;
-use super::verify::mismatch;
+use super::error::{convert, mismatch};
 use crate::wire::read_array;
 
 /// Minimum length of a value in a blob file.

@@ -13,7 +13,7 @@ use fjall::compaction::Leveled;
 use fjall::{Database, Keyspace};
 use lsm_tree::AbstractTree;
 
-use super::lsm::convert;
+use super::error::convert;
 
 /// Number of writes that one compaction merges. The first level holds as many tables.
 const MERGED_WRITES: u8 = 16;

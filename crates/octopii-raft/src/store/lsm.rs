@@ -23,9 +23,12 @@ use octopii_vfs::{RealVfs, Vfs};
 
 use super::blobs::{self, Collector};
 use super::compactor::{Compactor, idle_strategy};
+use super::error::convert;
 use super::verify::{Verifier, verify_files, verify_manifests};
 use super::{Changes, Entries, HEADER_KEY, Key, Store, StoreView, damaged};
-use crate::snapshot::file::RESERVED_FOR_LOG;
+
+/// Free disk space that the garbage collection leaves to the log, to checkpoints and to compactions.
+const RESERVED: u64 = 256 << 20;
 
 /// Time that a start waits for the verification of the files.
 const VERIFY_WAIT: Duration = Duration::from_secs(1);
@@ -114,8 +117,7 @@ impl LsmStore {
     /// Writes the live values of some blob files again, after a write of `bytes`. They get files of their own,
     /// because they are likely to outlive new values.
     fn collect_garbage(&mut self, bytes: u64) -> io::Result<()> {
-        // The log and the next write need the last free space more.
-        let room = RealVfs.free_space(self.keyspace.path())?.saturating_sub(4 * RESERVED_FOR_LOG) / 2;
+        let room = RealVfs.free_space(self.keyspace.path())?.saturating_sub(RESERVED) / 2;
         let keys = self.collector.keys_to_move(&self.keyspace.tree, blobs::budget(bytes).min(room))?;
         let current = |key: Key| self.keyspace.get(&key).map(|value| (key, value)).map_err(convert);
         ingest(&self.keyspace, keys.into_iter().map(current)).map(drop)
@@ -252,25 +254,6 @@ impl StoreView for LsmView {
             let (key, value) = entry.map_err(convert)?;
             Ok((Bytes::from_owner(key), Bytes::from_owner(value)))
         }))
-    }
-}
-
-pub(super) fn convert(error: impl Into<fjall::Error>) -> io::Error {
-    use io::ErrorKind::{AlreadyExists, InvalidInput, NotFound, UnexpectedEof};
-    match error.into() {
-        fjall::Error::Io(e) | fjall::Error::Storage(lsm_tree::Error::Io(e)) => match e.kind() {
-            AlreadyExists | NotFound | UnexpectedEof => damaged(format!("its files are incomplete ({e})")),
-            InvalidInput => damaged(format!("a file contains an invalid offset ({e})")),
-            _ => e,
-        },
-        fjall::Error::Locked => io::Error::new(io::ErrorKind::WouldBlock, "another node uses the store"),
-        fjall::Error::Poisoned => {
-            io::Error::other("a write of the store has failed: check the disk and its free space")
-        }
-        fjall::Error::Storage(lsm_tree::Error::ChecksumMismatch { .. }) => {
-            damaged("a checksum does not match")
-        }
-        other => damaged(format!("its files cannot be decoded ({other})")),
     }
 }
 

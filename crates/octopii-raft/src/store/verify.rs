@@ -19,7 +19,7 @@ use octopii_vfs::{OpenMode, RealVfs, Vfs, read_file, write_file_durable};
 use rustix::io::Errno;
 
 use super::blobs::read_keys;
-use super::lsm::convert;
+use super::error::{convert, mismatch};
 use super::{HOW_TO_REPAIR, damaged};
 
 /// Verifies a store, and records its failures. Dropping it ends the verification.
@@ -142,10 +142,6 @@ fn checksum(path: &Path) -> io::Result<u128> {
         }
         Err(error) => Err(error),
     }
-}
-
-pub(super) fn mismatch(path: &Path) -> io::Error {
-    damaged(format!("the checksum of {} does not match", path.display()))
 }
 
 #[cfg(test)]
