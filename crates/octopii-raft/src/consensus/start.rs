@@ -159,8 +159,12 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
     let Network { node_id, endpoint, client, config, machine, .. } = network.clone();
     let (executor, raft) = (endpoint.executor().clone(), local.raft.clone());
     let is_member = {
-        let local = local.clone();
-        move |from| local.membership().nodes().next().is_none() || local.member(from).is_some()
+        let (local, log) = (local.clone(), log.clone());
+        // The leader can have joined while this node was away. Only its snapshot then contains the new membership.
+        let is_leader = move |from| log.vote().is_some_and(|vote| vote.leader_id.node_id == from);
+        move |from| {
+            local.membership().nodes().next().is_none() || local.member(from).is_some() || is_leader(from)
+        }
     };
     let received = ReceivedSnapshots::new(
         Arc::clone(machine.store.vfs()),

@@ -212,3 +212,16 @@ async fn shutdown_interrupts_the_write_of_a_snapshot() {
     node.consensus.shutdown().await;
     assert_eq!(files(), 0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_of_a_leader_that_has_joined_meanwhile_is_accepted() {
+    let mut cluster = Cluster::new(compacting());
+    let (nodes, away) = stop_until_snapshot_needed(&mut cluster).await;
+    let new = cluster.start(4).await;
+    nodes[0].consensus.add_learner(4, new.addr()).await.unwrap();
+    eventually("a snapshot", || new.consensus.status().snapshot.is_some()).await;
+    nodes[0].consensus.promote_learner(4).await.unwrap();
+    nodes[0].consensus.transfer_leader(4).await.unwrap();
+    let back = cluster.start(away).await;
+    eventually("the new membership", || back.consensus.status().members.len() == 4).await;
+}
