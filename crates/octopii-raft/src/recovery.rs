@@ -19,7 +19,7 @@ use crate::error::SnapshotError;
 use crate::member::Member;
 use crate::network::message::{self, Request, RequestHeader, SnapshotReply, SnapshotRequest};
 use crate::snapshot::file;
-use crate::snapshot::received::{ReceivedSnapshots, SNAPSHOT_PURPOSE, SnapshotReceivePolicy};
+use crate::snapshot::received::{self, ReceivedSnapshots, SNAPSHOT_PURPOSE, SnapshotReceivePolicy};
 use crate::snapshot::store::{self, incoming, path_of, position};
 use crate::types::{LogId, SnapshotMeta};
 use crate::wire::{self, WireSnapshotMeta};
@@ -124,6 +124,7 @@ fn accept_replacement(
             what: "it is not the requested snapshot",
         });
     }
+    received::sync(vfs, path)?;
     let moved: io::Result<()> = vfs.rename(path, &path_of(dir, &meta)).and_then(|()| vfs.sync_dir(dir));
     moved.map_err(|source| SnapshotError::Io { path: dir.to_owned(), source })
 }

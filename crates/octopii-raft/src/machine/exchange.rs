@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use crate::error::SnapshotError;
 use crate::machine::state::SharedMachine;
-use crate::snapshot::file;
 use crate::snapshot::segment::Segment;
 use crate::snapshot::store::SnapshotData;
 use crate::snapshot::stream::{self, Parts};
+use crate::snapshot::{file, received};
 use crate::types::SnapshotMeta;
 
 impl SharedMachine {
@@ -76,7 +76,8 @@ impl SharedMachine {
         let preparing = move || {
             let verified = shared.open_received(&meta, &path);
             if !shared.is_on_disk {
-                return verified.map(|_| SnapshotData::File(path));
+                verified?;
+                return received::sync(&**shared.store.vfs(), &path).map(|()| SnapshotData::File(path));
             }
             let staged = verified.map(|verified| shared.stage(segment, verified));
             // The request can be cancelled by now.

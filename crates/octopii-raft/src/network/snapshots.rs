@@ -45,8 +45,7 @@ impl Network {
         };
         let answer = if let SnapshotData::Checkpoint(checkpoint) = snapshot {
             let mut segments = self.machine.executor.blocking(|| checkpoint.into_segments()).await;
-            // The store of the member makes the content durable.
-            let send = |parts| self.send_parts(to, addr, parts, AckLevel::Verified).map_err(unavailable);
+            let send = |parts| self.send_parts(to, addr, parts).map_err(unavailable);
             let attempt = (vote.leader, self.sequences.fetch_add(1, Ordering::Relaxed));
             let bytes = self.config.snapshot_rate.min(MAX_SEGMENT);
             let (mut digest, mut number) = (send(segments.next(bytes)).await?, 0);
@@ -75,17 +74,10 @@ impl Network {
         snapshot: SnapshotData,
     ) -> io::Result<[u8; 32]> {
         let (_, parts) = self.machine.open_outgoing(snapshot).await?;
-        // The receiver keeps the file as its own snapshot.
-        self.send_parts(to, addr, parts, AckLevel::Durable).await
+        self.send_parts(to, addr, parts).await
     }
 
-    async fn send_parts(
-        &self,
-        to: NodeId,
-        addr: SocketAddr,
-        parts: Parts,
-        ack: AckLevel,
-    ) -> io::Result<[u8; 32]> {
+    async fn send_parts(&self, to: NodeId, addr: SocketAddr, parts: Parts) -> io::Result<[u8; 32]> {
         let mut parts = to_stream(self.machine.executor.clone(), parts);
         let (mut writer, reader) = tokio::io::duplex(1 << 20);
         let reading = async {
@@ -105,7 +97,8 @@ impl Network {
             rate_limit: NonZeroU64::new(self.config.snapshot_rate),
             // Another node may take over the address at any time. It must not receive the state.
             node: Some(to),
-            ack: Some(ack),
+            // The receiver syncs the files that it keeps.
+            ack: Some(AckLevel::Verified),
             ..SendOptions::new(SNAPSHOT_PURPOSE)
         };
         let sending =

@@ -1,15 +1,16 @@
 //! Received snapshots that wait for the request to install them.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use octopii_transfer::{
     AckLevel, Destination, Existing, Location, Offer, ReceivePolicy, ReceivedChunk, Refusal,
 };
 use octopii_transport::NodeId;
-use octopii_vfs::Vfs;
+use octopii_vfs::{OpenMode, Vfs};
 
+use crate::error::SnapshotError;
 use crate::snapshot::file::RESERVED_FOR_LOG;
 
 /// Transfer purpose of snapshots.
@@ -51,6 +52,12 @@ impl ReceivedSnapshots {
             tracing::warn!(path = %file.path.display(), %error, "cannot remove an outdated snapshot");
         }
     }
+}
+
+/// Syncs a received file that this node keeps. Its transfer does not, because a segment is deleted after its import.
+pub(crate) fn sync(vfs: &dyn Vfs, path: &Path) -> Result<(), SnapshotError> {
+    let synced = vfs.open(path, OpenMode::Read).and_then(|file| file.sync_data());
+    synced.map_err(|source| SnapshotError::Io { path: path.to_owned(), source })
 }
 
 /// Accepts snapshots and adds them to the [`ReceivedSnapshots`].

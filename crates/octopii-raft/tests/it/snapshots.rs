@@ -3,8 +3,8 @@
 use std::io;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use octopii_raft::{AnyStateMachine, RaftConfig, Rejected, Role, SnapshotSource, StateMachine};
@@ -71,6 +71,7 @@ async fn leader_replaces_its_damaged_snapshot() {
     for node in &nodes {
         flip_a_byte(&newest_snapshot(&cluster.dir_of(node.id)));
     }
+    cluster.vfs = Arc::new(RequireSync::default());
     let back = cluster.start(behind).await;
     check(&back, 0..250).await;
     fill(&back, 250..260).await;
@@ -96,6 +97,7 @@ async fn damaged_snapshot_is_replaced_by_another_member() {
     stopped.stop().await;
     fill(&nodes[0], 150..160).await;
     flip_a_byte(&newest_snapshot(&cluster.dir_of(id)));
+    cluster.vfs = Arc::new(RequireSync::default());
     let back = cluster.start(id).await;
     check(&back, 0..160).await;
 
@@ -112,6 +114,41 @@ async fn snapshots_may_use_reserved_space() {
     let (_nodes, behind) = stop_until_snapshot_needed(&mut cluster).await;
     let back = cluster.start(behind).await;
     check(&back, 0..250).await;
+}
+
+/// File system that moves only synced files to another directory.
+#[derive(Debug, Clone, Default)]
+struct RequireSync(Arc<Mutex<Vec<PathBuf>>>);
+
+#[derive(Debug)]
+struct RecordSync(FileHandle, PathBuf, RequireSync);
+
+impl VfsLayer for RequireSync {
+    fn inner(&self) -> &dyn Vfs {
+        &RealVfs
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
+        Ok(Arc::new(RecordSync(RealVfs.open(path, mode)?, path.to_owned(), self.clone())))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        if from.parent() != to.parent() && !self.0.lock().unwrap().iter().any(|synced| synced == from) {
+            return Err(io::Error::other("the file is not synced"));
+        }
+        RealVfs.rename(from, to)
+    }
+}
+
+impl FileLayer for RecordSync {
+    fn inner(&self) -> &dyn VfsFile {
+        &*self.0
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.2.0.lock().unwrap().push(self.1.clone());
+        self.0.sync_data()
+    }
 }
 
 /// File system without space for snapshots while the flag is set. The log uses another file system.
