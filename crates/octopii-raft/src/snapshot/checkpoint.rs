@@ -172,3 +172,33 @@ impl CheckpointStore {
         write_file_durable(&*self.vfs, &self.record, &bytes)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use octopii_vfs::RealVfs;
+
+    use super::*;
+    use crate::store::lsm::LsmStore;
+
+    /// See [`MIN_HEADER`].
+    #[test]
+    fn reader_from_before_a_restart_deletes_no_new_file() {
+        let (dir, value) = (tempfile::tempdir().unwrap(), Some(Bytes::from(vec![7; 300])));
+        let open = || {
+            let store = LsmStore::open(&dir.path().join("store"), 1 << 20).unwrap();
+            CheckpointStore::new(Box::new(store), RealVfs::shared(), dir.path())
+        };
+        let write = |store: &mut CheckpointStore, value| {
+            store.write(Header::default(), &mut Changes::unit(Space::Application.key(b"key"), value)).unwrap()
+        };
+        let mut store = open();
+        let reader = write(&mut store, value.clone()).state().content();
+        for _ in 0..100 {
+            write(&mut store, None);
+        }
+        drop(store);
+        write(&mut open(), value.clone());
+        drop(reader);
+        assert_eq!(open().latest().unwrap().state().get(b"key").unwrap(), value);
+    }
+}

@@ -240,3 +240,47 @@ async fn damaged_snapshots_are_refused() {
     assert!(newer.unwrap().term > 0);
     victim.put("k", "w").await.unwrap();
 }
+
+#[derive(Debug, Deserialize)]
+enum ReadReply {
+    Position(u64),
+    _Changed,
+    NotLeader,
+    _Refused,
+    Failed(String),
+}
+
+/// The follower may have elected another leader, which has committed more.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_with_another_vote_does_not_confirm_its_read() {
+    let (mut attack, impostor) = attack().await;
+    let (own, from_incarnation) = (attack.nodes[attack.third()].id, attack.incarnations[attack.third()]);
+    let ((_endpoint, client), leader) = (impostor(own), attack.nodes.remove(attack.leader));
+    let address =
+        Address { to: leader.id, to_incarnation: attack.incarnations[attack.leader], from_incarnation };
+    let read = async |term| {
+        let request = (address, Some(Vote { term, node: leader.id, committed: true }));
+        client.call(leader.addr(), "raft.read_position", &request, DEADLINE).await.unwrap()
+    };
+    assert!(matches!(read(leader.consensus.status().term).await, ReadReply::Position(1..)));
+    for follower in attack.nodes.drain(..) {
+        follower.stop().await;
+    }
+    match read(1000).await {
+        ReadReply::Failed(causes) => assert!(causes.contains(&format!("node {own}: ")), "{causes}"),
+        other => assert!(matches!(other, ReadReply::NotLeader), "{other:?}"),
+    }
+}
+
+/// Another instance of the node can open the log and change the vote.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stopped_node_does_not_report_its_vote() {
+    let (attack, impostor) = attack().await;
+    let ((_endpoint, client), victim) =
+        (impostor(attack.nodes[attack.third()].id), &attack.nodes[attack.victim()]);
+    let address = attack.address(Some(attack.third()));
+    let ask = || client.call::<_, Option<Vote>>(victim.addr(), "raft.current_vote", &address, DEADLINE);
+    assert!(ask().await.unwrap().is_some());
+    victim.consensus.shutdown().await;
+    assert!(ask().await.is_err());
+}

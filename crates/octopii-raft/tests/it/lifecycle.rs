@@ -386,3 +386,17 @@ async fn requests_to_a_stopped_node_fail_immediately() {
     assert_eq!(consensus.status().role, Role::Stopped);
     nodes[1].put("k", "v").await.unwrap();
 }
+
+/// In its old term, it would answer reads at its stored commit position, which can be too old.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_leader_needs_a_new_election() {
+    let mut cluster = Cluster::new(RaftConfig::default());
+    let node = cluster.start(1).await;
+    form(std::slice::from_ref(&node)).await;
+    fill(&node, 0..1).await;
+    let term = node.consensus.status().term;
+    node.stop().await;
+    let node = cluster.start(1).await;
+    fill(&node, 1..2).await;
+    assert!(node.consensus.status().term > term);
+}

@@ -2,10 +2,12 @@
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::future::join_all;
 use octopii_raft::{KvReply, KvResponse, RaftConfig, SnapshotError, StartError};
-use octopii_vfs::{RealVfs, read_file};
+use octopii_vfs::{RealVfs, Vfs, VfsLayer, read_file};
 
 use crate::cluster::{Cluster, Node, eventually, form, leader, put};
 use crate::snapshots::{check, compacting, fill, flip_a_byte};
@@ -85,6 +87,41 @@ async fn snapshot_begins_again_after_a_restart_between_its_segments() {
     eventually("a snapshot", || new.consensus.status().snapshot.is_some()).await;
     check(&new, 0..50).await;
     assert!(!staged.exists());
+}
+
+/// File system that reports this much free space for the state, and the real one for received files.
+#[derive(Debug)]
+struct FreeSpace(AtomicU64);
+
+impl VfsLayer for FreeSpace {
+    fn inner(&self) -> &dyn Vfs {
+        &RealVfs
+    }
+
+    fn free_space(&self, path: &Path) -> std::io::Result<u64> {
+        if path.ends_with("node-2/state") {
+            Ok(self.0.load(Ordering::Relaxed))
+        } else {
+            RealVfs.free_space(path)
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_disk_discards_a_staged_snapshot() {
+    let mut cluster = Cluster::new(RaftConfig { snapshot_rate: 20_000, history_bytes: 0, ..compacting() });
+    let free = Arc::new(FreeSpace(AtomicU64::new(u64::MAX)));
+    cluster.vfs = free.clone();
+    let (_leader, new) = add_learner(&mut cluster).await;
+    let staged = cluster.dir_of(2).join("state/store/keyspaces/2/tables/0");
+    eventually("a staged segment", || staged.exists()).await;
+    free.0.store(0, Ordering::Relaxed);
+    eventually("a discarded segment", || !staged.exists()).await;
+    free.0.store(u64::MAX, Ordering::Relaxed);
+    eventually("a snapshot", || new.consensus.status().snapshot.is_some()).await;
+    check(&new, 0..50).await;
+    let incoming = cluster.dir_of(2).join("state/incoming");
+    eventually("no received files", || RealVfs.read_dir(&incoming).unwrap().is_empty()).await;
 }
 
 /// Otherwise, a new member of a busy cluster would need one snapshot after the other.
