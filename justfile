@@ -25,10 +25,10 @@ simulate seeds="0..200":
 repeat times="10":
     for i in $(seq {{times}}); do cargo test -q || exit 1; done
 
-# Cut the power of a real ext4 under 64 writers of the log, as root: `just power-cuts 30`
+# Cut the power of a real ext4 under the log and the store, as root: `just power-cuts 30`
 power-cuts cuts="15": (_needs "mkfs.ext4" "e2fsprogs") (_needs "strace" "strace")
     if [ "$(id -u)" = 0 ]; then in_namespace="unshare --mount"; fi; \
-    OCTOPII_WAL_CUTS={{cuts}} ${in_namespace-} cargo test -p octopii-wal --test it -- --ignored --nocapture --test-threads 1 power::
+    OCTOPII_CUTS={{cuts}} ${in_namespace-} cargo test -p octopii-wal -p octopii-raft --tests -- --ignored --nocapture --test-threads 1 power:: power_cuts::
 
 # Fail the log's system calls one at a time
 strace-faults: (_needs "strace" "strace")

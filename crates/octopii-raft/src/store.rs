@@ -16,6 +16,9 @@ use imbl::OrdMap;
 pub(crate) const HOW_TO_REPAIR: &str =
     "Start this node again: it then replaces a damaged store by that of another member";
 
+/// Kind of the error of a long read whose content has been replaced. The store is intact.
+pub(crate) const REPLACED: io::ErrorKind = io::ErrorKind::StaleNetworkFileHandle;
+
 /// The lowest key. It is never removed.
 pub(crate) const HEADER_KEY: &[u8] = &[0];
 

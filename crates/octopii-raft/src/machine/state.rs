@@ -21,6 +21,7 @@ use crate::snapshot::checkpoint::{Checkpoint, CheckpointStore};
 use crate::snapshot::header::Header;
 use crate::snapshot::store::SnapshotStore;
 use crate::state_machine::{Rejected, StateMachine};
+use crate::store::REPLACED;
 use crate::types::Entry;
 
 /// Work that takes longer than this sends the next [`STEPS_AFTER_SLOW`] steps to blocking threads.
@@ -229,6 +230,7 @@ impl From<MachineError> for ConsensusError {
     fn from(error: MachineError) -> Self {
         match error {
             MachineError::Rejected(rejected) => rejected.into(),
+            MachineError::Io(error) if error.kind() == REPLACED => Self::Unreadable(error.to_string()),
             MachineError::Io(_) => {
                 tracing::error!("{error}");
                 Self::Unreadable(error.to_string())

@@ -18,7 +18,7 @@ use fjall::{CompressionType, KvSeparationOptions};
 use lsm_tree::blob_tree::FragmentationMap;
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::coding::Encode;
-use lsm_tree::{AbstractTree, AnyTree, BlobFile, SeqNo, ValueType};
+use lsm_tree::{AbstractTree, AnyTree, BlobFile, InternalValue, SeqNo, ValueType};
 
 use super::Key;
 use super::error::{convert, mismatch};
@@ -54,8 +54,14 @@ pub(super) fn budget(bytes: u64) -> u64 {
 /// Chooses the blob files to empty.
 #[derive(Default)]
 pub(super) struct Collector {
-    /// Sizes of the files by their ids. `None` for an emptied file that waits for a compaction.
-    sizes: BTreeMap<u64, Option<u64>>,
+    files: BTreeMap<u64, FileState>,
+}
+
+#[derive(Clone, Copy)]
+struct FileState {
+    size: u64,
+    /// An emptied file stays until a compaction has dropped its old pointers.
+    is_emptied: bool,
 }
 
 impl Collector {
@@ -71,24 +77,34 @@ impl Collector {
                     keys.insert(key);
                 }
             }
-            self.sizes.insert(file.id(), None);
+            self.files.insert(file.id(), FileState { size, is_emptied: true });
             bytes += size;
         }
         Ok(keys)
+    }
+
+    /// Returns the size of the emptied files that still exist.
+    pub(super) fn emptied_bytes(&self, tree: &AnyTree) -> u64 {
+        let version = tree.current_version();
+        let files = version.blob_files.iter().filter_map(|file| self.files.get(&file.id()));
+        files.filter(|file| file.is_emptied).map(|file| file.size).sum()
     }
 
     /// Returns the files that are worth emptying with their sizes, those with most garbage first.
     fn candidates(&mut self, tree: &AnyTree) -> io::Result<Vec<(BlobFile, u64)>> {
         let version = tree.current_version();
         let garbage = decode_garbage(version.gc_stats())?;
-        self.sizes.retain(|id, _| version.blob_files.contains_key(*id));
+        self.files.retain(|id, _| version.blob_files.contains_key(*id));
         let (mut chosen, mut small) = (Vec::new(), Vec::new());
         for file in version.blob_files.iter() {
             let Garbage { values, bytes } = garbage.get(&file.id()).copied().unwrap_or_default();
-            if let Entry::Vacant(size) = self.sizes.entry(file.id()) {
-                size.insert(Some(file.path().metadata()?.len()));
+            if let Entry::Vacant(state) = self.files.entry(file.id()) {
+                state.insert(FileState { size: file.path().metadata()?.len(), is_emptied: false });
             }
-            let Some(size) = self.sizes[&file.id()].filter(|_| values < file.len()) else { continue };
+            let FileState { size, is_emptied } = self.files[&file.id()];
+            if is_emptied || values >= file.len() {
+                continue;
+            }
             // `bytes` lacks the keys, which can be longer than the values.
             let percent = (100 * bytes / size.max(1)).max(100 * values / file.len());
             if percent >= GARBAGE_PERCENT {
@@ -103,6 +119,15 @@ impl Collector {
         chosen.sort_unstable_by_key(|(percent, ..)| Reverse(*percent));
         Ok(chosen.into_iter().map(|(_, file, size)| (file.clone(), size)).collect())
     }
+}
+
+/// Returns whether there is a file that no table points to.
+pub(super) fn has_unused_file(tree: &AnyTree) -> io::Result<bool> {
+    let version = tree.current_version();
+    let garbage = decode_garbage(version.gc_stats())?;
+    let is_unused =
+        |file: &BlobFile| garbage.get(&file.id()).is_some_and(|garbage| garbage.values >= file.len());
+    Ok(version.blob_files.iter().any(is_unused))
 }
 
 /// The values of a file that no table points to.
@@ -128,11 +153,24 @@ fn decode_garbage(map: &FragmentationMap) -> io::Result<BTreeMap<u64, Garbage>> 
 /// Returns the id of the blob file with the current value of `key`.
 fn current_file(tree: &AnyTree, key: &[u8]) -> io::Result<Option<u64>> {
     let entry = tree.get_internal_entry(key, SeqNo::MAX).map_err(convert)?;
-    Ok(entry.filter(|entry| entry.key.value_type == ValueType::Indirection).and_then(|pointer| {
-        // The offset, the file and two lengths, each in LEB128.
-        let id = pointer.value.split_inclusive(|byte| *byte < 0x80).nth(1)?;
-        Some(id.iter().rfold(0, |id, byte| id << 7 | u64::from(byte & 0x7f)))
-    }))
+    Ok(entry.as_ref().and_then(decode_pointer).map(|pointer| pointer.file))
+}
+
+/// Location of a value in a blob file.
+pub(super) struct Pointer {
+    file: u64,
+    pub(super) len: u64,
+}
+
+/// Returns `None` if the entry of a table is not a pointer.
+pub(super) fn decode_pointer(entry: &InternalValue) -> Option<Pointer> {
+    if entry.key.value_type != ValueType::Indirection {
+        return None;
+    }
+    // The offset, the file and two lengths, each in LEB128.
+    let decode = |bytes: &[u8]| bytes.iter().rfold(0, |number, byte| number << 7 | u64::from(byte & 0x7f));
+    let mut numbers = entry.value.split_inclusive(|byte| *byte < 0x80).map(decode).skip(1);
+    Some(Pointer { file: numbers.next()?, len: numbers.next()? })
 }
 
 /// Verifies each record of a file, and returns the keys.

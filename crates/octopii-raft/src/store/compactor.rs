@@ -1,6 +1,9 @@
 //! Compacts the tables of the store on a background thread.
 //!
 //! The thread of fjall makes only one step after each write, with settings that cannot change as the store grows.
+//!
+//! A regular compaction merges a level into the next one when it is full. Deletions are small and can stay above
+//! their values for ever. A *full compaction* therefore merges all tables when that frees much of the store.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,8 +14,13 @@ use std::time::Duration;
 
 use fjall::compaction::Leveled;
 use fjall::{Database, Keyspace};
-use lsm_tree::AbstractTree;
+use lsm_tree::compaction::PullDown;
+use lsm_tree::table::filter::standard_bloom::Builder as BloomFilter;
+use lsm_tree::{AbstractTree, AnyTree, SeqNo};
+use octopii_vfs::{RealVfs, Vfs};
 
+use super::Changes;
+use super::blobs::{Collector, decode_pointer, has_unused_file};
 use super::error::convert;
 
 /// Number of writes that one compaction merges. The first level holds as many tables.
@@ -20,6 +28,13 @@ const MERGED_WRITES: u8 = 16;
 
 /// Number of writes without a compaction at which the next one waits. Each read looks into all of them.
 const MAX_UNMERGED: usize = 40;
+
+/// A full compaction must free at least this many bytes, and this share of the store.
+const MIN_FREED: u64 = 16 << 20;
+const MIN_FREED_PERCENT: u64 = 33;
+
+/// Free disk space that a full compaction leaves to the log and to checkpoints.
+const RESERVED: u64 = 64 << 20;
 
 /// Replaced versions of the tree by their ids. Each keeps its files on disk.
 ///
@@ -31,18 +46,58 @@ type OldVersions = BTreeMap<u64, Box<dyn Send>>;
 pub(super) struct Compactor {
     thread: Option<JoinHandle<io::Result<OldVersions>>>,
     is_stopped: Arc<AtomicBool>,
+    /// Size of the entries in the lower levels that were deleted since the latest full compaction.
+    deleted_bytes: u64,
 }
 
 impl Compactor {
+    /// Counts the entries that `changes` deletes, except those that the next regular compaction reaches.
+    pub(super) fn count_deleted(&mut self, tree: &AnyTree, changes: &Changes) -> io::Result<()> {
+        let version = tree.current_version();
+        // Level 0 has the latest writes. They are merged into the next level with tables, unless that one is full.
+        let mut levels = version.iter_levels().skip(1).filter(|level| !level.is_empty()).peekable();
+        levels.next_if(|first| first.size() <= u64::from(MERGED_WRITES) * table_size(tree));
+        let lower: Vec<_> = levels.flat_map(|level| level.iter()).collect();
+        for (key, _) in changes.iter().filter(|(_, value)| value.is_none()) {
+            for table in lower.iter().filter_map(|run| run.get_for_key(key)) {
+                if let Some(entry) =
+                    table.get(key, SeqNo::MAX, BloomFilter::get_hash(key)).map_err(convert)?
+                {
+                    let value =
+                        decode_pointer(&entry).map_or(entry.value.len() as u64, |pointer| pointer.len);
+                    self.deleted_bytes += key.len() as u64 + value;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a full compaction is worth its cost, and the disk has room for it.
+    fn is_full_due(&self, keyspace: &Keyspace, collector: &Collector) -> io::Result<bool> {
+        let freed = self.deleted_bytes + collector.emptied_bytes(&keyspace.tree);
+        Ok(freed >= MIN_FREED.max(keyspace.disk_space() * MIN_FREED_PERCENT / 100)
+            && RealVfs.free_space(keyspace.path())? >= RESERVED + table_bytes(&keyspace.tree))
+    }
+
     /// Starts the compactions that are due, and waits if they lag. Fails if an earlier one has failed.
     #[expect(clippy::disallowed_methods, reason = "the simulator has another store")]
-    pub(super) fn keep_up(&mut self, database: &Database, keyspace: &Keyspace) -> io::Result<()> {
+    pub(super) fn keep_up(
+        &mut self,
+        database: &Database,
+        keyspace: &Keyspace,
+        collector: &Collector,
+    ) -> io::Result<()> {
         loop {
             if self.thread.as_ref().is_none_or(JoinHandle::is_finished) {
                 let (old, is_stopped) = (self.join()?, Arc::clone(&self.is_stopped));
+                let is_full = self.is_full_due(keyspace, collector)?;
+                if is_full {
+                    self.deleted_bytes = 0;
+                }
                 let (database, keyspace) = (database.clone(), keyspace.clone());
                 let thread = std::thread::Builder::new().name("octopii-compact".to_owned());
-                self.thread = Some(thread.spawn(move || compact(&database, &keyspace, old, &is_stopped))?);
+                self.thread =
+                    Some(thread.spawn(move || compact(&database, &keyspace, old, is_full, &is_stopped))?);
             }
             if keyspace.tree.l0_run_count() < MAX_UNMERGED {
                 return Ok(());
@@ -70,18 +125,29 @@ fn compact(
     database: &Database,
     keyspace: &Keyspace,
     mut old: OldVersions,
+    mut is_full: bool,
     is_stopped: &AtomicBool,
 ) -> io::Result<OldVersions> {
     let tree = &keyspace.tree;
     while !is_stopped.load(Ordering::Relaxed) {
         let before = tree.current_version();
-        let strategy = strategy(before.iter_tables().map(|table| table.metadata.file_size).sum());
+        let table_size = table_size(tree);
         let oldest_view = database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-        tree.compact(strategy, oldest_view).map_err(convert)?;
+        if is_full {
+            tree.major_compact(table_size, oldest_view).map_err(convert)?;
+        } else {
+            tree.compact(strategy(table_size), oldest_view).map_err(convert)?;
+        }
+        let has_changed = tree.current_version().id() != before.id();
+        if has_changed && has_unused_file(tree)? {
+            // fjall removes such files only in the following merge. Level 1 is empty, so this one costs nothing.
+            tree.compact(Arc::new(PullDown(1, 1)), oldest_view).map_err(convert)?;
+        }
         tree.get_version_history_lock().maintenance(keyspace.path(), oldest_view).map_err(convert)?;
-        let current = tree.current_version().id();
-        old = old.split_off(&current.saturating_sub(tree.version_free_list_len() as u64));
-        if current == before.id() {
+        old = old.split_off(&tree.current_version().id().saturating_sub(tree.version_free_list_len() as u64));
+        // The regular strategy gives up if no table of its chosen level fits. Writes must not wait for it then.
+        is_full = !has_changed && before.l0().run_count() >= MAX_UNMERGED;
+        if !has_changed && !is_full {
             break;
         }
         old.insert(before.id(), Box::new(before));
@@ -89,13 +155,21 @@ fn compact(
     Ok(old)
 }
 
-/// Returns the strategy for tables of `bytes` in total.
+/// Returns the size of all tables.
+fn table_bytes(tree: &AnyTree) -> u64 {
+    tree.current_version().iter_tables().map(|table| table.metadata.file_size).sum()
+}
+
+/// Returns the size for new tables.
 ///
 /// A large first level is expensive to rewrite, and a small one needs many levels and files. The size of a table
 /// therefore grows with the square root of the total: 2 MiB at 64 MiB, and 16 MiB at 4 GiB.
-fn strategy(bytes: u64) -> Arc<Leveled> {
-    let table_bytes = (256 * bytes.isqrt()).clamp(2 << 20, 64 << 20);
-    let strategy = Leveled::default().with_l0_threshold(MERGED_WRITES).with_table_target_size(table_bytes);
+fn table_size(tree: &AnyTree) -> u64 {
+    (256 * table_bytes(tree).isqrt()).clamp(2 << 20, 64 << 20)
+}
+
+fn strategy(table_size: u64) -> Arc<Leveled> {
+    let strategy = Leveled::default().with_l0_threshold(MERGED_WRITES).with_table_target_size(table_size);
     Arc::new(strategy.with_level_ratio_policy(vec![8.0]))
 }
 

@@ -25,7 +25,7 @@ use super::blobs::{self, Collector};
 use super::compactor::{Compactor, idle_strategy};
 use super::error::convert;
 use super::verify::{Verifier, verify_files, verify_manifests};
-use super::{Changes, Entries, HEADER_KEY, Key, Store, StoreView, damaged};
+use super::{Changes, Entries, HEADER_KEY, Key, REPLACED, Store, StoreView, damaged};
 
 /// Free disk space that the garbage collection leaves to the log, to checkpoints and to compactions.
 const RESERVED: u64 = 256 << 20;
@@ -111,6 +111,7 @@ impl LsmStore {
 
     fn switch_to(&mut self, spare: Keyspace) -> io::Result<()> {
         (self.compactor, self.collector, self.spare, self.last_staged) = Default::default();
+        self.verifier = self.verifier.renew();
         delete(&self.database, std::mem::replace(&mut self.keyspace, spare))
     }
 
@@ -198,7 +199,8 @@ impl Store for LsmStore {
         let bytes =
             ingest(&self.keyspace, changes.iter().map(|(key, value)| Ok((key.clone(), value.as_ref()))))?;
         self.collect_garbage(bytes)
-            .and_then(|()| self.compactor.keep_up(&self.database, &self.keyspace))
+            .and_then(|()| self.compactor.count_deleted(&self.keyspace.tree, changes))
+            .and_then(|()| self.compactor.keep_up(&self.database, &self.keyspace, &self.collector))
             .inspect_err(|_| self.verifier.record_failure())
     }
 
@@ -233,9 +235,10 @@ impl Store for LsmStore {
 }
 
 struct LsmView {
+    /// Dropped before the keyspace, which can delete its files.
+    verifier: Arc<Verifier>,
     snapshot: Snapshot,
     keyspace: Keyspace,
-    verifier: Arc<Verifier>,
 }
 
 impl StoreView for LsmView {
@@ -248,14 +251,23 @@ impl StoreView for LsmView {
         // An iterator of the snapshot would keep the store locked, and all files that later compactions replace.
         // An iterator of the tree keeps only the files that it reads.
         let entries = self.keyspace.tree.range(start..end, self.snapshot.seqno(), None);
-        let verifier = Arc::clone(&self.verifier);
+        let verifier = Arc::downgrade(&self.verifier);
         Box::new(entries.map(move |entry| {
-            let entry = entry.into_inner().inspect_err(|_| verifier.record_failure());
-            let (key, value) = entry.map_err(convert)?;
+            let (key, value) = entry.into_inner().map_err(|error| match verifier.upgrade() {
+                Some(verifier) => {
+                    verifier.record_failure();
+                    convert(error)
+                }
+                None => {
+                    io::Error::new(REPLACED, "a snapshot has replaced the state during the read: try again")
+                }
+            })?;
             Ok((Bytes::from_owner(key), Bytes::from_owner(value)))
         }))
     }
 }
 
+#[cfg(test)]
+mod power_cuts;
 #[cfg(test)]
 mod tests;

@@ -33,6 +33,11 @@ impl Verifier {
         Arc::new(Self { marker: dir.join("needs-verification"), is_marked: Mutex::default() })
     }
 
+    /// Returns a verifier for the next content of the store. The files of this one are about to be deleted.
+    pub(super) fn renew(&self) -> Arc<Self> {
+        Arc::new(Self { marker: self.marker.clone(), is_marked: Mutex::default() })
+    }
+
     /// Runs `checks`. Without a marker, returns after `wait` at the latest and continues in the background.
     pub(super) fn verify(
         self: &Arc<Self>,

@@ -12,6 +12,7 @@ mod faults;
 mod fixture;
 mod full;
 mod group;
+mod image;
 mod kill;
 mod model;
 mod power;

@@ -3,125 +3,14 @@
 //! The tests need root, `mkfs.ext4` and a kernel with loop devices. `just power-cuts` runs them in their own
 //! mount namespace, so that nothing stays mounted if a test is killed.
 
-use std::fs::{self, File};
-use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-
 use octopii_wal::{WriteAheadLog, inspect, vfs::RealVfs};
 
 use crate::disk::Rng;
+use crate::image::{Image, assert_that_cuts_forget};
 use crate::strace::{self, Fault};
 use crate::writers::{self, ExpectedEntries, Report, Task};
 
 const WRITERS: usize = 64;
-
-/// An ext4 image that can lose its power.
-pub(crate) struct Image {
-    file: PathBuf,
-    mount: PathBuf,
-    mounted: bool,
-    _scratch: tempfile::TempDir,
-}
-
-impl Image {
-    pub(crate) fn new() -> Self {
-        assert!(
-            rustix::process::geteuid().is_root(),
-            "power cuts need root, to mount a file system of their own: run `just power-cuts` as root"
-        );
-        let scratch = tempfile::tempdir().unwrap();
-        let (file, mount) = (scratch.path().join("image"), scratch.path().join("mount"));
-        File::create_new(&file).unwrap().set_len(512 << 20).unwrap();
-        fs::create_dir(&mount).unwrap();
-        run(Command::new("mkfs.ext4").arg("-q").arg(&file));
-        let mut image = Self { file, mount, mounted: false, _scratch: scratch };
-        image.mount();
-        image
-    }
-
-    /// Returns the directory of the log.
-    pub(crate) fn dir(&self) -> PathBuf {
-        self.mount.join("wal")
-    }
-
-    /// Mounts the image. This replays the journal, as after a power cut.
-    pub(crate) fn mount(&mut self) {
-        run(Command::new("mount").args(["-t", "ext4", "-o", "loop"]).arg(&self.file).arg(&self.mount));
-        self.mounted = true;
-    }
-
-    pub(crate) fn unmount(&mut self) {
-        run(Command::new("umount").arg(&self.mount));
-        self.mounted = false;
-    }
-
-    /// Cuts the power. Unsynced data is lost, and all later writes fail.
-    pub(crate) fn cut(&self) {
-        /// `EXT4_IOC_SHUTDOWN`.
-        const SHUTDOWN: rustix::ioctl::Opcode = rustix::ioctl::opcode::read::<u32>(b'X', 125);
-        /// `EXT4_GOING_FLAGS_NOLOGFLUSH`: do not write the journal.
-        const WITHOUT_FLUSH: u32 = 2;
-        let root = open(&self.mount);
-        #[expect(unsafe_code, reason = "there is no safe call for a file system's own ioctl")]
-        // SAFETY: the kernel reads one u32 from the pointer that `Setter` passes.
-        unsafe { rustix::ioctl::ioctl(&root, rustix::ioctl::Setter::<SHUTDOWN, u32>::new(WITHOUT_FLUSH)) }
-            .unwrap();
-    }
-
-    fn restart(&mut self) {
-        self.unmount();
-        self.mount();
-    }
-
-    /// Checks the file system without changing it.
-    fn check(&mut self) {
-        self.unmount();
-        run(Command::new("e2fsck").arg("-fn").arg(&self.file));
-        self.mount();
-    }
-}
-
-impl Drop for Image {
-    fn drop(&mut self) {
-        if self.mounted {
-            // After a failed check a log may still be open. A lazy unmount detaches now and finishes with the
-            // last open file.
-            let _ = Command::new("umount").arg("-l").arg(&self.mount).status();
-        }
-    }
-}
-
-#[expect(clippy::disallowed_methods, reason = "opens a directory for an ioctl, not a file of the log")]
-fn open(path: &Path) -> File {
-    File::open(path).unwrap()
-}
-
-fn run(command: &mut Command) {
-    let output = command.output().unwrap_or_else(|e| {
-        panic!("{command:?}: {e}; `just power-cuts` installs what is missing (e2fsprogs, mount)")
-    });
-    let said = [output.stdout, output.stderr].concat();
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&said));
-}
-
-/// Checks that a power cut loses unsynced data. Otherwise the tests would prove nothing.
-fn assert_that_cuts_forget(image: &mut Image) {
-    let write = |name: &str| {
-        let mut file = File::create_new(image.mount.join(name)).unwrap();
-        file.write_all(&[7; 100 << 10]).unwrap();
-        file
-    };
-    write("synced").sync_all().unwrap();
-    open(&image.mount).sync_all().unwrap();
-    let unsynced = write("unsynced");
-    image.cut();
-    drop(unsynced);
-    image.restart();
-    let len = |name: &str| fs::metadata(image.mount.join(name)).map_or(0, |m| m.len());
-    assert_eq!(len("synced"), 100 << 10, "the cut took synced data");
-    assert_eq!(len("unsynced"), 0, "the cut left unsynced data");
-}
 
 /// Runs writers until they have sent `enough` reports. Then cuts the power, or kills writers that do not
 /// sync.
@@ -188,7 +77,7 @@ fn entries_are_not_acknowledged_after_a_failed_sync() {
 #[test]
 #[ignore = "needs root and mkfs.ext4: just power-cuts"]
 fn acknowledged_entries_survive_power_cuts_on_ext4() {
-    let cuts: u64 = std::env::var("OCTOPII_WAL_CUTS").map_or(15, |n| n.parse().unwrap());
+    let cuts: u64 = std::env::var("OCTOPII_CUTS").map_or(15, |n| n.parse().unwrap());
     let mut rng = Rng(u64::from(std::process::id()));
     let mut image = Image::new();
     assert_that_cuts_forget(&mut image);

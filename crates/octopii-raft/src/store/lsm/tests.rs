@@ -1,6 +1,8 @@
 use std::collections::BTreeMap;
 use std::iter::once;
 
+use lsm_tree::compaction::MoveDown;
+
 use super::*;
 
 fn open(dir: &Path) -> LsmStore {
@@ -50,6 +52,56 @@ fn overwritten_values_free_their_space() {
         let (written, used) = (160 * 60 * 10_000, churn(59, key_len, value_len).iter().sum::<u64>());
         assert!(used < written / 3, "{used} of {written} bytes, with keys of {key_len}");
     }
+}
+
+/// Without a full compaction, the deletions and the moved values would stay one level above the old entries.
+#[test]
+fn deleted_values_in_lower_levels_free_their_space() {
+    for (count, value_len) in [(6000_u32, 10_000), (100_000, 250)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut store, value) = (open(dir.path()), Bytes::from(vec![7; value_len]));
+        let key = |n: u32| Key::from((n | 1 << 24).to_be_bytes());
+        let write_to_level = |store: &LsmStore, level, keys: std::ops::Range<u32>| {
+            ingest(&store.keyspace, keys.map(|n| Ok((key(n), Some(&value))))).unwrap();
+            store.keyspace.tree.compact(Arc::new(MoveDown(0, level)), 0).unwrap();
+        };
+        write_to_level(&store, 6, 0..count);
+        let mut changes: Changes =
+            (0..count).filter(|n| n % 10 != 0).map(|n| (key(n), None::<Bytes>)).collect();
+        for _ in 0..8 {
+            if store.keyspace.tree.level_table_count(5) == Some(0) {
+                write_to_level(&store, 5, 0..1);
+            }
+            store.apply(&changes).unwrap();
+            store.compactor.join().unwrap();
+            changes = Changes::unit(key(0), Some(value.clone()));
+        }
+        let folders =
+            [TABLES_FOLDER, BLOBS_FOLDER].map(|name| RealVfs.read_dir(&store.keyspace.path().join(name)));
+        let used: u64 = folders.into_iter().flat_map(Result::unwrap).map(|file| file.metadata.len).sum();
+        assert!(used < u64::from(count) * value_len as u64 / 2, "{used} bytes with values of {value_len}");
+        assert!(
+            content(&store)
+                .into_iter()
+                .eq((0..count).step_by(10).map(|n| (Bytes::from_owner(key(n)), value.clone())))
+        );
+    }
+}
+
+#[test]
+fn replacement_under_a_reader_is_no_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path());
+    store.apply(&Changes::unit([7].into(), Some(vec![7; 300].into()))).unwrap();
+    let (mut reader, old) = (store.view().range([1].into(), [9].into()), store.keyspace.path().to_owned());
+    store.commit_staged("header".into()).unwrap();
+    // The thread of fjall can hold the old content for a moment.
+    assert!((0..2000).any(|_| {
+        std::thread::park_timeout(Duration::from_millis(10));
+        !old.exists()
+    }));
+    assert_eq!(reader.next().unwrap().unwrap_err().kind(), REPLACED);
+    assert!(!dir.path().join("needs-verification").exists());
 }
 
 #[test]
