@@ -28,12 +28,14 @@ const MERGED_WRITES: u8 = 16;
 
 /// Number of writes without a compaction at which the next one waits. Each read looks into all of them.
 const MAX_UNMERGED: usize = 40;
+/// The same limit during a full compaction, which takes longer.
+const MAX_UNMERGED_WHILE_FULL: usize = 120;
 
 /// A full compaction must free at least this many bytes, and this share of the store.
 const MIN_FREED: u64 = 16 << 20;
 const MIN_FREED_PERCENT: u64 = 33;
 
-/// Free disk space that a full compaction leaves to the log and to checkpoints.
+/// Free disk space that a full compaction needs beside twice its tables. The node keeps writing meanwhile.
 const RESERVED: u64 = 64 << 20;
 
 /// Replaced versions of the tree by their ids. Each keeps its files on disk.
@@ -48,9 +50,17 @@ pub(super) struct Compactor {
     is_stopped: Arc<AtomicBool>,
     /// Size of the entries in the lower levels that were deleted since the latest full compaction.
     deleted_bytes: u64,
+    /// Whether the thread has begun with a full compaction.
+    is_full: bool,
 }
 
 impl Compactor {
+    /// Estimates the deletions before the start, as if all entries had the same size.
+    pub(super) fn estimate_deleted(&mut self, tree: &AnyTree) {
+        let values = (tree.approximate_len() as u64).saturating_sub(tree.tombstone_count());
+        self.deleted_bytes = tree.disk_space() / values.max(1) * tree.tombstone_count().min(values);
+    }
+
     /// Counts the entries that `changes` deletes, except those that the next regular compaction reaches.
     pub(super) fn count_deleted(&mut self, tree: &AnyTree, changes: &Changes) -> io::Result<()> {
         let version = tree.current_version();
@@ -76,7 +86,7 @@ impl Compactor {
     fn is_full_due(&self, keyspace: &Keyspace, collector: &Collector) -> io::Result<bool> {
         let freed = self.deleted_bytes + collector.emptied_bytes(&keyspace.tree);
         Ok(freed >= MIN_FREED.max(keyspace.disk_space() * MIN_FREED_PERCENT / 100)
-            && RealVfs.free_space(keyspace.path())? >= RESERVED + table_bytes(&keyspace.tree))
+            && RealVfs.free_space(keyspace.path())? >= RESERVED + 2 * table_bytes(&keyspace.tree))
     }
 
     /// Starts the compactions that are due, and waits if they lag. Fails if an earlier one has failed.
@@ -91,6 +101,7 @@ impl Compactor {
             if self.thread.as_ref().is_none_or(JoinHandle::is_finished) {
                 let (old, is_stopped) = (self.join()?, Arc::clone(&self.is_stopped));
                 let is_full = self.is_full_due(keyspace, collector)?;
+                self.is_full = is_full;
                 if is_full {
                     self.deleted_bytes = 0;
                 }
@@ -99,7 +110,8 @@ impl Compactor {
                 self.thread =
                     Some(thread.spawn(move || compact(&database, &keyspace, old, is_full, &is_stopped))?);
             }
-            if keyspace.tree.l0_run_count() < MAX_UNMERGED {
+            let limit = if self.is_full { MAX_UNMERGED_WHILE_FULL } else { MAX_UNMERGED };
+            if keyspace.tree.l0_run_count() < limit {
                 return Ok(());
             }
             std::thread::sleep(Duration::from_millis(10));
@@ -140,7 +152,7 @@ fn compact(
         }
         let has_changed = tree.current_version().id() != before.id();
         if has_changed && has_unused_file(tree)? {
-            // fjall removes such files only in the following merge. Level 1 is empty, so this one costs nothing.
+            // fjall removes such files only in the following merge. Level 1 is empty, so this one copies nothing.
             tree.compact(Arc::new(PullDown(1, 1)), oldest_view).map_err(convert)?;
         }
         tree.get_version_history_lock().maintenance(keyspace.path(), oldest_view).map_err(convert)?;

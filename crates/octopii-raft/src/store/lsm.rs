@@ -90,6 +90,7 @@ impl LsmStore {
             store.renew_spare()?;
         }
         store.verifier.verify(verify_files(&store.keyspace.tree), VERIFY_WAIT)?;
+        store.compactor.estimate_deleted(&store.keyspace.tree);
         Ok(store)
     }
 

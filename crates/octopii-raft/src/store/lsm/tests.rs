@@ -57,7 +57,9 @@ fn overwritten_values_free_their_space() {
 /// Without a full compaction, the deletions and the moved values would stay one level above the old entries.
 #[test]
 fn deleted_values_in_lower_levels_free_their_space() {
-    for (count, value_len) in [(6000_u32, 10_000), (100_000, 250)] {
+    for (count, value_len, restarts) in
+        [(6000_u32, 10_000, false), (6000, 10_000, true), (100_000, 250, false)]
+    {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, value) = (open(dir.path()), Bytes::from(vec![7; value_len]));
         let key = |n: u32| Key::from((n | 1 << 24).to_be_bytes());
@@ -66,12 +68,15 @@ fn deleted_values_in_lower_levels_free_their_space() {
             store.keyspace.tree.compact(Arc::new(MoveDown(0, level)), 0).unwrap();
         };
         write_to_level(&store, 6, 0..count);
+        write_to_level(&store, 5, 0..1);
         let mut changes: Changes =
             (0..count).filter(|n| n % 10 != 0).map(|n| (key(n), None::<Bytes>)).collect();
+        if restarts {
+            ingest(&store.keyspace, std::mem::take(&mut changes).into_iter().map(Ok)).unwrap();
+            drop(store);
+            store = open(dir.path());
+        }
         for _ in 0..8 {
-            if store.keyspace.tree.level_table_count(5) == Some(0) {
-                write_to_level(&store, 5, 0..1);
-            }
             store.apply(&changes).unwrap();
             store.compactor.join().unwrap();
             changes = Changes::unit(key(0), Some(value.clone()));
