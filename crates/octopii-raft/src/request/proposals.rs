@@ -36,7 +36,7 @@ pub(crate) struct Proposal {
 
 /// Proposes the commands in `queue` until it is closed.
 pub(crate) async fn propose_all(leader: LeaderClient, mut queue: mpsc::UnboundedReceiver<Proposal>) {
-    let (mut in_flight, mut wait_until) = (FuturesUnordered::new(), Instant::now());
+    let (mut in_flight, mut wait_until, mut previous_len) = (FuturesUnordered::new(), Instant::now(), 0);
     loop {
         let first = tokio::select! {
             biased;
@@ -48,6 +48,10 @@ pub(crate) async fn propose_all(leader: LeaderClient, mut queue: mpsc::Unbounded
             // Returns at once if no batch is in flight.
             let _ = timeout_at(wait_until, in_flight.next()).await;
         }
+        if previous_len > 1 {
+            // The clients of the previous batch return together. Without this, the first one would get an entry of its own.
+            tokio::task::yield_now().await;
+        }
         let (mut bytes, mut batch) = (first.command.encoded_len(), vec![first]);
         while bytes < FULL
             && let Ok(next) = queue.try_recv()
@@ -56,6 +60,7 @@ pub(crate) async fn propose_all(leader: LeaderClient, mut queue: mpsc::Unbounded
             batch.push(next);
         }
         wait_until = Instant::now() + if bytes < FULL { MAX_WAIT } else { Duration::ZERO };
+        previous_len = batch.len();
         in_flight.push(propose(&leader, batch));
     }
 }
