@@ -95,7 +95,7 @@ enum Layer {
     Etcd,
     /// A store that grows to `--millions` of keys and restarts; not measured by default
     Growth,
-    /// A new member of a busy store with up to `--millions` of keys; not measured by default
+    /// A new member of a busy store with `--millions` of keys; not measured by default
     Join,
     /// `--millions` of puts to the same million keys; not measured by default
     Overwrite,

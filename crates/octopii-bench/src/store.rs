@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use octopii::OctopiiRuntime;
+use octopii::kv::KeyRange;
 use octopii::raft::MembershipChange;
 use octopii_bench::Outcome;
 use octopii_bench::report::{median, quantile};
@@ -69,17 +70,45 @@ pub(crate) fn grow(dir: &Path, millions: u64) -> Outcome<()> {
         nodes.start_node(follower)?;
         nodes.serving(follower).await?;
         let restart = begun.elapsed();
-        drop(nodes);
-        // The speed of a shared machine drifts during the run.
-        let nodes = Nodes::start(&runtime, dir.path(), 3)?;
-        row("Octopii, million 1 of a new cluster", &nodes.processes, put_million(&nodes, GROWTH)).await?;
+        let ratio = compare_in_turns(&nodes, &Nodes::start(&runtime, dir.path(), 3)?).await?;
+        let listed = list_all(&nodes).await?;
         drop(nodes);
         let (etcd, processes) = etcd::start(dir.path()).await?;
         let keys =
             row("etcd", &processes, GROWTH.run_for(&etcd, Duration::from_secs(6 * millions))).await?.requests;
         println!("\netcd has reached {keys} keys. A killed node serves {restart:.2?} after its start.");
+        println!(
+            "In turns with the first million of a new cluster, the next million has {ratio:.2} of its rate."
+        );
+        println!("A list of all keys returns {listed:.0} per second.");
         Ok(())
     })
+}
+
+/// Puts a million keys into each cluster, in turns, because the speed of a shared machine drifts. Returns the ratio
+/// of their rates.
+async fn compare_in_turns(large: &Nodes, new: &Nodes) -> Outcome<f64> {
+    let mut times = [Duration::ZERO; 2];
+    for _ in 0..5 {
+        for (nodes, time) in [large, new].into_iter().zip(&mut times) {
+            let (kv, begun) = (nodes.client(nodes.serving(0).await?)?.kv(), Instant::now());
+            GROWTH.run_while(&kv, |number| number < 200_000).await?;
+            *time += begun.elapsed();
+            // The compactions of one cluster must not slow down the other.
+            sleep(Duration::from_secs(3)).await;
+        }
+    }
+    Ok(times[1].div_duration_f64(times[0]))
+}
+
+/// Lists the keys with their values for up to 20 s. Returns the keys per second.
+async fn list_all(nodes: &Nodes) -> Outcome<f64> {
+    let (kv, begun, mut keys) = (nodes.client(nodes.serving(0).await?)?.kv(), Instant::now(), 0.0);
+    let mut list = kv.list(KeyRange::prefix("")).await?;
+    while begun.elapsed() < Duration::from_secs(20) && list.next().await.transpose()?.is_some() {
+        keys += 1.0;
+    }
+    Ok(keys / begun.elapsed().as_secs_f64())
 }
 
 pub(crate) fn overwrite(dir: &Path, millions: u64) -> Outcome<()> {
@@ -121,7 +150,7 @@ async fn row(
     Ok(speed)
 }
 
-/// Lets the same process join three times while the store grows, so it receives one snapshot after the other.
+/// Lets the same process join three times, so it receives one snapshot after the other.
 pub(crate) fn join(dir: &Path, millions: u64) -> Outcome<()> {
     println!(
         "\n### A new member at half the rate of puts\n\n\
@@ -133,9 +162,9 @@ pub(crate) fn join(dir: &Path, millions: u64) -> Outcome<()> {
         let mut nodes = Nodes::start(&runtime, dir, 3)?;
         nodes.start_node(3)?;
         let (kv, mut keys) = (nodes.client(nodes.serving(0).await?)?.kv(), 0);
-        for wanted in [200_000, 600_000, 1_000_000].map(|share| share * millions) {
-            // The puts during a join add keys too. The rate needs some puts in any case.
-            let missing = wanted.saturating_sub(keys).max(200_000);
+        for _ in 0..3 {
+            // The rate needs some puts in any case.
+            let missing = (1_000_000 * millions).saturating_sub(keys).max(200_000);
             let speed = GROWTH.run_while(&kv, move |number| number < missing).await?;
             keys = join_once(&nodes, keys + missing, speed.per_second / 2.0).await?;
         }
