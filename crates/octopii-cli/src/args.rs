@@ -26,7 +26,7 @@ pub(crate) use self::wal::{Wal, WalCommand, WalDump};
 
 /// Send files, run a replicated key-value store and manage clusters
 #[derive(Debug, Parser)]
-#[command(version, about, after_help = crate::exit::HELP_FOOTER)]
+#[command(version = env!("OCTOPII_VERSION"), about, after_help = crate::exit::HELP_FOOTER)]
 pub(crate) struct Args {
     /// Print JSON, one object per line
     #[arg(long, global = true)]
