@@ -20,6 +20,7 @@ mod pairing;
 mod peers;
 mod replicated;
 mod rotation;
+mod second_fixture;
 mod shared_connection;
 mod shutdown;
 mod snippets;

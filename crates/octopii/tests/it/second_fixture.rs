@@ -1,0 +1,204 @@
+//! Tests that the data of format 2 opens. `tests/fixtures/data-dir-2/README.md` describes the fixture.
+
+#[path = "../fixtures/data-dir-2/ledger.rs"]
+mod ledger;
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use octopii::raft::KvCommand;
+use octopii::transfer::Digest;
+use octopii::{Config, Kv, OctopiiNode, OctopiiRuntime, testing};
+use tempfile::{TempDir, tempdir};
+
+use self::ledger::{Account, Command, Ledger};
+
+const LONG: Duration = Duration::from_secs(60);
+
+/// Revisions of the store: the two leases, the backup, and the last command.
+const EARLY_LEASE: u64 = 2;
+const BACKUP: u64 = 53;
+const LATE_LEASE: u64 = 65;
+const LAST: u64 = 66;
+
+/// Copies the fixture, and restores its empty directories, its modes and the lengths of its files.
+fn unpack() -> TempDir {
+    let (from, to) =
+        (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/data-dir-2"), tempdir().unwrap());
+    for line in fs::read_to_string(from.join("files.txt")).unwrap().lines() {
+        let (len, path) = line.split_once(' ').unwrap();
+        let target = to.path().join(path);
+        if len == "-" {
+            fs::create_dir(target).unwrap();
+            continue;
+        }
+        let mut bytes = fs::read(from.join("files").join(path)).unwrap();
+        bytes.resize(len.parse().unwrap(), bytes.last().copied().unwrap_or_default());
+        fs::write(&target, bytes).unwrap();
+        fs::set_permissions(target, fs::Permissions::from_mode(0o600)).unwrap();
+    }
+    to
+}
+
+fn config(home: &Path, dir: &str) -> Config {
+    let mut config = Config {
+        // The default would select the recorded port, which another test may use.
+        bind: "127.0.0.2:0".parse().unwrap(),
+        authority: Some(home.join("authority.pem")),
+        ..Config::new(home.join(dir))
+    };
+    config.raft.request_timeout = LONG;
+    config
+}
+
+fn value(i: u64) -> Vec<u8> {
+    format!("value{i}").repeat(if i.is_multiple_of(10) { 100 } else { 1 }).into()
+}
+
+/// Checks the values and revisions of numbered keys.
+async fn check_keys(kv: &Kv, numbers: impl Iterator<Item = u64>) {
+    for i in numbers {
+        let entry = kv.entry(format!("key{i}")).await.unwrap().1.unwrap();
+        assert_eq!((entry.value, entry.created, entry.modified), (value(i), 3 + i, 3 + i));
+    }
+}
+
+async fn lease_of(kv: &Kv, key: &str) -> Option<u64> {
+    kv.entry(key).await.unwrap().1.map(|entry| entry.lease.unwrap())
+}
+
+#[test]
+fn store_has_its_values_history_and_leases() {
+    let (home, runtime) = (unpack(), OctopiiRuntime::new(2));
+    // The second start reads the files that this version has written.
+    for round in 1..=2 {
+        runtime.block_on(async {
+            let node = OctopiiNode::start(config(home.path(), "store"), &runtime).await.unwrap();
+            let kv = node.kv();
+            check_keys(&kv, 3..=60).await;
+            assert!(
+                node.consensus_status().unwrap().purged.is_some(),
+                "the first keys are only in the store"
+            );
+            assert_eq!(kv.get("key1").await.unwrap().unwrap(), b"changed");
+            assert_eq!(kv.get("key2").await.unwrap(), None);
+
+            let mut history = kv.watch("key").from(4).await.unwrap();
+            for i in 1..=60 {
+                let change = history.next().await.unwrap().unwrap();
+                assert_eq!((change.revision, change.events[0].value.clone()), (3 + i, Some(value(i))));
+            }
+            let events = history.next().await.unwrap().unwrap().events;
+            let values: Vec<_> = events.into_iter().map(|event| event.value).collect();
+            assert_eq!(values, [Some(b"changed".to_vec()), None]);
+
+            assert_eq!(lease_of(&kv, "leased/early").await, Some(EARLY_LEASE));
+            assert_eq!(lease_of(&kv, "leased/late").await, Some(LATE_LEASE));
+            if round == 1 {
+                assert_eq!(kv.put("more", "1").await.unwrap(), LAST + 1);
+            } else {
+                assert_eq!(kv.get("more").await.unwrap().unwrap(), b"1");
+                for (lease, key) in [(EARLY_LEASE, "leased/early"), (LATE_LEASE, "leased/late")] {
+                    node.propose(KvCommand::RenewLease(lease).encode()).await.unwrap();
+                    node.propose(KvCommand::RevokeLease(lease).encode()).await.unwrap();
+                    assert_eq!(lease_of(&kv, key).await, None);
+                }
+            }
+            node.shutdown().await;
+        });
+    }
+}
+
+fn rent() -> (String, Account) {
+    ("rent".into(), Account { balance: (1..=50).sum(), note: Some("monthly".into()) })
+}
+
+#[test]
+fn replicated_type_has_its_snapshot_and_the_commands_after_it() {
+    let (home, runtime) = (unpack(), OctopiiRuntime::new(2));
+    for round in 0..2 {
+        runtime.block_on(async {
+            let builder = OctopiiNode::builder(config(home.path(), "ledger")).replicate(Ledger::default());
+            let node = builder.start(&runtime).await.unwrap();
+            let food = Account { balance: -300 + i64::from(round), note: None };
+            let expected = Ledger { accounts: [rent(), ("food".into(), food)].into(), commands: 54 + round };
+            assert_eq!(node.read(Ledger::clone).await.unwrap(), expected);
+            assert!(node.consensus_status().unwrap().purged.is_some(), "only the snapshot has the beginning");
+            let reply = node.propose(Command::Book("food".into(), 1)).await.unwrap();
+            assert_eq!(reply, Ok(-299 + i64::from(round)));
+            node.shutdown().await;
+        });
+    }
+}
+
+#[test]
+fn backups_restore() {
+    let (home, runtime) = (unpack(), OctopiiRuntime::new(2));
+    let restore = |name: &str| {
+        let configs = testing::configs(1);
+        let mut config = configs[0].clone();
+        config.raft.request_timeout = LONG;
+        let mut backup = fs::File::open(home.path().join(name)).unwrap();
+        (octopii::raft::restore(&config.data_dir, &mut backup).unwrap(), config, configs)
+    };
+    runtime.block_on(async {
+        let (revision, config, _dir) = restore("store.backup");
+        assert_eq!(revision, BACKUP);
+        let node = OctopiiNode::start(config, &runtime).await.unwrap();
+        check_keys(&node.kv(), 1..=50).await;
+        assert_eq!(node.kv().get("key51").await.unwrap(), None);
+        assert_eq!(lease_of(&node.kv(), "leased/early").await, Some(EARLY_LEASE));
+        node.shutdown().await;
+
+        let (_, config, _dir) = restore("ledger.backup");
+        let node = OctopiiNode::builder(config).replicate(Ledger::default()).start(&runtime).await.unwrap();
+        let expected = Ledger { accounts: [rent()].into(), commands: 51 };
+        assert_eq!(node.read(Ledger::clone).await.unwrap(), expected);
+        node.shutdown().await;
+    });
+}
+
+/// The record of a received directory contains its inode and its time of creation, which an upgrade keeps. A
+/// copy has others, so this writes them into the record.
+fn adopt_copy(inbox: &Path, name: &str) {
+    let record =
+        inbox.join(".octopii-trees").join(&Digest::of(name.as_bytes()).to_string()[..32]).join("owner");
+    let (mut bytes, copy) = (fs::read(&record).unwrap(), fs::metadata(inbox.join(name)).unwrap());
+    let created = copy.created().unwrap_or(UNIX_EPOCH).duration_since(UNIX_EPOCH).unwrap();
+    bytes[2..10].copy_from_slice(&copy.ino().to_le_bytes());
+    bytes[10..18].copy_from_slice(&created.as_secs().to_le_bytes());
+    bytes[18..22].copy_from_slice(&created.subsec_nanos().to_le_bytes());
+    fs::write(record, bytes).unwrap();
+}
+
+#[test]
+fn partial_file_resumes_and_received_directory_is_updated() {
+    let (home, runtime) = (unpack(), OctopiiRuntime::new(2));
+    let (home, inbox) = (home.path(), home.path().join("store/inbox"));
+    adopt_copy(&inbox, "photos");
+    let large = [&b"first"[..], &vec![7; 8 << 20], b"last"].concat();
+    fs::create_dir(home.join("shared")).unwrap();
+    fs::write(home.join("shared/large"), &large).unwrap();
+    fs::create_dir(home.join("changed")).unwrap();
+    fs::write(home.join("changed/b.txt"), "b\n").unwrap();
+    runtime.block_on(async {
+        // The first start must keep the partial file.
+        OctopiiNode::start(config(home, "store"), &runtime).await.unwrap().shutdown().await;
+        let node = OctopiiNode::start(config(home, "store"), &runtime).await.unwrap();
+        let sender = Config { node_id: Some(2), consensus: false, ..config(home, "sender") };
+        let sender = OctopiiNode::builder(sender).share(home.join("shared")).start(&runtime).await.unwrap();
+
+        let fetch = node.fetch_digest(Digest::of(&large), [sender.local_addr()], inbox.join("large"));
+        assert_eq!(fetch.await.unwrap().resumed, 4 << 20);
+        assert!(fs::read(inbox.join("large")).unwrap() == large);
+
+        let sending = sender.transfer(home.join("changed"), node.local_addr()).name("photos");
+        assert_eq!(sending.source_id("photos").await.unwrap().name.unwrap(), Path::new("photos"));
+        assert_eq!(fs::read(inbox.join("photos/a.txt")).unwrap(), b"a\n");
+        assert_eq!(fs::read(inbox.join("photos/b.txt")).unwrap(), b"b\n");
+        sender.shutdown().await;
+        node.shutdown().await;
+    });
+}
