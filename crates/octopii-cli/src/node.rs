@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use octopii::raft::BootstrapError;
 use octopii::transfer::InboxPolicy;
-use octopii::{Address, Config, IdentitySource, OctopiiNode, OctopiiRuntime};
+use octopii::{Address, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -17,6 +17,7 @@ use crate::token::read_join_token;
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -> Result<(), Failure> {
     let Node { until_eof, replace, no_add, .. } = args;
+    let settings = Settings::load(args.config.as_deref()).map_err(Failure::failed)?;
     let config = config(args)?;
     let members: Vec<Address> = match &config.identity {
         IdentitySource::Token(token) if config.consensus && config.members.is_empty() && !no_add => {
@@ -34,7 +35,8 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
     // Listen for signals before writing to disk, so that a signal during recovery stops the node.
     let stop = stop_signal(until_eof)?;
     tokio::pin!(stop);
-    let starting = OctopiiNode::builder(config).receive(octopii::transfer::INBOX, policy).start(runtime);
+    let builder = OctopiiNode::builder(config).settings(settings);
+    let starting = builder.receive(octopii::transfer::INBOX, policy).start(runtime);
     let node = tokio::select! {
         node = starting => node.map_err(Failure::failed)?,
         () = &mut stop => return Ok(()),

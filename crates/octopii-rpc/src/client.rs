@@ -326,7 +326,7 @@ impl Client {
         received: Option<&ResponseMetadata>,
     ) -> Result<Response, Status> {
         loop {
-            match recv.read_frame(self.shared.options.max_response + RESPONSE_OVERHEAD).await {
+            match recv.read_frame(self.shared.options.max_response.saturating_add(RESPONSE_OVERHEAD)).await {
                 Ok(Some(frame)) => match Response::decode(frame) {
                     Response::Extras(extras) => take_extras(extras, received)?,
                     response => return Ok(response),

@@ -26,6 +26,9 @@ pub enum BindError {
         /// Error of the operating system.
         source: io::Error,
     },
+    /// Connections cannot work with an option. The text names the option and its valid values.
+    #[error("invalid setting {0}")]
+    InvalidOption(String),
     /// The stored revocations are damaged.
     #[error("the stored revocations are damaged: restore them, or delete them and revoke again")]
     Revocations,

@@ -16,7 +16,6 @@ use octopii_transport::{
 };
 
 use self::failover::RetryRule;
-use crate::OctopiiRuntime;
 use crate::issuing::{
     CREATE_TOKEN, IssuedList, LIST_ISSUED, LIST_TOKENS, REVOKE_TOKEN, TokenRequest, TokenSummary,
 };
@@ -26,6 +25,7 @@ use crate::service::streams::{LongRead, Part, WATCH};
 use crate::service::{
     ECHO, MEMBER, MembershipChange, NodeStatus, PROPOSE, PROPOSE_NUMBERED, QUERY, STATUS, connect_to_member,
 };
+use crate::{OctopiiRuntime, Settings};
 
 /// Time limit for all parts of a list or a backup.
 const LONG_READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -74,13 +74,22 @@ impl Client {
         nodes: impl IntoIterator<Item = impl Into<Address>>,
         timeout: Duration,
     ) -> Result<Self, BindError> {
+        Self::with_settings(runtime, identity, nodes, timeout, &Settings::default())
+    }
+
+    /// Creates a client like [`new`](Self::new), with [`Settings::client`] and [`Settings::endpoint`].
+    pub fn with_settings(
+        runtime: &OctopiiRuntime,
+        identity: &Identity,
+        nodes: impl IntoIterator<Item = impl Into<Address>>,
+        timeout: Duration,
+        settings: &Settings,
+    ) -> Result<Self, BindError> {
         let nodes: Vec<Address> = nodes.into_iter().map(Into::into).collect();
-        let endpoint = Endpoint::bind(
-            runtime.executor(),
-            identity,
-            EndpointOptions { bind: client_bind_address(&nodes), ..EndpointOptions::default() },
-        )?;
-        let rpc = RpcClient::new(&endpoint, StreamKind::Rpc);
+        let options = EndpointOptions { bind: client_bind_address(&nodes), ..EndpointOptions::default() };
+        let options = settings.endpoint.apply(options).map_err(BindError::InvalidOption)?;
+        let endpoint = Endpoint::bind(runtime.executor(), identity, options)?;
+        let rpc = RpcClient::with_options(&endpoint, StreamKind::Rpc, settings.client.clone());
         let proposer = Proposer::new(rand::random());
         Ok(Self { endpoint, rpc, nodes, timeout, answered: Arc::default(), proposer })
     }

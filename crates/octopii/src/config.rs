@@ -1,5 +1,7 @@
 //! Configuration of a node, from code, a file or the environment.
 
+mod settings;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -8,11 +10,16 @@ use std::time::Duration;
 use octopii_raft::RaftConfig;
 use octopii_rpc::{MessengerOptions, ServerOptions};
 use octopii_transfer::{Existing, TransferOptions};
-use octopii_transport::{Address, Identity, JoinToken, Limits, NameRules, NodeId, PeerRole, Profile};
+use octopii_transport::{
+    Address, EndpointOptions, Identity, JoinToken, Limits, NameRules, NodeId, PeerRole, Profile,
+};
 use serde::Deserialize;
 
+use self::settings::{ClientFile, EndpointFile};
+pub use self::settings::{EndpointSettings, Settings};
+
 /// Configuration of a node. Create it with [`Config::new`] and change its fields, or load it with
-/// [`Config::load`]. The node validates it at start.
+/// [`Config::load`]. The node validates it at start. Further settings are in [`Settings`].
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Directory for all data of the node: identity, log, snapshots, inbox and lock. Every node needs its own
@@ -106,7 +113,7 @@ pub struct ExternalIdentity {
     pub names: NameRules,
 }
 
-/// Error of [`Config::load`].
+/// Error of [`Config::load`] and [`Settings::load`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
@@ -168,26 +175,39 @@ impl Config {
     ///   `snapshot_every`, `snapshot_rate`, `keep_bytes`, `catch_up_bytes`, `cache_bytes`, `history_bytes` and
     ///   `voters`.
     ///
+    /// The file can also contain the keys of [`Settings::load`]. This function checks them, but they take
+    /// effect only through [`NodeBuilder::settings`](crate::NodeBuilder::settings).
+    ///
     /// Unknown keys are errors. So is a `durability` other than `"synced"`.
     ///
     /// Environment variables: `OCTOPII_DATA_DIR`, `OCTOPII_BIND`, `OCTOPII_NODE_ID`, `OCTOPII_NODE_IDENTITY`
     /// and `OCTOPII_AUTHORITY`. Nodes ignore `OCTOPII_IDENTITY`, which is for client commands.
     pub fn load(file: Option<&Path>) -> Result<Self, ConfigError> {
         let mut config = Self::default();
-        if let Some(path) = file {
-            let read = |reason: String| ConfigError::Read { path: path.to_owned(), reason };
-            let bytes = octopii_vfs::read_file(&octopii_vfs::RealVfs, path, MAX_FILE)
-                .map_err(|e| read(e.to_string()))?;
-            let text = String::from_utf8(bytes).map_err(|_| read("it is not UTF-8 text".to_owned()))?;
-            config.apply_toml(&text, &path.display().to_string())?;
-        }
+        config.apply_file(file)?;
         config.apply_env(|name| std::env::var(name).ok())?;
         Ok(config)
     }
 
-    fn apply_toml(&mut self, text: &str, origin: &str) -> Result<(), ConfigError> {
+    /// Returns the options of the endpoint that the profile implies.
+    pub(crate) fn profile_options(&self) -> EndpointOptions {
+        self.profile.map_or_else(EndpointOptions::default, Profile::options)
+    }
+
+    /// Applies the keys of a file that belong to the configuration, and returns the others.
+    fn apply_file(&mut self, file: Option<&Path>) -> Result<Settings, ConfigError> {
+        let Some(path) = file else { return Ok(Settings::default()) };
+        let read = |reason: String| ConfigError::Read { path: path.to_owned(), reason };
+        let bytes =
+            octopii_vfs::read_file(&octopii_vfs::RealVfs, path, MAX_FILE).map_err(|e| read(e.to_string()))?;
+        let text = String::from_utf8(bytes).map_err(|_| read("it is not UTF-8 text".to_owned()))?;
+        self.apply_toml(&text, &path.display().to_string())
+    }
+
+    fn apply_toml(&mut self, text: &str, origin: &str) -> Result<Settings, ConfigError> {
         let invalid = |reason: String| ConfigError::Invalid { origin: origin.to_owned(), reason };
         let file: File = toml::from_str(text).map_err(|e| invalid(describe_toml_error(text, &e)))?;
+        let settings = Settings::read(&file).map_err(invalid)?;
         set(&mut self.data_dir, file.data_dir);
         set(&mut self.bind, file.bind);
         self.node_id = file.node_id.or(self.node_id);
@@ -243,7 +263,8 @@ impl Config {
                  changes; remove this line"
             )));
         }
-        Ok(())
+        settings.endpoint.apply(self.profile_options()).map_err(invalid)?;
+        Ok(settings)
     }
 
     fn apply_env(&mut self, var: impl Fn(&str) -> Option<String>) -> Result<(), ConfigError> {
@@ -318,6 +339,11 @@ struct File {
     #[serde(default)]
     limits: LimitsFile,
     external_identity: Option<ExternalFile>,
+    // `Settings::read` takes the keys from here on.
+    #[serde(default)]
+    client: ClientFile,
+    #[serde(default)]
+    endpoint: EndpointFile,
 }
 
 /// The table `[limits]`. Sizes are in bytes.

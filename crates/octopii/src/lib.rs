@@ -106,7 +106,7 @@ pub mod transfer;
 
 pub use bytes::Bytes;
 pub use client::Client;
-pub use config::{Config, ConfigError, IdentitySource, parse_duration};
+pub use config::{Config, ConfigError, IdentitySource, Settings, parse_duration};
 pub use error::{DataDirError, StartError};
 pub use kv::Kv;
 pub use node::{NodeBuilder, OctopiiNode};
@@ -150,6 +150,11 @@ pub mod rpc {
         Encoding, FieldInfo, Json, METHODS, MessengerOptions, Metadata, MetadataError, MethodInfo, Requests,
         ResponseMetadata, ResponseStream, Responses, RetryPolicy, Router, Sender, ServerOptions, Status,
         TraceContext, TypeInfo, Upload, VariantContent, VariantInfo, service,
+    };
+
+    pub use octopii_rpc::{
+        Body, Call, Cancellation, Channel, HandlerService, MAX_METADATA_BYTES, MAX_METADATA_ENTRIES,
+        NotATraceparent, Reply, Request, Shape,
     };
 
     pub use crate::service::ECHO;
@@ -196,11 +201,12 @@ pub mod identity {
 /// Connections: addresses, limits, profiles, statistics, and the parts that a test can replace.
 pub mod network {
     pub use octopii_transport::{
-        Address, BindError, ConnectError, DatagramSocket, Executor, Health, Limits, NodeId, NotAnAddress,
-        PeerStats, Profile, Resolve,
+        Address, BindError, Congestion, ConnectError, DatagramSocket, Executor, Health, Limits, NodeId,
+        NotAnAddress, PeerStats, Profile, Resolve,
     };
 
     pub use crate::client::client_bind_address;
+    pub use crate::config::EndpointSettings;
 }
 
 /// The file system that a node uses, which a test can replace.

@@ -14,7 +14,7 @@ use octopii_rpc::{Client as RpcClient, Messenger, Router, Server, StreamKind};
 use octopii_transfer::{ReceivePolicy, Transfer, TreeInbox, TreePolicy};
 use octopii_transport::{
     Address, Admission, BindError, DatagramSocket, Endpoint, EndpointOptions, NodeId, PeerIdentity, PeerRole,
-    Profile, Resolve,
+    Resolve,
 };
 use octopii_vfs::{RealVfs, Vfs};
 use octopii_wal::{Committer, Options as WalOptions, WriteAheadLog};
@@ -30,12 +30,13 @@ use crate::joining::join_into;
 use crate::revocation::{self, RevocationFile};
 use crate::rotation::{IdentityLocation, Rotation};
 use crate::sharing::{self, Arrivals, Permits, Shares};
-use crate::{Config, IdentitySource, OctopiiRuntime, issuing, service};
+use crate::{Config, IdentitySource, OctopiiRuntime, Settings, issuing, service};
 
-/// Builds a node with options beyond its [`Config`]: RPC handlers, a state machine, receive policies and
-/// replaced system interfaces.
+/// Builds a node with options beyond its [`Config`]: [`Settings`], RPC handlers, a state machine, receive
+/// policies and replaced system interfaces.
 pub struct NodeBuilder {
     config: Config,
+    settings: Settings,
     router: Router,
     state_machine: AnyStateMachine,
     policies: Vec<InstallPolicy>,
@@ -59,6 +60,7 @@ impl NodeBuilder {
             config.share.iter().map(|path| (path.clone(), Arc::new(|_: &_| true) as Permits)).collect();
         Self {
             config,
+            settings: Settings::default(),
             router: Router::new(),
             state_machine: AnyStateMachine::on_disk(KvStore),
             policies: Vec::new(),
@@ -71,6 +73,13 @@ impl NodeBuilder {
                 admission: None,
             },
         }
+    }
+
+    /// Sets the settings that [`Config`] does not contain. The node validates them at start.
+    #[must_use]
+    pub fn settings(mut self, settings: Settings) -> Self {
+        self.settings = settings;
+        self
     }
 
     /// Sets the RPC handlers. Method names that begin with `octopii.` are reserved.
@@ -181,7 +190,7 @@ impl NodeBuilder {
 }
 
 async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiNode, StartError> {
-    let NodeBuilder { config, mut router, state_machine, policies, shared, interfaces } = builder;
+    let NodeBuilder { config, settings, mut router, state_machine, policies, shared, interfaces } = builder;
     let executor = runtime.executor().clone();
     let SystemInterfaces { vfs, socket, rng_seed, resolver, admission } = interfaces;
     // These checks come first, so that an error costs neither the token nor the data directory.
@@ -190,6 +199,8 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
     {
         return Err(StartError::NotAMember(id));
     }
+    let endpoint_options =
+        settings.endpoint.apply(config.profile_options()).map_err(BindError::InvalidOption)?;
     let shares = {
         let vfs = Arc::clone(&vfs);
         let opening = executor.blocking(move || Shares::open(&vfs, shared)).await;
@@ -217,7 +228,7 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
         revocations,
         revocation_store: Some(Arc::new(revocation_file)),
         admission: issuer.clone().map(|issuer| issuer as Arc<dyn Admission>).or(admission),
-        ..config.profile.map_or_else(EndpointOptions::default, Profile::options)
+        ..endpoint_options
     };
     let endpoint = match Endpoint::bind(&executor, &data_dir.identity, options.clone()) {
         Err(BindError::AddressInUse(_)) if config.bind.port() == 0 => {
@@ -281,7 +292,7 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
         };
         executor.blocking(keeping).await
     };
-    let rpc = RpcClient::new(&endpoint, StreamKind::Rpc);
+    let rpc = RpcClient::with_options(&endpoint, StreamKind::Rpc, settings.client.clone());
     let location = match &config.identity {
         IdentitySource::Identity(_) => IdentityLocation::Memory,
         IdentitySource::File(path) => IdentityLocation::UserFile(path.clone()),

@@ -21,6 +21,7 @@ mod peers;
 mod replicated;
 mod rotation;
 mod second_fixture;
+mod settings;
 mod shared_connection;
 mod shutdown;
 mod snippets;
