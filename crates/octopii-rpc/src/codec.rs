@@ -2,25 +2,61 @@
 //!
 //! bincode 2.0.1 is final and its format is frozen, as wire formats and files require.
 
+mod bounded;
+mod checked;
+mod limits;
+mod self_describing;
+
+use std::fmt::Display;
+use std::marker::PhantomData;
+
 use bytes::Bytes;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, DeserializeSeed};
+
+use self::bounded::Bounded;
+use self::checked::Checked;
+use self::limits::Limits;
+use self::self_describing::{Decoder, Encoder};
 
 /// An encoding of typed values.
+///
+/// The codecs of this crate have two limits:
+///
+/// - A value has at most 1,024 levels. Each struct, tuple, list, map, newtype, `Some` and variant with content
+///   is one level. The result is the same on every machine and thread.
+/// - A decoded value has at most 256 MiB. The decoder adds the lengths of strings to the sizes of the types in
+///   collections and boxes. These sizes can differ between builds.
 pub trait Codec {
-    /// Encodes a value.
+    /// Encodes a value. Fails if it is nested too deeply.
     fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError>;
 
-    /// Decodes one value from all of `bytes`, which can be untrusted. A length in them never allocates more
-    /// than the decode limit.
+    /// Decodes one value from all of `bytes`, which can be untrusted. Fails if the value is nested too deeply
+    /// or needs too much memory.
     fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>;
 }
 
 /// bincode 2 in its standard configuration: little-endian, with integers of variable length.
+///
+/// It writes no names, so both sides need the same fields and variants at the same positions. Encoding fails
+/// for `flatten`, and for a named field that `skip_serializing_if` omits. Decoding fails for tagged and
+/// untagged enums. serde does not report other omissions to a codec: for `skip_serializing`,
+/// `skip_deserializing`, skipped variants and omitted fields of tuples, use [`SelfDescribing`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Bincode;
 
+/// A binary format with the names of fields and variants. Its bytes are frozen.
+///
+/// It carries every value of serde's data model, and supports `skip_serializing_if`, `flatten`, tagged and
+/// untagged enums, and `serde_json::Value`. Types use their human-readable form, as in JSON.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct SelfDescribing;
+
 /// JSON, as `octopii call` uses it.
+///
+/// JSON writes NaN, infinity, `Some(None)` and `Some(())` as `null`. It decodes at most 127 nested arrays and
+/// objects.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Json;
 
@@ -76,42 +112,145 @@ pub enum CodecError {
     Trailing(usize),
 }
 
-/// Maximum memory that decoding one value can use, in bytes.
-const DECODE_LIMIT: usize = 64 << 20;
-
 impl Codec for Bincode {
     fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-        bincode::serde::encode_to_vec(value, bincode::config::standard())
-            .map_err(|e| CodecError::Encode(e.to_string()))
+        Self::encode_within(value, Limits::UNTRUSTED)
     }
 
     fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-        decode(bytes, bincode::config::standard().with_limit::<DECODE_LIMIT>())
+        Self::decode_within(bytes, Limits::UNTRUSTED)
     }
 }
 
 impl Bincode {
-    /// Decodes a value without a limit on its size. Only for intact bytes, such as those of a verified file.
-    /// Otherwise, use [`Codec::decode`].
+    /// Encodes a value for [`decode_verified`](Self::decode_verified), with its limit of 16,384 levels.
+    pub fn encode_deep<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
+        Self::encode_within(value, Limits::STORED)
+    }
+
+    /// Decodes a value of up to 16,384 levels, without a limit on its memory. Only for intact bytes, such as
+    /// those of a verified file. Otherwise, use [`Codec::decode`].
     pub fn decode_verified<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-        decode(bytes, bincode::config::standard())
+        Self::decode_within(bytes, Limits::STORED)
+    }
+
+    fn encode_within<T: Serialize>(value: &T, limits: Limits) -> Result<Vec<u8>, CodecError> {
+        let encoded = limits.run(|level| {
+            bincode::serde::encode_to_vec(Checked::<_, true>::new(value, level), bincode::config::standard())
+        });
+        encoded.map_err(cannot_encode)?.map_err(cannot_encode)
+    }
+
+    fn decode_within<T: DeserializeOwned>(bytes: &[u8], limits: Limits) -> Result<T, CodecError> {
+        use bincode::error::DecodeError::Serde;
+        use bincode::serde::DecodeError::{AnyNotSupported, IdentifierNotSupported, IgnoredAnyNotSupported};
+
+        let decoded = limits.run(|level| {
+            let seed = Bounded { inner: PhantomData::<T>, level };
+            bincode::serde::seed_decode_from_slice(seed, bytes, bincode::config::standard())
+        });
+        match decoded.map_err(cannot_decode)? {
+            Ok((value, used)) => whole(value, bytes.len() - used),
+            Err(Serde(AnyNotSupported | IdentifierNotSupported | IgnoredAnyNotSupported)) => {
+                Err(cannot_decode(
+                    "bincode cannot carry `flatten`, tagged or untagged enums, or `serde_json::Value`: use `SelfDescribing` or JSON",
+                ))
+            }
+            Err(e) => Err(cannot_decode(e)),
+        }
     }
 }
 
-fn decode<T: DeserializeOwned>(bytes: &[u8], config: impl bincode::config::Config) -> Result<T, CodecError> {
-    let (value, used) =
-        bincode::serde::decode_from_slice(bytes, config).map_err(|e| CodecError::Decode(e.to_string()))?;
-    if used == bytes.len() { Ok(value) } else { Err(CodecError::Trailing(bytes.len() - used)) }
+impl Codec for SelfDescribing {
+    fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
+        Self::encode_within(value, Limits::UNTRUSTED)
+    }
+
+    fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+        Self::decode_within(bytes, Limits::UNTRUSTED, false)
+    }
+}
+
+impl SelfDescribing {
+    /// Encodes a value for [`decode_verified`](Self::decode_verified), with its limit of 16,384 levels.
+    pub fn encode_deep<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
+        Self::encode_within(value, Limits::STORED)
+    }
+
+    /// Decodes a value of up to 16,384 levels, without a limit on its memory. Only for intact bytes, such as
+    /// those of a verified file. Otherwise, use [`Codec::decode`].
+    pub fn decode_verified<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+        Self::decode_within(bytes, Limits::STORED, false)
+    }
+
+    /// Returns the path of the first part of `before` that is missing or different in `after`, such as
+    /// `accounts.ann.note`. To find out whether a type keeps all of `before`, decode it and encode it again.
+    ///
+    /// These differences are no loss:
+    ///
+    /// - additional fields, entries and elements;
+    /// - another order of entries or elements, because the format cannot distinguish a set from a list;
+    /// - a missing field that was `None`, and `Some(x)` for `x`.
+    ///
+    /// Takes time and memory in proportion to the lengths. Fails if the bytes differ and are malformed.
+    pub fn find_loss(before: &[u8], after: &[u8]) -> Result<Option<String>, CodecError> {
+        if before == after {
+            return Ok(None);
+        }
+        let found = Limits::STORED.run(|level| self_describing::find_loss(before, after, level));
+        found.map_err(cannot_decode)?.map_err(cannot_decode)
+    }
+
+    fn encode_within<T: Serialize>(value: &T, limits: Limits) -> Result<Vec<u8>, CodecError> {
+        let encoded = limits.run(|level| {
+            let mut encoder = Encoder::default();
+            Checked::<_, false>::new(value, level).serialize(&mut encoder).map(|()| encoder.into_bytes())
+        });
+        encoded.map_err(cannot_encode)?.map_err(cannot_encode)
+    }
+
+    /// If `strict` is true, a field that its struct does not have is an error.
+    fn decode_within<T: DeserializeOwned>(
+        bytes: &[u8],
+        limits: Limits,
+        strict: bool,
+    ) -> Result<T, CodecError> {
+        let decoded = limits.run(|level| {
+            let mut decoder = Decoder::new(bytes, strict);
+            let value = Bounded { inner: PhantomData::<T>, level }.deserialize(&mut decoder);
+            whole(value.map_err(cannot_decode)?, decoder.left())
+        });
+        decoded.map_err(cannot_decode)?
+    }
 }
 
 impl Codec for Json {
     fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-        serde_json::to_vec(value).map_err(|e| CodecError::Encode(e.to_string()))
+        let encoded =
+            Limits::UNTRUSTED.run(|level| serde_json::to_vec(&Checked::<_, false>::new(value, level)));
+        encoded.map_err(cannot_encode)?.map_err(cannot_encode)
     }
 
     fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-        serde_json::from_slice(bytes).map_err(|e| CodecError::Decode(e.to_string()))
+        let decoded = Limits::UNTRUSTED.run(|level| {
+            let mut decoder = serde_json::Deserializer::from_slice(bytes);
+            let value = Bounded { inner: PhantomData::<T>, level }.deserialize(&mut decoder)?;
+            decoder.end().map(|()| value)
+        });
+        decoded.map_err(cannot_decode)?.map_err(cannot_decode)
     }
+}
+
+fn whole<T>(value: T, left: usize) -> Result<T, CodecError> {
+    if left == 0 { Ok(value) } else { Err(CodecError::Trailing(left)) }
+}
+
+fn cannot_encode(cause: impl Display) -> CodecError {
+    CodecError::Encode(cause.to_string())
+}
+
+fn cannot_decode(cause: impl Display) -> CodecError {
+    CodecError::Decode(cause.to_string())
 }
 
 #[cfg(test)]

@@ -4,13 +4,13 @@
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::wire::{self, Head, LaneRequest, LaneResponse, RequestFrame, Response};
-use crate::{Bincode, Codec, Context, Json, Metadata, MethodInfo, Router, TraceContext};
+use crate::{Bincode, Codec, Context, Json, Metadata, MethodInfo, Router, SelfDescribing, TraceContext};
 
 /// Decodes `data` with the decoder that its first byte selects.
 pub fn decode(data: &[u8]) {
     let Some((what, data)) = data.split_first() else { return };
     let bytes = Bytes::copy_from_slice(data);
-    match what % 8 {
+    match what % 9 {
         0 => request(bytes),
         1 => response(bytes),
         2 => match LaneRequest::decode(bytes) {
@@ -29,6 +29,7 @@ pub fn decode(data: &[u8]) {
         }
         5 => extras(bytes),
         7 => methods(data),
+        8 => self_describing(data),
         _ => {
             // A type with lengths, options, strings and nesting.
             type Everything = Vec<(Option<String>, Vec<u64>, Result<i8, (bool, char)>)>;
@@ -87,6 +88,25 @@ fn methods(data: &[u8]) {
     }
 }
 
+/// Decodes a self-describing value, and compares two of them.
+fn self_describing(data: &[u8]) {
+    // An error is acceptable, a panic is not.
+    let (before, after) = data.split_at(data.len() / 2);
+    let _ = SelfDescribing::find_loss(before, after);
+    let _ = SelfDescribing::decode::<Vec<MethodInfo>>(data);
+    if SelfDescribing::decode::<serde::de::IgnoredAny>(data).is_ok() {
+        // The tag of `Some` makes the bytes differ.
+        assert!(
+            SelfDescribing::find_loss(data, &[&[0xe8], data].concat()).is_ok(),
+            "a valid value is malformed"
+        );
+    }
+    if let Ok(value) = SelfDescribing::decode::<serde_json::Value>(data) {
+        let encoded = SelfDescribing::encode(&value).expect("a decoded value can be encoded");
+        assert_eq!(SelfDescribing::decode(&encoded), Ok(value), "a value changed");
+    }
+}
+
 fn response(frame: Bytes) {
     again(Response::decode(frame));
 }
@@ -132,6 +152,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         [&[5][..], &extras].concat(),
         vec![6, 1, 1, 1, b'x', 2, 1, 2, 0, 3],
         [&[7][..], &methods].concat(),
+        [vec![8], SelfDescribing::encode(&&router.infos()[1..]).expect("descriptions can be encoded")]
+            .concat(),
         b"\x06[[\"x\",[1,2],{\"Ok\":3}]]".to_vec(),
     ]
     .into()

@@ -7,7 +7,7 @@
 //!   callers list the methods and their types.
 //! - [`Messenger`] sends one-way messages. It waits until the application of the peer has taken the message.
 //! - [`Status`] is the error of a call. Its [`Code`] and its [`Advice`] state whether to retry.
-//! - [`Codec`], [`Bincode`] and [`Json`] encode typed values. Everything below them uses
+//! - [`Codec`], [`Bincode`], [`SelfDescribing`] and [`Json`] encode typed values. Everything below them uses
 //!   [`Bytes`](bytes::Bytes).
 //! - [`Context`] contains the properties of a call for its handler: caller, deadline, [`Metadata`] and
 //!   [trace](TraceContext). Through it, the handler also sends metadata back.
@@ -38,12 +38,14 @@ mod wire;
 
 pub use call::{Body, Reply, Request, Requests, ResponseStream};
 pub use client::{CallOptions, Client, ClientOptions, Responses, RetryPolicy, Sender, Upload};
-pub use codec::{Bincode, Codec, CodecError, Encoding, Json};
+pub use codec::{Bincode, Codec, CodecError, Encoding, Json, SelfDescribing};
 pub use context::{Cancellation, Context};
 pub use message::{Message, Messenger, MessengerOptions};
 pub use metadata::{MAX_METADATA_BYTES, MAX_METADATA_ENTRIES, Metadata, MetadataError, ResponseMetadata};
 pub use middleware::{Call, Channel, HandlerService};
 pub use octopii_transport::{Address, StreamKind};
+#[doc(hidden)]
+pub use reflection::describe;
 pub use reflection::{FieldInfo, METHODS, MethodInfo, TypeInfo, VariantContent, VariantInfo};
 pub use router::Router;
 pub use server::{Server, ServerOptions};

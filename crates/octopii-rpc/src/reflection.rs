@@ -116,6 +116,16 @@ impl MethodInfo {
     }
 }
 
+/// Returns the types inside `T` as [`SelfDescribing`](crate::SelfDescribing) has them, and the index of `T`.
+///
+/// Parts that reflection cannot see are [`TypeInfo::Opaque`]. So are parts beyond 65,536 types, fields and
+/// variants, 1,024 fields of a struct, or 64 levels.
+pub fn describe<T: DeserializeOwned>() -> (Vec<TypeInfo>, u32) {
+    let mut types = TypeList::stored();
+    let root = types.explore(explore::<T>);
+    (types.into_vec(), root)
+}
+
 /// Compares a request with a method from [`SCHEMA`]. Returns true if all requests of this type fit.
 pub(crate) fn request_fits<T: Serialize + ?Sized>(
     method: &MethodInfo,

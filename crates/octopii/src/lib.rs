@@ -148,14 +148,17 @@ pub mod rpc {
     pub use octopii_rpc::{
         Advice, Bincode, CallOptions, Client as RpcClient, ClientOptions, Code, Codec, CodecError, Context,
         Encoding, FieldInfo, Json, METHODS, MessengerOptions, Metadata, MetadataError, MethodInfo, Requests,
-        ResponseMetadata, ResponseStream, Responses, RetryPolicy, Router, Sender, ServerOptions, Status,
-        TraceContext, TypeInfo, Upload, VariantContent, VariantInfo, service,
+        ResponseMetadata, ResponseStream, Responses, RetryPolicy, Router, SelfDescribing, Sender,
+        ServerOptions, Status, TraceContext, TypeInfo, Upload, VariantContent, VariantInfo, service,
     };
 
     pub use octopii_rpc::{
         Body, Call, Cancellation, Channel, HandlerService, MAX_METADATA_BYTES, MAX_METADATA_ENTRIES,
         NotATraceparent, Reply, Request, Shape,
     };
+
+    #[doc(hidden)]
+    pub use octopii_rpc::describe;
 
     pub use crate::service::ECHO;
 }

@@ -5,16 +5,28 @@ use std::cell::Cell;
 use super::run::{Goal, Observation, ProbeError, ProbeFn, Run, RunResult, Step};
 use super::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
 
-/// Maximum number of types, fields and variants in the description of one method.
-const MAX_ENTRIES: usize = 1024;
 /// Maximum number of fields in a struct, or of variants in an enum. Larger types are described by their name.
 pub(super) const MAX_PARTS: usize = 128;
-/// Maximum number of steps from a type to one inside it.
-const MAX_DEPTH: usize = 24;
-/// Maximum number of calls to deserializers for one method. They take tens of milliseconds at most.
-const MAX_STEPS: u32 = 1 << 19;
 /// Maximum number of attempts to reach a position, each with other values before it.
 const ATTEMPTS: usize = 4;
+
+/// Limits of a description.
+#[derive(Debug, Clone, Copy)]
+struct Extent {
+    /// Number of types, fields and variants.
+    entries: usize,
+    /// Number of fields in a struct, or of variants in an enum.
+    parts: usize,
+    /// Number of steps from a type to one inside it.
+    depth: usize,
+    /// Number of calls to deserializers.
+    steps: u32,
+}
+
+/// Limits for one method. They take tens of milliseconds at most.
+const METHOD: Extent = Extent { entries: 1024, parts: MAX_PARTS, depth: 24, steps: 1 << 19 };
+/// Limits for a stored type, which a node describes once at its start.
+const STORED: Extent = Extent { entries: 1 << 16, parts: 1024, depth: 64, steps: 1 << 25 };
 
 /// Types of a method.
 pub(super) struct TypeList {
@@ -27,15 +39,20 @@ pub(super) struct TypeList {
     entries: usize,
     /// Number of calls to deserializers so far.
     steps: Cell<u32>,
-    most_steps: u32,
+    most: Extent,
 }
 
 impl TypeList {
     /// Creates an empty list. Its exploration uses at most `steps` calls to deserializers, and at most the
     /// limit for one method.
     pub(super) fn new(readable: bool, steps: u32) -> Self {
-        let most_steps = steps.min(MAX_STEPS);
-        Self { readable, types: Vec::new(), named: Vec::new(), entries: 0, steps: Cell::new(0), most_steps }
+        let most = Extent { steps: steps.min(METHOD.steps), ..METHOD };
+        Self { readable, types: Vec::new(), named: Vec::new(), entries: 0, steps: Cell::new(0), most }
+    }
+
+    /// Creates an empty list for a stored type, in its human-readable form.
+    pub(super) fn stored() -> Self {
+        Self { most: STORED, ..Self::new(true, 0) }
     }
 
     /// Determines the structure of a type. Returns its index.
@@ -56,7 +73,7 @@ impl TypeList {
     }
 
     fn is_full(&self) -> bool {
-        self.entries >= MAX_ENTRIES || self.steps.get() > self.most_steps
+        self.entries >= self.most.entries || self.steps.get() > self.most.steps
     }
 
     fn push(&mut self, info: Option<TypeInfo>) -> u32 {
@@ -88,7 +105,7 @@ struct Explorer<'a> {
 impl Explorer<'_> {
     /// Determines the type at the current position. Returns its index.
     fn here(&mut self) -> u32 {
-        if self.path.len() > MAX_DEPTH {
+        if self.path.len() > self.types.most.depth {
             return self.types.opaque("nested too deeply to describe");
         }
         if self.types.is_full() {
@@ -99,7 +116,7 @@ impl Explorer<'_> {
             Observation::Plain(info) => self.types.plain(info),
             Observation::Optional => self.holding(None, |it| TypeInfo::Optional(it.at(Step::Inside))),
             Observation::Sequence => self.holding(None, |it| TypeInfo::Sequence(it.at(Step::Inside))),
-            Observation::Tuple(len) if len <= MAX_PARTS => {
+            Observation::Tuple(len) if len <= self.types.most.parts => {
                 self.holding(None, |it| TypeInfo::Tuple(it.elements(len)))
             }
             Observation::Tuple(len) => self.types.opaque(format!("an array of {len} values")),
@@ -125,19 +142,17 @@ impl Explorer<'_> {
                 let inner = it.at(Step::Inside);
                 TypeInfo::Newtype { name: name.to_owned(), inner }
             }),
-            Observation::Struct { name, key, fields } if fields.len() <= MAX_PARTS => {
-                self.holding(Some(key), |it| match it.fields(fields) {
+            Observation::Struct { name, key, fields } if fields.len() <= self.types.most.parts => self
+                .holding(Some(key), |it| match it.fields(fields) {
                     Some(fields) => TypeInfo::Struct { name: name.to_owned(), fields },
                     None => TypeInfo::Opaque(format!("struct {name}")),
-                })
-            }
-            Observation::Enum { name, key, variants } if variants.len() <= MAX_PARTS => {
-                self.holding(Some(key), |it| {
+                }),
+            Observation::Enum { name, key, variants } if variants.len() <= self.types.most.parts => self
+                .holding(Some(key), |it| {
                     let open = it.is_open();
                     let variants = it.variants(variants, open);
                     TypeInfo::Enum { name: name.to_owned(), variants, open }
-                })
-            }
+                }),
             Observation::Struct { name, .. } => self.types.opaque(format!("struct {name}")),
             Observation::Enum { name, .. } => self.types.opaque(format!("enum {name}")),
             Observation::Identifier
@@ -240,10 +255,10 @@ impl Explorer<'_> {
             let content = match seen {
                 Some(Observation::UnitVariant) => VariantContent::Unit,
                 Some(Observation::NewtypeVariant) => VariantContent::Newtype(self.at(Step::Inside)),
-                Some(Observation::TupleVariant(len)) if len <= MAX_PARTS => {
+                Some(Observation::TupleVariant(len)) if len <= self.types.most.parts => {
                     VariantContent::Tuple(self.elements(len))
                 }
-                Some(Observation::StructVariant(fields)) if fields.len() <= MAX_PARTS => {
+                Some(Observation::StructVariant(fields)) if fields.len() <= self.types.most.parts => {
                     self.fields(fields).map_or(VariantContent::Opaque, VariantContent::Struct)
                 }
                 _ => VariantContent::Opaque,

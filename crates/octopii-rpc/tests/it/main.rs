@@ -7,12 +7,14 @@
 
 mod bad_network;
 mod calls;
+mod codecs;
 mod hostile;
 mod inherited;
 mod lanes;
 mod messages;
 mod response_metadata;
 mod retry;
+mod samples;
 mod services;
 mod shutdown;
 mod streams;

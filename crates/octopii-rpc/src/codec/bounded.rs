@@ -1,0 +1,329 @@
+//! A wrapper for deserializers. It limits the depth and the memory of the decoded value.
+//!
+//! It sees no allocations, so it counts the sizes of the types that a collection or a `Box` requests.
+
+use std::fmt;
+
+use serde::de::{
+    DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
+};
+
+use super::limits::Level;
+
+/// Number of entries in a node of a `BTreeMap`. Its first entry allocates a whole node.
+const MAP_NODE: usize = 11;
+
+/// A seed, or the access to an enum, at a depth.
+pub(super) struct Bounded<'a, T> {
+    pub(super) inner: T,
+    pub(super) level: Level<'a>,
+}
+
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Bounded<'_, S> {
+    type Value = S::Value;
+
+    #[inline]
+    fn deserialize<D: Deserializer<'de>>(self, inner: D) -> Result<S::Value, D::Error> {
+        self.inner.deserialize(Source { inner, level: self.level, counted: size_of::<S::Value>() })
+    }
+}
+
+/// The deserializer of one value.
+struct Source<'a, D> {
+    inner: D,
+    level: Level<'a>,
+    /// Size of the place for the value. A larger value is behind a pointer, so it is not counted yet.
+    counted: usize,
+}
+
+impl<'a, D> Source<'a, D> {
+    #[inline]
+    fn visit<'de, V: Visitor<'de>, E: Error, const HEAP: bool>(
+        &self,
+        inner: V,
+    ) -> Result<Visit<'a, V, HEAP>, E> {
+        if size_of::<V::Value>() > self.counted {
+            self.level.charge(size_of::<V::Value>()).map_err(E::custom)?;
+        }
+        Ok(Visit { inner, level: self.level })
+    }
+}
+
+macro_rules! scalars {
+    ($($method:ident)*) => {
+        $(#[inline]
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+            self.inner.$method(visitor)
+        })*
+    };
+}
+
+macro_rules! containers {
+    ($heap:literal: $($method:ident($($name:ident: $type:ty),*))*) => {
+        $(#[inline]
+        fn $method<V: Visitor<'de>>(self, $($name: $type,)* visitor: V) -> Result<V::Value, D::Error> {
+            let visitor = self.visit::<V, D::Error, $heap>(visitor)?;
+            self.inner.$method($($name,)* visitor)
+        })*
+    };
+}
+
+type Name = &'static str;
+
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for Source<'_, D> {
+    type Error = D::Error;
+
+    scalars! {
+        deserialize_bool deserialize_char deserialize_f32 deserialize_f64 deserialize_identifier
+        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
+        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
+    }
+
+    containers! { true:
+        deserialize_any() deserialize_seq() deserialize_map() deserialize_str() deserialize_bytes()
+    }
+
+    containers! { false:
+        deserialize_ignored_any() deserialize_option() deserialize_unit() deserialize_unit_struct(name: Name)
+        deserialize_newtype_struct(name: Name) deserialize_tuple(len: usize)
+        deserialize_tuple_struct(name: Name, len: usize) deserialize_struct(name: Name, fields: &'static [Name])
+        deserialize_enum(name: Name, variants: &'static [Name])
+    }
+
+    /// Borrows the string first. bincode would allocate the announced length before it reads.
+    #[inline]
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.deserialize_str(Owned(visitor))
+    }
+
+    #[inline]
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.deserialize_bytes(Owned(visitor))
+    }
+
+    #[inline]
+    fn is_human_readable(&self) -> bool {
+        self.inner.is_human_readable()
+    }
+}
+
+/// Passes copies of strings and bytes to a visitor that has asked for them.
+struct Owned<V>(V);
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for Owned<V> {
+    type Value = V::Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.expecting(f)
+    }
+
+    #[inline]
+    fn visit_str<E: Error>(self, text: &str) -> Result<V::Value, E> {
+        self.0.visit_string(text.to_owned())
+    }
+
+    #[inline]
+    fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<V::Value, E> {
+        self.0.visit_byte_buf(bytes.to_vec())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, seq: A) -> Result<V::Value, A::Error> {
+        self.0.visit_seq(seq)
+    }
+}
+
+/// A visitor. `HEAP` is true if the elements of the value lie outside of it, as those of a `Vec` do.
+struct Visit<'a, V, const HEAP: bool> {
+    inner: V,
+    level: Level<'a>,
+}
+
+macro_rules! visit_scalars {
+    ($($method:ident($($name:ident: $type:ty)?))*) => {
+        $(#[inline]
+        fn $method<E: Error>(self, $($name: $type)?) -> Result<V::Value, E> {
+            self.inner.$method($($name)?)
+        })*
+    };
+}
+
+macro_rules! visit_slices {
+    ($($method:ident($type:ty))*) => {
+        $(#[inline]
+        fn $method<E: Error>(self, slice: $type) -> Result<V::Value, E> {
+            self.level.charge(slice.len()).map_err(E::custom)?;
+            self.inner.$method(slice)
+        })*
+    };
+}
+
+macro_rules! visit_wrappers {
+    ($($method:ident)*) => {
+        $(#[inline]
+        fn $method<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
+            let level = self.level.deeper().map_err(D::Error::custom)?;
+            self.inner.$method(Source { inner, level, counted: size_of::<V::Value>() })
+        })*
+    };
+}
+
+impl<'de, V: Visitor<'de>, const HEAP: bool> Visitor<'de> for Visit<'_, V, HEAP> {
+    type Value = V::Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.expecting(f)
+    }
+
+    visit_scalars! {
+        visit_bool(v: bool) visit_char(v: char) visit_f32(v: f32) visit_f64(v: f64) visit_none() visit_unit()
+        visit_i8(v: i8) visit_i16(v: i16) visit_i32(v: i32) visit_i64(v: i64) visit_i128(v: i128)
+        visit_u8(v: u8) visit_u16(v: u16) visit_u32(v: u32) visit_u64(v: u64) visit_u128(v: u128)
+    }
+
+    visit_slices! {
+        visit_str(&str) visit_borrowed_str(&'de str) visit_string(String)
+        visit_bytes(&[u8]) visit_borrowed_bytes(&'de [u8]) visit_byte_buf(Vec<u8>)
+    }
+
+    visit_wrappers! { visit_some visit_newtype_struct }
+
+    #[inline]
+    fn visit_seq<A: SeqAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
+        let level = self.level.deeper().map_err(A::Error::custom)?;
+        self.inner.visit_seq(Parts::<A, HEAP> { inner, level, entries: 0 })
+    }
+
+    #[inline]
+    fn visit_map<A: MapAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
+        let level = self.level.deeper().map_err(A::Error::custom)?;
+        self.inner.visit_map(Parts::<A, HEAP> { inner, level, entries: 0 })
+    }
+
+    #[inline]
+    fn visit_enum<A: EnumAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
+        self.inner.visit_enum(Bounded { inner, level: self.level })
+    }
+}
+
+/// The elements of a list or tuple, or the entries of a map or struct.
+struct Parts<'a, A, const HEAP: bool> {
+    inner: A,
+    level: Level<'a>,
+    /// Number of keys so far.
+    entries: usize,
+}
+
+impl<A, const HEAP: bool> Parts<'_, A, HEAP> {
+    /// Counts `count` elements of a collection. An element can take neither input nor memory, so a minimum
+    /// limits the time.
+    #[inline]
+    fn charge<T, E: Error>(&self, count: usize) -> Result<(), E> {
+        let size = const {
+            match size_of::<T>() {
+                0 => 16,
+                1..4 => 4,
+                size => size,
+            }
+        };
+        if HEAP { self.level.charge(count * size).map_err(E::custom) } else { Ok(()) }
+    }
+
+    /// Returns the number of entries that a map allocates for its latest one.
+    #[inline]
+    fn allocated(&self) -> usize {
+        match self.entries {
+            1 => MAP_NODE,
+            entries => usize::from(entries > MAP_NODE),
+        }
+    }
+
+    #[inline]
+    fn hint(&self, announced: Option<usize>) -> Option<usize> {
+        if HEAP { announced.map(|len| len.min(self.level.max_reserved())) } else { announced }
+    }
+}
+
+impl<'de, A: SeqAccess<'de>, const HEAP: bool> SeqAccess<'de> for Parts<'_, A, HEAP> {
+    type Error = A::Error;
+
+    #[inline]
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, inner: S) -> Result<Option<S::Value>, A::Error> {
+        let element = self.inner.next_element_seed(Bounded { inner, level: self.level });
+        if let Ok(Some(_)) = element {
+            self.charge::<S::Value, A::Error>(1)?;
+        }
+        element
+    }
+
+    #[inline]
+    fn size_hint(&self) -> Option<usize> {
+        self.hint(self.inner.size_hint())
+    }
+}
+
+impl<'de, A: MapAccess<'de>, const HEAP: bool> MapAccess<'de> for Parts<'_, A, HEAP> {
+    type Error = A::Error;
+
+    #[inline]
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, inner: S) -> Result<Option<S::Value>, A::Error> {
+        let key = self.inner.next_key_seed(Bounded { inner, level: self.level });
+        if let Ok(Some(_)) = key {
+            self.entries += 1;
+            self.charge::<S::Value, A::Error>(self.allocated())?;
+        }
+        key
+    }
+
+    #[inline]
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, inner: S) -> Result<S::Value, A::Error> {
+        self.charge::<S::Value, A::Error>(self.allocated())?;
+        self.inner.next_value_seed(Bounded { inner, level: self.level })
+    }
+
+    #[inline]
+    fn size_hint(&self) -> Option<usize> {
+        self.hint(self.inner.size_hint())
+    }
+}
+
+impl<'de, 'a, A: EnumAccess<'de>> EnumAccess<'de> for Bounded<'a, A> {
+    type Error = A::Error;
+    type Variant = Bounded<'a, A::Variant>;
+
+    #[inline]
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), A::Error> {
+        let (variant, inner) = self.inner.variant_seed(seed)?;
+        Ok((variant, Bounded { inner, level: self.level }))
+    }
+}
+
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Bounded<'_, A> {
+    type Error = A::Error;
+
+    #[inline]
+    fn unit_variant(self) -> Result<(), A::Error> {
+        self.inner.unit_variant()
+    }
+
+    #[inline]
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, inner: S) -> Result<S::Value, A::Error> {
+        let level = self.level.deeper().map_err(A::Error::custom)?;
+        self.inner.newtype_variant_seed(Bounded { inner, level })
+    }
+
+    #[inline]
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, inner: V) -> Result<V::Value, A::Error> {
+        let level = self.level.deeper().map_err(A::Error::custom)?;
+        self.inner.tuple_variant(len, Visit::<V, false> { inner, level })
+    }
+
+    #[inline]
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [Name],
+        inner: V,
+    ) -> Result<V::Value, A::Error> {
+        let level = self.level.deeper().map_err(A::Error::custom)?;
+        self.inner.struct_variant(fields, Visit::<V, false> { inner, level })
+    }
+}

@@ -1,0 +1,134 @@
+//! Limits of depth and memory for one value, and the stack that its depth needs.
+
+use std::cell::Cell;
+
+/// Maximum depth of a value from the network. Its owner can still drop it on a stack of 2 MiB.
+const MAX_DEPTH: usize = 1024;
+/// Maximum depth of a stored value.
+const MAX_STORED_DEPTH: usize = 16 * 1024;
+/// Maximum memory of a decoded value from the network, in bytes.
+const MAX_MEMORY: usize = 256 << 20;
+
+/// Up to this depth, nothing measures the stack.
+const SHALLOW: usize = 8;
+/// Sizes of the stacks for values that are too deep for the stack of their thread. Only used pages take memory.
+const STACKS: [usize; 3] = [64 << 20, 256 << 20, 1 << 30];
+
+/// Limits for one value.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Limits {
+    depth: usize,
+    memory: usize,
+}
+
+impl Limits {
+    pub(crate) const UNTRUSTED: Self = Self { depth: MAX_DEPTH, memory: MAX_MEMORY };
+    pub(crate) const STORED: Self = Self { depth: MAX_STORED_DEPTH, memory: usize::MAX };
+
+    /// Runs `work` within the limits. If the stack gets short, runs it again on a larger one. The result
+    /// therefore depends neither on the thread nor on the build.
+    #[inline]
+    pub(crate) fn run<T>(self, work: impl Fn(Level<'_>) -> T) -> Result<T, Refusal> {
+        let attempt = || {
+            let usage = Usage { depth: self.depth, memory: Cell::new(self.memory), refusal: Cell::new(None) };
+            let result = work(Level { usage: &usage, depth: 0 });
+            // A type can ignore an error and continue with a default.
+            usage.refusal.get().map_or(Ok(result), Err)
+        };
+        match attempt() {
+            Err(Refusal::Stack) => on_larger_stacks(&attempt),
+            result => result,
+        }
+    }
+}
+
+#[cold]
+fn on_larger_stacks<T>(attempt: &dyn Fn() -> Result<T, Refusal>) -> Result<T, Refusal> {
+    let mut results = STACKS.into_iter().map(|size| stacker::grow(size, attempt));
+    results.find(|result| !matches!(result, Err(Refusal::Stack))).unwrap_or(Err(Refusal::Stack))
+}
+
+/// Reason why a value is refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Refusal {
+    #[error("the value is nested more than {0} levels deep: keep its parts in a list")]
+    Depth(usize),
+    #[error("the value needs more than {} MiB of memory: send it in parts, as a stream", MAX_MEMORY >> 20)]
+    Memory,
+    #[error("the value needs more than 1 GiB of stack: put its large parts in a `Box`")]
+    Stack,
+    #[error("bincode cannot omit the field `{0}`: remove `skip_serializing_if`, or use `SelfDescribing`")]
+    Omitted(&'static str),
+    #[error(
+        "bincode needs the length of a list or map in advance: remove `flatten`, or use `SelfDescribing`"
+    )]
+    NoLength,
+    #[error("a list or map has another length than it announced: correct its `Serialize`")]
+    WrongLength,
+}
+
+#[derive(Debug)]
+struct Usage {
+    /// Maximum depth.
+    depth: usize,
+    /// Remaining memory in bytes.
+    memory: Cell<usize>,
+    /// The first refusal.
+    refusal: Cell<Option<Refusal>>,
+}
+
+/// A depth inside a value.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Level<'a> {
+    usage: &'a Usage,
+    depth: usize,
+}
+
+impl Level<'_> {
+    /// Returns the level inside this one.
+    #[inline]
+    pub(super) fn deeper(self) -> Result<Self, Refusal> {
+        let inner = Self { depth: self.depth + 1, ..self };
+        if inner.depth > SHALLOW {
+            inner.check_depth()?;
+        }
+        Ok(inner)
+    }
+
+    fn check_depth(self) -> Result<(), Refusal> {
+        if self.depth > self.usage.depth {
+            return Err(self.refuse(Refusal::Depth(self.usage.depth)));
+        }
+        // serde buffers tagged, untagged and flattened parts. It then descends through them again, without a
+        // call to the codec. The reserve for each level is for that descent.
+        let reserve = (128 << 10) + (self.depth * (32 << 10)).min(128 << 20);
+        if stacker::remaining_stack().is_none_or(|left| left < reserve) {
+            return Err(self.refuse(Refusal::Stack));
+        }
+        Ok(())
+    }
+
+    /// Counts memory of the decoded value.
+    #[inline]
+    pub(super) fn charge(self, bytes: usize) -> Result<(), Refusal> {
+        let Some(left) = self.usage.memory.get().checked_sub(bytes) else {
+            return Err(self.refuse(Refusal::Memory));
+        };
+        self.usage.memory.set(left);
+        Ok(())
+    }
+
+    /// Returns the number of elements that a collection may reserve before they have arrived. It halves with
+    /// each level, so nested collections with false lengths reserve little together.
+    #[inline]
+    pub(super) fn max_reserved(self) -> usize {
+        (1 << 21) >> self.depth.min(17)
+    }
+
+    /// Refuses the whole value.
+    #[cold]
+    pub(super) fn refuse(self, refusal: Refusal) -> Refusal {
+        self.usage.refusal.set(self.usage.refusal.get().or(Some(refusal)));
+        refusal
+    }
+}

@@ -1,0 +1,10 @@
+//! A binary format with the names of fields and variants, as described in `docs/formats/values.md`.
+
+mod decoder;
+mod encoder;
+mod loss;
+mod token;
+
+pub(super) use decoder::Decoder;
+pub(super) use encoder::Encoder;
+pub(super) use loss::find_loss;
