@@ -8,6 +8,7 @@
 mod args;
 mod call;
 mod cluster;
+mod compat;
 mod demo;
 mod exit;
 mod get;

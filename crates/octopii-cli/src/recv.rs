@@ -23,7 +23,7 @@ use crate::identity::start_temporary_node;
 use crate::local_cluster::shell_quoted;
 use crate::output::{Output, bytes, counted};
 use crate::signals::stop_signal;
-use crate::ticket;
+use crate::{compat, ticket};
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, mut args: Recv) -> Result<(), Failure> {
     let (dir, ticket) = args.split_ticket();
@@ -156,17 +156,19 @@ const LOCAL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4700)
 /// Returns policies that report every arrival to `arrived`.
 fn policies(args: &Recv, arrived: mpsc::Sender<Arrival>) -> (InboxPolicy, TreeInbox) {
     let trees = arrived.clone();
-    let files = InboxPolicy::new(&args.dir).existing(args.existing).on_received(move |chunk| {
+    let files = InboxPolicy::new(&args.dir).existing(args.existing.files).on_received(move |chunk| {
         // Runs before the sender gets its acknowledgement. The channel blocks if printing is slower than
         // receiving.
         let _ = arrived.blocking_send(Arrival::File(Box::new(chunk)));
     });
-    let trees =
-        TreeInbox::new(&args.dir).existing(args.existing).links(args.links).delete(args.delete).on_received(
-            move |tree| {
-                let _ = trees.blocking_send(Arrival::Tree(Box::new(tree)));
-            },
-        );
+    let trees = TreeInbox::new(&args.dir)
+        .existing(args.existing.directories)
+        .fresh(args.existing.is_fresh)
+        .links(args.links)
+        .delete(args.delete)
+        .on_received(move |tree| {
+            let _ = trees.blocking_send(Arrival::Tree(Box::new(tree)));
+        });
     (files, trees)
 }
 
@@ -232,17 +234,20 @@ fn print_received_tree(output: Output, tree: &ReceivedTree) {
             report.unchanged,
             report.failed,
         ),
-        &json!({
-            "event": "received_tree",
-            "path": path,
-            "stored": report.stored,
-            "bytes": report.stored_bytes,
-            "unchanged": report.unchanged,
-            "directories": report.directories,
-            "failed": report.failed,
-            "manifest_sha256": report.manifest.to_string(),
-            "from": from,
-        }),
+        &compat::received_directory(
+            json!({
+                "event": "received_tree",
+                "path": path,
+                "stored": report.stored,
+                "bytes": report.stored_bytes,
+                "unchanged": report.unchanged,
+                "directories": report.directories,
+                "failed": report.failed,
+                "manifest_sha256": report.manifest.to_string(),
+                "from": from,
+            }),
+            report,
+        ),
     );
 }
 

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use octopii::Address;
-use octopii::transfer::Existing;
 
 use super::{IdentityArgs, local_node, parse};
+use crate::compat::ExistingNames;
 
 #[derive(Debug, Clone, Args)]
 #[command(
@@ -145,9 +145,10 @@ pub(crate) struct Recv {
     pub(crate) count: Option<u64>,
     /// If the name exists: keep-both gives the new file or directory a number, except that a directory from the
     /// same source is updated. The others are replace, skip and refuse. A file with the same content is never
-    /// received twice
-    #[arg(long, value_name = "POLICY", default_value_t)]
-    pub(crate) existing: Existing,
+    /// received twice. The values own, update and fresh affect only directories: like keep-both, like replace,
+    /// and always a new one
+    #[arg(long, value_name = "POLICY", default_value = "keep-both")]
+    pub(crate) existing: ExistingNames,
     /// Directories: allow `send --delete` to the node that sent the directory and to operators; with
     /// --existing replace to every peer
     #[arg(long)]

@@ -147,4 +147,8 @@ impl<P: TreePolicy> TreePolicy for Watched<P> {
     fn directories(&self) -> Vec<std::path::PathBuf> {
         self.policy.directories()
     }
+
+    fn is_fresh(&self) -> bool {
+        self.policy.is_fresh()
+    }
 }

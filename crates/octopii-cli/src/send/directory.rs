@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::{ItemResult, Sender, is_skipped};
 use crate::args;
+use crate::compat;
 use crate::exit::{Failure, one_line};
 use crate::output::{Output, bytes, counted};
 use crate::progress::TransferBars;
@@ -223,7 +224,7 @@ pub(super) fn object(peer: &Address, report: &TreeReport, dry_run: bool) -> Valu
             "message": entry.error.message,
         })
     });
-    json!({
+    let object = json!({
         "peer": peer,
         "success": report.failed == report.omitted,
         "dry_run": dry_run,
@@ -245,5 +246,6 @@ pub(super) fn object(peer: &Address, report: &TreeReport, dry_run: bool) -> Valu
         "manifest_sha256": report.manifest.to_string(),
         "seconds": report.duration.as_secs_f64(),
         "error": null,
-    })
+    });
+    compat::sent_directory(object, report)
 }

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::{ItemResult, Sender, is_skipped};
 use crate::args::Ack;
+use crate::compat;
 use crate::exit::{Failure, one_line};
 use crate::output::bytes;
 use crate::progress::{Tally, TransferBars};
@@ -179,11 +180,11 @@ fn print_sent(
             object["error"] = json!(error.to_string());
             if is_skipped(error) {
                 let line = format!("{name}{peer}  skipped: {}", one_line(error));
-                return sender.output.result(line, &object);
+                return sender.output.result(line, &compat::sent_file(object));
             }
             if sender.peers.len() == 1 {
                 // The command ends with this error.
-                return sender.output.object(&object);
+                return sender.output.object(&compat::sent_file(object));
             }
             if matches!(error, TransferError::Unfinished) {
                 format!("{name}{peer}  stopped, because the quorum has the file; send it again to continue")
@@ -192,5 +193,5 @@ fn print_sent(
             }
         }
     };
-    sender.output.result(line, &object);
+    sender.output.result(line, &compat::sent_file(object));
 }

@@ -14,6 +14,7 @@ mod interrupted;
 mod joining;
 mod kv;
 mod readme;
+mod released;
 mod sending;
 mod sharing;
 mod syscalls;

@@ -136,6 +136,12 @@ pub trait TreePolicy: Send + Sync + 'static {
     fn directories(&self) -> Vec<PathBuf> {
         Vec::new()
     }
+
+    /// Returns whether [`Existing::KeepBoth`] also keeps a complete directory of the same source, instead of
+    /// updating it. An interrupted transfer still continues in its directory. Default: no.
+    fn is_fresh(&self) -> bool {
+        false
+    }
 }
 
 type OnReceived = Box<dyn Fn(ReceivedTree) + Send + Sync>;
@@ -145,19 +151,27 @@ type OnReceived = Box<dyn Fn(ReceivedTree) + Send + Sync>;
 /// By default, it updates an existing directory only for the same source; see [`Existing`].
 pub struct TreeInbox {
     destination: TreeDestination,
+    is_fresh: bool,
     on_received: Option<OnReceived>,
 }
 
 impl TreeInbox {
     /// Creates an inbox in `dir`. The first transfer creates this directory.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
-        Self { destination: TreeDestination::new(dir, ""), on_received: None }
+        Self { destination: TreeDestination::new(dir, ""), is_fresh: false, on_received: None }
     }
 
     /// Sets the treatment of existing files and directories.
     #[must_use]
     pub fn existing(mut self, existing: Existing) -> Self {
         self.destination.existing = existing;
+        self
+    }
+
+    /// Sets whether every transfer gets a new directory; see [`TreePolicy::is_fresh`].
+    #[must_use]
+    pub fn fresh(mut self, fresh: bool) -> Self {
+        self.is_fresh = fresh;
         self
     }
 
@@ -219,5 +233,9 @@ impl TreePolicy for TreeInbox {
 
     fn directories(&self) -> Vec<PathBuf> {
         vec![self.destination.dir.clone()]
+    }
+
+    fn is_fresh(&self) -> bool {
+        self.is_fresh
     }
 }

@@ -84,14 +84,15 @@ async fn accept(
     let name = PathBuf::from(OsString::from_vec(name));
     let offer = TreeOffer { id, delete, dry_run, purpose, name, meta, peer, remote_addr };
     let (asked, question) = (Arc::clone(&policy), offer.clone());
-    let mut to = shared.executor.blocking(move || asked.accept(&question)).await?;
+    let (to, is_fresh) = shared.executor.blocking(move || (asked.accept(&question), asked.is_fresh())).await;
+    let mut to = to?;
     // Set-id and sticky bits are never accepted from a peer.
     to.mode_mask &= 0o777;
     if delete && !to.delete {
         let message = "nothing is removed here: send it without that, or have the receiver allow it";
         return Err(Refusal::new(FailureCode::Rejected, message));
     }
-    let claim = WriteRequest { transfer: id, source, peer, delete, dry_run };
+    let claim = WriteRequest { transfer: id, source, peer, delete, dry_run, is_fresh };
     // A sender can start again before this node has noticed the lost connection.
     let is_restarted = !dry_run && trees.sessions.supersede(peer.node_id, id);
     let patience = if is_restarted { ENDING } else { LOCKED };

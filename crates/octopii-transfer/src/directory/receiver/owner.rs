@@ -44,6 +44,8 @@ pub(crate) struct WriteRequest {
     pub(crate) delete: bool,
     /// Whether the receiver only reports what it would write.
     pub(crate) dry_run: bool,
+    /// Whether the receiver's policy keeps a complete directory of the same source.
+    pub(crate) is_fresh: bool,
 }
 
 impl Owner {

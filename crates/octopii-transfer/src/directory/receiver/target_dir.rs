@@ -251,7 +251,8 @@ fn check_owner(
     let same = owner.filter(|owner| owner.inode == found.id.1 && owner.created == created);
     let ours = same.filter(|owner| owner.may_write(claim));
     let may_update = match (to.existing, ours) {
-        (Existing::Replace, _) | (Existing::KeepBoth, Some(_)) => true,
+        (Existing::Replace, _) => true,
+        (Existing::KeepBoth, Some(_)) if !claim.is_fresh => true,
         // The sender continues an incomplete transfer. Or it repeats a complete one, because it has lost the
         // acknowledgement.
         (_, Some(owner)) if !owner.complete || owner.transfer == Some(claim.transfer) => true,
