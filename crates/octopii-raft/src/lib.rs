@@ -20,6 +20,7 @@
 
 mod background;
 mod bootstrap;
+mod compat;
 mod config;
 mod consensus;
 mod core;
@@ -46,6 +47,8 @@ pub mod testing;
 mod types;
 mod wire;
 
+#[doc(hidden)]
+pub use compat::*;
 pub use config::RaftConfig;
 pub use consensus::{Consensus, ConsensusOptions};
 pub use disk::machine::{AnyStateMachine, DiskStateMachine, MachineError};

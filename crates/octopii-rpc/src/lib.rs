@@ -19,6 +19,7 @@
 mod call;
 mod client;
 mod codec;
+mod compat;
 mod compute_score;
 mod context;
 #[cfg(any(test, feature = "fuzzing"))]

@@ -23,6 +23,7 @@
 //! Access control is limited to the policies. `docs/formats/transfer.md` and `docs/formats/tree.md` describe
 //! the wire formats and the files.
 
+mod compat;
 mod digest;
 mod directory;
 mod error;
@@ -37,6 +38,8 @@ mod sender;
 mod service;
 mod shared;
 
+#[doc(hidden)]
+pub use compat::*;
 pub use digest::Digest;
 #[cfg(feature = "fuzzing")]
 pub use directory::decode_tree_message;

@@ -18,6 +18,7 @@
 
 mod activity;
 mod address;
+mod compat;
 mod congestion;
 mod connection;
 mod connections;
@@ -41,6 +42,8 @@ mod stream;
 mod tls;
 
 pub use address::{Address, NotAnAddress};
+#[doc(hidden)]
+pub use compat::*;
 pub use connection::{Connection, ConnectionStats};
 pub use endpoint::{Acceptor, AcceptorTaken, Endpoint, Incoming};
 pub use error::{BindError, ConnectError};

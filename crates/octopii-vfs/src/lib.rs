@@ -11,6 +11,7 @@
 //!
 //! All calls block. This crate has no clock, no threads and no async code.
 
+mod compat;
 mod dir;
 mod durable;
 mod layer;

@@ -54,6 +54,7 @@ mod admission;
 mod append_future;
 mod batch;
 mod committer;
+mod compat;
 mod cursor;
 mod delay;
 mod dump;
@@ -86,6 +87,8 @@ mod writer;
 
 pub use append_future::AppendFuture;
 pub use batch::Batch;
+#[doc(hidden)]
+pub use compat::*;
 pub use cursor::Cursor;
 pub use cursor::wait::ReadyFuture;
 pub use delay::CommitDelay;

@@ -82,6 +82,7 @@
 
 mod backup;
 mod client;
+mod compat;
 mod config;
 mod data_dir;
 mod error;
@@ -106,6 +107,8 @@ pub mod transfer;
 
 pub use bytes::Bytes;
 pub use client::Client;
+#[doc(hidden)]
+pub use compat::*;
 pub use config::{Config, ConfigError, IdentitySource, Settings, parse_duration};
 pub use error::{DataDirError, StartError};
 pub use kv::Kv;
@@ -225,4 +228,6 @@ pub mod wal {
         SalvagedTopic, SegmentInfo, Stats, Tail, Ticket, Topic, TopicInfo, Verification, WriteAheadLog, dump,
         inspect, salvage, verify,
     };
+    #[doc(hidden)]
+    pub use octopii_wal::{Appending, Dumped, Laggard, Ready};
 }

@@ -18,6 +18,7 @@ mod kv;
 mod module_cycles;
 mod pairing;
 mod peers;
+mod released;
 mod replicated;
 mod rotation;
 mod second_fixture;

@@ -1,0 +1,23 @@
+//! Names of the release at commit 5af57d0, so that its programs still compile. They are hidden from the
+//! documentation.
+
+pub use crate::{
+    ConsensusError as MembershipError, ConsensusError as ProposeError, ConsensusError as QueryError,
+    UnreachableMember as Missing,
+};
+use crate::{KvReply, KvResponse, KvStore};
+
+#[doc(hidden)]
+impl KvStore {
+    pub fn new() -> Self {
+        Self
+    }
+}
+
+#[doc(hidden)]
+impl KvResponse {
+    /// Returns the input of [`decode`](Self::decode): a reply without a revision.
+    pub fn encode(&self) -> bytes::Bytes {
+        KvReply { revision: 0, response: self.clone() }.encode()
+    }
+}

@@ -1,0 +1,17 @@
+//! Names of the release at commit 5af57d0, so that its programs still compile. They are hidden from the
+//! documentation.
+#![allow(non_upper_case_globals, reason = "the constants stand for variants")]
+
+use crate::{Advice, Server};
+
+#[doc(hidden)]
+impl Advice {
+    pub const AsCodeSays: Self = Self::Default;
+}
+
+#[doc(hidden)]
+impl Server {
+    pub fn calls_under_way(&self) -> usize {
+        self.active_calls()
+    }
+}

@@ -1,0 +1,67 @@
+//! The examples of the releases, as unchanged copies. They only have to compile.
+//!
+//! Three examples of 5af57d0 are missing: `distribute`, `file_transfer` and `transfers` call `node.transfer()`
+//! without arguments, and 6830065 gave that name to another method.
+#![allow(warnings, reason = "released code cannot change")]
+
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-5af57d0/two_topics.rs"]
+mod two_topics_5af57d0;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-5af57d0/custom_state_machine.rs"]
+mod custom_state_machine_5af57d0;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-5af57d0/directory.rs"]
+mod directory_5af57d0;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-5af57d0/join_and_revoke.rs"]
+mod join_and_revoke_5af57d0;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-5af57d0/quick_start.rs"]
+mod quick_start_5af57d0;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-5af57d0/rpc_beside_transfer.rs"]
+mod rpc_beside_transfer_5af57d0;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-5af57d0/rpc_service.rs"]
+mod rpc_service_5af57d0;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-5af57d0/wal_alone.rs"]
+mod wal_alone_5af57d0;
+
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-6830065/two_topics.rs"]
+mod two_topics_6830065;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-6830065/copy_file.rs"]
+mod copy_file_6830065;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-6830065/custom_state_machine.rs"]
+mod custom_state_machine_6830065;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-6830065/disk_state_machine.rs"]
+mod disk_state_machine_6830065;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-6830065/embedded.rs"]
+mod embedded_6830065;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-6830065/file_transfer.rs"]
+mod file_transfer_6830065;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-6830065/join_and_revoke.rs"]
+mod join_and_revoke_6830065;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-6830065/rpc_beside_transfer.rs"]
+mod rpc_beside_transfer_6830065;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-6830065/rpc_service.rs"]
+mod rpc_service_6830065;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-6830065/share_configuration.rs"]
+mod share_configuration_6830065;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-6830065/sync_directory.rs"]
+mod sync_directory_6830065;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-6830065/wal_alone.rs"]
+mod wal_alone_6830065;
