@@ -17,6 +17,10 @@ check:
 test:
     cargo test
 
+# Check the API, a rolling upgrade and transfers against the latest release: `just compat cluster`
+compat *parts:
+    compat/run {{parts}}
+
 # Simulate many more seeds: `just simulate 0..500`
 simulate seeds="0..200":
     OCTOPII_SEEDS={{seeds}} cargo test --release -p octopii-sim
