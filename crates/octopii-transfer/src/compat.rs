@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+#[doc(hidden)]
 pub use crate::{
     EntryError as NotDone, Existing as ExistingTree, FailedEntry as UndoneEntry,
     FailureReason as EntryFailure, display_path as shown_path,

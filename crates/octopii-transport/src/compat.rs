@@ -7,6 +7,7 @@ use std::{fmt, io};
 use crate::{
     Address, ClusterAuthority, Congestion, Connection, Endpoint, IdentityError, Revocation, RevocationStore,
 };
+#[doc(hidden)]
 pub use crate::{IssuedCertificate as Certified, RevocationSubject as Revoked};
 
 #[doc(hidden)]

@@ -2,6 +2,7 @@
 //! documentation.
 
 use crate::WriteAheadLog;
+#[doc(hidden)]
 pub use crate::{
     AppendFuture as Appending, DumpItem as Dumped, DurableFuture as Durable, LaggingTopic as Laggard,
     ReadyFuture as Ready,

@@ -4,17 +4,20 @@
 use std::ops::Deref;
 use std::path::PathBuf;
 
+#[doc(hidden)]
 pub use octopii_raft::{
     BootstrapError, KvCommand, KvQuery, KvResponse, KvStore, MembershipError, Missing, PeerProgress,
     ProposeError, QueryError, RaftConfig, Rejected, Role, SnapshotSource, StateMachine,
     Status as ConsensusStatus,
 };
+#[doc(hidden)]
 pub use octopii_rpc::{
     Advice, Bincode, CallOptions, Client as RpcClient, ClientOptions, Codec, CodecError, Context, Encoding,
     FieldInfo, Json, METHODS, MessengerOptions, Metadata, MetadataError, MethodInfo, Requests,
     ResponseMetadata, ResponseStream, Responses, RetryPolicy, Router, Sender, ServerOptions, TraceContext,
     TypeInfo, Upload, VariantContent, VariantInfo,
 };
+#[doc(hidden)]
 pub use octopii_transfer::{
     AckLevel, Destination, Digest, Distribution, EntryFailure, EntryFn, EntryOutcome, ExistingTree,
     FailureCode, InboxPolicy, Links, Location, NotDone, Offer, Phase, Progress, ProgressFn, ProgressStream,
@@ -22,21 +25,29 @@ pub use octopii_transfer::{
     TransferId, TransferOptions, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreeOptions, TreePolicy,
     TreeProgress, TreeProgressFn, TreeReport, UndoneEntry, shown_path,
 };
+#[doc(hidden)]
 pub use octopii_transport::{
     BindError, CertificateHash, ClusterAuthority, ClusterId, ConnectError, DatagramSocket, Executor, Health,
     Identity, IdentityError, JoinError, JoinRefusal, JoinToken, Limits, NameRules, NotAnAddress,
     PeerIdentity, PeerRole, PeerStats, Profile, Resolve, Revocation, RevokeError, Revoked, TokenError,
 };
+#[doc(hidden)]
 pub use octopii_vfs::{RealVfs, Vfs, create_file_durable};
+#[doc(hidden)]
 pub use octopii_wal::{Durability, Topic};
 
+#[doc(hidden)]
 pub use crate::identity::{
     ExternalIdentity, IssuedBy, IssuedList, IssuedSummary, JoinClusterError, RevokeRequest, RevokedSummary,
     RotateError, TokenRequest, TokenState, TokenSummary, local_authority, read_authority, read_identity,
 };
+#[doc(hidden)]
 pub use crate::network::client_bind_address as bind_for;
+#[doc(hidden)]
 pub use crate::raft::{Member, MembershipChange, NodeStatus};
+#[doc(hidden)]
 pub use crate::rpc::ECHO;
+#[doc(hidden)]
 pub use crate::transfer::INBOX;
 use crate::{Peer, TransferError};
 

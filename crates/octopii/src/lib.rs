@@ -124,7 +124,7 @@ pub use runtime::{OctopiiRuntime, RuntimeOptions};
 
 /// Calls and messages: handlers, streams, deadlines, metadata, retries and reflection.
 ///
-/// A [`Router`](rpc::Router) contains the handlers of a node. [`service!`] defines the methods for both sides,
+/// An [`rpc::Router`] contains the handlers of a node. [`service!`] defines the methods for both sides,
 /// so that the compiler checks their types.
 ///
 /// ```no_run
