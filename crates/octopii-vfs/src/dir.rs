@@ -130,8 +130,23 @@ pub trait VfsDir: Send + Sync + fmt::Debug {
     /// Makes every earlier creation, rename and removal in a directory durable.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
 
+    /// Makes a file or directory durable: its content or names, its mode and its time. Its own name is durable
+    /// after a sync of the parent.
+    fn sync_entry(&self, path: &Path) -> io::Result<()> {
+        match self.attributes(path)?.kind {
+            EntryKind::Directory => self.sync_dir(path),
+            _ => self.open(path, OpenMode::Read)?.sync_all(),
+        }
+    }
+
+    /// Returns whether [`sync_file_system`](Self::sync_file_system) is known to reach the storage and to report
+    /// its errors. If not, the caller must sync each file and directory.
+    fn is_file_system_sync_reliable(&self) -> bool {
+        false
+    }
+
     /// Makes all earlier writes to the file system of this directory durable, including those of other
-    /// processes.
+    /// processes. Requires [`is_file_system_sync_reliable`](Self::is_file_system_sync_reliable).
     ///
     /// One call replaces thousands of single syncs. After an error, the state of every file is unknown: do
     /// not retry.

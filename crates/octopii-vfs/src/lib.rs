@@ -259,6 +259,11 @@ pub trait VfsFile: Send + Sync + fmt::Debug {
     /// the file as failed.
     fn sync_data(&self) -> io::Result<()>;
 
+    /// Like [`sync_data`](Self::sync_data), and also makes mode and time durable.
+    fn sync_all(&self) -> io::Result<()> {
+        self.sync_data()
+    }
+
     /// Fills `buf` with the bytes at `offset`. Fails with `UnexpectedEof` if the file ends before.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         let mut done = 0;

@@ -3,6 +3,7 @@
 
 mod dir;
 mod file;
+mod syncfs;
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

@@ -150,6 +150,30 @@ impl RealDir {
         cache[1] = Some(CachedDir { path: path.to_owned(), fd: Arc::clone(fd), uses: 0 });
     }
 
+    /// Opens a file or directory for reading. If its mode forbids that, changes the mode, and returns the earlier
+    /// one too.
+    fn open_as_owner(&self, path: &Path) -> io::Result<(OwnedFd, Option<u32>)> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
+        self.with_parent(path, |parent, name| {
+            match rustix::fs::openat(parent, name, flags, Mode::empty()) {
+                // The owner may change a file even if its mode forbids opening it. An `O_PATH` handle needs
+                // no permission, and refers to the file itself, never to the target of a link.
+                Err(Errno::ACCESS) => {
+                    let path_only = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+                    let fd = rustix::fs::openat(parent, name, path_only, Mode::empty())?;
+                    let Attributes { kind, mode, .. } = attributes_of(&rustix::fs::fstat(&fd)?);
+                    if kind == EntryKind::Link {
+                        return Err(Errno::LOOP);
+                    }
+                    let through = format!("/proc/self/fd/{}", fd.as_raw_fd());
+                    rustix::fs::chmod(&through, Mode::from_raw_mode(mode as RawMode) | Mode::RUSR)?;
+                    Ok((rustix::fs::openat(parent, name, flags, Mode::empty())?, Some(mode)))
+                }
+                other => Ok((other?, None)),
+            }
+        })
+    }
+
     /// Opens a directory for listing and syncing.
     fn readable(&self, path: &Path) -> io::Result<OwnedFd> {
         check_plain_names(path)?;
@@ -283,25 +307,23 @@ impl VfsDir for RealDir {
             return set_attributes_of(self.fd.as_fd(), mode, modified);
         }
         // Open the file first: its name may refer to another file by the time of the change.
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
-        let fd = self.with_parent(path, |parent, name| {
-            match rustix::fs::openat(parent, name, flags, Mode::empty()) {
-                // The owner may change a file even if its mode forbids opening it. An `O_PATH` handle needs
-                // no permission, and refers to the file itself, never to the target of a link.
-                Err(Errno::ACCESS) => {
-                    let path_only = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                    let fd = rustix::fs::openat(parent, name, path_only, Mode::empty())?;
-                    if attributes_of(&rustix::fs::fstat(&fd)?).kind == EntryKind::Link {
-                        return Err(Errno::LOOP);
-                    }
-                    let through = format!("/proc/self/fd/{}", fd.as_raw_fd());
-                    rustix::fs::chmod(&through, Mode::from_raw_mode(mode as RawMode) | Mode::RUSR)?;
-                    rustix::fs::openat(parent, name, flags, Mode::empty())
-                }
-                other => other,
-            }
-        })?;
+        let (fd, _) = self.open_as_owner(path)?;
         set_attributes_of(fd.as_fd(), mode, modified)
+    }
+
+    fn sync_entry(&self, path: &Path) -> io::Result<()> {
+        if path.as_os_str().is_empty() {
+            return self.sync_dir(path);
+        }
+        let (fd, changed_mode) = self.open_as_owner(path)?;
+        if let Some(mode) = changed_mode {
+            set_attributes_of(fd.as_fd(), mode, None)?;
+        }
+        Ok(rustix::fs::fsync(fd)?)
+    }
+
+    fn is_file_system_sync_reliable(&self) -> bool {
+        super::syncfs::is_reliable(self.fd.as_fd())
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {

@@ -162,6 +162,10 @@ impl VfsFile for RealFile {
     fn sync_data(&self) -> io::Result<()> {
         self.0.sync_data()
     }
+
+    fn sync_all(&self) -> io::Result<()> {
+        self.0.sync_all()
+    }
 }
 
 /// Implements [`VfsFile::set_attributes`] and [`crate::VfsDir::set_attributes`].
@@ -172,7 +176,8 @@ pub(crate) fn set_attributes_of(
 ) -> io::Result<()> {
     if let Some(modified) = modified {
         let times = Timestamps {
-            last_access: Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT as _ },
+            // Some FUSE file systems ignore a call that sets only one of the times.
+            last_access: Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_NOW as _ },
             last_modification: Timespec { tv_sec: modified.seconds, tv_nsec: modified.nanoseconds as _ },
         };
         rustix::fs::futimens(fd, &times)?;

@@ -88,6 +88,10 @@ impl VfsDir for SimDir {
         self.vfs.sync_dir(&self.path.join(path))
     }
 
+    fn is_file_system_sync_reliable(&self) -> bool {
+        true
+    }
+
     fn sync_file_system(&self) -> io::Result<()> {
         let mut state = self.vfs.state()?;
         if let Err(e) = state.call(Operation::SyncFileSystem) {

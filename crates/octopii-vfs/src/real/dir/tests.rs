@@ -98,6 +98,8 @@ fn attributes_round_trip() {
         assert_eq!((real.mtime(), real.permissions().mode() & 0o7777), (-5, 0o640));
         assert_eq!(dir.attributes(Path::new("d/f")).unwrap().id, (real.dev(), real.ino()));
         dir.set_attributes(Path::new("d"), 0o000, None).unwrap();
+        dir.sync_entry(Path::new("d")).unwrap();
+        assert_eq!(dir.attributes(Path::new("d")).unwrap().mode, 0);
         dir.set_attributes(Path::new("d"), 0o700, None).unwrap();
         dir.rename(Path::new("d/f"), Path::new("g"), false).unwrap();
         dir.open(Path::new("d/f"), OpenMode::CreateNew).unwrap();
