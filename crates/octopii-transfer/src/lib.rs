@@ -45,7 +45,7 @@ pub use digest::Digest;
 pub use directory::decode_tree_message;
 pub use directory::{
     EntryFn, Exclude, Links, ReceivedTree, SharedDir, TreeDestination, TreeInbox, TreeLimits, TreeOffer,
-    TreeOptions, TreePolicy,
+    TreeOptions, TreePolicy, TreeRequest,
 };
 pub use error::{FailureCode, Refusal, SourceError, StartError, TransferError};
 pub use fanout::{Distribution, Topology, TransferResult};

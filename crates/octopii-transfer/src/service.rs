@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::directory::{self, SharedDir, TreeOptions, TreePolicy, Trees};
+use crate::directory::{self, SharedDir, TreeOptions, TreePolicy, TreeRequest, Trees};
 use crate::fanout::{self, Distribution, TransferResult};
 use crate::receiver::session;
 use crate::receiver::state::ReceiverState;
@@ -235,6 +235,16 @@ impl Transfer {
         &self,
         path: impl Into<PathBuf>,
         peers: Vec<(SocketAddr, TreeOptions)>,
+    ) -> Vec<Result<TreeReport, TransferError>> {
+        let peers = peers.into_iter().map(|(addr, options)| (addr, options.into())).collect();
+        self.send_tree_with(path, peers).await
+    }
+
+    /// Like [`send_tree_to_all`](Self::send_tree_to_all), with the further settings of a [`TreeRequest`].
+    pub async fn send_tree_with(
+        &self,
+        path: impl Into<PathBuf>,
+        peers: Vec<(SocketAddr, TreeRequest)>,
     ) -> Vec<Result<TreeReport, TransferError>> {
         let shared = Arc::clone(&self.service.shared);
         let (executor, count) = (shared.executor.clone(), peers.len());

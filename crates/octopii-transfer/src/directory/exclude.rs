@@ -1,11 +1,25 @@
 //! Patterns for files that a transfer leaves out, in the syntax of `.gitignore`.
 //!
-//! The receiver also matches patterns, and they come from the network. Matching therefore takes at most the
-//! product of the lengths of pattern and path.
+//! gix-glob does the matching. The receiver also matches patterns, and they come from the network. This module
+//! therefore limits them, so that the work stays proportional to the product of the lengths of pattern and path.
 
-use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+
+use gix_glob::Pattern;
+use gix_glob::pattern::Case;
+use gix_glob::wildmatch::Mode;
+
+use crate::TransferError;
+
+/// Maximum number of stars in a pattern. At 64, gix-glob gives up and reports no match.
+const MAX_STARS: usize = 60;
+/// Maximum number of `**` in a pattern. Each one can double the work of a match.
+const MAX_DOUBLE_STARS: usize = 4;
+
+/// Named classes, as in `[[:digit:]]`. `blank` and `space` are missing, because gix-glob and git differ in them.
+const CLASSES: [&str; 10] =
+    ["alnum", "alpha", "cntrl", "digit", "graph", "lower", "print", "punct", "upper", "xdigit"];
 
 /// Patterns for files that a transfer neither sends nor removes. The syntax is that of `.gitignore`.
 ///
@@ -13,59 +27,48 @@ use std::path::Path;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Exclude {
     text: String,
-    rules: Vec<Rule>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Rule {
-    /// Whether the pattern begins with `!`. It includes files that an earlier pattern excludes.
-    is_negated: bool,
-    only_directories: bool,
-    parts: Vec<Part>,
-}
-
-/// Part of a pattern between two slashes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Part {
-    /// Any number of directories.
-    AnyDepth,
-    Name(Vec<Token>),
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Token {
-    /// Any number of bytes.
-    Star,
-    AnyByte,
-    Byte(u8),
-    Class {
-        is_negated: bool,
-        ranges: Vec<(u8, u8)>,
-    },
+    rules: Vec<Pattern>,
+    /// Defect of the first invalid pattern.
+    defect: Option<&'static str>,
 }
 
 impl Exclude {
     /// Maximum length of all patterns, in bytes.
     pub const MAX_LEN: usize = 8 << 10;
 
-    /// Adds patterns, one per line. Ignores comments. A transfer with an invalid pattern fails.
+    /// Adds patterns, one per line. Ignores comments, byte order marks, and a carriage return at the end of a
+    /// line. A transfer with an invalid pattern fails.
     pub fn add(&mut self, patterns: &str) {
-        if patterns.is_empty() {
-            return;
+        for line in patterns.split('\n') {
+            let line = line.trim_start_matches('\u{feff}');
+            let line = trim_spaces(line.strip_suffix('\r').unwrap_or(line));
+            if line.trim().is_empty() || line.starts_with('#') {
+                continue;
+            }
+            let line = portable(line);
+            match parse(&line) {
+                Ok(rule) => self.rules.push(rule),
+                Err(defect) => self.defect = self.defect.or(Some(defect)),
+            }
+            self.text.push_str(&line);
+            // The space keeps a carriage return of the pattern apart from the end of the line.
+            self.text.push_str(if line.ends_with('\r') { " \n" } else { "\n" });
         }
-        self.text.push_str(patterns);
-        self.text.push('\n');
-        self.rules.extend(patterns.lines().filter_map(Rule::parse));
+    }
+
+    /// Fails if a pattern is invalid, or if all of them have more than [`MAX_LEN`](Self::MAX_LEN) bytes.
+    pub fn check(&self) -> Result<(), TransferError> {
+        let too_long = "the patterns to exclude have more than 8 KiB";
+        let defect = self.defect.or((self.text.len() > Self::MAX_LEN).then_some(too_long));
+        defect.map_or(Ok(()), |defect| Err(TransferError::InvalidOptions(defect)))
     }
 
     /// Returns whether all patterns can be used. A file that an invalid pattern should protect would be removed.
     pub(crate) fn is_valid(&self) -> bool {
-        let is_valid =
-            |line: &str| line.trim().is_empty() || line.starts_with('#') || Rule::parse(line).is_some();
-        self.text.lines().all(is_valid)
+        self.defect.is_none()
     }
 
-    /// Returns the patterns, one per line.
+    /// Returns the patterns, one per line, without comments.
     pub fn as_text(&self) -> &str {
         &self.text
     }
@@ -76,143 +79,76 @@ impl Exclude {
         if self.rules.is_empty() {
             return false;
         }
-        let names: Vec<&OsStr> = path.iter().collect();
-        let deciding = self.rules.iter().rev().find(|rule| rule.matches(&names, is_directory));
-        deciding.is_some_and(|rule| !rule.is_negated)
-    }
-}
-
-impl Rule {
-    fn parse(line: &str) -> Option<Self> {
-        let mut line = line;
-        while line.ends_with(' ') && !line.ends_with("\\ ") {
-            line = &line[..line.len() - 1];
-        }
-        if line.starts_with('#') {
-            return None;
-        }
-        let (is_negated, line) = line.strip_prefix('!').map_or((false, line), |rest| (true, rest));
-        let (only_directories, line) = line.strip_suffix('/').map_or((false, line), |rest| (true, rest));
-        let mut parts = Vec::new();
-        if !line.contains('/') {
-            parts.push(Part::AnyDepth);
-        }
-        let line = line.strip_prefix('/').unwrap_or(line);
-        let is_path = line.contains('/');
-        for part in line.split('/') {
-            parts.push(match part {
-                "**" if is_path => Part::AnyDepth,
-                name => Part::Name(parse_name(name.as_bytes())?),
-            });
-        }
-        // Matches the content of a directory, not the directory itself.
-        if is_path && parts.last() == Some(&Part::AnyDepth) {
-            parts.push(Part::Name(vec![Token::Star]));
-        }
-        Some(Self { is_negated, only_directories, parts })
-    }
-
-    fn matches(&self, names: &[&OsStr], is_directory: bool) -> bool {
-        let matches_name = |part: &Part, name: &&OsStr| match part {
-            Part::AnyDepth => false,
-            Part::Name(tokens) => {
-                matches_all(tokens, name.as_bytes(), |token| *token == Token::Star, Token::matches)
-            }
+        let names = path.iter().map(OsStrExt::as_bytes).filter(|name| *name != b"/");
+        let path = names.collect::<Vec<_>>().join(&b'/');
+        let name_at = path.iter().rposition(|byte| *byte == b'/').map(|slash| slash + 1);
+        let (path, mode) = (path.as_slice().into(), Mode::NO_MATCH_SLASH_LITERAL);
+        let matches = |rule: &&Pattern| {
+            rule.matches_repo_relative_path(path, name_at, Some(is_directory), Case::Sensitive, mode)
         };
-        (is_directory || !self.only_directories)
-            && matches_all(&self.parts, names, |part| *part == Part::AnyDepth, matches_name)
+        self.rules.iter().rev().find(matches).is_some_and(|rule| !rule.is_negative())
     }
 }
 
-impl Token {
-    fn matches(&self, byte: &u8) -> bool {
-        match self {
-            Self::Star => false,
-            Self::AnyByte => true,
-            Self::Byte(own) => own == byte,
-            Self::Class { is_negated, ranges } => {
-                ranges.iter().any(|(from, to)| (from..=to).contains(&byte)) != *is_negated
-            }
-        }
-    }
+/// Removes the spaces at the end of a line, except one that a backslash escapes.
+fn trim_spaces(line: &str) -> &str {
+    let trimmed = line.trim_end_matches(' ');
+    let backslashes = trimmed.len() - trimmed.trim_end_matches('\\').len();
+    &line[..line.len().min(trimmed.len() + backslashes % 2)]
 }
 
-/// Returns `None` for an empty or invalid name.
-fn parse_name(name: &[u8]) -> Option<Vec<Token>> {
-    let (mut tokens, mut rest) = (Vec::new(), name.iter().copied());
-    while let Some(byte) = rest.next() {
-        tokens.push(match byte {
-            b'*' => Token::Star,
-            b'?' => Token::AnyByte,
-            b'\\' => Token::Byte(rest.next()?),
-            b'[' => parse_class(&mut rest)?,
-            byte => Token::Byte(byte),
+/// Returns an equal pattern without `***` and `/**` alone. Receivers of version 0.1.0 match fewer files with
+/// these, and would remove the others.
+fn portable(line: &str) -> String {
+    let (negation, pattern) = line.split_at(usize::from(line.starts_with('!')));
+    let parts =
+        pattern.split('/').map(|part| match part.len() > 2 && part.bytes().all(|byte| byte == b'*') {
+            true => "**",
+            false => part,
         });
-    }
-    (!tokens.is_empty()).then_some(tokens)
+    let pattern = parts.collect::<Vec<_>>().join("/");
+    let is_everything = matches!(&*pattern, "/**" | "/**/");
+    format!("{negation}{}", &pattern[usize::from(is_everything)..])
 }
 
-/// Parses a class such as `[a-z]`, after its first bracket.
-fn parse_class(rest: &mut (impl Iterator<Item = u8> + Clone)) -> Option<Token> {
-    let mut ranges = Vec::new();
-    let mut next = rest.next()?;
-    let is_negated = matches!(next, b'!' | b'^');
-    if is_negated {
-        next = rest.next()?;
+/// Parses a pattern. Git accepts an invalid one and never matches it, which would hide a mistake.
+fn parse(line: &str) -> Result<Pattern, &'static str> {
+    if line.matches('*').count() > MAX_STARS || line.matches("**").count() > MAX_DOUBLE_STARS {
+        return Err("a pattern to exclude has more than 60 stars, or more than four `**`: simplify it");
     }
+    let has_no_name = "a pattern to exclude has an empty name: check its slashes";
+    let pattern = Pattern::from_bytes(line.as_bytes()).ok_or(has_no_name)?;
+    if pattern.text.split(|byte| *byte == b'/').any(<[u8]>::is_empty) {
+        return Err(has_no_name);
+    }
+    let mut rest = &pattern.text[..];
     loop {
-        // A named class such as `[:digit:]` is not supported.
-        if next == b'[' && rest.clone().next() == Some(b':') {
-            return None;
-        }
-        let from = if next == b'\\' { rest.next()? } else { next };
-        let mut to = from;
-        next = rest.next()?;
-        if next == b'-' && rest.clone().next()? != b']' {
-            to = match rest.next()? {
-                b'\\' => rest.next()?,
-                byte => byte,
-            };
-            next = rest.next()?;
-        }
-        ranges.push((from, to));
-        if next == b']' {
-            return Some(Token::Class { is_negated, ranges });
-        }
+        rest = match rest {
+            [] => return Ok(pattern),
+            [b'\\'] => return Err("a pattern to exclude ends with a backslash: write two for one"),
+            [b'[', b'!' | b'^', class @ ..] | [b'[', class @ ..] => skip_class(class)?,
+            [b'\\', _, rest @ ..] | [_, rest @ ..] => rest,
+        };
     }
 }
 
-/// Returns whether the pattern matches all items. A star matches any number of them.
-///
-/// Only the latest star is ever extended. This finds every match, because an earlier star already has the
-/// shortest match.
-fn matches_all<P, T>(
-    pattern: &[P],
-    items: &[T],
-    is_star: impl Fn(&P) -> bool,
-    matches: impl Fn(&P, &T) -> bool,
-) -> bool {
-    let (mut at, mut item) = (0, 0);
-    // Position after the latest star, and the first item after its match.
-    let mut latest = None;
-    while item < items.len() {
-        match pattern.get(at) {
-            Some(part) if is_star(part) => {
-                at += 1;
-                latest = Some((at, item));
+/// Returns the pattern after a class such as `[a-z]`. `class` begins with its first member.
+fn skip_class(class: &[u8]) -> Result<&[u8], &'static str> {
+    let (mut rest, mut can_start_range) = (class, false);
+    loop {
+        (rest, can_start_range) = match rest {
+            [] => return Err("a pattern to exclude has `[` without `]`: write `\\[` for the character"),
+            [b']', after @ ..] if rest.len() < class.len() => return Ok(after),
+            [b'-', b']', after @ ..] => return Ok(after),
+            [b'-', b'\\', _, after @ ..] | [b'-', _, after @ ..] if can_start_range => (after, false),
+            [b'[', b':', named @ ..] => {
+                let skip = |name: &&str| named.strip_prefix(name.as_bytes())?.strip_prefix(b":]");
+                let unknown = "a pattern to exclude has an unsupported `[:class:]`: list the characters";
+                (CLASSES.iter().find_map(skip).ok_or(unknown)?, false)
             }
-            Some(part) if matches(part, &items[item]) => {
-                at += 1;
-                item += 1;
-            }
-            _ => {
-                let Some((after, from)) = latest else { return false };
-                (at, item) = (after, from + 1);
-                latest = Some((at, item));
-            }
-        }
+            [b'\\', _, after @ ..] | [_, after @ ..] => (after, true),
+        };
     }
-    pattern[at..].iter().all(is_star)
 }
 
 #[cfg(test)]
@@ -243,9 +179,16 @@ mod tests {
             ("a/*/c", &["a/b/c"], &["a/c", "a/b/b/c"]),
             ("**", &["a", "a/b"], &[]),
             ("\u{e4}*", &["\u{e4}b"], &["a"]),
+            ("\u{feff}a\r\nb \r\nc\r", &["a", "b", "c"], &["c\r"]),
+            ("Icon\r\r\n", &["Icon\r"], &["Icon"]),
+            ("a\\\\ ", &["a\\"], &["a\\ "]),
+            ("{a,b}", &["{a,b}"], &["a"]),
         ] {
             let mut exclude = Exclude::default();
             exclude.add(patterns);
+            let mut received = Exclude::default();
+            received.add(exclude.as_text());
+            assert_eq!(received, exclude);
             let matches = |path: &str| exclude.matches(Path::new(path), path.ends_with('/'));
             for path in excluded {
                 assert!(matches(path), "{patterns:?} does not exclude {path:?}");
@@ -263,8 +206,14 @@ mod tests {
             ("[a", false),
             ("*.log\nb\\", false),
             ("/", false),
-            ("[[:digit:]]*.db", false),
-            ("[x[:digit:]]", false),
+            ("a//b", false),
+            ("[[:digit:]]*.db", true),
+            ("[x[:digit:]]", true),
+            ("[[:digit:]", false),
+            ("[[:digits:]]", false),
+            ("[]", false),
+            ("[!]", false),
+            ("[a\\]", false),
         ] {
             let mut exclude = Exclude::default();
             exclude.add(patterns);
@@ -272,13 +221,32 @@ mod tests {
         }
     }
 
+    /// Receivers of version 0.1.0 read the text with another parser.
+    #[test]
+    fn text_has_only_plain_patterns() {
+        let mut exclude = Exclude::default();
+        exclude.add("\u{feff}*.key\r\n# comment\r\n\r\na/***/b  \r\n!/**/\r");
+        assert_eq!(exclude.as_text(), "*.key\na/**/b\n!**/\n");
+    }
+
     /// A matcher that tries all combinations of stars would not return.
     #[test]
     fn many_stars_take_little_work() {
         let mut exclude = Exclude::default();
-        exclude.add(&"*a".repeat(100));
-        exclude.add(&"**/a/".repeat(100));
-        assert!(!exclude.matches(Path::new(&"a".repeat(90)), true));
-        assert!(!exclude.matches(Path::new(&"a/".repeat(90)), true));
+        exclude.add(&format!("{}b", "*a".repeat(MAX_STARS)));
+        exclude.add(&format!("{}b", "**/*a*a*a*/".repeat(MAX_DOUBLE_STARS)));
+        assert!(exclude.is_valid());
+        assert!(!exclude.matches(Path::new(&"a".repeat(255)), true));
+        assert!(exclude.matches(Path::new(&format!("{}b", "a".repeat(254))), true));
+        assert!(!exclude.matches(Path::new(&format!("{}/", "a".repeat(30)).repeat(128)), true));
+    }
+
+    #[test]
+    fn patterns_over_the_limits_are_invalid() {
+        for pattern in ["*a".repeat(MAX_STARS + 1), "**/a/".repeat(MAX_DOUBLE_STARS + 1)] {
+            let mut exclude = Exclude::default();
+            exclude.add(&pattern);
+            assert!(!exclude.is_valid(), "{pattern}");
+        }
     }
 }

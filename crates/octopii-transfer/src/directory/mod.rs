@@ -39,7 +39,7 @@ pub use exclude::Exclude;
 pub(crate) use fanout::send_to_all;
 #[cfg(feature = "fuzzing")]
 pub use fuzzing::decode_tree_message;
-pub use options::{Links, TreeOptions};
+pub use options::{Links, TreeOptions, TreeRequest};
 pub use policy::{ReceivedTree, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy};
 pub(crate) use receiver::admission::serve;
 pub use report::EntryFn;

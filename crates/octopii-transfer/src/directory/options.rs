@@ -71,6 +71,25 @@ pub struct TreeOptions {
     pub on_entry: Option<EntryFn>,
 }
 
+/// [`TreeOptions`] with further settings, for [`Transfer::send_tree_with`](crate::Transfer::send_tree_with).
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct TreeRequest {
+    /// The other options.
+    pub options: TreeOptions,
+    /// Maximum number of files, links and directories that [`TreeOptions::delete`] removes. Default: no limit.
+    ///
+    /// If there are more, the receiver stores the new files, removes nothing, and fails with
+    /// [`FailureCode::TooLarge`](crate::FailureCode::TooLarge). A receiver of version 0.1.0 refuses the transfer.
+    pub max_delete: Option<u64>,
+}
+
+impl From<TreeOptions> for TreeRequest {
+    fn from(options: TreeOptions) -> Self {
+        Self { options, max_delete: None }
+    }
+}
+
 impl TreeOptions {
     /// Creates options for a purpose, with default values for all others.
     pub fn new(purpose: impl Into<String>) -> Self {
@@ -81,14 +100,7 @@ impl TreeOptions {
         if self.send.name.as_ref().is_some_and(|name| name.is_empty() || name.len() > MAX_NAME) {
             return Err(TransferError::InvalidOptions("the name of a directory must be 1 to 255 bytes long"));
         }
-        if !self.exclude.is_valid() {
-            return Err(TransferError::InvalidOptions(
-                "a pattern to exclude is invalid, or has a class such as [:digit:], which is not supported",
-            ));
-        }
-        if self.exclude.as_text().len() > Exclude::MAX_LEN {
-            return Err(TransferError::InvalidOptions("the patterns to exclude have more than 8 KiB"));
-        }
+        self.exclude.check()?;
         self.send.check()
     }
 }

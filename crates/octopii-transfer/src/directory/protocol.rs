@@ -52,6 +52,7 @@ const FLAG_CHECKSUM: u8 = 1;
 const FLAG_DELETE: u8 = 2;
 const FLAG_DRY_RUN: u8 = 4;
 const FLAG_COMPRESSED: u8 = 8;
+const FLAG_MAX_DELETE: u8 = 16;
 
 /// Flag of the ready message: packs can be compressed.
 const FLAG_DECOMPRESSES: u8 = 1;
@@ -59,7 +60,7 @@ const FLAG_DECOMPRESSES: u8 = 1;
 messages! {
     /// Types of messages.
     Tag {
-        Open = 1: OPEN_FIXED..=OPEN_FIXED + MAX_PURPOSE + MAX_NAME + MAX_META,
+        Open = 1: OPEN_FIXED..=OPEN_FIXED + MAX_PURPOSE + MAX_NAME + MAX_META + 8,
         Ready = 2: 2..=2 + MAX_NAME,
         Refuse = 3: 4..=4 + MAX_MESSAGE,
         Page = 4: 3..=2 + PAGE_BYTES + MAX_ENTRY,
@@ -90,6 +91,8 @@ pub(crate) struct Open {
     pub(crate) checksum: bool,
     /// Whether the receiver removes everything that the manifest does not contain.
     pub(crate) delete: bool,
+    /// Maximum number of entries to remove. Receivers of version 0.1.0 refuse its flag, and so never ignore it.
+    pub(crate) max_delete: Option<u64>,
     /// Whether this is a dry run.
     pub(crate) dry_run: bool,
     /// Whether the sender can compress packs.
@@ -139,7 +142,8 @@ pub(crate) fn opening(open: &Open) -> Bytes {
         let flag = |set, flag| if set { flag } else { 0 };
         let (checksum, delete) = (flag(open.checksum, FLAG_CHECKSUM), flag(open.delete, FLAG_DELETE));
         let compressed = flag(open.compressed, FLAG_COMPRESSED);
-        out.push(checksum | delete | flag(open.dry_run, FLAG_DRY_RUN) | compressed);
+        let max_delete = flag(open.max_delete.is_some(), FLAG_MAX_DELETE);
+        out.push(checksum | delete | flag(open.dry_run, FLAG_DRY_RUN) | compressed | max_delete);
         out.extend_from_slice(&open.id.0.to_le_bytes());
         out.extend_from_slice(&open.source);
         out.push(open.purpose.len() as u8);
@@ -148,6 +152,7 @@ pub(crate) fn opening(open: &Open) -> Bytes {
         out.extend_from_slice(open.purpose.as_bytes());
         out.extend_from_slice(&open.name);
         out.extend_from_slice(&open.meta);
+        out.extend(open.max_delete.iter().flat_map(|most| most.to_le_bytes()));
     });
     [&[VERSION][..], &opening].concat().into()
 }
@@ -255,7 +260,7 @@ fn put_entry_error(out: &mut Vec<u8>, why: &EntryError) {
 pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
     let mut r = Reader(body);
     let flags = r.u8()?;
-    if flags & !(FLAG_CHECKSUM | FLAG_DELETE | FLAG_DRY_RUN | FLAG_COMPRESSED) != 0 {
+    if flags & !(FLAG_CHECKSUM | FLAG_DELETE | FLAG_DRY_RUN | FLAG_COMPRESSED | FLAG_MAX_DELETE) != 0 {
         return Err(Malformed("reserved flags are set in the open message"));
     }
     let id = TransferId(u128::from_le_bytes(r.array()?));
@@ -268,10 +273,11 @@ pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
     let purpose = r.text(purpose)?;
     let name = r.take(name)?.to_vec();
     let meta = Bytes::copy_from_slice(r.take(meta)?);
+    let max_delete = if flags & FLAG_MAX_DELETE != 0 { Some(r.u64()?) } else { None };
     r.end()?;
     let (checksum, delete) = (flags & FLAG_CHECKSUM != 0, flags & FLAG_DELETE != 0);
     let (dry_run, compressed) = (flags & FLAG_DRY_RUN != 0, flags & FLAG_COMPRESSED != 0);
-    Ok(Open { id, source, checksum, delete, dry_run, compressed, purpose, name, meta })
+    Ok(Open { id, source, checksum, delete, max_delete, dry_run, compressed, purpose, name, meta })
 }
 
 pub(crate) fn decode_ready(body: &[u8]) -> Result<Ready, Malformed> {
@@ -371,7 +377,7 @@ pub(crate) fn decode_done(body: &[u8]) -> Result<(Tally, Digest), Malformed> {
 pub(crate) fn decode_exclude(body: &[u8]) -> Result<Exclude, Malformed> {
     let mut patterns = Exclude::default();
     let text = std::str::from_utf8(body).map_err(|_| Malformed("patterns are not UTF-8"))?;
-    patterns.add(text.strip_suffix('\n').unwrap_or(text));
+    patterns.add(text);
     if patterns.is_valid() { Ok(patterns) } else { Err(Malformed("a pattern is invalid")) }
 }
 

@@ -92,7 +92,7 @@ pub(crate) async fn send_shared(
     match selecting.await? {
         Selected::File(source) => sender::send(shared, addr, source, options.send).await.result,
         Selected::Directory(opened) => {
-            Box::pin(send_opened(shared, addr, opened, options, None)).await.map(Receipt::from)
+            Box::pin(send_opened(shared, addr, opened, options.into(), None)).await.map(Receipt::from)
         }
     }
 }

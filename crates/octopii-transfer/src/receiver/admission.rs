@@ -9,10 +9,10 @@ use tokio::time::sleep;
 
 use crate::protocol::{Acceptance, AckLevel, OfferBody, ResumePoint};
 use crate::receiver::destination::{OpenDestination, Opened};
-use crate::receiver::existing_file::{ExistingFile, check_name_is_free};
+use crate::receiver::existing_file::ExistingFile;
 use crate::receiver::journal::{JournalHeader, SMALLEST_BLOCK};
 use crate::receiver::older_version::OlderVersion;
-use crate::receiver::partial_file::check_destination_name;
+use crate::receiver::partial_file::{check_destination_name, check_name_is_free};
 use crate::receiver::relay::store::RelayOffer;
 use crate::receiver::resume_claims::ResumeClaim;
 use crate::receiver::state::ReceiverState;

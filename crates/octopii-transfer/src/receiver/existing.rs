@@ -16,7 +16,8 @@ pub enum Existing {
     #[default]
     KeepBoth,
     /// Replaces the existing file in one atomic step, after the new one is complete and durable. Updates an
-    /// existing directory in this way, file by file, and keeps its other files.
+    /// existing directory in this way, file by file, and keeps its other files. Refuses a name that belongs to
+    /// anything else, such as a link or a device, with [`FailureCode::Exists`].
     Replace,
     /// Keeps the existing file or directory, and refuses the new one with [`FailureCode::Skipped`].
     Skip,

@@ -171,24 +171,6 @@ impl ExistingFile {
     }
 }
 
-/// Refuses an existing name if the policy does, and a directory that a file would replace.
-pub(crate) fn check_name_is_free(
-    vfs: &dyn Vfs,
-    path: &Path,
-    existing: Existing,
-) -> Result<(), TransferError> {
-    let is_refused = |kind| match existing {
-        Existing::KeepBoth => false,
-        Existing::Replace => kind == FileKind::Directory,
-        Existing::Skip | Existing::Refuse => true,
-    };
-    match vfs.metadata(path) {
-        Ok(found) if is_refused(found.kind) => Err(existing.refusal()),
-        // Without the directory, or without access to it, opening the destination decides.
-        _ => Ok(()),
-    }
-}
-
 /// Opens a file if it has the sample of the offered content.
 fn open_same(
     vfs: &dyn Vfs,

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use octopii_vfs::{FileHandle, LockGuard, OpenMode, Vfs, create_dir_all_durable};
+use octopii_vfs::{FileHandle, FileKind, LockGuard, OpenMode, Vfs, create_dir_all_durable};
 
 use crate::digest::hex;
 use crate::receiver::file_name::{MAX_NUMBER, TEMPORARY_PREFIX, check_file_name, numbered, unsupported_name};
@@ -246,6 +246,8 @@ impl PartialFile {
 
     fn replace(&self, name: &str) -> Result<PathBuf, TransferError> {
         let path = self.dir.join(name);
+        // The entry can have changed during the transfer.
+        check_name_is_free(&*self.vfs, &path, Existing::Replace)?;
         self.vfs.rename(&self.path, &path).map_err(|e| rename_error(name, &path, e))?;
         Ok(path)
     }
@@ -306,6 +308,27 @@ pub(crate) fn check_destination_name(name: &str) -> Result<(), TransferError> {
         let message = format!("{reason}; send the file under another name");
         TransferError::unacceptable(FailureCode::BadName, message)
     })
+}
+
+/// Refuses an existing name if the policy does. A file replaces only a regular file: other programs depend on
+/// links, devices, pipes and sockets, and the sender expects that the content reaches their target.
+pub(crate) fn check_name_is_free(
+    vfs: &dyn Vfs,
+    path: &Path,
+    existing: Existing,
+) -> Result<(), TransferError> {
+    // Without the directory, or without access to it, opening the destination decides.
+    let Ok(found) = vfs.metadata(path) else { return Ok(()) };
+    let what = match (existing, found.kind) {
+        (Existing::KeepBoth, _) | (Existing::Replace, FileKind::File) => return Ok(()),
+        (Existing::Skip | Existing::Refuse, _) => return Err(existing.refusal()),
+        (Existing::Replace, FileKind::Directory) => "a directory",
+        (Existing::Replace, FileKind::Other) => "a link, a device, a pipe or a socket",
+    };
+    let message = format!(
+        "{what} has this name at the receiver, and only regular files are replaced: remove it there, or use another name"
+    );
+    Err(TransferError::unacceptable(FailureCode::Exists, message))
 }
 
 /// Converts an error of renaming a file to the name from the policy.

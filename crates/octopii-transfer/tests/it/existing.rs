@@ -11,7 +11,7 @@ use octopii_transfer::{
 };
 use octopii_transport::StreamKind;
 
-use crate::nodes::{BLOCK, Node, content, endpoint, names, quick};
+use crate::nodes::{BLOCK, Node, content, endpoint, eventually, names, quick};
 use crate::raw::{ACCEPT, ACK, FAIL, REFUSE, Raw, accept_body, ack_body, data, done, message, opening};
 use crate::recording::{Op, RecordingVfs};
 use crate::tree::put;
@@ -249,5 +249,40 @@ async fn equal_content_gets_the_new_mode_only_if_it_is_replaced() {
         a.transfer.send(b.addr(), &ChunkSource::File(path), SendOptions::new("file")).await.unwrap();
         let mode = fs::metadata(b.inbox().join("f.txt")).unwrap().mode() & 0o777;
         assert_eq!(mode == 0o751, existing == Existing::Replace, "{existing}");
+    }
+}
+
+/// Only a regular file is replaced. That also holds for an entry that appears during the transfer.
+#[tokio::test(flavor = "multi_thread")]
+async fn links_sockets_and_directories_are_not_replaced() {
+    let kinds: [fn(&Path); 4] = [
+        |path| std::os::unix::fs::symlink("f.txt", path).unwrap(),
+        |path| std::os::unix::fs::symlink("missing", path).unwrap(),
+        |path| drop(std::os::unix::net::UnixListener::bind(path).unwrap()),
+        |path| fs::create_dir(path).unwrap(),
+    ];
+    for create in kinds {
+        for is_late in [false, true] {
+            let vfs = RecordingVfs::default();
+            let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
+            b.transfer.receive("file", InboxPolicy::new(b.inbox()).existing(Existing::Replace));
+            put(&b.inbox(), "f.txt", b"old");
+            let path = b.inbox().join("other");
+            let source = ChunkSource::File(a.source("other", b"new"));
+            let creating = async {
+                if is_late {
+                    vfs.hang_once(Op::SyncData);
+                    eventually("the sync", || vfs.hangs()).await;
+                }
+                create(&path);
+                vfs.release();
+            };
+            let sending = a.transfer.send(b.addr(), &source, SendOptions::new("file"));
+            let ((), sent) = tokio::join!(biased; creating, sending);
+            assert_eq!(matches!(sent, Err(TransferError::PeerFailed { .. })), is_late, "{sent:?}");
+            assert_eq!(code(sent), FailureCode::Exists);
+            assert!(!fs::symlink_metadata(&path).unwrap().is_file());
+            assert_eq!(fs::read(b.inbox().join("f.txt")).unwrap(), b"old");
+        }
     }
 }

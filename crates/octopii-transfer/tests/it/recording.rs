@@ -1,5 +1,6 @@
 //! The real file system, with a record of operations and with simulated errors.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -24,6 +25,8 @@ pub(crate) enum Op {
     TreeRename,
     /// Syncs the file system through an open directory.
     TreeSync,
+    /// Syncs one file or directory through an open directory.
+    TreeSyncEntry,
     /// Removes a directory through an open directory.
     TreeRemove,
     /// Sets modes and times through an open directory. Not recorded.
@@ -54,6 +57,8 @@ struct State {
     ageless: bool,
     // Everything below this path appears to be on another file system.
     mounted: Option<PathBuf>,
+    // Set if a sync of the file system does nothing. Contains the files and directories with unsynced changes.
+    unsynced: Option<BTreeSet<PathBuf>>,
     rotten: Option<Rot>,
     // Lowest offset of all reads of content.
     lowest_read: Option<u64>,
@@ -163,6 +168,26 @@ impl RecordingVfs {
 
     pub(crate) fn is_mounted(&self, path: &Path) -> bool {
         self.0.lock().unwrap().mounted.as_ref().is_some_and(|mounted| path.starts_with(mounted))
+    }
+
+    /// Makes syncs of the whole file system do nothing, as on FUSE.
+    pub(crate) fn ignore_file_system_syncs(&self) {
+        self.0.lock().unwrap().unsynced = Some(BTreeSet::new());
+    }
+
+    /// Returns the paths in open directories whose content, names or attributes are not synced. `None` if syncs
+    /// of the file system work.
+    pub(crate) fn unsynced(&self) -> Option<BTreeSet<PathBuf>> {
+        self.0.lock().unwrap().unsynced.clone()
+    }
+
+    /// Records whether a path in an open directory is synced. Returns whether it was.
+    pub(crate) fn set_synced(&self, path: &Path, is_synced: bool) -> bool {
+        match &mut self.0.lock().unwrap().unsynced {
+            Some(unsynced) if is_synced => !unsynced.remove(path),
+            Some(unsynced) => unsynced.insert(path.to_owned()),
+            None => true,
+        }
     }
 
     /// Slows down every read.

@@ -130,7 +130,8 @@ impl<To> Transfer<To> {
     fn new(node: OctopiiNode, source: Source, to: To) -> Self {
         let options = TreeOptions::new(INBOX);
         let (topology, quorum) = (Topology::Auto, None);
-        let request = Request { node, options, on_entry: None, is_tree: false, topology, quorum };
+        let request =
+            Request { node, options, max_delete: None, on_entry: None, is_tree: false, topology, quorum };
         Self { request, source, to }
     }
 
@@ -214,6 +215,16 @@ impl<To> Transfer<To> {
     /// allow it. It removes files last, and only if all entries succeeded. Only for directories.
     pub fn delete(self) -> Self {
         self.set_tree(|tree| tree.delete = true)
+    }
+
+    /// Maximum number of files, links and directories that [`delete`](Self::delete) removes at each peer in one
+    /// transfer. Default: no limit. Only for directories.
+    ///
+    /// If there are more, the peer stores the new files and removes nothing, and the transfer fails. A peer of
+    /// version 0.1.0 refuses the transfer.
+    pub fn max_delete(mut self, entries: u64) -> Self {
+        self.request.max_delete = Some(entries);
+        self.set_tree(|_| ())
     }
 
     /// Leaves files and directories out that match these patterns, one per line, in the syntax of

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use octopii_transfer::{
     ChunkSource, Distribution, EntryFn, EntryOutcome, Receipt, Topology, TransferError, TransferResult,
-    TreeOptions,
+    TreeOptions, TreeRequest,
 };
 use octopii_transport::{Address, ConnectError};
 use tokio::io::AsyncRead;
@@ -23,6 +23,7 @@ pub(super) type OnEntry = Arc<dyn Fn(SocketAddr, &Path, &EntryOutcome) + Send + 
 pub(super) struct Request {
     pub(super) node: OctopiiNode,
     pub(super) options: TreeOptions,
+    pub(super) max_delete: Option<u64>,
     pub(super) on_entry: Option<OnEntry>,
     /// Whether an option was set that only directories have.
     pub(super) is_tree: bool,
@@ -88,8 +89,8 @@ impl Request {
                 return results.into_iter().map(TransferResult::into_result).collect();
             }
             Opened::Tree(path) if self.quorum.is_none() => {
-                let peers = peers.iter().map(|addr| (*addr, self.tree_options(*addr))).collect();
-                let results = transfer.send_tree_to_all(path, peers).await;
+                let peers = peers.iter().map(|addr| (*addr, self.tree_request(*addr))).collect();
+                let results = transfer.send_tree_with(path, peers).await;
                 return results.into_iter().map(|result| result.map(Receipt::from)).collect();
             }
             Opened::Stream(stream) if peers.len() == 1 => {
@@ -102,10 +103,12 @@ impl Request {
     }
 
     /// Returns the options of a directory for the peer at `addr`.
-    fn tree_options(&self, addr: SocketAddr) -> TreeOptions {
+    fn tree_request(&self, addr: SocketAddr) -> TreeRequest {
         let on_entry = self.on_entry.clone().map(|on_entry| -> EntryFn {
             Arc::new(move |path: &Path, outcome: &EntryOutcome| on_entry(addr, path, outcome))
         });
-        TreeOptions { on_entry, ..self.options.clone() }
+        let mut request = TreeRequest::from(TreeOptions { on_entry, ..self.options.clone() });
+        request.max_delete = self.max_delete;
+        request
     }
 }

@@ -23,6 +23,9 @@ impl Source {
     ///
     /// The stream is read once, on Octopii's threads. If the transfer is interrupted, it can therefore
     /// neither be retried nor resumed. The latest 32 MiB stay in memory, to replace damaged blocks.
+    ///
+    /// The receiver names the file when the reader ends. If the content is incomplete, the reader must return an
+    /// error instead.
     pub fn stream(reader: impl AsyncRead + Send + 'static) -> Self {
         Self(Content::Stream(Box::pin(reader)))
     }

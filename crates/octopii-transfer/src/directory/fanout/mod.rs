@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use self::group::Group;
-use super::options::TreeOptions;
+use super::options::TreeRequest;
 use super::sender::send_opened;
 use super::sender::source_dir::SourceDir;
 use crate::shared::Shared;
@@ -29,7 +29,7 @@ const AT_ONCE: usize = 32;
 pub(crate) async fn send_to_all(
     shared: Arc<Shared>,
     path: PathBuf,
-    peers: Vec<(SocketAddr, TreeOptions)>,
+    peers: Vec<(SocketAddr, TreeRequest)>,
 ) -> Vec<Result<TreeReport, TransferError>> {
     // Opened once, so that all peers get the same directory even if its path later refers to another one.
     let vfs = Arc::clone(&shared.vfs);
@@ -44,7 +44,8 @@ pub(crate) async fn send_to_all(
     let mut tasks = JoinSet::new();
     let mut results: Vec<_> = peers.iter().map(|_| Err(TransferError::ShuttingDown)).collect();
     let (mut known, several) = (Vec::new(), peers.len() > 1);
-    for (peer, (addr, mut options)) in peers.into_iter().enumerate() {
+    for (peer, (addr, mut request)) in peers.into_iter().enumerate() {
+        let options = &mut request.options;
         let place = Arc::clone(&places).try_acquire_owned().ok();
         // A peer gets a separate transfer if its address is repeated, if the caller has chosen its id or node,
         // or if it is the only one.
@@ -67,7 +68,7 @@ pub(crate) async fn send_to_all(
                 // Fails only if the semaphore is closed, which never happens.
                 None => places.acquire_owned().await.ok(),
             };
-            (peer, Box::pin(send_opened(shared, addr, opened, options, link)).await)
+            (peer, Box::pin(send_opened(shared, addr, opened, request, link)).await)
         };
         tasks.spawn_on(sending, &handle);
     }

@@ -6,9 +6,13 @@
 //!
 //! On the machine of `docs/BENCHMARKS.md`, this takes 0.08 s for 10,000 files of 4 KiB. Separate syncs take
 //! 0.5 to 1.7 s, with up to 32 in parallel.
+//!
+//! A sync of the whole file system is not reliable everywhere. The receiver then syncs each file before its
+//! rename, and each directory above it afterwards.
 
+use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, OpenMode, Timestamp};
@@ -105,6 +109,8 @@ fn write(root: &mut Root, wanted: &RequestedFile, content: &[u8]) -> Result<Path
     // The mode is set last. Until then, no other user can read the file.
     let written =
         file.write_all_at(content, 0).and_then(|()| file.set_attributes(wanted.mode, Some(wanted.modified)));
+    // Through this handle, because some file systems report a failed write to no other one.
+    let written = written.and_then(|()| if root.syncs_each { file.sync_all() } else { Ok(()) });
     drop(file);
     if let Err(e) = written {
         discard(&root.base, &at);
@@ -128,11 +134,16 @@ pub(crate) fn stage_link(root: &mut Root, target: &[u8]) -> Result<PathBuf, Entr
 /// again.
 pub(crate) fn commit(
     base: &Arc<dyn octopii_vfs::VfsDir>,
-    base_path: &std::path::Path,
+    base_path: &Path,
+    syncs_each: bool,
     staged: Vec<Staged>,
     closing: Vec<Closing>,
 ) -> Result<Vec<Settled>, TransferError> {
-    let sync = || base.sync_file_system().map_err(|e| TransferError::store("syncing", base_path, e));
+    let not_synced = |e| TransferError::store("syncing", base_path, e);
+    let sync = |entries: BTreeSet<&Path>| match syncs_each {
+        true => entries.iter().rev().try_for_each(|path| base.sync_entry(path)).map_err(not_synced),
+        false => base.sync_file_system().map_err(not_synced),
+    };
     let mut settled = Vec::with_capacity(staged.len() + closing.len());
     let mut ready = Vec::with_capacity(staged.len());
     for file in staged {
@@ -148,8 +159,13 @@ pub(crate) fn commit(
             }
         }
     }
+    // Small files are already synced. A link cannot be opened, so the sync of its directory covers it.
+    let unsynced = ready.iter().filter_map(|file| match file.attributes {
+        Some(_) => Some(file.at.as_path()),
+        None => file.at.parent(),
+    });
     if !ready.is_empty()
-        && let Err(error) = sync()
+        && let Err(error) = sync(unsynced.collect())
     {
         ready.iter().for_each(|file| discard(base, &file.at));
         return Err(error);
@@ -163,19 +179,29 @@ pub(crate) fn commit(
             }
         }
     }
+    let mut synced = BTreeSet::new();
     for Closing { entry, path, mode, modified } in closing {
-        match base.set_attributes(&path, mode, Some(modified)) {
+        let set = base.set_attributes(&path, mode, Some(modified));
+        // At once, because the mode of the directory above can forbid access later.
+        if syncs_each && set.is_ok() {
+            base.sync_entry(&path).map_err(not_synced)?;
+            synced.insert(path.clone());
+        }
+        match set {
             Ok(()) => settled.push(Settled { entry, path, outcome: EntryOutcome::Directory }),
             Err(e) => settled.push(Settled::failed(entry, path, failed("setting mode and time")(e))),
         }
     }
-    sync()?;
+    // All directories above an entry can be new.
+    let stored = settled.iter().filter(|entry| !matches!(entry.outcome, EntryOutcome::Failed(_)));
+    let above = stored.flat_map(|entry| entry.path.ancestors().skip(1));
+    sync(above.filter(|dir| !synced.contains(*dir)).collect())?;
     Ok(settled)
 }
 
 /// Removes a file that will not be renamed. If this fails, the next transfer to the same directory removes
 /// it.
-fn discard(base: &DirHandle, at: &std::path::Path) {
+fn discard(base: &DirHandle, at: &Path) {
     if let Err(e) = base.remove_file(at) {
         tracing::debug!(path = %at.display(), "cannot remove a temporary file: {e}");
     }

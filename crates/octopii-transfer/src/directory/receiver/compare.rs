@@ -403,7 +403,8 @@ impl Checker {
             let set = root.base.set_attributes(&wanted.path, wanted.mode, Some(wanted.modified));
             set.map_err(failed("setting its mode and time"))?;
         }
-        Ok(same)
+        // Another program can have written the file just now. If its sync fails, a new copy replaces it.
+        Ok(same && (!root.syncs_each || root.base.sync_entry(&wanted.path).is_ok()))
     }
 
     fn link(

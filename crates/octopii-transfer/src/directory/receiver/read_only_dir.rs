@@ -28,7 +28,7 @@ impl ReadOnlyDir {
     pub(crate) fn check(&self) -> Result<(), TransferError> {
         let Some(path) = self.unreadable.get() else { return Ok(()) };
         let message = format!(
-            "the mode of {} at the receiver does not let its owner read it: a dry run does not change it, and cannot continue",
+            "the mode of {} at the receiver does not let its owner read it: the changes in it cannot be predicted; correct the mode there",
             display_path(path)
         );
         Err(TransferError::unacceptable(FailureCode::Rejected, message))
@@ -104,6 +104,10 @@ impl VfsDir for ReadOnlyDir {
     }
 
     fn sync_dir(&self, _: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn sync_entry(&self, _: &Path) -> io::Result<()> {
         Ok(())
     }
 

@@ -9,6 +9,7 @@ use std::vec;
 
 use octopii_vfs::{Attributes, DirHandle, EntryKind};
 
+use super::read_only_dir::ReadOnlyDir;
 use super::target_dir::Root;
 use crate::directory::exclude::Exclude;
 use crate::directory::report::failed;
@@ -61,6 +62,12 @@ pub(crate) struct Removal {
     emptying: Vec<EmptiedDir>,
     /// Original attributes of the directories from which something was removed.
     parents: BTreeMap<PathBuf, Attributes>,
+    /// Number of entries that the limit of the sender still allows.
+    allowed: u64,
+    /// Whether each changed directory needs a sync of its own.
+    syncs_each: bool,
+    /// First error of such a sync.
+    failed_sync: Option<io::Error>,
 }
 
 /// A directory that is being emptied.
@@ -77,14 +84,45 @@ struct EmptiedDir {
 
 impl Removal {
     pub(crate) fn new(root: &Root, extras: UnlistedPaths, exclude: Exclude) -> Self {
+        Self::below(Arc::clone(&root.base), root.path.clone(), extras.paths.into_iter(), exclude)
+    }
+
+    fn below(base: DirHandle, root: PathBuf, todo: vec::IntoIter<PathBuf>, exclude: Exclude) -> Self {
         Self {
-            base: Arc::clone(&root.base),
-            root: root.path.clone(),
+            syncs_each: !base.is_file_system_sync_reliable(),
+            base,
+            root,
             exclude,
-            todo: extras.paths.into_iter(),
+            todo,
             emptying: Vec::new(),
             parents: BTreeMap::new(),
+            allowed: u64::MAX,
+            failed_sync: None,
         }
+    }
+
+    /// Counts the entries to remove, and fails if there are more than `most`. Changes nothing. Calls `advance`
+    /// for each entry, and fails if it returns false.
+    pub(crate) fn limited(self, most: u64, advance: &dyn Fn() -> bool) -> Result<Self, TransferError> {
+        let view = Arc::new(ReadOnlyDir::new(Arc::clone(&self.base)));
+        let base = Arc::clone(&view) as DirHandle;
+        let mut counting = Self::below(base, self.root.clone(), self.todo.clone(), self.exclude.clone());
+        let mut count = 0;
+        while let Some((_, outcome)) = counting.next() {
+            count += u64::from(outcome == EntryOutcome::Removed);
+            if count > most {
+                let message = format!(
+                    "nothing was removed, because the number of entries to remove is over the limit of {most}: \
+                     check the source, or raise the limit"
+                );
+                return Err(TransferError::unacceptable(FailureCode::TooLarge, message));
+            }
+            if !advance() {
+                return Err(TransferError::Cancelled);
+            }
+        }
+        view.check()?;
+        Ok(Self { allowed: most, ..self })
     }
 
     /// Removes up to `most` entries and returns their outcomes. Returns nothing at the end.
@@ -110,11 +148,15 @@ impl Removal {
                         let EmptiedDir { path: dir, before, stays, .. } = self.emptying.pop()?;
                         if stays {
                             self.restore_attributes(&dir, &before);
+                            self.sync_remaining(&dir);
                             self.keep_parent();
                             continue;
                         }
-                        let removed = self.base.remove_dir(&dir).map(|()| true);
-                        let removed = removed.inspect_err(|_| self.restore_attributes(&dir, &before));
+                        let removed = self.within_limit(|base| base.remove_dir(&dir));
+                        if removed.is_err() {
+                            self.restore_attributes(&dir, &before);
+                            self.sync_remaining(&dir);
+                        }
                         (dir, removed)
                     }
                 },
@@ -146,7 +188,7 @@ impl Removal {
             return Ok(false);
         }
         if !is_directory {
-            return self.base.remove_file(path).map(|()| true);
+            return self.within_limit(|base| base.remove_file(path));
         }
         if self.base.crosses_mount(path)? {
             return Err(io::ErrorKind::CrossesDevices.into());
@@ -156,6 +198,22 @@ impl Removal {
         let (path, names) = (path.to_owned(), names.into_iter());
         self.emptying.push(EmptiedDir { path, before: found, names, stays: false });
         Ok(false)
+    }
+
+    /// Removes one entry and returns true, if the limit allows it. Other programs can add entries after the count.
+    fn within_limit(&mut self, remove: impl FnOnce(&DirHandle) -> io::Result<()>) -> io::Result<bool> {
+        let allowed = self.allowed.checked_sub(1).ok_or_else(|| io::Error::other(LimitReached))?;
+        remove(&self.base)?;
+        self.allowed = allowed;
+        Ok(true)
+    }
+
+    /// Makes the removals in a directory that stays durable, unless `finish` syncs the whole file system.
+    fn sync_remaining(&mut self, dir: &Path) {
+        if self.syncs_each && self.failed_sync.is_none() {
+            self.failed_sync =
+                self.base.sync_entry(dir).err().filter(|e| e.kind() != io::ErrorKind::NotFound);
+        }
     }
 
     /// Records that the directory above contains something that stays.
@@ -193,21 +251,32 @@ impl Removal {
 
     /// Restores modes and times of directories, and makes all removals durable. Returns the directories that
     /// could not be restored.
-    pub(crate) fn finish(self) -> io::Result<Vec<(PathBuf, EntryOutcome)>> {
+    pub(crate) fn finish(mut self) -> io::Result<Vec<(PathBuf, EntryOutcome)>> {
         let mut outcomes = Vec::new();
-        for (path, found) in self.parents {
-            if let Err(e) = self.base.set_attributes(&path, found.mode, Some(found.modified)) {
+        for (path, found) in std::mem::take(&mut self.parents).into_iter().rev() {
+            let restored = self.base.set_attributes(&path, found.mode, Some(found.modified));
+            self.sync_remaining(&path);
+            if let Err(e) = restored {
                 let why = failed("setting mode and time")(e);
                 outcomes.push((path, EntryOutcome::Failed(why)));
             }
         }
-        self.base.sync_file_system()?;
-        Ok(outcomes)
+        if !self.syncs_each {
+            self.base.sync_file_system()?;
+        }
+        self.failed_sync.map_or(Ok(outcomes), Err)
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("not removed, because new entries have appeared and the limit is reached: send again")]
+struct LimitReached;
+
 fn not_removed(error: io::Error) -> EntryError {
     match error.kind() {
+        _ if error.get_ref().is_some_and(|cause| cause.is::<LimitReached>()) => {
+            EntryError::new(FailureReason::Limit, error.to_string())
+        }
         io::ErrorKind::CrossesDevices => EntryError::new(
             FailureReason::NameConflict,
             "another file system is mounted there: unmount it, or keep it elsewhere",

@@ -47,6 +47,8 @@ const QUEUE: usize = 2;
 pub(in crate::directory) struct Accepted {
     pub(in crate::directory) work: ReceiverDisk,
     pub(in crate::directory) checksum: bool,
+    /// Maximum number of entries to remove.
+    pub(in crate::directory) max_delete: Option<u64>,
     pub(in crate::directory) arrivals: mpsc::UnboundedReceiver<Arrival>,
     /// `None` in a dry run, which requests no large files.
     pub(in crate::directory) session: Option<Registered>,
@@ -60,7 +62,7 @@ pub(in crate::directory) async fn receive(
     send: SendStream,
     mut recv: RecvStream,
 ) {
-    let Accepted { work, checksum, arrivals, session } = accepted;
+    let Accepted { work, checksum, max_delete, arrivals, session } = accepted;
     let (out, queued) = mpsc::channel(QUEUE);
     let pulse = Arc::clone(&work.checker.pulse);
     let idle = shared.options.idle_timeout;
@@ -76,6 +78,7 @@ pub(in crate::directory) async fn receive(
         out: &out,
         pulse: Arc::clone(&pulse),
         checksum,
+        max_delete,
         dry_run,
         started: Instant::now(),
         manifest: Sha256::new(),
@@ -135,6 +138,7 @@ struct TreeReceiver<'a> {
     out: &'a mpsc::Sender<Bytes>,
     pulse: Arc<TransferActivity>,
     checksum: bool,
+    max_delete: Option<u64>,
     dry_run: bool,
     started: Instant,
     manifest: Sha256,
@@ -283,6 +287,7 @@ impl TreeReceiver<'_> {
             closing.push(first);
         }
         let (base, base_path) = (Arc::clone(&work.root.base), work.root.base_path.clone());
+        let syncs_each = work.root.syncs_each;
         // A slow disk can continue after the transfer has failed. The lock protects the files that it then
         // renames.
         let locked = work.root.lock();
@@ -290,7 +295,7 @@ impl TreeReceiver<'_> {
         let executor = self.shared.executor.clone();
         self.committing = Some(AbortOnDrop(self.shared.executor.spawn(async move {
             let committing = executor.blocking(move || {
-                let settled = commit::commit(&base, &base_path, staged, closing);
+                let settled = commit::commit(&base, &base_path, syncs_each, staged, closing);
                 drop(locked);
                 settled
             });
@@ -330,6 +335,10 @@ impl TreeReceiver<'_> {
             let base_path = work.root.base_path.clone();
             (Removal::new(&work.root, extras, self.exclude.clone()), base_path)
         };
+        if let Some(most) = self.max_delete {
+            let pulse = Arc::clone(&self.pulse);
+            removal = self.with_disk(move |_| removal.limited(most, &|| pulse.work())).await?;
+        }
         loop {
             let step = move |work: &mut ReceiverDisk| (work.remove(&mut removal, REMOVED_AT_ONCE), removal);
             let outcomes;

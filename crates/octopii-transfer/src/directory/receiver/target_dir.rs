@@ -40,6 +40,8 @@ pub(crate) struct Root {
     pub(crate) path: PathBuf,
     /// Whether this transfer has created the root.
     pub(crate) fresh: bool,
+    /// Whether each file and directory needs a sync of its own.
+    pub(crate) syncs_each: bool,
     vfs: Arc<dyn Vfs>,
     hidden: PathBuf,
     /// `None` if another program has created the root, and in a dry run.
@@ -165,6 +167,7 @@ impl Root {
             base_path: to.dir.clone(),
             path: path.to_owned(),
             fresh,
+            syncs_each: !base.is_file_system_sync_reliable(),
             vfs: Arc::clone(vfs),
             hidden,
             owner,

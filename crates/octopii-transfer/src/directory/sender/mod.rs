@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::group::GroupLink;
 use self::session::{Receiver, TreeSender};
 use self::source_dir::{Source, SourceDir};
-use super::options::TreeOptions;
+use super::options::{TreeOptions, TreeRequest};
 use super::report::PreviousAttempts;
 use crate::sender::retry::{Retry, is_busy};
 use crate::shared::Shared;
@@ -33,7 +33,7 @@ pub(crate) async fn send(
     options.check()?;
     let vfs = Arc::clone(&shared.vfs);
     let opened = shared.executor.blocking(move || SourceDir::open(&vfs, path)).await?;
-    send_opened(shared, addr, opened, options, None).await
+    send_opened(shared, addr, opened, options.into(), None).await
 }
 
 /// Sends an open directory to `addr`. `group` is set if other peers receive the same directory.
@@ -41,7 +41,7 @@ pub(crate) async fn send_opened(
     shared: Arc<Shared>,
     addr: SocketAddr,
     opened: SourceDir,
-    options: TreeOptions,
+    TreeRequest { options, max_delete }: TreeRequest,
     group: Option<GroupLink>,
 ) -> Result<TreeReport, TransferError> {
     let started = Instant::now();
@@ -49,7 +49,7 @@ pub(crate) async fn send_opened(
     let options = Arc::new(options);
     let source = Source::new(opened, &options);
     let settled = Arc::new(AtomicU64::new(0));
-    let to = Receiver { addr, group };
+    let to = Receiver { addr, group, max_delete: max_delete.filter(|_| options.delete) };
     let persisting = run_with_retries(&shared, to, Arc::new(source), &options, started, &settled);
     match options.send.timeout {
         None => persisting.await,
@@ -64,7 +64,7 @@ pub(crate) async fn send_opened(
 /// the files of earlier attempts unchanged.
 async fn run_with_retries(
     shared: &Arc<Shared>,
-    to: Receiver,
+    mut to: Receiver,
     source: Arc<Source>,
     options: &Arc<TreeOptions>,
     started: Instant,
@@ -95,7 +95,11 @@ async fn run_with_retries(
         tracing::info!(peer = %to.addr, "sending the directory again: {error}");
         // A busy receiver has not started the attempt, so it was not interrupted.
         if !is_busy(&error) {
-            earlier.add(&sending.take_ledger());
+            let ledger = sending.take_ledger();
+            earlier.add(&ledger);
+            if !options.dry_run {
+                to.max_delete = to.max_delete.map(|most| most.saturating_sub(ledger.tally.removed));
+            }
         }
         drop(sending);
         sleep(pause).await;

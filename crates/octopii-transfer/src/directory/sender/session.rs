@@ -45,6 +45,8 @@ pub(in crate::directory) struct Receiver {
     pub(in crate::directory) addr: SocketAddr,
     /// Set if other peers receive the same directory.
     pub(in crate::directory) group: Option<GroupLink>,
+    /// Maximum number of entries that it can still remove.
+    pub(in crate::directory) max_delete: Option<u64>,
 }
 
 /// An attempt to transfer a directory.
@@ -52,6 +54,7 @@ pub(in crate::directory) struct TreeSender {
     shared: Arc<Shared>,
     addr: SocketAddr,
     group: Option<GroupLink>,
+    max_delete: Option<u64>,
     id: TransferId,
     source: Arc<Source>,
     options: Arc<TreeOptions>,
@@ -70,7 +73,7 @@ pub(in crate::directory) struct TreeSender {
 impl TreeSender {
     pub(in crate::directory) fn new(
         shared: Arc<Shared>,
-        Receiver { addr, group }: Receiver,
+        Receiver { addr, group, max_delete }: Receiver,
         id: TransferId,
         source: Arc<Source>,
         options: Arc<TreeOptions>,
@@ -81,6 +84,7 @@ impl TreeSender {
             shared,
             addr,
             group,
+            max_delete,
             id,
             source,
             options,
@@ -150,7 +154,12 @@ impl TreeSender {
         let Ready { decompresses, name } = match tag {
             Tag::Ready => protocol::decode_ready(&body)?,
             Tag::Refuse => {
-                return Err(TransferError::from_peer(self.addr, protocol::decode_refusal(&body)?, false));
+                let mut refusal = protocol::decode_refusal(&body)?;
+                if refusal.code == FailureCode::Protocol && self.max_delete.is_some() {
+                    "its version cannot limit removals: update it, or send without the limit"
+                        .clone_into(&mut refusal.message);
+                }
+                return Err(TransferError::from_peer(self.addr, refusal, false));
             }
             Tag::Fail => {
                 return Err(TransferError::from_peer(self.addr, protocol::decode_refusal(&body)?, true));
@@ -236,6 +245,7 @@ impl TreeSender {
             source: source.finalize().into(),
             checksum: self.options.checksum,
             delete: self.options.delete,
+            max_delete: self.max_delete,
             dry_run: self.options.dry_run,
             compressed: self.options.send.compress.is_some(),
             purpose: self.options.send.purpose.clone(),

@@ -115,9 +115,7 @@ impl Walk {
             }
             match self.entry(&path, name, advance) {
                 Ok(entry) => return Ok(Some(ListedEntry { entry, path, left_out: None })),
-                Err(WalkError::Vanished(_))
-                    if self.rules.exclude.matches(&path, false)
-                        || self.rules.exclude.matches(&path, true) => {}
+                Err(WalkError::Vanished(_)) if self.rules.exclude.matches(&path, true) => {}
                 Err(WalkError::Vanished(name)) if self.rules.delete => {
                     let why = "vanished while the directory was read, so nothing is removed at the receiver";
                     return Ok(Some(left_out(name, path, EntryError::new(FailureReason::Changed, why))));
@@ -159,13 +157,16 @@ impl Walk {
 
     fn entry(&mut self, path: &Path, name: OsString, advance: &dyn Fn() -> bool) -> Result<Entry, WalkError> {
         let name = name.into_vec();
+        let attributes = self.root.attributes(path);
+        // An excluded entry is no failure, and the receiver does not get its name.
+        let is_directory = attributes.as_ref().is_ok_and(|found| found.kind == EntryKind::Directory);
+        if self.rules.exclude.matches(path, is_directory) {
+            return Err(WalkError::Excluded);
+        }
         if let Err(why) = check_entry_name(&name) {
             return Err(WalkError::LeftOut(name, EntryError::new(FailureReason::BadName, why)));
         }
-        let attributes = self.root.attributes(path).map_err(|e| failed(&name, e))?;
-        if self.rules.exclude.matches(path, attributes.kind == EntryKind::Directory) {
-            return Err(WalkError::Excluded);
-        }
+        let attributes = attributes.map_err(|e| failed(&name, e))?;
         match attributes.kind {
             EntryKind::File => {
                 let digest = match self.rules.checksum {

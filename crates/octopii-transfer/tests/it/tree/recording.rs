@@ -13,7 +13,7 @@ use crate::recording::{Op, RecordingVfs};
 pub(crate) struct RecordingDir(pub(crate) DirHandle, pub(crate) RecordingVfs);
 
 #[derive(Debug)]
-struct RecordingFile(FileHandle, RecordingVfs);
+struct RecordingFile(FileHandle, RecordingVfs, PathBuf);
 
 impl RecordingDir {
     /// Returns the path as stored on the disk, if names are not case-sensitive.
@@ -30,6 +30,11 @@ impl RecordingDir {
 }
 
 impl RecordingDir {
+    /// Records that the directory above `path` has an unsynced name.
+    fn name_changed(&self, path: &Path) {
+        self.1.set_synced(path.parent().unwrap(), false);
+    }
+
     /// If modes are enforced, fails unless the mode of the directory has these bits.
     fn permitted(&self, dir: &Path, bits: u32) -> io::Result<()> {
         match self.1.is_unprivileged() && self.0.attributes(dir)?.mode & bits != bits {
@@ -64,11 +69,11 @@ impl VfsDir for RecordingDir {
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
-        Ok(Arc::new(RecordingFile(self.0.open(&self.spelled(path), mode)?, self.1.clone())))
+        Ok(Arc::new(RecordingFile(self.0.open(&self.spelled(path), mode)?, self.1.clone(), path.to_owned())))
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        self.0.create_dir(&self.spelled(path))
+        self.0.create_dir(&self.spelled(path)).inspect(|()| self.name_changed(path))
     }
 
     fn read_link(&self, path: &Path) -> io::Result<OsString> {
@@ -83,24 +88,43 @@ impl VfsDir for RecordingDir {
     }
 
     fn rename(&self, from: &Path, to: &Path, replace: bool) -> io::Result<()> {
+        if !self.1.set_synced(from, true) {
+            return Err(io::Error::other("a power cut could leave this name without its content"));
+        }
+        self.name_changed(to);
         self.1.run(Op::TreeRename, || self.0.rename(&self.spelled(from), &self.spelled(to), replace))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.0.remove_file(&self.spelled(path))
+        self.0.remove_file(&self.spelled(path)).inspect(|()| self.name_changed(path))
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        self.1.run(Op::TreeRemove, || self.0.remove_dir(&self.spelled(path)))
+        self.1.run(Op::TreeRemove, || self.0.remove_dir(&self.spelled(path)))?;
+        self.1.set_synced(path, true);
+        self.name_changed(path);
+        Ok(())
     }
 
     fn set_attributes(&self, path: &Path, mode: u32, modified: Option<Timestamp>) -> io::Result<()> {
         self.1.perhaps_fail(Op::TreeAttributes)?;
+        self.1.set_synced(path, false);
         self.0.set_attributes(&self.spelled(path), mode, modified)
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
+        self.1.set_synced(path, true);
         self.0.sync_dir(path)
+    }
+
+    fn sync_entry(&self, path: &Path) -> io::Result<()> {
+        self.1.run(Op::TreeSyncEntry, || self.0.sync_entry(path))?;
+        self.1.set_synced(path, true);
+        Ok(())
+    }
+
+    fn is_file_system_sync_reliable(&self) -> bool {
+        self.1.unsynced().is_none()
     }
 
     fn sync_file_system(&self) -> io::Result<()> {
@@ -120,7 +144,14 @@ impl FileLayer for RecordingFile {
     }
 
     fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
+        self.1.set_synced(&self.2, false);
         self.1.run(Op::TreeWrite, || self.0.write_all_at(data, offset))
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.1.run(Op::TreeSyncEntry, || self.0.sync_data())?;
+        self.1.set_synced(&self.2, true);
+        Ok(())
     }
 
     fn write_all_at_uncached(&self, data: &[u8], offset: u64) -> io::Result<()> {

@@ -1,0 +1,79 @@
+//! The limit for removals.
+
+use std::net::SocketAddr;
+
+use octopii_transfer::{FailureCode, FailureReason, TransferError, TreeOptions, TreeReport, TreeRequest};
+use octopii_transport::StreamKind;
+
+use super::raw_tree::{REFUSE, RawTree};
+use super::{failures, put};
+use crate::nodes::{Node, endpoint, eventually, names, quick};
+use crate::raw::message;
+use crate::recording::{Op, RecordingVfs};
+
+async fn send(a: &Node, to: SocketAddr, most: u64, dry_run: bool) -> Result<TreeReport, TransferError> {
+    let mut request = TreeRequest::from(TreeOptions { delete: true, dry_run, ..TreeOptions::new("tree") });
+    request.options.exclude.add("*.log");
+    request.max_delete = Some(most);
+    a.transfer.send_tree_with(a.tree(), vec![(to, request)]).await.remove(0)
+}
+
+/// Returns a receiver that has these files in addition to those of the sender.
+async fn nodes(vfs: &RecordingVfs, extra: &[&str]) -> (Node, Node) {
+    let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
+    b.open_trees(|inbox| inbox.delete(true));
+    send(&a, b.addr(), 0, false).await.unwrap();
+    extra.iter().for_each(|path| put(&b.inbox().join("tree"), path, b""));
+    (a, b)
+}
+
+/// The content of a directory counts too. Excluded files, and the directories above them, do not.
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_removed_over_the_limit() {
+    let (a, b) = nodes(&RecordingVfs::default(), &["a", "d/1", "d/2", "logs/x.log"]).await;
+    let tree = b.inbox().join("tree");
+    put(&a.tree(), "new", b"");
+    for (most, dry_run) in [(3, true), (0, false), (3, false)] {
+        let error = send(&a, b.addr(), most, dry_run).await.unwrap_err();
+        let is_limit = matches!(&error, TransferError::PeerFailed { refusal, .. } if refusal.code == FailureCode::TooLarge);
+        assert!(is_limit, "{error}");
+    }
+    assert_eq!(names(&tree), ["a", "d", "logs", "new"]);
+    assert_eq!(names(&tree.join("d")), ["1", "2"]);
+    let report = send(&a, b.addr(), 4, false).await.unwrap();
+    assert_eq!((report.removed, report.failed), (4, 0));
+    assert_eq!(names(&tree), ["logs", "new"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn limit_holds_if_entries_appear_after_the_count() {
+    let vfs = RecordingVfs::default();
+    let (a, b) = nodes(&vfs, &["d/1", "e/1"]).await;
+    vfs.hang_once(Op::TreeRemove);
+    let adding = async {
+        eventually("the removal of d", || vfs.hangs()).await;
+        ["tree/e/2", "tree/e/3"].iter().for_each(|path| put(&b.inbox(), path, b""));
+        vfs.release();
+    };
+    let (report, ()) = tokio::join!(send(&a, b.addr(), 4, false), adding);
+    let report = report.unwrap();
+    assert_eq!((report.removed, names(&b.inbox().join("tree/e"))), (4, vec!["3".to_owned()]));
+    assert_eq!(failures(&report), ["e", "e/3"].map(|path| (path.to_owned(), FailureReason::Limit)));
+}
+
+/// Version 0.1.0 knows the flags 0 to 3, and refuses an open message with another one.
+#[tokio::test(flavor = "multi_thread")]
+async fn older_receiver_refuses_the_limit() {
+    let (a, old) = (Node::new(1), endpoint(2));
+    let mut acceptor = old.acceptor(StreamKind::Tree).unwrap();
+    let refusing = async {
+        let mut hand = RawTree::accept(&mut acceptor).await;
+        let (_, open) = hand.read().await;
+        assert_eq!((open[0], &open[open.len() - 8..]), (0b1_0010, &9u64.to_le_bytes()[..]));
+        hand.write(&message(REFUSE, &[7, 0, 0, 0])).await;
+        hand
+    };
+    let (sent, _hand) = tokio::join!(send(&a, old.local_addr(), 9, false), refusing);
+    let error = sent.unwrap_err().to_string();
+    assert!(error.contains("cannot limit removals"), "{error}");
+}
