@@ -19,6 +19,13 @@ const MAX_SHOWN: usize = 20;
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Get) -> Result<(), Failure> {
     let GetFrom { peers, path, destination } = args.split().unwrap_or_else(|e| exit_with_usage_error(e));
+    // The file would get a numbered name beside the device, or be refused after connecting.
+    if destination.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()) {
+        return Err(Failure::failed(format!(
+            "{} is a device, a pipe or a socket: name a file or a directory as the destination",
+            display_path(&destination)
+        )));
+    }
     let identity = args.identity.identity.as_deref();
     require_identity(&peers, identity)?;
     let stop = stop_signal(false)?;

@@ -202,7 +202,12 @@ fn prepare_directory(dir: &Path) -> Result<(), Failure> {
     if dir.exists() && !dir.is_dir() {
         return Err(Failure::failed(format!("{} is not a directory", dir.display())));
     }
+    let is_new = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+    let new: Vec<_> = dir.ancestors().take_while(is_new).collect();
+    // Received files are durable only if the names of the directories above them are.
+    let sync_name = |dir: &&Path| std::fs::File::open(dir.join(".."))?.sync_all();
     std::fs::create_dir_all(dir)
+        .and_then(|()| new.iter().try_for_each(sync_name))
         .map_err(|e| Failure::failed(format!("cannot create {}: {e}", dir.display())))?;
     tempfile::tempfile_in(dir)
         .map_err(|e| Failure::failed(format!("cannot write into {}: {e}", dir.display())))?;

@@ -3,8 +3,11 @@
 mod directory;
 mod file;
 mod paired;
+mod patterns;
+mod stream;
 mod watch;
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -14,7 +17,10 @@ use octopii::transfer::{Digest, FailureCode, TicketUse, display_path};
 use octopii::{Address, OctopiiNode, OctopiiRuntime, TransferError};
 use serde_json::json;
 
+use self::directory::Directory;
 use self::file::Chunk;
+use self::patterns::Patterns;
+use self::stream::Producer;
 use crate::args::{Send, Target, exit_with_usage_error};
 use crate::cluster;
 use crate::exit::{Failure, one_line};
@@ -30,7 +36,7 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 enum SendItem {
     Chunk(Chunk),
-    Directory(PathBuf),
+    Directory(Directory),
 }
 
 /// Parameters of the command that all items share.
@@ -70,7 +76,10 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Send) -
         exit_with_usage_error("name all files first, and then the peers");
     }
     // Detect invalid paths before connecting.
-    let items = items(paths, args.stdin, peers.len())?;
+    let items = match Producer::of(&args)? {
+        Some(producer) => vec![stream_item(&paths, producer, peers.len())?],
+        None => path_items(paths, &Patterns::read(&args)?, *output, peers.len())?,
+    };
     if args.dry_run && items.iter().any(|item| matches!(item, SendItem::Chunk(_))) {
         exit_with_usage_error("--dry-run works only for directories");
     }
@@ -96,8 +105,8 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Send) -
     let mut results = Vec::new();
     for item in items {
         let result = match item {
-            SendItem::Directory(path) if args.watch => watch::watch(&sender, path, stop.as_mut()).await,
-            SendItem::Directory(path) => directory::send(&sender, path, stop.as_mut()).await,
+            SendItem::Directory(dir) if args.watch => watch::watch(&sender, &dir, stop.as_mut()).await,
+            SendItem::Directory(dir) => directory::send(&sender, &dir, stop.as_mut()).await,
             SendItem::Chunk(chunk) => file::send(&sender, chunk, stop.as_mut()).await,
         };
         let is_stopped = result.failure.as_ref().is_some_and(Failure::is_stop);
@@ -120,18 +129,39 @@ async fn members(runtime: &OctopiiRuntime, args: &Send) -> Result<Vec<Address>, 
     Ok(cluster::members(runtime, target).await?.into_iter().collect())
 }
 
-fn items(paths: Vec<PathBuf>, stdin: bool, peers: usize) -> Result<Vec<SendItem>, Failure> {
-    if stdin {
-        return match (&paths[..], peers) {
-            ([name], 0 | 1) => {
-                let name = name.to_string_lossy().into_owned();
-                Ok(vec![SendItem::Chunk(Chunk::Stdin { name })])
-            }
-            ([_], _) => Err(Failure::failed(
-                "standard input can be sent to one peer only: write it to a file, and send that file",
-            )),
-            _ => Err(Failure::failed("--stdin takes one name for the received file")),
-        };
+fn stream_item(names: &[PathBuf], producer: Producer, peers: usize) -> Result<SendItem, Failure> {
+    let (option, what) = match producer {
+        Producer::Stdin => ("--stdin", "standard input"),
+        Producer::Command { .. } => ("--exec", "the output of a command"),
+    };
+    match (names, peers) {
+        ([name], 0 | 1) => {
+            Ok(SendItem::Chunk(Chunk::Stream { name: name.to_string_lossy().into_owned(), producer }))
+        }
+        ([_], _) => Err(Failure::failed(format!(
+            "{what} can be sent to one peer only: write it to a file, and send that file"
+        ))),
+        _ => Err(Failure::failed(format!("{option} takes one name for the received file"))),
+    }
+}
+
+/// Checks the paths. Prints and omits those that the patterns exclude.
+fn path_items(
+    paths: Vec<PathBuf>,
+    patterns: &Patterns,
+    output: Output,
+    peers: usize,
+) -> Result<Vec<SendItem>, Failure> {
+    let is_alone = paths.len() == 1;
+    let (excluded, paths): (Vec<_>, Vec<_>) =
+        paths.into_iter().partition(|path| patterns.excludes(path, is_alone));
+    if paths.is_empty() {
+        return Err(Failure::failed(
+            "the patterns exclude every path, so nothing was sent; to apply them only inside a directory, name it alone, with a slash at the end",
+        ));
+    }
+    for path in excluded.iter().map(|path| display_path(path)) {
+        output.result(format_args!("{path}  excluded"), &json!({ "event": "excluded", "path": path }));
     }
     let item = |path: PathBuf| {
         let metadata = std::fs::metadata(&path).map_err(|e| {
@@ -139,7 +169,8 @@ fn items(paths: Vec<PathBuf>, stdin: bool, peers: usize) -> Result<Vec<SendItem>
             Failure::failed(format!("{}: {e}{hint}", path.display()))
         })?;
         if metadata.is_dir() {
-            return Ok(SendItem::Directory(path));
+            let exclude = patterns.inside(&path, is_alone)?;
+            return Ok(SendItem::Directory(Directory { path, exclude }));
         }
         if !metadata.is_file() {
             return Err(Failure::failed(format!("{} is neither a file nor a directory", path.display())));
@@ -153,7 +184,29 @@ fn items(paths: Vec<PathBuf>, stdin: bool, peers: usize) -> Result<Vec<SendItem>
         }
         Ok(SendItem::Chunk(Chunk::File(path)))
     };
-    paths.into_iter().map(item).collect()
+    let items = paths.iter().cloned().map(item).collect::<Result<_, _>>()?;
+    check_names_differ(&paths)?;
+    Ok(items)
+}
+
+/// Fails if two sources have one name. At a peer that replaces, the second would destroy the first.
+fn check_names_differ(paths: &[PathBuf]) -> Result<(), Failure> {
+    let mut known = BTreeMap::new();
+    for path in paths {
+        let real = path.canonicalize().map_err(|e| Failure::failed(format!("{}: {e}", path.display())))?;
+        let name = path.file_name().or(real.file_name()).unwrap_or_default().to_owned();
+        if let Some((other, other_real)) = known.insert(name.clone(), (path, real.clone()))
+            && other_real != real
+        {
+            return Err(Failure::failed(format!(
+                "{} and {} would both arrive as {}: rename one, or send the directories above them",
+                display_path(other),
+                display_path(path),
+                display_path(Path::new(&name)),
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the first byte of a name that is not UTF-8.

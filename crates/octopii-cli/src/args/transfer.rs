@@ -14,12 +14,12 @@ use crate::compat::ExistingNames;
 
 #[derive(Debug, Clone, Args)]
 #[command(
-    override_usage = "octopii send [OPTIONS] <PATH>... [TICKET]\n       octopii send [OPTIONS] <PATH>... <PEER>...\n       octopii send [OPTIONS] <PATH>... --to-all"
+    override_usage = "octopii send [OPTIONS] <PATH>... [TICKET]\n       octopii send [OPTIONS] <PATH>... <PEER>...\n       octopii send [OPTIONS] <PATH>... --to-all\n       octopii send [OPTIONS] --exec <COMMAND> <NAME> [TICKET | PEER]"
 )]
 pub(crate) struct Send {
     /// Files and directories to send. With nothing after them, the command prints what to type on the other
     /// machine. After them: the ticket that `octopii recv` prints there (- reads it from standard input), or
-    /// the addresses of peers, such as host.example.com:4700. With --stdin: the name for the received file.
+    /// the addresses of peers, such as host.example.com:4700. With --stdin or --exec: the name for the received file.
     /// Write ./photo:1 for a file with a name like an address
     #[arg(required = true, value_name = "PATH... [TICKET | PEER...]")]
     pub(crate) paths_and_peers: Vec<OsString>,
@@ -37,9 +37,13 @@ pub(crate) struct Send {
     /// Time limit, such as 90s
     #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "1h")]
     pub(crate) timeout: Duration,
-    /// Send standard input to one peer
+    /// Send standard input to one peer. A pipe does not show that its writer has failed, so prefer --exec
     #[arg(long)]
     pub(crate) stdin: bool,
+    /// Run a shell command and send its output to one peer. The peer keeps it only if the command succeeds, with
+    /// every part of a pipeline
+    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["stdin", "watch"])]
+    pub(crate) exec: Option<OsString>,
     /// Files: send everything again, even if a peer has a partial file
     #[arg(long, overrides_with = "resume")]
     pub(crate) no_resume: bool,
@@ -69,10 +73,17 @@ pub(crate) struct Send {
     /// peer must allow it
     #[arg(long)]
     pub(crate) delete: bool,
-    /// Directories: leave out files that match, neither sent nor deleted; in the syntax of .gitignore,
-    /// repeatable
+    /// With --delete: fail and delete nothing if more than N files, links and directories would go from a
+    /// directory
+    #[arg(long, value_name = "N", requires = "delete")]
+    pub(crate) max_delete: Option<u64>,
+    /// Leave out paths that match, also those on the command line; they are neither sent nor deleted. In the
+    /// syntax of .gitignore, repeatable
     #[arg(long, value_name = "PATTERN", value_parser = parse::pattern)]
     pub(crate) exclude: Vec<String>,
+    /// Read patterns for --exclude from a file or pipe, one per line; repeatable
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["stdin", "exec"])]
+    pub(crate) exclude_from: Vec<PathBuf>,
     /// Directories: only list the files to send and to remove, in a single attempt
     #[arg(long)]
     pub(crate) dry_run: bool,

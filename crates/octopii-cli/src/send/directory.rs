@@ -5,7 +5,9 @@ use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 
-use octopii::transfer::{EntryOutcome, FailureReason, SourceError, Transfer, TreeReport, display_path};
+use octopii::transfer::{
+    EntryOutcome, Exclude, FailureReason, SourceError, Transfer, TreeReport, display_path,
+};
 use octopii::{Address, Receipt, TransferError};
 use serde_json::{Value, json};
 
@@ -20,19 +22,27 @@ use crate::resolve::{Resolution, ResolvedPeer, resolve_all};
 /// Maximum number of failed entries in text output. `--json` prints more.
 const MAX_SHOWN: usize = 20;
 
+/// A directory to send.
+#[derive(Debug, Clone)]
+pub(super) struct Directory {
+    pub(super) path: PathBuf,
+    /// Patterns for its content.
+    pub(super) exclude: Exclude,
+}
+
 /// Sends a directory to all peers, and prints the result of each.
 pub(super) async fn send(
     sender: &Sender<'_>,
-    path: PathBuf,
+    dir: &Directory,
     stop: Pin<&mut impl Future<Output = ()>>,
 ) -> ItemResult {
-    let failure = send_to_all(sender, &path, stop).await.err();
-    ItemResult { path: path.display().to_string(), digest: None, failure }
+    let failure = send_to_all(sender, dir, stop).await.err();
+    ItemResult { path: dir.path.display().to_string(), digest: None, failure }
 }
 
 async fn send_to_all(
     sender: &Sender<'_>,
-    path: &Path,
+    Directory { path, exclude }: &Directory,
     mut stop: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<(), Failure> {
     let Sender { node, output, args, peers, .. } = *sender;
@@ -45,7 +55,7 @@ async fn send_to_all(
     // A dry run prints its results meanwhile.
     let bars = TransferBars::new(output, if args.dry_run { &[] } else { &found });
     let transfer = node.transfer_to_all(path, found.iter().map(|peer| peer.addr));
-    let mut transfer = with_options(transfer, args, &source)
+    let mut transfer = with_options(transfer, args, &source, exclude)
         .on_progress(bars.callback())
         // A second attempt would print all entries again.
         .retries(if args.dry_run { 0 } else { args.retries });
@@ -74,12 +84,17 @@ async fn send_to_all(
 
 /// Sets the options that every transfer of the directory has.
 /// `source` is the directory without symbolic links.
-pub(super) fn with_options<To>(transfer: Transfer<To>, args: &args::Send, source: &Path) -> Transfer<To> {
+pub(super) fn with_options<To>(
+    transfer: Transfer<To>,
+    args: &args::Send,
+    source: &Path,
+    exclude: &Exclude,
+) -> Transfer<To> {
     let mut transfer = transfer
         .timeout(args.timeout)
         .rate_limit(args.limit_rate.map_or(0, NonZeroU64::get))
         .compress(args.compress)
-        .exclude(args.exclude.join("\n"));
+        .exclude(exclude.as_text());
     if args.identity.identity.is_none() {
         // Without an identity file, the command has a new node id each time, but always runs on this machine.
         // The path therefore identifies the source.
@@ -90,6 +105,9 @@ pub(super) fn with_options<To>(transfer: Transfer<To>, args: &args::Send, source
     }
     if args.delete {
         transfer = transfer.delete();
+    }
+    if let Some(entries) = args.max_delete {
+        transfer = transfer.max_delete(entries);
     }
     if args.links {
         transfer = transfer.links();

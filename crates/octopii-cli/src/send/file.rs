@@ -10,6 +10,7 @@ use octopii::{Address, Receipt, TransferError};
 use serde_json::json;
 use tokio::time::Instant;
 
+use super::stream::Producer;
 use super::{ItemResult, Sender, is_skipped};
 use crate::args::Ack;
 use crate::compat;
@@ -20,20 +21,24 @@ use crate::resolve::{Resolution, resolve_all};
 
 #[derive(Debug, Clone)]
 pub(super) enum Chunk {
-    Stdin { name: String },
+    Stream { name: String, producer: Producer },
     File(PathBuf),
 }
 
-/// Sends a file or standard input to all peers, and prints the result of each.
+/// Sends a file or a stream to all peers, and prints the result of each.
 pub(super) async fn send(
     sender: &Sender<'_>,
     chunk: Chunk,
     mut stop: Pin<&mut impl Future<Output = ()>>,
 ) -> ItemResult {
     let Sender { node, output, args, peers, .. } = *sender;
+    let is_stream = matches!(chunk, Chunk::Stream { .. });
     let (path, source) = match chunk {
         Chunk::File(path) => (path.display().to_string(), Source::from(path)),
-        Chunk::Stdin { name } => (name, Source::stream(tokio::io::stdin())),
+        Chunk::Stream { name, producer } => match producer.start() {
+            Ok(stream) => (name, Source::stream(stream)),
+            Err(failure) => return ItemResult { path: name, digest: None, failure: Some(failure) },
+        },
     };
     // Resolve the names again for each file, because addresses can change.
     let Resolution { found, missing } = tokio::select! {
@@ -56,7 +61,7 @@ pub(super) async fn send(
             Ack::Verified => AckLevel::Verified,
             Ack::Durable => AckLevel::Durable,
         });
-    if args.stdin {
+    if is_stream {
         transfer = transfer.name(&path);
     }
     if args.no_resume {
@@ -74,7 +79,7 @@ pub(super) async fn send(
             // Dropping the future first would cancel the transfer, and the receiver would remove its partial
             // file.
             node.shutdown().await;
-            let failure = match args.stdin || args.no_resume {
+            let failure = match is_stream || args.no_resume {
                 true => "stopped before every peer had the file; send it again",
                 false => "stopped; the peers keep the received part for a day, so send the file again to continue",
             };

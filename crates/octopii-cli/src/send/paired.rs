@@ -7,6 +7,7 @@ use octopii::transfer::{Ticket, TicketUse};
 use octopii::{Address, OctopiiRuntime, Peer};
 
 use super::file::Chunk;
+use super::stream::Producer;
 use super::{ItemResult, SendItem, Sender, directory, exit_result, file, print_summary};
 use crate::args::Send;
 use crate::exit::Failure;
@@ -36,8 +37,10 @@ pub(super) async fn send(
         // The signal below stops the whole command.
         let never = pin!(std::future::pending());
         let result = match item {
-            SendItem::Directory(path) => directory::send(&sender, path.clone(), never).await,
-            SendItem::Chunk(Chunk::Stdin { name }) if has_read_stdin.swap(true, Ordering::Relaxed) => {
+            SendItem::Directory(dir) => directory::send(&sender, dir, never).await,
+            SendItem::Chunk(Chunk::Stream { name, producer: Producer::Stdin })
+                if has_read_stdin.swap(true, Ordering::Relaxed) =>
+            {
                 let failure = Failure::failed("standard input was read before the connection was lost");
                 ItemResult { path: name.clone(), digest: None, failure: Some(failure) }
             }

@@ -1,14 +1,13 @@
 //! `octopii send --watch`.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::pin::Pin;
 
 use octopii::Address;
 use octopii::transfer::{TreeReport, WatchEvent};
 use serde_json::json;
 
-use super::directory::{object, print_failures, with_options};
+use super::directory::{Directory, object, print_failures, with_options};
 use super::{ItemResult, Sender};
 use crate::exit::{Failure, one_line};
 use crate::output::{Output, bytes, counted};
@@ -16,24 +15,24 @@ use crate::output::{Output, bytes, counted};
 /// Sends a directory and its changes until `stop`. Prints a line for each transfer.
 pub(super) async fn watch(
     sender: &Sender<'_>,
-    path: PathBuf,
+    dir: &Directory,
     stop: Pin<&mut impl Future<Output = ()>>,
 ) -> ItemResult {
-    let shown = path.display().to_string();
+    let shown = dir.path.display().to_string();
     let failure = tokio::select! {
-        failure = print_events(sender, path) => Some(failure),
+        failure = print_events(sender, dir) => Some(failure),
         () = stop => None,
     };
     ItemResult { path: shown, digest: None, failure }
 }
 
-async fn print_events(sender: &Sender<'_>, path: PathBuf) -> Failure {
+async fn print_events(sender: &Sender<'_>, Directory { path, exclude }: &Directory) -> Failure {
     let Sender { node, output, args, peers, .. } = *sender;
-    let source = match std::fs::canonicalize(&path) {
+    let source = match std::fs::canonicalize(path) {
         Ok(source) => source,
         Err(e) => return Failure::failed(format!("{}: {e}", path.display())),
     };
-    let mut watch = match with_options(node.transfer_to_all(&path, peers), args, &source).watch() {
+    let mut watch = match with_options(node.transfer_to_all(path, peers), args, &source, exclude).watch() {
         Ok(watch) => watch,
         Err(error) => return Failure::failed(error),
     };

@@ -94,3 +94,31 @@ fn delete_needs_permission_of_the_receiver() {
         assert_eq!(paths(&home.path().join("in")), before);
     }
 }
+
+#[test]
+fn max_delete_removes_all_or_nothing() {
+    let (home, _receiver, address) = receiving(&["--delete"]);
+    succeeded(&home.run(&["send", "photos", &address]));
+    change(&home);
+    let send = |most| home.run(&["send", "photos", &address, "--delete", "--max-delete", most]);
+    failed(&send("2"), 1, "nothing was removed");
+    assert_eq!(paths(&home.path().join("in")).len(), 7);
+    assert!(succeeded(&send("3")).contains("3 removed"));
+    assert_eq!(home.run(&["send", "photos", &address, "--max-delete", "3"]).status.code(), Some(2));
+}
+
+/// The second source would replace or remove the files of the first.
+#[test]
+fn two_sources_with_one_name_are_refused() {
+    let (home, _receiver, address) = receiving(&["--delete", "--existing", "replace"]);
+    std::fs::create_dir_all(home.path().join("other/a")).unwrap();
+    std::fs::write(home.path().join("other/a/1.jpg"), b"other").unwrap();
+    for sources in
+        [["photos/a", "other/a/"], ["photos/a/1.jpg", "other/a/1.jpg"], ["other/a", "photos/old/../a/."]]
+    {
+        let output = home.run(&[&["send"], &sources[..], &[&address, "--delete"]].concat());
+        failed(&output, 1, "would both arrive as");
+    }
+    assert_eq!(paths(&home.path().join("in")), Vec::<PathBuf>::new());
+    succeeded(&home.run(&["send", "photos", "./photos", &address, "--delete"]));
+}

@@ -47,6 +47,10 @@ fn shared_files_are_listed_and_fetched() {
     succeeded(&home.run(&["get", &from, "copies/", "--existing", "refuse"]));
     fs::write(home.path().join("copies/today.log"), "other").unwrap();
     failed(&home.run(&["get", &from, "copies/", "--existing", "refuse"]), 1, "the destination exists");
+    drop(std::os::unix::net::UnixListener::bind(home.path().join("socket")).unwrap());
+    failed(&home.run(&["get", &from, "socket"]), 1, "is a device, a pipe or a socket");
+    std::os::unix::fs::symlink("found", home.path().join("link")).unwrap();
+    failed(&home.run(&["get", &from, "link", "--existing", "replace"]), 1, "the destination exists");
     failed(&home.run(&["ls", "127.0.0.1:1"]), 4, "127.0.0.1:1");
     failed(&home.run(&["share", "missing", "--bind", "127.0.0.1:0"]), 1, "cannot share missing");
     failed(&home.run(&["share", "logs", "--bind", "0.0.0.0:0"]), 1, "octopii share logs --bind");

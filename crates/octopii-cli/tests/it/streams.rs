@@ -1,0 +1,92 @@
+//! Tests of `send --stdin` and `send --exec`: an incomplete stream never replaces a file.
+
+use std::fs;
+use std::io::Write;
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::{Home, Running, failed, free_addresses, succeeded};
+
+/// Starts a receiver that replaces files, and has the file `dump`.
+fn receiving() -> (Home, Running, String) {
+    let home = Home::new();
+    let address = free_addresses(1)[0].to_string();
+    let receiver = home.start(&["recv", "in", "--bind", &address, "--existing", "replace"]);
+    fs::write(home.path().join("in/dump"), "good").unwrap();
+    (home, receiver, address)
+}
+
+fn dump(home: &Home) -> String {
+    fs::read_to_string(home.path().join("in/dump")).unwrap()
+}
+
+fn eventually(what: &str, condition: impl Fn() -> bool) {
+    let is_met = (0..6000).any(|_| {
+        std::thread::sleep(Duration::from_millis(10));
+        condition()
+    });
+    assert!(is_met, "{what} is missing");
+}
+
+/// Returns whether the receiver has a partial file with content.
+fn has_partial_file(home: &Home) -> bool {
+    let mut entries = fs::read_dir(home.path().join("in")).unwrap().map(Result::unwrap);
+    entries.any(|entry| entry.file_name() != "dump" && entry.metadata().is_ok_and(|found| found.len() > 0))
+}
+
+fn signal(child: &Child, signal: Signal) {
+    kill_process(Pid::from_child(child), signal).unwrap();
+}
+
+#[test]
+fn output_of_a_command_is_kept_only_after_success() {
+    let (home, _receiver, address) = receiving();
+    let send = |command| home.run(&["send", "--exec", command, "dump", &address]);
+    for command in ["echo part; exit 3", "echo part; kill -9 $$", "echo part; exec >&-; sleep 0.5; false"] {
+        failed(&send(command), 1, "the command failed");
+    }
+    // Without a shell that has `pipefail`, the command is refused.
+    assert_eq!(send("false | cat").status.code(), Some(1));
+    failed(&send(" "), 1, "is empty");
+    assert_eq!(dump(&home), "good");
+    succeeded(&send("echo one; sleep 0.3; echo two"));
+    assert_eq!(dump(&home), "one\ntwo\n");
+}
+
+/// Ctrl-C signals a whole pipeline. The sender can get the end of its input before its signal.
+#[test]
+fn interrupted_pipe_replaces_nothing() {
+    let (home, _receiver, address) = receiving();
+    for stop in [Signal::INT, Signal::TERM] {
+        let mut command = home.command(&["send", "--stdin", "dump", &address]);
+        let mut sender = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut pipe = sender.stdin.take().unwrap();
+        pipe.write_all(b"cut off").unwrap();
+        eventually("the partial file", || has_partial_file(&home));
+        drop(pipe);
+        std::thread::sleep(Duration::from_millis(2));
+        signal(&sender, stop);
+        failed(&sender.wait_with_output().unwrap(), 130, "stopped");
+        eventually("the end of the transfer", || !has_partial_file(&home));
+        assert_eq!(dump(&home), "good");
+    }
+}
+
+#[test]
+fn stopped_sender_ends_its_command() {
+    let (home, _receiver, address) = receiving();
+    let script = "sh -c 'echo $$ >pid; echo part; exec sleep 100'; true";
+    let mut command = home.command(&["send", "--exec", script, "dump", &address]);
+    let mut sender = command.stderr(Stdio::null()).spawn().unwrap();
+    eventually("the partial file", || has_partial_file(&home));
+    signal(&sender, Signal::TERM);
+    assert_eq!(sender.wait().unwrap().code(), Some(130));
+    assert_eq!(dump(&home), "good");
+    if !fs::exists("/proc/thread-self/children").unwrap() {
+        return println!("skipped: this kernel does not list children");
+    }
+    let stat = format!("/proc/{}/stat", fs::read_to_string(home.path().join("pid")).unwrap().trim());
+    eventually("the end of `sleep`", || !fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z")));
+}
