@@ -9,7 +9,8 @@ use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
 use serde::de::DeserializeOwned;
 
-use crate::{Context, Encoding, Status};
+use crate::body::Format;
+use crate::{Context, Status};
 
 /// A call, as a handler or a middleware receives it.
 #[derive(Debug)]
@@ -25,6 +26,9 @@ pub struct Request {
 pub type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Request body, in the encoding [`Context::encoding`].
+///
+/// In a typed call of a typed method, middleware also receives the values that bincode cannot carry. These have
+/// the format that `docs/formats/rpc.md` describes.
 pub enum Body {
     /// One request.
     Whole(Bytes),
@@ -69,7 +73,7 @@ impl std::fmt::Debug for Reply {
 /// down.
 pub struct Requests<T> {
     inner: BoxStream<'static, Result<Bytes, Status>>,
-    encoding: Encoding,
+    format: Format,
     decoded: PhantomData<fn() -> T>,
 }
 
@@ -80,8 +84,8 @@ impl<T> std::fmt::Debug for Requests<T> {
 }
 
 impl<T: DeserializeOwned> Requests<T> {
-    pub(crate) fn new(inner: BoxStream<'static, Result<Bytes, Status>>, encoding: Encoding) -> Self {
-        Self { inner, encoding, decoded: PhantomData }
+    pub(crate) fn new(inner: BoxStream<'static, Result<Bytes, Status>>, format: Format) -> Self {
+        Self { inner, format, decoded: PhantomData }
     }
 
     /// Returns the next request, or `None` after the caller has finished. Cancel-safe.
@@ -98,7 +102,7 @@ impl<T: DeserializeOwned> Stream for Requests<T> {
         cx: &mut std::task::Context<'_>,
     ) -> Poll<Option<Result<T, Status>>> {
         let item = ready!(self.inner.poll_next_unpin(cx));
-        let encoding = self.encoding;
-        Poll::Ready(item.map(|item| Ok(encoding.decode(&item?)?)))
+        let format = self.format;
+        Poll::Ready(item.map(|item| Ok(format.decode(&item?)?)))
     }
 }

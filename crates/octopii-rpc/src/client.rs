@@ -11,6 +11,7 @@ mod typed;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
@@ -25,10 +26,13 @@ use self::lane::{Lane, LaneCall, Lanes};
 pub use self::options::{CallOptions, ClientOptions, RetryPolicy};
 use self::retry::RetryBudget;
 pub use self::stream::{Responses, Sender, Upload};
-use self::typed::{CallTypes, Typed};
+use self::typed::{CallTypes, Encoded, only_bincode};
+use crate::body::{Format, ReaderId};
+use crate::codec::{Reencode, reencode};
 use crate::context::Inherited;
+use crate::reflection::explore;
 use crate::wire::{Head, INLINE, REFUSED, RESPONSE_OVERHEAD, Response, read_response_extras};
-use crate::{Code, Metadata, ResponseMetadata, Shape, Status};
+use crate::{Code, CodecError, Encoding, Metadata, ResponseMetadata, Shape, Status};
 
 /// Calls methods of peers. Clones are cheap, and share retry budget and lanes. Calls can be awaited on any
 /// runtime.
@@ -40,6 +44,7 @@ pub struct Client {
     endpoint: Endpoint,
     kind: StreamKind,
     shared: Arc<ClientShared>,
+    reencode: Option<Reencode>,
 }
 
 #[derive(Debug)]
@@ -62,19 +67,30 @@ impl Client {
             endpoint: endpoint.clone(),
             kind,
             shared: Arc::new(ClientShared { options, budget, lanes: Lanes::default() }),
+            reencode: None,
         }
+    }
+
+    /// For `service!`. Returns a client that refuses responses with a field that `Resp` drops from serde's
+    /// buffer.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn verifying<Resp: Serialize + DeserializeOwned>(&self) -> Self {
+        Self { reencode: Some(reencode::<Resp>), ..self.clone() }
     }
 
     /// Calls `method` at `addr` with a typed request and response.
     ///
-    /// The first call of a method with these types on a connection also requests the method's types from the
-    /// peer. If the peer would decode another value, the call fails and sends nothing. For example, `&700` is
-    /// an `i32`, but the method takes a `u64`. The client cannot check methods without a description
+    /// The first call of a method on a connection also exchanges types with the peer. If the peer would decode
+    /// another value, the call fails before the handler starts. For example, `&700` is an `i32`, but the method
+    /// takes a `u64`. Values that [`Bincode`](crate::Bincode) cannot carry travel as
+    /// [`SelfDescribing`](crate::SelfDescribing). Both need a method with a description
     /// ([`Router::with_reflection`](crate::Router::with_reflection)).
     ///
     /// Fails with these codes, or with the status that the handler returns:
     ///
     /// - [`Code::InvalidArgument`]: the method has other types.
+    /// - [`Code::DataLoss`]: the handler has run, but its response is no value of `Resp`.
     /// - [`Code::Unavailable`]: the request was certainly not executed, for example because there was no
     ///   connection.
     /// - [`Code::ResourceExhausted`]: the peer was full until the deadline, and has not executed the request.
@@ -95,13 +111,31 @@ impl Client {
         Req: Serialize + Sync + ?Sized,
         Resp: DeserializeOwned,
     {
-        let options = options.into();
-        let encoding = options.encoding;
-        let body = encoding.encode(request)?;
-        let typed = Typed::<Req, Resp>::new(Some(request));
-        let types = self.to_check(encoding, &typed);
-        let response = self.call_checked(addr.into(), method, body, options, types).await?;
-        encoding.decode(&response).map_err(|e| malformed(&e))
+        let prepared = self.prepare(options.into());
+        let encoding = prepared.options.encoding;
+        let encoded = encoding.encode(request);
+        let typed = Encoded { value: request, bincode: encoded.as_ref() };
+        let types = CallTypes { request: Some(&typed), response: explore::<Resp> };
+        let body = self.first_body(encoding, &encoded)?;
+        let types = self.checks(encoding).then_some(types);
+        let response = self.call_checked(addr.into(), method, body, &prepared, types).await;
+        let format = Format { encoding, reader: prepared.reader(), reencode: self.reencode };
+        format.decode(&response.map_err(with_remedy)?).map_err(|e| malformed(&e))
+    }
+
+    /// Returns the body of a request before the check of its types. The check decides about a request that
+    /// bincode has refused.
+    fn first_body<'a>(
+        &self,
+        encoding: Encoding,
+        encoded: &'a Result<Bytes, CodecError>,
+    ) -> Result<&'a Bytes, Status> {
+        static UNDECIDED: Bytes = Bytes::new();
+        match encoded {
+            Ok(body) => Ok(body),
+            Err(_) if self.checks(encoding) => Ok(&UNDECIDED),
+            Err(e) => Err(e.clone().into()),
+        }
     }
 
     /// Calls `method` at `addr` with raw bytes. Errors, retries and cancellation are those of
@@ -113,7 +147,7 @@ impl Client {
         request: Bytes,
         options: impl Into<CallOptions>,
     ) -> Result<Bytes, Status> {
-        self.call_checked(addr.into(), method, request, options.into(), None).await
+        self.call_checked(addr.into(), method, &request, &self.prepare(options.into()), None).await
     }
 
     /// Calls `method` with raw bytes. Compares `types` with those of the method before it sends them.
@@ -121,33 +155,25 @@ impl Client {
         &self,
         addr: Address,
         method: &str,
-        request: Bytes,
-        options: CallOptions,
-        types: Option<&dyn CallTypes>,
+        request: &Bytes,
+        prepared: &PreparedCall,
+        types: Option<CallTypes<'_>>,
     ) -> Result<Bytes, Status> {
-        let prepared = self.prepare(options);
         let progress = Progress::default();
-        let call = Attempts {
-            client: self,
-            method,
-            request: &request,
-            prepared: &prepared,
-            progress: &progress,
-            types,
-        };
+        let call = Attempts { client: self, method, request, prepared, progress: &progress, types };
         // Pinned here, because `timeout` takes the future by value and would copy it several times.
         let calling = pin!(async {
             let mut attempt = 0;
             loop {
                 let status = match call.attempt(&addr, attempt == 0).await {
                     Ok(response) => {
-                        self.answered(&prepared);
+                        self.answered(prepared);
                         return Ok(response);
                     }
                     Err(status) => progress.failed(status),
                 };
                 attempt += 1;
-                let Some(wait) = self.wait_before_retry(&prepared, &status, attempt) else {
+                let Some(wait) = self.wait_before_retry(prepared, &status, attempt) else {
                     return Err(status);
                 };
                 tracing::debug!(%addr, method, attempt, "call failed, next attempt in {wait:?}: {status}");
@@ -155,7 +181,7 @@ impl Client {
                 let _ = self.endpoint.executor().timeout(wait, std::future::pending::<()>()).await;
             }
         });
-        self.within(&prepared, method, &progress, calling).await
+        self.within(prepared, method, &progress, calling).await
     }
 
     /// Calls `method` on an existing connection with raw bytes, like [`call_raw`](Self::call_raw). Sends the
@@ -192,6 +218,7 @@ impl Client {
             end,
             limit: end.saturating_duration_since(now),
             options: CallOptions { trace, ..options },
+            reader: 0.into(),
         }
     }
 
@@ -372,9 +399,19 @@ struct PreparedCall {
     /// Maximum duration, counted from the start of the call.
     limit: Duration,
     options: CallOptions,
+    /// Id of the response type at the peer of the current attempt, or 0.
+    reader: AtomicU64,
 }
 
 impl PreparedCall {
+    fn set_reader(&self, reader: Option<ReaderId>) {
+        self.reader.store(reader.map_or(0, ReaderId::get), Ordering::Relaxed);
+    }
+
+    fn reader(&self) -> Option<ReaderId> {
+        ReaderId::new(self.reader.load(Ordering::Relaxed))
+    }
+
     fn left(&self, executor: &Executor) -> Duration {
         self.end.saturating_duration_since(executor.now())
     }
@@ -387,10 +424,19 @@ impl PreparedCall {
             deadline: left,
             trace: self.options.trace,
             metadata: &self.options.metadata,
+            reader: self.reader(),
         }
     }
 }
 
-fn malformed(e: &crate::CodecError) -> Status {
-    Status::new(Code::DataLoss, format!("the response is malformed: {e}"))
+fn malformed(e: &CodecError) -> Status {
+    Status::new(Code::DataLoss, format!("the handler has run, but its response is malformed: {e}"))
+}
+
+/// Adds the remedy to the error of a peer of 0.1.0 for a type that bincode cannot decode.
+fn with_remedy(status: Status) -> Status {
+    if status.code == Code::InvalidArgument && status.message == "cannot decode: Serde(AnyNotSupported)" {
+        return only_bincode("the peer cannot decode this type from bincode");
+    }
+    status
 }

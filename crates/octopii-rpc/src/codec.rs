@@ -16,7 +16,7 @@ use serde::de::{DeserializeOwned, DeserializeSeed};
 
 use self::bounded::Bounded;
 use self::checked::Checked;
-use self::limits::Limits;
+pub(crate) use self::limits::{Level, Limits};
 use self::self_describing::{Decoder, Encoder};
 
 /// An encoding of typed values.
@@ -63,7 +63,8 @@ pub struct Json;
 /// Encoding of the bodies of a call.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum Encoding {
-    /// Encoding of the method: [`Bincode`] for typed handlers. Handlers of raw bytes choose their own.
+    /// Encoding of the method. Typed calls use [`Bincode`], and [`SelfDescribing`] for each value that bincode
+    /// cannot carry. Handlers of raw bytes choose their own.
     #[default]
     Native,
     /// [`Json`], which every typed handler supports.
@@ -167,7 +168,7 @@ impl Codec for SelfDescribing {
     }
 
     fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-        Self::decode_within(bytes, Limits::UNTRUSTED, false)
+        Self::decode_within(bytes, Limits::UNTRUSTED, false).map(|(value, _)| value)
     }
 }
 
@@ -180,7 +181,7 @@ impl SelfDescribing {
     /// Decodes a value of up to 16,384 levels, without a limit on its memory. Only for intact bytes, such as
     /// those of a verified file. Otherwise, use [`Codec::decode`].
     pub fn decode_verified<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-        Self::decode_within(bytes, Limits::STORED, false)
+        Self::decode_within(bytes, Limits::STORED, false).map(|(value, _)| value)
     }
 
     /// Returns the path of the first part of `before` that is missing or different in `after`, such as
@@ -209,19 +210,45 @@ impl SelfDescribing {
         encoded.map_err(cannot_encode)?.map_err(cannot_encode)
     }
 
-    /// If `strict` is true, a field that its struct does not have is an error.
+    /// Decodes a value, and fails if its type has no place for a part of it.
+    ///
+    /// serde drops unknown fields from its own buffer without notice. Only `reencode` can find those.
+    pub(crate) fn decode_whole<T: DeserializeOwned>(
+        bytes: &[u8],
+        reencode: Option<Reencode>,
+    ) -> Result<T, CodecError> {
+        let (value, buffered) = Self::decode_within(bytes, Limits::UNTRUSTED, true)?;
+        if let Some(reencode) = reencode.filter(|_| buffered)
+            && let Some(path) = Self::find_loss(bytes, &reencode(bytes)?)?
+        {
+            return Err(cannot_decode(format_args!(
+                "the type would lose `{path}`: use the same version of the type on both nodes"
+            )));
+        }
+        Ok(value)
+    }
+
+    /// Returns a value, and whether serde has buffered a part of it.
     fn decode_within<T: DeserializeOwned>(
         bytes: &[u8],
         limits: Limits,
         strict: bool,
-    ) -> Result<T, CodecError> {
+    ) -> Result<(T, bool), CodecError> {
         let decoded = limits.run(|level| {
             let mut decoder = Decoder::new(bytes, strict);
             let value = Bounded { inner: PhantomData::<T>, level }.deserialize(&mut decoder);
-            whole(value.map_err(cannot_decode)?, decoder.left())
+            whole((value.map_err(cannot_decode)?, decoder.buffered), decoder.left())
         });
         decoded.map_err(cannot_decode)?
     }
+}
+
+/// An instance of [`reencode`].
+pub(crate) type Reencode = fn(&[u8]) -> Result<Vec<u8>, CodecError>;
+
+/// Returns the part of a self-describing value that `T` keeps.
+pub(crate) fn reencode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<Vec<u8>, CodecError> {
+    SelfDescribing::encode(&SelfDescribing::decode::<T>(bytes)?)
 }
 
 impl Codec for Json {

@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 use tokio::task::futures::TaskLocalFuture;
 use tokio::time::Instant;
 
+use crate::body::ReaderId;
 use crate::wire::put_entry;
 use crate::{Encoding, Metadata, MetadataError, Shape, TraceContext};
 
@@ -40,6 +41,7 @@ pub struct Context {
     pub trace: Option<TraceContext>,
     /// Signals the end of the call to work outside the future of the handler.
     pub cancellation: Cancellation,
+    pub(crate) reader: Option<ReaderId>,
 }
 
 impl Context {

@@ -52,6 +52,7 @@ fn request(frame: Bytes) {
         deadline: head.deadline,
         trace: head.trace,
         metadata: &head.metadata,
+        reader: head.reader,
     };
     let mut encoded = same.encode(body.len()).expect("a decoded value can be encoded");
     encoded.put_slice(&body);
@@ -82,6 +83,8 @@ fn methods(data: &[u8]) {
     let encoded = Bincode::encode(&methods).expect("a decoded value can be encoded");
     assert_eq!(Bincode::decode(&encoded).as_ref(), Ok(&methods), "a description changed");
     for method in &methods {
+        // A difference is acceptable, a panic is not.
+        let _ = crate::reflection::request_fits(method, &methods[0]);
         let lines = [vec![method.json_signature()], method.json_types()].concat();
         assert!(lines.iter().all(|line| !line.chars().any(char::is_control)), "{lines:?}");
         assert!(lines.iter().map(String::len).sum::<usize>() < 256 << 10, "{} lines", lines.len());
@@ -93,7 +96,7 @@ fn self_describing(data: &[u8]) {
     // An error is acceptable, a panic is not.
     let (before, after) = data.split_at(data.len() / 2);
     let _ = SelfDescribing::find_loss(before, after);
-    let _ = SelfDescribing::decode::<Vec<MethodInfo>>(data);
+    let _ = SelfDescribing::decode_whole::<Vec<MethodInfo>>(data, None);
     if SelfDescribing::decode::<serde::de::IgnoredAny>(data).is_ok() {
         // The tag of `Some` makes the bytes differ.
         assert!(
@@ -130,6 +133,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         deadline: std::time::Duration::from_secs(1),
         trace: Some(TraceContext::begin(true)),
         metadata: &metadata,
+        reader: std::num::NonZero::new(7),
     };
     let request = head.encode(0).expect("a valid head").split_off(4);
     let status = crate::Status::new(crate::Code::NotFound, "no")

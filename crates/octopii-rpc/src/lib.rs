@@ -16,6 +16,7 @@
 //! handler makes inherit it. Dropping the future of a call cancels its handler. [`ServerOptions`],
 //! [`ClientOptions`] and [`MessengerOptions`] contain all limits.
 
+mod body;
 mod call;
 mod client;
 mod codec;

@@ -16,13 +16,12 @@ use std::collections::BTreeSet;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::compare::TypeMismatch;
-use self::compare::{At, Comparison};
+use self::compare::{At, Comparison, MethodTypes, TypeMismatch};
 use self::explore::TypeList;
-use self::probe::explore;
-use self::run::ProbeFn;
+pub(crate) use self::probe::explore;
+pub(crate) use self::run::ProbeFn;
 pub use self::types::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
-use self::value::ValueCheck;
+pub(crate) use self::value::Fit;
 use crate::Shape;
 
 /// Method that lists all methods, including itself. It takes no request and returns a `Vec<MethodInfo>`.
@@ -31,6 +30,10 @@ pub const METHODS: &str = "octopii.methods";
 /// Method that returns the `Option<MethodInfo>` of one method, with its types as in bincode. Clients compare
 /// their own types with them.
 pub(crate) const SCHEMA: &str = "octopii.schema";
+
+/// Like [`SCHEMA`], but also takes the caller's response type as an encoded [`Layout`]. Returns the id of that
+/// type too, if the method is typed.
+pub(crate) const TYPES: &str = "octopii.types";
 
 /// Description of a method.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,24 +129,47 @@ pub fn describe<T: DeserializeOwned>() -> (Vec<TypeInfo>, u32) {
     (types.into_vec(), root)
 }
 
-/// Compares a request with a method from [`SCHEMA`]. Returns true if all requests of this type fit.
+/// Compares a request with a method from [`SCHEMA`].
 pub(crate) fn request_fits<T: Serialize + ?Sized>(
     method: &MethodInfo,
     request: &T,
-) -> Result<bool, TypeMismatch> {
-    let Some(expected) = method.request else { return Ok(true) };
-    ValueCheck::new(compare::MethodTypes(&method.types)).fits(request, expected)
+) -> Result<Fit, TypeMismatch> {
+    let Some(expected) = method.request else { return Ok(Fit::Unproven) };
+    value::fit(MethodTypes(&method.types), expected, request, "the request")
 }
 
-/// Compares a response type with a method from [`SCHEMA`].
-pub(crate) fn response_fits<T: DeserializeOwned>(method: &MethodInfo) -> Result<(), TypeMismatch> {
-    let Some(expected) = method.response else { return Ok(()) };
-    let mut types = TypeList::new(false, Budget::default().steps);
-    let given = types.explore(explore::<T>);
-    let types = types.into_vec();
-    let (given_types, expected_types) = (compare::MethodTypes(&types), compare::MethodTypes(&method.types));
-    let mut comparison = Comparison { given: given_types, expected: expected_types, seen: BTreeSet::new() };
-    comparison.compare(At::Type(given), At::Type(expected), "the response", 0)
+/// A response type, as bincode decodes it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Layout {
+    types: Vec<TypeInfo>,
+    root: u32,
+}
+
+impl Layout {
+    pub(crate) fn of(probe: ProbeFn) -> Self {
+        Self::explore(probe).0
+    }
+
+    /// Describes a type. Also returns whether bincode can decode none of its values.
+    pub(crate) fn explore(probe: ProbeFn) -> (Self, bool) {
+        let mut types = TypeList::new(false, Budget::default().steps);
+        let root = types.explore(probe);
+        let needs_names = types.needs_names(root);
+        (Self { types: types.into_vec(), root }, needs_names)
+    }
+
+    /// Compares a response with this type.
+    pub(crate) fn fit<T: Serialize>(&self, response: &T) -> Result<Fit, TypeMismatch> {
+        value::fit(MethodTypes(&self.types), self.root, response, "the response")
+    }
+
+    /// Compares this type with the response of a method from [`SCHEMA`].
+    pub(crate) fn compare(&self, method: &MethodInfo) -> Result<(), TypeMismatch> {
+        let Some(root) = method.response else { return Ok(()) };
+        let (given, expected) = (MethodTypes(&self.types), MethodTypes(&method.types));
+        let mut comparison = Comparison { given, expected, seen: BTreeSet::new() };
+        comparison.compare(At::Type(self.root), At::Type(root), "the response", 0)
+    }
 }
 
 /// Returns the name of a type without its paths.

@@ -12,6 +12,7 @@ use futures_util::{Stream, StreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::body::{Format, MethodBodies};
 use crate::compute_score::ComputeScore;
 use crate::reflection::{TypeProbes, brief_type_name};
 use crate::{Body, Code, Context, Encoding, MethodInfo, Reply, Request, Requests, Shape, Status};
@@ -22,7 +23,8 @@ pub(crate) type Handler = Arc<dyn Fn(Request) -> Replying + Send + Sync>;
 /// Handlers by method name. Registering a name again replaces its handler.
 ///
 /// Typed handlers accept [`Bincode`](crate::Bincode) and [`Json`](crate::Json), and respond in the encoding
-/// of the request. A request that cannot be decoded fails with [`Code::InvalidArgument`], without a call to
+/// of the request. With [reflection](Self::with_reflection), typed calls also carry the values that bincode
+/// cannot. A request that cannot be decoded fails with [`Code::InvalidArgument`], without a call to
 /// the handler.
 ///
 /// If the caller gives up or the deadline passes, the server drops the future of the handler, and the stream
@@ -41,6 +43,8 @@ pub(crate) struct Method {
     pub(crate) compute_score: Arc<ComputeScore>,
     info: MethodInfo,
     probes: TypeProbes,
+    /// `None` for a handler of raw bytes.
+    bodies: Option<Arc<MethodBodies>>,
 }
 
 impl Router {
@@ -162,7 +166,14 @@ impl Router {
         let handler: Handler = Arc::new(move |request| Box::pin(handler(request)));
         self.methods.insert(
             name,
-            Method { shape, handler, compute_score: Arc::default(), info, probes: TypeProbes::default() },
+            Method {
+                shape,
+                handler,
+                compute_score: Arc::default(),
+                info,
+                probes: TypeProbes::default(),
+                bodies: None,
+            },
         );
         self
     }
@@ -172,9 +183,9 @@ impl Router {
         &mut self,
         method: impl Into<String>,
         shape: Shape,
-        take: fn(Request) -> Result<(Context, In), Status>,
+        take: fn(Format, Request) -> Result<(Context, In), Status>,
         handler: F,
-        give: fn(Encoding, Out) -> Result<Reply, Status>,
+        give: fn(&Arc<MethodBodies>, Format, Out) -> Result<Reply, Status>,
     ) -> &mut Self
     where
         Req: DeserializeOwned,
@@ -184,16 +195,19 @@ impl Router {
         Fut: Future<Output = Result<Out, Status>> + Send + 'static,
     {
         let method = method.into();
-        let handler = Arc::new(handler);
+        let bodies = Arc::<MethodBodies>::default();
+        let shared = Arc::new((handler, Arc::clone(&bodies)));
         self.register_call(method.clone(), shape, move |request| {
-            let handler = Arc::clone(&handler);
+            let shared = Arc::clone(&shared);
             async move {
-                let encoding = request.context.encoding;
-                let (context, taken) = take(request)?;
-                give(encoding, handler(context, taken).await?)
+                let (handler, bodies) = &*shared;
+                let Context { encoding, reader, .. } = request.context;
+                let format = Format { encoding, reader, reencode: bodies.reencode_request.get().copied() };
+                let (context, taken) = take(format, request)?;
+                give(bodies, format, handler(context, taken).await?)
             }
         });
-        if let Some(info) = self.info_mut(&method) {
+        if let Some(Method { info, probes, bodies: typed, .. }) = self.methods.get_mut(&method) {
             let stream = |streams| if streams { "stream " } else { "" };
             info.signature = format!(
                 "({}{}) -> {}{}",
@@ -203,24 +217,14 @@ impl Router {
                 brief_type_name::<Resp>()
             );
             info.json = true;
-        }
-        if let Some(probes) = self.probes_mut(&method) {
             probes.set_request::<Req>();
+            *typed = Some(bodies);
         }
         self
     }
 
-    /// Returns the description of each method, and the functions that determine its types.
-    pub(crate) fn described(&self) -> impl Iterator<Item = (MethodInfo, TypeProbes)> {
-        self.methods.values().map(|method| (method.info.clone(), method.probes))
-    }
-
     pub(crate) fn info_mut(&mut self, method: &str) -> Option<&mut MethodInfo> {
         self.methods.get_mut(method).map(|method| &mut method.info)
-    }
-
-    pub(crate) fn probes_mut(&mut self, method: &str) -> Option<&mut TypeProbes> {
-        self.methods.get_mut(method).map(|method| &mut method.probes)
     }
 
     pub(crate) fn handlers(&mut self) -> impl Iterator<Item = &mut Handler> {
@@ -260,40 +264,44 @@ fn mismatch() -> Status {
     Status::new(Code::Internal, "a middleware changed the shape of the request")
 }
 
-fn whole<Req: DeserializeOwned>(request: Request) -> Result<(Context, Req), Status> {
+fn whole<Req: DeserializeOwned>(format: Format, request: Request) -> Result<(Context, Req), Status> {
     match request.body {
         Body::Whole(body) => {
-            let decoded = request.context.encoding.decode(&body)?;
+            let decoded = format.decode(&body)?;
             Ok((request.context, decoded))
         }
         Body::Stream(_) => Err(mismatch()),
     }
 }
 
-fn streamed<Req: DeserializeOwned>(request: Request) -> Result<(Context, Requests<Req>), Status> {
+fn streamed<Req: DeserializeOwned>(
+    format: Format,
+    request: Request,
+) -> Result<(Context, Requests<Req>), Status> {
     match request.body {
         Body::Stream(stream) => {
-            let requests = Requests::new(stream, request.context.encoding);
+            let requests = Requests::new(stream, format);
             Ok((request.context, requests))
         }
         Body::Whole(_) => Err(mismatch()),
     }
 }
 
-fn encode<Resp: Serialize>(encoding: Encoding, response: &Resp) -> Result<Bytes, Status> {
-    encoding.encode(response).map_err(|e| Status::new(Code::Internal, e.to_string()))
+fn whole_reply<Resp: Serialize>(
+    bodies: &Arc<MethodBodies>,
+    format: Format,
+    response: Resp,
+) -> Result<Reply, Status> {
+    Ok(Reply::Whole(bodies.encode(format, &response)?))
 }
 
-fn whole_reply<Resp: Serialize>(encoding: Encoding, response: Resp) -> Result<Reply, Status> {
-    Ok(Reply::Whole(encode(encoding, &response)?))
-}
-
-fn stream_reply<Resp, S>(encoding: Encoding, stream: S) -> Result<Reply, Status>
+fn stream_reply<Resp, S>(bodies: &Arc<MethodBodies>, format: Format, stream: S) -> Result<Reply, Status>
 where
     Resp: Serialize,
     S: Stream<Item = Result<Resp, Status>> + Send + 'static,
 {
-    Ok(Reply::Stream(stream.map(move |item| encode(encoding, &item?)).boxed()))
+    let bodies = Arc::clone(bodies);
+    Ok(Reply::Stream(stream.map(move |item| bodies.encode(format, &item?)).boxed()))
 }
 
 impl std::fmt::Debug for Router {

@@ -261,6 +261,7 @@ macro_rules! service {
     (@types $router:ident $name:literal $method:ident ($($argument:ident : $request:ty),*) ($response:ty)) => {
         $router
             .describe_arguments(concat!($name, ".", stringify!($method)), &[$(stringify!($argument)),*])
+            .verify_requests::<($($request),*)>(concat!($name, ".", stringify!($method)))
             .describe_response::<$response>(concat!($name, ".", stringify!($method)));
     };
 
@@ -283,7 +284,8 @@ macro_rules! service {
         $(#[doc = $doc])*
         pub async fn $method(&self $(, $argument: $request)*) -> Result<$response, $crate::Status> {
             let method = concat!($name, ".", stringify!($method));
-            self.rpc.call(&self.addr, method, &($($argument),*), self.options($idempotent)).await
+            let rpc = self.rpc.verifying::<$response>();
+            rpc.call(&self.addr, method, &($($argument),*), self.options($idempotent)).await
         }
     };
     (@call server_stream $idempotent:ident ($($doc:expr),*) $name:literal $method:ident
@@ -294,7 +296,8 @@ macro_rules! service {
             &self $(, $argument: $request)*
         ) -> Result<$crate::Responses<$response>, $crate::Status> {
             let method = concat!($name, ".", stringify!($method));
-            self.rpc.server_stream(&self.addr, method, &($($argument),*), self.options($idempotent)).await
+            let rpc = self.rpc.verifying::<$response>();
+            rpc.server_stream(&self.addr, method, &($($argument),*), self.options($idempotent)).await
         }
     };
     (@call client_stream $idempotent:ident ($($doc:expr),*) $name:literal $method:ident
@@ -303,7 +306,8 @@ macro_rules! service {
         $(#[doc = $doc])*
         pub async fn $method(&self) -> Result<$crate::Upload<$request, $response>, $crate::Status> {
             let method = concat!($name, ".", stringify!($method));
-            self.rpc.client_stream(&self.addr, method, self.options($idempotent)).await
+            let rpc = self.rpc.verifying::<$response>();
+            rpc.client_stream(&self.addr, method, self.options($idempotent)).await
         }
     };
     (@call bidirectional $idempotent:ident ($($doc:expr),*) $name:literal $method:ident
@@ -314,7 +318,8 @@ macro_rules! service {
             &self,
         ) -> Result<($crate::Sender<$request>, $crate::Responses<$response>), $crate::Status> {
             let method = concat!($name, ".", stringify!($method));
-            self.rpc.bidirectional(&self.addr, method, self.options($idempotent)).await
+            let rpc = self.rpc.verifying::<$response>();
+            rpc.bidirectional(&self.addr, method, self.options($idempotent)).await
         }
     };
 }

@@ -1,12 +1,13 @@
 //! One attempt of a unary call.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use octopii_transport::{Address, Connection};
 
 use super::lane::Answer;
-use super::typed::{CallTypes, check_known};
+use super::typed::{Agreement, Agreements, CallTypes};
 use super::{Client, PreparedCall};
 use crate::{Advice, Code, Status};
 
@@ -19,7 +20,7 @@ pub(super) struct Attempts<'a> {
     pub(super) prepared: &'a PreparedCall,
     pub(super) progress: &'a Progress,
     /// Rust types of request and response. `None` if they are not checked.
-    pub(super) types: Option<&'a dyn CallTypes>,
+    pub(super) types: Option<CallTypes<'a>>,
 }
 
 impl Attempts<'_> {
@@ -31,14 +32,19 @@ impl Attempts<'_> {
         }
         let connection = self.client.connect(addr).await?;
         self.progress.connected();
+        let mut named = None;
         if let Some(types) = self.types {
-            self.client.check(&connection, self.method, types, self.prepared).await?;
+            let agreement =
+                self.client.agree(&connection, self.method, types.response, self.prepared).await?;
+            named = types.named(&agreement)?;
         }
-        self.in_turn(&connection, waited).await
+        Attempts { request: named.as_ref().unwrap_or(self.request), ..self }
+            .in_turn(&connection, waited)
+            .await
     }
 
-    /// Sends a small request on an existing lane. Returns `None` if there is no lane, or if the peer has not
-    /// executed the call.
+    /// Sends a small request on an existing lane. Returns `None` if there is no lane, if the request needs
+    /// another body, or if the peer has not executed the call.
     async fn at_once(self, addr: &Address, waited: &mut bool) -> Option<Result<Bytes, Status>> {
         let Self { client, method, request, prepared, progress, types } = self;
         let (connection, lane) = client.lane_in_use(addr, request)?;
@@ -46,10 +52,16 @@ impl Attempts<'_> {
         if !queue.is_empty() {
             return None;
         }
-        if let Some(types) = types
-            && let Err(status) = check_known(&connection, method, types)?
-        {
-            return Some(Err(status));
+        if let Some(types) = types {
+            let check = |agreement: &Arc<Agreement>| {
+                prepared.set_reader(agreement.reader);
+                types.needs_names(agreement)
+            };
+            match connection.attached::<Agreements>()?.known(method, types.response, check)? {
+                Ok(false) => {}
+                Ok(true) => return None,
+                Err(status) => return Some(Err(status)),
+            }
         }
         let in_flight = queue.start();
         // The call has just started, so its whole time is left.

@@ -370,6 +370,7 @@ mod tests {
             method: "x",
             shape: Shape::Unary,
             encoding: Encoding::Native,
+            reader: None,
             deadline: Duration::from_secs(1),
             trace: None,
             metadata: &metadata,

@@ -1,82 +1,119 @@
-//! Requests the schemas of a peer's methods, once per connection.
+//! Exchanges the types of a method with the peer, once per connection and response type.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::Bytes;
 use octopii_transport::{Connection, StreamKind};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::attempt::{Attempts, Progress};
-use super::typed::{CallTypes, Schemas};
+use super::typed::{Agreement, Agreements, only_bincode};
 use super::{CallOptions, Client, PreparedCall};
-use crate::reflection::SCHEMA;
+use crate::body::{MAX_LAYOUT, ReaderId};
+use crate::reflection::{Layout, ProbeFn, SCHEMA, TYPES};
 use crate::{Bincode, Code, Codec, Encoding, MethodInfo, Status};
 
 impl Client {
-    /// Returns the types if this call needs a check. JSON contains its types, and consensus has its own
+    /// Returns whether the types of a call need a check. JSON contains its types, and consensus has its own
     /// formats.
-    pub(super) fn to_check<'a>(
-        &self,
-        encoding: Encoding,
-        types: &'a dyn CallTypes,
-    ) -> Option<&'a dyn CallTypes> {
-        (encoding == Encoding::Native && self.kind == StreamKind::Rpc).then_some(types)
+    pub(super) fn checks(&self, encoding: Encoding) -> bool {
+        encoding == Encoding::Native && self.kind == StreamKind::Rpc
     }
 
-    /// Checks types against the peer's schema, and returns the schema.
-    ///
-    /// Requests the schema once per connection and method. If the peer has none, all types pass.
-    pub(super) async fn check(
+    /// Returns the terms of a method on this connection, and prepares the call for them.
+    pub(super) async fn agree(
         &self,
         connection: &Connection,
         method: &str,
-        types: &dyn CallTypes,
+        response: ProbeFn,
         prepared: &PreparedCall,
-    ) -> Result<Option<Arc<MethodInfo>>, Status> {
-        let Some(schemas) = connection.attached::<Schemas>() else { return Ok(None) };
-        if schemas.none.load(Ordering::Relaxed) {
+    ) -> Result<Arc<Agreement>, Status> {
+        let uncached = Agreements::default();
+        let agreements = connection.attached().unwrap_or(&uncached);
+        let agreement = match agreements.known(method, response, Arc::clone) {
+            Some(agreement) => agreement,
+            None => {
+                let exchange = Exchange { client: self, connection, method, prepared };
+                let cell = agreements.cell(method, response);
+                Arc::clone(Box::pin(cell.get_or_try_init(|| exchange.agree(agreements, response))).await?)
+            }
+        };
+        prepared.set_reader(agreement.reader);
+        Ok(agreement)
+    }
+}
+
+struct Exchange<'a> {
+    client: &'a Client,
+    connection: &'a Connection,
+    method: &'a str,
+    prepared: &'a PreparedCall,
+}
+
+impl Exchange<'_> {
+    async fn agree(&self, agreements: &Agreements, response: ProbeFn) -> Result<Arc<Agreement>, Status> {
+        let (layout, needs_names) = Layout::explore(response);
+        let described = Some(Bincode::encode(&layout)?).filter(|bytes| bytes.len() <= MAX_LAYOUT);
+        let request = (self.method, described.unwrap_or_default());
+        type Types = (Option<MethodInfo>, Option<ReaderId>);
+        let (schema, reader) = match self.ask::<Types>(TYPES, &request, &agreements.lacks_types).await? {
+            Some(types) => types,
+            None => (self.ask(SCHEMA, &self.method, &agreements.lacks_schema).await?.flatten(), None),
+        };
+        let mismatch = schema.as_ref().and_then(|schema| Some(layout.compare(schema).err()?.message(schema)));
+        let refusal = match mismatch {
+            Some(message) => Some(Status::new(Code::InvalidArgument, message)),
+            // An unknown method reports its own error.
+            None if needs_names
+                && reader.is_none()
+                && (schema.is_some() || is_set(&agreements.lacks_schema)) =>
+            {
+                let method = self.method;
+                Some(only_bincode(&format!(
+                    "{method:?} was not called, because bincode cannot carry its response"
+                )))
+            }
+            None => None,
+        };
+        Ok(Arc::new(Agreement { schema, reader, refusal }))
+    }
+
+    /// Calls a method of reflection. Returns `None` if the peer does not offer it to this caller.
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        method: &str,
+        request: &(impl Serialize + Sync),
+        lacks: &AtomicBool,
+    ) -> Result<Option<T>, Status> {
+        if is_set(lacks) {
             return Ok(None);
         }
-        let known = schemas.method(method);
-        let asking = || self.schema(connection, schemas, method, prepared);
-        match known.schema.get_or_try_init(asking).await {
-            Ok(Some(schema)) => {
-                known.check(schema, types)?;
-                Ok(Some(Arc::clone(schema)))
-            }
-            Ok(None) => Ok(None),
-            Err(status) => {
-                // The call itself reports why the peer does not answer.
-                tracing::debug!(method, "cannot check the types of a call: {status}");
-                Ok(None)
-            }
-        }
-    }
-
-    async fn schema(
-        &self,
-        connection: &Connection,
-        schemas: &Schemas,
-        method: &str,
-        prepared: &PreparedCall,
-    ) -> Result<Option<Arc<MethodInfo>>, Status> {
-        let request = Bincode::encode(&method)?.into();
-        let prepared = &PreparedCall {
-            end: prepared.end,
-            limit: prepared.limit,
-            options: CallOptions::new(prepared.limit),
-        };
+        let request = &Bytes::from(Bincode::encode(request)?);
+        let PreparedCall { end, limit, options, .. } = self.prepared;
+        // Middleware can require the metadata of the call.
+        let options = CallOptions::new(*limit).metadata(options.metadata.clone());
+        let prepared = &PreparedCall { end: *end, limit: *limit, options, reader: 0.into() };
         let progress = &Progress::on_connection();
-        let call =
-            Attempts { client: self, method: SCHEMA, request: &request, prepared, progress, types: None };
-        match call.in_turn(connection, false).await {
-            // Another release of the peer can have another format.
-            Ok(body) => Ok(Bincode::decode::<Option<MethodInfo>>(&body).ok().flatten().map(Arc::new)),
-            Err(status) if status.code == Code::Unimplemented => {
-                schemas.none.store(true, Ordering::Relaxed);
-                Ok(None)
+        let call = Attempts { client: self.client, method, request, prepared, progress, types: None };
+        let cause = match call.in_turn(self.connection, false).await {
+            Ok(body) => match Bincode::decode(&body) {
+                Ok(answer) => return Ok(Some(answer)),
+                Err(e) => e.to_string(),
+            },
+            Err(status) if status.code.is_retryable() => return Err(status),
+            Err(status) if status.code.is_outcome_unknown() => status.to_string(),
+            Err(status) => {
+                lacks.fetch_or(status.code == Code::Unimplemented, Ordering::Relaxed);
+                return Ok(None);
             }
-            Err(status) if status.code.is_retryable() || status.code == Code::Unknown => Err(status),
-            Err(_) => Ok(None),
-        }
+        };
+        let message = format!("{:?} was not called, because its types did not arrive: {cause}", self.method);
+        Err(Status::new(Code::Unavailable, message))
     }
+}
+
+fn is_set(flag: &AtomicBool) -> bool {
+    flag.load(Ordering::Relaxed)
 }

@@ -14,10 +14,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use super::typed::{CallTypes, Typed, check_next};
-use super::{CallOptions, Client, Progress, malformed};
+use super::typed::{Agreement, CallTypes, Encoded, TypedRequest};
+use super::{CallOptions, Client, Progress, malformed, with_remedy};
+use crate::body::{Format, named};
+use crate::reflection::explore;
 use crate::wire::{INLINE, Response};
-use crate::{Code, Encoding, MethodInfo, ResponseMetadata, Shape, Status};
+use crate::{Code, Encoding, ResponseMetadata, Shape, Status};
 
 impl Client {
     /// Calls a method with a stream of responses. Returns after the request was sent. If the method does not
@@ -34,10 +36,11 @@ impl Client {
         Resp: DeserializeOwned,
     {
         let options = options.into();
-        let body = options.encoding.encode(request)?;
-        let types = Typed::<Req, Resp>::new(Some(request));
+        let encoded = options.encoding.encode(request);
+        let body = self.first_body(options.encoding, &encoded)?;
+        let typed = Encoded { value: request, bincode: encoded.as_ref() };
         let (mut sender, responses) = self
-            .open_typed::<(), Resp>(addr.into(), method, Shape::ServerStream, body, options, &types)
+            .open_typed::<(), Resp>(addr.into(), method, Shape::ServerStream, body, options, Some(&typed))
             .await?;
         sender.inner.end();
         Ok(responses)
@@ -54,9 +57,9 @@ impl Client {
         Req: Serialize + Sync,
         Resp: DeserializeOwned,
     {
-        let (types, shape) = (Typed::<Req, Resp>::new(None), Shape::ClientStream);
-        let (sender, responses) =
-            self.open_typed(addr.into(), method, shape, Bytes::new(), options.into(), &types).await?;
+        let (sender, responses) = self
+            .open_typed(addr.into(), method, Shape::ClientStream, &Bytes::new(), options.into(), None)
+            .await?;
         Ok(Upload { sender, responses })
     }
 
@@ -74,25 +77,29 @@ impl Client {
         Req: Serialize + Sync,
         Resp: DeserializeOwned,
     {
-        let (types, shape) = (Typed::<Req, Resp>::new(None), Shape::Bidirectional);
-        self.open_typed(addr.into(), method, shape, Bytes::new(), options.into(), &types).await
+        self.open_typed(addr.into(), method, Shape::Bidirectional, &Bytes::new(), options.into(), None).await
     }
 
-    async fn open_typed<Req, Resp>(
+    async fn open_typed<Req, Resp: DeserializeOwned>(
         &self,
         addr: Address,
         method: &str,
         shape: Shape,
-        body: Bytes,
+        body: &Bytes,
         options: CallOptions,
-        types: &dyn CallTypes,
+        request: Option<&dyn TypedRequest>,
     ) -> Result<(Sender<Req>, Responses<Resp>), Status> {
-        let encoding = options.encoding;
-        let types = self.to_check(encoding, types);
-        let (sender, responses, schema) = self.open_raw(addr, method, shape, body, options, types).await?;
+        let (encoding, reencode) = (options.encoding, self.reencode);
+        let types = self.checks(encoding).then_some(CallTypes { request, response: explore::<Resp> });
+        let (sender, responses, agreement) = self.open_raw(addr, method, shape, body, options, types).await?;
+        let reader = agreement.as_ref().and_then(|agreement| agreement.reader);
         Ok((
-            Sender { inner: sender, schema, encoding, encoded: PhantomData },
-            Responses { inner: responses, encoding, decoded: PhantomData },
+            Sender { inner: sender, agreement, encoding, encoded: PhantomData },
+            Responses {
+                inner: responses,
+                format: Format { encoding, reader, reencode },
+                decoded: PhantomData,
+            },
         ))
     }
 
@@ -103,9 +110,9 @@ impl Client {
         addr: Address,
         method: &str,
         shape: Shape,
-        first: Bytes,
+        first: &Bytes,
         options: CallOptions,
-        types: Option<&dyn CallTypes>,
+        types: Option<CallTypes<'_>>,
     ) -> Result<Opened, Status> {
         let prepared = self.prepare(options);
         let received = prepared.options.response_metadata.clone();
@@ -116,15 +123,18 @@ impl Client {
         let opening = async {
             let connection = self.connect(&addr).await?;
             progress.connected();
-            let schema = match types {
-                Some(types) => self.check(&connection, method, types, &prepared).await?,
-                None => None,
-            };
+            let (mut agreement, mut named) = (None, None);
+            if let Some(types) = types {
+                let agreed = self.agree(&connection, method, types.response, &prepared).await?;
+                named = types.named(&agreed)?;
+                agreement = Some(agreed);
+            }
+            let first = named.as_ref().unwrap_or(first);
             progress.may_be_sent();
-            let (send, recv) = self.open(&connection, method, shape, &first, &prepared).await?;
-            Ok((send, recv, schema))
+            let (send, recv) = self.open(&connection, method, shape, first, &prepared).await?;
+            Ok((send, recv, agreement))
         };
-        let (send, recv, schema) = self.within(&prepared, method, &progress, opening).await?;
+        let (send, recv, agreement) = self.within(&prepared, method, &progress, opening).await?;
         let executor = self.endpoint.executor();
         let sender = RawSender {
             send,
@@ -156,12 +166,12 @@ impl Client {
                 Err(status) => Some((Err(status), None)),
             }
         });
-        Ok((sender, responses.boxed(), schema))
+        Ok((sender, responses.boxed(), agreement))
     }
 }
 
-/// Both sides of a call, and the schema of its method.
-type Opened = (RawSender, BoxStream<'static, Result<Bytes, Status>>, Option<Arc<MethodInfo>>);
+/// Both sides of a call, and the terms of its method.
+type Opened = (RawSender, BoxStream<'static, Result<Bytes, Status>>, Option<Arc<Agreement>>);
 
 struct Reading {
     client: Client,
@@ -202,7 +212,7 @@ impl Reading {
 /// down.
 pub struct Responses<T> {
     inner: BoxStream<'static, Result<Bytes, Status>>,
-    encoding: Encoding,
+    format: Format,
     decoded: PhantomData<fn() -> T>,
 }
 
@@ -224,8 +234,8 @@ impl<T: DeserializeOwned> Stream for Responses<T> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut TaskContext<'_>) -> Poll<Option<Result<T, Status>>> {
         let item = ready!(self.inner.poll_next_unpin(cx));
-        let encoding = self.encoding;
-        Poll::Ready(item.map(|item| encoding.decode(&item?).map_err(|e| malformed(&e))))
+        let format = self.format;
+        Poll::Ready(item.map(|item| format.decode(&item.map_err(with_remedy)?).map_err(|e| malformed(&e))))
     }
 }
 
@@ -235,8 +245,8 @@ impl<T: DeserializeOwned> Stream for Responses<T> {
 /// that looks complete.
 pub struct Sender<T> {
     inner: RawSender,
-    /// Schema of the method. `None` if the requests need no further check.
-    schema: Option<Arc<MethodInfo>>,
+    /// `None` if the requests need no check.
+    agreement: Option<Arc<Agreement>>,
     encoding: Encoding,
     encoded: PhantomData<fn(T)>,
 }
@@ -263,12 +273,13 @@ impl<T: Serialize> Sender<T> {
     /// Buffers small requests, up to 32 KiB, so that they are sent together. Otherwise like
     /// [`send`](Self::send). [`flush`](Self::flush) and [`finish`](Self::finish) send the buffered requests.
     pub async fn feed(&mut self, request: &T) -> Result<(), Status> {
-        let body = self.encoding.encode(request)?;
-        if let Some(schema) = &self.schema
-            && !check_next(schema, request)?
-        {
-            self.schema = None;
-        }
+        let encoded = self.encoding.encode(request);
+        let body = match &self.agreement {
+            Some(terms) if terms.needs_names(&Encoded { value: request, bincode: encoded.as_ref() })? => {
+                named(request)?
+            }
+            _ => encoded?,
+        };
         self.inner.feed(body).await
     }
 

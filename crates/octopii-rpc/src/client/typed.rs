@@ -3,150 +3,153 @@
 //! bincode does not encode types. If a method takes a `u64`, it decodes the bytes of an `i32` as another
 //! number.
 
-use std::any::type_name;
 use std::collections::BTreeMap;
-use std::marker::PhantomData;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, PoisonError, RwLock};
 
-use octopii_transport::Connection;
+use bytes::Bytes;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 
-use crate::reflection::{TypeMismatch, request_fits, response_fits};
-use crate::{Code, MethodInfo, Status};
+use crate::body::{ONLY_BINCODE, ReaderId, is_marked, named};
+use crate::reflection::{Fit, ProbeFn, request_fits};
+use crate::{Code, CodecError, MethodInfo, Status};
 
-/// Maximum number of schemas cached per connection.
+/// Maximum number of methods cached per connection.
 const MAX_METHODS: usize = 1024;
-/// Maximum number of type pairs cached per method.
-const MAX_PAIRS: usize = 64;
+/// Maximum number of response types cached per method.
+const MAX_RESPONSES: usize = 64;
+
+/// A request of any type.
+pub(super) trait TypedRequest: Sync {
+    /// Returns whether the request must be self-describing. Fails if the method cannot receive it.
+    fn needs_names(&self, agreement: &Agreement) -> Result<bool, Status>;
+
+    fn named(&self) -> Result<Bytes, CodecError>;
+}
+
+/// A request, and the result of encoding it in bincode.
+pub(super) struct Encoded<'a, T: ?Sized> {
+    pub(super) value: &'a T,
+    pub(super) bincode: Result<&'a Bytes, &'a CodecError>,
+}
+
+impl<T: Serialize + Sync + ?Sized> TypedRequest for Encoded<'_, T> {
+    fn needs_names(&self, agreement: &Agreement) -> Result<bool, Status> {
+        agreement.needs_names(self)
+    }
+
+    fn named(&self) -> Result<Bytes, CodecError> {
+        named(self.value)
+    }
+}
 
 /// Rust types of a call.
-pub(super) trait CallTypes: Sync {
-    /// Returns the type names of request and response.
-    fn names(&self) -> Pair;
-
-    fn response_fits(&self, method: &MethodInfo) -> Result<(), TypeMismatch>;
-
-    /// Returns true if this request proves that all requests of its type fit.
-    fn request_fits(&self, method: &MethodInfo) -> Result<bool, TypeMismatch>;
+#[derive(Clone, Copy)]
+pub(super) struct CallTypes<'a> {
+    /// `None` for a stream of requests. Its sender checks each of them.
+    pub(super) request: Option<&'a dyn TypedRequest>,
+    pub(super) response: ProbeFn,
 }
 
-type Pair = (&'static str, &'static str);
-
-/// A request together with its response type.
-pub(super) struct Typed<'a, Req: ?Sized, Resp> {
-    /// `None` for a stream of requests: [`check_next`] checks each of them.
-    request: Option<&'a Req>,
-    response: PhantomData<fn() -> Resp>,
-}
-
-impl<'a, Req: ?Sized, Resp> Typed<'a, Req, Resp> {
-    pub(super) fn new(request: Option<&'a Req>) -> Self {
-        Self { request, response: PhantomData }
-    }
-}
-
-impl<Req, Resp> CallTypes for Typed<'_, Req, Resp>
-where
-    Req: Serialize + Sync + ?Sized,
-    Resp: DeserializeOwned,
-{
-    fn names(&self) -> Pair {
-        (type_name::<Req>(), type_name::<Resp>())
-    }
-
-    fn response_fits(&self, method: &MethodInfo) -> Result<(), TypeMismatch> {
-        response_fits::<Resp>(method)
-    }
-
-    fn request_fits(&self, method: &MethodInfo) -> Result<bool, TypeMismatch> {
-        self.request.map_or(Ok(true), |request| request_fits(method, request))
-    }
-}
-
-/// Schemas of the peer's methods, cached per connection.
-#[derive(Debug, Default)]
-pub(super) struct Schemas {
-    methods: RwLock<BTreeMap<String, Arc<CachedMethod>>>,
-    /// Whether the peer does not implement [`SCHEMA`].
-    pub(super) none: AtomicBool,
-}
-
-#[derive(Debug, Default)]
-pub(super) struct CachedMethod {
-    /// The cell contains `None` if the peer does not describe this method.
-    pub(super) schema: OnceCell<Option<Arc<MethodInfo>>>,
-    /// Type pairs that fit. The flag is true if further requests need no check.
-    fitting: Mutex<Vec<(Pair, bool)>>,
-}
-
-impl Schemas {
-    pub(super) fn method(&self, name: &str) -> Arc<CachedMethod> {
-        if let Some(method) = self.methods.read().unwrap_or_else(PoisonError::into_inner).get(name) {
-            return Arc::clone(method);
+impl CallTypes<'_> {
+    /// Returns the self-describing body of the request, if it needs one.
+    pub(super) fn named(self, agreement: &Agreement) -> Result<Option<Bytes>, Status> {
+        match self.request {
+            Some(request) if self.needs_names(agreement)? => Ok(Some(request.named()?)),
+            _ => agreement.refusal.clone().map_or(Ok(None), Err),
         }
+    }
+
+    pub(super) fn needs_names(self, agreement: &Agreement) -> Result<bool, Status> {
+        if let Some(refusal) = &agreement.refusal {
+            return Err(refusal.clone());
+        }
+        self.request.map_or(Ok(false), |request| request.needs_names(agreement))
+    }
+}
+
+/// The terms of a method of the peer, for one response type.
+#[derive(Debug, Default)]
+pub(super) struct Agreement {
+    /// `None` if the peer does not describe the method.
+    pub(super) schema: Option<MethodInfo>,
+    /// `None` if the method knows only bincode.
+    pub(super) reader: Option<ReaderId>,
+    /// The reason why the response type does not fit.
+    pub(super) refusal: Option<Status>,
+}
+
+impl Agreement {
+    /// Checks a request. No earlier one proves anything: the parts of a type can depend on its value.
+    pub(super) fn needs_names<T>(&self, request: &Encoded<'_, T>) -> Result<bool, Status>
+    where
+        T: Serialize + ?Sized,
+    {
+        let has_names = self.reader.is_some();
+        let cause = match (request.bincode, &self.schema) {
+            (Ok(_), None) => return Ok(false),
+            (Ok(body), Some(schema)) => match request_fits(schema, request.value) {
+                Ok(fit) => return Ok(has_names && (fit != Fit::Exact || is_marked(body))),
+                Err(mismatch) if mismatch.names_help => mismatch.message(schema),
+                Err(mismatch) => return Err(Status::new(Code::InvalidArgument, mismatch.message(schema))),
+            },
+            (Err(e), _) => e.to_string(),
+        };
+        if has_names {
+            return Ok(true);
+        }
+        // The remedy applies only to a value that has a self-describing form.
+        named(request.value)?;
+        Err(only_bincode(&cause))
+    }
+}
+
+pub(super) fn only_bincode(cause: &str) -> Status {
+    Status::new(Code::InvalidArgument, format!("{cause}. {ONLY_BINCODE}"))
+}
+
+type Cell = Arc<OnceCell<Arc<Agreement>>>;
+
+/// Agreements with the peer of a connection.
+#[derive(Debug, Default)]
+pub(super) struct Agreements {
+    /// By method, and by the address of the probe of the response type. Names of types are not unique.
+    methods: RwLock<BTreeMap<String, Vec<(usize, Cell)>>>,
+    /// Whether the peer does not implement `octopii.types`.
+    pub(super) lacks_types: AtomicBool,
+    /// Whether the peer does not implement `octopii.schema`.
+    pub(super) lacks_schema: AtomicBool,
+}
+
+impl Agreements {
+    /// Calls `read` with an agreement, if it is known.
+    pub(super) fn known<T>(
+        &self,
+        method: &str,
+        response: ProbeFn,
+        read: impl FnOnce(&Arc<Agreement>) -> T,
+    ) -> Option<T> {
+        let methods = self.methods.read().unwrap_or_else(PoisonError::into_inner);
+        let (_, cell) = methods.get(method)?.iter().find(|(known, _)| *known == response as usize)?;
+        cell.get().map(read)
+    }
+
+    /// Returns the place of an agreement. Concurrent calls share it.
+    pub(super) fn cell(&self, method: &str, response: ProbeFn) -> Cell {
         let mut methods = self.methods.write().unwrap_or_else(PoisonError::into_inner);
         if methods.len() >= MAX_METHODS {
             methods.clear();
         }
-        Arc::clone(methods.entry(name.to_owned()).or_default())
-    }
-}
-
-impl CachedMethod {
-    /// Checks the types of a call.
-    ///
-    /// A request does not show its whole type if it contains `None`, an empty list or an enum. In that case,
-    /// the next request is checked too.
-    pub(super) fn check(&self, schema: &MethodInfo, types: &dyn CallTypes) -> Result<(), Status> {
-        let pair = types.names();
-        let fitting = || self.fitting.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = fitting().iter().find(|(known, _)| *known == pair).map(|(_, settled)| *settled);
-        if known == Some(true) {
-            return Ok(());
+        let cells = methods.entry(method.to_owned()).or_default();
+        if let Some((_, cell)) = cells.iter().find(|(known, _)| *known == response as usize) {
+            return Arc::clone(cell);
         }
-        let refused = |mismatch| refused(schema, &mismatch);
-        if known.is_none() {
-            types.response_fits(schema).map_err(refused)?;
+        if cells.len() >= MAX_RESPONSES {
+            cells.clear();
         }
-        let settled = types.request_fits(schema).map_err(refused)?;
-        if settled || known.is_none() {
-            let mut fitting = fitting();
-            fitting.retain(|(known, _)| *known != pair);
-            if fitting.len() >= MAX_PAIRS {
-                fitting.clear();
-            }
-            fitting.push((pair, settled));
-        }
-        Ok(())
+        let cell = Cell::default();
+        cells.push((response as usize, Arc::clone(&cell)));
+        cell
     }
-}
-
-fn refused(schema: &MethodInfo, mismatch: &TypeMismatch) -> Status {
-    Status::new(Code::InvalidArgument, mismatch.message(schema))
-}
-
-/// Checks one request of a stream. Returns whether the next one also needs a check.
-pub(super) fn check_next<T: Serialize>(schema: &MethodInfo, request: &T) -> Result<bool, Status> {
-    request_fits(schema, request).map(|settled| !settled).map_err(|mismatch| refused(schema, &mismatch))
-}
-
-/// Checks types against the cached schema. Returns `None` if the schema is not known yet.
-pub(super) fn check_known(
-    connection: &Connection,
-    method: &str,
-    types: &dyn CallTypes,
-) -> Option<Result<(), Status>> {
-    let schemas: &Schemas = connection.attached()?;
-    if schemas.none.load(Ordering::Relaxed) {
-        return Some(Ok(()));
-    }
-    let methods = schemas.methods.read().unwrap_or_else(PoisonError::into_inner);
-    let method = methods.get(method)?;
-    Some(match method.schema.get()? {
-        Some(schema) => method.check(schema, types),
-        None => Ok(()),
-    })
 }

@@ -87,7 +87,7 @@ pub(crate) struct Level<'a> {
 impl Level<'_> {
     /// Returns the level inside this one.
     #[inline]
-    pub(super) fn deeper(self) -> Result<Self, Refusal> {
+    pub(crate) fn deeper(self) -> Result<Self, Refusal> {
         let inner = Self { depth: self.depth + 1, ..self };
         if inner.depth > SHALLOW {
             inner.check_depth()?;

@@ -24,12 +24,26 @@ pub(crate) struct TypeMismatch {
     pub(super) given: String,
     /// Type of the peer.
     pub(super) expected: String,
+    /// Whether the value can still arrive in a format with names.
+    pub(crate) names_help: bool,
 }
 
 impl TypeMismatch {
+    pub(super) fn new(
+        place: impl Into<String>,
+        given: impl Into<String>,
+        expected: impl Into<String>,
+    ) -> Self {
+        Self { place: place.into(), given: given.into(), expected: expected.into(), names_help: false }
+    }
+
+    pub(crate) fn place(&self) -> &str {
+        &self.place
+    }
+
     /// Returns the error message for the caller.
     pub(crate) fn message(&self, method: &MethodInfo) -> String {
-        let Self { place, given, expected } = self;
+        let Self { place, given, expected, .. } = self;
         format!(
             "{:?} was not called, because its types differ: {place} is {given} here and {expected} at the peer. Signature there: {}",
             shown(&method.name, MAX_NAME),
@@ -53,6 +67,8 @@ pub(super) enum At<'a> {
 pub(super) enum Parts<'a> {
     Elements(&'a [u32]),
     Fields(&'a [FieldInfo]),
+    /// Key and value of a map, which has the encoding of a list of pairs.
+    Entry(u32, u32),
 }
 
 impl<'a> Parts<'a> {
@@ -60,6 +76,7 @@ impl<'a> Parts<'a> {
         match self {
             Self::Elements(elements) => elements.len(),
             Self::Fields(fields) => fields.len(),
+            Self::Entry(..) => 2,
         }
     }
 
@@ -67,16 +84,49 @@ impl<'a> Parts<'a> {
         let number = match self {
             Self::Elements(elements) => elements.get(part).copied(),
             Self::Fields(fields) => fields.get(part).map(|field| field.type_index),
+            Self::Entry(key, value) => [key, value].get(part).copied(),
         };
         number.map_or(At::Unknown, At::Type)
     }
 
-    /// Returns whether the field with this name has another position.
-    pub(super) fn has_elsewhere(self, part: usize, name: &str) -> bool {
-        let Self::Fields(fields) = self else { return false };
-        let is = |field: &FieldInfo| field.name == name || field.aliases.iter().any(|alias| alias == name);
-        fields.get(part).is_some_and(|field| !is(field)) && fields.iter().any(is)
+    /// Returns the position of the field with this name.
+    pub(super) fn position(self, name: &str) -> Option<usize> {
+        let Self::Fields(fields) = self else { return None };
+        let exact = fields.iter().position(|field| field.name == name);
+        exact.or_else(|| fields.iter().position(|field| has_name(field, name)))
     }
+
+    /// Fails if the field at `part` has another name. The parts of a tuple accept every name.
+    pub(super) fn check_name(self, part: usize, name: &str) -> Result<(), TypeMismatch> {
+        let Self::Fields(fields) = self else { return Ok(()) };
+        let Some(field) = fields.get(part) else { return Ok(()) };
+        if field.name == name {
+            return Ok(());
+        }
+        match self.position(name) {
+            Some(position) if position == part => Ok(()),
+            Some(_) => {
+                Err(TypeMismatch::new(format!("the field {name}"), "at one position", "at another one"))
+            }
+            None => {
+                let expected =
+                    format!("{} (a renamed field needs `#[serde(alias)]`)", shown(&field.name, MAX_NAME));
+                Err(TypeMismatch::new(format!("field {part}"), name, expected))
+            }
+        }
+    }
+}
+
+fn has_name(field: &FieldInfo, name: &str) -> bool {
+    same_name(&field.name, name) || field.aliases.iter().any(|alias| same_name(alias, name))
+}
+
+/// Compares two names without their style, which `rename_all` can set for one direction only.
+fn same_name(one: &str, other: &str) -> bool {
+    fn letters(name: &str) -> impl Iterator<Item = u8> {
+        name.bytes().filter(|byte| !b"_-".contains(byte)).map(|byte| byte.to_ascii_lowercase())
+    }
+    one == other || letters(one).eq(letters(other))
 }
 
 /// Encoding of a type.
@@ -87,7 +137,7 @@ pub(super) enum Kind<'a> {
     Plain(&'a TypeInfo),
     Optional(At<'a>),
     Sequence(At<'a>),
-    Map(At<'a>, At<'a>),
+    Map(u32, u32),
     Enum(&'a [VariantInfo], bool),
     /// No part or several parts. A type with one part has the encoding of that part.
     Parts(Parts<'a>),
@@ -113,15 +163,30 @@ impl<'a> MethodTypes<'a> {
                     Some(TypeInfo::Struct { fields, .. }) => At::Parts(Parts::Fields(fields)),
                     Some(TypeInfo::Optional(inner)) => return Kind::Optional(At::Type(*inner)),
                     Some(TypeInfo::Sequence(inner)) => return Kind::Sequence(At::Type(*inner)),
-                    Some(TypeInfo::Map { key, value }) => {
-                        return Kind::Map(At::Type(*key), At::Type(*value));
-                    }
+                    Some(TypeInfo::Map { key, value }) => return Kind::Map(*key, *value),
                     Some(TypeInfo::Enum { variants, open, .. }) => return Kind::Enum(variants, *open),
                     Some(plain) => return Kind::Plain(plain),
                 },
             };
         }
         Kind::Unknown
+    }
+
+    /// Returns the fields of the outermost struct at a position, also if it has only one.
+    pub(super) fn fields(self, mut at: At<'a>) -> Option<Parts<'a>> {
+        for _ in 0..MAX_DEPTH {
+            at = match at {
+                At::Parts(parts @ Parts::Fields(_)) => return Some(parts),
+                At::Type(number) => match self.0.get(number as usize)? {
+                    TypeInfo::Newtype { inner, .. } => At::Type(*inner),
+                    TypeInfo::Tuple(elements) if elements.len() == 1 => At::Type(elements[0]),
+                    TypeInfo::Struct { fields, .. } => return Some(Parts::Fields(fields)),
+                    _ => return None,
+                },
+                _ => return None,
+            };
+        }
+        None
     }
 
     /// Returns whether a list of these elements has the same encoding as bytes.
@@ -162,10 +227,10 @@ pub(super) fn content(variant: &VariantInfo) -> At<'_> {
     }
 }
 
-/// Returns whether the variant with this name has another number. Returns false for an unknown name.
-pub(super) fn is_elsewhere(variants: &[VariantInfo], number: usize, name: &str) -> bool {
-    variants.get(number).is_none_or(|variant| variant.name != name)
-        && variants.iter().any(|variant| variant.name == name && !name.is_empty())
+/// Returns the number of the variant with this name.
+pub(super) fn number_of(variants: &[VariantInfo], name: &str) -> Option<usize> {
+    let exact = variants.iter().position(|variant| variant.name == name);
+    exact.or_else(|| variants.iter().position(|variant| same_name(&variant.name, name)))
 }
 
 /// Returns whether two [plain](Kind::Plain) types decode each other's bytes as the same value.
@@ -203,10 +268,19 @@ impl<'a> Comparison<'a> {
             return Ok(());
         }
         let depth = depth + 1;
+        if let (Some(given), Some(expected)) = (self.given.fields(given), self.expected.fields(expected))
+            && given.len() == expected.len()
+        {
+            return self.parts(given, expected, place, depth);
+        }
         let fits = match (self.given.kind(given), self.expected.kind(expected)) {
             (Kind::Unknown, _) | (_, Kind::Unknown) => true,
-            // A map has the encoding of a list of pairs.
-            (Kind::Map(..), Kind::Sequence(_)) | (Kind::Sequence(_), Kind::Map(..)) => true,
+            (Kind::Map(key, value), Kind::Sequence(element)) => {
+                return self.compare(At::Parts(Parts::Entry(key, value)), element, place, depth);
+            }
+            (Kind::Sequence(element), Kind::Map(key, value)) => {
+                return self.compare(element, At::Parts(Parts::Entry(key, value)), place, depth);
+            }
             (Kind::Plain(given), Kind::Plain(expected)) => same(given, expected),
             (Kind::Plain(TypeInfo::Text(_) | TypeInfo::Bytes), Kind::Sequence(element)) => {
                 self.expected.is_byte(element)
@@ -219,20 +293,27 @@ impl<'a> Comparison<'a> {
                 return self.compare(given, expected, place, depth);
             }
             (Kind::Map(key, value), Kind::Map(expected_key, expected_value)) => {
-                self.compare(key, expected_key, place, depth)?;
-                return self.compare(value, expected_value, place, depth);
+                return self.parts(
+                    Parts::Entry(key, value),
+                    Parts::Entry(expected_key, expected_value),
+                    place,
+                    depth,
+                );
             }
             (Kind::Parts(given), Kind::Parts(expected)) if given.len() == expected.len() => {
                 return self.parts(given, expected, place, depth);
             }
             (Kind::Enum(given, _), Kind::Enum(expected, _)) => {
                 for (number, (variant, other)) in given.iter().zip(expected).enumerate() {
-                    if is_elsewhere(expected, number, &variant.name) {
-                        return Err(TypeMismatch {
-                            place: format!("variant {number} of {place}"),
-                            given: shown(&variant.name, MAX_NAME),
-                            expected: shown(&other.name, MAX_NAME),
-                        });
+                    let are_named = !variant.name.is_empty() && !other.name.is_empty();
+                    if are_named && number_of(expected, &variant.name) != Some(number) {
+                        let (given, expected) =
+                            (shown(&variant.name, MAX_NAME), shown(&other.name, MAX_NAME));
+                        return Err(TypeMismatch::new(
+                            format!("variant {number} of {place}"),
+                            given,
+                            expected,
+                        ));
                     }
                     self.compare(content(variant), content(other), &variant.name, depth)?;
                 }
@@ -244,7 +325,7 @@ impl<'a> Comparison<'a> {
             return Ok(());
         }
         let (given, expected) = (self.given.name(given), self.expected.name(expected));
-        Err(TypeMismatch { place: place.to_owned(), given, expected })
+        Err(TypeMismatch::new(place, given, expected))
     }
 
     fn parts(
@@ -258,21 +339,14 @@ impl<'a> Comparison<'a> {
             let mut place = place;
             if let Parts::Fields(fields) = given {
                 place = &fields[part].name;
-                if expected.has_elsewhere(part, place) {
-                    return Err(misplaced(place));
+                // The caller reads the peer's name, which can be one of its aliases.
+                if !matches!(expected, Parts::Fields(others) if given.position(&others[part].name) == Some(part))
+                {
+                    expected.check_name(part, place)?;
                 }
             }
             self.compare(given.get(part), expected.get(part), place, depth)?;
         }
         Ok(())
-    }
-}
-
-/// Returns the error for a field that has another position in the peer's struct.
-pub(super) fn misplaced(name: &str) -> TypeMismatch {
-    TypeMismatch {
-        place: format!("the field {name}"),
-        given: "at one position".to_owned(),
-        expected: "at another one".to_owned(),
     }
 }

@@ -1,6 +1,7 @@
 //! Determines the structure of a type, one position after the other.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 
 use super::run::{Goal, Observation, ProbeError, ProbeFn, Run, RunResult, Step};
 use super::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
@@ -40,6 +41,8 @@ pub(super) struct TypeList {
     /// Number of calls to deserializers so far.
     steps: Cell<u32>,
     most: Extent,
+    /// Indices of the types that ask the format for the type of a value or the name of a field.
+    dynamic: BTreeSet<u32>,
 }
 
 impl TypeList {
@@ -47,7 +50,15 @@ impl TypeList {
     /// limit for one method.
     pub(super) fn new(readable: bool, steps: u32) -> Self {
         let most = Extent { steps: steps.min(METHOD.steps), ..METHOD };
-        Self { readable, types: Vec::new(), named: Vec::new(), entries: 0, steps: Cell::new(0), most }
+        Self {
+            readable,
+            types: Vec::new(),
+            named: Vec::new(),
+            entries: 0,
+            steps: Cell::new(0),
+            most,
+            dynamic: BTreeSet::new(),
+        }
     }
 
     /// Creates an empty list for a stored type, in its human-readable form.
@@ -62,6 +73,23 @@ impl TypeList {
 
     pub(super) fn into_vec(self) -> Vec<TypeInfo> {
         self.types.into_iter().map(|info| info.unwrap_or(TypeInfo::Opaque(String::new()))).collect()
+    }
+
+    /// Returns whether every value of a type has a part that only a self-describing format can decode.
+    pub(super) fn needs_names(&self, root: u32) -> bool {
+        let (mut open, mut seen) = (vec![root], BTreeSet::new());
+        while let Some(number) = open.pop() {
+            match &self.types[number as usize] {
+                _ if !seen.insert(number) => {}
+                Some(TypeInfo::Newtype { inner, .. }) => open.push(*inner),
+                Some(TypeInfo::Tuple(elements)) => open.extend(elements),
+                Some(TypeInfo::Struct { fields, .. }) => {
+                    open.extend(fields.iter().map(|field| field.type_index));
+                }
+                _ => {}
+            }
+        }
+        !seen.is_disjoint(&self.dynamic)
     }
 
     pub(super) fn entries(&self) -> usize {
@@ -93,6 +121,12 @@ impl TypeList {
     fn opaque(&mut self, description: impl Into<String>) -> u32 {
         self.plain(TypeInfo::Opaque(description.into()))
     }
+
+    fn dynamic(&mut self, description: String) -> u32 {
+        let number = self.opaque(description);
+        self.dynamic.insert(number);
+        number
+    }
 }
 
 struct Explorer<'a> {
@@ -113,6 +147,7 @@ impl Explorer<'_> {
         }
         let Some(seen) = self.look() else { return self.types.opaque("") };
         match seen {
+            Observation::Plain(TypeInfo::Opaque(expected)) => self.types.dynamic(expected),
             Observation::Plain(info) => self.types.plain(info),
             Observation::Optional => self.holding(None, |it| TypeInfo::Optional(it.at(Step::Inside))),
             Observation::Sequence => self.holding(None, |it| TypeInfo::Sequence(it.at(Step::Inside))),
@@ -126,7 +161,7 @@ impl Explorer<'_> {
                 self.path.pop();
                 if key == Some(Observation::Identifier) {
                     // A struct with a flattened one inside: their fields cannot be distinguished.
-                    return self.types.opaque(expected);
+                    return self.types.dynamic(expected);
                 }
                 self.holding(None, |it| TypeInfo::Map { key: it.at(Step::Key), value: it.at(Step::Value) })
             }

@@ -67,8 +67,17 @@ impl<'de> Deserializer<'de> for Fill<'_> {
         deserialize_u8 => visit_u8(1), deserialize_u16 => visit_u16(1), deserialize_u32 => visit_u32(1),
         deserialize_u64 => visit_u64(1), deserialize_u128 => visit_u128(1),
         deserialize_f32 => visit_f32(1.0), deserialize_f64 => visit_f64(1.0), deserialize_char => visit_char('a'),
-        deserialize_identifier => visit_str(""),
-        deserialize_bytes => visit_bytes(b""), deserialize_byte_buf => visit_bytes(b"")
+        deserialize_identifier => visit_str("")
+    }
+
+    /// Ids and hashes require a certain length.
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeError> {
+        self.run.step()?;
+        visitor.visit_bytes(&[1; 32][..[0, 16, 32, 20][self.run.attempt() % 4]])
+    }
+
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeError> {
+        self.deserialize_bytes(visitor)
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeError> {

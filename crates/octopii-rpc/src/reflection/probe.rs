@@ -18,7 +18,7 @@ use super::fill::Fill;
 use super::run::{Goal, Observation, ProbeError, Run, Step, expected};
 
 /// Executes a run through `T`.
-pub(super) fn explore<T: DeserializeOwned>(run: &Run<'_>) {
+pub(crate) fn explore<T: DeserializeOwned>(run: &Run<'_>) {
     // Only the observation matters. Most runs end with an error.
     let ended = catch_unwind(AssertUnwindSafe(|| T::deserialize(Probe { run, at: 0 }).is_ok()));
     if ended.is_err() {

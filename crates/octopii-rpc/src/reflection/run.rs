@@ -101,7 +101,7 @@ const MAX_EXPECTED: usize = 80;
 
 /// A run to one position.
 #[derive(Debug)]
-pub(super) struct Run<'a> {
+pub(crate) struct Run<'a> {
     /// Whether the format is human-readable, like JSON, or binary, like bincode. Some types encode
     /// differently in these two.
     pub(super) readable: bool,
@@ -125,7 +125,7 @@ pub(super) struct RunResult {
 }
 
 /// Function that executes a run through a certain type.
-pub(super) type ProbeFn = fn(&Run<'_>);
+pub(crate) type ProbeFn = fn(&Run<'_>);
 
 impl<'a> Run<'a> {
     /// Executes a run along `path`.

@@ -1,38 +1,47 @@
 //! Compares a value with a type of the peer. Implemented as a serializer without output.
 
+use std::any::type_name;
 use std::cell::Cell;
 use std::fmt::Display;
 
 use serde::ser::{self, Serialize, Serializer};
 
 use super::TypeInfo;
-use super::compare::{At, Kind, MethodTypes, Parts, TypeMismatch, content, is_elsewhere, misplaced, same};
+use super::compare::{At, Kind, MethodTypes, Parts, TypeMismatch, content, number_of, same};
+use crate::codec::{Level, Limits};
 
-/// Maximum number of values checked per request. The remaining elements of a long list have the same type.
-const MAX_STEPS: u32 = 1 << 16;
+/// Result of a comparison that has found no difference.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fit {
+    /// The type decodes the same value from bincode.
+    Exact,
+    /// The value reaches a part of the type without a description.
+    Unproven,
+}
+
+/// Compares a value with the type `expected`. Errors call the value `name`.
+pub(super) fn fit<T: Serialize + ?Sized>(
+    types: MethodTypes<'_>,
+    expected: u32,
+    value: &T,
+    name: &'static str,
+) -> Result<Fit, TypeMismatch> {
+    let compared = Limits::UNTRUSTED.run(|level| {
+        let check = ValueCheck { types, fit: Cell::new(Fit::Exact) };
+        match value.serialize(Position { check: &check, at: At::Type(expected), name, level }) {
+            Ok(()) => Ok(check.fit.get()),
+            Err(CheckError::TypeMismatch(mismatch)) => Err(*mismatch),
+            Err(CheckError::Enough) => Ok(Fit::Unproven),
+        }
+    });
+    compared.unwrap_or(Ok(Fit::Unproven))
+}
 
 /// State of the check of one value.
 #[derive(Debug)]
-pub(super) struct ValueCheck<'a> {
+struct ValueCheck<'a> {
     types: MethodTypes<'a>,
-    steps: Cell<u32>,
-    /// Whether the value does not show its whole type. It contains `None`, an empty list or an enum.
-    open: Cell<bool>,
-}
-
-impl<'a> ValueCheck<'a> {
-    pub(super) fn new(types: MethodTypes<'a>) -> Self {
-        Self { types, steps: Cell::new(0), open: Cell::new(false) }
-    }
-
-    /// Returns true if the value fits and shows its whole type.
-    pub(super) fn fits<T: Serialize + ?Sized>(&self, value: &T, expected: u32) -> Result<bool, TypeMismatch> {
-        match value.serialize(Position { check: self, at: At::Type(expected), name: "the request" }) {
-            Ok(()) => Ok(!self.open.get()),
-            Err(CheckError::TypeMismatch(mismatch)) => Err(*mismatch),
-            Err(CheckError::Enough) => Ok(false),
-        }
-    }
+    fit: Cell<Fit>,
 }
 
 /// Reason why the check ends early.
@@ -40,7 +49,7 @@ impl<'a> ValueCheck<'a> {
 enum CheckError {
     #[error("another type")]
     TypeMismatch(Box<TypeMismatch>),
-    /// The limit is reached, or the value cannot be serialized. Encoding the request reports the second case.
+    /// The value is too deep, or cannot be serialized. Encoding it reports the cause.
     #[error("the check has ended")]
     Enough,
 }
@@ -57,77 +66,108 @@ struct Position<'a> {
     check: &'a ValueCheck<'a>,
     at: At<'a>,
     name: &'static str,
+    level: Level<'a>,
 }
 
 impl<'a> Position<'a> {
-    fn kind(self) -> Result<Kind<'a>, CheckError> {
-        let steps = self.check.steps.get() + 1;
-        self.check.steps.set(steps);
-        if steps > MAX_STEPS { Err(CheckError::Enough) } else { Ok(self.check.types.kind(self.at)) }
+    fn kind(self) -> Kind<'a> {
+        let kind = self.check.types.kind(self.at);
+        if matches!(kind, Kind::Unknown) {
+            self.check.fit.set(Fit::Unproven);
+        }
+        kind
     }
 
-    fn mismatch(self, given: impl Into<String>) -> CheckError {
-        let expected = self.check.types.name(self.at);
-        CheckError::TypeMismatch(Box::new(TypeMismatch {
-            place: self.name.to_owned(),
-            given: given.into(),
-            expected,
-        }))
+    /// Returns a position inside this one.
+    fn inner(self, at: At<'a>) -> Result<Self, CheckError> {
+        Ok(Self { at, level: self.level.deeper().map_err(|_| CheckError::Enough)?, ..self })
+    }
+
+    #[cold]
+    fn mismatch(self, given: impl Into<String>, names_help: bool) -> CheckError {
+        self.refuse(TypeMismatch::new(self.name, given, self.check.types.name(self.at)), names_help)
+    }
+
+    #[cold]
+    fn refuse(self, mismatch: TypeMismatch, names_help: bool) -> CheckError {
+        // After an unproven part, the comparison can be at the wrong position.
+        let names_help = names_help || self.check.fit.get() == Fit::Unproven;
+        CheckError::TypeMismatch(Box::new(TypeMismatch { names_help, ..mismatch }))
     }
 
     fn plain(self, given: &TypeInfo) -> Result<(), CheckError> {
-        let fits = match self.kind()? {
+        let fits = match self.kind() {
             Kind::Unknown => true,
             Kind::Plain(expected) => same(given, expected),
-            Kind::Sequence(element) => {
-                matches!(given, TypeInfo::Text(_) | TypeInfo::Bytes) && self.check.types.is_byte(element)
+            Kind::Sequence(at) if matches!(given, TypeInfo::Text(_) | TypeInfo::Bytes) => {
+                Self { at, ..self }.plain(&TypeInfo::U8).is_ok()
             }
             _ => false,
         };
-        if fits { Ok(()) } else { Err(self.mismatch(given.plain_name())) }
+        if fits { Ok(()) } else { Err(self.mismatch(given.plain_name(), false)) }
     }
 
-    /// Returns the position of a tuple or struct.
-    fn parts(self, len: usize, given: &str) -> Result<Inside<'a>, CheckError> {
+    /// Returns the position of a tuple. `is_struct` is true if its parts have names.
+    fn parts(self, len: usize, given: &str, is_struct: bool) -> Result<Inside<'a>, CheckError> {
         if len == 1 {
-            return Ok(self.inside(Inner::Each(self.at)));
+            return self.inside(Inner::Each(self.at));
         }
-        match self.kind()? {
-            Kind::Unknown => Ok(self.inside(Inner::Each(At::Unknown))),
-            Kind::Parts(parts) if parts.len() == len => Ok(self.inside(Inner::Parts(parts))),
-            _ if given.is_empty() => {
-                Err(self.mismatch(if len == 0 { "nothing".to_owned() } else { format!("{len} values") }))
-            }
-            _ => Err(self.mismatch(given)),
+        match self.kind() {
+            Kind::Unknown => self.inside(Inner::Each(At::Unknown)),
+            Kind::Parts(parts) if parts.len() == len => self.inside(Inner::Parts(parts)),
+            _ if len == 0 && given.is_empty() => Err(self.mismatch("nothing", is_struct)),
+            _ if given.is_empty() => Err(self.mismatch(format!("{len} values"), is_struct)),
+            _ => Err(self.mismatch(format!("{given} with {len} fields"), is_struct)),
         }
     }
 
-    fn inside(self, inner: Inner<'a>) -> Inside<'a> {
-        Inside { position: self, inner, next: 0 }
+    /// Returns the position of a struct.
+    fn fields(self, len: usize, given: &str) -> Result<Inside<'a>, CheckError> {
+        match self.check.types.fields(self.at) {
+            Some(parts) if parts.len() == len => self.inside(Inner::Parts(parts)),
+            Some(_) if len == 1 => self.inside(Inner::OnlyField),
+            _ => self.parts(len, given, true),
+        }
+    }
+
+    fn inside(self, inner: Inner<'a>) -> Result<Inside<'a>, CheckError> {
+        Ok(Inside { position: self.inner(self.at)?, inner, next: 0 })
     }
 
     /// Returns the position of a variant's content.
     fn variant(self, number: u32, name: &'static str) -> Result<Self, CheckError> {
-        let at = match self.kind()? {
-            Kind::Unknown => At::Unknown,
-            Kind::Enum(variants, open) => {
-                let index = number as usize;
-                if variants.len() > 1 {
-                    self.check.open.set(true);
-                }
-                match variants.get(index) {
-                    _ if is_elsewhere(variants, index, name) => {
-                        return Err(self.mismatch(format!("variant {number}, {name},")));
-                    }
-                    Some(variant) => content(variant),
-                    None if open => At::Unknown,
-                    None => return Err(self.mismatch(format!("variant {number}, {name},"))),
-                }
-            }
-            _ => return Err(self.mismatch("an enum")),
+        let (variants, open) = match self.kind() {
+            Kind::Unknown => return Ok(self),
+            Kind::Enum(variants, open) => (variants, open),
+            _ => return Err(self.mismatch("an enum", false)),
         };
-        Ok(Self { at, ..self })
+        let index = number as usize;
+        let variant = variants.get(index);
+        let mismatch = |names_help| Err(self.mismatch(format!("variant {number}, {name},"), names_help));
+        if variants.first().is_some_and(|first| first.name.is_empty()) {
+            // The enum has aliases or accepts other names, so the numbers of its names are unknown.
+            self.check.fit.set(Fit::Unproven);
+        } else if variant.is_none_or(|variant| variant.name != name) {
+            match number_of(variants, name) {
+                Some(found) if found == index => {}
+                // A skipped variant raises the numbers after it, but only for `Serialize`.
+                found => return mismatch(found.is_some_and(|found| found < index)),
+            }
+        }
+        match variant {
+            Some(variant) => Ok(Self { at: content(variant), ..self }),
+            None if open => Ok(Self { at: At::Unknown, ..self }),
+            None => mismatch(false),
+        }
     }
+}
+
+/// Returns whether all values of a type have the same encoding, so that one of them stands for a whole list.
+fn is_uniform<T>() -> bool {
+    matches!(
+        type_name::<T>().trim_start_matches('&'),
+        "u8" | "u16" | "u32" | "u64" | "usize" | "i8" | "i16" | "i32" | "i64" | "f32" | "f64" | "bool"
+    )
 }
 
 /// Position of the values inside a list, map, tuple or struct.
@@ -144,6 +184,8 @@ enum Inner<'a> {
     /// Keys and values alternate.
     Entries(At<'a>, At<'a>),
     Parts(Parts<'a>),
+    /// The only field of a struct, where the peer's struct has another number of fields.
+    OnlyField,
 }
 
 impl Inside<'_> {
@@ -160,11 +202,19 @@ impl Inside<'_> {
             Inner::Entries(_, value) => value,
             Inner::Parts(parts) => {
                 if let Some(name) = name
-                    && parts.has_elsewhere(number, name)
+                    && let Err(mismatch) = parts.check_name(number, name)
                 {
-                    return Err(CheckError::TypeMismatch(Box::new(misplaced(name))));
+                    return Err(self.position.refuse(mismatch, parts.position(name).is_none()));
                 }
                 parts.get(number)
+            }
+            Inner::OnlyField => {
+                let Position { check, at, .. } = self.position;
+                if name.and_then(|name| check.types.fields(at)?.position(name)).is_some() {
+                    return Err(self.position.mismatch("a struct with 1 field", true));
+                }
+                // The struct is a wrapper of the peer's.
+                at
             }
         };
         value.serialize(Position { at, name: name.unwrap_or(self.position.name), ..self.position })
@@ -206,21 +256,19 @@ impl<'a> Serializer for Position<'a> {
     }
 
     fn serialize_none(self) -> Result<(), CheckError> {
-        match self.kind()? {
-            Kind::Unknown => {}
-            Kind::Optional(_) => self.check.open.set(true),
-            _ => return Err(self.mismatch("an option")),
+        match self.kind() {
+            Kind::Unknown | Kind::Optional(_) => Ok(()),
+            _ => Err(self.mismatch("an option", false)),
         }
-        Ok(())
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), CheckError> {
-        let at = match self.kind()? {
+        let at = match self.kind() {
             Kind::Unknown => At::Unknown,
             Kind::Optional(inner) => inner,
-            _ => return Err(self.mismatch("an option")),
+            _ => return Err(self.mismatch("an option", false)),
         };
-        value.serialize(Self { at, ..self })
+        value.serialize(self.inner(at)?)
     }
 
     fn serialize_unit(self) -> Result<(), CheckError> {
@@ -228,7 +276,7 @@ impl<'a> Serializer for Position<'a> {
     }
 
     fn serialize_unit_struct(self, name: &'static str) -> Result<(), CheckError> {
-        self.parts(0, name).map(drop)
+        self.parts(0, name, false).map(drop)
     }
 
     fn serialize_unit_variant(
@@ -245,7 +293,7 @@ impl<'a> Serializer for Position<'a> {
         _: &'static str,
         value: &T,
     ) -> Result<(), CheckError> {
-        value.serialize(self)
+        value.serialize(self.inner(self.at)?)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -255,29 +303,32 @@ impl<'a> Serializer for Position<'a> {
         name: &'static str,
         value: &T,
     ) -> Result<(), CheckError> {
-        value.serialize(self.variant(number, name)?)
+        value.serialize(self.inner(self.variant(number, name)?.at)?)
     }
 
-    fn serialize_seq(self, len: Option<usize>) -> Result<Inside<'a>, CheckError> {
-        if len == Some(0) {
-            self.check.open.set(true);
-        }
-        let element = match self.kind()? {
-            // A map has the encoding of a list of pairs.
-            Kind::Unknown | Kind::Map(..) => At::Unknown,
+    fn serialize_seq(self, _: Option<usize>) -> Result<Inside<'a>, CheckError> {
+        let element = match self.kind() {
+            Kind::Unknown => At::Unknown,
+            Kind::Map(key, value) => At::Parts(Parts::Entry(key, value)),
             Kind::Sequence(element) => element,
             Kind::Plain(TypeInfo::Text(_) | TypeInfo::Bytes) => At::Byte,
-            _ => return Err(self.mismatch("a list")),
+            _ => return Err(self.mismatch("a list", false)),
         };
-        Ok(self.inside(Inner::Each(element)))
+        self.inside(Inner::Each(element))
+    }
+
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Result<(), CheckError> {
+        let mut inside = self.serialize_seq(None)?;
+        let checked = if is_uniform::<I::Item>() { 1 } else { usize::MAX };
+        elements.into_iter().take(checked).try_for_each(|element| inside.value(None, &element))
     }
 
     fn serialize_tuple(self, len: usize) -> Result<Inside<'a>, CheckError> {
-        self.parts(len, "")
+        self.parts(len, "", false)
     }
 
     fn serialize_tuple_struct(self, name: &'static str, len: usize) -> Result<Inside<'a>, CheckError> {
-        self.parts(len, name)
+        self.parts(len, name, false)
     }
 
     fn serialize_tuple_variant(
@@ -287,32 +338,35 @@ impl<'a> Serializer for Position<'a> {
         name: &'static str,
         len: usize,
     ) -> Result<Inside<'a>, CheckError> {
-        self.variant(number, name)?.parts(len, "")
+        self.variant(number, name)?.parts(len, "", false)
     }
 
-    fn serialize_map(self, len: Option<usize>) -> Result<Inside<'a>, CheckError> {
-        if len == Some(0) {
-            self.check.open.set(true);
-        }
-        match self.kind()? {
-            Kind::Unknown | Kind::Sequence(_) => Ok(self.inside(Inner::Each(At::Unknown))),
-            Kind::Map(key, value) => Ok(self.inside(Inner::Entries(key, value))),
-            _ => Err(self.mismatch("a map")),
+    fn serialize_map(self, _: Option<usize>) -> Result<Inside<'a>, CheckError> {
+        let entry = match self.kind() {
+            Kind::Sequence(at) => Self { at, ..self }.kind(),
+            Kind::Map(key, value) => Kind::Parts(Parts::Entry(key, value)),
+            Kind::Unknown => Kind::Unknown,
+            _ => return Err(self.mismatch("a map", true)),
+        };
+        match entry {
+            Kind::Unknown => self.inside(Inner::Each(At::Unknown)),
+            Kind::Parts(pair) if pair.len() == 2 => self.inside(Inner::Entries(pair.get(0), pair.get(1))),
+            _ => Err(self.mismatch("a map", false)),
         }
     }
 
     fn serialize_struct(self, name: &'static str, len: usize) -> Result<Inside<'a>, CheckError> {
-        self.serialize_tuple_struct(name, len)
+        self.fields(len, name)
     }
 
     fn serialize_struct_variant(
         self,
-        enum_name: &'static str,
+        _: &'static str,
         number: u32,
         name: &'static str,
         len: usize,
     ) -> Result<Inside<'a>, CheckError> {
-        self.serialize_tuple_variant(enum_name, number, name, len)
+        self.variant(number, name)?.fields(len, "")
     }
 
     /// Like bincode.

@@ -2,9 +2,12 @@
 
 use std::sync::{Arc, OnceLock};
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::reflection::{Budget, SCHEMA, TypeProbes};
+use crate::body::MethodBodies;
+use crate::codec::reencode;
+use crate::reflection::{Budget, SCHEMA, TYPES, TypeProbes, explore};
 use crate::{Context, METHODS, MethodInfo, Router};
 
 impl Router {
@@ -32,8 +35,18 @@ impl Router {
     /// Sets the type that a registered method returns, so that its fields can be described. By default, only
     /// the name of the type is known. Does nothing if there is no such method.
     pub fn describe_response<Resp: DeserializeOwned>(&mut self, method: &str) -> &mut Self {
-        if let Some(probes) = self.probes_mut(method) {
-            probes.set_response::<Resp>();
+        if let Some(method) = self.methods.get_mut(method) {
+            method.probes.set_response::<Resp>();
+            method.bodies.iter().for_each(|bodies| bodies.set_response(explore::<Resp>));
+        }
+        self
+    }
+
+    /// For `service!`. Makes a method refuse requests with a field that `Req` drops from serde's buffer.
+    #[doc(hidden)]
+    pub fn verify_requests<Req: Serialize + DeserializeOwned>(&mut self, method: &str) -> &mut Self {
+        if let Some(bodies) = self.methods.get(method).and_then(|method| method.bodies.as_ref()) {
+            bodies.reencode_request.get_or_init(|| reencode::<Req>);
         }
         self
     }
@@ -41,11 +54,11 @@ impl Router {
     /// Returns the descriptions of all methods, sorted by name. Takes some microseconds for each part of
     /// their types.
     pub fn infos(&self) -> Vec<MethodInfo> {
-        describe_methods(self.described())
+        describe_methods(self.methods.values().map(|method| (method.info.clone(), method.probes)))
     }
 
     /// Registers [`METHODS`], which describes itself and every method registered so far. Clients check their
-    /// types before they call one of these methods.
+    /// types before they call one of these methods, and can send the values that bincode cannot carry.
     pub fn with_reflection(&mut self) -> &mut Self {
         let listed: Arc<OnceLock<Listed>> = Arc::default();
         let methods = Arc::clone(&listed);
@@ -55,40 +68,61 @@ impl Router {
         });
         self.describe(METHODS, "() -> Vec<MethodInfo>", "Lists the methods that can be called here.", true);
         self.describe_response::<Vec<MethodInfo>>(METHODS);
-        let of_one = Arc::clone(&listed);
-        listed.get_or_init(|| Listed {
-            methods: self.described().map(|(info, probes)| (info, probes, OnceLock::new())).collect(),
-            infos: OnceLock::new(),
+        let methods = self.methods.values().map(|method| ListedMethod {
+            info: method.info.clone(),
+            probes: method.probes,
+            bodies: method.bodies.clone(),
+            schema: OnceLock::new(),
         });
-        // Not in the list: only clients of this library call it.
+        listed.get_or_init(|| Listed { methods: methods.collect(), infos: OnceLock::new() });
+        // Not in the list: only clients of this library call these two.
+        let of_one = Arc::clone(&listed);
         self.register(SCHEMA, move |_: Context, method: String| {
-            let schema = of_one.get().and_then(|listed| listed.schema(&method));
+            let schema = of_one.get().and_then(|listed| listed.method(&method)).map(ListedMethod::schema);
             async move { Ok(schema) }
+        });
+        self.register(TYPES, move |_: Context, (method, response): (String, Vec<u8>)| {
+            let method = listed.get().and_then(|listed| listed.method(&method));
+            let reader = method.and_then(|method| Some(method.bodies.as_ref()?.add_reader(&response)));
+            let schema = method.map(ListedMethod::schema);
+            async move { Ok((schema, reader)) }
         })
     }
 }
 
 /// Methods that [`METHODS`] lists. The first call determines their types.
 struct Listed {
-    /// The last element has the types as in bincode, once a client has asked for them.
-    methods: Vec<(MethodInfo, TypeProbes, OnceLock<MethodInfo>)>,
+    methods: Vec<ListedMethod>,
     infos: OnceLock<Vec<MethodInfo>>,
 }
 
 impl Listed {
     fn infos(&self) -> Vec<MethodInfo> {
-        let methods = self.methods.iter().map(|(info, probes, _)| (info.clone(), *probes));
+        let methods = self.methods.iter().map(|method| (method.info.clone(), method.probes));
         self.infos.get_or_init(|| describe_methods(methods)).clone()
     }
 
-    fn schema(&self, method: &str) -> Option<MethodInfo> {
-        let (info, probes, schema) = self.methods.iter().find(|(info, ..)| info.name == method)?;
+    fn method(&self, name: &str) -> Option<&ListedMethod> {
+        self.methods.iter().find(|method| method.info.name == name)
+    }
+}
+
+struct ListedMethod {
+    info: MethodInfo,
+    probes: TypeProbes,
+    bodies: Option<Arc<MethodBodies>>,
+    /// The types as in bincode, once a client has asked for them.
+    schema: OnceLock<MethodInfo>,
+}
+
+impl ListedMethod {
+    fn schema(&self) -> MethodInfo {
         let describe = || {
-            let mut info = info.clone();
-            probes.describe(&mut info, false, &mut Budget::default());
+            let mut info = self.info.clone();
+            self.probes.describe(&mut info, false, &mut Budget::default());
             info
         };
-        Some(schema.get_or_init(describe).clone())
+        self.schema.get_or_init(describe).clone()
     }
 }
 

@@ -57,6 +57,7 @@ pub(super) fn context(
         encoding: head.encoding,
         metadata: head.metadata,
         trace: head.trace,
+        reader: head.reader,
         cancellation: ended.0.clone(),
     }
 }

@@ -7,6 +7,7 @@ use crate::{Code, MetadataError, Status};
 
 pub(super) const TRACE: u8 = 1;
 pub(super) const METADATA: u8 = 2;
+pub(super) const READER: u8 = 3;
 /// Length of a metadata entry without its name and value: tag, length, and length of the name.
 pub(super) const ENTRY: usize = 1 + 2 + 1;
 

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::extras::{ENTRY, METADATA, TRACE, malformed, put_entry, read_entry, take, take_extra};
+use super::extras::{ENTRY, METADATA, READER, TRACE, malformed, put_entry, read_entry, take, take_extra};
 use super::{INLINE, VERSION};
+use crate::body::ReaderId;
 use crate::{Code, Encoding, Metadata, Shape, Status, TraceContext};
 
 /// Version, shape, encoding, length of the name, deadline and length of the extras.
@@ -24,6 +25,7 @@ pub(crate) struct Head<S, M> {
     pub(crate) deadline: Duration,
     pub(crate) trace: Option<TraceContext>,
     pub(crate) metadata: M,
+    pub(crate) reader: Option<ReaderId>,
 }
 
 pub(crate) struct RequestFrame {
@@ -47,7 +49,10 @@ impl Head<&str, &Metadata> {
     /// Returns the length of the extras in bytes. The limits of metadata keep it far below 64 KiB.
     pub(super) fn extras(&self) -> usize {
         let trace = if self.trace.is_some() { 3 + TraceContext::LEN } else { 0 };
-        trace + self.metadata.iter().map(|(name, value)| ENTRY + name.len() + value.len()).sum::<usize>()
+        let reader = if self.reader.is_some() { 3 + size_of::<ReaderId>() } else { 0 };
+        trace
+            + reader
+            + self.metadata.iter().map(|(name, value)| ENTRY + name.len() + value.len()).sum::<usize>()
     }
 
     pub(super) fn frame_len(&self, len: usize) -> Result<u32, Status> {
@@ -71,6 +76,10 @@ impl Head<&str, &Metadata> {
             out.put_u8(TRACE);
             out.put_u16_le(TraceContext::LEN as u16);
             out.put_slice(&trace.to_bytes());
+        }
+        if let Some(reader) = self.reader {
+            out.put_slice(&[READER, 8, 0]);
+            out.put_u64_le(reader.get());
         }
         for (name, value) in self.metadata.iter() {
             put_entry(name, value, out);
@@ -107,7 +116,8 @@ impl RequestFrame {
         let deadline = Duration::from_millis(frame.try_get_u32_le().map_err(malformed)?.into());
         let extras = usize::from(frame.try_get_u16_le().map_err(malformed)?);
         let mut extras = take(&mut frame, extras)?;
-        let mut head = Head { method, shape, encoding, deadline, trace: None, metadata: Metadata::new() };
+        let mut head =
+            Head { method, shape, encoding, deadline, trace: None, metadata: Metadata::new(), reader: None };
         while !extras.is_empty() {
             head.decode_extra(&mut extras)?;
         }
@@ -122,6 +132,10 @@ impl Head<String, Metadata> {
             TRACE => {
                 let trace = TraceContext::from_bytes(&value);
                 self.trace = Some(trace.ok_or_else(|| malformed("trace context"))?);
+            }
+            READER => {
+                let id = u64::from_le_bytes(value[..].try_into().map_err(malformed)?);
+                self.reader = Some(id.try_into().map_err(malformed)?);
             }
             METADATA => read_entry(value, |name, value| self.metadata.insert(name, value))?,
             // Ignores extras of later releases. Later releases may only add extras that are safe to ignore.
@@ -145,6 +159,7 @@ mod tests {
             deadline: Duration::from_micros(1500),
             trace: None,
             metadata: NONE,
+            reader: None,
         }
     }
 
@@ -160,6 +175,8 @@ mod tests {
     fn golden_requests() {
         let plain = frame(&head("kv.get"), b"body");
         assert_eq!(plain, [&[1, 0, 0, 6][..], b"kv.get", &[2, 0, 0, 0, 0, 0], b"body"].concat());
+        let typed = frame(&Head { reader: ReaderId::new(7), ..head("") }, b"");
+        assert_eq!(typed, [1, 0, 0, 0, 2, 0, 0, 0, 11, 0, 3, 8, 0, 7, 0, 0, 0, 0, 0, 0, 0][..]);
         let mut metadata = Metadata::new();
         metadata.insert("tenant", "acme").unwrap();
         let trace = TraceContext::from_bytes(&[7; 25]);

@@ -100,6 +100,7 @@ fn self_describing_keeps_every_value_and_survives_damage() {
         };
     }
     for_each_sample!(check);
+    check!(Vec<crate::samples::Pair>);
     let nan = f64::from_bits(0x7ff8_0000_0000_0007);
     let back: f64 = SelfDescribing::decode(&SelfDescribing::encode(&nan).unwrap()).unwrap();
     assert_eq!(back.to_bits(), nan.to_bits());

@@ -20,6 +20,8 @@ mod shutdown;
 mod streams;
 mod turns;
 mod types;
+mod values;
+mod versions;
 
 use std::time::Duration;
 

@@ -109,7 +109,10 @@ pub(crate) enum External {
 
 /// serde does not report the omitted field of a tuple.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Pair(u32, #[serde(default, skip_serializing_if = "Option::is_none")] Option<u32>);
+pub(crate) struct Pair(
+    pub(crate) u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")] pub(crate) Option<u32>,
+);
 
 /// Each direction has two fields, but not the same two.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -173,7 +176,7 @@ samples! { rng;
     }];
 }
 
-/// Calls a macro with each type.
+/// Calls a macro with each type that calls can carry.
 macro_rules! for_each_sample {
     ($check:ident) => {{
         use $crate::samples::*;
@@ -183,7 +186,6 @@ macro_rules! for_each_sample {
         $check!(Adjacent);
         $check!(Untagged);
         $check!(External);
-        $check!(Vec<Pair>);
         $check!(OneWay);
         $check!(Labelled);
         $check!(Exotic);

@@ -12,13 +12,15 @@ type Name = &'static str;
 #[derive(Debug)]
 pub(crate) struct Decoder<'de> {
     reader: Reader<'de>,
-    /// Whether a field that the type does not have is an error.
+    /// Whether an unknown field of a struct, or a missing one of a tuple, is an error.
     strict: bool,
+    /// Whether a type has accepted any value or any field, as serde does to fill its buffer.
+    pub(crate) buffered: bool,
 }
 
 impl<'de> Decoder<'de> {
     pub(crate) fn new(bytes: &'de [u8], strict: bool) -> Self {
-        Self { reader: Reader::new(bytes), strict }
+        Self { reader: Reader::new(bytes), strict, buffered: false }
     }
 
     /// Returns the number of unread bytes.
@@ -30,7 +32,7 @@ impl<'de> Decoder<'de> {
     fn visit<V: Visitor<'de>>(
         &mut self,
         token: Token<'de>,
-        expected: Option<Struct>,
+        expected: Expected,
         visitor: V,
     ) -> Result<V::Value, Error> {
         let kind = match token {
@@ -42,11 +44,20 @@ impl<'de> Decoder<'de> {
             Token::Variant(name) => Kind::Variant(Some(name)),
             scalar => return visit_scalar(scalar, visitor),
         };
-        let expected = expected.filter(|_| self.strict);
-        let mut parts = Parts { decoder: self, kind, expected, ended: false };
+        let (expected, exact) = match expected {
+            Expected::Struct(expected) if self.strict => (Some(expected), kind == Kind::List),
+            Expected::Tuple => (None, self.strict),
+            _ => (None, false),
+        };
+        let mut parts = Parts { decoder: self, kind, expected, ended: false, may_end: !exact };
         let value =
             if kind == Kind::List { visitor.visit_seq(&mut parts) } else { visitor.visit_map(&mut parts) }?;
         if parts.is_at_end() { Ok(value) } else { Err(Error::new("the value has more parts than its type")) }
+    }
+
+    fn next<V: Visitor<'de>>(&mut self, expected: Expected, visitor: V) -> Result<V::Value, Error> {
+        let token = self.reader.token()?;
+        self.visit(token, expected, visitor)
     }
 
     /// Fails if the next value belongs to a field that `expected` does not have, and contains data.
@@ -157,6 +168,14 @@ macro_rules! scalars {
     };
 }
 
+macro_rules! containers {
+    ($($method:ident($($type:ty),*) => $expected:ident),*) => {
+        $(fn $method<V: Visitor<'de>>(self, $(_: $type,)* visitor: V) -> Result<V::Value, Error> {
+            self.next(Expected::$expected, visitor)
+        })*
+    };
+}
+
 impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     type Error = Error;
 
@@ -169,13 +188,22 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 
     floats! { deserialize_f32 => visit_f32(f32, F32, F64: f64), deserialize_f64 => visit_f64(f64, F64, F32: f32) }
 
-    scalars! { deserialize_bool deserialize_char deserialize_identifier deserialize_str deserialize_string deserialize_unit }
+    scalars! { deserialize_bool deserialize_char deserialize_str deserialize_string deserialize_unit }
 
-    serde::forward_to_deserialize_any! { bytes byte_buf unit_struct seq tuple tuple_struct map ignored_any }
+    containers! {
+        deserialize_bytes() => Any, deserialize_byte_buf() => Any, deserialize_seq() => Any, deserialize_map() => Any,
+        deserialize_ignored_any() => Any, deserialize_unit_struct(Name) => Any,
+        deserialize_tuple(usize) => Tuple, deserialize_tuple_struct(Name, usize) => Tuple
+    }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let token = self.reader.token()?;
-        self.visit(token, None, visitor)
+        self.buffered = true;
+        self.next(Expected::Any, visitor)
+    }
+
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.buffered = true;
+        visit_scalar(self.reader.token()?, visitor)
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -201,8 +229,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         fields: &'static [Name],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        let token = self.reader.token()?;
-        self.visit(token, Some(Struct { name, fields }), visitor)
+        self.next(Expected::Struct(Struct { name, fields }), visitor)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -235,7 +262,14 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 }
 
-/// A struct that a type has asked for.
+/// The value that a type has asked for.
+#[derive(Debug, Clone, Copy)]
+enum Expected {
+    Any,
+    Tuple,
+    Struct(Struct),
+}
+
 #[derive(Debug, Clone, Copy)]
 struct Struct {
     name: Name,
@@ -258,6 +292,8 @@ struct Parts<'a, 'de> {
     /// The struct that must have every field.
     expected: Option<Struct>,
     ended: bool,
+    /// False for a tuple. It does not show which of its fields is missing.
+    may_end: bool,
 }
 
 impl Parts<'_, '_> {
@@ -278,7 +314,11 @@ impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
 
     #[inline]
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
-        if self.is_at_end() { Ok(None) } else { seed.deserialize(&mut *self.decoder).map(Some) }
+        match self.is_at_end() {
+            false => seed.deserialize(&mut *self.decoder).map(Some),
+            true if self.may_end => Ok(None),
+            true => Err(Error::new("a tuple lacks a field: give names to fields that can be missing")),
+        }
     }
 }
 
@@ -342,7 +382,7 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Error> {
-        self.decoder.deserialize_any(visitor)
+        self.decoder.next(Expected::Tuple, visitor)
     }
 
     fn struct_variant<V: Visitor<'de>>(self, fields: &'static [Name], visitor: V) -> Result<V::Value, Error> {
