@@ -135,6 +135,17 @@ async fn a_response_that_needs_names_prevents_a_call_without_them() {
     assert!(status.message.contains("was not called") && status.message.contains("Json"), "{status}");
 }
 
+#[tokio::test]
+async fn the_error_of_an_old_server_for_a_json_value_gets_the_remedy() {
+    let Link { client, to, .. } = &Link::new(|router| {
+        with_old_reflection(router.register_raw("store", |_, _| async {
+            Err(Status::new(Code::InvalidArgument, "cannot decode: Serde(AnyNotSupported)"))
+        }));
+    });
+    let status = client.call::<_, ()>(to, "store", &json!({ "colour": "red" }), SOON).await.unwrap_err();
+    assert!(status.message.contains("`Encoding::Json`"), "{status}");
+}
+
 /// A client of 0.1.0 sends the same bytes as `call_raw`.
 #[tokio::test]
 async fn a_caller_with_only_bincode_receives_no_changed_response() {
