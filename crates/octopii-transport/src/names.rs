@@ -159,6 +159,30 @@ impl Names {
         }
     }
 
+    /// Looks a host up and dials all its addresses, regardless of their connections. Returns the first new
+    /// connection, or the last error.
+    pub(crate) async fn redial<D: Dialer>(
+        self: &Arc<Self>,
+        dialer: &Arc<D>,
+        host: &str,
+    ) -> Result<Connection, ConnectError> {
+        let (mut dials, mut last) = (JoinSet::new(), ConnectError::EndpointClosed);
+        for addr in self.addresses(host).await? {
+            let (pool, dialer) = (Arc::clone(&self.pool), Arc::clone(dialer));
+            dials.spawn_on(async move { (addr, pool.redial(&dialer, addr).await) }, self.executor.handle());
+        }
+        while let Some(Ok((addr, dialled))) = dials.join_next().await {
+            match dialled {
+                Ok(connection) => {
+                    self.reached(host, addr, &connection);
+                    return Ok(connection);
+                }
+                Err(error) => last = error,
+            }
+        }
+        Err(last)
+    }
+
     /// Returns the connection to the last known address of the host, if it is live.
     pub(crate) fn live(&self, host: &str, node: Option<NodeId>) -> Option<Connection> {
         let connection = self.pool.live(self.last(host)?)?;

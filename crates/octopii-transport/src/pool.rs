@@ -157,6 +157,19 @@ impl Pool {
         }
     }
 
+    /// Dials `addr` regardless of its connection and its backoff. On success, adds the new connection like one that
+    /// the peer dialled. Dropping the future ends the dial.
+    pub(crate) async fn redial<D: Dialer>(
+        &self,
+        dialer: &Arc<D>,
+        addr: SocketAddr,
+    ) -> Result<Connection, ConnectError> {
+        let connection = dialer.dial(addr).await?;
+        self.adopt(addr, &connection);
+        self.executor.spawn(Arc::clone(dialer).serve(connection.clone()));
+        Ok(connection)
+    }
+
     fn link<D: Dialer>(self: &Arc<Self>, dialer: &Arc<D>, addr: SocketAddr) -> DialStep {
         let mut links = self.links.lock().expect("no panic while held");
         let failures = match links.get(&addr) {

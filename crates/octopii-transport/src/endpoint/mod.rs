@@ -153,6 +153,22 @@ impl Endpoint {
         self.shared.executor.run(connect).await.unwrap_or(Err(ConnectError::EndpointClosed))
     }
 
+    /// Dials `address` now, even if it has a connection. For a peer that no longer answers: another process may have
+    /// taken its address, and the old connection would end only after its idle timeout.
+    ///
+    /// On success, [`connect`](Self::connect) returns a connection to the process that answered. Streams on the old
+    /// connection continue. There is no backoff, so the caller must limit its rate. Dropping the future ends the dial.
+    pub async fn reconnect(&self, address: impl Into<Address>) -> Result<Connection, ConnectError> {
+        let (address, shared) = (address.into(), Arc::clone(&self.shared));
+        let redial = async move {
+            match address.ip() {
+                Some(addr) => shared.pool.redial(&shared, canonical(addr)).await,
+                None => shared.names.redial(&shared, address.host().unwrap_or_default()).await,
+            }
+        };
+        self.shared.executor.run(redial).await.unwrap_or(Err(ConnectError::EndpointClosed))
+    }
+
     /// Returns the connection that [`connect`](Self::connect) would reuse, without a check that it is still
     /// open.
     ///
