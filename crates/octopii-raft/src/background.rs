@@ -3,4 +3,5 @@
 pub(crate) mod compaction;
 pub(crate) mod heartbeat;
 pub(crate) mod round_trip;
+pub(crate) mod silent_members;
 pub(crate) mod timers;

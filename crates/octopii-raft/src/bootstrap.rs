@@ -4,7 +4,8 @@
 //! ever voted or stored an entry, the member with the lowest id writes the first membership. It contains the
 //! incarnation of each member. The other members receive it as their first log entry.
 //!
-//! A node that lost its log has another incarnation, so the cluster recognizes and refuses it.
+//! A node that lost its log has another incarnation, so the cluster recognizes and refuses it. If the node is
+//! the only initial member, it has nobody to ask: `earlier_cluster` covers this case.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,6 +38,9 @@ pub(crate) async fn bootstrap(
         return Err(BootstrapError::NotAMember { node: me });
     }
     loop {
+        if node.local.has_lost_its_log() {
+            return Err(BootstrapError::DataLost { node: me });
+        }
         if is_member(node)? {
             return Ok(());
         }

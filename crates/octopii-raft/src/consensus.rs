@@ -24,18 +24,19 @@ use crate::bootstrap::bootstrap;
 use crate::config::RaftConfig;
 use crate::core::{Raft, shutdown};
 use crate::disk::machine::AnyStateMachine;
+use crate::earlier_cluster::wait_for_call;
 use crate::error::{BootstrapError, ConsensusError, SHUT_DOWN, StartError};
 use crate::log::store::LogStore;
 use crate::machine::state::SharedMachine;
 use crate::network::message::Change;
-use crate::proposal::{Command, OpenProposal, Proposer};
+use crate::proposal::{Command, OpenProposal, ProposalId, Proposer};
 use crate::removal::Removal;
 use crate::request::leader_client::{LeaderClient, LeaderRequest};
 use crate::request::proposals::Proposal;
 use crate::request::queries::Query;
 use crate::snapshot::stream::to_stream;
 use crate::state_machine::Rejected;
-use crate::status::{self, PeerProgress, Status};
+use crate::status::{self, PeerProgress, Role, Status};
 
 /// Resources and settings for [`Consensus::start`].
 pub struct ConsensusOptions {
@@ -129,6 +130,30 @@ impl Consensus {
             bootstrap(&inner.leader.operations, &inner.log, &members).await
         });
         formed.await.unwrap_or_else(|| Err(BootstrapError::Stopped(SHUTTING_DOWN.to_owned())))
+    }
+
+    /// Waits until the members of an earlier cluster would have called this node, if its log is blank: 2.5 s, or ten
+    /// heartbeat intervals if that is longer.
+    ///
+    /// Call this before [`bootstrap`](Self::bootstrap) on a node that is the only initial member. If the node has lost
+    /// its log, `bootstrap` then fails. Without the wait, the node serves an empty cluster until the first call stops it.
+    pub async fn wait_for_earlier_cluster(&self) {
+        let inner = Arc::clone(&self.inner);
+        self.run(async move {
+            wait_for_call(&inner.leader.operations.local, &inner.leader.network, &inner.log).await;
+        })
+        .await;
+    }
+
+    /// Commits an entry that changes nothing, to prove that the cluster accepts writes. The state machine does not
+    /// see it. Fails like [`propose`](Self::propose).
+    pub async fn check_commit(&self) -> Result<(), ConsensusError> {
+        // The members take a command that is settled already for a copy.
+        let id = ProposalId { client: 0, sequence: 0, settled: 1 };
+        match self.submit(Command { id, payload: Bytes::new() }, None).await {
+            Ok(_) | Err(ConsensusError::ReplyLost) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Replicates and applies a command, and returns the reply of the state machine.
@@ -230,7 +255,18 @@ impl Consensus {
 
     /// Returns the state of this node and its view of the group. Sends no requests.
     pub fn status(&self) -> Status {
-        status::status(&self.inner.raft, self.inner.removal.is_removed())
+        let status = status::status(&self.inner.raft, self.inner.removal.is_removed());
+        match self.inner.leader.operations.local.second_cluster() {
+            Some(error) => Status { role: Role::Stopped, stopped: Some(error.to_string()), ..status },
+            None => status,
+        }
+    }
+
+    /// Returns the incarnation of every member. Two nodes belong to the same cluster if they have a member with the
+    /// same id and incarnation. Sends no requests.
+    pub fn incarnations(&self) -> BTreeMap<NodeId, u64> {
+        let membership = self.inner.leader.operations.local.membership();
+        membership.nodes().map(|(id, member)| (*id, member.incarnation)).collect()
     }
 
     /// Waits until consensus has stopped, after an error or a shutdown, and returns the reason. Cancel-safe.
@@ -256,7 +292,7 @@ impl Consensus {
     }
 
     /// Adds the node at `addr` as a learner, which receives the log but does not vote. `addr` is an IP
-    /// address or a host name, with a port. The node must be running and must not belong to a cluster yet.
+    /// address or a host name, with a port. The node must be running and must not belong to another cluster.
     ///
     /// Returns when the change is committed; the learner catches up later. Works on every member. Succeeds if
     /// the learner was added before.
@@ -268,6 +304,8 @@ impl Consensus {
 
     /// Makes a learner a voter. Waits until the learner has caught up, within
     /// [`request_timeout`](RaftConfig::request_timeout). Succeeds if the node is a voter already.
+    ///
+    /// The leader refuses this and every other change of voters unless a majority of the new voters works.
     pub async fn promote_learner(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.change(Change::Promote { id }).await
     }
@@ -294,7 +332,7 @@ impl Consensus {
         self.change(Change::Remove { id }).await
     }
 
-    /// Asks the leader to transfer its leadership to the voter `to`. Returns before the election;
+    /// Asks the leader to transfer its leadership to the voter `to`, which must work. Returns before the election;
     /// [`status`](Self::status) shows the result.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ConsensusError> {
         self.change(Change::TransferLeader { to }).await

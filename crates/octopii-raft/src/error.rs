@@ -86,6 +86,19 @@ pub enum StartError {
         /// The cause.
         source: io::Error,
     },
+    /// This node has formed a cluster from an empty log, although it was a member of a cluster that still exists.
+    #[error(
+        "node {node} has formed a second cluster: node {member} knows it with another data directory. If that directory still \
+         exists, start the node with it. Otherwise start a node under a new id, with an empty directory and without initial \
+         members, then run `octopii cluster add ID ADDRESS` and `octopii cluster replace {node} ID`. To keep this cluster and give up \
+         the earlier one, run `octopii cluster recover`"
+    )]
+    SecondCluster {
+        /// Id of this node.
+        node: NodeId,
+        /// The member of the earlier cluster that has called this node.
+        member: NodeId,
+    },
     /// Another [`Consensus`](crate::Consensus) uses this endpoint.
     #[error("another consensus instance uses this endpoint")]
     EndpointInUse,
@@ -211,8 +224,9 @@ pub enum BootstrapError {
     /// The cluster exists already, and its membership contains this node with another incarnation. This node
     /// has lost its data.
     #[error(
-        "node {node} is a member with another data directory, so this node has lost its votes and acknowledged data: start \
-         it under a new id, add and promote it, then remove node {node}"
+        "node {node} is a member with another data directory, so this node has lost its votes and acknowledged data. If that \
+         directory still exists, start the node with it. Otherwise start a node under a new id, with an empty directory and without \
+         initial members, then run `octopii cluster add ID ADDRESS` and `octopii cluster replace {node} ID`"
     )]
     DataLost {
         /// Id of this node.

@@ -25,6 +25,7 @@ mod config;
 mod consensus;
 mod core;
 mod disk;
+mod earlier_cluster;
 mod error;
 mod kv;
 mod log;

@@ -5,4 +5,5 @@ mod commit_notice;
 pub(crate) mod local_node;
 pub(crate) mod member_client;
 pub(crate) mod message;
+mod redial;
 mod snapshots;

@@ -5,3 +5,4 @@ pub(crate) mod leader_operations;
 pub(crate) mod proposals;
 pub(crate) mod queries;
 pub(crate) mod read_index;
+mod working_members;

@@ -72,6 +72,8 @@ pub struct Survivor {
     pub last_log: Option<u64>,
     /// Members of the cluster, with this one.
     pub members: BTreeMap<NodeId, Address>,
+    /// A member of an earlier cluster that has called this node; see [`StartError::SecondCluster`].
+    pub earlier_member: Option<NodeId>,
 }
 
 impl Survivor {
@@ -85,7 +87,8 @@ impl Survivor {
             membership = Some(read_meta(vfs, &newest)?.last_membership.membership().clone());
         }
         let members = membership.iter().flat_map(|membership| membership.nodes());
-        Ok(Self { last_log, members: members.map(|(id, member)| (*id, member.addr.clone())).collect() })
+        let members = members.map(|(id, member)| (*id, member.addr.clone())).collect();
+        Ok(Self { last_log, members, earlier_member: new_cluster::earlier_member(wal)? })
     }
 
     /// Makes the node the only member of a new cluster at its next start, with the address `addr`.

@@ -274,7 +274,7 @@ impl Service {
         Ok(Hello {
             node: self.local.node_id,
             incarnation: self.local.incarnation,
-            is_blank: self.log.is_blank(),
+            is_blank: self.log.is_blank() && !self.local.has_lost_its_log(),
             has_membership: self.local.membership().nodes().next().is_some(),
             is_same_sender: self
                 .local

@@ -14,9 +14,10 @@ use tokio::time::{Instant, sleep};
 
 use super::{ConsensusOptions, Inner, Queue};
 use crate::background::round_trip::monitor_round_trips;
-use crate::background::{compaction, heartbeat, timers};
-use crate::core::{Raft, catch_core_panic};
+use crate::background::{compaction, heartbeat, silent_members, timers};
+use crate::core::{Raft, catch_core_panic, shutdown};
 use crate::disk::machine::AnyStateMachine;
+use crate::earlier_cluster::stop_second_cluster;
 use crate::error::{SnapshotError, StartError};
 use crate::log::incarnation::ensure_incarnation;
 use crate::log::new_cluster;
@@ -96,7 +97,14 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         purge_old_log(&raft, &network, last).await?;
         new_cluster::end(&wal).await?;
     }
-    serve(LocalNode { node_id, incarnation, raft }, network, log)
+    let earlier_member = watch::Sender::new(new_cluster::earlier_member(&wal)?);
+    let local = LocalNode { node_id, incarnation, raft, earlier_member };
+    if let Some(error) = local.second_cluster() {
+        shutdown(&local.raft).await;
+        network.machine.close().await;
+        return Err(error);
+    }
+    serve(local, network, log)
 }
 
 /// Opens the state on disk. Asks the other members for a snapshot if it is damaged.
@@ -156,7 +164,7 @@ async fn purge_old_log(raft: &Raft, network: &Network, last: u64) -> Result<(), 
 }
 
 fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, StartError> {
-    let Network { node_id, endpoint, client, config, machine, .. } = network.clone();
+    let Network { node_id, endpoint, config, machine, .. } = network.clone();
     let (executor, raft) = (endpoint.executor().clone(), local.raft.clone());
     let is_member = {
         let (local, log) = (local.clone(), log.clone());
@@ -174,8 +182,7 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
     network.transfer.receive(SNAPSHOT_PURPOSE, SnapshotReceivePolicy(Arc::clone(&received)));
     let operations = LeaderOperations {
         local: local.clone(),
-        endpoint: endpoint.clone(),
-        client,
+        network: network.clone(),
         config: Arc::clone(&config),
         change_lock: Arc::default(),
     };
@@ -208,6 +215,8 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
     tasks.spawn_on(propose_all(leader.clone(), proposed), on);
     tasks.spawn_on(answer_all(leader.clone(), Arc::clone(&machine), asked), on);
     tasks.spawn_on(heartbeat::run(local.clone(), Arc::clone(&removal), Arc::clone(&config)), on);
+    tasks.spawn_on(silent_members::run(local.clone(), network.clone(), Arc::clone(&removal)), on);
+    tasks.spawn_on(stop_second_cluster(local.clone(), log.clone()), on);
     tasks.spawn_on(compaction::run(raft.clone(), network.clone()), on);
     tasks.spawn_on(Arc::clone(&removal).watch(), on);
     tasks.spawn_on(monitor_round_trips(local, network), on);

@@ -12,7 +12,7 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 
 use crate::log::entry;
 use crate::log::incarnation::INCARNATION;
-use crate::log::store::{LogStore, TOPIC, metadata};
+use crate::log::store::{EARLIER_MEMBER, LogStore, TOPIC, metadata};
 use crate::member::Member;
 use crate::proposal::Commands;
 use crate::types::{Entry, LeaderId, LogId, Membership, Vote};
@@ -25,6 +25,7 @@ const REQUEST: &str = "new-cluster";
 pub(crate) fn request(wal: &WriteAheadLog, addr: &Address, incarnation: Option<u64>) -> io::Result<()> {
     let (topic, mut batch) = (wal.topic(TOPIC).map_err(io::Error::other)?, wal.batch());
     batch.set_metadata(&topic, REQUEST, wire::encode(&Some(addr)));
+    batch.set_metadata(&topic, EARLIER_MEMBER, wire::encode(&None::<NodeId>));
     if let Some(incarnation) = incarnation {
         batch.set_metadata(&topic, INCARNATION, wire::encode(&incarnation));
     }
@@ -62,6 +63,11 @@ pub(crate) async fn end(wal: &WriteAheadLog) -> io::Result<()> {
     let mut batch = wal.batch();
     batch.set_metadata(&wal.topic(TOPIC).map_err(io::Error::other)?, REQUEST, wire::encode(&None::<Address>));
     wal.commit_async(batch).await.map_err(io::Error::other)?.durable().await.map_err(io::Error::other)
+}
+
+/// Returns the member of an earlier cluster that has called this node.
+pub(crate) fn earlier_member(wal: &WriteAheadLog) -> io::Result<Option<NodeId>> {
+    Ok(metadata(&wal.topic(TOPIC).map_err(io::Error::other)?, EARLIER_MEMBER)?.flatten())
 }
 
 /// Returns the last entry of the log, and its latest membership. Blocks.

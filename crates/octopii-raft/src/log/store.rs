@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use futures_util::{FutureExt, Stream, TryStreamExt, stream};
-use octopii_transport::Executor;
+use octopii_transport::{Executor, NodeId};
 use octopii_wal::{Batch, Ticket, Topic, WriteAheadLog};
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::{LogState, OptionalSend};
@@ -34,6 +34,7 @@ pub(super) const TOPIC: &str = "raft";
 pub(super) const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 pub(super) const PURGED: &str = "purged";
+pub(super) const EARLIER_MEMBER: &str = "earlier-member";
 
 /// Maximum size of the entries in one append request, in bytes. A larger entry is sent alone.
 const BATCH_BYTES: usize = 1 << 20;
@@ -77,6 +78,14 @@ impl LogStore {
     pub(crate) fn is_blank(&self) -> bool {
         let topic = &self.shared.topic;
         topic.metadata(VOTE).is_none() && topic.metadata(PURGED).is_none() && topic.next_index() == 0
+    }
+
+    /// Stores the member of an earlier cluster that has called this node; see `earlier_cluster`. Durable on return.
+    pub(crate) async fn save_earlier_member(&self, member: NodeId) -> io::Result<()> {
+        let mut batch = self.shared.wal.batch();
+        batch.set_metadata(&self.shared.topic, EARLIER_MEMBER, wire::encode(&Some(member)));
+        let ticket = self.shared.wal.commit_async(batch).await.map_err(io::Error::other)?;
+        ticket.durable().await.map_err(io::Error::other)
     }
 
     /// Returns the latest durable vote.

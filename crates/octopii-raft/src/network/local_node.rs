@@ -5,8 +5,10 @@ use std::sync::Arc;
 use octopii_rpc::{Code, Context, Status};
 use octopii_transport::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::watch;
 
 use crate::core::Raft;
+use crate::error::StartError;
 use crate::member::Member;
 use crate::network::message::RequestHeader;
 use crate::types::StoredMembership;
@@ -18,6 +20,8 @@ pub(crate) struct LocalNode {
     pub(crate) node_id: NodeId,
     pub(crate) incarnation: u64,
     pub(crate) raft: Raft,
+    /// A member of an earlier cluster that has called this node; see `earlier_cluster`.
+    pub(crate) earlier_member: watch::Sender<Option<NodeId>>,
 }
 
 impl LocalNode {
@@ -46,10 +50,49 @@ impl LocalNode {
         self.membership().get_node(&id).cloned()
     }
 
+    fn has_membership(&self) -> bool {
+        self.membership().nodes().next().is_some()
+    }
+
+    /// Returns whether this node has formed its cluster from a blank log, and the membership is still the first one.
+    fn has_first_membership(&self) -> bool {
+        self.membership().log_id().is_some_and(|id| id.index == 0)
+            && self.member(self.node_id).is_some_and(|member| member.incarnation == self.incarnation)
+    }
+
+    /// Returns whether an earlier cluster forbids this node to form one.
+    pub(crate) fn has_lost_its_log(&self) -> bool {
+        self.earlier_member.borrow().is_some() && (!self.has_membership() || self.has_first_membership())
+    }
+
+    /// Returns an error if this node has formed a cluster beside an earlier one.
+    pub(crate) fn second_cluster(&self) -> Option<StartError> {
+        let member = (*self.earlier_member.borrow())?;
+        self.has_first_membership().then_some(StartError::SecondCluster { node: self.node_id, member })
+    }
+
+    /// Waits until a member of an earlier cluster has called, and returns its id. Cancel-safe.
+    pub(crate) async fn wait_for_earlier_member(&self) -> NodeId {
+        let mut member = self.earlier_member.subscribe();
+        let called = member.wait_for(Option::is_some).await;
+        called.ok().and_then(|member| *member).expect("`self` owns the sender")
+    }
+
+    /// Records that node `from` knows this node with another incarnation.
+    fn record_earlier_member(&self, from: NodeId) {
+        // If the id of the caller is in use here, the operator has replaced the caller's cluster on purpose.
+        if !self.has_membership() || (self.has_first_membership() && self.member(from).is_none()) {
+            self.earlier_member.send_if_modified(|member| member.replace(from).is_none());
+        }
+    }
+
     /// Refuses a request for another node or another incarnation of this node. Also refuses a sender with
     /// another incarnation than the membership contains.
     pub(crate) fn check(&self, context: &Context, header: RequestHeader) -> Result<(), Status> {
         if header.to != self.node_id || header.to_incarnation != self.incarnation {
+            if header.to == self.node_id {
+                self.record_earlier_member(context.peer.node_id);
+            }
             return Err(refused(
                 Code::FailedPrecondition,
                 format!(

@@ -4,12 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii_rpc::Client;
-use octopii_transport::{Address, ConnectError, Endpoint, NodeId};
+use octopii_transport::{Address, ConnectError, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, ServerState};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::RaftConfig;
@@ -17,8 +16,10 @@ use crate::core::catch_core_panic;
 use crate::error::SHUT_DOWN;
 use crate::member::Member;
 use crate::network::local_node::LocalNode;
+use crate::network::member_client::Network;
 use crate::network::message::{self, Change, Hello, HelloRequest};
 use crate::proposal::{Command, Commands, Outcome};
+use crate::request::working_members::{MAX_LAG, check_majority};
 use crate::types::{StoredMembership, TypeConfig};
 use crate::wire;
 
@@ -40,8 +41,7 @@ pub(crate) enum Attempt<T> {
 #[derive(Clone)]
 pub(crate) struct LeaderOperations {
     pub(crate) local: LocalNode,
-    pub(crate) endpoint: Endpoint,
-    pub(crate) client: Client,
+    pub(crate) network: Network,
     pub(crate) config: Arc<RaftConfig>,
     /// Serializes the membership changes of this node. A change of voters takes two entries.
     pub(crate) change_lock: Arc<Mutex<()>>,
@@ -62,7 +62,7 @@ impl LeaderOperations {
             return Attempt::NotLeader;
         }
         if !matches!(change, Change::TransferLeader { .. }) && !self.is_change_complete() {
-            return Attempt::Failed("an earlier membership change is still in progress".to_owned());
+            return Attempt::Failed(IN_PROGRESS.to_owned());
         }
         match change {
             Change::AddLearner { id, addr } => match self.find(id, addr, deadline).await {
@@ -76,17 +76,21 @@ impl LeaderOperations {
             Change::Promote { id } => self.promote(id, usize::MAX, deadline).await,
             Change::PromoteIfNeeded { id } => self.promote(id, self.config.voters, deadline).await,
             Change::Replace { old, new } => self.replace(old, new, deadline).await,
-            Change::Remove { id } => self.remove(id).await,
-            Change::TransferLeader { to } => self.transfer(to).await,
+            Change::Remove { id } => self.remove(id, deadline).await,
+            Change::TransferLeader { to } => self.transfer(to, deadline).await,
         }
     }
 
-    /// Checks that node `id` answers at `addr`, and that it has not lost the log of a member.
+    /// Checks that node `id` answers at `addr`, that it has not lost the log of a member, and that it has no log of
+    /// another cluster.
     async fn find(&self, id: NodeId, addr: Address, deadline: Instant) -> Result<Member, String> {
         // A host name must be resolved first, which takes longer.
         let hello_timeout =
             if addr.host().is_some() { 3 * message::HELLO_TIMEOUT } else { message::HELLO_TIMEOUT };
-        let wait = deadline.saturating_duration_since(Instant::now()).min(hello_timeout);
+        let end = deadline.min(Instant::now() + hello_timeout.max(4 * self.network.patience()));
+        // The connection can still lead to a dead node that had this address.
+        let _ = timeout_at(end, self.network.redial_if_silent(&addr)).await;
+        let wait = end.saturating_duration_since(Instant::now());
         let hello = match self.hello(id, &addr, wait).await {
             Ok(hello) => hello,
             Err(HelloError::OtherNode(found)) => {
@@ -104,6 +108,13 @@ impl LeaderOperations {
                  promote it, then remove node {id}"
             ));
         }
+        // Entries of two clusters can have the same position and leader, so the node would keep foreign ones.
+        if self.local.member(id).is_none() && hello.has_membership && hello.is_same_sender != Some(true) {
+            return Err(format!(
+                "node {id} has the data of another cluster, or of an earlier membership: start it with an empty data \
+                 directory and without initial members"
+            ));
+        }
         Ok(Member { addr, incarnation: hello.incarnation })
     }
 
@@ -111,10 +122,24 @@ impl LeaderOperations {
         match self.local.member(id) {
             None => Attempt::Refused(format!("node {id} is not a member: add it instead")),
             Some(known) if known == member => Attempt::Done(()),
+            Some(known) if self.runs_twice(id, &known.addr, &member.addr).await => Attempt::Refused(format!(
+                "node {id} runs at {} and at {}: stop the copy of its data directory, and never start it again",
+                known.addr, member.addr
+            )),
             Some(_) => {
-                self.change_membership(ChangeMembers::SetNodes(BTreeMap::from([(id, member)])), true).await
+                let _changing = self.change_lock.lock().await;
+                self.commit_change(ChangeMembers::SetNodes(BTreeMap::from([(id, member)])), true).await
             }
         }
+    }
+
+    /// Returns whether two different processes answer as node `id`.
+    async fn runs_twice(&self, id: NodeId, first: &Address, second: &Address) -> bool {
+        let instance = async |addr| {
+            self.hello(id, addr, self.network.patience()).await.ok()?;
+            self.network.endpoint.cached_connection(addr)?.instance()
+        };
+        matches!(tokio::join!(instance(first), instance(second)), (Some(first), Some(second)) if first != second)
     }
 
     async fn add_learner(&self, id: NodeId, member: Member) -> Attempt<()> {
@@ -127,6 +152,14 @@ impl LeaderOperations {
                 ));
             }
             None => {}
+        }
+        let membership = self.local.membership();
+        let is_wildcard = |member: &Member| member.addr.ip().is_some_and(|addr| addr.ip().is_unspecified());
+        if let Some((other, Member { addr, .. })) = membership.nodes().find(|(_, member)| is_wildcard(member))
+        {
+            return Attempt::Refused(format!(
+                "node {id} could not reach node {other} at {addr}: give node {other} a real address first (`octopii cluster move`)"
+            ));
         }
         match catch_core_panic(self.local.raft.add_learner(id, member, false)).await {
             Ok(_) => Attempt::Done(()),
@@ -144,7 +177,7 @@ impl LeaderOperations {
     ) -> Result<Hello, HelloError> {
         let end = Instant::now() + deadline;
         let no_answer = HelloError::NoAnswer;
-        let connection = match timeout_at(end, self.endpoint.connect_to(id, addr)).await {
+        let connection = match timeout_at(end, self.network.endpoint.connect_to(id, addr)).await {
             Ok(Ok(connection)) => connection,
             Ok(Err(ConnectError::WrongNode { found, .. })) => return Err(HelloError::OtherNode(found)),
             Ok(Err(e)) => return Err(no_answer(e.to_string())),
@@ -152,7 +185,7 @@ impl LeaderOperations {
         };
         let request = wire::encode(&HelloRequest { from_incarnation: self.local.incarnation });
         let left = end.saturating_duration_since(Instant::now());
-        let answer = self.client.call_on(&connection, message::HELLO, request.into(), left).await;
+        let answer = self.network.client.call_on(&connection, message::HELLO, request.into(), left).await;
         let hello: Hello = answer
             .map_err(|status| status.to_string())
             .and_then(|answer| wire::decode(&answer).map_err(|e| e.to_string()))
@@ -163,10 +196,17 @@ impl LeaderOperations {
     /// Makes a learner a voter, unless there are `enough` voters.
     async fn promote(&self, id: NodeId, enough: usize, deadline: Instant) -> Attempt<()> {
         let ready = self.wait_for_learner(id, deadline).await;
-        let _changing = self.change_lock.lock().await;
-        let voters: Vec<NodeId> = self.local.membership().voter_ids().collect();
-        if ready != Attempt::Done(()) || voters.len() >= enough || voters.contains(&id) {
+        if ready != Attempt::Done(()) {
             return ready;
+        }
+        let Some((_changing, mut voters)) = self.lock_voters().await else {
+            return Attempt::Failed(IN_PROGRESS.to_owned());
+        };
+        if voters.len() >= enough || !voters.insert(id) {
+            return Attempt::Done(());
+        }
+        if let Err(reason) = self.check_new_voters(&voters, Some(id), deadline).await {
+            return Attempt::Refused(reason);
         }
         self.commit_change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
     }
@@ -179,17 +219,19 @@ impl LeaderOperations {
             ));
         }
         let ready = self.wait_for_learner(new, deadline).await;
-        let is_voter = |id| self.local.membership().voter_ids().any(|voter| voter == id);
         if ready != Attempt::Done(()) {
-            ready
-        } else if is_voter(old) {
-            let both =
-                vec![ChangeMembers::AddVoterIds([new].into()), ChangeMembers::RemoveVoters([old].into())];
-            self.change_membership(ChangeMembers::Batch(both), false).await
-        } else if self.local.member(old).is_some() || is_voter(new) {
-            self.remove(old).await
-        } else {
-            Attempt::Refused(format!("node {old} is not a member: check its id"))
+            return ready;
+        }
+        let Some((_changing, voters)) = self.lock_voters().await else {
+            return Attempt::Failed(IN_PROGRESS.to_owned());
+        };
+        match (self.local.member(old).is_some(), voters.contains(&new)) {
+            (true, false) => self.commit_removal(voters, old, Some(new), deadline).await,
+            (true, true) => Attempt::Refused(format!(
+                "node {new} has a vote already, so it cannot replace node {old}: name a learner, or remove node {old}"
+            )),
+            (false, true) => Attempt::Done(()),
+            (false, false) => Attempt::Refused(format!("node {old} is not a member: check its id")),
         }
     }
 
@@ -213,7 +255,7 @@ impl LeaderOperations {
                 let matched = replication.get(&id).copied().flatten().map_or(0, |matched| matched.index + 1);
                 metrics.last_log_index.map_or(0, |last| last + 1).saturating_sub(matched)
             };
-            if lag <= PROMOTE_LAG {
+            if lag <= MAX_LAG {
                 break;
             }
             match timeout_at(wait_until, metrics.changed()).await {
@@ -221,7 +263,7 @@ impl LeaderOperations {
                 Ok(Err(_)) => return Attempt::Stopped(SHUT_DOWN.to_owned()),
                 Err(_) => {
                     return Attempt::Refused(format!(
-                        "learner {id} lags by {lag} entries, and can be promoted from {PROMOTE_LAG} on: try again later"
+                        "learner {id} lags by {lag} entries, and can be promoted from {MAX_LAG} on: try again later"
                     ));
                 }
             }
@@ -229,25 +271,69 @@ impl LeaderOperations {
         Attempt::Done(())
     }
 
-    async fn remove(&self, id: NodeId) -> Attempt<()> {
-        let membership = self.local.membership();
-        if membership.get_node(&id).is_none() {
+    async fn remove(&self, id: NodeId, deadline: Instant) -> Attempt<()> {
+        let Some((_changing, voters)) = self.lock_voters().await else {
+            return Attempt::Failed(IN_PROGRESS.to_owned());
+        };
+        if self.local.member(id).is_none() {
             return Attempt::Done(());
         }
-        let ids = BTreeSet::from([id]);
-        let voter = membership.voter_ids().any(|voter| voter == id);
-        if !voter {
-            return self.change_membership(ChangeMembers::RemoveNodes(ids), true).await;
-        }
-        if membership.voter_ids().count() == 1 {
+        if voters == [id].into() {
             return Attempt::Refused(format!("node {id} is the only voter: promote another node first"));
         }
-        self.change_membership(ChangeMembers::RemoveVoters(ids), false).await
+        self.commit_removal(voters, id, None, deadline).await
     }
 
-    async fn change_membership(&self, change: ChangeMembers<u64, Member>, retain: bool) -> Attempt<()> {
-        let _changing = self.change_lock.lock().await;
-        self.commit_change(change, retain).await
+    /// Takes `change_lock` and returns the voters. Returns `None` if the previous holder left its change unfinished.
+    async fn lock_voters(&self) -> Option<(MutexGuard<'_, ()>, BTreeSet<NodeId>)> {
+        let changing = self.change_lock.lock().await;
+        self.is_change_complete().then(|| (changing, self.local.membership().voter_ids().collect()))
+    }
+
+    /// Removes the member `old`, and gives its vote to `successor`. The caller holds `change_lock`.
+    async fn commit_removal(
+        &self,
+        mut voters: BTreeSet<NodeId>,
+        old: NodeId,
+        successor: Option<NodeId>,
+        deadline: Instant,
+    ) -> Attempt<()> {
+        if !voters.contains(&old) {
+            return self.commit_change(ChangeMembers::RemoveNodes([old].into()), true).await;
+        }
+        // Without a quorum, the change would stay in the log and take effect at some later time.
+        if let Err(faults) = self.check_working(&voters, deadline).await {
+            return Attempt::Failed(format!("no majority of the voters works: {faults}"));
+        }
+        voters.remove(&old);
+        voters.extend(successor);
+        if let Err(reason) = self.check_new_voters(&voters, successor, deadline).await {
+            return Attempt::Refused(reason);
+        }
+        self.commit_change(ChangeMembers::ReplaceAllVoters(voters), false).await
+    }
+
+    /// Checks that the cluster would work with `voters`, and that the one that is `added` works.
+    async fn check_new_voters(
+        &self,
+        voters: &BTreeSet<NodeId>,
+        added: Option<NodeId>,
+        deadline: Instant,
+    ) -> Result<(), String> {
+        if let Some(id) = added {
+            let checked = self.check_working(&[id].into(), deadline).await;
+            checked.map_err(|fault| format!("{fault}, so it cannot vote: start it first"))?;
+        }
+        self.check_working(voters, deadline).await.map_err(|faults| {
+            format!(
+                "the change would leave the cluster without a quorum: {faults}. First start, replace or remove the voters \
+                 that do not work"
+            )
+        })
+    }
+
+    async fn check_working(&self, voters: &BTreeSet<NodeId>, deadline: Instant) -> Result<(), String> {
+        check_majority(&self.local, &self.network, voters, deadline).await
     }
 
     /// Commits a change. The caller holds `change_lock`.
@@ -302,12 +388,16 @@ impl LeaderOperations {
         }
     }
 
-    async fn transfer(&self, to: NodeId) -> Attempt<()> {
+    async fn transfer(&self, to: NodeId, deadline: Instant) -> Attempt<()> {
         if !self.local.membership().voter_ids().any(|voter| voter == to) {
             return Attempt::Refused(format!("node {to} is not a voter"));
         }
         if to == self.local.node_id {
             return Attempt::Done(());
+        }
+        // The leader accepts no writes from here on, until the next election.
+        if let Err(fault) = self.check_working(&[to].into(), deadline).await {
+            return Attempt::Refused(format!("{fault}, so it cannot lead: choose another voter"));
         }
         if let Err(error) = catch_core_panic(self.local.raft.trigger().transfer_leader(to)).await {
             return Attempt::Stopped(error.to_string());
@@ -332,8 +422,7 @@ fn is_joint(membership: &StoredMembership) -> bool {
     membership.get_joint_config().len() > 1
 }
 
-/// Maximum lag of a learner in entries. A learner that lags more cannot be promoted.
-const PROMOTE_LAG: u64 = 100;
+const IN_PROGRESS: &str = "an earlier membership change is still in progress";
 
 fn from_write_error<T>(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Attempt<T> {
     match error {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -26,11 +26,29 @@ pub(crate) struct Node {
     pub(crate) consensus: Consensus,
 }
 
+/// A node with threads of its own.
+pub(crate) struct Mortal {
+    pub(crate) node: Node,
+    threads: tokio::runtime::Runtime,
+}
+
+impl Mortal {
+    /// Ends the node without a notice to its peers, which keep their connections.
+    pub(crate) async fn kill(self) {
+        let Self { node, threads } = self;
+        let tests = Executor::new(tokio::runtime::Handle::current());
+        tests.blocking(move || threads.shutdown_timeout(Duration::from_secs(5))).await;
+        drop(node);
+    }
+}
+
 /// Authority, settings and data directories of a cluster.
 pub(crate) struct Cluster {
     pub(crate) authority: ClusterAuthority,
     pub(crate) config: RaftConfig,
     dir: TempDir,
+    /// Time after which connections to a killed node end.
+    pub(crate) idle_timeout: Duration,
     /// Last address of each node. A restarted node binds to it again.
     addresses: BTreeMap<NodeId, SocketAddr>,
     /// Certificate and key of each node. A restarted node has the same ones.
@@ -53,6 +71,7 @@ impl Cluster {
             authority: ClusterAuthority::generate().unwrap(),
             config,
             dir: tempfile::tempdir().unwrap(),
+            idle_timeout: EndpointOptions::default().idle_timeout,
             addresses: BTreeMap::new(),
             identities: BTreeMap::new(),
             incarnations: Mutex::default(),
@@ -119,7 +138,8 @@ impl Cluster {
 
     async fn bind_on(&mut self, id: NodeId, executor: &Executor) -> Endpoint {
         let bind = self.addresses.get(&id).copied().unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 0)));
-        let options = EndpointOptions { bind, resolver: self.resolver.clone(), ..EndpointOptions::default() };
+        let (resolver, idle_timeout) = (self.resolver.clone(), self.idle_timeout);
+        let options = EndpointOptions { bind, resolver, idle_timeout, ..EndpointOptions::default() };
         let identity = self.identities.entry(id).or_insert_with(|| self.authority.issue(id).unwrap());
         // Tasks of the previous endpoint can hold the port for a moment.
         let endpoint = loop {
@@ -138,7 +158,15 @@ impl Cluster {
         endpoint: &Endpoint,
         machine: AnyStateMachine,
     ) -> Result<Consensus, StartError> {
-        let dir = self.dir_of(endpoint.node_id());
+        self.open_in(&self.dir_of(endpoint.node_id()), endpoint, machine).await
+    }
+
+    pub(crate) async fn open_in(
+        &self,
+        dir: &Path,
+        endpoint: &Endpoint,
+        machine: AnyStateMachine,
+    ) -> Result<Consensus, StartError> {
         let wal = loop {
             match WriteAheadLog::open(dir.join("wal"), self.log.clone()) {
                 Ok(wal) => break wal,
@@ -168,13 +196,26 @@ impl Cluster {
         self.addresses.remove(&id);
     }
 
+    /// Makes the next start of the node `id` bind to `addr`.
+    pub(crate) fn place(&mut self, id: NodeId, addr: SocketAddr) {
+        self.addresses.insert(id, addr);
+    }
+
+    /// Starts a node on threads of its own, so that a test can kill it.
+    pub(crate) async fn start_mortal(&mut self, id: NodeId) -> Mortal {
+        let threads =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        Mortal { node: self.start_on(id, &Executor::new(threads.handle().clone())).await, threads }
+    }
+
     pub(crate) fn incarnation_of(&self, id: NodeId) -> u64 {
         self.incarnations.lock().unwrap()[&id]
     }
 
-    /// Deletes the data directory of the node.
-    pub(crate) fn wipe(&self, id: NodeId) {
+    /// Deletes the data directory of the node. Its next start has another key, so it cannot reset old connections.
+    pub(crate) fn wipe(&mut self, id: NodeId) {
         std::fs::remove_dir_all(self.dir_of(id)).unwrap();
+        self.identities.remove(&id);
     }
 }
 

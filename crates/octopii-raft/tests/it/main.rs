@@ -2,8 +2,10 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod checked_changes;
 mod cluster;
 mod conformance;
+mod earlier_cluster;
 mod forged;
 mod killed;
 mod kv;
