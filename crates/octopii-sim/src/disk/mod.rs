@@ -80,6 +80,11 @@ impl SimDisk {
         self.lock().kill();
     }
 
+    /// Ends the current boot and removes all files, as if the machine got a new disk.
+    pub fn erase(&self) {
+        self.lock().erase();
+    }
+
     /// Sets the capacity of the disk in bytes. Calls that need more fail with `StorageFull`.
     pub fn set_capacity(&self, bytes: u64) {
         self.lock().capacity = bytes;

@@ -312,6 +312,12 @@ impl State {
         self.record(format_args!("power cut"), &[]);
     }
 
+    pub(super) fn erase(&mut self) {
+        self.end_boot();
+        self.nodes = BTreeMap::from([(ROOT, Node::Directory(Directory::default()))]);
+        self.record(format_args!("erased"), &[]);
+    }
+
     pub(super) fn kill(&mut self) {
         self.end_boot();
         self.remove_unreferenced();

@@ -1,4 +1,5 @@
-//! The key-value store under crashes, power cuts, partitions, slow and full disks, and replaced members.
+//! The key-value store under crashes, power cuts, partitions, slow and full disks, replaced members and a wiped
+//! first node.
 //!
 //! Each node runs clients with transactions, reads, leases and a watch. `model` compares every reply with the
 //! committed log. `linearizability` checks one key without any knowledge of the log.
@@ -6,9 +7,10 @@
 mod history;
 mod linearizability;
 mod model;
+mod wiped;
 mod workload;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -35,6 +37,9 @@ struct World {
     nodes: [Node; HOSTS.len()],
     /// Positions of a member and of its successor, until the change is done.
     replacement: Cell<Option<(usize, usize)>>,
+    /// Identity of the first node after the loss of its disk. With a new key, it cannot reset old connections.
+    wiped_identity: OnceCell<Identity>,
+    wiped_state: Cell<wiped::State>,
     is_ending: Cell<bool>,
 }
 
@@ -67,6 +72,12 @@ pub(super) fn run(seed: u64) -> Trace {
             if rng.one_in(5)
                 && let Some(spare) = spares.next()
             {
+                if members[0] == 0 && rng.one_in(2) {
+                    world.wiped_identity.get_or_init(|| authority.issue(1).unwrap());
+                    wiped::wipe_first_node(scenario, &world, rng.one_in(2));
+                    world.replacement.set(Some((std::mem::replace(&mut members[0], spare), spare)));
+                    continue;
+                }
                 world
                     .replacement
                     .set(Some((std::mem::replace(&mut members[rng.below(3) as usize], spare), spare)));
@@ -127,6 +138,9 @@ async fn node(machine: Machine, identity: Identity, world: Rc<World>) -> Outcome
         snapshot_rate: 3000,
         ..RaftConfig::default()
     };
+    if let Some(identity) = world.wiped_identity.get().filter(|_| identity.node_id() == 1) {
+        return wiped::run(&machine, identity, config, &world).await;
+    }
     let store = RecordingStore { machine: machine.clone(), history: Arc::clone(&world.history) };
     let store = AnyStateMachine::on_disk(store);
     let consensus =
