@@ -17,7 +17,9 @@ use crate::token::read_join_token;
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -> Result<(), Failure> {
     let Node { until_eof, replace, no_add, .. } = args;
-    let settings = Settings::load(args.config.as_deref()).map_err(Failure::failed)?;
+    let mut settings = Settings::load(args.config.as_deref()).map_err(Failure::failed)?;
+    settings.advertise = args.advertise.clone().or(settings.advertise);
+    settings.no_form |= args.no_form;
     let config = config(args)?;
     let members: Vec<Address> = match &config.identity {
         IdentitySource::Token(token) if config.consensus && config.members.is_empty() && !no_add => {
@@ -116,10 +118,11 @@ fn ready(output: Output, node: &OctopiiNode) {
 fn unreachable(output: Output, node: &OctopiiNode, listed: &Address) {
     let (id, local) = (node.node_id(), node.local_addr());
     let bind = listed.ip().unwrap_or_else(|| SocketAddr::new(local.ip(), listed.port()));
+    let new = if local.ip().is_unspecified() { format!("HOST:{}", local.port()) } else { local.to_string() };
     output.result(
         format_args!(
-            "not ready: the members expect node {id} at {listed}, but it listens on {local}. Start it with --bind {bind}. If this \
-             machine has a new address, run `octopii cluster move {id} {local}`"
+            "not ready: the members expect node {id} at {listed}, but it listens on {local}. Start it with --bind {bind}, or with \
+             --advertise {listed} if that address leads here. If this machine has a new address, run `octopii cluster move {id} {new}`"
         ),
         &json!({ "event": "unreachable", "node": id, "addr": local, "listed": listed }),
     );

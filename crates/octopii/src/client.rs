@@ -252,7 +252,7 @@ impl Client {
     }
 
     /// Sends a request to one node only.
-    async fn ask_one(&self, node: &Address, method: &str, body: Bytes) -> Result<Bytes, Status> {
+    pub(crate) async fn ask_one(&self, node: &Address, method: &str, body: Bytes) -> Result<Bytes, Status> {
         let executor = self.endpoint.executor();
         let end = executor.deadline(self.timeout);
         let connecting = executor.timeout(self.timeout, connect_to_member(&self.endpoint, node));

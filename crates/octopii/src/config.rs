@@ -340,6 +340,9 @@ struct File {
     limits: LimitsFile,
     external_identity: Option<ExternalFile>,
     // `Settings::read` takes the keys from here on.
+    advertise: Option<Address>,
+    #[serde(default)]
+    no_form: bool,
     #[serde(default)]
     client: ClientFile,
     #[serde(default)]

@@ -182,6 +182,11 @@ impl CheckedDir {
         self.identity.role()
     }
 
+    /// Returns whether a node has taken part in consensus with this directory.
+    pub(crate) fn has_log(&self) -> bool {
+        self.record.as_ref().is_some_and(|record| record.incarnation.is_some())
+    }
+
     /// Assigns the directory to this node permanently.
     pub(crate) fn assign_to_node(self, vfs: &Arc<dyn Vfs>) -> Result<DataDir, DataDirError> {
         let Self { path: dir, identity, issued, record, lock } = self;

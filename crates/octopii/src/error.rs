@@ -58,6 +58,17 @@ pub enum StartError {
         /// Address in the map of initial members.
         listed: Address,
     },
+    /// The node must [not form a cluster](crate::Settings::no_form), but its data directory is new.
+    #[error(
+        "{} does not contain the data of a member, and this node must not form a cluster (--no-form): check that its volume is \
+         mounted. If the data is lost, replace the node", .0.display()
+    )]
+    NoMemberData(PathBuf),
+    /// The [advertised](crate::Settings::advertise) address does not name a machine.
+    #[error(
+        "other nodes cannot connect to {0}: advertise the host name or an IP address of this machine, with its port"
+    )]
+    NotAdvertisable(Address),
     /// A directory cannot be shared.
     #[error("cannot share {}: {reason}", path.display())]
     Share {

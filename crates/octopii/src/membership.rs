@@ -1,13 +1,17 @@
-//! Changes of the membership, and a new node that adds itself.
+//! Changes of the membership, a new node that adds itself, and checks of a cluster.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use octopii_raft::ConsensusError;
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::{Address, NodeId};
 
-use crate::OctopiiNode;
-use crate::service::{MEMBER, MembershipChange, change_status, connect_to_member};
+use crate::service::{
+    CHECK_COMMIT, INCARNATIONS, MEMBER, MembershipChange, NodeStatus, STATUS, ask_any_member, change_status,
+};
+use crate::{Client, OctopiiNode};
 
 /// Attempts for each step of a join, and the pause between them. An election or another change can delay a step.
 const ATTEMPTS: u32 = 5;
@@ -19,11 +23,14 @@ impl OctopiiNode {
     ///
     /// The node takes the place of the member `replaces`. Without one, it becomes a voter if the cluster has
     /// fewer than [`voters`](crate::raft::RaftConfig::voters). After an interruption, call this again.
+    ///
+    /// The members store the [advertised](crate::Settings::advertise) address of the node, or else the IP address that
+    /// it calls from.
     pub async fn join_cluster(&self, members: &[Address], replaces: Option<NodeId>) -> Result<bool, Status> {
         let (consensus, id) = (self.consensus().map_err(change_status)?, self.node_id());
         // A removed node still has a membership, and must not return.
         if consensus.status().members.is_empty() {
-            self.retry(|| self.ask_to_be_added(members)).await?;
+            self.retry(|| self.ask_to_be_added(members, replaces)).await?;
         }
         let end = self.executor().deadline(self.parts.config.raft.snapshot_timeout);
         while let Err(error) = consensus.current_revision().await {
@@ -56,7 +63,7 @@ impl OctopiiNode {
         self.consensus()?.promote_learner(id).await
     }
 
-    /// Removes a member. Works on every node.
+    /// Removes a member, unless a majority of the remaining voters does not work. Works on every node.
     pub async fn remove_member(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.consensus()?.remove(id).await
     }
@@ -76,22 +83,22 @@ impl OctopiiNode {
         self.consensus()?.move_member(id, addr).await
     }
 
-    async fn ask_to_be_added(&self, members: &[Address]) -> Result<(), Status> {
-        let mut result = Err(Status::new(Code::InvalidArgument, "name at least one member of the cluster"));
-        for member in members {
-            let asking = async {
-                let connection = connect_to_member(&self.parts.endpoint, member).await?;
-                let request = Bincode::encode(&MembershipChange::AddCaller)?.into();
-                self.rpc()
-                    .call_on(&connection, MEMBER, request, 2 * self.parts.config.raft.request_timeout)
-                    .await
-            };
-            result = asking.await.map(drop);
-            if result.is_ok() {
-                break;
+    async fn ask_to_be_added(&self, members: &[Address], replaces: Option<NodeId>) -> Result<(), Status> {
+        let (caller, timeout) =
+            ((&self.parts.endpoint, self.rpc()), 2 * self.parts.config.raft.request_timeout);
+        if let Some(old) = replaces {
+            let cluster: NodeStatus = ask_any_member(caller, members, STATUS, &(), timeout).await?;
+            if cluster.members.iter().all(|member| member.id != old) {
+                let message =
+                    format!("node {old} is not a member, so this node cannot replace it: check its id");
+                return Err(Status::new(Code::FailedPrecondition, message));
             }
         }
-        result
+        let change = match self.parts.advertised.clone() {
+            Some(addr) => MembershipChange::Add { id: self.node_id(), addr },
+            None => MembershipChange::AddCaller,
+        };
+        ask_any_member(caller, members, MEMBER, &change, timeout).await
     }
 
     async fn retry<E, F: Future<Output = Result<(), E>>>(&self, attempt: impl Fn() -> F) -> Result<(), E> {
@@ -106,5 +113,33 @@ impl OctopiiNode {
 
     async fn pause(&self) {
         self.executor().timeout(PAUSE, std::future::pending::<()>()).await;
+    }
+}
+
+impl Client {
+    /// Checks that the cluster accepts writes through this node. The cluster commits an entry that changes nothing.
+    ///
+    /// A node of version 0.1.0 can only check that a majority confirms its leader.
+    pub async fn check_commit_at(&self, node: impl Into<Address>) -> Result<(), Status> {
+        let node = node.into();
+        match self.ask_one(&node, CHECK_COMMIT, Bytes::new()).await {
+            Err(status) if status.code == Code::Unimplemented => {
+                match self.query_at(node, Bytes::new()).await {
+                    // The state machine sees a query, and can reject it, only after the confirmation.
+                    Err(status) if status.code != Code::FailedPrecondition => Err(status),
+                    _ => Ok(()),
+                }
+            }
+            checked => checked.map(drop),
+        }
+    }
+
+    /// Returns the incarnation of every member, according to this node. Two nodes belong to the same cluster if they
+    /// have a member with the same id and incarnation.
+    ///
+    /// A node without consensus, or of version 0.1.0, answers with [`Code::Unimplemented`].
+    pub async fn incarnations_of(&self, node: impl Into<Address>) -> Result<BTreeMap<NodeId, u64>, Status> {
+        let body = self.ask_one(&node.into(), INCARNATIONS, Bytes::new()).await?;
+        Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
 }

@@ -1,5 +1,6 @@
 //! A running node, which combines all layers.
 
+mod advertise;
 mod builder;
 
 use std::net::SocketAddr;
@@ -42,6 +43,7 @@ pub struct OctopiiNode {
 // last.
 pub(crate) struct Parts {
     pub(crate) config: Config,
+    pub(crate) advertised: Option<Address>,
     joining: AbortHandle,
     joined: watch::Receiver<Option<Result<(), BootstrapError>>>,
     server: Server,
@@ -113,7 +115,8 @@ impl OctopiiNode {
     /// Returns the address of this node in the membership if the node does not listen there. No member can
     /// reach the node in this case. Restart it with that address as [`Config::bind`].
     pub fn unreachable_member_address(&self) -> Option<Address> {
-        unreachable_member_address(self.parts.consensus.as_ref()?, self.local_addr())
+        let advertised = self.parts.advertised.as_ref();
+        unreachable_member_address(self.parts.consensus.as_ref()?, self.local_addr(), advertised)
     }
 
     /// Returns the data directory.
@@ -266,15 +269,23 @@ impl OctopiiNode {
 
 /// Returns the address of this node in the membership if a node that listens on `local` cannot be reached
 /// there.
-fn unreachable_member_address(consensus: &Consensus, local: SocketAddr) -> Option<Address> {
+fn unreachable_member_address(
+    consensus: &Consensus,
+    local: SocketAddr,
+    advertised: Option<&Address>,
+) -> Option<Address> {
     let members = consensus.status().members;
     let listed = members.into_iter().find(|member| member.id == consensus.node_id())?.addr;
-    (!is_reachable_at(local, &listed)).then_some(listed)
+    (!is_reachable_at(local, &listed, advertised)).then_some(listed)
 }
 
 /// Returns whether other nodes can reach a node that listens on `local` at the address `listed`. A host name
-/// can resolve to any address, and a provider may translate a public address. Ports are never translated.
-fn is_reachable_at(local: SocketAddr, listed: &Address) -> bool {
+/// can resolve to any address, and a provider may translate a public address. Only an `advertised` address
+/// can have another port.
+fn is_reachable_at(local: SocketAddr, listed: &Address, advertised: Option<&Address>) -> bool {
+    if advertised == Some(listed) {
+        return true;
+    }
     let same_side = |listed: SocketAddr| listed.ip().is_loopback() == local.ip().is_loopback();
     listed.port() == local.port() && (local.ip().is_unspecified() || listed.ip().is_none_or(same_side))
 }

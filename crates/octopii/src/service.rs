@@ -3,11 +3,13 @@
 
 pub(crate) mod streams;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_raft::{Consensus, ConsensusError, Role};
-use octopii_rpc::{Code, Context, Router, Status};
+use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Context, Router, Status};
 use octopii_transport::{Address, Connection, Endpoint, NodeId, PeerRole};
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +21,8 @@ pub(crate) const PROPOSE_NUMBERED: &str = "octopii.propose_numbered";
 pub(crate) const QUERY: &str = "octopii.query";
 pub(crate) const STATUS: &str = "octopii.status";
 pub(crate) const MEMBER: &str = "octopii.member";
+pub(crate) const INCARNATIONS: &str = "octopii.incarnations";
+pub(crate) const CHECK_COMMIT: &str = "octopii.check_commit";
 
 /// State of a node and its view of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,6 +144,13 @@ pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, consensus: Opti
         let consensus = asking.clone();
         async move { consensus.query(&query).await.map_err(query_status) }
     });
+    let asking = consensus.clone();
+    router.register(INCARNATIONS, move |_: Context, (): ()| std::future::ready(Ok(asking.incarnations())));
+    let proposing = consensus.clone();
+    router.register(CHECK_COMMIT, move |_: Context, (): ()| {
+        let consensus = proposing.clone();
+        async move { consensus.check_commit().await.map_err(query_status) }
+    });
     router.register(MEMBER, move |context: Context, change: MembershipChange| {
         let consensus = consensus.clone();
         async move {
@@ -160,7 +171,10 @@ pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, consensus: Opti
             .map_err(change_status)
         }
     });
-    router.describe_response::<()>(MEMBER);
+    router
+        .describe_response::<()>(MEMBER)
+        .describe_response::<BTreeMap<NodeId, u64>>(INCARNATIONS)
+        .describe_response::<()>(CHECK_COMMIT);
 }
 
 /// Permits only members and operators. Clients must not administer the cluster.
@@ -204,6 +218,28 @@ pub(crate) async fn connect_to_member(
         )));
     }
     Ok(connection)
+}
+
+/// Sends a request to one member after the other, until one of them carries it out. Returns the last error.
+pub(crate) async fn ask_any_member<R: serde::de::DeserializeOwned>(
+    (endpoint, rpc): (&Endpoint, &RpcClient),
+    members: &[Address],
+    method: &str,
+    request: &(impl Serialize + Sync),
+    timeout: Duration,
+) -> Result<R, Status> {
+    let request = Bytes::from(Bincode::encode(request)?);
+    let mut result = Err(Status::new(Code::InvalidArgument, "name at least one member of the cluster"));
+    for member in members {
+        let asking = async {
+            rpc.call_on(&connect_to_member(endpoint, member).await?, method, request.clone(), timeout).await
+        };
+        result = asking.await;
+        if result.is_ok() {
+            break;
+        }
+    }
+    Bincode::decode(&result?).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
 }
 
 fn status(node_id: NodeId, addr: SocketAddr, consensus: Option<&Consensus>) -> NodeStatus {

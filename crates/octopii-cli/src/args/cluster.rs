@@ -30,7 +30,7 @@ fn member(text: &str) -> Result<MemberName, String> {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show the members, the leader and the progress of each node; fails without a quorum
+    /// Show the members, the leader and the progress of each node; fails unless one cluster can commit a write
     Status,
     /// Add a running empty node as a learner: it receives the log but does not vote
     Add {
@@ -41,7 +41,7 @@ pub(crate) enum ClusterCommand {
     },
     /// Turn a learner that has caught up into a voter
     Promote { id: NodeId },
-    /// Remove a member
+    /// Remove a member, unless the cluster would lose its quorum
     Remove {
         /// Id or address of the member
         #[arg(value_parser = member)]
@@ -83,7 +83,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         yes: bool,
     },
-    /// Transfer leadership to another voter
+    /// Transfer leadership to another voter that works
     TransferLeader { id: NodeId },
     /// Create the authority of a new cluster, which issues identities, and the identity of an operator
     Init {

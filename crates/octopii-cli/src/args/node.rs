@@ -58,6 +58,10 @@ pub(crate) struct Node {
     /// UDP address to listen on
     #[arg(long, value_name = "ADDR", value_parser = parse::address)]
     pub(crate) bind: Option<SocketAddr>,
+    /// Address at which the other members reach this node, such as node-2.example.com:4701. If the cluster has
+    /// stored another one, the node moves itself
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse::peer)]
+    pub(crate) advertise: Option<Address>,
     /// Id of the node
     #[arg(long, value_name = "ID")]
     pub(crate) id: Option<NodeId>,
@@ -81,6 +85,9 @@ pub(crate) struct Node {
     /// node. Host names are resolved for each connection
     #[arg(long = "member", value_name = "ID=HOST:PORT", value_parser = parse::member)]
     pub(crate) members: Vec<(NodeId, Address)>,
+    /// Never form a cluster: without a token, fail if the data directory is new. Use it in services
+    #[arg(long)]
+    pub(crate) no_form: bool,
     /// Take the shared authority of the local nodes from this directory
     #[arg(long, value_name = "DIR", hide = true)]
     pub(crate) authority_dir: Option<PathBuf>,

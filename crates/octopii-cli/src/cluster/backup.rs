@@ -95,10 +95,12 @@ pub(super) fn recover(output: Output, dir: &Path, is_confirmed: bool) -> Result<
     let (node, mut others) = (recovery.node_id(), recovery.survivor().members.clone());
     let last = recovery.survivor().last_log.unwrap_or(0);
     others.remove(&node);
-    if others.is_empty() {
+    let mut removed: Vec<_> = others.iter().map(|(id, addr)| format!("node {id} at {addr}")).collect();
+    let earlier = recovery.survivor().earlier_member;
+    removed.extend(earlier.map(|id| format!("node {id} and the other members of its earlier cluster")));
+    if removed.is_empty() {
         return Err(Failure::failed(format!("node {node} is the only member already: start it")));
     }
-    let removed: Vec<_> = others.iter().map(|(id, addr)| format!("node {id} at {addr}")).collect();
     eprintln!(
         "Node {node} becomes the only member. This removes {} for good.\n\
          Its log ends with entry {last}. Acknowledged writes that have not reached it are lost.\n\

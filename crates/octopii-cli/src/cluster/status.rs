@@ -1,5 +1,7 @@
 //! `octopii cluster status`.
 
+mod health;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -9,13 +11,17 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use self::health::STRAGGLER_TIMEOUT;
 use crate::args::{MemberName, Target};
 use crate::exit::Failure;
 use crate::kv::client;
 use crate::output::Output;
 
 pub(super) async fn show(runtime: &OctopiiRuntime, output: Output, target: Target) -> Result<(), Failure> {
-    let cluster = ClusterStatus::query(runtime, target).await?;
+    let client = client(runtime, target)?;
+    let examined = examine(&client).await;
+    client.close().await;
+    let (cluster, health) = examined?;
     output.line(format_args!(
         "{:<8} {:<21} {:<11} {:>6} {:>10} {:>10} {:>8}",
         "NODE", "ADDRESS", "ROLE", "TERM", "LAST LOG", "APPLIED", "LAG"
@@ -26,11 +32,15 @@ pub(super) async fn show(runtime: &OctopiiRuntime, output: Output, target: Targe
             Ok(s) => {
                 let mut object = json!(s);
                 object["lag"] = json!(cluster.lag(s.node_id));
+                object["listens"] = json!(s.addr);
+                if s.addr.ip().is_unspecified() {
+                    object["addr"] = json!(addr.to_string());
+                }
                 output.result(
                     format_args!(
                         "{:<8} {:<21} {:<11} {:>6} {:>10} {:>10} {:>8}",
                         s.node_id,
-                        s.addr.to_string(),
+                        addr.to_string(),
                         s.role,
                         s.term,
                         position(s.last_log),
@@ -55,27 +65,46 @@ pub(super) async fn show(runtime: &OctopiiRuntime, output: Output, target: Targe
             }
         }
     }
-    for node in cluster.non_members() {
+    for (addr, node) in cluster.non_members() {
         output.line(format_args!(
-            "node {0} is not a member of the cluster: `octopii cluster add {0} {1}` adds it",
-            node.node_id, node.addr
+            "node {0} is not a member of the cluster: `octopii cluster add {0} {addr}` adds it",
+            node.node_id
         ));
     }
-    cluster.check_quorum()?;
-    cluster.members.iter().filter_map(|member| cluster.advice(member)).for_each(|advice| output.line(advice));
+    let committing = health?;
+    for member in &cluster.members {
+        cluster.advice(member, &committing).into_iter().for_each(|advice| output.line(advice));
+    }
     Ok(())
 }
 
+/// Returns the status of the cluster, and the result of [`health::check`].
+async fn examine(client: &Client) -> Result<(ClusterStatus, Result<BTreeSet<NodeId>, Failure>), Failure> {
+    let mut cluster = ClusterStatus::from_answers(query_nodes(client).await)?;
+    let health = health::check(client, &cluster.answering_at().collect::<Vec<_>>(), &cluster.members).await;
+    // The check has waited for an election.
+    if health.is_ok() && cluster.answering().all(|node| node.role != "leader") {
+        cluster = ClusterStatus::from_answers(query_nodes(client).await)?;
+    }
+    Ok((cluster, health))
+}
+
+/// Returns the id of a member. Fails if there is no such member.
 pub(super) async fn member_id(
     runtime: &OctopiiRuntime,
     target: &Target,
     name: MemberName,
 ) -> Result<NodeId, Failure> {
+    let cluster = ClusterStatus::query(runtime, target.clone()).await?;
     let addr = match name {
-        MemberName::Id(id) => return Ok(id),
+        MemberName::Id(id) if cluster.members.iter().any(|member| member.id == id) => return Ok(id),
+        MemberName::Id(id) => {
+            return Err(Failure::failed(format!(
+                "node {id} is not a member, so nothing was changed: use an id from `octopii cluster status`"
+            )));
+        }
         MemberName::At(addr) => addr,
     };
-    let cluster = ClusterStatus::query(runtime, target.clone()).await?;
     match cluster.members.iter().filter(|member| member.addr == addr).collect::<Vec<_>>()[..] {
         [member] => Ok(member.id),
         ref all => Err(Failure::failed(format!(
@@ -120,19 +149,18 @@ struct ClusterStatus {
 /// Maximum number of nodes to ask. Real clusters are far smaller.
 const MAX_ASKED: usize = 256;
 
-/// Once a node has answered, the others have this long before they count as unreachable. An answer needs
-/// almost no work.
-const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
-
 impl ClusterStatus {
     async fn query(runtime: &OctopiiRuntime, target: Target) -> Result<Self, Failure> {
         let client = client(runtime, target)?;
         let answers = query_nodes(&client).await;
         client.close().await;
-        let latest = answers
-            .values()
-            .flatten()
-            .max_by_key(|status| (status.term, status.role == "leader", status.committed));
+        Self::from_answers(answers)
+    }
+
+    fn from_answers(answers: BTreeMap<Address, Result<NodeStatus, Status>>) -> Result<Self, Failure> {
+        let latest = answers.values().flatten().max_by_key(|status| {
+            (health::is_active(status), status.term, status.role == "leader", status.committed)
+        });
         let Some(members) = latest.map(|status| status.members.clone()) else {
             let reason = answers.into_values().find_map(Result::err).map(|status| status.message);
             return Err(Failure::unreachable(format!("no node answers: {}", reason.unwrap_or_default())));
@@ -144,15 +172,20 @@ impl ClusterStatus {
         self.answers.values().flatten()
     }
 
+    fn answering_at(&self) -> impl Iterator<Item = (&Address, &NodeStatus)> {
+        self.answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?)))
+    }
+
     fn member_at(&self, addr: &Address) -> Option<&Member> {
         self.members.iter().find(|member| member.addr == *addr)
     }
 
     /// Returns nodes that could join: they do not belong to a cluster, but there is one.
-    fn non_members(&self) -> impl Iterator<Item = &NodeStatus> {
+    fn non_members(&self) -> impl Iterator<Item = (&Address, &NodeStatus)> {
         // A new member has no membership until it has received its snapshot.
         let is_unknown = |id| !self.members.is_empty() && self.members.iter().all(|member| member.id != id);
-        self.answering().filter(move |status| status.role == "no member" && is_unknown(status.node_id))
+        self.answering_at()
+            .filter(move |(_, status)| status.role == "no member" && is_unknown(status.node_id))
     }
 
     /// Returns the number of entries that a member lacks, if the leader has answered.
@@ -162,44 +195,38 @@ impl ClusterStatus {
         Some(leader.last_log?.saturating_sub(matched?))
     }
 
-    /// Returns the next step for a member that does not work as a voter.
-    fn advice(&self, Member { id, addr, voter, .. }: &Member) -> Option<String> {
+    /// Returns the next step for a member that does not work as a voter. Writes succeed through `committing`.
+    fn advice(
+        &self,
+        Member { id, addr, voter, .. }: &Member,
+        committing: &BTreeSet<NodeId>,
+    ) -> Option<String> {
         let is_at_its_address =
             self.answers.get(addr).is_none_or(|answer| answer.as_ref().is_ok_and(|node| node.node_id == *id));
-        Some(match self.answering().find(|node| node.node_id == *id) {
+        Some(match self.answering_at().find(|(_, node)| node.node_id == *id) {
             None if *voter => {
                 format!("node {id} does not answer: start it, or `octopii cluster replace {id}`")
             }
             None => format!("node {id} does not answer: start it, or `octopii cluster remove {id}`"),
-            Some(node) if node.role == "stopped" => {
+            Some((_, node)) if node.role == "stopped" => {
                 format!("node {id} has stopped: read its log, and start it again")
             }
-            Some(node) if !is_at_its_address => {
-                format!("node {id} has moved: `octopii cluster move {id} {}`", node.addr)
+            Some((_, node)) if *voter && node.members.is_empty() => {
+                format!(
+                    "node {id} runs without its data: start it with its data directory, or `octopii cluster replace {id}`"
+                )
+            }
+            Some((found, _)) if !is_at_its_address => {
+                format!("node {id} has moved: `octopii cluster move {id} {found}`")
+            }
+            Some((_, node)) if health::is_active(node) && !committing.contains(id) => {
+                format!(
+                    "node {id} does not reach the leader: check the network and the firewall between the members"
+                )
             }
             Some(_) if *voter => return None,
             Some(_) => format!("node {id} does not vote: `octopii cluster promote {id}` makes it a voter"),
         })
-    }
-
-    /// Fails if the working voters are not a majority.
-    fn check_quorum(&self) -> Result<(), Failure> {
-        let works = |id| self.answering().any(|s| s.node_id == id && s.role != "stopped");
-        let (up, down): (Vec<_>, Vec<_>) =
-            self.members.iter().filter(|member| member.voter).partition(|member| works(member.id));
-        let voters = up.len() + down.len();
-        if voters == 0 || up.len() > voters / 2 {
-            return Ok(());
-        }
-        let down: Vec<_> =
-            down.iter().map(|member| format!("node {} at {}", member.id, member.addr)).collect();
-        Err(Failure::failed(format!(
-            "no quorum: {} of {voters} voters work, but reads and writes need {}; start {}. If they are lost for good, use \
-             `octopii cluster recover`",
-            up.len(),
-            voters / 2 + 1,
-            down.join(", ")
-        )))
     }
 }
 
@@ -236,11 +263,16 @@ async fn query_nodes(client: &Client) -> BTreeMap<Address, Result<NodeStatus, St
         // The limit stops a faulty member that reports ever more members.
         while answers.len() + waiting.len() > MAX_ASKED && waiting.pop_last().is_some() {}
     }
-    // Remove duplicates of nodes that were asked both by host name and by IP address.
-    let id = |answer: &Result<NodeStatus, Status>| answer.as_ref().ok().map(|status| status.node_id);
-    let by_address: BTreeSet<_> =
-        answers.iter().filter(|(addr, _)| addr.ip().is_some()).filter_map(|(_, answer)| id(answer)).collect();
-    answers
-        .retain(|addr, answer| addr.ip().is_some() || id(answer).is_none_or(|id| !by_address.contains(&id)));
+    // A node can answer at several addresses. Keep the one in the membership, or else the first one.
+    let listed =
+        |node: &NodeStatus| Some(node.members.iter().find(|member| member.id == node.node_id)?.addr.clone());
+    let mut kept = BTreeMap::new();
+    for (addr, node) in answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?))) {
+        let best = kept.entry((node.node_id, node.addr, listed(node))).or_insert_with(|| addr.clone());
+        if listed(node).as_ref() == Some(addr) {
+            *best = addr.clone();
+        }
+    }
+    answers.retain(|addr, answer| answer.is_err() || kept.values().any(|kept| kept == addr));
     answers
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use octopii::vfs::RealVfs;
 use octopii::{Client, OctopiiRuntime};
 
-use crate::{Home, Running, failed, free_addresses, stderr, succeeded, three_free_ports};
+use crate::{Home, Running, failed, free_addresses, stderr, stdout, succeeded, three_free_ports};
 
 struct Cluster {
     home: Home,
@@ -313,8 +313,9 @@ fn node_waits_for_unresolved_member() {
         assert_ne!(std::io::BufRead::read_line(&mut log, &mut printed).unwrap(), 0, "the node has ended");
     }
     assert!(printed.contains("WARN"), "{printed}");
-    let status = succeeded(&home.run(&["--json", "cluster", "status", "--node", &own]));
-    assert!(status.contains("\"node_id\":1"), "{status}");
+    let status = home.run(&["--json", "cluster", "status", "--node", &own]);
+    assert_eq!(status.status.code(), Some(1), "there is no cluster yet");
+    assert!(stdout(&status).contains("\"node_id\":1"), "{}", stdout(&status));
     assert!(node.try_wait().unwrap().is_none(), "the node has ended");
     node.kill().unwrap();
     node.wait().unwrap();

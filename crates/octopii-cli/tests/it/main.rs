@@ -14,6 +14,7 @@ mod excluding;
 mod interrupted;
 mod joining;
 mod kv;
+mod members;
 mod readme;
 mod released;
 mod sending;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use octopii_rpc::ClientOptions;
-use octopii_transport::{Congestion, EndpointOptions};
+use octopii_transport::{Address, Congestion, EndpointOptions};
 use serde::Deserialize;
 
 use super::{Config, ConfigError, File, not_a_duration, parse_duration, set};
@@ -29,6 +29,14 @@ use super::{Config, ConfigError, File, not_a_duration, parse_duration, set};
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Settings {
+    /// Address at which the other members reach this node, such as a host name or a forwarded port. The node joins
+    /// or forms its cluster with it. If the membership contains another address, the node moves itself.
+    ///
+    /// Default: the address in [`Config::members`], or the IP address that a joining node calls from.
+    pub advertise: Option<Address>,
+    /// Whether the node must never form a cluster, even with [`Config::members`]. Without a join token, it then does not
+    /// start on a new data directory. Set it in a service, once the cluster exists. Default: false.
+    pub no_form: bool,
     /// Limits and retry policy of [`OctopiiNode::rpc`](crate::OctopiiNode::rpc). Consensus does not use them.
     pub client: ClientOptions,
     /// Datagram size, congestion control and timeouts of connections.
@@ -63,6 +71,7 @@ impl Settings {
     ///
     /// Keys of the file:
     ///
+    /// - `advertise`, `no_form`: like the fields.
     /// - `[client]`: `max_response` and `lanes` of [`ClientOptions`].
     /// - `[client.retry]`: the fields of [`RetryPolicy`](crate::rpc::RetryPolicy).
     /// - `[endpoint]`: the fields of [`EndpointSettings`]. `congestion` is `"cubic"` or `"new-reno"`.
@@ -72,7 +81,12 @@ impl Settings {
 
     /// Takes the settings out of a parsed file. An error begins with the key.
     pub(super) fn read(file: &File) -> Result<Self, String> {
-        Ok(Self { client: file.client.read()?, endpoint: file.endpoint.read()? })
+        Ok(Self {
+            advertise: file.advertise.clone(),
+            no_form: file.no_form,
+            client: file.client.read()?,
+            endpoint: file.endpoint.read()?,
+        })
     }
 }
 
@@ -209,6 +223,8 @@ mod tests {
     #[test]
     fn every_setting_reaches_its_option() {
         let text = r#"
+            advertise = "node-2.example.com:4701"
+            no_form = true
             [client]
             max_response = 70000
             lanes = false
@@ -228,6 +244,7 @@ mod tests {
             close_unused = "4m"
         "#;
         let settings = read(text).expect("valid");
+        assert_eq!((settings.advertise, settings.no_form), ("node-2.example.com:4701".parse().ok(), true));
         let ClientOptions { max_response, lanes, retry } = settings.client;
         assert_eq!((max_response, lanes, retry.max_attempts, retry.budget), (70_000, false, 2, 5));
         assert_eq!((retry.initial_backoff.as_millis(), retry.max_backoff.as_secs()), (3, 4));

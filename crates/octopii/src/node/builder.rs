@@ -18,8 +18,9 @@ use octopii_transport::{
 };
 use octopii_vfs::{RealVfs, Vfs};
 use octopii_wal::{Committer, Options as WalOptions, WriteAheadLog};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
+use super::advertise::Advertiser;
 use super::{CLOSE_TIMEOUT, OctopiiNode, Parts, close, is_reachable_at, unreachable_member_address};
 use crate::data_dir::DataDir;
 use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
@@ -181,6 +182,9 @@ impl NodeBuilder {
 
     /// Starts the node on `runtime`. Returns when the port is bound and the state on disk is recovered. The
     /// cluster may still be forming; see [`OctopiiNode::joined`].
+    ///
+    /// The first start of a node that is the only initial member takes 2.5 s longer, unless the node uses the local
+    /// authority. If it has lost the data of a cluster, the other members call it meanwhile, and it forms no second one.
     pub async fn start(self, runtime: &OctopiiRuntime) -> Result<OctopiiNode, StartError> {
         let executor = runtime.executor().clone();
         let runtime = runtime.clone();
@@ -199,6 +203,12 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
     {
         return Err(StartError::NotAMember(id));
     }
+    let advertised = settings.advertise.clone();
+    if let Some(addr) = &advertised
+        && (addr.port() == 0 || addr.ip().is_some_and(|addr| addr.ip().is_unspecified()))
+    {
+        return Err(StartError::NotAdvertisable(addr.clone()));
+    }
     let endpoint_options =
         settings.endpoint.apply(config.profile_options()).map_err(BindError::InvalidOption)?;
     let shares = {
@@ -214,8 +224,8 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
     }
     let members_given = !config.members.is_empty();
     let DiskState { config, mut data_dir, wal, issuer, revocation_file, revocations, reset_secret } = {
-        let (vfs, simulated) = (Arc::clone(&vfs), executor.is_simulated());
-        executor.blocking(move || open_disk(&vfs, config, simulated)).await?
+        let (vfs, settings, simulated) = (Arc::clone(&vfs), settings.clone(), executor.is_simulated());
+        executor.blocking(move || open_disk(&vfs, config, &settings, simulated)).await?
     };
     let node_id = data_dir.identity.node_id();
     let options = EndpointOptions {
@@ -270,7 +280,7 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
     };
     if let (Some(consensus), Some(listed)) = (&consensus, config.members.get(&node_id))
         && consensus.status().members.is_empty()
-        && !is_reachable_at(endpoint.local_addr(), listed)
+        && !is_reachable_at(endpoint.local_addr(), listed, advertised.as_ref())
     {
         let listens = endpoint.local_addr();
         consensus.shutdown().await;
@@ -280,8 +290,9 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
     }
     let listens = endpoint.local_addr();
     // An address at which no member reaches this node must not be used again at the next start.
-    let reachable =
-        consensus.as_ref().is_none_or(|consensus| unreachable_member_address(consensus, listens).is_none());
+    let reachable = consensus.as_ref().is_none_or(|consensus| {
+        unreachable_member_address(consensus, listens, advertised.as_ref()).is_none()
+    });
     let data_dir = {
         let (vfs, config, port) = (Arc::clone(&vfs), config.clone(), listens.port());
         let keeping = move || {
@@ -308,12 +319,34 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
     rotation.register(&mut router);
     router.with_reflection();
     let server = Server::spawn(&endpoint, StreamKind::Rpc, router, config.rpc.clone()).expect(FRESH);
-    let (outcome, joined) = watch::channel(None);
-    let joining = join(consensus.clone(), config.members.clone(), members_given, outcome);
-    let joining = executor.spawn(joining).abort_handle();
+    let mut members = config.members.clone();
+    if settings.no_form && consensus.as_ref().is_some_and(|consensus| consensus.status().members.is_empty()) {
+        members.clear();
+    }
+    let must_wait = members.len() == 1 && !uses_local_authority(&config);
+    let advertiser = advertised.clone().zip(consensus.clone()).map(|(addr, consensus)| Advertiser {
+        addr,
+        consensus,
+        endpoint: endpoint.clone(),
+        rpc: rpc.clone(),
+        timeout: 2 * config.raft.request_timeout,
+    });
+    let ((outcome, joined), (begin, begun)) = (watch::channel(None), oneshot::channel::<()>());
+    let joining = join(consensus.clone(), members, members_given);
+    let joining = executor.spawn(async move {
+        if begun.await.is_ok() {
+            let result = joining.await;
+            let report = || drop(outcome.send_replace(Some(result.clone())));
+            if let Some(advertiser) = advertiser.filter(|_| result.is_ok()) {
+                advertiser.run(report).await;
+            }
+            report();
+        }
+    });
     let parts = Parts {
         config,
-        joining,
+        advertised,
+        joining: joining.abort_handle(),
         joined,
         server,
         consensus,
@@ -328,7 +361,19 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
         _runtime: runtime,
         data_dir,
     };
+    // The wait is part of the start, so that it does not use up the time of the first requests.
+    if let Some(consensus) = parts.consensus.as_ref().filter(|_| must_wait) {
+        consensus.wait_for_earlier_cluster().await;
+    }
+    begin.send(()).map_err(|()| StartError::ShuttingDown)?;
     Ok(OctopiiNode { parts: Arc::new(parts) })
+}
+
+/// Returns whether the node belongs to the nodes of one user on one machine, which are for experiments and tests.
+fn uses_local_authority(config: &Config) -> bool {
+    matches!(config.identity, IdentitySource::Auto | IdentitySource::LocalAuthority(_))
+        && config.authority.is_none()
+        && config.bind.ip().is_loopback()
 }
 
 /// State of a node from its data directory.
@@ -343,7 +388,12 @@ struct DiskState {
     reset_secret: [u8; 32],
 }
 
-fn open_disk(vfs: &Arc<dyn Vfs>, mut config: Config, simulated: bool) -> Result<DiskState, StartError> {
+fn open_disk(
+    vfs: &Arc<dyn Vfs>,
+    mut config: Config,
+    settings: &Settings,
+    simulated: bool,
+) -> Result<DiskState, StartError> {
     let data_dir = DataDir::open(vfs, &mut config)?;
     // These checks come before the first write, so that a corrected start finds the directory unchanged.
     if !config.members.is_empty() && !config.members.contains_key(&data_dir.node_id()) {
@@ -352,9 +402,16 @@ fn open_disk(vfs: &Arc<dyn Vfs>, mut config: Config, simulated: bool) -> Result<
     if config.consensus && data_dir.role() != PeerRole::Member {
         return Err(StartError::RoleNotPermitted { id: data_dir.node_id(), role: data_dir.role() });
     }
+    let has_token = matches!(config.identity, IdentitySource::Token(_));
+    if settings.no_form && config.consensus && !has_token && !data_dir.has_log() {
+        return Err(StartError::NoMemberData(config.data_dir));
+    }
+    if let (Some(addr), Some(listed)) = (&settings.advertise, config.members.get_mut(&data_dir.node_id())) {
+        *listed = addr.clone();
+    }
     let mut data_dir = data_dir.assign_to_node(vfs)?;
     let issuer = match &config.authority {
-        Some(path) => Some(issuer(vfs, &config, path, &data_dir)?),
+        Some(path) => Some(issuer(vfs, &config, settings, path, &data_dir)?),
         None => None,
     };
     let reset_secret = data_dir.reset_secret(&**vfs)?;
@@ -385,6 +442,7 @@ fn open_disk(vfs: &Arc<dyn Vfs>, mut config: Config, simulated: bool) -> Result<
 fn issuer(
     vfs: &Arc<dyn Vfs>,
     config: &Config,
+    settings: &Settings,
     path: &Path,
     data_dir: &DataDir,
 ) -> Result<Arc<Issuer>, DataDirError> {
@@ -398,7 +456,7 @@ fn issuer(
     let issued = IssuedRecord::open(vfs, record_path.clone())?.with_lease(data_dir.lease());
     let mut taken_ids: Vec<_> = config.members.keys().copied().collect();
     taken_ids.push(identity.node_id());
-    let addresses = match config.members.get(&identity.node_id()) {
+    let addresses = match settings.advertise.as_ref().or(config.members.get(&identity.node_id())) {
         Some(addr) => vec![addr.to_string()],
         None if config.bind.ip().is_unspecified() || config.bind.port() == 0 => Vec::new(),
         None => vec![config.bind.to_string()],
@@ -417,9 +475,8 @@ async fn join(
     consensus: Option<Consensus>,
     members: BTreeMap<NodeId, Address>,
     given: bool,
-    outcome: watch::Sender<Option<Result<(), BootstrapError>>>,
-) {
-    let result = loop {
+) -> Result<(), BootstrapError> {
+    loop {
         let Some(consensus) = &consensus else { break Ok(()) };
         if members.is_empty() {
             // The node runs alone, waits to be added, or has been added.
@@ -439,6 +496,5 @@ async fn join(
             }
             Ok(()) => break Ok(()),
         }
-    };
-    outcome.send_replace(Some(result));
+    }
 }

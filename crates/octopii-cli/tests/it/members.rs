@@ -1,0 +1,123 @@
+//! Tests of `cluster status`, of advertised addresses, and of mistakes with members.
+
+use serde_json::Value;
+
+use crate::{Home, Running, failed, free_addresses, stderr, stdout, succeeded};
+
+/// Starts a node in the directory `dir`, and waits until it is ready.
+fn ready(home: &Home, dir: &str, args: &[&str]) -> Running {
+    let mut node = home.start(&[&["node", "--data-dir", dir], args].concat());
+    assert_eq!(node.line()["event"], "ready");
+    node
+}
+
+/// Starts a cluster of one node with the local authority.
+fn alone(home: &Home, id: &str, addr: &str) -> Running {
+    ready(home, &format!("node{id}"), &["--id", id, "--bind", addr, "--member", &format!("{id}={addr}")])
+}
+
+fn addresses<const N: usize>() -> [String; N] {
+    let addresses = free_addresses(N);
+    std::array::from_fn(|n| addresses[n].to_string())
+}
+
+/// Returns the address of a member according to the node at `asked`.
+fn listed(home: &Home, asked: &str, id: u64, identity: &[&str]) -> String {
+    let shown = succeeded(&home.run(&[&["--json", "cluster", "status", "--node", asked], identity].concat()));
+    let status: Value = serde_json::from_str(shown.lines().next().unwrap()).unwrap();
+    let member = status["members"].as_array().unwrap().iter().find(|member| member["id"] == id);
+    member.unwrap()["addr"].as_str().unwrap().to_owned()
+}
+
+#[test]
+fn status_fails_for_two_clusters() {
+    let (home, [one, two]) = (Home::new(), addresses());
+    let _nodes = [alone(&home, "1", &one), alone(&home, "2", &two)];
+    succeeded(&home.run(&["cluster", "status", "--node", &one]));
+    failed(&home.run(&["cluster", "status", "--node", &format!("{one},{two}")]), 1, "two clusters");
+    failed(&home.run(&["cluster", "remove", "2", "--node", &one]), 1, "node 2 is not a member");
+}
+
+/// The operator reaches both voters, but node 1 looks for node 2 at its old address, and node 2 likewise.
+#[test]
+fn status_fails_if_no_write_commits() {
+    let (home, [one, two, new_one, new_two]) = (Home::new(), addresses());
+    let nodes = [alone(&home, "1", &one), ready(&home, "node2", &["--id", "2", "--bind", &two])];
+    succeeded(&home.run(&["cluster", "add", "2", &two, "--node", &one]));
+    succeeded(&home.run(&["cluster", "promote", "2", "--node", &one]));
+    succeeded(&home.run(&["kv", "put", "k", "v", "--node", &two]));
+    drop(nodes);
+    let start = |dir, addr| home.start(&["node", "--data-dir", dir, "--bind", addr]);
+    let _nodes = [start("node1", &new_one), start("node2", &new_two)];
+    let status =
+        home.run(&["cluster", "status", "--timeout", "2s", "--node", &format!("{new_one},{new_two}")]);
+    failed(&status, 1, "cannot commit a write");
+}
+
+#[test]
+fn node_with_a_new_address_moves_itself() {
+    let (home, [one, two, moved, moved_first]) = (Home::new(), addresses());
+    let first = alone(&home, "1", &one);
+    let second = ready(&home, "node2", &["--id", "2", "--bind", &two]);
+    succeeded(&home.run(&["cluster", "add", "2", &two, "--node", &one]));
+    succeeded(&home.run(&["kv", "put", "k", "v", "--node", &two]));
+    drop(second);
+    let _second = ready(&home, "node2", &["--bind", &moved, "--advertise", &moved]);
+    assert_eq!(listed(&home, &moved, 2, &[]), moved);
+    // The only voter has no other member that could move it.
+    drop(first);
+    let _first = ready(&home, "node1", &["--bind", &moved_first, "--advertise", &moved_first]);
+    succeeded(&home.run(&["kv", "put", "k", "w", "--node", &moved]));
+    assert_eq!(listed(&home, &moved, 1, &[]), moved_first);
+    failed(&home.run(&["node", "--advertise", "0.0.0.0:4701"]), 1, "cannot connect to 0.0.0.0:4701");
+}
+
+#[test]
+fn node_joins_with_its_advertised_name() {
+    let (home, [one, two]) = (Home::new(), addresses());
+    succeeded(&home.run(&["cluster", "init"]));
+    let (wildcard, member) = (one.replace("127.0.0.1", "0.0.0.0"), format!("1={one}"));
+    let first =
+        ["--authority", "octopii-authority.pem", "--id", "1", "--bind", &wildcard, "--member", &member];
+    let _first = ready(&home, "node1", &first);
+    let identity = ["--identity", "octopii-operator.pem"];
+    let operator = |args: &[&str]| home.run(&[args, &["--node", &one], &identity].concat());
+    std::fs::write(home.path().join("token"), succeeded(&operator(&["token", "create", "--id", "2"])))
+        .unwrap();
+
+    let name = two.replace("127.0.0.1", "localhost");
+    let join = ["--join", "token", "--bind", &two, "--advertise", &name, "--no-form"];
+    let mistyped = home.run(&[&["node", "--data-dir", "node2", "--replace", "7"][..], &join].concat());
+    failed(&mistyped, 1, "node 7 is not a member");
+    let _second = ready(&home, "node2", &join);
+    assert_eq!(listed(&home, &one, 2, &identity), name);
+    let status = operator(&["cluster", "status"]);
+    let shown = succeeded(&status);
+    assert!(
+        shown.contains(&one) && shown.contains(&name) && !shown.contains("0.0.0.0"),
+        "{}",
+        stdout(&status)
+    );
+}
+
+#[test]
+fn service_never_forms_a_cluster() {
+    let (home, [addr]) = (Home::new(), addresses());
+    let member = format!("1={addr}");
+    let service = ["--id", "1", "--bind", &addr, "--member", &member, "--no-form"];
+    let refused = home.run(&[&["node", "--data-dir", "node1"][..], &service].concat());
+    failed(&refused, 1, "does not contain the data of a member");
+    assert!(!home.path().join("node1/node.toml").exists(), "{}", stderr(&refused));
+
+    // A node that waits to be added has a log, but no cluster.
+    drop(ready(&home, "node1", &["--id", "1", "--bind", &addr]));
+    let waiting = ready(&home, "node1", &service);
+    failed(&home.run(&["cluster", "status", "--node", &addr]), 1, "belong to no cluster");
+    drop(waiting);
+
+    let formed = alone(&home, "1", &addr);
+    succeeded(&home.run(&["kv", "put", "k", "v", "--node", &addr]));
+    drop(formed);
+    let _restarted = ready(&home, "node1", &service);
+    assert_eq!(succeeded(&home.run(&["kv", "get", "k", "--node", &addr])), "v\n");
+}
