@@ -146,4 +146,4 @@ impl RaftConfig {
 const MAX_BATCH_ENTRIES: u64 = 1024;
 
 /// Upper limit of `max_command`. Twice this size must fit into a frame of the transport, with room to spare.
-const COMMAND_LIMIT: usize = 8 << 20;
+pub(crate) const COMMAND_LIMIT: usize = 8 << 20;

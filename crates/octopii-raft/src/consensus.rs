@@ -1,6 +1,8 @@
 //! The consensus handle of a node: start, proposals, queries and membership changes.
 
 mod start;
+mod stored_types;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -82,6 +84,8 @@ struct Inner {
     proposals: Queue<Proposal>,
     config: Arc<RaftConfig>,
     removal: Arc<Removal>,
+    /// Start and result of the latest request for an upgrade. Concurrent callers share one.
+    last_upgrade: tokio::sync::Mutex<Option<(Instant, Result<(), ConsensusError>)>>,
     /// Dropping the set ends these tasks.
     tasks: Mutex<JoinSet<()>>,
     _server: Server,
@@ -150,8 +154,9 @@ impl Consensus {
     pub async fn check_commit(&self) -> Result<(), ConsensusError> {
         // The members take a command that is settled already for a copy.
         let id = ProposalId { client: 0, sequence: 0, settled: 1 };
-        match self.submit(Command { id, payload: Bytes::new() }, None).await {
-            Ok(_) | Err(ConsensusError::ReplyLost) => Ok(()),
+        match self.submit_unchecked(Command::new(id, Bytes::new()), None).await {
+            // The leader rejects a command only after it has committed an entry.
+            Ok(_) | Err(ConsensusError::ReplyLost | ConsensusError::Rejected(_)) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -165,7 +170,7 @@ impl Consensus {
     /// the next one. Fails after [`request_timeout`](RaftConfig::request_timeout).
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Bytes, ConsensusError> {
         let open = self.inner.proposer.open();
-        self.submit(Command { id: open.id(), payload: command.into() }, Some(open)).await
+        self.submit(Command::new(open.id(), command.into()), Some(open)).await
     }
 
     /// Proposes a command that a client has numbered with a [`Proposer`](crate::Proposer). Otherwise like
@@ -183,6 +188,24 @@ impl Consensus {
         if size > limit {
             return Err(ConsensusError::TooLarge { size, limit });
         }
+        if let Some(machine) = &self.inner.machine.disk_machine {
+            machine.validate(&command.payload)?;
+        }
+        // An older leader does not check commands. A newer one also recognizes a copy that other types have accepted.
+        if let Some(typed) = &self.inner.machine.typed
+            && !command.is_typed
+            && (open.is_some() || self.inner.machine.version().types.is_empty())
+        {
+            typed.check(&command.payload, false).map_err(Rejected::new)?;
+        }
+        self.submit_unchecked(command, open).await
+    }
+
+    async fn submit_unchecked(
+        &self,
+        command: Command,
+        open: Option<OpenProposal>,
+    ) -> Result<Bytes, ConsensusError> {
         let proposal = |_permit, deadline, reply| Proposal { command, _open: open, _permit, deadline, reply };
         self.inner.enqueue(&self.inner.proposals, proposal).await
     }
@@ -255,7 +278,11 @@ impl Consensus {
 
     /// Returns the state of this node and its view of the group. Sends no requests.
     pub fn status(&self) -> Status {
-        let status = status::status(&self.inner.raft, self.inner.removal.is_removed());
+        let status = status::status(
+            &self.inner.raft,
+            self.inner.removal.is_removed(),
+            self.inner.machine.version().number,
+        );
         match self.inner.leader.operations.local.second_cluster() {
             Some(error) => Status { role: Role::Stopped, stopped: Some(error.to_string()), ..status },
             None => status,

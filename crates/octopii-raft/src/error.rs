@@ -30,7 +30,7 @@ pub enum SnapshotError {
         what: &'static str,
     },
     /// The file has a format version that this program cannot read.
-    #[error("the snapshot {} has format version {found}, but this program reads version {supported}: use the newer program", path.display())]
+    #[error("the snapshot {} has format version {found}, but this program reads up to version {supported}: use the newer program", path.display())]
     Version {
         /// Path of the file.
         path: PathBuf,
@@ -38,6 +38,14 @@ pub enum SnapshotError {
         found: u32,
         /// Format version that this program reads.
         supported: u32,
+    },
+    /// The file is intact, but its types differ from those of this program.
+    #[error("the snapshot {} does not fit this program: {reason}", path.display())]
+    OtherTypes {
+        /// Path of the file.
+        path: PathBuf,
+        /// The difference and its remedy.
+        reason: String,
     },
     /// The file or its directory cannot be read or written.
     #[error("cannot access the snapshot {}: {source}", path.display())]
@@ -78,6 +86,10 @@ pub enum StartError {
     /// The log cannot be read, or it does not match the snapshot.
     #[error("cannot use the consensus log: {0}")]
     Log(#[from] io::Error),
+    /// The log is intact, but its version or its types differ from those of this program. Contains the difference and
+    /// its remedy.
+    #[error("the consensus log does not fit this program: {0}")]
+    Incompatible(String),
     /// The store of a state machine on disk cannot be opened.
     #[error("cannot open the store {}: {source}", path.display())]
     Store {
@@ -158,11 +170,8 @@ pub enum ConsensusError {
     /// dropped the reply.
     #[error("the command was applied, but its reply is no longer stored: read the state to see its effect")]
     ReplyLost,
-    /// The command was applied, but this program cannot decode its reply. The member that applied the command
-    /// was built with other types.
-    #[error(
-        "the command was applied, but its reply cannot be decoded ({0}): run the same version on every node"
-    )]
+    /// The command was applied, but its reply cannot be encoded or decoded. Contains the reason.
+    #[error("the command was applied, but its reply is unreadable ({0}): read the state to see its effect")]
     UnknownReply(String),
     /// This node cannot read its state from the disk. Other nodes can answer.
     #[error("{0}")]

@@ -1,5 +1,6 @@
 //! Built-in state machine: a sorted key-value store on disk, with transactions, leases and watches.
 
+mod command;
 mod keys;
 mod leases;
 pub(crate) mod machine;

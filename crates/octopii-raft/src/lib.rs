@@ -45,7 +45,9 @@ mod status;
 mod storage;
 mod store;
 pub mod testing;
+mod typed;
 mod types;
+mod version;
 mod wire;
 
 #[doc(hidden)]
@@ -67,3 +69,5 @@ pub use snapshot::stream::BackupVerifier;
 pub use state_machine::{Rejected, SnapshotSource, StateMachine};
 pub use status::{MemberStatus, PeerProgress, Role, Status};
 pub use store::Entries;
+#[doc(hidden)]
+pub use typed::TypedMachine;

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::state_machine::Rejected;
+use crate::version::Upgrade;
 
 /// Identifies a proposal. All its copies have the same client and sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,10 +29,17 @@ pub(crate) struct ProposalId {
 pub(crate) struct Command {
     pub(crate) id: ProposalId,
     pub(crate) payload: Bytes,
+    /// Whether a [`TypedMachine`](crate::TypedMachine) has encoded the payload. Clients cannot set this, because only
+    /// a batch contains it.
+    pub(crate) is_typed: bool,
 }
 
 impl Command {
     const HEADER: usize = 16 + 8 + 8;
+
+    pub(crate) fn new(id: ProposalId, payload: Bytes) -> Self {
+        Self { id, payload, is_typed: false }
+    }
 
     pub(crate) fn encoded_len(&self) -> usize {
         Self::HEADER + self.payload.len()
@@ -50,26 +58,38 @@ impl Command {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the command is shorter than its header"));
         }
         let (client, sequence, settled) = (bytes.get_u128_le(), bytes.get_u64_le(), bytes.get_u64_le());
-        Ok(Self { id: ProposalId { client, sequence, settled }, payload: bytes })
+        Ok(Self::new(ProposalId { client, sequence, settled }, bytes))
     }
 }
+
+/// Bit in the length of a command that stands for [`Command::is_typed`].
+const TYPED: u32 = 1 << 31;
 
 /// Encodes commands, each after its length (4 bytes).
 pub(crate) fn encode_batch(commands: &[Command], out: &mut BytesMut) {
     out.reserve(commands.iter().map(|command| 4 + command.encoded_len()).sum());
     for command in commands {
-        out.put_u32_le(command.encoded_len() as u32);
+        out.put_u32_le(command.encoded_len() as u32 | if command.is_typed { TYPED } else { 0 });
         command.encode_to(out);
     }
 }
 
 pub(crate) fn decode_batch(mut bytes: Bytes) -> io::Result<Arc<[Command]>> {
-    std::iter::from_fn(|| (!bytes.is_empty()).then(|| Command::decode(take_part(&mut bytes)?))).collect()
+    let next = |bytes: &mut Bytes| {
+        let len = bytes.try_get_u32_le()?;
+        Ok(Command { is_typed: len & TYPED != 0, ..Command::decode(take(bytes, len & !TYPED)?)? })
+    };
+    std::iter::from_fn(|| (!bytes.is_empty()).then(|| next(&mut bytes))).collect()
 }
 
 /// Removes a length (4 bytes) and this number of bytes from the start of `bytes`.
 pub(crate) fn take_part(bytes: &mut Bytes) -> io::Result<Bytes> {
-    let len = bytes.try_get_u32_le()? as usize;
+    let len = bytes.try_get_u32_le()?;
+    take(bytes, len)
+}
+
+fn take(bytes: &mut Bytes, len: u32) -> io::Result<Bytes> {
+    let len = len as usize;
     if len > bytes.len() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(bytes.split_to(len)) }
 }
 
@@ -83,14 +103,20 @@ pub(crate) enum Commands {
     Legacy(Command),
     /// Skips the revisions that a lost part of the log may have used.
     SkipRevisions,
+    /// Raises the cluster version.
+    Upgrade(Upgrade),
+    /// A batch in the types of the cluster version that the entry `since` has set.
+    Marked { since: u64, commands: Arc<[Command]> },
+    /// An entry of a newer program. A member stores it, and stops instead of applying it.
+    Newer { kind: u8, content: Bytes },
 }
 
 impl Commands {
     pub(crate) fn as_slice(&self) -> &[Command] {
         match self {
-            Self::Batch(commands) => commands,
+            Self::Batch(commands) | Self::Marked { commands, .. } => commands,
             Self::Legacy(command) => std::slice::from_ref(command),
-            Self::SkipRevisions => &[],
+            Self::SkipRevisions | Self::Upgrade(_) | Self::Newer { .. } => &[],
         }
     }
 }
@@ -175,7 +201,7 @@ impl Proposer {
 impl OpenProposal {
     /// Returns the command with its number, which adds 32 bytes.
     pub fn numbered(&self, command: Bytes) -> Bytes {
-        let command = Command { id: self.id(), payload: command };
+        let command = Command::new(self.id(), command);
         let mut out = BytesMut::with_capacity(command.encoded_len());
         command.encode_to(&mut out);
         out.freeze()

@@ -5,4 +5,6 @@ pub(crate) mod leader_operations;
 pub(crate) mod proposals;
 pub(crate) mod queries;
 pub(crate) mod read_index;
+mod typed_commands;
+mod upgrade;
 mod working_members;

@@ -11,6 +11,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest};
 use openraft::{Snapshot, raft};
+use serde_bytes::ByteBuf;
 
 use crate::core::catch_core_panic;
 use crate::log::store::LogStore;
@@ -25,6 +26,7 @@ use crate::removal::Removal;
 use crate::request::leader_operations::{Attempt, LeaderOperations};
 use crate::request::read_index::ReadIndex;
 use crate::snapshot::received::ReceivedSnapshots;
+use crate::typed::support;
 use crate::types::TypeConfig;
 use crate::wire::{self, WireVote};
 
@@ -69,6 +71,9 @@ impl Service {
         register!(register, message::CHANGE, change);
         register!(register, message::MEMBERSHIP, membership);
         register!(register, message::HELLO, hello);
+        register!(register, message::VERSION, version);
+        register!(register, message::UPGRADE, upgrade);
+        register!(register, message::CHECK, check_commands);
         router
     }
 
@@ -259,6 +264,30 @@ impl Service {
     async fn change(&self, context: Context, request: Request<message::Change>) -> Response<LeaderReply> {
         self.local.check(&context, request.header)?;
         reply(self.operations.change(request.body, context.deadline).await, |()| LeaderReply::Changed)
+    }
+
+    async fn version(&self, context: Context, request: Request<()>) -> Response<message::VersionReply> {
+        self.local.check(&context, request.header)?;
+        let support = support(self.machine.typed.as_deref());
+        Ok(message::VersionReply { support, applied: self.machine.applied().borrow().index })
+    }
+
+    async fn upgrade(&self, context: Context, request: Request<ByteBuf>) -> Response<LeaderReply> {
+        self.local.check(&context, request.header)?;
+        let upgraded = self.operations.upgrade(&request.body).await;
+        // The sender waits until it has applied the new version.
+        self.network.flush_notices.notify_waiters();
+        reply(upgraded, LeaderReply::Upgraded)
+    }
+
+    async fn check_commands(
+        &self,
+        context: Context,
+        request: Request<Vec<ByteBuf>>,
+    ) -> Response<Vec<Option<String>>> {
+        self.local.check(&context, request.header)?;
+        let check = |command: &ByteBuf| self.machine.typed.as_ref()?.check(command, true).err();
+        Ok(request.body.iter().map(check).collect())
     }
 
     async fn membership(&self, context: Context, request: Request<()>) -> Response<MembershipReply> {

@@ -3,8 +3,11 @@
 use std::fmt;
 use std::io;
 use std::io::{Read, Write};
+use std::sync::Arc;
 
 use bytes::Bytes;
+
+use crate::typed::TypedMachine;
 
 /// A state machine in memory, replicated by [`Consensus`](crate::Consensus).
 ///
@@ -40,6 +43,12 @@ pub trait StateMachine: Send + 'static {
     /// The node has verified the checksum of the bytes. After an error the state is undefined, and the node
     /// stops.
     fn restore(&mut self, snapshot: &mut dyn Read) -> io::Result<()>;
+
+    /// Returns the types of a state machine that lets the members agree on them.
+    #[doc(hidden)]
+    fn typed(&self) -> Option<Arc<dyn TypedMachine>> {
+        None
+    }
 }
 
 /// A state captured by [`StateMachine::capture`].

@@ -51,6 +51,8 @@ pub struct Status {
     pub snapshot: Option<u64>,
     /// Last entry that was purged from the log.
     pub purged: Option<u64>,
+    /// Version of the formats that the cluster uses. It rises when every member supports a newer one.
+    pub cluster_version: u32,
     /// All members, sorted by id.
     pub members: Vec<MemberStatus>,
 }
@@ -81,7 +83,7 @@ pub struct PeerProgress {
     pub lag: u64,
 }
 
-pub(crate) fn status(raft: &Raft, is_removed: bool) -> Status {
+pub(crate) fn status(raft: &Raft, is_removed: bool, cluster_version: u32) -> Status {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let membership = &metrics.membership_config;
@@ -105,6 +107,7 @@ pub(crate) fn status(raft: &Raft, is_removed: bool) -> Status {
         applied: metrics.last_applied.map(|id| id.index),
         snapshot: metrics.snapshot.map(|id| id.index),
         purged: metrics.purged.map(|id| id.index),
+        cluster_version,
         members: membership
             .nodes()
             .map(|(id, member)| MemberStatus {
@@ -117,7 +120,7 @@ pub(crate) fn status(raft: &Raft, is_removed: bool) -> Status {
 }
 
 /// Returns the cause alone. openraft puts the log entry and the Rust type of the error in front of it.
-fn cause(error: &Fatal<TypeConfig>) -> String {
+pub(crate) fn cause(error: &Fatal<TypeConfig>) -> String {
     let text = error.to_string();
     text.split_once("std::io::error::Error: ").map_or_else(|| text.clone(), |(_, cause)| cause.to_owned())
 }

@@ -22,6 +22,7 @@ use crate::snapshot::header::FIRST_REVISION;
 use crate::snapshot::stream::{encode_entries, read_entry};
 use crate::state_machine::{Rejected, SnapshotSource, StateMachine};
 use crate::store::{Changes, Key};
+use crate::version;
 use crate::wire::read_array;
 
 /// A rule that a state machine breaks. The numbers are positions in the list of commands.
@@ -138,7 +139,7 @@ fn rejection(error: MachineError) -> Rejected {
 impl<M: DiskStateMachine> StateMachine for InMemory<M> {
     fn apply(&mut self, command: &[u8]) -> Result<Bytes, Rejected> {
         self.state
-            .apply(&self.machine, self.state.revision() + 1, command, &mut Vec::new())
+            .apply(&self.machine, self.state.revision() + 1, version::LATEST, command, &mut Vec::new())
             .map_err(rejection)
     }
 

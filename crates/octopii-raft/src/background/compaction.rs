@@ -39,6 +39,10 @@ async fn compact(raft: &Raft, network: &Network) -> Result<bool, Fatal<TypeConfi
         let growth = machine.growth();
         (growth.is_unreported || growth.is_snapshot_due(config.snapshot_every), growth.written)
     };
+    // A new member must not receive entries in types that it may lack.
+    let version = machine.version();
+    let outdated = version.follows_other_types.then_some(version.since);
+    let is_due = is_due || machine.growth().attempted() < outdated;
     if is_due {
         raft.trigger().snapshot().await?;
     }
@@ -49,7 +53,8 @@ async fn compact(raft: &Raft, network: &Network) -> Result<bool, Fatal<TypeConfi
     };
     let is_pending = is_due || written > saved;
     let Some(saved) = saved else { return Ok(is_pending) };
-    let mut last = machine.growth().purgeable(config.keep_bytes, saved);
+    let mut last =
+        machine.growth().purgeable(config.keep_bytes, saved).max(outdated.filter(|last| *last <= saved));
     if last <= purged {
         return Ok(is_pending);
     }

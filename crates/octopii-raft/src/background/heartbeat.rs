@@ -5,15 +5,30 @@
 use std::sync::Arc;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
+use crate::background::handover;
 use crate::config::RaftConfig;
 use crate::core::catch_core_panic;
 use crate::network::local_node::LocalNode;
 use crate::removal::Removal;
+use crate::request::leader_operations::LeaderOperations;
 
 /// Runs until consensus stops.
-pub(crate) async fn run(local: LocalNode, removal: Arc<Removal>, config: Arc<RaftConfig>) {
+///
+/// A blocked state machine can also block the next task of its thread. The search for it therefore shares this task:
+/// either it runs, or the heartbeats end and the others elect a leader.
+pub(crate) async fn run(operations: LeaderOperations, removal: Arc<Removal>) {
+    let sent = Notify::new();
+    tokio::select! {
+        biased;
+        () = send(&operations.local, &removal, &operations.config, &sent) => {}
+        () = handover::run(&operations, &sent) => {}
+    }
+}
+
+async fn send(local: &LocalNode, removal: &Removal, config: &RaftConfig, sent: &Notify) {
     let mut metrics = local.raft.server_metrics();
     loop {
         let is_leader = local.raft.is_leader();
@@ -26,6 +41,7 @@ pub(crate) async fn run(local: LocalNode, removal: Arc<Removal>, config: Arc<Raf
             if catch_core_panic(local.raft.trigger().heartbeat()).await.is_err() {
                 return;
             }
+            sent.notify_one();
         }
         let next = lease_end.unwrap_or_else(|| Instant::now() + config.heartbeat_interval);
         if let Ok(Err(_)) = timeout_at(next, metrics.changed()).await {

@@ -46,7 +46,7 @@ async fn lead(leader: &LeaderClient, proposer: &Arc<Proposer>) -> Result<Infalli
         (expired, schedule) = machine.read(move |state| Ok((schedule.advance(state)?, schedule))).await?;
         if !expired.is_empty() {
             let open: Vec<_> = expired.iter().map(|_| proposer.open()).collect();
-            let commands = open.iter().zip(expired).map(|(open, payload)| Command { id: open.id(), payload });
+            let commands = open.iter().zip(expired).map(|(open, payload)| Command::new(open.id(), payload));
             let request = LeaderRequest::Propose(commands.collect());
             leader.ask(&request, Instant::now() + leader.network.config.request_timeout).await?;
             continue;

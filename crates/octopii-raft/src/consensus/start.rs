@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::{ConsensusOptions, Inner, Queue};
+use super::{ConsensusOptions, Inner, Queue, stored_types};
 use crate::background::round_trip::monitor_round_trips;
 use crate::background::{compaction, heartbeat, silent_members, timers};
 use crate::core::{Raft, catch_core_panic, shutdown};
@@ -38,6 +38,7 @@ use crate::request::read_index::ReadIndex;
 use crate::service::Service;
 use crate::snapshot::checkpoint::record_path;
 use crate::snapshot::received::{ReceivedSnapshots, SNAPSHOT_PURPOSE, SnapshotReceivePolicy};
+use crate::status;
 use crate::storage::Storage;
 use crate::types::TypeConfig;
 
@@ -68,6 +69,9 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
     let (client, config) = (Client::new(&endpoint, StreamKind::Raft), Arc::new(config));
     let recovery = SnapshotRecovery { endpoint, client, transfer, vfs, state_dir, incarnation, config };
     let (mut log, machine) = open(&storage, &recovery, state_machine).await?;
+    if let Some(typed) = &machine.typed {
+        stored_types::check(&wal, &mut log, &machine, typed).await?;
+    }
     let SnapshotRecovery { endpoint, client, transfer, config, .. } = recovery;
     let write_client = Client::new(&endpoint, StreamKind::Raft);
     let network = Network {
@@ -214,12 +218,13 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
     let (mut tasks, on, proposer) = (JoinSet::new(), executor.handle(), Proposer::new(rand::random()));
     tasks.spawn_on(propose_all(leader.clone(), proposed), on);
     tasks.spawn_on(answer_all(leader.clone(), Arc::clone(&machine), asked), on);
-    tasks.spawn_on(heartbeat::run(local.clone(), Arc::clone(&removal), Arc::clone(&config)), on);
+    tasks.spawn_on(heartbeat::run(operations.clone(), Arc::clone(&removal)), on);
     tasks.spawn_on(silent_members::run(local.clone(), network.clone(), Arc::clone(&removal)), on);
     tasks.spawn_on(stop_second_cluster(local.clone(), log.clone()), on);
     tasks.spawn_on(compaction::run(raft.clone(), network.clone()), on);
     tasks.spawn_on(Arc::clone(&removal).watch(), on);
     tasks.spawn_on(monitor_round_trips(local, network), on);
+    tasks.spawn_on(operations.clone().upgrade_when_possible(), on);
     tasks.spawn_on(operations.complete_changes(), on);
     if machine.is_on_disk {
         tasks.spawn_on(timers::run(leader.clone(), Arc::clone(&proposer)), on);
@@ -237,14 +242,13 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
         proposals,
         config,
         removal,
+        last_upgrade: tokio::sync::Mutex::default(),
         tasks,
         _server: server,
     })
 }
 
+#[expect(clippy::needless_pass_by_value, reason = "it is a map_err argument")]
 fn invalid_state(error: Fatal<TypeConfig>) -> StartError {
-    match error {
-        Fatal::StorageError(error) => StartError::InvalidState(error.to_string()),
-        other => StartError::InvalidState(other.to_string()),
-    }
+    StartError::InvalidState(status::cause(&error))
 }

@@ -22,6 +22,15 @@ pub trait DiskStateMachine: Send + Sync + 'static {
     /// Answers a query. The node applies further commands meanwhile, but `state` does not change.
     fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError>;
 
+    /// Checks a command before the node proposes it, so that an invalid one does not reach the log. The result must
+    /// depend only on the command. By default, every command passes.
+    ///
+    /// [`apply`](Self::apply) must still reject invalid commands, because older members propose without this check.
+    fn validate(&self, command: &[u8]) -> Result<(), Rejected> {
+        let _ = command;
+        Ok(())
+    }
+
     /// Converts the snapshot of a [`StateMachine`] that the application used before. By default, this fails.
     fn import<'a>(&self, snapshot: &'a mut (dyn Read + Send)) -> io::Result<Entries<'a>> {
         let _ = snapshot;
@@ -66,10 +75,11 @@ impl StateView {
         &mut self,
         machine: &dyn DiskStateMachine,
         revision: u64,
+        cluster_version: u32,
         command: &[u8],
         events: &mut Vec<u8>,
     ) -> Result<Bytes, MachineError> {
-        let mut writer = StateWriter::new(self, revision, events);
+        let mut writer = StateWriter::new(self, revision, cluster_version, events);
         machine.apply(&mut writer, command).inspect_err(|_| writer.roll_back())
     }
 }

@@ -174,6 +174,8 @@ pub struct StateWriter<'a> {
     undo: Vec<(Key, Option<Option<Bytes>>)>,
     revision_before: u64,
     events_before: usize,
+    /// Version that every member supports at this position of the log.
+    pub(crate) cluster_version: u32,
 }
 
 impl<'a> StateWriter<'a> {
@@ -191,9 +193,21 @@ impl<'a> StateWriter<'a> {
         }
     }
 
-    pub(super) fn new(state: &'a mut StateView, revision: u64, events: &'a mut Vec<u8>) -> Self {
+    pub(super) fn new(
+        state: &'a mut StateView,
+        revision: u64,
+        cluster_version: u32,
+        events: &'a mut Vec<u8>,
+    ) -> Self {
         let revision_before = std::mem::replace(&mut state.revision, revision);
-        Self { state, undo: Vec::new(), revision_before, events_before: events.len(), events }
+        Self {
+            state,
+            undo: Vec::new(),
+            revision_before,
+            events_before: events.len(),
+            events,
+            cluster_version,
+        }
     }
 
     /// Adds one event, which consists of `parts`, to the history.

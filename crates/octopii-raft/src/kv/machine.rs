@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::disk::machine::{DiskStateMachine, MachineError};
 use crate::disk::state::{StateView, StateWriter};
+use crate::kv::command::StoreCommand;
 use crate::kv::keys;
 use crate::kv::leases::{Lease, MAX_WEIGHT, weight};
 use crate::kv::message::{
@@ -14,6 +15,7 @@ use crate::kv::message::{
 use crate::snapshot::header::FIRST_REVISION;
 use crate::state_machine::Rejected;
 use crate::store::{Entries, damaged};
+use crate::version;
 use crate::wire::{read_array, read_bytes};
 
 /// A sorted key-value store on disk. It applies [`KvCommand`]s, answers [`KvQuery`]s and returns [`KvReply`]s.
@@ -33,7 +35,8 @@ const MAX_RANGES: usize = 16;
 
 impl DiskStateMachine for KvStore {
     fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError> {
-        let response = match KvCommand::decode(command).map_err(Rejected::new)? {
+        let StoreCommand::Public(command) = StoreCommand::decode(command, state.cluster_version)?;
+        let response = match command {
             KvCommand::Put { key, value } => {
                 KvResponse::Previous(keys::set(state, &key, Some(&value), None)?)
             }
@@ -57,6 +60,10 @@ impl DiskStateMachine for KvStore {
             }
         };
         Ok(KvReply { revision: state.revision(), response }.encode())
+    }
+
+    fn validate(&self, command: &[u8]) -> Result<(), Rejected> {
+        StoreCommand::decode(command, version::LATEST).map(drop)
     }
 
     fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {

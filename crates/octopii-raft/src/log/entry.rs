@@ -2,7 +2,7 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 1 | kind: 0 blank, 1 command without a revision, 2 membership, 3 commands, 4 skipped revisions |
+//! | 1 | kind: 0 blank, 1 command without a revision, 2 membership, 3 commands, 4 skipped revisions, 5 upgrade, 6 marked commands |
 //! | 8 | log index |
 //! | 8 | term of the leader that wrote it |
 //! | 8 | node id of that leader |
@@ -25,6 +25,8 @@ const COMMAND: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 const BATCH: u8 = 3;
 const SKIP: u8 = 4;
+const UPGRADE: u8 = 5;
+const MARKED: u8 = 6;
 
 const HEADER: usize = 1 + 8 + 8 + 8;
 
@@ -34,6 +36,9 @@ pub(crate) fn encode(entry: &Entry) -> Bytes {
         EntryPayload::Normal(Commands::Legacy(_)) => COMMAND,
         EntryPayload::Normal(Commands::Batch(_)) => BATCH,
         EntryPayload::Normal(Commands::SkipRevisions) => SKIP,
+        EntryPayload::Normal(Commands::Upgrade(_)) => UPGRADE,
+        EntryPayload::Normal(Commands::Marked { .. }) => MARKED,
+        EntryPayload::Normal(Commands::Newer { kind, .. }) => *kind,
         EntryPayload::Membership(_) => MEMBERSHIP,
     };
     let mut out = BytesMut::with_capacity(HEADER);
@@ -45,6 +50,12 @@ pub(crate) fn encode(entry: &Entry) -> Bytes {
         EntryPayload::Blank | EntryPayload::Normal(Commands::SkipRevisions) => {}
         EntryPayload::Normal(Commands::Legacy(command)) => command.encode_to(&mut out),
         EntryPayload::Normal(Commands::Batch(commands)) => encode_batch(commands, &mut out),
+        EntryPayload::Normal(Commands::Upgrade(upgrade)) => out.put_slice(&wire::encode(upgrade)),
+        EntryPayload::Normal(Commands::Marked { since, commands }) => {
+            out.put_u64_le(*since);
+            encode_batch(commands, &mut out);
+        }
+        EntryPayload::Normal(Commands::Newer { content, .. }) => out.put_slice(content),
         EntryPayload::Membership(membership) => {
             out.put_slice(&wire::encode(&WireMembership::from(membership)));
         }
@@ -66,7 +77,13 @@ pub(crate) fn decode(mut bytes: Bytes) -> io::Result<Entry> {
         BATCH => EntryPayload::Normal(Commands::Batch(decode_batch(bytes)?)),
         SKIP if bytes.is_empty() => EntryPayload::Normal(Commands::SkipRevisions),
         MEMBERSHIP => EntryPayload::Membership(wire::decode::<WireMembership>(&bytes)?.try_into()?),
-        _ => return Err(invalid("the entry has an unknown kind: use the newer program that wrote it")),
+        UPGRADE => EntryPayload::Normal(Commands::Upgrade(wire::decode(&bytes)?)),
+        MARKED => {
+            let since = bytes.try_get_u64_le()?;
+            EntryPayload::Normal(Commands::Marked { since, commands: decode_batch(bytes)? })
+        }
+        BLANK | SKIP => return Err(invalid("the entry is longer than its kind allows")),
+        _ => EntryPayload::Normal(Commands::Newer { kind, content: bytes }),
     };
     Ok(Entry { log_id: LogId { leader_id, index }, payload })
 }
@@ -83,6 +100,7 @@ mod tests {
     use crate::member::Member;
     use crate::proposal::ProposalId;
     use crate::types::Membership;
+    use crate::version::Upgrade;
 
     fn round_trip(payload: EntryPayload<Commands, u64, Member>) {
         let entry =
@@ -94,9 +112,17 @@ mod tests {
     fn entries_survive_encoding() {
         let id = ProposalId { client: u128::MAX - 5, sequence: 6, settled: 2 };
         round_trip(EntryPayload::Blank);
-        let commands = ["put", ""].map(|payload| Command { id, payload: payload.into() });
+        let commands = ["put", ""].map(|payload| Command::new(id, payload.into()));
         round_trip(EntryPayload::Normal(Commands::Legacy(commands[0].clone())));
+        let typed = commands.clone().map(|command| Command { is_typed: true, ..command });
         round_trip(EntryPayload::Normal(Commands::Batch(commands.into())));
+        round_trip(EntryPayload::Normal(Commands::Marked { since: 4, commands: typed.into() }));
+        round_trip(EntryPayload::Normal(Commands::Upgrade(Upgrade {
+            replaces: 4,
+            number: 9,
+            types: vec![1],
+        })));
+        round_trip(EntryPayload::Normal(Commands::Newer { kind: 200, content: "later".into() }));
         round_trip(EntryPayload::Normal(Commands::SkipRevisions));
         let nodes = BTreeMap::from([(1, Member::default()), (2, Member::default()), (3, Member::default())]);
         let membership = Membership::new(vec![BTreeSet::from([1, 2])], nodes).unwrap();
@@ -137,10 +163,7 @@ mod tests {
         let id = ProposalId { client: 1, sequence: 2, settled: 3 };
         let entry = Entry {
             log_id: LogId { leader_id: LeaderId { term: 5, node_id: 6 }, index: 4 },
-            payload: EntryPayload::Normal(Commands::Legacy(Command {
-                id,
-                payload: Bytes::from_static(b"x"),
-            })),
+            payload: EntryPayload::Normal(Commands::Legacy(Command::new(id, Bytes::from_static(b"x")))),
         };
         let mut expected = vec![1, 4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0];
         expected.extend([1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);

@@ -29,7 +29,7 @@ use crate::types::{Entry, LogId, TypeConfig, Vote};
 use crate::wire::{self, WireLogId, WireVote};
 
 /// Topic that holds the log.
-pub(super) const TOPIC: &str = "raft";
+pub(crate) const TOPIC: &str = "raft";
 
 pub(super) const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";

@@ -105,6 +105,7 @@ mod tests {
     use crate::proposal::{Command, Commands, Outcome, ProposalId};
     use crate::snapshot::store::SnapshotStore;
     use crate::types::Entry;
+    use crate::version::{LATEST, Upgrade};
     use crate::{KvCommand, KvResponse};
 
     impl RaftMachine {
@@ -132,7 +133,7 @@ mod tests {
         let id = ProposalId { client: 5, sequence, settled: 0 };
         let payload = KvCommand::Put { key: b"k".to_vec(), value: vec![sequence as u8] }.encode();
         let at = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
-        let payload = EntryPayload::Normal(Commands::Batch([Command { id, payload }].into()));
+        let payload = EntryPayload::Normal(Commands::Batch([Command::new(id, payload)].into()));
         let applied = machine.shared.apply(&Entry { log_id: at, payload }).unwrap().remove(0);
         let Outcome::Reply(reply) = applied else { panic!("{applied:?}") };
         KvResponse::decode(&reply).unwrap()
@@ -155,6 +156,43 @@ mod tests {
             KvResponse::Previous(Some(vec![8])),
             "the copy did not restore the old value"
         );
+    }
+
+    fn apply(machine: &RaftMachine, index: u64, content: Commands) -> io::Result<Vec<Outcome>> {
+        let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
+        machine.shared.apply(&Entry { log_id, payload: EntryPayload::Normal(content) })
+    }
+
+    fn upgrade(replaces: u64, number: u32) -> Commands {
+        Commands::Upgrade(Upgrade { replaces, number, types: Vec::new() })
+    }
+
+    #[tokio::test]
+    async fn entry_of_a_newer_release_stops_the_member() {
+        for newer in [upgrade(0, LATEST + 1), Commands::Newer { kind: 200, content: "later".into() }] {
+            let dir = tempfile::tempdir().unwrap();
+            let machine = machine(dir.path());
+            let error = apply(&machine, 1, newer).unwrap_err().to_string();
+            assert!(error.contains("newer release"), "{error}");
+            assert!(apply(&machine, 2, Commands::Batch([].into())).is_err());
+        }
+    }
+
+    /// A new leader can write an entry before it has applied the upgrade of its predecessor.
+    #[tokio::test]
+    async fn entries_for_a_replaced_version_have_no_effect() {
+        let dir = tempfile::tempdir().unwrap();
+        let machine = machine(dir.path());
+        apply(&machine, 1, upgrade(0, LATEST)).unwrap();
+        apply(&machine, 2, upgrade(0, LATEST - 1)).unwrap();
+        assert_eq!((machine.shared.version().number, machine.shared.version().since), (LATEST, 1));
+        let id = ProposalId { client: 5, sequence: 0, settled: 0 };
+        let commands: Arc<[_]> = [Command::new(id, KvCommand::Delete { key: "k".into() }.encode())].into();
+        assert_eq!(
+            apply(&machine, 3, Commands::Marked { since: 0, commands: Arc::clone(&commands) }).unwrap(),
+            []
+        );
+        assert_eq!(apply(&machine, 4, Commands::Marked { since: 1, commands }).unwrap().len(), 1);
     }
 
     #[tokio::test]

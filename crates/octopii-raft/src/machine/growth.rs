@@ -26,6 +26,7 @@ pub(crate) struct LogGrowth {
     pub(crate) is_unreported: bool,
     /// Last entry of the snapshot that this process has started from or installed.
     start: Option<u64>,
+    attempted: Option<u64>,
     /// Last entry of each later snapshot, with the value of `bytes` at that time.
     snapshots: VecDeque<(u64, u64)>,
 }
@@ -44,7 +45,7 @@ impl LogGrowth {
 
     /// Records an attempt to write a snapshot up to the entry `last`.
     pub(super) fn snapshot_begins(&mut self, last: Option<u64>) {
-        (self.new_commands, self.new_bytes) = (0, 0);
+        (self.new_commands, self.new_bytes, self.attempted) = (0, 0, last);
         self.snapshots.extend(last.map(|last| (last, self.bytes)));
     }
 
@@ -53,6 +54,11 @@ impl LogGrowth {
     pub(crate) fn is_snapshot_due(&self, min_commands: u64) -> bool {
         (self.new_commands >= min_commands || self.new_bytes >= SNAPSHOT_BYTES)
             && self.new_bytes >= self.snapshot_bytes
+    }
+
+    /// Returns the last entry of the latest snapshot, even if its write has failed.
+    pub(crate) fn attempted(&self) -> Option<u64> {
+        self.attempted.or(self.start)
     }
 
     /// Returns an entry up to `saved` that is followed by at least `bytes` of log.
@@ -79,8 +85,7 @@ mod tests {
 
     #[test]
     fn snapshots_of_a_growing_state_write_at_most_twice_the_log() {
-        let command =
-            Command { id: ProposalId { client: 1, sequence: 0, settled: 0 }, payload: vec![0; 5000].into() };
+        let command = Command::new(ProposalId { client: 1, sequence: 0, settled: 0 }, vec![0; 5000].into());
         let (mut growth, mut written) = (LogGrowth::default(), 0);
         for index in 1..=100_000 {
             growth.applied(std::slice::from_ref(&command));

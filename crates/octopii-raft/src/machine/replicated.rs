@@ -12,7 +12,9 @@ use crate::proposal::{Command, Commands, Outcome};
 use crate::session::MAX_REPLY_BYTES;
 use crate::snapshot::header::Header;
 use crate::state_machine::StateMachine;
+use crate::typed::{TypedMachine, check_types};
 use crate::types::{Entry, StoredMembership};
+use crate::version::{self, ClusterVersion, Upgrade};
 
 /// Revisions that a restored or recovered cluster skips. At 30,000 commands per second, they last a year.
 const SKIPPED_REVISIONS: u64 = 1_000_000_000_000;
@@ -20,6 +22,7 @@ const SKIPPED_REVISIONS: u64 = 1_000_000_000_000;
 pub(super) struct ReplicatedState {
     pub(super) header: Header,
     pub(super) application: Application,
+    pub(super) typed: Option<Arc<dyn TypedMachine>>,
 }
 
 pub(super) enum Application {
@@ -44,7 +47,10 @@ impl ReplicatedState {
                 self.header.meta.last_membership =
                     StoredMembership::new(Some(entry.log_id), membership.clone());
             }
-            EntryPayload::Normal(Commands::Batch(commands)) => {
+            // The leader has prepared these commands for types that the cluster no longer uses. It proposes them again.
+            EntryPayload::Normal(Commands::Batch(_)) if !self.header.version.types.is_empty() => {}
+            EntryPayload::Normal(Commands::Marked { since, .. }) if *since != self.header.version.since => {}
+            EntryPayload::Normal(Commands::Batch(commands) | Commands::Marked { commands, .. }) => {
                 // Short commands can have long replies.
                 let mut reply_bytes = 0;
                 for command in commands.iter() {
@@ -68,9 +74,39 @@ impl ReplicatedState {
                     state.skip_to(self.header.revision)?;
                 }
             }
+            EntryPayload::Normal(Commands::Upgrade(upgrade)) => self.upgrade(upgrade, entry.log_id.index)?,
+            EntryPayload::Normal(Commands::Newer { kind, .. }) => {
+                return Err(io::Error::other(format!(
+                    "entry {} has the kind {kind} of a newer release of Octopii: start this node with that release",
+                    entry.log_id.index
+                )));
+            }
         }
         self.header.meta.last_log_id = Some(entry.log_id);
         Ok(outcomes)
+    }
+
+    /// Raises the cluster version. Fails if this program lacks the new one.
+    fn upgrade(&mut self, Upgrade { replaces, number, types }: &Upgrade, index: u64) -> io::Result<()> {
+        let before = &self.header.version;
+        if *replaces != before.since {
+            return Ok(());
+        }
+        version::check_number(*number).map_err(io::Error::other)?;
+        check_types(self.typed.as_deref(), types).map_err(io::Error::other)?;
+        let mut follows_other_types = before.follows_other_types;
+        if let Some(typed) = self.typed.as_ref().filter(|_| *types != before.types) {
+            let is_blank = before.types.is_empty() && self.header.sessions.is_empty();
+            catch_panic(|| typed.switch(types, is_blank))?.map_err(io::Error::other)?;
+            follows_other_types |= !is_blank;
+        }
+        self.header.version = Arc::new(ClusterVersion {
+            number: *number,
+            types: types.clone(),
+            since: index,
+            follows_other_types,
+        });
+        Ok(())
     }
 
     /// Applies a command, unless it is a copy of an earlier one. Copies and rejected commands use no revision.
@@ -83,12 +119,17 @@ impl ReplicatedState {
         if let Some(seen) = self.header.sessions.begin(command.id) {
             return Ok(seen);
         }
-        let applied = catch_panic(|| match &mut self.application {
-            Application::InMemory(machine) => Ok(machine.apply(&command.payload)?),
-            Application::OnDisk(machine, state) => {
-                state.apply(&**machine, revision, &command.payload, events)
-            }
-        });
+        let version = &self.header.version;
+        let applied = match self.typed.as_ref().filter(|_| !version.types.is_empty()) {
+            // The leader has checked the command, so other members apply it. This one must not skip it.
+            Some(typed) => catch_panic(|| typed.apply(&command.payload))?.map(Ok).map_err(io::Error::other),
+            None => catch_panic(|| match &mut self.application {
+                Application::InMemory(machine) => Ok(machine.apply(&command.payload)?),
+                Application::OnDisk(machine, state) => {
+                    state.apply(&**machine, revision, version.number, &command.payload, events)
+                }
+            }),
+        };
         let outcome = match applied? {
             Ok(reply) => {
                 self.header.revision = revision;

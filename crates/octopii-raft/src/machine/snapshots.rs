@@ -13,6 +13,7 @@ use crate::snapshot::checkpoint::StagingGuard;
 use crate::snapshot::file::{self, RESERVED_FOR_LOG, VerifiedSnapshot};
 use crate::snapshot::segment::Segment;
 use crate::snapshot::store::SnapshotData;
+use crate::typed::check_types;
 use crate::types::SnapshotMeta;
 
 impl SharedMachine {
@@ -93,28 +94,35 @@ impl SharedMachine {
     }
 
     /// Replaces a state in memory by the snapshot in a file. The new state is durable on return.
-    pub(super) fn install_file(&self, meta: &SnapshotMeta, path: &Path) -> Result<(), SnapshotError> {
+    pub(crate) fn install_file(&self, meta: &SnapshotMeta, path: &Path) -> Result<(), SnapshotError> {
         let mut verified = self.open_received(meta, path)?;
+        let mut difference = None;
         let installed = self.change(|state| {
             let Application::InMemory(machine) = &mut state.application else {
                 return Err(io::Error::other("a store installs only staged snapshots"));
             };
-            catch_panic(|| machine.restore(&mut verified.payload))??;
+            match &self.typed {
+                Some(typed) => {
+                    catch_panic(|| typed.restore(&verified.header.version.types, &mut verified.payload))??
+                        .map_err(|reason| io::Error::other(difference.insert(reason).clone()))?;
+                }
+                None => catch_panic(|| machine.restore(&mut verified.payload))??,
+            }
             *self.growth() = LogGrowth::after(meta.last_log_id.map(|id| id.index), verified.size);
             state.header = verified.header;
             self.store.install_file(meta, path)
         });
-        installed.map_err(|source| SnapshotError::Io { path: path.to_owned(), source })
+        installed.map_err(|source| match difference {
+            Some(reason) => SnapshotError::OtherTypes { path: path.to_owned(), reason },
+            None => SnapshotError::Io { path: path.to_owned(), source },
+        })
     }
 
     /// Adds a segment to the snapshot that the store receives. An error leaves the state as it is.
     pub(super) fn stage(&self, segment: Segment, file: VerifiedSnapshot) -> io::Result<StagingGuard> {
         let mut checkpoints = lock(&self.checkpoints);
         let checkpoints = checkpoints.as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?;
-        let machine = self.with_state(|state| match &state.application {
-            Application::OnDisk(machine, _) => Arc::clone(machine),
-            Application::InMemory(_) => unreachable!("{ON_DISK}"),
-        })?;
+        let machine = self.with_state(|_| self.disk_machine.clone().expect(ON_DISK))?;
         if let Err(no_space) = self.check_space(2 * file.size) {
             return checkpoints.discard_staged().and(Err(no_space));
         }
@@ -147,6 +155,8 @@ impl SharedMachine {
             "its metadata differs from the announced metadata"
         } else if verified.header.is_store && !self.is_on_disk {
             "it belongs to a state machine on disk"
+        } else if let Err(reason) = check_types(self.typed.as_deref(), &verified.header.version.types) {
+            return Err(SnapshotError::OtherTypes { path: verified.path, reason });
         } else {
             return Ok(verified);
         };

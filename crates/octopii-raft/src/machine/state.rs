@@ -16,13 +16,15 @@ use crate::disk::state::StateView;
 use crate::error::{ConsensusError, SHUT_DOWN};
 use crate::machine::growth::LogGrowth;
 use crate::machine::replicated::{Application, ReplicatedState, catch_panic};
-use crate::proposal::Outcome;
+use crate::proposal::{Outcome, ProposalId};
 use crate::snapshot::checkpoint::{Checkpoint, CheckpointStore};
 use crate::snapshot::header::Header;
 use crate::snapshot::store::SnapshotStore;
 use crate::state_machine::{Rejected, StateMachine};
 use crate::store::REPLACED;
+use crate::typed::TypedMachine;
 use crate::types::Entry;
+use crate::version::ClusterVersion;
 
 /// Work that takes longer than this sends the next [`STEPS_AFTER_SLOW`] steps to blocking threads.
 const SLOW: Duration = Duration::from_millis(5);
@@ -38,11 +40,16 @@ pub(crate) struct SharedMachine {
     state: Mutex<Result<ReplicatedState, String>>,
     pub(super) latest_checkpoint: Mutex<Option<Checkpoint>>,
     growth: Mutex<LogGrowth>,
+    /// Copy of the version in `state`, which a slow command can lock for a long time.
+    version: Mutex<Arc<ClusterVersion>>,
     applied: watch::Sender<Applied>,
     pub(crate) snapshot_written: Notify,
     /// Number of the next steps that run on blocking threads.
     blocking_steps: AtomicU32,
     pub(crate) is_on_disk: bool,
+    /// The state machine, if it is on disk.
+    pub(crate) disk_machine: Option<Arc<dyn DiskStateMachine>>,
+    pub(crate) typed: Option<Arc<dyn TypedMachine>>,
     history_bytes: u64,
     /// Whether the last attempt to write a snapshot failed. Limits the warnings to one per series of failures.
     pub(super) has_failed: AtomicBool,
@@ -91,12 +98,20 @@ impl SharedMachine {
             }
         };
         let header = latest.as_ref().map_or_else(Header::default, |latest| latest.header.clone());
-        let mut state = ReplicatedState { header, application };
+        let (typed, disk_machine) = match &application {
+            Application::InMemory(machine) => (machine.typed(), None),
+            Application::OnDisk(machine, _) => (None, Some(Arc::clone(machine))),
+        };
+        let version = Mutex::new(Arc::clone(&header.version));
+        let mut state = ReplicatedState { header, application, typed: typed.clone() };
         let applied = Applied::of(&mut state);
         Arc::new(Self {
             executor,
             store,
             is_on_disk: checkpoints.is_some(),
+            disk_machine,
+            typed,
+            version,
             checkpoints: Mutex::new(checkpoints),
             state: Mutex::new(Ok(state)),
             latest_checkpoint: Mutex::new(latest),
@@ -136,6 +151,16 @@ impl SharedMachine {
 
     pub(crate) fn growth(&self) -> MutexGuard<'_, LogGrowth> {
         lock(&self.growth)
+    }
+
+    /// Returns the cluster version as of the last applied entry.
+    pub(crate) fn version(&self) -> Arc<ClusterVersion> {
+        Arc::clone(&lock(&self.version))
+    }
+
+    /// Returns the outcome of a command that was applied before.
+    pub(crate) fn outcome(&self, id: ProposalId) -> io::Result<Option<Outcome>> {
+        self.with_state(|state| state.header.sessions.outcome(id))
     }
 
     /// Applies an entry of the log.
@@ -215,7 +240,10 @@ impl SharedMachine {
         let state = usable(&mut locked)?;
         let changed = change(state);
         match &changed {
-            Ok(_) => self.applied.send_modify(|applied| *applied = Applied::of(state)),
+            Ok(_) => {
+                *lock(&self.version) = Arc::clone(&state.header.version);
+                self.applied.send_modify(|applied| *applied = Applied::of(state));
+            }
             Err(error) => *locked = Err(error.to_string()),
         }
         changed

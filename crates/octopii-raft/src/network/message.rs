@@ -17,6 +17,7 @@ use crate::log::entry;
 use crate::proposal::{Command, Outcome, decode_batch, encode_batch, take_part};
 use crate::snapshot::segment::Segment;
 use crate::types::TypeConfig;
+use crate::version::Support;
 use crate::wire::{self, WireLogId, WireSnapshotMeta, WireVote};
 
 /// Sends entries of the leader's log; see [`Append`].
@@ -43,6 +44,13 @@ pub(crate) const CHANGE: &str = "raft.change";
 pub(crate) const MEMBERSHIP: &str = "raft.standing";
 /// Asks a node for its identity and state: [`HelloRequest`] → [`Hello`].
 pub(crate) const HELLO: &str = "raft.hello";
+
+/// Asks a node for the versions that it supports: `()` → [`VersionReply`].
+pub(crate) const VERSION: &str = "raft.version";
+/// Asks the leader to raise the cluster version now: the newest types of the sender → [`LeaderReply`].
+pub(crate) const UPGRADE: &str = "raft.upgrade";
+/// Asks a member whether it can read typed commands: their payloads → the reason for each one that it cannot.
+pub(crate) const CHECK: &str = "raft.check_commands";
 
 /// Time limit for the answer to a [`HELLO`] or [`MEMBERSHIP`] request.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
@@ -132,6 +140,22 @@ pub(crate) struct Hello {
     pub(crate) is_same_sender: Option<bool>,
 }
 
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct VersionReply {
+    pub(crate) support: Support,
+    /// Last entry that the node has applied.
+    pub(crate) applied: Option<u64>,
+}
+
+/// Result of an attempt to raise the cluster version.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Upgraded {
+    /// Entry that has set the current version, or 0.
+    pub(crate) since: u64,
+    /// Reason why the cluster cannot use the newest version of the sender.
+    pub(crate) obstacle: Option<String>,
+}
+
 /// Whether the sender belongs to the newest committed membership of the receiver.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct MembershipReply {
@@ -162,6 +186,7 @@ pub(crate) enum LeaderReply {
     Refused(String),
     /// The attempt failed. Another one may succeed.
     Failed(String),
+    Upgraded(Upgraded),
 }
 
 /// Response to an append request.

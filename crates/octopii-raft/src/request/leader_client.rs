@@ -12,18 +12,21 @@ use tokio::time::{Instant, timeout_at};
 use crate::error::{ConsensusError, SHUT_DOWN};
 use crate::member::Member;
 use crate::network::member_client::Network;
-use crate::network::message::{self, Change, LeaderReply, Proposed};
+use crate::network::message::{self, Change, LeaderReply, Proposed, Upgraded};
 use crate::proposal::{Command, Outcome};
 use crate::removal::Removal;
 use crate::request::leader_operations::{Attempt, LeaderOperations};
 use crate::request::read_index::ReadIndex;
 use crate::types::ServerMetrics;
+use crate::version::runs_older_release;
 
 /// A request that only the leader can answer.
 pub(crate) enum LeaderRequest {
     Propose(Arc<[Command]>),
     ReadIndex,
     Change(Change),
+    /// Contains the newest types of this node.
+    Upgrade(Vec<u8>),
 }
 
 /// Answer of the leader.
@@ -33,6 +36,7 @@ pub(crate) enum LeaderAnswer {
     Outcomes(Vec<Outcome>),
     ReadIndex(u64),
     Changed,
+    Upgraded(Upgraded),
 }
 
 /// Pause after the first attempt. Each further pause is twice as long, up to [`LONGEST_PAUSE`]. A change of
@@ -138,6 +142,9 @@ impl LeaderClient {
                 LeaderRequest::Change(change) => Box::pin(self.operations.change(change.clone(), deadline))
                     .await
                     .map(|()| LeaderAnswer::Changed),
+                LeaderRequest::Upgrade(types) => {
+                    Box::pin(self.operations.upgrade(types)).await.map(LeaderAnswer::Upgraded)
+                }
             };
         }
         let left = deadline.saturating_duration_since(Instant::now());
@@ -151,10 +158,26 @@ impl LeaderClient {
             LeaderRequest::Change(change) => {
                 self.network.call(leader, member, message::CHANGE, change.clone(), left).await
             }
+            LeaderRequest::Upgrade(types) => {
+                match self
+                    .network
+                    .call(leader, member, message::UPGRADE, serde_bytes::Bytes::new(types), left)
+                    .await
+                {
+                    Err(status) if status.code == Code::Unimplemented => {
+                        Ok(LeaderReply::Upgraded(Upgraded {
+                            since: 0,
+                            obstacle: Some(runs_older_release(leader)),
+                        }))
+                    }
+                    reply => reply,
+                }
+            }
         };
         match reply {
             Ok(LeaderReply::ReadIndex(index)) => Attempt::Done(LeaderAnswer::ReadIndex(index)),
             Ok(LeaderReply::Changed) => Attempt::Done(LeaderAnswer::Changed),
+            Ok(LeaderReply::Upgraded(upgraded)) => Attempt::Done(LeaderAnswer::Upgraded(upgraded)),
             Ok(LeaderReply::NotLeader) => Attempt::NotLeader,
             Ok(LeaderReply::Refused(reason)) => Attempt::Refused(reason),
             Ok(LeaderReply::Failed(reason)) => Attempt::Failed(reason),
@@ -184,7 +207,7 @@ impl LeaderClient {
 }
 
 impl<T> Attempt<T> {
-    fn map<U>(self, f: impl FnOnce(T) -> U) -> Attempt<U> {
+    pub(super) fn map<U>(self, f: impl FnOnce(T) -> U) -> Attempt<U> {
         match self {
             Self::Done(value) => Attempt::Done(f(value)),
             Self::NotLeader => Attempt::NotLeader,

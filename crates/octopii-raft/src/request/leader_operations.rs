@@ -50,7 +50,15 @@ pub(crate) struct LeaderOperations {
 impl LeaderOperations {
     /// Commits and applies commands as one entry. The caller must limit the wait for a quorum.
     pub(crate) async fn propose(&self, commands: Arc<[Command]>) -> Attempt<Vec<Outcome>> {
-        match catch_core_panic(self.local.raft.client_write(Commands::Batch(commands))).await {
+        match &self.network.machine.typed {
+            Some(typed) => Box::pin(self.propose_typed(&**typed, &commands)).await,
+            None => self.write(Commands::Batch(commands)).await,
+        }
+    }
+
+    /// Commits and applies one entry.
+    pub(super) async fn write(&self, commands: Commands) -> Attempt<Vec<Outcome>> {
+        match catch_core_panic(self.local.raft.client_write(commands)).await {
             Ok(response) => Attempt::Done(response.data),
             Err(error) => from_write_error(error),
         }
@@ -160,6 +168,12 @@ impl LeaderOperations {
             return Attempt::Refused(format!(
                 "node {id} could not reach node {other} at {addr}: give node {other} a real address first (`octopii cluster move`)"
             ));
+        }
+        // The lock keeps the version from rising between the check and the change.
+        let _changing = self.change_lock.lock().await;
+        match self.check_joiner(id, &member).await {
+            Attempt::Done(()) => {}
+            refused => return refused,
         }
         match catch_core_panic(self.local.raft.add_learner(id, member, false)).await {
             Ok(_) => Attempt::Done(()),
@@ -388,7 +402,7 @@ impl LeaderOperations {
         }
     }
 
-    async fn transfer(&self, to: NodeId, deadline: Instant) -> Attempt<()> {
+    pub(crate) async fn transfer(&self, to: NodeId, deadline: Instant) -> Attempt<()> {
         if !self.local.membership().voter_ids().any(|voter| voter == to) {
             return Attempt::Refused(format!("node {to} is not a voter"));
         }

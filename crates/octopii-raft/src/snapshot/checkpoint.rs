@@ -17,6 +17,7 @@ use crate::snapshot::header::Header;
 use crate::snapshot::segment::{Segment, Segments};
 use crate::snapshot::stream::{self, Parts};
 use crate::store::{Changes, Entries, HEADER_KEY, MIN_HEADER, Store, StoreView, damaged};
+use crate::version::ClusterVersion;
 
 /// Returns the path of the record in the directory of the snapshots.
 pub(crate) fn record_path(dir: &Path) -> PathBuf {
@@ -125,8 +126,10 @@ impl CheckpointStore {
             if self.staged.is_some() {
                 return Err(io::Error::other("another snapshot is being installed"));
             }
+            // An imported state no longer has the types of its snapshot.
+            let version = ClusterVersion { types: Vec::new(), follows_other_types: false, ..*header.version };
             Staged {
-                header: Header { is_store: true, ..header },
+                header: Header { is_store: true, version: Arc::new(version), ..header },
                 last: segment,
                 guard: StagingGuard::default(),
             }
@@ -165,9 +168,12 @@ impl CheckpointStore {
         if self.staged.is_none() { self.store.discard_staged() } else { Ok(()) }
     }
 
-    /// Writes the record, as a snapshot file without sessions and state.
+    /// Writes the record, as a snapshot file without sessions and state. Its version keeps an older program from
+    /// taking a newer store for a damaged one.
     pub(crate) fn record(&self, header: &Header) -> io::Result<()> {
-        let mut bytes = Header { meta: header.meta.clone(), ..Header::default() }.encode();
+        let mut bytes =
+            Header { meta: header.meta.clone(), version: Arc::clone(&header.version), ..Header::default() }
+                .encode();
         bytes.extend(trailer(bytes.len() as u64, crc32c::crc32c(&bytes)));
         write_file_durable(&*self.vfs, &self.record, &bytes)
     }

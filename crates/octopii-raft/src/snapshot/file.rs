@@ -202,6 +202,7 @@ mod tests {
 
     use super::*;
     use crate::types::{LeaderId, LogId};
+    use crate::version::{ClusterVersion, LATEST};
 
     static OPEN: AtomicBool = AtomicBool::new(false);
 
@@ -255,6 +256,18 @@ mod tests {
             octopii_vfs::write_file_durable(&RealVfs, &path, &whole[..at]).unwrap();
             assert!(matches!(open(&RealVfs, &path), Err(SnapshotError::Damaged { .. })), "cut at {at}");
         }
+    }
+
+    #[test]
+    fn snapshot_of_a_newer_version_is_not_called_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, number) = (dir.path().join("s.snap"), LATEST + 1);
+        let newer =
+            Header { version: ClusterVersion { number, ..ClusterVersion::default() }.into(), ..header() };
+        write(&RealVfs, &path, &newer, Box::new(Bytes(Vec::new())), &OPEN).unwrap();
+        assert!(
+            matches!(open(&RealVfs, &path), Err(SnapshotError::Version { found, .. }) if found == number)
+        );
     }
 
     #[test]

@@ -2,14 +2,15 @@
 
 use std::io::Read;
 use std::path::Path;
+use std::sync::Arc;
 
 use crate::error::SnapshotError;
 use crate::session::Sessions;
 use crate::types::SnapshotMeta;
-use crate::wire::{self, WireSnapshotMeta, read_array};
+use crate::version::{self, ClusterVersion};
+use crate::wire::{self, WireSnapshotMeta, read_array, read_bytes};
 
 const MAGIC: &[u8; 8] = b"OCTOSNAP";
-const VERSION: u32 = 2;
 
 /// Maximum length of the metadata in bytes. The metadata of thousands of nodes is far shorter.
 const META_LIMIT: u32 = 4 << 20;
@@ -17,10 +18,12 @@ const META_LIMIT: u32 = 4 << 20;
 /// Revision before the first command, and of all keys from versions without revisions.
 pub(crate) const FIRST_REVISION: u64 = 1;
 
-/// Log position, membership, revision and sessions of a state. Cloning is cheap.
+/// Log position, membership, cluster version, revision and sessions of a state. Cloning is cheap.
 #[derive(Debug, Clone)]
 pub(crate) struct Header {
     pub(crate) meta: SnapshotMeta,
+    /// Its number is also the format version of the snapshot, so every member can read it.
+    pub(crate) version: Arc<ClusterVersion>,
     pub(crate) revision: u64,
     /// Whether the state consists of the entries of a store. Otherwise, the state machine defines its format.
     pub(crate) is_store: bool,
@@ -31,6 +34,7 @@ impl Default for Header {
     fn default() -> Self {
         Self {
             meta: SnapshotMeta::default(),
+            version: Arc::default(),
             revision: FIRST_REVISION,
             is_store: false,
             sessions: Sessions::default(),
@@ -42,9 +46,15 @@ impl Header {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let meta = wire::encode(&WireSnapshotMeta::from(&self.meta));
         let mut out =
-            [&MAGIC[..], &VERSION.to_le_bytes(), &(meta.len() as u32).to_le_bytes(), &meta].concat();
+            [&MAGIC[..], &self.version.number.to_le_bytes(), &(meta.len() as u32).to_le_bytes(), &meta]
+                .concat();
         out.extend(self.revision.to_le_bytes());
         out.push(self.is_store.into());
+        if self.version.number > version::FIRST {
+            let version = wire::encode(&*self.version);
+            out.extend((version.len() as u64).to_le_bytes());
+            out.extend(version);
+        }
         self.sessions.write_to(&mut out).expect("writing to memory cannot fail");
         out
     }
@@ -58,6 +68,9 @@ impl Header {
         if version >= 2 {
             header.revision = u64::from_le_bytes(read_array(from).map_err(io)?);
             header.is_store = read_array(from).map_err(io)? == [1];
+        }
+        if version > version::FIRST {
+            header.version = Arc::new(read_bytes(from).and_then(|bytes| wire::decode(&bytes)).map_err(io)?);
         }
         header.sessions = Sessions::read_from(from).map_err(io)?;
         Ok(header)
@@ -75,8 +88,12 @@ pub(super) fn read_meta(path: &Path, from: &mut dyn Read) -> Result<(u32, WireSn
         return Err(damaged("it is not a snapshot"));
     }
     let version = u32::from_le_bytes(read_array(from).map_err(io)?);
-    if !(1..=VERSION).contains(&version) {
-        return Err(SnapshotError::Version { path: path.to_owned(), found: version, supported: VERSION });
+    if !(1..=version::LATEST).contains(&version) {
+        return Err(SnapshotError::Version {
+            path: path.to_owned(),
+            found: version,
+            supported: version::LATEST,
+        });
     }
     let len = u32::from_le_bytes(read_array(from).map_err(io)?);
     if len > META_LIMIT {

@@ -15,3 +15,4 @@ mod names;
 mod replication;
 mod snapshots;
 mod store;
+mod versions;

@@ -1,0 +1,108 @@
+//! Checks at the start that a [`TypedMachine`] can read the snapshot and every entry after it.
+//!
+//! Entries from before the first agreement are *unmarked*: nothing in them describes their types. The first start checks
+//! that they decode, and records the types of its program. These must stay the same while unmarked data is in use.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures_util::TryStreamExt;
+use octopii_wal::{Topic, WriteAheadLog};
+use openraft::EntryPayload;
+use openraft::storage::RaftLogReader;
+
+use crate::error::StartError;
+use crate::log::store::{LogStore, TOPIC};
+use crate::machine::state::SharedMachine;
+use crate::proposal::Commands;
+use crate::typed::{TypedMachine, check_types};
+use crate::version;
+
+/// Length of one part of the recorded types, as the metadata of the log allows. A shorter part is the last one.
+const PART: usize = 64 << 10;
+
+/// Restores the snapshot, and checks the later entries without applying them.
+pub(super) async fn check(
+    wal: &WriteAheadLog,
+    log: &mut LogStore,
+    machine: &Arc<SharedMachine>,
+    typed: &Arc<dyn TypedMachine>,
+) -> Result<(), StartError> {
+    let log_error = |error| StartError::Log(std::io::Error::other(error));
+    let topic = wal.topic(TOPIC).map_err(log_error)?;
+    let recorded = read_recorded(&topic);
+    let check_unmarked = || match recorded.as_ref().map(|recorded| typed.is_unchanged(recorded)) {
+        Some(Err(difference)) => Err(StartError::Incompatible(format!(
+            "{difference}, and the members have not agreed on their types yet. Start every member with the previous types, \
+             wait for `upgrade` to succeed, and change the types after that"
+        ))),
+        _ => Ok(()),
+    };
+    if let Some((meta, path)) = machine.store.current() {
+        let shared = Arc::clone(machine);
+        machine.executor.blocking(move || shared.install_file(&meta, &path)).await?;
+        if machine.version().types.is_empty() {
+            check_unmarked()?;
+        }
+    }
+    let (mut since, mut is_marked) = (machine.version().since, !machine.version().types.is_empty());
+    let first = machine.applied().borrow().index.map_or(0, |index| index + 1);
+    let (mut entries, mut has_unmarked) = (pin!(log.entries_stream(first..).await), false);
+    while let Some(entry) = entries.try_next().await? {
+        let (index, EntryPayload::Normal(content)) = (entry.log_id.index, entry.payload) else { continue };
+        // No member applies a command that is settled already.
+        let mut commands =
+            content.as_slice().iter().filter(|command| command.id.sequence >= command.id.settled).peekable();
+        let checked = match &content {
+            Commands::Upgrade(upgrade) if upgrade.replaces == since => {
+                (since, is_marked) = (index, !upgrade.types.is_empty());
+                version::check_number(upgrade.number).and_then(|()| check_types(Some(&**typed), &upgrade.types))
+            }
+            Commands::Marked { since: marked, .. } if *marked == since => {
+                commands.try_for_each(|command| typed.check(&command.payload, true)).map_err(|reason| {
+                    format!("in entry {index}, {reason}. Start this node with the types that wrote it, or with a migration from them")
+                })
+            }
+            Commands::Batch(_) | Commands::Legacy(_) if !is_marked && commands.peek().is_some() => {
+                if !std::mem::replace(&mut has_unmarked, true) {
+                    check_unmarked()?;
+                }
+                // With the recorded types, this node has rejected the same commands before.
+                let is_checked = recorded.is_some() || typed.rejects_undecodable();
+                commands.try_for_each(|command| if is_checked { Ok(()) } else { typed.check(&command.payload, false) }).map_err(|reason| {
+                    format!(
+                        "in entry {index}, {reason}. If the types have changed, start every member with the previous ones once, \
+                         or with a migration from them. If the command was invalid from the beginning, start once with \
+                         `ReplicaBuilder::reject_undecodable_commands`"
+                    )
+                })
+            }
+            _ => Ok(()),
+        };
+        checked.map_err(StartError::Incompatible)?;
+    }
+    if (has_unmarked || machine.version().types.is_empty()) && recorded.as_deref() != Some(typed.supported())
+    {
+        let mut batch = wal.batch();
+        for (number, part) in typed.supported().chunks(PART).chain([&[][..]]).enumerate() {
+            batch.set_metadata(&topic, &key(number), part.to_vec());
+        }
+        wal.commit_async(batch).await.map_err(log_error)?.durable().await.map_err(log_error)?;
+    }
+    Ok(())
+}
+
+fn key(part: usize) -> String {
+    format!("unmarked-types-{part}")
+}
+
+fn read_recorded(topic: &Topic) -> Option<Vec<u8>> {
+    let mut recorded = Vec::new();
+    loop {
+        let part = topic.metadata(&key(recorded.len() / PART))?;
+        recorded.extend_from_slice(&part);
+        if part.len() < PART {
+            return Some(recorded);
+        }
+    }
+}

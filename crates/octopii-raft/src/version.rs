@@ -1,0 +1,68 @@
+//! The cluster version: the formats and types that every member supports.
+//!
+//! It is part of the replicated state, and a log entry raises it. A member that lacks the new version stops at that
+//! entry. All members that apply later entries therefore understand them in the same way.
+
+use octopii_transport::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// Version of a cluster that has never raised it. A member without the version query supports only this one.
+pub(crate) const FIRST: u32 = 2;
+
+/// Newest version that this program supports.
+pub(crate) const LATEST: u32 = 3;
+
+/// The version that a cluster uses. Its encoding is frozen, so that every program can name a version that it lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ClusterVersion {
+    pub(crate) number: u32,
+    /// Description of the types of a [`TypedMachine`](crate::TypedMachine). Empty before the first agreement, and for
+    /// other state machines.
+    #[serde(with = "serde_bytes")]
+    pub(crate) types: Vec<u8>,
+    /// Index of the entry that has set this version, or 0. It marks the commands that are encoded for `types`.
+    pub(crate) since: u64,
+    /// Whether the log before that entry can contain data of other types. A snapshot must then replace it.
+    pub(crate) follows_other_types: bool,
+}
+
+impl Default for ClusterVersion {
+    fn default() -> Self {
+        Self { number: FIRST, types: Vec::new(), since: 0, follows_other_types: false }
+    }
+}
+
+/// Content of the entry that raises the version.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Upgrade {
+    /// [`ClusterVersion::since`] of the version to replace. If the cluster has another one, the entry has no effect.
+    pub(crate) replaces: u64,
+    pub(crate) number: u32,
+    #[serde(with = "serde_bytes")]
+    pub(crate) types: Vec<u8>,
+}
+
+/// The versions that one program supports.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Support {
+    pub(crate) number: u32,
+    /// Output of [`TypedMachine::supported`](crate::TypedMachine::supported), or empty.
+    #[serde(with = "serde_bytes")]
+    pub(crate) types: Vec<u8>,
+}
+
+/// Fails with the reason if this program lacks the version `number`.
+pub(crate) fn check_number(number: u32) -> Result<(), String> {
+    if number <= LATEST {
+        return Ok(());
+    }
+    Err(format!(
+        "the cluster has version {number}, which is newer than version {LATEST} of this program: start this node with a newer \
+         release of Octopii"
+    ))
+}
+
+/// Returns the reason why the member `node` keeps the cluster from a version of this program.
+pub(crate) fn runs_older_release(node: NodeId) -> String {
+    format!("node {node} runs an older release of Octopii")
+}

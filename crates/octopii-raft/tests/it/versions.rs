@@ -1,0 +1,92 @@
+//! Tests of the cluster version, beside members of older and newer releases.
+
+use std::time::Duration;
+
+use octopii_raft::{ConsensusError, RaftConfig};
+use octopii_rpc::{Context, Router, Server, ServerOptions, StreamKind};
+use octopii_transport::Endpoint;
+
+use crate::cluster::{Cluster, Node, eventually, form};
+
+/// Starts a node that knows only the first request of 0.1.0. It answers all others with `Unimplemented`.
+async fn older_node(cluster: &mut Cluster, id: u64) -> (Endpoint, Server) {
+    let (endpoint, mut router) = (cluster.bind(id).await, Router::new());
+    router.register("raft.hello", move |_: Context, _: u64| async move {
+        Ok((id, 7u64, true, false, None::<bool>))
+    });
+    let server = Server::spawn(&endpoint, StreamKind::Raft, router, ServerOptions::default()).unwrap();
+    (endpoint, server)
+}
+
+fn config() -> RaftConfig {
+    RaftConfig { request_timeout: Duration::from_secs(60), ..RaftConfig::default() }
+}
+
+fn version(node: &Node) -> u32 {
+    node.consensus.status().cluster_version
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn version_rises_only_when_every_member_supports_it() {
+    let mut cluster = Cluster::new(config());
+    let nodes = [cluster.start(1).await, cluster.start(2).await];
+    let (older, server) = older_node(&mut cluster, 3).await;
+    let members =
+        nodes.iter().map(|node| (node.id, node.endpoint.local_addr())).chain([(3, older.local_addr())]);
+    let members: std::collections::BTreeMap<_, _> = members.collect();
+    for node in &nodes {
+        node.consensus.bootstrap(members.clone()).await.unwrap();
+    }
+    let obstacle = async || match nodes[1].consensus.upgrade().await {
+        Err(ConsensusError::Refused(obstacle)) => obstacle,
+        other => panic!("{other:?}"),
+    };
+    // On a busy machine, a member can miss a request.
+    let obstacles = [obstacle().await, obstacle().await, obstacle().await];
+    assert!(obstacles.contains(&"node 3 runs an older release of Octopii".to_owned()), "{obstacles:?}");
+    drop(server);
+    older.close(Duration::from_secs(1)).await;
+    assert!(obstacle().await.starts_with("node 3 does not answer"));
+    nodes[0].put("k", "v").await.unwrap();
+    assert_eq!(nodes.each_ref().map(version), [2, 2]);
+
+    nodes[0].consensus.remove(3).await.unwrap();
+    eventually("the upgrade", || nodes.each_ref().map(version) == [3, 3]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn older_joiner_is_refused_also_after_a_restart() {
+    let mut cluster = Cluster::new(RaftConfig { snapshot_every: 1, keep_bytes: 0, ..config() });
+    let node = cluster.start(1).await;
+    form(std::slice::from_ref(&node)).await;
+    node.consensus.upgrade().await.unwrap();
+    node.put("k", "v").await.unwrap();
+    let upgraded = node.consensus.status().last_log;
+    eventually("a purge", || node.consensus.status().purged >= upgraded).await;
+    node.stop().await;
+
+    let node = cluster.start(1).await;
+    assert_eq!(version(&node), 3, "only the store has the version");
+    let (older, _server) = older_node(&mut cluster, 2).await;
+    let error = node.consensus.add_learner(2, older.local_addr()).await.unwrap_err();
+    assert!(matches!(&error, ConsensusError::Refused(why) if why.contains("older release")), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_and_later_commands_do_not_reach_the_log() {
+    let mut cluster = Cluster::new(config());
+    let node = cluster.start(1).await;
+    form(std::slice::from_ref(&node)).await;
+    node.consensus.upgrade().await.unwrap();
+    node.put("k", "v").await.unwrap();
+    let applied = node.consensus.current_revision().await.map(|_| node.consensus.status().last_log);
+    for (command, expected) in [(vec![99], "not a key-value"), (vec![128 + 4, 0], "needs cluster version 4")]
+    {
+        let error = node.consensus.propose(command).await.unwrap_err();
+        assert!(
+            matches!(&error, ConsensusError::Rejected(why) if why.reason().contains(expected)),
+            "{error}"
+        );
+    }
+    assert_eq!(Ok(node.consensus.status().last_log), applied);
+}
