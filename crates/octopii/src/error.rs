@@ -146,6 +146,19 @@ pub enum DataDirError {
         /// Description of the damage.
         reason: String,
     },
+    /// A newer release has written a file of the directory.
+    #[error(
+        "{} has format {found}, which is newer than format {supported} of this program: use the release that wrote it, or a later one",
+        path.display()
+    )]
+    Newer {
+        /// Path of the file.
+        path: PathBuf,
+        /// Format of the file.
+        found: u32,
+        /// Newest format that this program reads.
+        supported: u32,
+    },
     /// The configuration contains no identity, and other machines can reach the address.
     #[error(
         "no identity for {0}: only nodes on a loopback address create one automatically. Join a cluster with a token from \

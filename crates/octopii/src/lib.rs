@@ -104,6 +104,7 @@ mod sharing;
 mod slots;
 pub mod testing;
 pub mod transfer;
+mod versioned;
 
 pub use bytes::Bytes;
 pub use client::Client;

@@ -11,6 +11,7 @@ use crate::Config;
 use crate::config::ANY_ADDRESS;
 use crate::error::{DataDirError, io_error};
 use crate::identity_files::read_text;
+use crate::versioned::parse_versioned;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -80,13 +81,7 @@ impl NodeRecord {
     pub(crate) fn read(vfs: &dyn Vfs, dir: &Path) -> Result<Option<Self>, DataDirError> {
         let path = dir.join(FILE);
         let Some(text) = read_text(vfs, &path)? else { return Ok(None) };
-        let record: Self = toml::from_str(&text)
-            .map_err(|e| DataDirError::Damaged { path: path.clone(), reason: e.message().to_owned() })?;
-        if !(1..=FORMAT).contains(&record.format) {
-            let reason = format!("format {}, but this program reads 1 to {FORMAT}", record.format);
-            return Err(DataDirError::Damaged { path, reason });
-        }
-        Ok(Some(Self { format: FORMAT, ..record }))
+        Ok(Some(Self { format: FORMAT, ..parse_versioned(&path, &text, FORMAT)? }))
     }
 
     /// Writes the record, which is durable on return.

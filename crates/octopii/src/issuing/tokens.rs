@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::data_dir::WriteLease;
 use crate::error::DataDirError;
 use crate::identity_files::read_text;
+use crate::versioned::parse_versioned;
 
 /// Maximum number of stored tokens. Expired tokens make room for new ones.
 const MAX_TOKENS: usize = 1024;
@@ -128,12 +129,9 @@ impl TokenStore {
     pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: PathBuf) -> Result<Self, DataDirError> {
         let damaged = |reason: String| DataDirError::Damaged { path: path.clone(), reason };
         let content = match read_text(&**vfs, &path)? {
-            Some(text) => toml::from_str(&text).map_err(|e| damaged(e.message().to_owned()))?,
+            Some(text) => parse_versioned(&path, &text, FORMAT)?,
             None => TokenFile { format: FORMAT, ..TokenFile::default() },
         };
-        if content.format != FORMAT {
-            return Err(damaged(format!("format {}, but this program reads {FORMAT}", content.format)));
-        }
         if content.token.iter().any(|t| t.role.parse::<PeerRole>().is_err() || t.verifier.len() != 64) {
             return Err(damaged("a token has no valid role or verifier".to_owned()));
         }
@@ -409,7 +407,7 @@ mod tests {
     fn damaged_token_files_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         for text in [
-            "format = 2",
+            "format = 0",
             "format = 1\n[[token]]\nverifier = \"short\"\nrole = \"member\"\ncreated = 1\nexpires = 2\nnode_id = 3",
             "x",
         ] {

@@ -338,3 +338,14 @@ fn refused_directory_gets_no_foreign_identity() {
     write_secret(&identity, &before);
     assert_eq!(start(&runtime, config(home.path(), "node")).unwrap().node_id(), id);
 }
+
+#[test]
+fn file_of_a_newer_format_is_not_called_damaged() {
+    let (runtime, configs) = (OctopiiRuntime::new(2), octopii::testing::configs(1));
+    runtime.block_on(async {
+        OctopiiNode::start(configs[0].clone(), &runtime).await.unwrap().shutdown().await;
+        std::fs::write(configs[0].data_dir.join("node.toml"), "format = 99\nnew_key = true").unwrap();
+        let error = OctopiiNode::start(configs[0].clone(), &runtime).await.unwrap_err();
+        assert!(matches!(error, StartError::DataDir(DataDirError::Newer { found: 99, .. })), "{error}");
+    });
+}
