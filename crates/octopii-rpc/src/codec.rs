@@ -18,6 +18,7 @@ use self::bounded::Bounded;
 use self::checked::Checked;
 pub(crate) use self::limits::{Level, Limits};
 use self::self_describing::{Decoder, Encoder};
+use crate::reflection::TypeInfo;
 
 /// An encoding of typed values.
 ///
@@ -200,6 +201,18 @@ impl SelfDescribing {
         }
         let found = Limits::STORED.run(|level| self_describing::find_loss(before, after, level));
         found.map_err(cannot_decode)?.map_err(cannot_decode)
+    }
+
+    /// Removes the fields that the type `root` of [`describe`](crate::describe) lacks. Also returns the first variant
+    /// that it lacks.
+    #[doc(hidden)]
+    pub fn narrow(
+        bytes: &[u8],
+        types: &[TypeInfo],
+        root: u32,
+    ) -> Result<(Vec<u8>, Option<String>), CodecError> {
+        let narrowed = Limits::STORED.run(|level| self_describing::narrow(bytes, types, root, level));
+        narrowed.map_err(cannot_decode)?.map_err(cannot_decode)
     }
 
     fn encode_within<T: Serialize>(value: &T, limits: Limits) -> Result<Vec<u8>, CodecError> {

@@ -97,6 +97,13 @@ fn self_describing(data: &[u8]) {
     let (before, after) = data.split_at(data.len() / 2);
     let _ = SelfDescribing::find_loss(before, after);
     let _ = SelfDescribing::decode_whole::<Vec<MethodInfo>>(data, None);
+    static TYPES: std::sync::LazyLock<(Vec<crate::TypeInfo>, u32)> =
+        std::sync::LazyLock::new(crate::describe::<Vec<MethodInfo>>);
+    if let Ok((narrowed, _)) = SelfDescribing::narrow(data, &TYPES.0, TYPES.1) {
+        let again =
+            SelfDescribing::narrow(&narrowed, &TYPES.0, TYPES.1).expect("a narrowed value is malformed");
+        assert_eq!(again.0, narrowed, "a narrowed value changed");
+    }
     if SelfDescribing::decode::<serde::de::IgnoredAny>(data).is_ok() {
         // The tag of `Some` makes the bytes differ.
         assert!(

@@ -123,6 +123,10 @@ pub use peer::Peer;
 pub use replicated::{Replica, Replicated};
 pub use runtime::{OctopiiRuntime, RuntimeOptions};
 
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/RAFT.md")]
+struct RaftGuide;
+
 /// Calls and messages: handlers, streams, deadlines, metadata, retries and reflection.
 ///
 /// An [`rpc::Router`] contains the handlers of a node. [`service!`] defines the methods for both sides,
@@ -177,7 +181,7 @@ pub mod raft {
     };
 
     pub use crate::backup::{Backup, Recovery, RestoreError, restore};
-    pub use crate::replicated::{Replica, ReplicaBuilder, Replicated};
+    pub use crate::replicated::{Migration, Replica, ReplicaBuilder, Replicated};
     pub use crate::service::{Member, MembershipChange, NodeStatus};
 
     /// Conformance tests for state machines of your own. They need no cluster.

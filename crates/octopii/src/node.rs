@@ -196,6 +196,14 @@ impl OctopiiNode {
         self.consensus()?.query(query).await
     }
 
+    /// Waits until the cluster uses the newest formats and types of this program. The leader switches to them by itself
+    /// when every member supports them; this call asks it to try now.
+    ///
+    /// Returns [`ConsensusError::Refused`] with a member that lacks them or does not answer.
+    pub async fn upgrade(&self) -> Result<(), ConsensusError> {
+        self.consensus()?.upgrade().await
+    }
+
     /// Returns whether this node is the leader, according to its own state.
     pub fn is_leader(&self) -> bool {
         self.parts.consensus.as_ref().is_some_and(Consensus::is_leader)

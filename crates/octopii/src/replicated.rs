@@ -1,76 +1,69 @@
 //! Replicated state as a serde type.
 
+mod definition;
+mod encoding;
+mod machine;
+mod migration;
+mod schema;
+mod state;
+
 use std::fmt;
-use std::io::{self, Read, Write};
 use std::ops::Deref;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
-use bytes::Bytes;
 use octopii_raft::testing::Violation;
-use octopii_raft::{ConsensusError, Rejected, SnapshotSource, StateMachine};
-use octopii_rpc::{Bincode, Codec};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use octopii_raft::{ConsensusError, Rejected, TypedMachine};
+use octopii_rpc::{Codec, SelfDescribing};
+use tokio::sync::OnceCell;
 
+pub use self::definition::Replicated;
+use self::machine::{Adapter, Agreed, Machine};
+pub use self::migration::Migration;
+use self::state::{Form, Of, State};
 use crate::{NodeBuilder, OctopiiNode, OctopiiRuntime, StartError};
-
-/// State that every member of a cluster holds. All members apply the same commands in the same order.
-///
-/// The result of [`apply`](Self::apply) must depend only on the state and the command. It must not depend on
-/// a clock, on randomness, on the iteration order of a hash map, on files or on the network. `apply` must not
-/// panic, because the same command would stop every member.
-///
-/// Commands, replies and snapshots are encoded with [`Bincode`]. A change of their types requires a new
-/// cluster, or types that decode both versions.
-///
-/// The state is in memory. While a snapshot is written, the first command copies the state once. For state
-/// that is too large to copy, implement [`StateMachine`] instead.
-///
-/// ```
-/// use std::collections::BTreeMap;
-/// use octopii::Replicated;
-/// use serde::{Deserialize, Serialize};
-///
-/// #[derive(Default, Clone, Serialize, Deserialize)]
-/// struct Counters(BTreeMap<String, u64>);
-///
-/// impl Replicated for Counters {
-///     type Command = String;
-///     type Reply = u64;
-///
-///     fn apply(&mut self, name: String) -> u64 {
-///         let count = self.0.entry(name).or_default();
-///         *count += 1;
-///         *count
-///     }
-/// }
-/// ```
-pub trait Replicated: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// A change of the state. Propose it with [`Replica::propose`].
-    type Command: Serialize + DeserializeOwned;
-    /// Result of a command, returned to its proposer. Use a `Result` for commands that can fail.
-    type Reply: Serialize + DeserializeOwned;
-
-    /// Applies a committed command.
-    fn apply(&mut self, command: Self::Command) -> Self::Reply;
-}
 
 /// A node that replicates a `T`. Dereferences to its [`OctopiiNode`]. Clones refer to the same node.
 #[derive(Clone)]
 pub struct Replica<T> {
     node: OctopiiNode,
-    state: SharedState<T>,
+    shared: Arc<Shared<T>>,
 }
 
-type SharedState<T> = Arc<RwLock<Arc<T>>>;
+struct Shared<T> {
+    machine: Arc<Machine<T>>,
+    /// Set after the first proposal has asked for the types of the cluster.
+    has_asked: OnceCell<()>,
+}
 
 impl<T: Replicated> Replica<T> {
     /// Replicates and applies a command, and returns its result. Works on every node. A result means that the
     /// command is durable on a majority of the voters and was applied exactly once.
+    ///
+    /// Returns [`ConsensusError::Rejected`] if the command does not decode as it was encoded, or if a member
+    /// still lacks one of its variants or fields.
     pub async fn propose(&self, command: T::Command) -> Result<T::Reply, ConsensusError> {
-        let command = Bincode::encode(&command).map_err(Rejected::new)?;
-        let reply = self.node.propose(command).await?;
-        Bincode::decode(&reply).map_err(|e| ConsensusError::UnknownReply(e.to_string()))
+        let machine = &self.shared.machine;
+        // Each attempt takes its command from these bytes, so the type needs no `Clone`.
+        let whole = SelfDescribing::encode(&command).map_err(Rejected::new)?;
+        encoding::decode::<T::Command>(&whole, true).map_err(Rejected::new)?;
+        if !machine.is_newest(&machine.agreed()) {
+            self.shared.has_asked.get_or_try_init(async || self.obstacle().await.map(drop)).await?;
+        }
+        // The types change at most twice: to those of an older member, and to the newest ones.
+        loop {
+            let agreed = machine.agreed();
+            let rejected = match self.propose_for(&agreed, &whole).await {
+                Err(ConsensusError::Rejected(rejected)) if !machine.is_newest(&agreed) => rejected,
+                result => return result,
+            };
+            let obstacle = self.obstacle().await?;
+            if Arc::ptr_eq(&agreed, &machine.agreed()) {
+                let explain = |obstacle| {
+                    Rejected::new(format!("{}. Upgrade every member first: {obstacle}", rejected.reason()))
+                };
+                return Err(obstacle.map(explain).unwrap_or(rejected).into());
+            }
+        }
     }
 
     /// Reads the state on this node, linearizably: `read` sees the effect of every command acknowledged
@@ -78,11 +71,44 @@ impl<T: Replicated> Replica<T> {
     pub async fn read<R>(&self, read: impl FnOnce(&T) -> R) -> Result<R, ConsensusError> {
         self.node.query(&[]).await?;
         // A command that panics during this call leaves a part of its changes.
-        let state = self
-            .state
-            .read()
-            .map_err(|_| ConsensusError::Stopped("the state machine panicked".to_owned()))?;
-        Ok(read(&state))
+        let state = self.shared.machine.state.read();
+        let state = state.map_err(|_| ConsensusError::Stopped("the state machine panicked".to_owned()))?;
+        // Without the lock, a command would copy the whole state.
+        let newest = state.newest();
+        Ok(read(&newest))
+    }
+
+    async fn propose_for(&self, agreed: &Agreed, whole: &[u8]) -> Result<T::Reply, ConsensusError> {
+        let (machine, consensus) = (&self.shared.machine, self.node.consensus()?);
+        let codec = machine.codec(agreed);
+        let encode =
+            |form| encoding::decode(whole, false).and_then(|command| codec.encode_command(command, form));
+        let (reply, is_typed) = if agreed.is_typed() {
+            let command = match machine.is_newest(agreed) {
+                true => machine.wrap(agreed, whole, true),
+                false => machine.wrap(agreed, &encode(agreed.form()).map_err(Rejected::new)?, true),
+            };
+            match consensus.propose_typed(command).await {
+                // The limit is for the shorter encoding. The leader converts the command.
+                Err(large @ ConsensusError::TooLarge { .. }) => {
+                    (consensus.propose(encode(Form::Bincode).map_err(|_| large)?).await?, false)
+                }
+                reply => (reply?, true),
+            }
+        } else {
+            (consensus.propose(encode(Form::Bincode).map_err(Rejected::new)?).await?, false)
+        };
+        codec.decode_reply(&reply, is_typed).map_err(ConsensusError::UnknownReply)
+    }
+
+    /// Asks for the newest types, and returns the reason if the cluster cannot use them.
+    async fn obstacle(&self) -> Result<Option<String>, ConsensusError> {
+        match self.node.upgrade().await {
+            // A missing snapshot does not hinder commands, and the node has logged it.
+            Ok(()) | Err(ConsensusError::Unreadable(_)) => Ok(None),
+            Err(ConsensusError::Refused(obstacle)) => Ok(Some(obstacle)),
+            Err(error) => Err(error),
+        }
     }
 }
 
@@ -104,69 +130,46 @@ impl NodeBuilder {
     /// Replicates `initial`, a serde type with its own commands, instead of the key-value store.
     #[must_use]
     pub fn replicate<T: Replicated>(self, initial: T) -> ReplicaBuilder<T> {
-        ReplicaBuilder::new(self, initial)
+        ReplicaBuilder { builder: self, initial, previous: None, rejects_undecodable: false }
     }
 }
 
 /// Builder for a node that replicates a `T`, returned by [`NodeBuilder::replicate`].
 pub struct ReplicaBuilder<T> {
     builder: NodeBuilder,
-    state: SharedState<T>,
+    initial: T,
+    previous: Option<Box<dyn State<T>>>,
+    rejects_undecodable: bool,
 }
 
 impl<T: Replicated> ReplicaBuilder<T> {
-    fn new(builder: NodeBuilder, initial: T) -> Self {
-        let state = Arc::new(RwLock::new(Arc::new(initial)));
-        let adapter = ReplicatedAdapter { state: Arc::clone(&state), show: |_| String::new() };
-        Self { builder: builder.state_machine(adapter), state }
+    /// Lets this node run in a cluster that still has the previous version of the type. A later program can drop
+    /// the migration, once [`OctopiiNode::upgrade`] has succeeded on every member.
+    #[must_use]
+    pub fn migration<Old: Replicated>(mut self, migration: Migration<Old, T>) -> Self {
+        self.previous = Some(Box::new(Of::previous_version(migration)));
+        self
     }
 
-    /// Starts the node. See [`NodeBuilder::start`].
+    /// Lets the node start although commands from Octopii 0.1.0 in its log do not decode. It rejects them, as that
+    /// release did.
+    ///
+    /// Use this only if the types are unchanged and a client has proposed invalid bytes. After a change of the
+    /// types, it would drop acknowledged commands.
+    #[must_use]
+    pub fn reject_undecodable_commands(mut self) -> Self {
+        self.rejects_undecodable = true;
+        self
+    }
+
+    /// Starts the node. See [`NodeBuilder::start`]. Fails if the types cannot read the stored data.
     pub async fn start(self, runtime: &OctopiiRuntime) -> Result<Replica<T>, StartError> {
-        Ok(Replica { node: self.builder.start(runtime).await?, state: self.state })
-    }
-}
-
-/// Adapts a [`Replicated`] type to the [`StateMachine`] trait, which works with bytes.
-struct ReplicatedAdapter<T> {
-    state: SharedState<T>,
-    /// Answers every query. Only the conformance test needs an answer.
-    show: fn(&T) -> String,
-}
-
-impl<T: Replicated> StateMachine for ReplicatedAdapter<T> {
-    fn apply(&mut self, command: &[u8]) -> Result<Bytes, Rejected> {
-        let command = Bincode::decode(command).map_err(Rejected::new)?;
-        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-        let reply = Arc::make_mut(&mut state).apply(command);
-        Ok(Bincode::encode(&reply).expect("replies must be serializable").into())
-    }
-
-    /// Returns an empty answer. [`Replica::read`] uses the query only to wait for the state, and then reads
-    /// the state directly.
-    fn query(&self, _query: &[u8]) -> Result<Bytes, Rejected> {
-        Ok((self.show)(&self.state.read().unwrap_or_else(PoisonError::into_inner)).into())
-    }
-
-    fn capture(&self) -> Box<dyn SnapshotSource> {
-        Box::new(CapturedState(Arc::clone(&self.state.read().unwrap_or_else(PoisonError::into_inner))))
-    }
-
-    fn restore(&mut self, snapshot: &mut dyn Read) -> io::Result<()> {
-        let mut bytes = Vec::new();
-        snapshot.read_to_end(&mut bytes)?;
-        let state: T =
-            Bincode::decode_verified(&bytes).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
-        *self.state.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(state);
-        Ok(())
-    }
-}
-
-struct CapturedState<T>(Arc<T>);
-
-impl<T: Replicated> SnapshotSource for CapturedState<T> {
-    fn write_to(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
-        out.write_all(&Bincode::encode(&*self.0).map_err(io::Error::other)?)
+        let mut machine = Machine::new(self.initial, self.previous);
+        machine.rejects_undecodable = self.rejects_undecodable;
+        let machine = Arc::new(machine);
+        let builder = self.builder.state_machine(Adapter { machine: Arc::clone(&machine), show: None });
+        let shared = Arc::new(Shared { machine, has_asked: OnceCell::new() });
+        Ok(Replica { node: builder.start(runtime).await?, shared })
     }
 }
 
@@ -181,7 +184,15 @@ pub fn check_replicated<T: Replicated>(
     commands: &[T::Command],
     show: fn(&T) -> String,
 ) -> Result<(), Violation> {
-    let encode = |command| Bincode::encode(command).expect("commands must be serializable");
-    let new = || ReplicatedAdapter { state: Arc::new(RwLock::new(Arc::new(initial.clone()))), show };
+    let new = || {
+        let machine = Machine::new(initial.clone(), None);
+        machine.switch(machine.newest(), true).expect("a program reads its own types");
+        Adapter { machine: Arc::new(machine), show: Some(show) }
+    };
+    let machine = new().machine;
+    let encode = |command| {
+        let value = SelfDescribing::encode(command).expect("commands must be serializable");
+        machine.wrap(&machine.agreed(), &value, true)
+    };
     octopii_raft::testing::check(new, &commands.iter().map(encode).collect::<Vec<_>>(), &[b""])
 }

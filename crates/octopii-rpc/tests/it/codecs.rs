@@ -254,3 +254,43 @@ fn a_stored_type_is_described_beyond_the_limits_of_a_method() {
     assert!(matches!(types[root as usize], TypeInfo::Sequence(_)));
     assert_eq!(types.last(), Some(&TypeInfo::Text("IP address".to_owned())));
 }
+
+#[test]
+fn narrowing_leaves_the_bytes_of_the_older_type() {
+    #[derive(Serialize, Deserialize)]
+    enum Old {
+        Pair(u8, Option<Inner<()>>),
+        Named { all: BTreeMap<String, Vec<Inner<()>>>, hidden: Value },
+    }
+    #[derive(Serialize)]
+    enum New {
+        Pair(u8, Option<Inner<Order>>),
+        Named { quantity: Order, all: BTreeMap<String, Vec<Inner<Order>>>, hidden: Value },
+        Added,
+    }
+    /// Only the newer type has the first field. Its content has the name of the second one.
+    #[derive(Serialize, Deserialize)]
+    struct Inner<T> {
+        #[serde(skip_deserializing, skip_serializing_if = "Option::is_none", default = "Option::default")]
+        added: Option<T>,
+        quantity: u8,
+    }
+    let (types, root) = describe::<Vec<Old>>();
+    let narrow =
+        |new: &[New]| SelfDescribing::narrow(&SelfDescribing::encode(&new).unwrap(), &types, root).unwrap();
+    let (old, new) = (
+        || Inner { added: None, quantity: 7 },
+        || Inner { added: Some(order_without_discount()), quantity: 7 },
+    );
+    let hidden = json!({ "added": [1] });
+    let older = [
+        Old::Pair(1, Some(old())),
+        Old::Named { all: [("a".into(), vec![old()])].into(), hidden: hidden.clone() },
+    ];
+    let newer = [
+        New::Pair(1, Some(new())),
+        New::Named { quantity: order_without_discount(), all: [("a".into(), vec![new()])].into(), hidden },
+    ];
+    assert_eq!(narrow(&newer), (SelfDescribing::encode(&older).unwrap(), None));
+    assert_eq!(narrow(&[New::Added]).1.as_deref(), Some("Added"));
+}

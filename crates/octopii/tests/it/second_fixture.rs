@@ -8,9 +8,10 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-use octopii::raft::KvCommand;
+use octopii::raft::{KvCommand, Migration};
 use octopii::transfer::Digest;
-use octopii::{Config, Kv, OctopiiNode, OctopiiRuntime, testing};
+use octopii::{Config, Kv, OctopiiNode, OctopiiRuntime, Replicated, testing};
+use serde::{Deserialize, Serialize};
 use tempfile::{TempDir, tempdir};
 
 use self::ledger::{Account, Command, Ledger};
@@ -131,6 +132,54 @@ fn replicated_type_has_its_snapshot_and_the_commands_after_it() {
             node.shutdown().await;
         });
     }
+}
+
+/// A ledger with a field that the stored commands lack.
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
+#[serde(transparent)]
+struct Dated<const VERSION: u32>(Ledger);
+
+impl<const VERSION: u32> Replicated for Dated<VERSION> {
+    type Command = (Command, Option<u64>);
+    type Reply = Result<i64, String>;
+    const VERSION: u32 = VERSION;
+
+    fn apply(&mut self, (command, _date): Self::Command) -> Self::Reply {
+        self.0.apply(command)
+    }
+}
+
+/// A state with a field that the snapshot lacks.
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Longer(Ledger, #[serde(default)] u64);
+
+impl Replicated for Longer {
+    type Command = Command;
+    type Reply = Result<i64, String>;
+
+    fn apply(&mut self, command: Command) -> Self::Reply {
+        self.0.apply(command)
+    }
+}
+
+#[test]
+fn changed_types_are_refused_and_a_migration_opens_the_data() {
+    let (home, runtime) = (unpack(), OctopiiRuntime::new(2));
+    let builder = || OctopiiNode::builder(config(home.path(), "ledger"));
+    runtime.block_on(async {
+        let refused =
+            builder().replicate(Dated::<0>::default()).start(&runtime).await.unwrap_err().to_string();
+        assert!(refused.contains("in entry") && refused.contains("migration"), "{refused}");
+        let refused = builder().replicate(Longer::default()).start(&runtime).await.unwrap_err().to_string();
+        assert!(
+            refused.contains("snapshot") && refused.contains("migration") && !refused.contains("damaged"),
+            "{refused}"
+        );
+
+        let migration = Migration::new(Ledger::default(), Dated::<1>);
+        let node = builder().replicate(Dated::default()).migration(migration).start(&runtime).await.unwrap();
+        assert_eq!(node.propose((Command::Book("food".into(), 1), Some(2026))).await, Ok(Ok(-299)));
+    });
 }
 
 #[test]

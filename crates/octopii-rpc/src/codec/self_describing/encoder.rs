@@ -9,19 +9,19 @@ use super::token::{self, Error};
 type Name = &'static str;
 
 #[derive(Debug, Default)]
-pub(crate) struct Encoder {
+pub(crate) struct Encoder<N = Name> {
     out: Vec<u8>,
     /// Numbers of the names so far.
-    names: BTreeMap<Name, usize>,
+    names: BTreeMap<N, usize>,
 }
 
-impl Encoder {
+impl<'a> Encoder<&'a str> {
     pub(crate) fn into_bytes(self) -> Vec<u8> {
         self.out
     }
 
     #[inline]
-    fn tag(&mut self, tag: u8) -> &mut Self {
+    pub(super) fn tag(&mut self, tag: u8) -> &mut Self {
         self.out.push(tag);
         self
     }
@@ -35,12 +35,17 @@ impl Encoder {
         self.out.push(number as u8);
     }
 
+    /// Writes bytes that are encoded already, and contain no name.
+    pub(super) fn raw(&mut self, bytes: &[u8]) {
+        self.out.extend_from_slice(bytes);
+    }
+
     fn slice(&mut self, bytes: &[u8]) {
         self.number(bytes.len() as u128);
         self.out.extend_from_slice(bytes);
     }
 
-    fn name(&mut self, name: Name) -> Result<&mut Self, Error> {
+    pub(super) fn name(&mut self, name: &'a str) -> Result<&mut Self, Error> {
         if let Some(&number) = self.names.get(name) {
             self.number(number as u128);
         } else if self.names.len() == token::MAX_NAMES || name.len() > token::MAX_NAME {

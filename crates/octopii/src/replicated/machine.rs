@@ -1,0 +1,286 @@
+//! Runs a replicated type under consensus, in the version that the members have agreed on.
+
+use std::io::{self, Read, Write};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard};
+
+use bytes::Bytes;
+use octopii_raft::{Rejected, SnapshotSource, StateMachine, TypedMachine};
+use octopii_transport::NodeId;
+
+use super::definition::Replicated;
+use super::schema::{self, Schema};
+use super::state::{Form, Of, State};
+
+pub(super) struct Machine<T> {
+    /// Initial state of each version, oldest first.
+    versions: Vec<Box<dyn State<T>>>,
+    supported: Vec<u8>,
+    newest_types: Vec<u8>,
+    has_hidden_commands: bool,
+    pub(super) state: RwLock<Box<dyn State<T>>>,
+    /// Changes only under the lock of `state`. Proposals read it without that lock.
+    agreed: Mutex<Arc<Agreed>>,
+    pub(super) rejects_undecodable: bool,
+}
+
+/// The types of the cluster. The default stands for a cluster without an agreement.
+#[derive(Default)]
+pub(super) struct Agreed {
+    types: Vec<u8>,
+    /// Position of their version in this program.
+    at: usize,
+    /// Present if this program has added to them.
+    older: Option<Schema>,
+}
+
+impl Agreed {
+    pub(super) fn is_typed(&self) -> bool {
+        !self.types.is_empty()
+    }
+
+    pub(super) fn form(&self) -> Form<'_> {
+        if self.is_typed() { Form::Typed(self.older.as_ref()) } else { Form::Bincode }
+    }
+}
+
+/// A typed command: the version of its type (4 bytes), whether its reply is typed (1), and its value.
+struct Envelope<'a> {
+    version: u32,
+    has_typed_reply: bool,
+    value: &'a [u8],
+}
+
+impl<'a> Envelope<'a> {
+    fn encode(&self) -> Bytes {
+        [&self.version.to_le_bytes()[..], &[self.has_typed_reply.into()], self.value].concat().into()
+    }
+
+    fn decode(bytes: &'a [u8]) -> Result<Self, String> {
+        let ([version @ .., reply], value) =
+            bytes.split_first_chunk::<5>().ok_or("a command is too short")?;
+        Ok(Self { version: u32::from_le_bytes(*version), has_typed_reply: *reply != 0, value })
+    }
+
+    fn check_version(&self, state: &Schema) -> Result<(), String> {
+        if self.version == state.version {
+            return Ok(());
+        }
+        Err(format!("a command has version {} of the type instead of {}", self.version, state.version))
+    }
+}
+
+impl<T: Replicated> Machine<T> {
+    pub(super) fn new(initial: T, previous: Option<Box<dyn State<T>>>) -> Self {
+        let newest = Of::newest_version(initial);
+        let versions: Vec<_> = previous.into_iter().chain([newest.share()]).collect();
+        let schemas: Vec<_> = versions.iter().map(|version| version.schema()).collect();
+        Self {
+            supported: schema::encode(&schemas),
+            newest_types: schema::encode(newest.schema()),
+            has_hidden_commands: schemas.iter().any(|schema| schema.command.has_hidden_parts()),
+            state: RwLock::new(versions[0].share()),
+            agreed: Mutex::default(),
+            rejects_undecodable: false,
+            versions,
+        }
+    }
+
+    pub(super) fn agreed(&self) -> Arc<Agreed> {
+        Arc::clone(&self.agreed.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns whether the cluster uses all of this program's newest types.
+    pub(super) fn is_newest(&self, agreed: &Agreed) -> bool {
+        agreed.is_typed() && agreed.older.is_none() && agreed.at + 1 == self.versions.len()
+    }
+
+    pub(super) fn codec(&self, agreed: &Agreed) -> &dyn State<T> {
+        &*self.versions[agreed.at]
+    }
+
+    /// Returns the typed command with this encoded value.
+    pub(super) fn wrap(&self, agreed: &Agreed, value: &[u8], has_typed_reply: bool) -> Bytes {
+        Envelope { version: self.codec(agreed).schema().version, has_typed_reply, value }.encode()
+    }
+
+    fn resolve(&self, types: &[u8]) -> Result<Arc<Agreed>, String> {
+        let agreed = self.agreed();
+        if agreed.types == types {
+            return Ok(agreed);
+        } else if types.is_empty() {
+            return Ok(Arc::default());
+        }
+        let (own, stored): (Vec<Schema>, Schema) = (schema::decode(&self.supported)?, schema::decode(types)?);
+        let at = schema::find(&own, &stored)?;
+        let older = own[at].is_newer_than(&stored).then_some(stored);
+        Ok(Arc::new(Agreed { types: types.to_vec(), at, older }))
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, Box<dyn State<T>>> {
+        self.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn agree(&self, agreed: Arc<Agreed>) {
+        *self.agreed.lock().unwrap_or_else(PoisonError::into_inner) = agreed;
+    }
+}
+
+impl<T: Replicated> TypedMachine for Machine<T> {
+    fn supported(&self) -> &[u8] {
+        &self.supported
+    }
+
+    fn newest(&self) -> &[u8] {
+        &self.newest_types
+    }
+
+    fn reads(&self, supported: &[u8], types: &[u8]) -> Result<(), String> {
+        schema::find(&schema::decode::<Vec<Schema>>(supported)?, &schema::decode(types)?).map(drop)
+    }
+
+    fn is_unchanged(&self, supported: &[u8]) -> Result<(), String> {
+        let other: Vec<Schema> = schema::decode(supported)?;
+        self.versions[0].schema().equals(other.first().ok_or("the state machine has no types")?)
+    }
+
+    fn select(&self, types: &[u8], members: &[(NodeId, Vec<u8>)]) -> Result<Vec<u8>, String> {
+        let decode =
+            |(id, supported): &(NodeId, Vec<u8>)| Ok((*id, schema::decode::<Vec<Schema>>(supported)?));
+        let members = members.iter().map(decode).collect::<Result<Vec<_>, String>>()?;
+        let mut best = if types.is_empty() { None } else { Some(schema::decode::<Schema>(types)?) };
+        let mut obstacle = String::new();
+        for candidate in members.iter().flat_map(|(_, versions)| versions) {
+            let lacks = |(id, versions): &(NodeId, Vec<Schema>)| {
+                Some((*id, schema::find(versions, candidate).err()?))
+            };
+            if let Some((id, difference)) = members.iter().find_map(lacks) {
+                obstacle = format!("the members have different types: on node {id}, {difference}");
+            } else if best.as_ref().is_none_or(|best| candidate.is_newer_than(best)) {
+                best = Some(candidate.clone());
+            }
+        }
+        best.map(|best| schema::encode(&best)).ok_or(obstacle)
+    }
+
+    fn has_hidden_commands(&self) -> bool {
+        self.has_hidden_commands
+    }
+
+    fn prepare(&self, types: &[u8], command: &Bytes, is_typed: bool) -> Result<Bytes, String> {
+        let agreed = self.resolve(types)?;
+        let codec = self.codec(&agreed);
+        match (is_typed, agreed.is_typed()) {
+            (false, true) => return Ok(self.wrap(&agreed, &codec.convert(command, agreed.form())?, false)),
+            (true, true) => Envelope::decode(command)?.check_version(codec.schema())?,
+            (true, false) => return Err("the members have not agreed on their types yet".to_owned()),
+            (false, false) => {}
+        }
+        self.check(command, is_typed).map(|()| command.clone())
+    }
+
+    fn check(&self, command: &[u8], is_typed: bool) -> Result<(), String> {
+        if !is_typed {
+            return self.codec(&self.agreed()).check(command, false);
+        }
+        let envelope = Envelope::decode(command)?;
+        let version = self.versions.iter().find(|version| version.schema().version == envelope.version);
+        let version = version.unwrap_or(&self.versions[0]);
+        envelope.check_version(version.schema()).and_then(|()| version.check(envelope.value, true))
+    }
+
+    fn rejects_undecodable(&self) -> bool {
+        self.rejects_undecodable
+    }
+
+    fn apply(&self, command: &[u8]) -> Result<Bytes, String> {
+        let (envelope, mut state, agreed) = (Envelope::decode(command)?, self.write(), self.agreed());
+        envelope.check_version(state.schema())?;
+        let reply_form = if envelope.has_typed_reply { agreed.form() } else { Form::Bincode };
+        let applied = state.apply(envelope.value, true, reply_form);
+        applied.map_err(|reason| format!("{reason}. Start this node with the types of the other members"))
+    }
+
+    fn switch(&self, types: &[u8], is_blank: bool) -> Result<(), String> {
+        let (next, mut state, before) = (self.resolve(types)?, self.write(), self.agreed());
+        // Each member has filled its new fields since its own upgrade, so they differ.
+        if let Some(Err(reason)) = before.older.as_ref().map(|older| state.reset_additions(older)) {
+            tracing::error!(
+                "the new fields of the state can differ between the members, because resetting them failed: {reason}"
+            );
+        }
+        if next.at != before.at {
+            let version = self.codec(&next);
+            let migrated = if is_blank { Some(version.share()) } else { version.with(state.newest()) };
+            *state = migrated.ok_or("the cluster has returned to an older version of the type")?;
+        }
+        self.agree(next);
+        Ok(())
+    }
+
+    fn restore(&self, types: &[u8], snapshot: &mut dyn Read) -> io::Result<Result<(), String>> {
+        let mut bytes = Vec::new();
+        snapshot.read_to_end(&mut bytes)?;
+        Ok(self.resolve(types).and_then(|agreed| {
+            let mut restored = self.codec(&agreed).share();
+            restored.restore(&bytes, agreed.is_typed()).map_err(|reason| {
+                format!(
+                    "{reason}. Start this node with the types that wrote it, or with a migration from them"
+                )
+            })?;
+            let mut state = self.write();
+            *state = restored;
+            self.agree(agreed);
+            Ok(())
+        }))
+    }
+}
+
+/// Adapts a [`Machine`] to the [`StateMachine`] trait, which works with bytes.
+pub(super) struct Adapter<T: Replicated> {
+    pub(super) machine: Arc<Machine<T>>,
+    /// Answers every query. Only the conformance test needs an answer.
+    pub(super) show: Option<fn(&T) -> String>,
+}
+
+impl<T: Replicated> StateMachine for Adapter<T> {
+    fn apply(&mut self, command: &[u8]) -> Result<Bytes, Rejected> {
+        let applied = match self.machine.agreed().is_typed() {
+            true => self.machine.apply(command),
+            false => self.machine.write().apply(command, false, Form::Bincode),
+        };
+        applied.map_err(Rejected::new)
+    }
+
+    /// A replica uses the query only to wait for the state, and then reads the state directly.
+    fn query(&self, _query: &[u8]) -> Result<Bytes, Rejected> {
+        Ok(self.show.map(|show| show(&self.machine.write().newest())).unwrap_or_default().into())
+    }
+
+    fn capture(&self) -> Box<dyn SnapshotSource> {
+        let state = self.machine.state.read().unwrap_or_else(PoisonError::into_inner);
+        Box::new(Captured { state: state.share(), agreed: self.machine.agreed() })
+    }
+
+    fn restore(&mut self, snapshot: &mut dyn Read) -> io::Result<()> {
+        let restored = self.machine.restore(&self.machine.agreed().types, snapshot)?;
+        restored.map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
+    }
+
+    fn typed(&self) -> Option<Arc<dyn TypedMachine>> {
+        Some(Arc::clone(&self.machine) as _)
+    }
+}
+
+struct Captured<T: Replicated> {
+    state: Box<dyn State<T>>,
+    agreed: Arc<Agreed>,
+}
+
+impl<T: Replicated> SnapshotSource for Captured<T> {
+    fn write_to(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        let bytes = self.state.snapshot(self.agreed.form());
+        out.write_all(
+            &bytes.map_err(|reason| io::Error::other(format!("the state cannot be read back: {reason}")))?,
+        )
+    }
+}

@@ -1,0 +1,57 @@
+//! The step from one version of a replicated type to the next.
+
+use std::fmt;
+
+use super::definition::Replicated;
+
+/// Converts a cluster from the type `Old` to the type `New`, which has a higher [`VERSION`](Replicated::VERSION). Pass it
+/// to [`ReplicaBuilder::migration`](crate::raft::ReplicaBuilder::migration).
+///
+/// An upgraded member goes on applying the commands of `Old`. When every member has `New`, all of them convert their state
+/// at the same position of the log. Until then, each read on an upgraded member converts a copy of the state.
+#[non_exhaustive]
+pub struct Migration<Old: Replicated, New: Replicated> {
+    pub(super) initial: Old,
+    pub(super) migrate: fn(Old) -> New,
+    pub(super) commands: Option<Commands<Old, New>>,
+}
+
+/// Conversions of a command to the older version, and of its reply to the newer one.
+pub(super) type Commands<Old, New> = (
+    fn(<New as Replicated>::Command) -> Option<<Old as Replicated>::Command>,
+    fn(<Old as Replicated>::Reply) -> <New as Replicated>::Reply,
+);
+
+impl<Old: Replicated, New: Replicated> Migration<Old, New> {
+    /// `initial` is the initial state that the previous program had. Like a command, `migrate` must have the same result on
+    /// every member, and must not panic.
+    pub fn new(initial: Old, migrate: fn(Old) -> New) -> Self {
+        const {
+            assert!(
+                Old::VERSION < New::VERSION,
+                "the new type needs a higher Replicated::VERSION than the old one"
+            );
+        };
+        Self { initial, migrate, commands: None }
+    }
+
+    /// Lets an upgraded member propose commands while the cluster still uses `Old`. Without this, or if `command` returns
+    /// `None`, the member rejects the command until every member is upgraded.
+    #[must_use]
+    pub fn with_commands(
+        self,
+        command: fn(New::Command) -> Option<Old::Command>,
+        reply: fn(Old::Reply) -> New::Reply,
+    ) -> Self {
+        Self { commands: Some((command, reply)), ..self }
+    }
+}
+
+impl<Old: Replicated, New: Replicated> fmt::Debug for Migration<Old, New> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Migration")
+            .field("from", &Old::VERSION)
+            .field("to", &New::VERSION)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,214 @@
+//! The state of a replicated type, in its newest version or in the previous one.
+
+use std::any::Any;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use octopii_rpc::{Bincode, Codec, SelfDescribing};
+
+use super::definition::Replicated;
+use super::encoding::{decode, encode, encode_bincode};
+use super::migration::{Commands, Migration};
+use super::schema::{Described, Schema};
+
+/// Encoding of commands and snapshots.
+#[derive(Clone, Copy)]
+pub(super) enum Form<'a> {
+    /// The members have not agreed on types yet.
+    Bincode,
+    /// Self-describing. Contains the types of the cluster, if they lack a part of this program's.
+    Typed(Option<&'a Schema>),
+}
+
+/// First byte of a typed reply. The encoded value follows, or the reason why there is none.
+const VALUE: u8 = 0;
+const NO_VALUE: u8 = 1;
+
+/// A state of one version, in a program with the newest version `T`. Methods without a use for the state are the codec
+/// of that version.
+pub(super) trait State<T>: Send + Sync {
+    fn schema(&self) -> &Schema;
+
+    /// Returns a copy that shares its memory until the next command.
+    fn share(&self) -> Box<dyn State<T>>;
+
+    /// Returns the state in the newest version.
+    fn newest(&self) -> Arc<T>;
+
+    /// Returns a state of this version. Only the newest version accepts one.
+    fn with(&self, state: Arc<T>) -> Option<Box<dyn State<T>>>;
+
+    /// Applies a command, and returns its reply in `reply_form`. After an error, nothing has changed.
+    fn apply(&mut self, command: &[u8], is_typed: bool, reply_form: Form<'_>) -> Result<Bytes, String>;
+
+    /// Checks that [`apply`](Self::apply) would accept a command.
+    fn check(&self, command: &[u8], is_typed: bool) -> Result<(), String>;
+
+    /// Converts a command of this version from bincode.
+    fn convert(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, String>;
+
+    /// Encodes a command of the newest version for this one.
+    fn encode_command(&self, command: T::Command, form: Form<'_>) -> Result<Vec<u8>, String>
+    where
+        T: Replicated;
+
+    fn decode_reply(&self, reply: &[u8], is_typed: bool) -> Result<T::Reply, String>
+    where
+        T: Replicated;
+
+    /// Encodes the state. Fails unless it is read back whole.
+    fn snapshot(&self, form: Form<'_>) -> Result<Vec<u8>, String>;
+
+    fn restore(&mut self, snapshot: &[u8], is_typed: bool) -> Result<(), String>;
+
+    /// Sets the fields that `older` lacks to their defaults.
+    fn reset_additions(&mut self, older: &Schema) -> Result<(), String>;
+}
+
+/// A state of the version `S`.
+pub(super) struct Of<S: Replicated, T: Replicated> {
+    state: Arc<S>,
+    version: Arc<Version<S, T>>,
+}
+
+struct Version<S: Replicated, T: Replicated> {
+    schema: Schema,
+    has_hidden_commands: bool,
+    has_hidden_replies: bool,
+    to_newest: ToNewest<S, T>,
+    commands: Option<Commands<S, T>>,
+}
+
+type ToNewest<S, T> = Box<dyn Fn(&Arc<S>) -> Arc<T> + Send + Sync>;
+
+impl<T: Replicated> Of<T, T> {
+    pub(super) fn newest_version(initial: T) -> Self {
+        Self::new(initial, Box::new(Arc::clone), Some((Some, std::convert::identity)))
+    }
+}
+
+impl<S: Replicated, T: Replicated> Of<S, T> {
+    pub(super) fn previous_version(Migration { initial, migrate, commands }: Migration<S, T>) -> Self {
+        Self::new(initial, Box::new(move |state| Arc::new(migrate(S::clone(state)))), commands)
+    }
+
+    fn new(initial: S, to_newest: ToNewest<S, T>, commands: Option<Commands<S, T>>) -> Self {
+        let (state, command, reply) =
+            (Described::of::<S>(), Described::of::<S::Command>(), Described::of::<S::Reply>());
+        let (has_hidden_commands, has_hidden_replies) =
+            (command.has_hidden_parts(), reply.has_hidden_parts());
+        let schema = Schema { version: S::VERSION, state, command, reply };
+        let version = Version { schema, has_hidden_commands, has_hidden_replies, to_newest, commands };
+        Self { state: Arc::new(initial), version: Arc::new(version) }
+    }
+
+    fn decode_command(&self, command: &[u8], is_typed: bool) -> Result<S::Command, String> {
+        let decoded = match is_typed {
+            true => decode(command, self.version.has_hidden_commands),
+            false => Bincode::decode(command).map_err(|e| e.to_string()),
+        };
+        decoded.map_err(|reason| format!("a command does not fit the type of this program ({reason})"))
+    }
+
+    fn encode_own_command(command: &S::Command, form: Form<'_>) -> Result<Vec<u8>, String> {
+        let Form::Typed(older) = form else { return encode_bincode(command) };
+        let encode = |older| encode(command, older).map_err(|e| e.to_string())?.readable();
+        let whole = encode(None)?;
+        let Some(older) = older else { return decode::<S::Command>(&whole, true).map(|_| whole) };
+        // A new field can stay behind as long as it has its default.
+        let narrowed = encode(Some(&older.command))?;
+        let applied = SelfDescribing::encode_deep(&decode::<S::Command>(&narrowed, false)?)
+            .map_err(|e| e.to_string())?;
+        let loss = |before, after| SelfDescribing::find_loss(before, after).map_err(|e| e.to_string());
+        match loss(&whole, &applied)?.or(loss(&applied, &whole)?) {
+            Some(place) => Err(format!("the cluster does not use the field `{place}` yet")),
+            None => Ok(narrowed),
+        }
+    }
+}
+
+impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
+    fn schema(&self) -> &Schema {
+        &self.version.schema
+    }
+
+    fn share(&self) -> Box<dyn State<T>> {
+        Box::new(Self { state: Arc::clone(&self.state), version: Arc::clone(&self.version) })
+    }
+
+    fn newest(&self) -> Arc<T> {
+        (self.version.to_newest)(&self.state)
+    }
+
+    fn with(&self, state: Arc<T>) -> Option<Box<dyn State<T>>> {
+        let state = (state as Arc<dyn Any + Send + Sync>).downcast().ok()?;
+        Some(Box::new(Self { state, version: Arc::clone(&self.version) }))
+    }
+
+    fn apply(&mut self, command: &[u8], is_typed: bool, reply_form: Form<'_>) -> Result<Bytes, String> {
+        let command = self.decode_command(command, is_typed)?;
+        let reply = Arc::make_mut(&mut self.state).apply(command);
+        // The command has taken effect, so a bad reply can only fail its caller.
+        let encoded = match reply_form {
+            Form::Typed(older) => match encode(&reply, older.map(|older| &older.reply)) {
+                Ok(narrowed) => [&[VALUE], &narrowed.bytes[..]].concat(),
+                Err(error) => [&[NO_VALUE], error.to_string().as_bytes()].concat(),
+            },
+            Form::Bincode => Bincode::encode(&reply).unwrap_or_else(|error| {
+                tracing::warn!("the proposer of a command receives an empty reply: {error}");
+                Vec::new()
+            }),
+        };
+        Ok(encoded.into())
+    }
+
+    fn check(&self, command: &[u8], is_typed: bool) -> Result<(), String> {
+        self.decode_command(command, is_typed).map(drop)
+    }
+
+    fn convert(&self, command: &[u8], form: Form<'_>) -> Result<Vec<u8>, String> {
+        Self::encode_own_command(&self.decode_command(command, false)?, form)
+    }
+
+    fn encode_command(&self, command: T::Command, form: Form<'_>) -> Result<Vec<u8>, String> {
+        let command = self.version.commands.and_then(|(to_older, _)| to_older(command));
+        let command =
+            command.ok_or_else(|| format!("the cluster still uses version {} of the type", S::VERSION))?;
+        Self::encode_own_command(&command, form)
+    }
+
+    fn decode_reply(&self, reply: &[u8], is_typed: bool) -> Result<T::Reply, String> {
+        let reply = match reply.split_first().filter(|_| is_typed) {
+            Some((&VALUE, value)) => decode(value, self.version.has_hidden_replies)?,
+            Some((_, reason)) => return Err(String::from_utf8_lossy(reason).into_owned()),
+            None => Bincode::decode(reply).map_err(|e| e.to_string())?,
+        };
+        self.version
+            .commands
+            .map(|(_, to_newer)| to_newer(reply))
+            .ok_or_else(|| "it has another version".to_owned())
+    }
+
+    fn snapshot(&self, form: Form<'_>) -> Result<Vec<u8>, String> {
+        let Form::Typed(older) = form else { return encode_bincode(&*self.state) };
+        let bytes =
+            encode(&*self.state, older.map(|older| &older.state)).map_err(|e| e.to_string())?.readable()?;
+        decode::<S>(&bytes, true).map(|_| bytes)
+    }
+
+    fn restore(&mut self, snapshot: &[u8], is_typed: bool) -> Result<(), String> {
+        self.state = Arc::new(match is_typed {
+            true => decode(snapshot, self.schema().state.has_hidden_parts())?,
+            false => Bincode::decode_verified(snapshot).map_err(|e| e.to_string())?,
+        });
+        Ok(())
+    }
+
+    fn reset_additions(&mut self, older: &Schema) -> Result<(), String> {
+        if self.schema().state != older.state {
+            let narrowed = encode(&*self.state, Some(&older.state)).map_err(|e| e.to_string())?;
+            self.state = Arc::new(decode(&narrowed.bytes, false)?);
+        }
+        Ok(())
+    }
+}
