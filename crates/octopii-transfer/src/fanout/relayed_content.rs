@@ -219,6 +219,12 @@ impl Feed for RelayFeed {
             }
         }
     }
+
+    async fn redirected(&mut self) {
+        // No error is possible: the context contains the sending half.
+        let _ = self.changes.changed().await;
+        self.changes.mark_changed();
+    }
 }
 
 impl RelayFeed {

@@ -62,6 +62,11 @@ pub(crate) trait Content: Send {
 pub(crate) trait Feed: Send {
     /// Waits for the next message. Cancel-safe.
     fn next(&mut self) -> impl Future<Output = Result<Next, TransferError>> + Send;
+
+    /// Waits until the receiver needs something else than the blocks after the last one. Cancel-safe.
+    fn redirected(&mut self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
 }
 
 /// The next message to send.

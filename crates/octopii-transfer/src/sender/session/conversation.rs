@@ -201,7 +201,13 @@ impl SendSession {
                     next = Some(feed.next().await?);
                 }
                 if let Some(Next::Block(block)) = &next {
-                    transit.room(block.offset, connection).await;
+                    tokio::select! {
+                        biased;
+                        () = transit.room(block.offset, connection) => {}
+                        // A receiver that waits for an earlier block makes no room. The block is still sent,
+                        // because the feed counts on its digest.
+                        () = feed.redirected() => {}
+                    }
                 }
                 Ok::<_, TransferError>(())
             };
