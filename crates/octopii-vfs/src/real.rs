@@ -32,8 +32,20 @@ impl RealVfs {
 
 #[derive(Debug)]
 struct RealLock {
-    // The kernel binds the lock to the open file description: closing the file releases it.
-    _file: File,
+    file: File,
+    /// Id of the process that has taken the lock.
+    owner: u32,
+}
+
+impl Drop for RealLock {
+    fn drop(&mut self) {
+        // The kernel binds the lock to the open file description. A child process shares it from `fork` until
+        // `exec`, so closing the file may not release the lock. The child must not release it either.
+        if self.owner == std::process::id() {
+            // After an error, the lock ends with the last descriptor.
+            let _ = flock(&self.file, FlockOperation::Unlock);
+        }
+    }
 }
 
 impl LockGuard for RealLock {}
@@ -107,7 +119,7 @@ impl Vfs for RealVfs {
             OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
         // `flock` locks the open file description, so a second open in this process fails too.
         flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-        Ok(Box::new(RealLock { _file: file }))
+        Ok(Box::new(RealLock { file, owner: std::process::id() }))
     }
 
     fn free_space(&self, path: &Path) -> io::Result<u64> {

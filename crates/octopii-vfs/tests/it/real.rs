@@ -374,3 +374,20 @@ fn layer_forwards_methods_it_does_not_override() {
     vfs.remove_file(&b).unwrap();
     assert!(vfs.read_dir(dir.path()).unwrap().is_empty());
 }
+
+/// Each child process has the descriptor of the lock from `fork` until `exec`.
+#[test]
+fn dropped_lock_is_free_while_the_process_starts_programs() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("lock");
+    let failures = std::thread::scope(|scope| {
+        let starting = scope.spawn(|| {
+            for _ in 0..100 {
+                assert!(std::process::Command::new("true").status().unwrap().success());
+            }
+        });
+        let attempts = std::iter::from_fn(|| (!starting.is_finished()).then(|| RealVfs.lock(&path)));
+        attempts.filter(Result::is_err).count()
+    });
+    assert_eq!(failures, 0);
+}
