@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_vfs::Vfs;
@@ -12,7 +13,8 @@ use crate::error::{Damage, OpenError};
 use crate::format::PAGE;
 use crate::format::frame::HEADER_LEN as FRAME_HEADER_LEN;
 use crate::format::record::{self, CURSOR_REMOVED, HEADER_LEN, RecordHeader, RecordKind};
-use crate::inspect::open_all;
+use crate::format::segment::SegmentHeader;
+use crate::inspect::{MAX_ATTEMPTS, changing, open_all};
 use crate::replay::damage;
 use crate::scan::{FrameProbe, Scanner, SegmentFile, next_frame};
 
@@ -87,25 +89,61 @@ pub enum DumpedChange {
 /// records with valid checksums. That includes truncated and purged entries, and incomplete writes that were
 /// never acknowledged.
 ///
-/// Changes nothing and takes no lock.
+/// Changes nothing and takes no lock, so the log may be open. The dump then contains every entry that existed
+/// at its start and is not purged meanwhile, and perhaps later ones.
 ///
 /// # Errors
-/// Fails if files cannot be read, or if a later version wrote them.
+/// Fails if files cannot be read, or if a later version wrote them. Also fails if an open log keeps reusing
+/// its files faster than `visit` takes their records.
 pub fn dump(
     dir: impl AsRef<Path>,
     vfs: &Arc<dyn Vfs>,
     mut visit: impl FnMut(DumpItem) -> ControlFlow<()>,
 ) -> Result<(), OpenError> {
-    let files = open_all(dir.as_ref(), vfs)?;
     let mut names = BTreeMap::new();
-    for (i, file) in files.iter().enumerate() {
-        let end = files.get(i + 1).and_then(|next| next.header).map(|next| next.predecessor_end);
-        let mut dump = Dump { file, names: &mut names, visit: &mut visit };
-        if dump.segment(end)?.is_break() {
-            break;
+    // Sequence number of a segment, and the offset of its next frame.
+    let mut position = (0, PAGE);
+    for _ in 0..MAX_ATTEMPTS {
+        let files = open_all(dir.as_ref(), vfs)?;
+        let mut is_complete = true;
+        for (i, listed) in files.iter().enumerate() {
+            if listed.sequence < position.0 {
+                continue;
+            }
+            let mut dump = Dump { file: &listed.refresh()?, names: &mut names, visit: &mut visit };
+            let next = files.get(i + 1);
+            let Some(header) = listed.header else {
+                if dump.lacks_header(next.is_none())? && dump.damaged(0, "no valid header").is_break() {
+                    return Ok(());
+                }
+                continue;
+            };
+            position = position.max((listed.sequence, PAGE));
+            let end = next.and_then(|next| next.header).map(|next| next.predecessor_end);
+            match dump.segment(&header, &mut position.1, end)? {
+                Outcome::Complete => {}
+                Outcome::Stopped => return Ok(()),
+                // The log has moved the remaining entries of the segment to its end.
+                Outcome::Reused => is_complete = false,
+            }
+        }
+        if is_complete {
+            return Ok(());
         }
     }
-    Ok(())
+    Err(changing("dump", dir.as_ref()))
+}
+
+/// Pauses in which an open log can complete its last frame, in milliseconds.
+const WRITE_PAUSES: [u64; 4] = [1, 10, 100, 400];
+
+/// End of the dump of one segment.
+enum Outcome {
+    Complete,
+    /// The callback has ended the dump.
+    Stopped,
+    /// An open log has purged the segment, and uses the file for another one.
+    Reused,
 }
 
 struct Dump<'a, V> {
@@ -115,40 +153,78 @@ struct Dump<'a, V> {
 }
 
 impl<V: FnMut(DumpItem) -> ControlFlow<()>> Dump<'_, V> {
-    /// Dumps all frames of the segment. They end at `end`, if it is known.
-    fn segment(&mut self, end: Option<u64>) -> Result<ControlFlow<()>, OpenError> {
-        let Some(header) = self.file.header else {
-            return Ok(if self.file.unused {
-                ControlFlow::Continue(())
-            } else {
-                self.damaged(0, "no valid header")
-            });
-        };
+    /// Returns whether the header is damaged. The last file can be so new that it has none.
+    fn lacks_header(&self, is_last: bool) -> Result<bool, OpenError> {
+        if self.file.unused || is_last && Scanner::new(self.file, 0).is_zero_from(PAGE)? {
+            return Ok(false);
+        }
+        let now = self.file.refresh()?;
+        Ok(now.header.is_none() && !now.unused)
+    }
+
+    /// Dumps the frames of the segment from `offset` on, and advances it. They end at `end`, if it is known.
+    fn segment(
+        &mut self,
+        header: &SegmentHeader,
+        offset: &mut u64,
+        end: Option<u64>,
+    ) -> Result<Outcome, OpenError> {
         let mut scanner = Scanner::new(self.file, header.salt);
-        let mut offset = PAGE;
-        while end.is_none_or(|end| offset < end) {
-            let (frame, is_whole) = match scanner.frame_at(offset)? {
+        while end.is_none_or(|end| *offset < end) {
+            let at = *offset;
+            let (frame, is_whole) = match scanner.frame_at(at)? {
                 FrameProbe::Frame(frame) => (Some(frame), true),
-                FrameProbe::BadBody => (scanner.header_at(offset)?, false),
+                FrameProbe::BadBody => (scanner.header_at(at)?, false),
                 FrameProbe::Nothing => (None, false),
             };
-            let flow = if let Some(frame) = frame {
-                let body = Bytes::copy_from_slice(scanner.body(offset, &frame)?);
-                let flow = self.body(offset + FRAME_HEADER_LEN as u64, &body, header.salt, is_whole);
-                offset = next_frame(offset, &frame);
-                flow
+            let body = frame.map(|frame| scanner.body(at, &frame).map(Bytes::copy_from_slice)).transpose()?;
+            let mut next = None;
+            if !is_whole {
+                let found = scanner.find_header(at + PAGE)?.map(|(at, _)| at);
+                next = found.filter(|at| end.is_none_or(|end| *at < end)).or(end);
+                if let Some(outcome) = self.read_again(header, at, frame.is_some() && next.is_none())? {
+                    return Ok(outcome);
+                }
+            }
+            let flow = if let Some((frame, body)) = frame.zip(body) {
+                *offset = next_frame(at, &frame);
+                self.body(at + FRAME_HEADER_LEN as u64, &body, header.salt, is_whole)
             } else {
-                let next = scanner.find_header(offset + PAGE)?.map(|(at, _)| at);
-                let next = next.filter(|at| end.is_none_or(|end| *at < end));
-                let (Some(resume), from) = (next.or(end), offset) else { break };
-                offset = resume;
-                self.damaged(from, "no valid frame before the next one")
+                let Some(next) = next else { break };
+                *offset = next;
+                self.damaged(at, "no valid frame before the next one")
             };
             if flow.is_break() {
-                return Ok(flow);
+                return Ok(Outcome::Stopped);
             }
         }
-        Ok(ControlFlow::Continue(()))
+        Ok(Outcome::Complete)
+    }
+
+    /// Checks whether an open log is the reason for an invalid frame at `offset`. Returns `None` if it is not.
+    ///
+    /// `may_be_in_progress` is true if the frame has begun and no other one follows it.
+    #[expect(clippy::disallowed_methods, reason = "the writer can be another process, so there is no event")]
+    fn read_again(
+        &self,
+        header: &SegmentHeader,
+        offset: u64,
+        may_be_in_progress: bool,
+    ) -> Result<Option<Outcome>, OpenError> {
+        let mut pauses = WRITE_PAUSES.into_iter().filter(|_| may_be_in_progress);
+        loop {
+            let now = self.file.refresh()?;
+            // The frame was written after the start of the dump, which ends before it.
+            if matches!(Scanner::new(&now, header.salt).frame_at(offset)?, FrameProbe::Frame(_)) {
+                return Ok(Some(Outcome::Complete));
+            }
+            // Reusing a file replaces its header first, so this check comes after the read.
+            if self.file.refresh()?.header != Some(*header) {
+                return Ok(Some(Outcome::Reused));
+            }
+            let Some(pause) = pauses.next() else { return Ok(None) };
+            std::thread::sleep(Duration::from_millis(pause));
+        }
     }
 
     /// Dumps the records of the frame body at offset `at`.

@@ -11,7 +11,7 @@ use crate::recovery::{self, Tail};
 use crate::scan::SegmentFile;
 
 /// Maximum number of attempts while the log changes.
-const MAX_ATTEMPTS: usize = 100;
+pub(crate) const MAX_ATTEMPTS: usize = 100;
 
 /// Result of [`inspect`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,24 +71,31 @@ pub fn inspect(dir: impl AsRef<Path>, vfs: &Arc<dyn Vfs>) -> Result<Inspection, 
     let dir = dir.as_ref();
     // An open log may create, fill and remove segments during the inspection, which can look like damage.
     // Only real damage gives the same error twice.
+    settled("inspect", dir, || inspect_once(dir, vfs))
+}
+
+/// Repeats `read` until it has a result, or until it fails twice in a row in the same way.
+pub(crate) fn settled<T>(
+    operation: &'static str,
+    path: &Path,
+    mut read: impl FnMut() -> Result<Option<T>, OpenError>,
+) -> Result<T, OpenError> {
     let mut before = String::new();
-    let mut tries = 0;
-    loop {
-        tries += 1;
-        match inspect_once(dir, vfs) {
+    for _ in 0..MAX_ATTEMPTS {
+        match read() {
             Ok(Some(found)) => return Ok(found),
-            Ok(None) if tries < MAX_ATTEMPTS => {}
-            Err(error) if error.to_string() != before && tries < MAX_ATTEMPTS => before = error.to_string(),
-            Ok(None) => return Err(changing(dir)),
+            Ok(None) => before.clear(),
+            Err(error) if error.to_string() != before => before = error.to_string(),
             Err(error) => return Err(error),
         }
     }
+    Err(changing(operation, path))
 }
 
-fn changing(dir: &Path) -> OpenError {
+pub(crate) fn changing(operation: &'static str, path: &Path) -> OpenError {
     let reason =
         io::Error::new(io::ErrorKind::ResourceBusy, "its segments change faster than they can be read");
-    OpenError::Io { operation: "inspect", path: dir.to_owned(), reason }
+    OpenError::Io { operation, path: path.to_owned(), reason }
 }
 
 /// Returns `None` if a file was reused for another segment meanwhile.
@@ -97,7 +104,7 @@ fn inspect_once(dir: &Path, vfs: &Arc<dyn Vfs>) -> Result<Option<Inspection>, Op
     let segments = files.iter().filter(|f| f.header.is_some());
     let opened: Vec<_> =
         segments.map(|f| (FileHandle::clone(&f.file), f.path.clone(), f.sequence, f.header)).collect();
-    let recovered = recovery::recover(files, recovery::threads())?;
+    let recovered = recovery::recover(files, recovery::threads());
     // Reusing a file replaces its header first. If the header is unchanged, the content read before belongs
     // to the segment.
     for (file, path, sequence, header) in opened {
@@ -105,6 +112,7 @@ fn inspect_once(dir: &Path, vfs: &Arc<dyn Vfs>) -> Result<Option<Inspection>, Op
             return Ok(None);
         }
     }
+    let recovered = recovered?;
     let segments: Vec<_> = recovered
         .segments
         .iter()

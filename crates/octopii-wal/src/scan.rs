@@ -73,6 +73,11 @@ impl SegmentFile {
         Ok(Self { sequence, path, file, len, header, unused: decoded == ReadHeader::Unused })
     }
 
+    /// Returns the same file with its current length and header.
+    pub(crate) fn refresh(&self) -> Result<Self, OpenError> {
+        Self::from_handle(FileHandle::clone(&self.file), self.path.clone(), self.sequence)
+    }
+
     /// Writes the bytes of `range` again in place and sets the length of the file again, so that the next
     /// sync covers both. The content behind `range` must be zeroes or obsolete.
     pub(crate) fn rewrite(&self, range: Range<u64>) -> io::Result<()> {

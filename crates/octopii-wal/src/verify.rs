@@ -9,7 +9,7 @@ use crate::error::{Damage, OpenError};
 use crate::footers::read_slots;
 use crate::format::run::Slots;
 use crate::format::segment::SegmentHeader;
-use crate::inspect::{inspect, open_all};
+use crate::inspect::{inspect, open_all, settled};
 use crate::recovery::{Tail, footer, in_parallel, threads};
 use crate::replay::{Replayed, damaged, replay};
 use crate::scan::SegmentFile;
@@ -99,15 +99,17 @@ fn check(vfs: &dyn Vfs, file: &SegmentFile, next: Option<&SegmentFile>) -> Resul
         // `inspect` has already checked whether this is damage.
         return Ok(Checked::Removed);
     };
-    // An open log may remove this segment or start the next one during the scan. Only real damage is found
-    // twice.
+    // An open log may fill, remove or reuse this segment during the scan. Only real damage is found twice at
+    // the same place.
     let next = next.and_then(|next| next.header);
-    match scan(file, &header, next.as_ref()) {
-        Err(OpenError::Damaged(_)) if !is_still_there(vfs, file)? => Ok(Checked::Removed),
-        Err(OpenError::Damaged(_)) => match scan(file, &header, next.as_ref()) {
-            Err(OpenError::Damaged(damage)) => Ok(Checked::Damaged(damage)),
-            other => other,
-        },
+    let once = || match scan(&file.refresh()?, &header, next.as_ref()) {
+        Err(_) | Ok(Checked::Good { has_footer: false, .. }) if !is_still_there(vfs, file)? => {
+            Ok(Some(Checked::Removed))
+        }
+        scanned => scanned.map(Some),
+    };
+    match settled("verify", &file.path, once) {
+        Err(OpenError::Damaged(damage)) => Ok(Checked::Damaged(damage)),
         other => other,
     }
 }

@@ -1,10 +1,11 @@
 //! Tests of verifying and dumping undamaged and damaged logs.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_wal::vfs::Vfs;
+use octopii_wal::vfs::{OpenMode, Vfs};
 use octopii_wal::{
     Damage, DumpItem, DumpedChange, DumpedRecord, OpenError, Options, Tail, WriteAheadLog, dump, inspect,
     verify,
@@ -196,4 +197,81 @@ fn open_log_can_be_inspected() {
 #[test]
 fn open_log_can_be_verified() {
     beside_a_writer(|dir, vfs| assert_eq!(verify(dir, vfs).unwrap().damage, []));
+}
+
+/// Dumps an open log, and calls `meanwhile` at the first record. Returns the indexes of the entries by topic.
+fn slow_dump(dir: &Path, meanwhile: impl FnOnce()) -> BTreeSet<(String, u64)> {
+    let (mut meanwhile, mut entries) = (Some(meanwhile), BTreeSet::new());
+    dump(dir, &Options::default().vfs, |item| {
+        if let Some(work) = meanwhile.take() {
+            work();
+        }
+        match item {
+            DumpItem::Record(DumpedRecord { topic, change: DumpedChange::Entry { index, .. }, .. }) => {
+                entries.insert((topic.to_string(), index));
+            }
+            DumpItem::Record(_) => {}
+            DumpItem::Damaged(damage) => panic!("the log is healthy: {damage:?}"),
+        }
+        ControlFlow::Continue(())
+    })
+    .unwrap();
+    entries
+}
+
+#[test]
+fn open_log_can_be_dumped() {
+    beside_a_writer(|dir, _| drop(slow_dump(dir, || {})));
+}
+
+/// The log moves the entries of a quiet topic out of the files that it reuses.
+#[test]
+fn dump_of_reused_files_has_no_damage_and_all_remaining_entries() {
+    let dir = tempfile::tempdir().unwrap();
+    let log =
+        WriteAheadLog::open(dir.path(), Options { segment_size: 64 << 10, ..Options::default() }).unwrap();
+    let (busy, quiet) = (log.topic("busy").unwrap(), log.topic("quiet").unwrap());
+    for _ in 0..5 {
+        quiet.append("kept").unwrap().wait().unwrap();
+        for _ in 0..3 {
+            busy.append(vec![7; 15_000]).unwrap().wait().unwrap();
+        }
+    }
+    let entries = slow_dump(dir.path(), || {
+        for _ in 0..150 {
+            busy.purge(busy.next_index()).unwrap().wait().unwrap();
+            busy.append(vec![7; 15_000]).unwrap().wait().unwrap();
+        }
+    });
+    assert!(!dir.path().join("0000000000000003.wal").exists(), "the segments were not purged");
+    assert!((0..5).all(|index| entries.contains(&("quiet".to_owned(), index))), "{entries:?}");
+}
+
+/// The dump has read zeroes where the log writes next, and later finds frames behind them.
+#[test]
+fn dump_of_a_growing_segment_has_no_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = WriteAheadLog::open(dir.path(), Options::default()).unwrap();
+    let topic = log.topic("t").unwrap();
+    topic.append("first").unwrap().wait().unwrap();
+    let segment = std::fs::File::options().write(true).open(dir.path().join("0000000000000001.wal")).unwrap();
+    segment.set_len(segment.metadata().unwrap().len().max(4 << 20)).unwrap();
+    let entries = slow_dump(dir.path(), || {
+        for _ in 0..4 {
+            topic.append(vec![7; 500_000]).unwrap().wait().unwrap();
+        }
+    });
+    assert!(entries.contains(&("t".to_owned(), 0)));
+}
+
+#[test]
+fn dump_reports_a_damaged_last_frame_but_not_a_new_file() {
+    let disk = image();
+    let last = dumped(&disk).0.pop().unwrap();
+    let new = disk.vfs().open(&segment(last.segment + 1), OpenMode::CreateNew).unwrap();
+    new.set_len(8 * 4096).unwrap();
+    assert_eq!(dumped(&disk).1, []);
+    disk.edit(&segment(last.segment), |data| data[last.offset as usize] ^= 1);
+    let places: Vec<_> = dumped(&disk).1.into_iter().map(|damage| damage.segment).collect();
+    assert_eq!(places, [segment(last.segment)]);
 }
