@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::credit::Credit;
+use crate::slots::Slot;
+
 /// Counts the streams of a connection. Each half of an open stream holds a reference.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
@@ -13,13 +16,32 @@ pub(crate) struct Activity {
 #[derive(Debug)]
 pub(crate) struct InUse {
     _counted: Arc<Activity>,
+    _opened: Option<Arc<Opened>>,
+}
+
+/// A stream of the application that this node has opened. It ends when both halves are dropped.
+#[derive(Debug)]
+pub(crate) struct Opened {
+    pub(crate) _slot: Slot,
+    /// Accounts and id of a bulk stream. A peer that refuses the stream never reports about it.
+    pub(crate) bulk: Option<(Arc<Credit>, u64)>,
+}
+
+impl Drop for Opened {
+    fn drop(&mut self) {
+        if let Some((credit, id)) = &self.bulk {
+            credit.release(*id);
+        }
+    }
 }
 
 impl Activity {
     /// Counts a new stream and returns a reference for each half.
-    pub(crate) fn stream(self: &Arc<Self>) -> (InUse, InUse) {
+    pub(crate) fn stream(self: &Arc<Self>, opened: Option<Opened>) -> (InUse, InUse) {
         self.total.fetch_add(1, Ordering::Relaxed);
-        (InUse { _counted: Arc::clone(self) }, InUse { _counted: Arc::clone(self) })
+        let opened = opened.map(Arc::new);
+        let half = || InUse { _counted: Arc::clone(self), _opened: opened.clone() };
+        (half(), half())
     }
 
     /// Returns the number of streams opened so far.

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -10,11 +10,15 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use tokio::time::Instant;
 
-use crate::activity::Activity;
+use crate::activity::{Activity, Opened};
+use crate::credit::{Credit, RecvAccount, SendAccount};
 use crate::sampler::Sampler;
+use crate::slots::{Class, Slots};
 use crate::socket::canonical;
 use crate::stream::lost;
-use crate::{CertificateHash, PeerIdentity, RecvStream, RequestQueue, SendStream, StreamError, StreamKind};
+use crate::{
+    CertificateHash, Limits, PeerIdentity, RecvStream, RequestQueue, SendStream, StreamError, StreamKind,
+};
 
 /// A connection to a peer with a verified certificate. Clones are handles to the same connection.
 #[derive(Debug, Clone)]
@@ -33,6 +37,11 @@ pub(crate) struct State {
     pub(crate) opened: Instant,
     pub(crate) activity: Arc<Activity>,
     pub(crate) sampler: Sampler,
+    pub(crate) credit: Arc<Credit>,
+    receive_window: AtomicU32,
+    slots: OnceLock<Slots>,
+    /// This node's limit of open streams. It is assumed for a peer that does not state its own.
+    own_streams: u32,
     // 0 until the instance of the peer is known.
     instance: AtomicU64,
     queues: [RequestQueue; StreamKind::ALL.len()],
@@ -61,6 +70,7 @@ impl Connection {
         inner: quinn::Connection,
         (peer, certificate): (PeerIdentity, CertificateHash),
         dialled: bool,
+        limits: &Limits,
     ) -> Self {
         let now = Instant::now();
         let state = State {
@@ -70,6 +80,10 @@ impl Connection {
             opened: now,
             activity: Arc::default(),
             sampler: Sampler::new(now),
+            credit: Credit::new(inner.clone(), limits.send_window, limits.streams_per_connection),
+            receive_window: AtomicU32::new(limits.initial_window()),
+            slots: OnceLock::new(),
+            own_streams: limits.streams_per_connection,
             instance: AtomicU64::new(0),
             queues: Default::default(),
             attached: OnceLock::new(),
@@ -89,6 +103,19 @@ impl Connection {
         self.state.instance.store(instance, Ordering::Relaxed);
     }
 
+    pub(crate) fn set_peer_streams(&self, limit: u32) {
+        self.state.slots.get_or_init(|| Slots::new(limit));
+    }
+
+    pub(crate) fn receive_window(&self) -> u32 {
+        self.state.receive_window.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_receive_window(&self, window: u32) {
+        self.state.receive_window.store(window, Ordering::Relaxed);
+        self.inner.set_receive_window(window.into());
+    }
+
     pub(crate) fn state(&self) -> &State {
         &self.state
     }
@@ -101,7 +128,8 @@ impl Connection {
     /// Opens a stream of the given kind.
     ///
     /// Sends the kind at once, so the peer can accept the stream before this side writes any data. Waits
-    /// while the peer's limit of open streams is reached. Cancel-safe.
+    /// while this kind has its whole [share](Limits::streams_per_connection) of the peer's streams.
+    /// Cancel-safe.
     pub async fn open(&self, kind: StreamKind) -> Result<(SendStream, RecvStream), StreamError> {
         self.open_with(kind, BytesMut::new(), Bytes::new()).await
     }
@@ -114,11 +142,54 @@ impl Connection {
         first: impl AsRef<[u8]>,
         rest: Bytes,
     ) -> Result<(SendStream, RecvStream), StreamError> {
-        let (send, recv) = self.inner.open_bi().await.map_err(|e| lost(&e))?;
-        let (sending, receiving) = self.state.activity.stream();
-        let mut send = SendStream::new(send).counted(sending);
-        send.prioritise(kind);
-        let first = first.as_ref();
+        let class = match kind {
+            StreamKind::Raft => None,
+            StreamKind::Rpc => Some(Class::Call),
+            StreamKind::Message => Some(Class::Message),
+            StreamKind::Transfer | StreamKind::Tree => Some(Class::Transfer),
+        };
+        self.open_as(kind, class, first.as_ref(), rest).await
+    }
+
+    /// Opens a stream like [`open_with`](Self::open_with), for a call that can last long. Its receiving half
+    /// is a [bulk stream](RecvStream::set_bulk).
+    ///
+    /// Fails at once with [`StreamError::TooMany`] if such calls have their whole share of the peer's streams.
+    pub async fn open_lasting(
+        &self,
+        kind: StreamKind,
+        first: &[u8],
+    ) -> Result<(SendStream, RecvStream), StreamError> {
+        let (send, mut recv) = self.open_as(kind, Some(Class::CallStream), first, Bytes::new()).await?;
+        recv.set_bulk();
+        Ok((send, recv))
+    }
+
+    /// Streams without a class can use all streams of the peer.
+    async fn open_as(
+        &self,
+        kind: StreamKind,
+        class: Option<Class>,
+        first: &[u8],
+        rest: Bytes,
+    ) -> Result<(SendStream, RecvStream), StreamError> {
+        let slots = self.state.slots.get_or_init(|| Slots::new(self.state.own_streams));
+        let slot = match class {
+            Some(class) => tokio::select! {
+                biased;
+                slot = slots.take(class) => Some(slot.map_err(|limit| self.too_many(limit))?),
+                reason = async { self.inner.closed().await } => return Err(lost(&reason)),
+            },
+            None => None,
+        };
+        let streams = self.inner.open_bi().await.map_err(|e| lost(&e))?;
+        let opened = slot.map(|slot| Opened {
+            _slot: slot,
+            bulk: (class != Some(Class::Call))
+                .then(|| (Arc::clone(&self.state.credit), streams.0.id().into())),
+        });
+        let (mut send, mut recv) = self.wrap(streams, opened);
+        send.set_kind(&mut recv, kind);
         let mut head = BytesMut::with_capacity(1 + first.len());
         head.put_u8(kind as u8);
         head.put_slice(first);
@@ -127,7 +198,25 @@ impl Connection {
         } else {
             send.write_chunks(&mut [head.freeze(), rest]).await?;
         }
-        Ok((send, RecvStream::new(recv).counted(receiving)))
+        Ok((send, recv))
+    }
+
+    fn too_many(&self, limit: usize) -> StreamError {
+        self.inner.close_reason().map_or(StreamError::TooMany { limit }, |reason| lost(&reason))
+    }
+
+    /// Counts a new stream, and opens its accounts.
+    pub(crate) fn wrap(
+        &self,
+        (send, recv): (quinn::SendStream, quinn::RecvStream),
+        opened: Option<Opened>,
+    ) -> (SendStream, RecvStream) {
+        let (credit, id) = (&self.state.credit, send.id());
+        let (sending, receiving) = self.state.activity.stream(opened);
+        (
+            SendStream::new(send).counted(sending).with_account(SendAccount::new(credit, id)),
+            RecvStream::new(recv).counted(receiving, RecvAccount::new(credit, id)),
+        )
     }
 
     /// Returns the queue of the requests of this kind that this node sends on the connection.

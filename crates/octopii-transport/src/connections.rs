@@ -56,7 +56,7 @@ impl Connections {
             return Err(PeerRejection::TooMany);
         }
         if others < FULL_WINDOWS {
-            connection.quic().set_receive_window(self.window.into());
+            connection.set_receive_window(self.window);
         }
         inner.live.insert(connection.quic().stable_id(), connection.clone());
         Ok(())

@@ -216,7 +216,11 @@ impl Names {
                     _ => return Ok((addr, connection)),
                 },
                 Ok(Some(Ok((_, Err(e))))) => {
-                    last = e;
+                    // An address of the other family must not hide why the usable ones failed.
+                    let is_unusable = matches!(e, ConnectError::InvalidAddress { .. });
+                    if !is_unusable || matches!(last, ConnectError::EndpointClosed) {
+                        last = e;
+                    }
                     next = waiting.next();
                 }
                 Ok(Some(Err(_))) => return Err(ConnectError::EndpointClosed),

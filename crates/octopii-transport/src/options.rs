@@ -163,6 +163,15 @@ pub struct Limits {
     /// The limits for one connection apply to each of these connections.
     pub connections_per_peer: usize,
     /// Streams that a peer can have open on one connection. Default: 1,024.
+    ///
+    /// The peer divides them, so that its application cannot take the streams that consensus needs:
+    ///
+    /// | streams | share | default | beyond it |
+    /// |---|---|---|---|
+    /// | calls with streams | 10/16 | 640 | fail at once |
+    /// | these and messages | 11/16 | 704 | messages wait |
+    /// | these and transfers | 12/16 | 768 | wait |
+    /// | these and unary calls | 13/16 | 832 | wait |
     pub streams_per_connection: u32,
     /// Timeout for the first byte of a new stream, and then for a free place in its
     /// [`accept_queue`](Self::accept_queue). Default: 5 s.
@@ -174,12 +183,16 @@ pub struct Limits {
     ///
     /// Transfers leave less unread: their senders do not run ahead of a slow disk.
     pub stream_window: u32,
-    /// Unread bytes of one connection. Default: 256 MiB, so that fifteen stalled streams do not block the
-    /// others.
+    /// Unread bytes of one connection. Default: 256 MiB.
+    ///
+    /// Messages, transfers and calls with streams share half of it, and one of them takes at most a quarter.
+    /// Each also has a small part of its own, 32 KiB by default, so that unread streams never stop it. The
+    /// rest stays free for consensus and unary calls.
     ///
     /// Four connections of a node id get this window. Its further connections get two stream windows each.
     pub connection_window: u32,
-    /// Unacknowledged bytes that one connection holds for sending. Default: 64 MiB.
+    /// Unacknowledged bytes that one connection holds for sending. The last quarter is for consensus and
+    /// unary calls. Default: 64 MiB.
     pub send_window: u64,
 }
 

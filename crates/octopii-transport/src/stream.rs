@@ -1,8 +1,13 @@
 //! Typed streams, and length-prefixed frames on them.
 
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::{Context, Poll, ready};
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::activity::InUse;
+use crate::credit::{RecvAccount, SendAccount};
 
 /// Kind of a stream, sent as its first byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -72,6 +77,15 @@ pub enum StreamError {
     /// This side has already finished or reset the stream.
     #[error("the stream is already finished on this side")]
     Finished,
+    /// The connection has no room for another call with a stream. Nothing was sent.
+    #[error(
+        "the connection has reached its limit of {limit} open streams and unacknowledged messages: end some of them, or raise \
+         limits.streams_per_connection at the peer"
+    )]
+    TooMany {
+        /// Maximum number of calls with streams.
+        limit: usize,
+    },
 }
 
 /// Sending half of a stream.
@@ -82,6 +96,7 @@ pub enum StreamError {
 pub struct SendStream {
     inner: quinn::SendStream,
     done: bool,
+    account: Option<SendAccount>,
     _in_use: Option<InUse>,
 }
 
@@ -89,6 +104,7 @@ pub struct SendStream {
 #[derive(Debug)]
 pub struct RecvStream {
     inner: quinn::RecvStream,
+    account: Option<RecvAccount>,
     _in_use: Option<InUse>,
     // Bytes received but not read yet, as they arrived. Empty while `partial` contains data.
     ready: Bytes,
@@ -113,7 +129,31 @@ const READ_STEP: usize = 64 << 10;
 
 impl SendStream {
     pub(crate) fn new(inner: quinn::SendStream) -> Self {
-        Self { inner, done: false, _in_use: None }
+        Self { inner, done: false, account: None, _in_use: None }
+    }
+
+    pub(crate) fn with_account(mut self, account: SendAccount) -> Self {
+        self.account = Some(account);
+        self
+    }
+
+    /// Declares that the peer can leave the following bytes unread for a long time. They then leave a part of
+    /// the connection's windows to consensus and unary calls. The peer must call [`RecvStream::set_bulk`]
+    /// before it reads them.
+    ///
+    /// Streams of messages and transfers are bulk streams from their start.
+    pub fn set_bulk(&mut self) {
+        if let Some(account) = &mut self.account {
+            account.set_bulk();
+        }
+    }
+
+    /// Sets a high priority, and permits the whole send window.
+    pub(crate) fn set_urgent(&mut self, priority: i32) {
+        self.set_priority(priority);
+        if let Some(account) = &mut self.account {
+            account.set_urgent();
+        }
     }
 
     /// Counts the stream as open until it is dropped.
@@ -127,17 +167,69 @@ impl SendStream {
     /// Writes all of `data`, and waits for flow control. Not cancel-safe: a dropped call may have written a
     /// part.
     pub async fn write_all(&mut self, data: &[u8]) -> Result<(), StreamError> {
-        self.inner.write_all(data).await.map_err(write_error)
+        self.write_chunk(Bytes::copy_from_slice(data)).await
     }
 
     /// Writes a buffer without copying it. Not cancel-safe.
     pub async fn write_chunk(&mut self, data: Bytes) -> Result<(), StreamError> {
-        self.inner.write_chunk(data).await.map_err(write_error)
+        self.write_chunks(&mut [data]).await
     }
 
     /// Writes several buffers in order without copying them. Not cancel-safe.
     pub async fn write_chunks(&mut self, data: &mut [Bytes]) -> Result<(), StreamError> {
-        self.inner.write_all_chunks(data).await.map_err(write_error)
+        while data.iter().any(|part| !part.is_empty()) {
+            match poll_fn(|cx| self.poll_write(cx, data)).await {
+                Ok(0) => self.wait_for_room().await?,
+                Ok(written) => self.account.iter_mut().for_each(|account| account.wrote(written)),
+                Err(error) => {
+                    self.discarded();
+                    return Err(write_error(error));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the start of `data` and removes it there. Returns its length, or 0 if the account has no room.
+    fn poll_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        data: &mut [Bytes],
+    ) -> Poll<Result<usize, quinn::WriteError>> {
+        let mut write =
+            |parts: &mut [Bytes]| pin!(self.inner.write_chunks(parts)).poll(cx).map_ok(|w| w.bytes);
+        let Some(account) = &self.account else { return write(data) };
+        match account.room() {
+            None => match write(data) {
+                Poll::Pending => account.with_reserve(|| write(data)),
+                written => written,
+            },
+            Some(0) => Poll::Ready(Ok(0)),
+            Some(room) if data.iter().map(|part| part.len() as u64).sum::<u64>() <= room => write(data),
+            Some(room) => {
+                let first = data.iter_mut().find(|part| !part.is_empty()).expect("data exceeds the room");
+                let written = ready!(write(&mut [first.slice(..room.min(first.len() as u64) as usize)]))?;
+                first.advance(written);
+                Poll::Ready(Ok(written))
+            }
+        }
+    }
+
+    /// Waits until the account of a bulk stream has room, or until writing is useless.
+    async fn wait_for_room(&mut self) -> Result<(), StreamError> {
+        let Some(account) = &self.account else { return Ok(()) };
+        tokio::select! {
+            biased;
+            () = account.wait_for_room() => return Ok(()),
+            _ = self.inner.stopped() => {}
+        }
+        Err(self.stopped().await?.map_or(StreamError::Finished, StreamError::Stopped))
+    }
+
+    fn discarded(&self) {
+        if let Some(account) = &self.account {
+            account.discarded();
+        }
     }
 
     /// Writes a frame: its length as a little-endian `u32`, then its bytes. Not cancel-safe.
@@ -160,7 +252,9 @@ impl SendStream {
     pub fn reset(&mut self, code: u32) {
         self.done = true;
         // An error means that the stream is already finished or reset.
-        let _ = self.inner.reset(code.into());
+        if self.inner.reset(code.into()).is_ok() {
+            self.discarded();
+        }
     }
 
     /// Sets the priority on a busy connection. Streams with higher values send first. Raft starts with 1,
@@ -170,10 +264,18 @@ impl SendStream {
         let _ = self.inner.set_priority(priority);
     }
 
-    /// Sets the priority for this kind.
-    pub(crate) fn prioritise(&self, kind: StreamKind) {
-        if kind.priority() != DEFAULT_PRIORITY {
-            self.set_priority(kind.priority());
+    /// Sets the priority of a stream of this kind, and the share of the windows for both halves.
+    pub(crate) fn set_kind(&mut self, recv: &mut RecvStream, kind: StreamKind) {
+        match kind {
+            StreamKind::Rpc => {}
+            StreamKind::Raft => self.set_urgent(kind.priority()),
+            StreamKind::Message | StreamKind::Transfer | StreamKind::Tree => {
+                if kind.priority() != DEFAULT_PRIORITY {
+                    self.set_priority(kind.priority());
+                }
+                self.set_bulk();
+                recv.set_bulk();
+            }
         }
     }
 
@@ -183,7 +285,7 @@ impl SendStream {
     /// The application of the peer may not have read the data yet. Cancel-safe.
     pub async fn stopped(&mut self) -> Result<Option<u32>, StreamError> {
         match self.inner.stopped().await {
-            Ok(code) => Ok(code.map(code_of)),
+            Ok(code) => Ok(code.map(code_of).inspect(|_| self.discarded())),
             Err(quinn::StoppedError::ConnectionLost(e)) => Err(lost(&e)),
             Err(quinn::StoppedError::ZeroRttRejected) => {
                 Err(StreamError::ConnectionLost("0-RTT rejected".into()))
@@ -203,12 +305,31 @@ impl Drop for SendStream {
 
 impl RecvStream {
     pub(crate) fn new(inner: quinn::RecvStream) -> Self {
-        Self { inner, ready: Bytes::new(), partial: BytesMut::new(), _in_use: None }
+        Self { inner, account: None, ready: Bytes::new(), partial: BytesMut::new(), _in_use: None }
     }
 
     /// Counts the stream as open until it is dropped.
-    pub(crate) fn counted(self, in_use: InUse) -> Self {
-        Self { _in_use: Some(in_use), ..self }
+    pub(crate) fn counted(self, in_use: InUse, account: RecvAccount) -> Self {
+        Self { _in_use: Some(in_use), account: Some(account), ..self }
+    }
+
+    /// Reports to the peer how far this side has read. The counterpart of [`SendStream::set_bulk`].
+    pub fn set_bulk(&mut self) {
+        if let Some(account) = &mut self.account {
+            account.set_bulk();
+        }
+    }
+
+    /// Takes the next bytes out of the connection's window.
+    async fn receive(&mut self, max: usize) -> Result<Option<Bytes>, StreamError> {
+        let chunk = self.inner.read_chunk(max, true).await.map_err(read_error)?;
+        Ok(chunk.map(|chunk| chunk.bytes).inspect(|bytes| self.count(bytes.len())))
+    }
+
+    fn count(&mut self, bytes: usize) {
+        if let Some(account) = &mut self.account {
+            account.read(bytes);
+        }
     }
 
     /// Returns the next bytes without copying them, at most `max`. Returns `None` at the end of the stream.
@@ -222,10 +343,7 @@ impl RecvStream {
             let n = self.ready.len().min(max);
             return Ok(Some(self.ready.split_to(n)));
         }
-        match self.inner.read_chunk(max, true).await {
-            Ok(chunk) => Ok(chunk.map(|c| c.bytes)),
-            Err(e) => Err(read_error(e)),
-        }
+        self.receive(max).await
     }
 
     /// Fills `parts` with the buffers that have arrived, in order. Returns the number of filled parts, or
@@ -243,7 +361,10 @@ impl RecvStream {
                 };
                 Ok(Some(1))
             }
-            _ => self.inner.read_chunks(parts).await.map_err(read_error),
+            _ => {
+                let filled = self.inner.read_chunks(parts).await.map_err(read_error)?;
+                Ok(filled.inspect(|filled| self.count(parts[..*filled].iter().map(Bytes::len).sum())))
+            }
         }
     }
 
@@ -335,15 +456,13 @@ impl RecvStream {
     /// Waits for more bytes. Returns `false` at the end of the stream. Copies the new bytes only if earlier
     /// ones are still unread.
     async fn fill(&mut self) -> Result<bool, StreamError> {
-        let Some(chunk) = self.inner.read_chunk(READ_STEP, true).await.map_err(read_error)? else {
-            return Ok(false);
-        };
+        let Some(chunk) = self.receive(READ_STEP).await? else { return Ok(false) };
         if self.received().is_empty() {
-            self.ready = chunk.bytes;
+            self.ready = chunk;
         } else {
             let ready = std::mem::take(&mut self.ready);
             self.partial.extend_from_slice(&ready);
-            self.partial.extend_from_slice(&chunk.bytes);
+            self.partial.extend_from_slice(&chunk);
         }
         Ok(true)
     }

@@ -17,7 +17,7 @@ use crate::join::is_join_request;
 use crate::sampler::SAMPLE_EVERY;
 use crate::socket::canonical;
 use crate::stream::StreamKind;
-use crate::{Connection, PeerRole, RecvStream, SendStream, tls};
+use crate::{Connection, PeerRole, tls};
 
 /// Error code for refused streams, and for connections with a certificate that names no node of the cluster.
 const REFUSED: u32 = 1;
@@ -106,7 +106,9 @@ async fn accept_connection(
     };
     drop(handshake);
     let connection = match tls::peer(&quic, &shared.credentials().identity) {
-        Ok(found) if found.0.cluster == shared.cluster => Connection::new(quic.clone(), found, false),
+        Ok(found) if found.0.cluster == shared.cluster => {
+            Connection::new(quic.clone(), found, false, &shared.options.limits)
+        }
         Ok(_) | Err(_) => {
             return quic.close(REFUSED.into(), b"the certificate does not identify a node of this cluster");
         }
@@ -123,26 +125,26 @@ async fn accept_connection(
             return quic.close(TOO_MANY_CONNECTIONS.into(), b"too many connections from this node");
         }
     }
-    if let Err(e) = timeout(shared.options.limits.handshake_timeout, welcome(&quic, shared.instance))
-        .await
-        .unwrap_or(Err(quinn::ConnectionError::TimedOut))
-    {
-        shared.connections.leave(&connection);
-        return tracing::debug!(%remote, "connection lost before its first use: {e}");
-    }
-    shared.executor.spawn(adopt(Arc::clone(&shared), remote, connection.clone()));
+    let welcoming = timeout(shared.options.limits.handshake_timeout, welcome(&quic, &shared));
+    let own = match welcoming.await.unwrap_or(Err(quinn::ConnectionError::TimedOut)) {
+        Ok(own) => own,
+        Err(e) => {
+            shared.connections.leave(&connection);
+            return tracing::debug!(%remote, "connection lost before its first use: {e}");
+        }
+    };
+    shared.executor.spawn(adopt(Arc::clone(&shared), remote, connection.clone(), own));
     serve_streams(shared, connection).await;
 }
 
 /// Waits for the welcome of the dialling side. Then adds the connection to the pool, for calls in the other
 /// direction.
-async fn adopt(shared: Arc<Shared>, remote: SocketAddr, connection: Connection) {
+async fn adopt(shared: Arc<Shared>, remote: SocketAddr, connection: Connection, own: quinn::SendStream) {
     let hello = timeout(shared.options.limits.handshake_timeout, await_welcome(connection.quic()));
-    if let Ok(Ok(instance)) = hello.await {
-        connection.set_instance(instance);
-        shared.pool.adopt(remote, &connection);
-        shared.names.moved(connection.peer().node_id, remote);
-    }
+    let Ok(Ok(welcome)) = hello.await else { return connection.state().credit.stop_reports() };
+    welcome.apply(&shared, &connection, own);
+    shared.pool.adopt(remote, &connection);
+    shared.names.moved(connection.peer().node_id, remote);
 }
 
 /// Passes the streams of a connection to the acceptors, until the connection is closed.
@@ -153,9 +155,8 @@ pub(super) async fn serve_streams(shared: Arc<Shared>, connection: Connection) {
     if shared.connections.has_revocations() {
         shared.executor.spawn(send_revocations(Arc::clone(&shared), connection.clone()));
     }
-    while let Ok((send, recv)) = connection.quic().accept_bi().await {
-        let (sending, receiving) = connection.state().activity.stream();
-        let (send, recv) = (SendStream::new(send).counted(sending), RecvStream::new(recv).counted(receiving));
+    while let Ok(streams) = connection.quic().accept_bi().await {
+        let (send, recv) = connection.wrap(streams, None);
         let incoming = Incoming { send, recv, connection: connection.clone() };
         // quinn's limit of open streams also bounds the number of these tasks.
         shared.executor.spawn(deliver(Arc::clone(&shared), incoming));
@@ -185,7 +186,7 @@ async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
         incoming.send.reset(REFUSED);
         return incoming.recv.stop(REFUSED);
     }
-    incoming.send.prioritise(kind);
+    incoming.send.set_kind(&mut incoming.recv, kind);
     if let Err(e) = queue.send_timeout(incoming, shared.options.limits.stream_header_timeout).await {
         let (mpsc::error::SendTimeoutError::Timeout(mut unwanted)
         | mpsc::error::SendTimeoutError::Closed(mut unwanted)) = e;

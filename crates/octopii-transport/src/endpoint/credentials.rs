@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig};
 
+use crate::credit::shared_send_window;
 use crate::join::JoinServer;
 use crate::{EndpointOptions, Identity, IdentityError, congestion, tls};
 
@@ -56,7 +57,7 @@ fn transport_config(options: &EndpointOptions, mtu: u16) -> TransportConfig {
         .datagram_receive_buffer_size(None)
         .stream_receive_window(limits.stream_window.into())
         .receive_window(limits.initial_window().into())
-        .send_window(limits.send_window)
+        .send_window(shared_send_window(limits.send_window))
         // Without fairness, quinn completes a stream before it sends data of a higher priority. Calls would wait
         // for all buffered content of a transfer.
         .send_fairness(true)

@@ -11,10 +11,14 @@ use super::welcome::{await_welcome, welcome};
 use crate::connections::{PeerRejection, REVOKED};
 use crate::identity::cluster_name;
 use crate::pool::Dialer;
+use crate::socket::canonical;
 use crate::{ConnectError, Connection, tls};
 
 impl Dialer for Shared {
     async fn dial(&self, addr: SocketAddr) -> Result<Connection, ConnectError> {
+        if let Some(reason) = self.quic.local_addr().ok().and_then(|local| other_family(local, addr)) {
+            return Err(ConnectError::InvalidAddress { addr, reason });
+        }
         let config = self.credentials().client.clone();
         let connecting =
             self.quic.connect_with(config, addr, &cluster_name(self.cluster)).map_err(|e| match e {
@@ -23,21 +27,23 @@ impl Dialer for Shared {
             })?;
         let admitted = async {
             let quic = connecting.await?;
-            welcome(&quic, self.instance).await?;
-            let instance = await_welcome(&quic).await?;
-            Ok((quic, instance))
+            let own = welcome(&quic, self).await?;
+            let welcome = await_welcome(&quic).await?;
+            Ok((quic, own, welcome))
         };
-        let (quic, instance) = match timeout(self.options.connect_timeout, admitted).await {
+        let (quic, own, welcome) = match timeout(self.options.connect_timeout, admitted).await {
             Ok(Ok(admitted)) => admitted,
             Ok(Err(e)) => return Err(connect_error(addr, &e)),
             Err(_) => return Err(ConnectError::Unreachable(addr)),
         };
         match tls::peer(&quic, &self.credentials().identity) {
             Ok(found) if found.0.cluster == self.cluster => {
-                let connection = Connection::new(quic, found, true);
-                connection.set_instance(instance);
+                let connection = Connection::new(quic, found, true, &self.options.limits);
                 let unwelcome = match self.connections.enter(&connection) {
-                    Ok(()) => return Ok(connection),
+                    Ok(()) => {
+                        welcome.apply(self, &connection, own);
+                        return Ok(connection);
+                    }
                     Err(unwelcome) => unwelcome,
                 };
                 connection.quic().close(0u32.into(), b"");
@@ -65,6 +71,19 @@ impl Dialer for Shared {
     async fn serve(self: Arc<Self>, connection: Connection) {
         serve_streams(self, connection).await;
     }
+}
+
+/// Returns why a socket on `local` cannot reach `remote`, if their address families differ. Only `[::]` has both.
+fn other_family(local: SocketAddr, remote: SocketAddr) -> Option<String> {
+    let family = |addr| if canonical(addr).is_ipv4() { "IPv4" } else { "IPv6" };
+    let (own, other) = (family(local), family(remote));
+    let has_both = local.is_ipv6() && local.ip().is_unspecified();
+    (own != other && !has_both).then(|| {
+        format!(
+            "it is an {other} address, but this node is bound to the {own} address {local}: use one address family on both nodes, \
+             or bind [::] for both families"
+        )
+    })
 }
 
 /// QUIC transmits a TLS alert as the error code 0x100 + alert (RFC 9001, section 4.8).

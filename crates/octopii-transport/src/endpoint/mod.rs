@@ -9,7 +9,7 @@ mod shared;
 mod welcome;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use quinn_proto::HashedConnectionIdGenerator;
@@ -36,8 +36,8 @@ use crate::{
 /// A bound UDP port with the identity of a node. Accepts and dials connections, and keeps them for reuse.
 ///
 /// Clones are handles to the same endpoint. Dropping the last handle closes all connections without waiting.
-/// The port is then free again after all connections and streams are dropped. [`Endpoint::close`] frees the
-/// port even if handles, connections and streams still exist.
+/// The port is then free within 100 ms, even if connections and streams still exist. [`Endpoint::close`] waits
+/// for that.
 #[derive(Debug, Clone)]
 pub struct Endpoint {
     shared: Arc<Shared>,
@@ -113,6 +113,7 @@ impl Endpoint {
             executor: executor.clone(),
             quic,
             port,
+            closing: OnceLock::new(),
             closed: tokio::sync::OnceCell::new(),
             node_id: identity.node_id(),
             cluster: identity.cluster(),
@@ -341,7 +342,7 @@ impl Endpoint {
             .collect()
     }
 
-    /// Closes all connections without waiting. Idempotent.
+    /// Closes all connections without waiting. The port is free within 100 ms. Idempotent.
     ///
     /// Dropping the last handle does the same. Use this method if other handles can still exist: a handler,
     /// for example, keeps its handles as long as its connections are open.

@@ -1,6 +1,6 @@
 //! State shared by the tasks of an endpoint.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -12,7 +12,7 @@ use crate::join::JoinServer;
 use crate::names::Names;
 use crate::pool::Pool;
 use crate::port::Port;
-use crate::{ClusterId, EndpointOptions, Executor, NodeId};
+use crate::{ClusterId, Connection, EndpointOptions, Executor, NodeId};
 
 /// State shared by the tasks of an endpoint.
 #[derive(Debug)]
@@ -20,6 +20,8 @@ pub(crate) struct Shared {
     pub(super) executor: Executor,
     pub(super) quic: quinn::Endpoint,
     pub(super) port: Arc<Port>,
+    /// The connections that were open when the endpoint began to close.
+    pub(super) closing: OnceLock<Vec<Connection>>,
     pub(super) closed: tokio::sync::OnceCell<()>,
     pub(super) node_id: NodeId,
     pub(super) cluster: ClusterId,
@@ -40,13 +42,29 @@ pub(crate) struct Shared {
 /// Minimum time for the last packet of every connection, even if the caller's limit is shorter.
 const LAST_PACKET: Duration = Duration::from_millis(50);
 
+/// Time for the peers to confirm the end, if no caller waits for it.
+const UNATTENDED: Duration = Duration::from_millis(100);
+
 /// Interval of the checks whether the peers have confirmed the end. quinn has no event for it.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Shared {
-    /// Closes all connections without waiting.
-    pub(super) fn close_now(&self) {
+    /// Closes all connections without waiting, and frees the port in the background.
+    pub(super) fn close_now(self: &Arc<Self>) {
+        self.disconnect();
+        if !self.closed.initialized() {
+            let shared = Arc::clone(self);
+            self.executor.spawn(async move {
+                shared.closed.get_or_init(|| shared.close(UNATTENDED)).await;
+            });
+        }
+    }
+
+    /// Closes all connections. Returns those that were open before the first call.
+    fn disconnect(&self) -> &[Connection] {
+        let open = self.closing.get_or_init(|| self.connections.live());
         self.quic.close(0u32.into(), b"the node is shutting down");
+        open
     }
 
     /// Closes the connections, waits until the peers have confirmed it, and frees the port.
@@ -54,8 +72,7 @@ impl Shared {
     /// Does not wait for quinn, which keeps a closed connection for three probe timeouts to repeat its last
     /// packet. This takes 90 ms on a local network, and seconds for an unanswered dial.
     pub(super) async fn close(&self, limit: Duration) {
-        let mut open = self.connections.live();
-        self.close_now();
+        let mut open = self.disconnect().to_vec();
         let end = self.executor.deadline(limit.max(LAST_PACKET));
         loop {
             open.retain(|connection| connection.quic().stats().frame_rx.connection_close == 0);

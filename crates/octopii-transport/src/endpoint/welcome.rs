@@ -1,25 +1,48 @@
-//! The welcome: both sides of a new connection confirm it to each other.
+//! The welcome: both sides of a new connection confirm it to each other. Its stream then carries the reports
+//! about bulk streams.
 
-/// Sends the welcome: a unidirectional stream with the instance of this node. Both sides of a new connection
-/// send one.
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut, BytesMut};
+
+use super::shared::Shared;
+use crate::credit::{Credit, SendAccount};
+use crate::{Connection, RecvStream, SendStream, StreamError};
+
+/// The welcome of a peer.
+#[derive(Debug)]
+pub(super) struct Welcome {
+    instance: u64,
+    /// The peer's limit of open streams, and the stream with its reports. Older peers send neither.
+    rest: Option<(u32, quinn::RecvStream)>,
+}
+
+/// Sends the welcome: a unidirectional stream with the instance of this node and its limit of open streams.
+/// Both sides of a new connection send one.
 ///
 /// With its welcome, the accepting side confirms that it has admitted the peer. In TLS 1.3, the dialling side
 /// finishes the handshake before the accepting side has verified its certificate. Without a welcome, a dial
 /// with an invalid certificate would succeed and fail on first use.
 ///
 /// The instance identifies the current run of the node.
-pub(super) async fn welcome(quic: &quinn::Connection, instance: u64) -> Result<(), quinn::ConnectionError> {
+pub(super) async fn welcome(
+    quic: &quinn::Connection,
+    shared: &Shared,
+) -> Result<quinn::SendStream, quinn::ConnectionError> {
     let mut stream = quic.open_uni().await?;
-    // A write error means that the connection is lost. The next accept reports that.
-    let _ = stream.write_all(&[&[WELCOME], &instance.to_le_bytes()[..]].concat()).await;
-    let _ = stream.finish();
-    Ok(())
+    let streams = shared.options.limits.streams_per_connection;
+    let welcome = [&[WELCOME][..], &shared.instance.to_le_bytes(), &streams.to_le_bytes()].concat();
+    // An older peer stops reading after the instance. If the connection is lost, the next accept reports that.
+    let _ = stream.write_all(&welcome).await;
+    Ok(stream)
 }
 
-/// Receives the welcome of the peer and returns its instance.
-pub(super) async fn await_welcome(quic: &quinn::Connection) -> Result<u64, quinn::ConnectionError> {
+/// Receives the welcome of the peer.
+pub(super) async fn await_welcome(quic: &quinn::Connection) -> Result<Welcome, quinn::ConnectionError> {
     let mut stream = quic.accept_uni().await?;
-    let (mut welcome, mut instance) = ([0], [0; 8]);
+    let (mut welcome, mut instance, mut streams) = ([0], [0; 8], [0; 4]);
     let failed = |e| match e {
         quinn::ReadExactError::ReadError(quinn::ReadError::ConnectionLost(e)) => e,
         _ => quinn::ConnectionError::VersionMismatch,
@@ -29,8 +52,74 @@ pub(super) async fn await_welcome(quic: &quinn::Connection) -> Result<u64, quinn
         return Err(quinn::ConnectionError::VersionMismatch);
     }
     stream.read_exact(&mut instance).await.map_err(failed)?;
-    Ok(u64::from_le_bytes(instance))
+    let rest = match stream.read_exact(&mut streams).await {
+        Ok(()) => Some((u32::from_le_bytes(streams), stream)),
+        Err(quinn::ReadExactError::FinishedEarly(0)) => None,
+        Err(e) => return Err(failed(e)),
+    };
+    Ok(Welcome { instance: u64::from_le_bytes(instance), rest })
+}
+
+impl Welcome {
+    /// Applies the welcome to its connection, which has its final window. `own` is the stream of this node's
+    /// welcome.
+    pub(super) fn apply(self, shared: &Shared, connection: &Connection, own: quinn::SendStream) {
+        connection.set_instance(self.instance);
+        let credit = Arc::clone(&connection.state().credit);
+        let Some((peer_streams, recv)) = self.rest else { return credit.stop_reports() };
+        connection.set_peer_streams(peer_streams);
+        let streams = u64::from(peer_streams) + u64::from(shared.options.limits.streams_per_connection);
+        let window = u64::from(connection.receive_window());
+        credit.pace_reports(window, streams);
+        let account = SendAccount::new(&credit, own.id());
+        let mut send = SendStream::new(own).with_account(account);
+        send.set_urgent(PRIORITY);
+        shared.executor.spawn(async move {
+            // Both end with the connection.
+            let Err(_) = tokio::select! {
+                ended = send_reports(&credit, send, window) => ended,
+                ended = receive_reports(&credit, RecvStream::new(recv), streams) => ended,
+            };
+            credit.stop_reports();
+        });
+    }
+}
+
+async fn send_reports(credit: &Credit, mut send: SendStream, window: u64) -> Result<Infallible, StreamError> {
+    send.write_all(&window.to_le_bytes()).await?;
+    loop {
+        let mut reports = BytesMut::new();
+        for (id, offset) in credit.take_reports().await {
+            reports.put_u64_le(id);
+            reports.put_u64_le(offset);
+        }
+        send.write_chunk(reports.freeze()).await?;
+        tokio::time::sleep(REPORT_PAUSE).await;
+    }
+}
+
+async fn receive_reports(
+    credit: &Credit,
+    mut recv: RecvStream,
+    streams: u64,
+) -> Result<Infallible, StreamError> {
+    credit.limit_sending(read_number(&mut recv).await?, streams);
+    loop {
+        credit.reported(read_number(&mut recv).await?, read_number(&mut recv).await?);
+    }
+}
+
+async fn read_number(recv: &mut RecvStream) -> Result<u64, StreamError> {
+    let mut bytes = [0; 8];
+    recv.read_exact(&mut bytes).await?;
+    Ok(u64::from_le_bytes(bytes))
 }
 
 /// First byte of the welcome.
 const WELCOME: u8 = 1;
+
+/// Reports come before all other streams except revocations.
+const PRIORITY: i32 = 2;
+
+/// Time in which reports collect for the next write.
+const REPORT_PAUSE: Duration = Duration::from_millis(1);

@@ -66,10 +66,12 @@ async fn the_welcome_contains_the_instance() {
     let client = bare_client(&authority.issue(2).unwrap());
     let connection = dial(&client, a.local_addr(), &authority).await;
     let mut welcome = connection.accept_uni().await.unwrap();
-    let said = welcome.read_to_end(10).await.unwrap();
-    assert_eq!((said.len(), said[0]), (9, 1));
+    let (mut said, mut repeated) = ([0; 13], [0; 13]);
+    welcome.read_exact(&mut said).await.unwrap();
+    assert_eq!((said[0], &said[9..]), (1, &1024u32.to_le_bytes()[..]));
     let again = dial(&client, a.local_addr(), &authority).await;
-    assert_eq!(again.accept_uni().await.unwrap().read_to_end(10).await.unwrap(), said);
+    again.accept_uni().await.unwrap().read_exact(&mut repeated).await.unwrap();
+    assert_eq!(repeated, said);
     // The dialling side can open only one unidirectional stream, for its welcome.
     let _first = connection.open_uni().await.unwrap();
     let second = tokio::time::timeout(Duration::from_millis(100), connection.open_uni()).await;

@@ -14,6 +14,7 @@ mod limits;
 mod links;
 mod names;
 mod pool;
+mod reserves;
 mod revocation_store;
 mod revoking;
 mod streams;

@@ -249,3 +249,42 @@ async fn concurrent_dials_are_limited() {
     let connecting = tokio::time::timeout(SOON, a.connect(c.local_addr())).await;
     connecting.expect("an answer").expect("the new dial replaces one without callers");
 }
+
+#[tokio::test]
+async fn errors_name_another_address_family() {
+    let authority = ClusterAuthority::generate().unwrap();
+    if std::net::UdpSocket::bind("[::1]:0").is_err() {
+        // This machine has no IPv6.
+        return;
+    }
+    let bound = |node, bind: &str| {
+        let options = EndpointOptions { bind: bind.parse().unwrap(), ..EndpointOptions::default() };
+        endpoint_with(&authority, node, options)
+    };
+    let (four, six) = (bound(1, "127.0.0.1:0"), bound(2, "[::1]:0"));
+    for (from, to, expected) in
+        [(&four, &six, "it is an IPv6 address"), (&six, &four, "it is an IPv4 address")]
+    {
+        let error = from.connect(to.local_addr()).await.unwrap_err();
+        assert!(matches!(error, ConnectError::InvalidAddress { .. }), "{error}");
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+/// quinn keeps the socket as long as a connection exists, and an unanswered dial exists for seconds.
+#[tokio::test]
+async fn a_dropped_endpoint_frees_its_port_although_connections_exist() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
+    let (addr, silent) = (a.local_addr(), std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
+    let _kept = a.connect(b.local_addr()).await.unwrap();
+    let dialling = tokio::time::timeout(Duration::from_millis(50), a.connect(silent.local_addr().unwrap()));
+    assert!(dialling.await.is_err());
+    drop(a);
+    let freeing = async {
+        while std::net::UdpSocket::bind(addr).is_err() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), freeing).await.expect("the port is free");
+}

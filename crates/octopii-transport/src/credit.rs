@@ -1,0 +1,298 @@
+//! Keeps bulk streams from filling the windows of a connection, which consensus and unary calls need too.
+//!
+//! Bulk streams are messages, transfers and calls with streams. Their reader can pause for any time. QUIC
+//! gives every stream the same large window, so a few unread ones would fill that of the connection. The
+//! receiver therefore reports how far it has read each bulk stream, and the sender limits the unread bytes:
+//!
+//! - Each stream has a small *floor* of its own, so it never waits for another one. All floors together are
+//!   less than a quarter of the peer's window.
+//! - Beyond their floors, the streams share a *pool* of half the window. A stream takes at most as much as it
+//!   leaves free.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use tokio::sync::Notify;
+
+/// Offset in the report for a stream that its reader has dropped.
+const DROPPED: u64 = u64::MAX;
+
+/// Step of the reports to a peer that takes none.
+const NEVER: u64 = u64::MAX;
+
+/// Reports that can wait for the peer to read earlier ones, in addition to those of open streams.
+const MAX_REPORTS: usize = 1 << 16;
+
+/// Accounts of the bulk streams of one connection, in both directions.
+#[derive(Debug)]
+pub(crate) struct Credit {
+    quic: quinn::Connection,
+    send_window: u64,
+    unread: Mutex<Unread>,
+    freed: Notify,
+    /// Bytes of a stream after which this node reports again.
+    step: AtomicU64,
+    /// Offsets to report, by stream.
+    reports: Mutex<BTreeMap<u64, u64>>,
+    max_reports: usize,
+    due: Notify,
+}
+
+/// Bytes that this node has written and the peer has not reported as read.
+#[derive(Debug)]
+struct Unread {
+    streams: BTreeMap<u64, Offsets>,
+    /// Unlimited until the peer has stated its window. Older peers never do.
+    floor: u64,
+    pool: u64,
+    /// Bytes of all streams beyond their floors.
+    pooled: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Offsets {
+    written: u64,
+    read: u64,
+}
+
+impl Offsets {
+    /// A report can arrive before the writer has recorded its write.
+    fn unread(self) -> u64 {
+        self.written.saturating_sub(self.read)
+    }
+
+    fn beyond(self, floor: u64) -> u64 {
+        self.unread().saturating_sub(floor)
+    }
+}
+
+impl Unread {
+    fn room(&self, id: u64) -> u64 {
+        // The peer has dropped this stream, and discards its data.
+        let Some(stream) = self.streams.get(&id) else { return u64::MAX };
+        let own = self.floor.saturating_sub(stream.unread());
+        let free = self.pool.saturating_sub(self.pooled);
+        own.saturating_add(free.saturating_sub(stream.beyond(self.floor)) / 2)
+    }
+
+    fn update(&mut self, id: u64, change: impl FnOnce(&mut Offsets)) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        self.pooled -= stream.beyond(self.floor);
+        change(stream);
+        self.pooled += stream.beyond(self.floor);
+    }
+
+    /// Returns whether the stream had a part of the pool.
+    fn remove(&mut self, id: u64) -> bool {
+        let pooled = self.streams.remove(&id).map_or(0, |stream| stream.beyond(self.floor));
+        self.pooled -= pooled;
+        pooled > 0
+    }
+}
+
+/// Returns the floor of each stream to a node with this `window`. `streams` is the sum of both nodes' limits.
+fn floor(window: u64, streams: u64) -> u64 {
+    (window / 4 / streams.max(1)).max(1)
+}
+
+/// Returns the part of the send window that every stream can use.
+pub(crate) fn shared_send_window(send_window: u64) -> u64 {
+    send_window - send_window / 4
+}
+
+impl Credit {
+    pub(crate) fn new(quic: quinn::Connection, send_window: u64, streams: u32) -> Arc<Self> {
+        Arc::new(Self {
+            quic,
+            send_window,
+            unread: Mutex::new(Unread { streams: BTreeMap::new(), floor: u64::MAX, pool: 0, pooled: 0 }),
+            freed: Notify::new(),
+            step: AtomicU64::new(1),
+            reports: Mutex::default(),
+            max_reports: MAX_REPORTS.saturating_add((streams as usize).saturating_mul(2)),
+            due: Notify::new(),
+        })
+    }
+
+    fn unread(&self) -> MutexGuard<'_, Unread> {
+        self.unread.lock().expect("no panic while held")
+    }
+
+    fn reports(&self) -> MutexGuard<'_, BTreeMap<u64, u64>> {
+        self.reports.lock().expect("no panic while held")
+    }
+
+    /// Starts to limit the streams to a peer with this `window`. `streams` is the sum of both nodes' limits.
+    pub(crate) fn limit_sending(&self, window: u64, streams: u64) {
+        let mut unread = self.unread();
+        (unread.floor, unread.pool) = (floor(window, streams), window / 2);
+        unread.pooled = unread.streams.values().map(|stream| stream.beyond(unread.floor)).sum();
+    }
+
+    /// Reports often enough for a peer that knows this node's `window`: a stream that is read completely
+    /// always has a part of its floor.
+    pub(crate) fn pace_reports(&self, window: u64, streams: u64) {
+        self.step.store(floor(window, streams).div_ceil(2), Ordering::Relaxed);
+    }
+
+    /// Ends the reports, because the peer takes none.
+    pub(crate) fn stop_reports(&self) {
+        self.step.store(NEVER, Ordering::Relaxed);
+        self.reports().clear();
+    }
+
+    /// Waits for reports to send, and returns the offsets by stream. Cancel-safe.
+    pub(crate) async fn take_reports(&self) -> BTreeMap<u64, u64> {
+        self.due.notified().await;
+        std::mem::take(&mut self.reports())
+    }
+
+    /// Applies a report of the peer.
+    pub(crate) fn reported(&self, id: u64, offset: u64) {
+        if offset == DROPPED {
+            self.unread().remove(id);
+        } else {
+            self.unread().update(id, |stream| stream.read = offset.max(stream.read));
+        }
+        self.freed.notify_waiters();
+    }
+
+    /// Closes the account of a stream that the peer no longer reads.
+    pub(crate) fn release(&self, id: u64) {
+        if self.unread().remove(id) {
+            self.freed.notify_waiters();
+        }
+    }
+
+    fn report(&self, id: u64, offset: u64) {
+        let mut reports = self.reports();
+        reports.insert(id, offset);
+        let waiting = reports.len();
+        drop(reports);
+        if waiting == 1 {
+            self.due.notify_one();
+        } else if waiting > self.max_reports {
+            self.stop_reports();
+            self.quic.close(0u32.into(), b"the peer does not read its reports");
+        }
+    }
+}
+
+/// Account of the sending half of a stream.
+#[derive(Debug)]
+pub(crate) struct SendAccount {
+    credit: Arc<Credit>,
+    id: u64,
+    written: u64,
+    is_bulk: bool,
+    /// Whether the stream can use all of the send window. Unary calls leave an eighth.
+    is_urgent: bool,
+}
+
+impl SendAccount {
+    pub(crate) fn new(credit: &Arc<Credit>, id: quinn::StreamId) -> Self {
+        Self { credit: Arc::clone(credit), id: id.into(), written: 0, is_bulk: false, is_urgent: false }
+    }
+
+    /// Limits the bytes from here on.
+    pub(crate) fn set_bulk(&mut self) {
+        self.is_bulk = true;
+        let offsets = Offsets { written: self.written, read: self.written };
+        self.credit.unread().streams.entry(self.id).or_insert(offsets);
+    }
+
+    pub(crate) fn set_urgent(&mut self) {
+        self.is_urgent = true;
+    }
+
+    /// Returns the number of bytes that a bulk stream can write now, and `None` for other streams.
+    pub(crate) fn room(&self) -> Option<u64> {
+        self.is_bulk.then(|| self.credit.unread().room(self.id))
+    }
+
+    /// Waits until the stream can write. Cancel-safe.
+    pub(crate) async fn wait_for_room(&self) {
+        loop {
+            let freed = self.credit.freed.notified();
+            if self.room() != Some(0) {
+                return;
+            }
+            freed.await;
+        }
+    }
+
+    /// Runs `write` with the part of the send window that bulk streams cannot use.
+    pub(crate) fn with_reserve<T>(&self, write: impl FnOnce() -> T) -> T {
+        let Credit { quic, send_window, .. } = &*self.credit;
+        quic.set_send_window(if self.is_urgent { *send_window } else { send_window - send_window / 8 });
+        let written = write();
+        quic.set_send_window(shared_send_window(*send_window));
+        written
+    }
+
+    pub(crate) fn wrote(&mut self, bytes: usize) {
+        self.written += bytes as u64;
+        if self.is_bulk {
+            self.credit.unread().update(self.id, |stream| stream.written = self.written);
+        }
+    }
+
+    /// Records that the peer discards the unread bytes, because the stream was reset or stopped.
+    pub(crate) fn discarded(&self) {
+        if self.is_bulk {
+            self.credit.release(self.id);
+        }
+    }
+}
+
+impl Drop for SendAccount {
+    fn drop(&mut self) {
+        if !self.is_bulk {
+            return;
+        }
+        // A finished stream keeps its part of the pool until the peer has read or dropped it.
+        let mut unread = self.credit.unread();
+        if unread.streams.get(&self.id).is_some_and(|stream| stream.beyond(unread.floor) == 0) {
+            unread.remove(self.id);
+        }
+    }
+}
+
+/// Account of the receiving half of a stream.
+#[derive(Debug)]
+pub(crate) struct RecvAccount {
+    credit: Arc<Credit>,
+    id: u64,
+    read: u64,
+    reported: u64,
+    is_bulk: bool,
+}
+
+impl RecvAccount {
+    pub(crate) fn new(credit: &Arc<Credit>, id: quinn::StreamId) -> Self {
+        Self { credit: Arc::clone(credit), id: id.into(), read: 0, reported: 0, is_bulk: false }
+    }
+
+    /// Starts the reports.
+    pub(crate) fn set_bulk(&mut self) {
+        self.is_bulk = true;
+        self.read(0);
+    }
+
+    pub(crate) fn read(&mut self, bytes: usize) {
+        self.read += bytes as u64;
+        if self.is_bulk && self.read - self.reported >= self.credit.step.load(Ordering::Relaxed) {
+            self.reported = self.read;
+            self.credit.report(self.id, self.read);
+        }
+    }
+}
+
+impl Drop for RecvAccount {
+    fn drop(&mut self) {
+        if self.is_bulk && self.credit.step.load(Ordering::Relaxed) != NEVER {
+            self.credit.report(self.id, DROPPED);
+        }
+    }
+}

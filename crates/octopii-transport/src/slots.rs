@@ -1,0 +1,60 @@
+//! Shares of the streams that this node can open on a connection.
+//!
+//! The peer limits the open streams of all kinds together. Each class of streams leaves a part of them to the
+//! classes after it, and all classes leave a part to consensus.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Class of a stream of the application.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Class {
+    /// A call with a stream of requests or responses. It can stay open for a day.
+    CallStream,
+    Message,
+    /// Also carries the snapshots of consensus.
+    Transfer,
+    /// A unary call or a lane.
+    Call,
+}
+
+/// Sixteenths of the peer's limit that a class leaves free, together with the classes before it. The last
+/// value must exceed 2, because quinn announces free streams only when they exceed an eighth of the limit.
+const LEFT_FREE: [u64; 4] = [6, 5, 4, 3];
+
+/// The right to one open stream.
+pub(crate) type Slot = [Option<OwnedSemaphorePermit>; LEFT_FREE.len()];
+
+/// The free streams of each class.
+#[derive(Debug)]
+pub(crate) struct Slots {
+    free: [Arc<Semaphore>; LEFT_FREE.len()],
+    call_streams: usize,
+}
+
+impl Slots {
+    /// Divides the streams of a peer that permits `limit` of them.
+    pub(crate) fn new(limit: u32) -> Self {
+        let limit = u64::from(limit);
+        let shares = LEFT_FREE.map(|left| ((limit - limit * left / 16) as usize).min(Semaphore::MAX_PERMITS));
+        Self { free: shares.map(|share| Arc::new(Semaphore::new(share))), call_streams: shares[0] }
+    }
+
+    /// Waits for a slot. Cancel-safe.
+    ///
+    /// A call with a stream does not wait for other such calls, or for messages, because they need not end.
+    /// It fails with its limit instead.
+    pub(crate) async fn take(&self, class: Class) -> Result<Slot, usize> {
+        let mut slot = Slot::default();
+        for level in class as usize..LEFT_FREE.len() {
+            let free = Arc::clone(&self.free[level]);
+            slot[level] = Some(if class == Class::CallStream && level <= Class::Message as usize {
+                free.try_acquire_owned().map_err(|_| self.call_streams)?
+            } else {
+                free.acquire_owned().await.expect("never closed")
+            });
+        }
+        Ok(slot)
+    }
+}
