@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use octopii_rpc::{Code, Status};
 use octopii_transport::{Address, NodeId};
 
 use crate::state_machine::Rejected;
@@ -179,6 +180,22 @@ pub enum ConsensusError {
     /// Consensus on this node has stopped. A command may have been proposed before.
     #[error("consensus on this node has stopped: {0}")]
     Stopped(String),
+}
+
+/// Lets a handler pass the error on with `?`. The result is [nested](Status::nested).
+///
+/// The code shows whether the command may have been applied. Only `Unavailable` and the refusals exclude it.
+impl From<ConsensusError> for Status {
+    fn from(e: ConsensusError) -> Self {
+        let code = match &e {
+            ConsensusError::Rejected(_) | ConsensusError::Refused(_) => Code::FailedPrecondition,
+            ConsensusError::TooLarge { .. } => Code::InvalidArgument,
+            ConsensusError::NoLeader { .. } | ConsensusError::Removed { .. } => Code::Unavailable,
+            ConsensusError::NoQuorum { .. } => Code::DeadlineExceeded,
+            _ => Code::Unknown,
+        };
+        Self::new(code, e.to_string()).nested()
+    }
 }
 
 /// An initial member that did not answer.

@@ -250,9 +250,10 @@ impl Client {
             )
         };
         if prepared.limit.is_zero() {
-            return Err(late());
+            return Err(late().nested());
         }
-        self.endpoint.executor().timeout(prepared.limit, call).await.unwrap_or_else(|| Err(late()))
+        let outcome = self.endpoint.executor().timeout(prepared.limit, call).await;
+        outcome.unwrap_or_else(|| Err(late())).map_err(Status::nested)
     }
 
     async fn connect(&self, addr: &Address) -> Result<Connection, Status> {
@@ -336,12 +337,21 @@ impl Client {
         } else {
             body.clone()
         };
-        let unsent = |e: StreamError| Status::new(Code::Unavailable, e.to_string());
-        let (mut send, recv) = connection.open_with(self.kind, &first, Bytes::new()).await.map_err(unsent)?;
+        let opened = match shape {
+            Shape::Unary => connection.open_with(self.kind, &first, Bytes::new()).await,
+            _ => connection.open_lasting(self.kind, &first).await,
+        };
+        let (mut send, recv) = opened.map_err(|e| match e {
+            StreamError::TooMany { .. } => Status::new(Code::ResourceExhausted, e.to_string()),
+            _ => Status::new(Code::Unavailable, e.to_string()),
+        })?;
         if !rest.is_empty() {
             // The call can succeed even if this write fails: the peer may have answered before it read
             // everything.
             let _ = send.write_chunk(rest).await;
+        }
+        if shape.streams_requests() {
+            send.set_bulk();
         }
         Ok((send, recv))
     }

@@ -2,7 +2,7 @@
 
 use std::future::Future;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -107,6 +107,8 @@ struct CallState {
     /// Whether `metadata` has entries. Most calls send none, and the flag saves them the lock.
     responds: AtomicBool,
     metadata: Mutex<OutgoingMetadata>,
+    /// Number of handlers that middleware has started for this call, without those that have refused it.
+    runs: AtomicU32,
 }
 
 /// Metadata for the caller, and the number of entries already sent.
@@ -128,6 +130,21 @@ impl Cancellation {
     /// Returns whether the call has ended.
     pub fn is_cancelled(&self) -> bool {
         self.0.is_ended.load(Ordering::Acquire)
+    }
+
+    /// Records that middleware has started a handler.
+    pub(crate) fn start_run(&self) {
+        self.0.runs.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Records that a started handler has not executed the request.
+    pub(crate) fn refuse_run(&self) {
+        self.0.runs.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of handlers below middleware that may have executed the request.
+    pub(crate) fn runs(&self) -> u32 {
+        self.0.runs.load(Ordering::Relaxed)
     }
 
     /// Encodes the metadata entries that were not sent yet. Returns `None` if there are none.

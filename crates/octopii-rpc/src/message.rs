@@ -133,7 +133,8 @@ impl Messenger {
                 Err(e) => Err(Status::new(Code::Unknown, e.to_string())),
             }
         };
-        self.endpoint.executor().timeout(deadline, exchange).await.unwrap_or_else(|| {
+        let outcome = self.endpoint.executor().timeout(deadline, exchange).await;
+        outcome.map(|sent| sent.map_err(Status::nested)).unwrap_or_else(|| {
             Err(Status::new(
                 Code::DeadlineExceeded,
                 format!("{addr} did not take the message within {deadline:?}"),

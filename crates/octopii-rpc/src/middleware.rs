@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context as TaskContext, Poll};
 
 use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt};
 use octopii_transport::Address;
 use tower_layer::Layer;
 use tower_service::Service;
@@ -35,7 +36,29 @@ impl Service<Request> for HandlerService {
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
-        (self.handler)(request)
+        let call = request.context.cancellation.clone();
+        call.start_run();
+        let replying = (self.handler)(request);
+        let mut is_refused = false;
+        let convert = move |status: Status| {
+            let status = status.of_handler();
+            if status.code.is_retryable() && !std::mem::replace(&mut is_refused, true) {
+                call.refuse_run();
+            }
+            status
+        };
+        Box::pin(async move { map_errors(replying.await, convert) })
+    }
+}
+
+/// Converts the failure of a call, or the failures in its stream of responses.
+fn map_errors(
+    reply: Result<Reply, Status>,
+    convert: impl FnMut(Status) -> Status + Send + 'static,
+) -> Result<Reply, Status> {
+    match reply {
+        Ok(Reply::Stream(stream)) => Ok(Reply::Stream(stream.map_err(convert).boxed())),
+        reply => reply.map_err(convert),
     }
 }
 
@@ -46,6 +69,10 @@ impl Router {
     /// Calls of every shape pass through the layer. Streams are still polled after the layer has returned the
     /// reply. The server clones the service for each call and waits until it is ready, within the deadline of
     /// the call. A [`Status`] in a boxed error stays unchanged.
+    ///
+    /// A layer can refuse a call with a [retryable](crate::Code::is_retryable) code until it starts the
+    /// handler. After that, the caller receives [`Code::Unknown`](crate::Code::Unknown) instead, unless the
+    /// handler has refused the call too.
     pub fn layer<L>(&mut self, layer: L) -> &mut Self
     where
         L: Layer<HandlerService>,
@@ -69,11 +96,20 @@ where
 {
     // A middleware need not be `Sync`.
     let service = Mutex::new(service);
-    Arc::new(move |request| -> Replying {
+    Arc::new(move |request: Request| -> Replying {
         let mut service = service.lock().expect("no panic while held").clone();
+        let call = request.context.cancellation.clone();
+        // An outer layer counts this one as its handler.
+        let before = call.runs();
         Box::pin(async move {
-            std::future::poll_fn(|cx| service.poll_ready(cx)).await.map_err(Into::into)?;
-            service.call(request).await.map_err(Into::into)
+            let replying = async move {
+                std::future::poll_fn(|cx| service.poll_ready(cx)).await.map_err(Into::into)?;
+                service.call(request).await.map_err(Into::into)
+            };
+            let convert = move |status: Status| {
+                if call.runs() > before { status.after_start() } else { status.into_own() }
+            };
+            map_errors(replying.await, convert)
         })
     })
 }

@@ -22,6 +22,9 @@ pub struct ServerOptions {
     /// From three quarters of this limit on, only peers with less than an equal share can start more. The
     /// server refuses calls beyond the limit, and their callers wait
     /// ([`Advice::WhenFree`](crate::Advice::WhenFree)).
+    ///
+    /// Calls with streams get five eighths of this limit, and of that for one peer. Beyond it, they fail at
+    /// once. The rest stays free for unary calls.
     pub concurrent_calls: usize,
     /// Maximum number of concurrent calls of one peer, over all its connections. Default: 1,024.
     pub concurrent_calls_per_peer: usize,
@@ -33,6 +36,8 @@ pub struct ServerOptions {
     pub request_memory: usize,
     /// Maximum memory for requests over 4 KiB of one peer, in bytes. A single request can exceed it. Default:
     /// 64 MiB.
+    ///
+    /// Streams of requests leave three eighths of both limits to other requests.
     pub request_memory_per_peer: usize,
     /// Timeout for a complete request, and for each message of a stream after its start. The caller must also
     /// read the response within this time or until the deadline of the call, whichever is later. Default: 10

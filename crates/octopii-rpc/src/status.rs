@@ -1,5 +1,7 @@
 //! Status of a failed call, with advice about retries.
 
+mod mark;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -7,6 +9,10 @@ use bytes::Bytes;
 use crate::CodecError;
 
 /// Error of a call.
+///
+/// [`Code::is_retryable`] says that a request was not executed. A handler can create such a status, and its
+/// caller receives it unchanged. If the handler passes on such a status from a nested call, a proposal or the
+/// store, its caller receives [`Code::Unknown`]: the handler itself has run. See [`nested`](Self::nested).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{code}: {message}")]
 pub struct Status {
@@ -48,7 +54,8 @@ pub enum Advice {
 pub enum Code {
     /// The caller has given up.
     Cancelled = 1,
-    /// The connection was lost after the request was sent. The request may have been executed.
+    /// The request may have been executed. The connection was lost after it was sent, or an operation of the
+    /// handler has failed.
     Unknown = 2,
     /// The request is invalid, independent of the state of the system.
     InvalidArgument = 3,
@@ -140,7 +147,7 @@ impl Status {
     /// Returns the status with these details.
     #[must_use]
     pub fn with_details(mut self, details: Bytes) -> Self {
-        self.details = details;
+        self.details = if self.is_nested() { mark::marked(&details) } else { details };
         self
     }
 }
@@ -153,9 +160,54 @@ impl Status {
         self
     }
 
-    /// Removes [`Advice::WhenFree`] from the failure of a handler. That advice comes from a nested call to
-    /// another peer. The handler itself has started, so the caller must not send its request again.
+    /// Marks the status as the result of an operation that a handler can make. If a handler returns it,
+    /// "not executed" is true only for that operation, and the caller receives [`Code::Unknown`].
+    ///
+    /// Calls, messages, proposals and the store mark their errors themselves. The marked status is equal to
+    /// this one. Clones keep the mark, also in other tasks. An assignment to [`details`](Self::details)
+    /// removes it, but [`with_details`](Self::with_details) does not.
+    #[must_use]
+    pub fn nested(mut self) -> Self {
+        if self.code.is_retryable() && !self.is_nested() {
+            self.details = mark::marked(&self.details);
+        }
+        self
+    }
+
+    /// Removes the mark of [`nested`](Self::nested), so that the caller of a handler receives the code
+    /// unchanged. For handlers that have had no effect before the failed operation, such as a proxy.
+    #[must_use]
+    pub fn into_own(mut self) -> Self {
+        if self.is_nested() {
+            self.details = Bytes::copy_from_slice(&self.details);
+        }
+        self
+    }
+
+    fn is_nested(&self) -> bool {
+        self.code.is_retryable() && mark::is_marked(&self.details)
+    }
+
+    /// Converts a failure after the start of a handler, so that it does not claim that nothing was executed.
+    pub(crate) fn after_start(self) -> Self {
+        if !self.code.is_retryable() {
+            return self;
+        }
+        let advice = match self.advice {
+            // These refer to another peer.
+            Advice::Elsewhere | Advice::WhenFree => Advice::Default,
+            advice => advice,
+        };
+        let message = format!("the handler has run, and may have had an effect before this error: {self}");
+        Self { code: Code::Unknown, message, advice, ..self.into_own() }
+    }
+
+    /// Converts the failure of a handler to that of its call. [`Advice::WhenFree`] would make the client send
+    /// the request again, so a handler cannot give it.
     pub(crate) fn of_handler(mut self) -> Self {
+        if self.is_nested() {
+            return self.after_start();
+        }
         if self.advice == Advice::WhenFree {
             self.advice = Advice::Default;
         }

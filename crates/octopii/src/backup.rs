@@ -14,7 +14,7 @@ use octopii_wal::{OpenError, Options, WriteAheadLog};
 
 use crate::data_dir::{NodeRecord, lock_dir};
 use crate::error::io_error;
-use crate::service::query_status;
+use crate::service::nested_query_status;
 use crate::service::streams::{BACKUP, LongRead, convert};
 use crate::{Client, DataDirError, OctopiiNode};
 
@@ -55,7 +55,7 @@ impl Backup {
 impl OctopiiNode {
     /// Starts a backup of the replicated state. The cluster continues to work meanwhile.
     pub async fn backup(&self) -> Result<Backup, Status> {
-        convert(self.consensus().map_err(query_status)?.backup().await).map(Backup::new)
+        convert(self.consensus().map_err(nested_query_status)?.backup().await).map(Backup::new)
     }
 }
 

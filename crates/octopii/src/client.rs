@@ -305,5 +305,5 @@ fn no_answer(node: &Address) -> Status {
     let message = format!(
         "no answer from {node}: check that a node is running there, and that its firewall permits UDP port {port}"
     );
-    Status::new(Code::Unavailable, message)
+    Status::new(Code::Unavailable, message).nested()
 }

@@ -31,7 +31,7 @@ pub use self::list::List;
 pub use self::lock::Lock;
 pub use self::transaction::{Committed, Transaction};
 pub use self::watch::{KeyWatch, WatchError, WatchRequest};
-use crate::service::{change_status, query_status};
+use crate::service::nested_query_status;
 use crate::{Client, OctopiiNode};
 
 /// Handle to the key-value store of a cluster, from [`OctopiiNode::kv`] or [`Client::kv`]. Cloning is cheap.
@@ -40,7 +40,8 @@ use crate::{Client, OctopiiNode};
 /// returns `Ok`, its change is durable on a majority of the voters.
 ///
 /// After an error, check [`Status::code`]. With [`Code::Unavailable`], the change was not made. If
-/// [`Code::is_outcome_unknown`] returns true, the change may have been made, or may still be.
+/// [`Code::is_outcome_unknown`] returns true, the change may have been made, or may still be. A handler can pass
+/// the errors on with `?`: they are [nested](Status::nested).
 #[derive(Debug, Clone)]
 pub struct Kv {
     store: Store,
@@ -124,7 +125,7 @@ impl Kv {
     async fn propose(&self, command: &KvCommand) -> Result<KvReply, Status> {
         let command = command.encode();
         decode(&match &self.store {
-            Store::Node(node) => node.propose(command).await.map_err(change_status)?,
+            Store::Node(node) => node.propose(command).await?,
             Store::Remote(client) => client.propose(command).await?,
         })
     }
@@ -132,7 +133,7 @@ impl Kv {
     async fn query(&self, query: &KvQuery) -> Result<KvReply, Status> {
         let query = query.encode();
         decode(&match &self.store {
-            Store::Node(node) => node.query(&query).await.map_err(query_status)?,
+            Store::Node(node) => node.query(&query).await.map_err(nested_query_status)?,
             Store::Remote(client) => client.query(query).await?,
         })
     }

@@ -9,7 +9,7 @@ use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::{Address, NodeId};
 
 use crate::service::{
-    CHECK_COMMIT, INCARNATIONS, MEMBER, MembershipChange, NodeStatus, STATUS, ask_any_member, change_status,
+    CHECK_COMMIT, INCARNATIONS, MEMBER, MembershipChange, NodeStatus, STATUS, ask_any_member,
 };
 use crate::{Client, OctopiiNode};
 
@@ -27,7 +27,7 @@ impl OctopiiNode {
     /// The members store the [advertised](crate::Settings::advertise) address of the node, or else the IP address that
     /// it calls from.
     pub async fn join_cluster(&self, members: &[Address], replaces: Option<NodeId>) -> Result<bool, Status> {
-        let (consensus, id) = (self.consensus().map_err(change_status)?, self.node_id());
+        let (consensus, id) = (self.consensus()?, self.node_id());
         // A removed node still has a membership, and must not return.
         if consensus.status().members.is_empty() {
             self.retry(|| self.ask_to_be_added(members, replaces)).await?;
@@ -36,7 +36,7 @@ impl OctopiiNode {
         while let Err(error) = consensus.current_revision().await {
             let lags = matches!(error, ConsensusError::NoLeader { .. } | ConsensusError::NoQuorum { .. });
             if !lags || self.executor().now() >= end {
-                return Err(change_status(error));
+                return Err(error.into());
             }
             self.pause().await;
         }
@@ -48,7 +48,7 @@ impl OctopiiNode {
             // The status below must contain the change.
             consensus.current_revision().await.map(drop)
         };
-        self.retry(promote).await.map_err(change_status)?;
+        self.retry(promote).await?;
         Ok(consensus.status().members.iter().any(|member| member.id == id && member.voter))
     }
 

@@ -208,7 +208,7 @@ pub(crate) async fn connect_to_member(
     addr: impl Into<Address>,
 ) -> Result<Connection, Status> {
     let addr = addr.into();
-    let unavailable = |reason: String| Status::new(Code::Unavailable, reason);
+    let unavailable = |reason: String| Status::new(Code::Unavailable, reason).nested();
     let connection = endpoint.connect(&addr).await.map_err(|e| unavailable(e.to_string()))?;
     let peer = connection.peer();
     if peer.role != PeerRole::Member {
@@ -286,24 +286,22 @@ fn status(node_id: NodeId, addr: SocketAddr, consensus: Option<&Consensus>) -> N
     result
 }
 
-// The codes show a client whether the command may have been applied. Only `Unavailable` and the refusals
-// exclude it.
-
+/// Converts the error of a change, for a handler that does nothing else. Clients ask the next node after
+/// `Unavailable`, so the code must reach them.
 pub(crate) fn change_status(e: ConsensusError) -> Status {
-    let code = match &e {
-        ConsensusError::Rejected(_) | ConsensusError::Refused(_) => Code::FailedPrecondition,
-        ConsensusError::TooLarge { .. } => Code::InvalidArgument,
-        ConsensusError::NoLeader { .. } | ConsensusError::Removed { .. } => Code::Unavailable,
-        ConsensusError::NoQuorum { .. } => Code::DeadlineExceeded,
-        _ => Code::Unknown,
-    };
-    Status::new(code, e.to_string())
+    Status::from(e).into_own()
 }
 
+/// Converts the error of a read, for a handler that does nothing else.
 pub(crate) fn query_status(e: ConsensusError) -> Status {
+    nested_query_status(e).into_own()
+}
+
+/// Converts the error of a read, for the application. A read changes nothing, so another attempt is always safe.
+pub(crate) fn nested_query_status(e: ConsensusError) -> Status {
     let code = match &e {
         ConsensusError::Rejected(_) => Code::FailedPrecondition,
         _ => Code::Unavailable,
     };
-    Status::new(code, e.to_string())
+    Status::new(code, e.to_string()).nested()
 }

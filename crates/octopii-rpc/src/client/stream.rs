@@ -24,6 +24,9 @@ use crate::{Code, Encoding, ResponseMetadata, Shape, Status};
 impl Client {
     /// Calls a method with a stream of responses. Returns after the request was sent. If the method does not
     /// exist or refuses the call, the first response is an error.
+    ///
+    /// Calls with streams never wait for room. At the limit of the connection or of the peer, they fail with
+    /// [`Code::ResourceExhausted`].
     pub async fn server_stream<Req, Resp>(
         &self,
         addr: impl Into<Address>,
@@ -163,7 +166,7 @@ impl Client {
                 Ok(Some(body)) if state.single => Some((Ok(body), None)),
                 Ok(Some(body)) => Some((Ok(body), Some(state))),
                 Ok(None) => None,
-                Err(status) => Some((Err(status), None)),
+                Err(status) => Some((Err(status.nested()), None)),
             }
         });
         Ok((sender, responses.boxed(), agreement))

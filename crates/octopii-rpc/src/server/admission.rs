@@ -37,10 +37,32 @@ struct Usages {
 #[derive(Debug, Default, Clone, Copy)]
 struct Usage {
     calls: usize,
+    /// The calls among them that have a stream.
+    streams: usize,
     bytes: usize,
 }
 
 impl Usage {
+    fn call(has_stream: bool) -> Self {
+        Self { calls: 1, streams: has_stream.into(), bytes: 0 }
+    }
+
+    fn memory(bytes: usize) -> Self {
+        Self { calls: 0, streams: 0, bytes }
+    }
+
+    fn add(&mut self, more: Self) {
+        self.calls += more.calls;
+        self.streams += more.streams;
+        self.bytes += more.bytes;
+    }
+
+    fn subtract(&mut self, less: Self) {
+        self.calls -= less.calls;
+        self.streams -= less.streams;
+        self.bytes -= less.bytes;
+    }
+
     fn is_none(self) -> bool {
         self.calls == 0 && self.bytes == 0
     }
@@ -56,6 +78,13 @@ struct ShareLimit {
 }
 
 impl ShareLimit {
+    /// Returns the part of the limit for calls with streams. They can last for a day, and must leave room for
+    /// unary calls.
+    fn for_streams(self) -> Self {
+        let part = |limit: usize| limit - limit.saturating_mul(3) / 8;
+        Self { all: part(self.all), each: part(self.each) }
+    }
+
     /// Returns whether a peer may receive `more`, in addition to its `own` part of the `total`. `peers` is
     /// the number of active peers, including this one.
     ///
@@ -73,6 +102,7 @@ impl ShareLimit {
 pub(crate) struct Permit {
     admission: Arc<Admission>,
     peer: NodeId,
+    has_stream: bool,
 }
 
 /// Memory for a request of a peer. Dropping it frees the memory.
@@ -105,6 +135,15 @@ impl Admission {
 
     /// Admits a call of `peer`. Fails if the server is shutting down, or if a limit is reached.
     pub(crate) fn begin(self: &Arc<Self>, peer: NodeId) -> Result<Permit, Status> {
+        self.admit(peer, false)
+    }
+
+    /// Admits a call with a stream, like [`begin`](Self::begin).
+    pub(crate) fn begin_stream(self: &Arc<Self>, peer: NodeId) -> Result<Permit, Status> {
+        self.admit(peer, true)
+    }
+
+    fn admit(self: &Arc<Self>, peer: NodeId, has_stream: bool) -> Result<Permit, Status> {
         let mut state = self.state();
         if state.draining {
             return Err(Status::new(Code::Unavailable, "this node is shutting down: call another node")
@@ -119,12 +158,24 @@ impl Admission {
             )
             .with_advice(Advice::WhenFree));
         }
-        state.take(peer, 1, 0);
-        Ok(Permit { admission: Arc::clone(self), peer })
+        if has_stream && !self.calls.for_streams().allows(own.streams, state.total.streams, 1, peers) {
+            let message = format!(
+                "too many calls with streams, {} of them from this peer: end some of them, or raise the server's \
+                 concurrent_calls and concurrent_calls_per_peer",
+                own.streams
+            );
+            return Err(Status::new(Code::ResourceExhausted, message));
+        }
+        state.take(peer, Usage::call(has_stream));
+        Ok(Permit { admission: Arc::clone(self), peer, has_stream })
     }
 
     /// Reserves memory for a request that `peer` has announced. Fails if a limit is reached.
     pub(crate) fn reserve(self: &Arc<Self>, peer: NodeId, bytes: usize) -> Result<Memory, Status> {
+        self.reserve_of(self.bytes, peer, bytes)
+    }
+
+    fn reserve_of(self: &Arc<Self>, share: ShareLimit, peer: NodeId, bytes: usize) -> Result<Memory, Status> {
         let bytes = bytes.max(1);
         if bytes > self.bytes.all {
             let all = self.bytes.all;
@@ -138,14 +189,14 @@ impl Admission {
         let peers = state.active + usize::from(own.is_none());
         // The only request of a peer can exceed the limit for one peer, but not the limit for all.
         let first = own.bytes == 0 && state.total.bytes.saturating_add(bytes) <= self.bytes.all;
-        if !first && !self.bytes.allows(own.bytes, state.total.bytes, bytes, peers) {
+        if !first && !share.allows(own.bytes, state.total.bytes, bytes, peers) {
             return Err(Status::new(
                 Code::ResourceExhausted,
                 format!("requests of this peer already use {} bytes: try again later", own.bytes),
             )
             .with_advice(Advice::WhenFree));
         }
-        state.take(peer, 0, bytes);
+        state.take(peer, Usage::memory(bytes));
         Ok(Memory { admission: Arc::clone(self), peer, bytes })
     }
 
@@ -161,7 +212,7 @@ impl Admission {
             loop {
                 let mut freed = std::pin::pin!(self.freed.notified());
                 freed.as_mut().enable();
-                if let Ok(memory) = self.reserve(peer, bytes) {
+                if let Ok(memory) = self.reserve_of(self.bytes.for_streams(), peer, bytes) {
                     return memory;
                 }
                 freed.await;
@@ -212,13 +263,11 @@ impl Admission {
         }
     }
 
-    fn give_back(&self, peer: NodeId, calls: usize, bytes: usize) {
+    fn give_back(&self, peer: NodeId, usage: Usage) {
         let mut state = self.state();
-        state.total.calls -= calls;
-        state.total.bytes -= bytes;
+        state.total.subtract(usage);
         if let Some(own) = state.peers.get_mut(&peer) {
-            own.calls -= calls;
-            own.bytes -= bytes;
+            own.subtract(usage);
             if own.is_none() {
                 state.active -= 1;
                 if state.peers.len() > MAX_INACTIVE_PEERS {
@@ -231,7 +280,7 @@ impl Admission {
         if idle {
             self.idle.notify_waiters();
         }
-        if bytes > 0 {
+        if usage.bytes > 0 {
             self.freed.notify_waiters();
         }
     }
@@ -242,19 +291,17 @@ impl Usages {
         self.total.calls == 0 && self.flushing == 0
     }
 
-    fn take(&mut self, peer: NodeId, calls: usize, bytes: usize) {
+    fn take(&mut self, peer: NodeId, usage: Usage) {
         let own = self.peers.entry(peer).or_default();
         self.active += usize::from(own.is_none());
-        own.calls += calls;
-        own.bytes += bytes;
-        self.total.calls += calls;
-        self.total.bytes += bytes;
+        own.add(usage);
+        self.total.add(usage);
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.admission.give_back(self.peer, 1, 0);
+        self.admission.give_back(self.peer, Usage::call(self.has_stream));
     }
 }
 
@@ -271,7 +318,7 @@ impl Drop for Flushing {
 
 impl Drop for Memory {
     fn drop(&mut self) {
-        self.admission.give_back(self.peer, 0, self.bytes);
+        self.admission.give_back(self.peer, Usage::memory(self.bytes));
     }
 }
 
@@ -343,6 +390,17 @@ mod tests {
         assert!(futures_util::FutureExt::now_or_never(waiting.as_mut()).is_none());
         drop(held);
         drop(waiting.await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn streams_leave_calls_and_memory_to_unary_calls() {
+        let admission = admission(64, 16);
+        let streams: Vec<_> = std::iter::from_fn(|| admission.begin_stream(1).ok()).collect();
+        let calls: Vec<_> = std::iter::from_fn(|| admission.begin(1).ok()).collect();
+        assert_eq!((streams.len(), calls.len()), (10, 6));
+        let _held = admission.reserve_within(1, 30, Duration::ZERO).await.unwrap();
+        assert!(admission.reserve_within(1, 20, Duration::ZERO).await.is_err());
+        assert!(admission.reserve(1, 20).is_ok());
     }
 
     #[test]

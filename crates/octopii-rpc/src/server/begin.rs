@@ -34,7 +34,9 @@ pub(super) fn begin<'a>(
 ) -> Result<AdmittedCall<'a>, Status> {
     let wire::RequestFrame { head, body } = wire::RequestFrame::decode(frame)?;
     let method = shared.router.method(&head.method, head.shape)?;
-    let permit = shared.admission.begin(connection.peer().node_id)?;
+    let (admission, peer) = (&shared.admission, connection.peer().node_id);
+    let permit =
+        if head.shape == Shape::Unary { admission.begin(peer) } else { admission.begin_stream(peer) }?;
     let options = &shared.options;
     let longest = if head.shape == Shape::Unary { options.max_deadline } else { options.max_stream_deadline };
     let deadline = now + head.deadline.min(longest);

@@ -69,13 +69,16 @@ async fn run(
     shared: &Arc<ServerShared>,
     connection: &Connection,
     send: &mut SendStream,
-    recv: RecvStream,
+    mut recv: RecvStream,
     frame: Bytes,
     deadline: &mut Instant,
 ) -> Result<(), Ending> {
     let AdmittedCall { method, head, body, permit: _permit, deadline: granted } =
         begin(shared, connection, frame, Instant::now())?;
     *deadline = granted;
+    if head.shape != Shape::Unary {
+        send.set_bulk();
+    }
     let body = if head.shape.streams_requests() {
         if !body.is_empty() {
             return Err(Status::new(
@@ -84,6 +87,7 @@ async fn run(
             )
             .into());
         }
+        recv.set_bulk();
         Body::Stream(requests(Arc::clone(shared), connection.peer().node_id, head.shape, recv))
     } else {
         Body::Whole(body)
@@ -287,7 +291,7 @@ async fn respond_with_stream(
                     }
                     batch.put_slice(&body);
                 }
-                Some(Err(status)) => end = Some(failure_frame(&status)),
+                Some(Err(status)) => end = Some(failure_frame(&status.of_handler())),
                 None => end = Some(Bytes::copy_from_slice(&response_head(true, 0)?)),
             }
             if end.is_none() && batch.len() < BATCH {

@@ -8,10 +8,12 @@
 mod bad_network;
 mod calls;
 mod codecs;
+mod execution;
 mod hostile;
 mod inherited;
 mod lanes;
 mod messages;
+mod reserves;
 mod response_metadata;
 mod retry;
 mod samples;

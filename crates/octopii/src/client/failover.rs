@@ -57,7 +57,7 @@ impl Client {
                     match rule {
                         _ if status.code == Code::Unavailable => last = Some(status),
                         RetryRule::ReadOnly if status.code.is_outcome_unknown() => {
-                            last = Some(Status::new(Code::Unavailable, status.message));
+                            last = Some(Status::new(Code::Unavailable, status.message).nested());
                         }
                         RetryRule::Idempotent | RetryRule::Numbered if status.code.is_outcome_unknown() => {
                             unknown.get_or_insert(status);

@@ -9,7 +9,7 @@ use octopii_raft::{KeyRange, KvEntry, KvResponse};
 use octopii_rpc::Status;
 
 use super::{Kv, Store, decode, other_machine};
-use crate::service::query_status;
+use crate::service::nested_query_status;
 use crate::service::streams::{LIST, convert};
 
 impl Kv {
@@ -17,7 +17,7 @@ impl Kv {
     pub async fn list(&self, keys: impl Into<KeyRange>) -> Result<List, Status> {
         let (revision, pages) = match &self.store {
             Store::Node(node) => {
-                convert(node.consensus().map_err(query_status)?.list_keys(keys.into()).await)?
+                convert(node.consensus().map_err(nested_query_status)?.list_keys(keys.into()).await)?
             }
             Store::Remote(client) => client.long_read(LIST, &keys.into()).await?,
         };

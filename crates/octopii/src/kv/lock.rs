@@ -35,7 +35,7 @@ impl Kv {
         let token = tokio::select! {
             biased;
             () = lease.lost() => {
-                return Err(Status::new(Code::Unavailable, "the lease has ended during the wait for the lock: try again"));
+                return Err(Status::new(Code::Unavailable, "the lease has ended during the wait for the lock: try again").nested());
             }
             token = self.acquire(&key, lease.id()) => token?,
         };

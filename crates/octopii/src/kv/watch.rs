@@ -11,7 +11,7 @@ use octopii_raft::{KeyRange, KvChange, KvResponse};
 use octopii_rpc::{Code, Status};
 
 use super::{Kv, Store, other_machine};
-use crate::service::query_status;
+use crate::service::nested_query_status;
 use crate::service::streams::WATCH_WAIT;
 
 /// Pause after a request that no node has answered.
@@ -29,10 +29,10 @@ impl Kv {
         let reply = match &self.store {
             Store::Node(node) => node
                 .consensus()
-                .map_err(query_status)?
+                .map_err(nested_query_status)?
                 .watch_keys(keys, from, WATCH_WAIT)
                 .await
-                .map_err(query_status)?,
+                .map_err(nested_query_status)?,
             Store::Remote(client) => client.watch_keys(keys, from).await?,
         };
         match reply.response {
@@ -121,6 +121,16 @@ pub enum WatchError {
     /// The cluster refuses the watch. It has ended.
     #[error(transparent)]
     Refused(Status),
+}
+
+/// Lets a handler pass the error on with `?`.
+impl From<WatchError> for Status {
+    fn from(error: WatchError) -> Self {
+        match error {
+            WatchError::Compacted { .. } => Self::new(Code::FailedPrecondition, error.to_string()),
+            WatchError::Interrupted(status) | WatchError::Refused(status) => status,
+        }
+    }
 }
 
 impl From<Status> for WatchError {

@@ -11,7 +11,7 @@ use octopii_raft::{Consensus, ConsensusError, KeyRange};
 use octopii_rpc::{Code, Context, Router, Status};
 use serde::{Deserialize, Serialize};
 
-use super::{query_status, require_administrator};
+use super::{nested_query_status, query_status, require_administrator};
 use crate::slots::{Slot, Slots};
 
 pub(crate) const LIST: &str = "octopii.list_keys";
@@ -38,7 +38,7 @@ pub(super) fn register(router: &mut Router, consensus: &Consensus) {
         let shared = Arc::clone(&listing);
         async move {
             let (consensus, slots) = &*shared;
-            Ok(respond(slots.acquire(context.peer.node_id).await?, convert(consensus.list_keys(keys).await)?))
+            respond(slots.acquire(context.peer.node_id).await?, convert(consensus.list_keys(keys).await))
         }
     });
     router.register_server_stream(BACKUP, move |context: Context, (): ()| {
@@ -46,7 +46,7 @@ pub(super) fn register(router: &mut Router, consensus: &Consensus) {
         async move {
             require_administrator(&context)?;
             let (consensus, slots) = &*shared;
-            Ok(respond(slots.acquire(context.peer.node_id).await?, convert(consensus.backup().await)?))
+            respond(slots.acquire(context.peer.node_id).await?, convert(consensus.backup().await))
         }
     });
     let consensus = consensus.clone();
@@ -58,15 +58,24 @@ pub(super) fn register(router: &mut Router, consensus: &Consensus) {
 
 /// Converts the errors of a read on this node.
 pub(crate) fn convert(read: Result<LongRead<io::Error>, ConsensusError>) -> Result<LongRead, Status> {
-    let (revision, parts) = read.map_err(query_status)?;
-    let unreadable =
-        |e| Status::new(Code::Unavailable, format!("the node cannot read its state ({e}): ask another one"));
+    let (revision, parts) = read.map_err(nested_query_status)?;
+    let unreadable = |e| {
+        Status::new(Code::Unavailable, format!("the node cannot read its state ({e}): ask another one"))
+            .nested()
+    };
     Ok((revision, parts.map_err(unreadable).boxed()))
 }
 
-fn respond(slot: Slot, (revision, parts): LongRead) -> impl Stream<Item = Result<Part, Status>> {
-    stream::iter([Ok(Part::Revision(revision))]).chain(parts.map_ok(move |part| {
-        let _held = &slot;
-        Part::Content(part.into())
-    }))
+/// Returns the responses of a read. Its errors keep their codes, so that the client asks the next node.
+fn respond(
+    slot: Slot,
+    read: Result<LongRead, Status>,
+) -> Result<impl Stream<Item = Result<Part, Status>>, Status> {
+    let (revision, parts) = read.map_err(Status::into_own)?;
+    Ok(stream::iter([Ok(Part::Revision(revision))]).chain(parts.map_err(Status::into_own).map_ok(
+        move |part| {
+            let _held = &slot;
+            Part::Content(part.into())
+        },
+    )))
 }

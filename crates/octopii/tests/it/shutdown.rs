@@ -87,3 +87,17 @@ fn shutdown_does_not_wait_for_lost_connections() {
     let first = start(1, &runtime).expect("the port and the directory are free");
     runtime.block_on(first.wait_for_leader(Duration::from_secs(30))).expect("a leader");
 }
+
+#[test]
+fn a_dropped_node_starts_again_after_a_peer_has_restarted() {
+    let (members, runtime) = (Members::new(2), OctopiiRuntime::new(2));
+    let start =
+        |id| crate::until_unlocked(|| runtime.block_on(OctopiiNode::start(members.config(id), &runtime)));
+    let mut nodes = vec![start(1).unwrap(), start(2).unwrap()];
+    for id in [1, 2, 1] {
+        let writing = async { while nodes[1].kv().put("key", "value").await.is_err() {} };
+        runtime.block_on(async { tokio::time::timeout(Duration::from_secs(60), writing).await }).unwrap();
+        drop(nodes.remove(0));
+        nodes.push(start(id).unwrap());
+    }
+}

@@ -1,0 +1,71 @@
+//! Marks a status as that of a nested operation, without a change of its value.
+//!
+//! A `Status` has only public fields, and programs compare them. The mark is therefore the address of its
+//! details. It survives clones, moves to other tasks and changes of the other fields.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+
+/// Marked empty details point between these two bytes, where no other value can begin or end.
+static EMPTY: [u8; 2] = [0; 2];
+
+/// Addresses of all marked details that are not empty. Only few statuses have such details.
+static ADDRESSES: Mutex<BTreeSet<usize>> = Mutex::new(BTreeSet::new());
+
+/// A copy of details. Its address is registered as long as it exists.
+struct Marked(Vec<u8>);
+
+impl AsRef<[u8]> for Marked {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for Marked {
+    fn drop(&mut self) {
+        addresses().remove(&self.0.as_ptr().addr());
+    }
+}
+
+fn addresses() -> MutexGuard<'static, BTreeSet<usize>> {
+    ADDRESSES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns equal details with the mark.
+pub(super) fn marked(details: &[u8]) -> Bytes {
+    if details.is_empty() {
+        return Bytes::from_static(&EMPTY[1..1]);
+    }
+    let copy = Marked(details.to_vec());
+    addresses().insert(copy.0.as_ptr().addr());
+    Bytes::from_owner(copy)
+}
+
+pub(super) fn is_marked(details: &[u8]) -> bool {
+    if details.is_empty() {
+        details.as_ptr() == EMPTY[1..].as_ptr()
+    } else {
+        addresses().contains(&details.as_ptr().addr())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_mark_survives_clones_and_ends_with_the_last_one() {
+        for details in [Bytes::new(), Bytes::from_static(b"why")] {
+            let first = marked(&details);
+            let second = first.clone();
+            drop(first);
+            assert!(is_marked(&second) && !is_marked(&details) && second == details);
+            assert!(!is_marked(&Bytes::copy_from_slice(&second)));
+            drop(second);
+            // The allocator gives the same address to the next copy.
+            assert!(!is_marked(&Bytes::copy_from_slice(&details)));
+        }
+    }
+}
