@@ -29,6 +29,7 @@ mod executor;
 mod handshake_limiter;
 mod identity;
 mod join;
+mod limits;
 mod names;
 mod options;
 mod pool;
@@ -58,8 +59,9 @@ pub use join::{
     Admission, Applicant, JoinError, JoinRefusal, JoinToken, Ticket, TicketError, TicketUse, TokenError,
     TokenVerifier, join, join_with_ticket,
 };
+pub use limits::Limits;
 pub use names::Resolve;
-pub use options::{EndpointOptions, Limits};
+pub use options::EndpointOptions;
 pub use profile::{Congestion, Profile};
 pub use queue::{InFlight, RequestQueue};
 pub use revocation::{Revocation, RevocationStore, RevocationSubject, RevokeError};

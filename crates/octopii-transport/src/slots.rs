@@ -47,8 +47,8 @@ impl Slots {
     /// It fails with its limit instead.
     pub(crate) async fn take(&self, class: Class) -> Result<Slot, usize> {
         let mut slot = Slot::default();
-        for level in class as usize..LEFT_FREE.len() {
-            let free = Arc::clone(&self.free[level]);
+        for (level, free) in self.free.iter().enumerate().skip(class as usize) {
+            let free = Arc::clone(free);
             slot[level] = Some(if class == Class::CallStream && level <= Class::Message as usize {
                 free.try_acquire_owned().map_err(|_| self.call_streams)?
             } else {
