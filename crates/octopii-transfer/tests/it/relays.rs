@@ -15,7 +15,7 @@ use octopii_transfer::{
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
 use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read};
-use crate::recording::{Op, RecordingVfs};
+use crate::recording::RecordingVfs;
 
 fn chain(send: SendOptions) -> Distribution {
     Distribution { topology: Topology::Chain, ..send.into() }
@@ -156,34 +156,6 @@ async fn source_read_error_is_detected() {
             eventually("the cleaning", || names(&peer.inbox()).is_empty()).await;
         }
     }
-}
-
-/// The receiver finds the damaged block only after the sender has stopped at its limit of content in transit.
-#[tokio::test(flavor = "multi_thread")]
-async fn damaged_block_is_sent_again_while_the_sender_waits_for_room() {
-    let (source_disk, disk) = (RecordingVfs::default(), RecordingVfs::default());
-    let a = Node::with(1, source_disk.shared(), quick());
-    let peers: Vec<_> = (2..4).map(|id| Node::with(id, disk.shared(), quick())).collect();
-    let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
-    let data = content(32 * BLOCK);
-    source_disk.rot(BLOCK as u64 + 1234, 1, 1);
-    let source = ChunkSource::File(a.source("f", &data));
-    disk.hang(Op::Write);
-    let releasing = async {
-        let mut before = 0;
-        loop {
-            tokio::time::sleep(Duration::from_millis(300)).await;
-            let sent = uploaded(&a, &addrs(&peers)).await / BLOCK as u64;
-            if std::mem::replace(&mut before, sent) == sent && sent >= 8 {
-                break disk.release();
-            }
-        }
-    };
-    let options = SendOptions { retries: 0, ..SendOptions::new("file") };
-    let (results, ()) =
-        tokio::join!(a.transfer.send_to_all(&source, addrs(&peers), chain(options)), releasing);
-    assert_eq!(source_disk.lies(), 1);
-    assert_all_have(&peers, &results, &data);
 }
 
 #[tokio::test(flavor = "multi_thread")]

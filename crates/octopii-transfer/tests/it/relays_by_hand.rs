@@ -1,8 +1,11 @@
 //! Senders and relays that speak the protocol by hand, correctly or not.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use octopii_transfer::{Destination, Digest, Existing, TransferOptions};
+use octopii_transfer::{
+    ChunkSource, Destination, Digest, Distribution, Existing, SendOptions, Topology, TransferOptions,
+};
 use octopii_transport::{Acceptor, Endpoint, EndpointOptions, Limits, StreamError, StreamKind};
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
@@ -467,4 +470,55 @@ async fn a_relay_must_be_who_the_sender_says() {
     assert_eq!((tag, &body[..8]), (NEED, &[0; 8][..]));
     raw.write(&[crate::raw::data(b"", &data), done(data.len() as u64, Digest::of(&data))].concat()).await;
     assert_eq!(raw.read().await.0, ACK);
+}
+
+/// A receiver requests its first block again, after the sender has stopped at its limit of content in transit.
+/// The receiver can verify nothing without this block, so the sender must not wait for progress.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sender_that_waits_for_room_sends_a_damaged_block_again() {
+    const DATA: u8 = 4;
+    let (sender, receivers) = (Node::new(1), [endpoint(2), endpoint(3)]);
+    let mut acceptors = receivers.each_ref().map(|receiver| receiver.acceptor(StreamKind::Transfer).unwrap());
+    let source = ChunkSource::Memory(vec![7; 48 << 20].into());
+    let options = Distribution { topology: Topology::Chain, ..SendOptions::new("file").into() };
+    let sending = sender.transfer.send_to_all(
+        &source,
+        receivers.each_ref().map(Endpoint::local_addr).to_vec(),
+        options,
+    );
+    let receiving = async {
+        let mut raw = Raw::accept(&mut acceptors[0]).await;
+        raw.read_version().await;
+        raw.read().await;
+        raw.write(&message(ACCEPT, &accept_body(0, b""))).await;
+        assert_eq!(raw.read().await.0, DATA);
+        let received = AtomicUsize::new(0);
+        let requesting = async {
+            let mut before = 0;
+            while std::mem::replace(&mut before, received.load(Ordering::Relaxed)) != before
+                || before < 7 << 20
+            {
+                tokio::time::sleep(Duration::from_millis(300)).await;
+            }
+            let need = [&0u64.to_le_bytes()[..], &10u16.to_le_bytes()].concat();
+            raw.send.write_all(&message(NEED, &need)).await.unwrap();
+        };
+        let reading = async {
+            loop {
+                let mut header = [0; 5];
+                raw.recv.read_exact(&mut header).await.expect("the sender does not give up");
+                let mut body = vec![0; u32::from_le_bytes(header[1..].try_into().unwrap()) as usize];
+                raw.recv.read_exact(&mut body).await.unwrap();
+                if header[0] == DATA && body[..8] == [0; 8] {
+                    break;
+                }
+                received.fetch_add(body.len(), Ordering::Relaxed);
+            }
+        };
+        tokio::join!(requesting, reading);
+    };
+    tokio::select! {
+        results = sending => panic!("the sender has given up: {results:?}"),
+        () = receiving => {}
+    }
 }
