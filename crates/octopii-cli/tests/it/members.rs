@@ -1,5 +1,7 @@
 //! Tests of `cluster status`, of advertised addresses, and of mistakes with members.
 
+use std::process::Output;
+
 use serde_json::Value;
 
 use crate::{Home, Running, failed, free_addresses, stderr, stdout, succeeded};
@@ -14,6 +16,13 @@ fn ready(home: &Home, dir: &str, args: &[&str]) -> Running {
 /// Starts a cluster of one node with the local authority.
 fn alone(home: &Home, id: &str, addr: &str) -> Running {
     ready(home, &format!("node{id}"), &["--id", id, "--bind", addr, "--member", &format!("{id}={addr}")])
+}
+
+/// Starts a node that should refuse to run. Ends it after 30 s otherwise.
+fn refusing(home: &Home, args: &[&str]) -> Output {
+    home.program("timeout", &[&["30", env!("CARGO_BIN_EXE_octopii"), "node"], args].concat())
+        .output()
+        .unwrap()
 }
 
 fn addresses<const N: usize>() -> [String; N] {
@@ -69,7 +78,7 @@ fn node_with_a_new_address_moves_itself() {
     let _first = ready(&home, "node1", &["--bind", &moved_first, "--advertise", &moved_first]);
     succeeded(&home.run(&["kv", "put", "k", "w", "--node", &moved]));
     assert_eq!(listed(&home, &moved, 1, &[]), moved_first);
-    failed(&home.run(&["node", "--advertise", "0.0.0.0:4701"]), 1, "cannot connect to 0.0.0.0:4701");
+    failed(&refusing(&home, &["--advertise", "0.0.0.0:4701"]), 1, "cannot connect to 0.0.0.0:4701");
 }
 
 #[test]
@@ -87,7 +96,7 @@ fn node_joins_with_its_advertised_name() {
 
     let name = two.replace("127.0.0.1", "localhost");
     let join = ["--join", "token", "--bind", &two, "--advertise", &name, "--no-form"];
-    let mistyped = home.run(&[&["node", "--data-dir", "node2", "--replace", "7"][..], &join].concat());
+    let mistyped = refusing(&home, &[&["--data-dir", "node2", "--replace", "7"][..], &join].concat());
     failed(&mistyped, 1, "node 7 is not a member");
     let _second = ready(&home, "node2", &join);
     assert_eq!(listed(&home, &one, 2, &identity), name);
@@ -105,7 +114,7 @@ fn service_never_forms_a_cluster() {
     let (home, [addr]) = (Home::new(), addresses());
     let member = format!("1={addr}");
     let service = ["--id", "1", "--bind", &addr, "--member", &member, "--no-form"];
-    let refused = home.run(&[&["node", "--data-dir", "node1"][..], &service].concat());
+    let refused = refusing(&home, &[&["--data-dir", "node1"][..], &service].concat());
     failed(&refused, 1, "does not contain the data of a member");
     assert!(!home.path().join("node1/node.toml").exists(), "{}", stderr(&refused));
 
