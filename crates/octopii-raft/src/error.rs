@@ -48,6 +48,12 @@ pub enum SnapshotError {
         /// The difference and its remedy.
         reason: String,
     },
+    /// The input of a restore is another kind of file. Contains its description.
+    #[error("this is not a backup, and seems to be {0}")]
+    NotABackup(&'static str),
+    /// The input of a restore cannot be read.
+    #[error("cannot read the backup: {0}")]
+    Input(#[source] io::Error),
     /// The file or its directory cannot be read or written.
     #[error("cannot access the snapshot {}: {source}", path.display())]
     Io {

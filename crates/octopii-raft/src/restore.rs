@@ -6,13 +6,14 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use octopii_transport::{Address, NodeId};
-use octopii_vfs::{OpenMode, Vfs, create_dir_all_durable};
+use octopii_vfs::{OpenMode, Vfs, create_dir_all_durable, describe_content};
 use octopii_wal::WriteAheadLog;
 
 use crate::error::{SnapshotError, StartError};
 use crate::log::new_cluster;
 use crate::snapshot::checkpoint::record_path;
 use crate::snapshot::file;
+use crate::snapshot::header::{Header, has_magic};
 use crate::snapshot::store::{path_of, position, read_meta};
 
 fn staged(state_dir: &Path) -> PathBuf {
@@ -20,27 +21,50 @@ fn staged(state_dir: &Path) -> PathBuf {
 }
 
 /// Copies a [backup](crate::Consensus::backup) into the empty `state_dir` of a new node, verifies it, and returns
-/// its revision. Call [`adopt_backup`] before consensus starts.
+/// its revision. Refuses any other file after its first bytes. Call [`adopt_backup`] before consensus starts.
 pub fn stage_backup(vfs: &dyn Vfs, state_dir: &Path, backup: &mut dyn Read) -> Result<u64, SnapshotError> {
     let temporary = state_dir.join("backup.tmp");
     let io = |source| SnapshotError::Io { path: temporary.clone(), source };
+    let mut read = |len| {
+        let mut part = Vec::new();
+        backup.take(len).read_to_end(&mut part).map(|_| part).map_err(SnapshotError::Input)
+    };
+    let head = read(4096)?;
+    check_head(&head)?;
     create_dir_all_durable(vfs, state_dir).map_err(io)?;
     // An interrupted attempt leaves this file. If it cannot be removed, creating it fails.
     let _ = vfs.remove_file(&temporary);
-    let mut copy = || {
-        let (file, mut part, mut at) = (vfs.open(&temporary, OpenMode::CreateNew)?, Vec::new(), 0);
-        while backup.take(1 << 20).read_to_end(&mut part)? > 0 {
-            file.write_all_at(&part, at)?;
+    let copy = || {
+        let (file, mut part, mut at) = (vfs.open(&temporary, OpenMode::CreateNew).map_err(io)?, head, 0);
+        while !part.is_empty() {
+            file.write_all_at(&part, at).map_err(io)?;
             at += part.len() as u64;
-            part.clear();
+            part = read(1 << 20)?;
         }
-        file.sync_data()
+        file.sync_data().map_err(io)
     };
-    let verified = copy().map_err(io).and_then(|()| file::open(vfs, &temporary));
+    let verified = copy().and_then(|()| file::open(vfs, &temporary));
     // The first error is the cause.
     let revision = verified.inspect_err(|_| drop(vfs.remove_file(&temporary)))?.header.revision;
     vfs.rename(&temporary, &staged(state_dir)).and_then(|()| vfs.sync_dir(state_dir)).map_err(io)?;
     Ok(revision)
+}
+
+/// Checks the first bytes of a backup.
+fn check_head(head: &[u8]) -> Result<(), SnapshotError> {
+    let path = Path::new("in the backup");
+    if !has_magic(head) {
+        let unknown = SnapshotError::Damaged {
+            path: path.to_owned(),
+            what: "it does not begin like a backup, so it may also be encrypted, or another file",
+        };
+        return Err(describe_content(head).map_or(unknown, SnapshotError::NotABackup));
+    }
+    match Header::read(path, &mut &head[..]) {
+        Err(error @ SnapshotError::Version { .. }) => Err(error),
+        // The header can be longer than `head`. The checksum of the whole file covers it.
+        _ => Ok(()),
+    }
 }
 
 /// Makes a staged backup the state of a new cluster. Does nothing if there is none.

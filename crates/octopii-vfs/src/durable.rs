@@ -3,7 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::{FileKind, OpenMode, Vfs, VfsFile};
+use crate::content::read_whole;
+use crate::{FileKind, OpenMode, Vfs};
 
 /// Creates `path` and its missing parents, and makes every created name durable.
 pub fn create_dir_all_durable(vfs: &dyn Vfs, path: &Path) -> io::Result<()> {
@@ -28,26 +29,16 @@ pub fn create_dir_all_durable(vfs: &dyn Vfs, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads a whole file. Fails with `FileTooLarge` if it is longer than `limit` bytes.
+/// Reads a whole file, pipe or device. Fails with `FileTooLarge` if it is longer than `limit` bytes.
 pub fn read_file(vfs: &dyn Vfs, path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     read_whole(&*vfs.open(path, OpenMode::Read)?, limit)
 }
 
-/// Reads a secret as [`read_file`] does, after [`VfsFile::check_private`].
+/// Reads a secret as [`read_file`] does, after [`check_private`](crate::VfsFile::check_private).
 pub fn read_private_file(vfs: &dyn Vfs, path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     let file = vfs.open(path, OpenMode::Read)?;
     file.check_private()?;
     read_whole(&*file, limit)
-}
-
-fn read_whole(file: &dyn VfsFile, limit: u64) -> io::Result<Vec<u8>> {
-    let len = file.len()?;
-    if len > limit {
-        return Err(io::ErrorKind::FileTooLarge.into());
-    }
-    let mut out = vec![0; len as usize];
-    file.read_exact_at(&mut out, 0)?;
-    Ok(out)
 }
 
 /// Replaces the content of `path` durably and atomically: after a crash the file holds the old bytes or the

@@ -146,6 +146,11 @@ pub trait FileLayer: Send + Sync + fmt::Debug {
         self.inner().read_at(buf, offset)
     }
 
+    /// See [`VfsFile::read_stream`].
+    fn read_stream(&self, limit: u64) -> io::Result<Vec<u8>> {
+        self.inner().read_stream(limit)
+    }
+
     /// See [`VfsFile::write_all_at`].
     fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
         self.inner().write_all_at(data, offset)
@@ -226,6 +231,10 @@ pub trait FileLayer: Send + Sync + fmt::Debug {
 impl<T: FileLayer> VfsFile for T {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         FileLayer::read_at(self, buf, offset)
+    }
+
+    fn read_stream(&self, limit: u64) -> io::Result<Vec<u8>> {
+        FileLayer::read_stream(self, limit)
     }
 
     fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()> {

@@ -12,6 +12,7 @@
 //! All calls block. This crate has no clock, no threads and no async code.
 
 mod compat;
+mod content;
 mod dir;
 mod durable;
 mod layer;
@@ -25,6 +26,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+pub use content::{decode_text, describe_content, read_text};
 pub use dir::{Attributes, DirHandle, EntryKind, Timestamp, VfsDir};
 pub use durable::{
     create_dir_all_durable, create_file_durable, read_file, read_private_file, write_file_durable,
@@ -162,6 +164,15 @@ pub trait Vfs: Send + Sync + fmt::Debug + 'static {
 pub trait VfsFile: Send + Sync + fmt::Debug {
     /// Reads up to `buf.len()` bytes at `offset` and returns their number; 0 means end of file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
+
+    /// Reads up to `limit` bytes of a file that reports the length 0, such as a pipe or a device. Only the first
+    /// call returns the content. Fails with `UnexpectedEof` if a pipe delivers nothing.
+    ///
+    /// File systems that have only regular files return no bytes.
+    fn read_stream(&self, limit: u64) -> io::Result<Vec<u8>> {
+        let _ = limit;
+        Ok(Vec::new())
+    }
 
     /// Writes all of `data` at `offset`, and extends the file if necessary. After an error, any part of
     /// `data` may have been written.

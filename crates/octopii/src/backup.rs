@@ -79,6 +79,11 @@ pub enum RestoreError {
     /// The backup is damaged or incomplete. Contains the finding.
     #[error("the backup is damaged or incomplete ({0}): use another one")]
     Damaged(&'static str),
+    /// The input is another kind of file. Contains its description.
+    #[error(
+        "this is not a backup, and seems to be {0}: restore the output of `octopii cluster backup`, unpacked and decrypted"
+    )]
+    NotABackup(&'static str),
     /// The directory is in use or inaccessible.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -102,6 +107,7 @@ pub fn restore(data_dir: &Path, backup: &mut dyn Read) -> Result<u64, RestoreErr
     }
     stage_backup(&RealVfs, &data_dir.join("state"), backup).map_err(|error| match error {
         SnapshotError::Damaged { what, .. } => RestoreError::Damaged(what),
+        SnapshotError::NotABackup(found) => RestoreError::NotABackup(found),
         other => RestoreError::State(other.into()),
     })
 }

@@ -183,10 +183,15 @@ impl Config {
     /// Environment variables: `OCTOPII_DATA_DIR`, `OCTOPII_BIND`, `OCTOPII_NODE_ID`, `OCTOPII_NODE_IDENTITY`
     /// and `OCTOPII_AUTHORITY`. Nodes ignore `OCTOPII_IDENTITY`, which is for client commands.
     pub fn load(file: Option<&Path>) -> Result<Self, ConfigError> {
+        Ok(Self::load_with_settings(file)?.0)
+    }
+
+    /// Combines [`load`](Self::load) and [`Settings::load`]. Reads the file only once, so it can be a pipe.
+    pub fn load_with_settings(file: Option<&Path>) -> Result<(Self, Settings), ConfigError> {
         let mut config = Self::default();
-        config.apply_file(file)?;
+        let settings = config.apply_file(file)?;
         config.apply_env(|name| std::env::var(name).ok())?;
-        Ok(config)
+        Ok((config, settings))
     }
 
     /// Returns the options of the endpoint that the profile implies.
@@ -198,9 +203,9 @@ impl Config {
     fn apply_file(&mut self, file: Option<&Path>) -> Result<Settings, ConfigError> {
         let Some(path) = file else { return Ok(Settings::default()) };
         let read = |reason: String| ConfigError::Read { path: path.to_owned(), reason };
-        let bytes =
-            octopii_vfs::read_file(&octopii_vfs::RealVfs, path, MAX_FILE).map_err(|e| read(e.to_string()))?;
-        let text = String::from_utf8(bytes).map_err(|_| read("it is not UTF-8 text".to_owned()))?;
+        let text = octopii_vfs::read_file(&octopii_vfs::RealVfs, path, MAX_FILE)
+            .and_then(octopii_vfs::decode_text)
+            .map_err(|e| read(e.to_string()))?;
         self.apply_toml(&text, &path.display().to_string())
     }
 
@@ -468,10 +473,20 @@ fn set<T>(field: &mut T, value: Option<T>) {
 
 /// Formats an error in one line: line number, content of the line and message.
 fn describe_toml_error(text: &str, error: &toml::de::Error) -> String {
+    // The message must not quote a token or a key.
+    if let Some(found) = octopii_vfs::describe_content(text.as_bytes()).filter(|found| *found != "plain text")
+    {
+        return format!("it is not a configuration, and seems to be {found}");
+    }
     let before = error.span().and_then(|span| text.get(..span.start));
     let number = before.map_or(0, |before| before.matches('\n').count());
     let line = text.lines().nth(number).unwrap_or_default().trim();
-    format!("line {}, `{line}`: {}", number + 1, error.message().replace('\n', " "))
+    let shorten = |text: &str, max| match text.char_indices().nth(max) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    };
+    let message = shorten(&error.message().replace('\n', " "), 600);
+    format!("line {}, `{}`: {message}", number + 1, shorten(line, 80))
 }
 
 fn not_a_duration(key: &str, text: &str) -> String {

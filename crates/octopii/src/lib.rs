@@ -222,7 +222,7 @@ pub mod network {
 
 /// The file system that a node uses, which a test can replace.
 pub mod vfs {
-    pub use octopii_vfs::{RealVfs, Vfs, create_file_durable};
+    pub use octopii_vfs::{RealVfs, Vfs, create_file_durable, decode_text, describe_content};
 }
 
 /// The write-ahead log, for use without a node.

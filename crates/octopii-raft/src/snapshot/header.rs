@@ -103,3 +103,8 @@ pub(super) fn read_meta(path: &Path, from: &mut dyn Read) -> Result<(u32, WireSn
     from.read_exact(&mut meta).map_err(io)?;
     Ok((version, wire::decode(&meta).map_err(|_| damaged("its metadata cannot be decoded"))?))
 }
+
+/// Returns whether `head` begins like a snapshot.
+pub(crate) fn has_magic(head: &[u8]) -> bool {
+    head.starts_with(MAGIC)
+}

@@ -1,10 +1,10 @@
 //! Open files on the operating system's file system.
 
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, Read};
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::time::SystemTime;
 
 use rustix::fs::{FallocateFlags, Mode, RawMode, SeekFrom, Timespec, Timestamps, fallocate, seek};
@@ -45,6 +45,15 @@ impl RealFile {
 impl VfsFile for RealFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         self.0.read_at(buf, offset)
+    }
+
+    fn read_stream(&self, limit: u64) -> io::Result<Vec<u8>> {
+        let mut content = Vec::new();
+        if (&self.0).take(limit).read_to_end(&mut content)? == 0 && self.0.metadata()?.file_type().is_fifo() {
+            let message = "the pipe has delivered nothing: its writer has failed, or it was read before";
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, message));
+        }
+        Ok(content)
     }
 
     fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()> {

@@ -1,0 +1,107 @@
+//! Reads small files that a user names, and describes the content of wrong ones.
+
+use std::io;
+
+use crate::VfsFile;
+
+/// First bytes of formats that users confuse with Octopii's files, and their descriptions.
+const FORMATS: &[(&[u8], &str)] = &[
+    (b"OCTOSNAP", "a backup or a snapshot"),
+    (b"OCTOPWAL", "a segment of a write-ahead log"),
+    (b"octopii-join-", "a join token"),
+    (b"\x1f\x8b", "compressed with gzip"),
+    (b"\x28\xb5\x2f\xfd", "compressed with zstd"),
+    (b"\xfd7zXZ\0", "compressed with xz"),
+    (b"\x04\x22\x4d\x18", "compressed with lz4"),
+    (b"BZh", "compressed with bzip2"),
+    (b"PK\x03\x04", "a zip archive"),
+    (b"age-encryption.org/", "encrypted with age"),
+    (b"Salted__", "encrypted with openssl"),
+    (b"-----BEGIN PGP MESSAGE", "encrypted with PGP"),
+    (b"\x7fELF", "a program"),
+    (b"SQLite format 3\0", "an SQLite database"),
+    (b"%PDF-", "a PDF document"),
+    (b"\x89PNG", "a picture"),
+    (b"\xff\xd8\xff", "a picture"),
+    (b"\xff\xfe", "text in UTF-16"),
+    (b"\xfe\xff", "text in UTF-16"),
+    (b"\x30\x82", "a certificate or a key in DER or PKCS #12 format"),
+];
+
+/// Parts of texts, and their descriptions. The first match counts.
+const TEXTS: &[(&str, &str)] = &[
+    ("-----BEGIN ENCRYPTED PRIVATE KEY", "a private key with a password"),
+    ("Proc-Type: 4,ENCRYPTED", "a private key with a password"),
+    ("-----BEGIN OPENSSH", "a key of SSH"),
+    ("PRIVATE KEY-----", "a PEM file with a private key"),
+    ("CERTIFICATE REQUEST-----", "a request for a certificate"),
+    ("-----BEGIN CERTIFICATE", "a certificate in PEM format"),
+];
+
+/// Returns a description of a file from its first bytes, for the sentence "it seems to be …". Returns `None` for
+/// binary data of an unknown format. The description never quotes the content, which can be secret.
+pub fn describe_content(head: &[u8]) -> Option<&'static str> {
+    let head = &head[..head.len().min(16 << 10)];
+    if let Some((_, description)) = FORMATS.iter().find(|(magic, _)| head.starts_with(magic)) {
+        return Some(description);
+    }
+    if head.get(257..262) == Some(b"ustar") {
+        return Some("a tar archive");
+    }
+    if head.iter().all(|byte| *byte == 0) {
+        return Some(if head.is_empty() { "empty" } else { "filled with zeroes" });
+    }
+    if head.iter().any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace()) {
+        return None;
+    }
+    // The head can end within a character.
+    if str::from_utf8(head).is_err_and(|e| e.error_len().is_some()) {
+        return Some("text in another encoding than UTF-8");
+    }
+    let text = String::from_utf8_lossy(head);
+    Some(
+        TEXTS
+            .iter()
+            .find(|(part, _)| text.contains(part))
+            .map_or("plain text", |(_, description)| description),
+    )
+}
+
+/// Reads a whole text file, pipe or device. Fails like [`read_file`](crate::read_file) and [`decode_text`].
+pub fn read_text(file: &dyn VfsFile, limit: u64) -> io::Result<String> {
+    decode_text(read_whole(file, limit)?)
+}
+
+/// Decodes UTF-8 and removes a byte order mark. Fails with `InvalidData` and a description of any other content.
+pub fn decode_text(bytes: Vec<u8>) -> io::Result<String> {
+    let wrong = |bytes: &[u8]| {
+        let message = format!("it is not UTF-8 text, and seems to be {}", describe(bytes));
+        io::Error::new(io::ErrorKind::InvalidData, message)
+    };
+    if bytes.contains(&0) {
+        return Err(wrong(&bytes));
+    }
+    let text = String::from_utf8(bytes).map_err(|e| wrong(e.as_bytes()))?;
+    Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
+}
+
+pub(crate) fn read_whole(file: &dyn VfsFile, limit: u64) -> io::Result<Vec<u8>> {
+    let len = file.len()?;
+    // Pipes, devices and the files in /proc report the length 0.
+    let content = if len == 0 {
+        file.read_stream(limit.saturating_add(1))?
+    } else {
+        let mut content = vec![0; if len > limit { len.min(512) } else { len } as usize];
+        file.read_exact_at(&mut content, 0)?;
+        content
+    };
+    if len.max(content.len() as u64) > limit {
+        let message = format!("it has more than {limit} bytes, and seems to be {}", describe(&content));
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+    }
+    Ok(content)
+}
+
+fn describe(head: &[u8]) -> &'static str {
+    describe_content(head).unwrap_or("binary data")
+}
