@@ -127,17 +127,21 @@ fn run_salvage(output: &Output, dir: &Path, out: &Path) -> Result<(), Failure> {
     found.damage.iter().for_each(|damage| print_damage(output, damage));
     found.topics.iter().for_each(|topic| print_salvaged(output, topic));
     let complete = found.topics.iter().filter(|topic| topic.is_complete()).count();
+    let is_whole = found.is_complete() && complete > 0;
     output.result(
         format_args!("{}: {complete} of {} topics are complete", out.display(), found.topics.len()),
-        &json!({ "out": out, "topics": found.topics.len(), "whole_topics": complete, "whole": found.is_complete() }),
+        &json!({ "out": out, "topics": found.topics.len(), "whole_topics": complete, "whole": is_whole }),
     );
-    if found.is_complete() {
+    let loss = if found.topics.is_empty() {
+        "no topic is readable, so nothing was saved"
+    } else if found.is_complete() {
         return Ok(());
-    }
-    Err(Failure::failed(format!(
-        "the entries listed above are missing in {}: {MEMBER_ADVICE}",
-        out.display()
-    )))
+    } else if found.may_lack_topics {
+        "the entries listed above, and perhaps whole topics, are missing"
+    } else {
+        "the entries listed above are missing"
+    };
+    Err(Failure::failed(format!("{loss} in {}: {MEMBER_ADVICE}", out.display())))
 }
 
 fn print_salvaged(output: &Output, topic: &SalvagedTopic) {

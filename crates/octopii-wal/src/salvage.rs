@@ -34,12 +34,14 @@ pub struct Salvage {
     pub topics: Vec<SalvagedTopic>,
     /// All damage found. It includes damage without data loss, for example to a redundant structure.
     pub damage: Vec<Damage>,
+    /// Whether unreadable parts of the log may contain topics that `topics` lacks.
+    pub may_lack_topics: bool,
 }
 
 impl Salvage {
     /// Returns whether the new log has the complete content of the damaged log.
     pub fn is_complete(&self) -> bool {
-        self.topics.iter().all(SalvagedTopic::is_complete)
+        !self.may_lack_topics && self.topics.iter().all(SalvagedTopic::is_complete)
     }
 }
 
@@ -63,7 +65,7 @@ pub struct SalvagedTopic {
 impl SalvagedTopic {
     /// Returns whether the new log has the complete topic: entries, metadata and cursors.
     pub fn is_complete(&self) -> bool {
-        !self.may_be_incomplete && self.lost.is_empty()
+        !self.may_be_incomplete && self.lost.is_empty() && !self.name.is_empty()
     }
 }
 
@@ -71,7 +73,7 @@ impl SalvagedTopic {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SalvageError {
-    /// The directory has no segment files.
+    /// The directory has no segment files, or only one without content.
     #[error("{dir} contains no log", dir = dir.display())]
     NoLog {
         /// Directory of the damaged log.
@@ -135,11 +137,11 @@ pub fn salvage(
         return Err(SalvageError::NotEmpty { out: out.to_owned() });
     }
     let files = open_all(dir, &vfs).map_err(SalvageError::Unreadable)?;
-    if files.is_empty() {
+    let ReadableLog { topics, segments, damage, doubtful, may_lack_topics } =
+        read_all(files).map_err(SalvageError::Unreadable)?;
+    if segments.is_empty() && damage.is_empty() {
         return Err(SalvageError::NoLog { dir: dir.to_owned() });
     }
-    let ReadableLog { topics, segments, damage, doubtful } =
-        read_all(files).map_err(SalvageError::Unreadable)?;
     let ids: Vec<u32> = topics.keys().copied().collect();
     let source = read_only(dir, vfs, State::new(topics, segments));
     let log = WriteAheadLog::open(out, options).map_err(SalvageError::Create)?;
@@ -150,7 +152,7 @@ pub fn salvage(
     }
     copy.finish()?;
     topics.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(Salvage { topics, damage })
+    Ok(Salvage { topics, damage, may_lack_topics })
 }
 
 /// Creates a view of a log that is only read, so it needs no lock.

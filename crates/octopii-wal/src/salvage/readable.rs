@@ -28,6 +28,8 @@ pub(crate) struct ReadableLog {
     pub(crate) damage: Vec<Damage>,
     /// Topics that an unreadable operation may have changed.
     pub(crate) doubtful: BTreeSet<u32>,
+    /// Whether an unreadable operation may have created a topic.
+    pub(crate) may_lack_topics: bool,
 }
 
 /// Reads the segments in `files`, which must be in order. Changes nothing.
@@ -87,6 +89,7 @@ pub(crate) fn read_all(mut files: Vec<SegmentFile>) -> Result<ReadableLog, OpenE
             unsure_upto = file.sequence;
         }
     }
+    found.may_lack_topics = scan.is_unsure || segments.is_empty();
     found.damage.append(&mut scan.damage);
     found.topics = std::mem::take(&mut scan.replay.topics);
     combine(&mut found.topics, &mut sealed);

@@ -208,6 +208,22 @@ fn undamaged_log_is_salvaged_completely() {
     assert!((1..=2).contains(&salvaged["a"].entries.len()));
 }
 
+/// Regression: a result without topics counted as complete, because none of its topics had a loss.
+#[test]
+fn unreadable_log_is_never_complete() {
+    let (disk, _) = image();
+    // Both copies of the header.
+    for at in [20, 2048 + 20] {
+        disk.flip(&segment(1), at, 1);
+    }
+    let (found, salvaged, _) = run(&disk);
+    assert!(salvaged.is_empty() && !found.is_complete(), "{found:?}");
+
+    let disk = Disk::default();
+    disk.add(&segment(1), &[0; 16 << 10]);
+    assert!(matches!(salvage("/wal", OUT, options(&disk)), Err(SalvageError::NoLog { .. })));
+}
+
 #[test]
 fn used_directories_are_left_unchanged() {
     let (disk, _) = image();
