@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use octopii_raft::{ensure_incarnation, incarnation};
-use octopii_transport::{Executor, Identity, NodeId, PeerRole};
+use octopii_transport::{ClusterAuthority, Executor, Identity, NodeId, PeerRole};
 use octopii_vfs::{LockGuard, Vfs, create_dir_all_durable, read_file, write_file_durable};
 use octopii_wal::{Options as LogOptions, WriteAheadLog};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
@@ -17,7 +17,9 @@ use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use self::record::LastStart;
 pub(crate) use self::record::NodeRecord;
 use crate::error::{DataDirError, StartError, io_error};
-use crate::identity_files::{MAX_FILE, authority_at, read_external, read_identity, write_identity};
+use crate::identity_files::{
+    MAX_FILE, authority_at, check_identity, protect_own_key, read_external, read_identity, write_identity,
+};
 use crate::local_authority::{local_authority, state_dir};
 use crate::{Config, IdentitySource};
 
@@ -27,6 +29,8 @@ use crate::{Config, IdentitySource};
 pub(crate) struct DataDir {
     pub(crate) path: PathBuf,
     pub(crate) identity: Identity,
+    /// Content of [`Config::authority`], until the issuer takes it.
+    pub(crate) authority: Option<ClusterAuthority>,
     record: NodeRecord,
     lock: Arc<Lock>,
 }
@@ -56,6 +60,7 @@ impl WriteLease {
 pub(crate) struct CheckedDir {
     path: PathBuf,
     identity: Identity,
+    authority: Option<ClusterAuthority>,
     // Whether the identity was issued during this start and must be stored.
     issued: bool,
     record: Option<NodeRecord>,
@@ -82,11 +87,25 @@ impl DataDir {
                 (describe(record.node_id, &record.cluster), describe(id, &record.cluster));
             return Err(DataDirError::OtherOwner { dir, found, expected });
         }
-        let (identity, issued) = find_identity(vfs, config, record.as_ref())?;
+        protect_keys(vfs, &dir);
+        let identity_file = match &config.identity {
+            IdentitySource::File(path) => path.clone(),
+            IdentitySource::External(files) => files.certificate.clone(),
+            IdentitySource::Identity(_) => "the identity in the configuration".into(),
+            _ => dir.join("identity.pem"),
+        };
+        if let IdentitySource::File(path) = &config.identity {
+            protect_own_key(vfs, &dir, path);
+        }
+        // The file can be a pipe, so it is read only once.
+        let authority = config.authority.as_deref().inspect(|path| protect_own_key(vfs, &dir, path));
+        let authority = authority.map(|path| authority_at(vfs, path)).transpose()?;
+        let (identity, issued) = find_identity(vfs, config, authority.as_ref(), record.as_ref())?;
+        check_identity(&identity, &identity_file)?;
         if let Some(expected) = config.node_id.filter(|id| *id != identity.node_id()) {
             return Err(DataDirError::OtherIdentity { found: identity.node_id(), expected });
         }
-        Ok(CheckedDir { path: dir, identity, issued, record, lock })
+        Ok(CheckedDir { path: dir, identity, authority, issued, record, lock })
     }
 }
 
@@ -189,7 +208,7 @@ impl CheckedDir {
 
     /// Assigns the directory to this node permanently.
     pub(crate) fn assign_to_node(self, vfs: &Arc<dyn Vfs>) -> Result<DataDir, DataDirError> {
-        let Self { path: dir, identity, issued, record, lock } = self;
+        let Self { path: dir, identity, authority, issued, record, lock } = self;
         let cluster = identity.cluster().to_string();
         // This check precedes every write: the directory must not receive the identity of another node.
         let record = match record {
@@ -223,7 +242,7 @@ impl CheckedDir {
             // same key.
             remove_join_key(&**vfs, &dir)?;
         }
-        Ok(DataDir { path: dir, identity, record, lock: Arc::new(RwLock::new(Some(lock))) })
+        Ok(DataDir { path: dir, identity, authority, record, lock: Arc::new(RwLock::new(Some(lock))) })
     }
 }
 
@@ -236,6 +255,13 @@ pub(crate) fn lock_dir(vfs: &dyn Vfs, dir: &Path) -> Result<Box<dyn LockGuard>, 
 
 /// File with the key of a joining node. Its first line identifies the token.
 pub(crate) const JOIN_KEY_FILE: &str = "joining.pem";
+
+/// Removes the access of other users to the keys that a node creates in `dir`.
+pub(crate) fn protect_keys(vfs: &dyn Vfs, dir: &Path) {
+    for name in ["identity.pem", JOIN_KEY_FILE, "reset.key"] {
+        protect_own_key(vfs, dir, &dir.join(name));
+    }
+}
 
 /// Removes the key of a completed join. `identity.pem` contains the same key.
 pub(crate) fn remove_join_key(vfs: &dyn Vfs, dir: &Path) -> Result<(), DataDirError> {
@@ -281,6 +307,7 @@ pub(crate) fn check_unowned(vfs: &dyn Vfs, dir: &Path) -> Result<(), DataDirErro
 fn find_identity(
     vfs: &dyn Vfs,
     config: &Config,
+    authority: Option<&ClusterAuthority>,
     record: Option<&NodeRecord>,
 ) -> Result<(Identity, bool), DataDirError> {
     let authority_dir = match &config.identity {
@@ -298,10 +325,10 @@ fn find_identity(
     if let Some(identity) = read_identity(vfs, &own)? {
         return Ok((identity, false));
     }
-    let authority = match &config.authority {
-        Some(path) => authority_at(vfs, path)?,
+    let authority = match authority {
+        Some(authority) => authority,
         None if !config.bind.ip().is_loopback() => return Err(DataDirError::NoIdentity(config.bind.into())),
-        None => local_authority(vfs, &authority_dir.map_or_else(state_dir, Ok)?)?,
+        None => &local_authority(vfs, &authority_dir.map_or_else(state_dir, Ok)?)?,
     };
     // People type and read ids, so the random number is short.
     let id =

@@ -181,6 +181,16 @@ pub enum DataDirError {
         /// Cause of the error.
         source: IdentityError,
     },
+    /// A file is of another kind than expected.
+    #[error("{} should contain {expected}, but seems to be {found}: check the name of the file", path.display())]
+    WrongFile {
+        /// Path of the file.
+        path: PathBuf,
+        /// Description of the expected content.
+        expected: &'static str,
+        /// Description of the content.
+        found: &'static str,
+    },
     /// The authority belongs to another cluster.
     #[error("{} is the authority of another cluster: use the authority of this node's cluster, or omit it", path.display())]
     OtherAuthority {

@@ -4,8 +4,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use octopii_transport::{ClusterAuthority, Identity, IdentityError};
-use octopii_vfs::{Vfs, read_file, read_private_file, write_file_durable};
+use octopii_transport::{ClusterAuthority, Identity, IdentityError, PeerRole};
+use octopii_vfs::{FileHandle, FileKind, OpenMode, Vfs, describe_content, write_file_durable};
 
 use crate::config::ExternalIdentity;
 use crate::error::{DataDirError, io_error};
@@ -38,13 +38,23 @@ pub(crate) fn write_identity(
 
 /// Reads an identity that an external authority has issued.
 pub(crate) fn read_external(vfs: &dyn Vfs, files: &ExternalIdentity) -> Result<Identity, DataDirError> {
-    let read = |path: &Path| {
-        let missing = || io_error(path, io::Error::new(io::ErrorKind::NotFound, "no such file"));
-        read_text(vfs, path)?.ok_or_else(missing)
+    const KEY: &str = "an intact key for TLS, without a password";
+    let read = |path: &Path, part, expected| {
+        let missing = || io::Error::new(io::ErrorKind::NotFound, "no such file");
+        let read = open_text(vfs, path).and_then(|found| found.ok_or_else(missing));
+        let (text, _) = read.map_err(|source| io_error(path, source))?;
+        require(path, &text, part, expected).map(|()| text)
     };
-    let (chain, key, roots) = (read(&files.certificate)?, read(&files.key)?, read(&files.roots)?);
-    Identity::external(&chain, &key, &roots, files.names.clone())
-        .map_err(|source| DataDirError::Identity { path: files.certificate.clone(), source })
+    let chain = read(&files.certificate, "BEGIN CERTIFICATE-", "a certificate in PEM format")?;
+    let roots = read(&files.roots, "BEGIN CERTIFICATE-", "certificates in PEM format")?;
+    let key = read(&files.key, "PRIVATE KEY-", KEY)?;
+    Identity::external(&chain, &key, &roots, files.names.clone()).map_err(|source| match source {
+        IdentityError::Malformed { input: "the private key" } => {
+            let found = describe_content(key.as_bytes()).unwrap_or("binary data");
+            DataDirError::WrongFile { path: files.key.clone(), expected: KEY, found }
+        }
+        source => DataDirError::Identity { path: files.certificate.clone(), source },
+    })
 }
 
 /// Reads an authority from a PEM file. Returns `None` if the file does not exist. Checks the permissions like
@@ -67,24 +77,71 @@ pub(crate) fn authority_at(vfs: &dyn Vfs, path: &Path) -> Result<ClusterAuthorit
     read_authority(vfs, path)?.ok_or_else(missing)
 }
 
-/// Reads a text file. Returns `None` if it does not exist.
+/// Reads a text file that the node has written. Returns `None` if it does not exist.
 pub(crate) fn read_text(vfs: &dyn Vfs, path: &Path) -> Result<Option<String>, DataDirError> {
-    text(path, read_file(vfs, path, MAX_FILE))
+    match open_text(vfs, path) {
+        Err(e) if e.kind() == io::ErrorKind::InvalidData => {
+            Err(DataDirError::Damaged { path: path.to_owned(), reason: e.to_string() })
+        }
+        read => Ok(read.map_err(|source| io_error(path, source))?.map(|(text, _)| text)),
+    }
 }
 
 /// Reads a text file that contains one of Octopii's private keys. Fails if another user could have read or
 /// written it.
 pub(crate) fn read_secret(vfs: &dyn Vfs, path: &Path) -> Result<Option<String>, DataDirError> {
-    text(path, read_private_file(vfs, path, MAX_FILE))
+    let failed = |source| io_error(path, source);
+    let Some((text, file)) = open_text(vfs, path).map_err(failed)? else { return Ok(None) };
+    // The advice to protect the file would be wrong for a file without a key.
+    require(path, &text, "-----BEGIN PRIVATE KEY", "a key of Octopii")?;
+    file.check_private().map_err(failed)?;
+    Ok(Some(text))
 }
 
-fn text(path: &Path, read: io::Result<Vec<u8>>) -> Result<Option<String>, DataDirError> {
-    match read {
-        Ok(bytes) => String::from_utf8(bytes).map(Some).map_err(|_| DataDirError::Damaged {
-            path: path.to_owned(),
-            reason: "not a UTF-8 text".to_owned(),
-        }),
+/// Removes the access of other users to a key file that lies inside `data_dir`. Container platforms grant such
+/// access to whole volumes. Does nothing for any other file.
+pub(crate) fn protect_own_key(vfs: &dyn Vfs, data_dir: &Path, path: &Path) {
+    let protect = || {
+        let path = vfs.canonicalize(path)?;
+        if !path.starts_with(vfs.canonicalize(data_dir)?) || vfs.metadata(&path)?.kind != FileKind::File {
+            return Ok(());
+        }
+        let file = vfs.open(&path, OpenMode::Read)?;
+        if let (Err(_), Some(mode)) = (file.check_private(), file.mode()?.filter(|mode| mode & 0o077 != 0)) {
+            file.set_attributes(mode & 0o700, None)?;
+            tracing::warn!("{} had the mode {mode:03o}; now only its owner has access", path.display());
+        }
+        io::Result::Ok(())
+    };
+    // After an error, the read of the key reports why it cannot be used.
+    let _ = protect();
+}
+
+/// Checks that peers accept the identity of a node. `path` is for errors.
+pub(crate) fn check_identity(identity: &Identity, path: &Path) -> Result<(), DataDirError> {
+    let checked = identity.check().or_else(|error| {
+        // Only members must accept connections.
+        if identity.role() == PeerRole::Member {
+            return Err(error);
+        }
+        identity.check_as_client().inspect(|()| tracing::warn!("this node can only dial: {error}"))
+    });
+    checked.map_err(|source| DataDirError::Identity { path: path.to_owned(), source })
+}
+
+/// Fails with a description of `text`, unless it contains `part`.
+fn require(path: &Path, text: &str, part: &str, expected: &'static str) -> Result<(), DataDirError> {
+    if text.contains(part) {
+        return Ok(());
+    }
+    let found = describe_content(text.as_bytes()).unwrap_or("binary data");
+    Err(DataDirError::WrongFile { path: path.to_owned(), expected, found })
+}
+
+fn open_text(vfs: &dyn Vfs, path: &Path) -> io::Result<Option<(String, FileHandle)>> {
+    match vfs.open(path, OpenMode::Read) {
+        Ok(file) => Ok(Some((octopii_vfs::read_text(&*file, MAX_FILE)?, file))),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(io_error(path, source)),
+        Err(e) => Err(e),
     }
 }

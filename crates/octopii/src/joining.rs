@@ -7,7 +7,7 @@ use std::time::Duration;
 use octopii_transport::{Executor, Identity, JoinError, JoinToken, NodeKey};
 use octopii_vfs::{LockGuard, Vfs, create_dir_all_durable, write_file_durable};
 
-use crate::data_dir::{JOIN_KEY_FILE, check_unowned, lock_dir, remove_join_key};
+use crate::data_dir::{JOIN_KEY_FILE, check_unowned, lock_dir, protect_keys, remove_join_key};
 use crate::error::{DataDirError, JoinClusterError, io_error};
 use crate::identity_files::{read_identity, read_secret, write_identity};
 
@@ -52,6 +52,7 @@ struct Prepared {
 fn prepare(vfs: &dyn Vfs, dir: &Path, token: &JoinToken) -> Result<Option<Prepared>, JoinClusterError> {
     create_dir_all_durable(vfs, dir).map_err(|source| io_error(dir, source))?;
     let lock = lock_dir(vfs, dir)?;
+    protect_keys(vfs, dir);
     match read_identity(vfs, &dir.join("identity.pem"))? {
         Some(identity) if identity.cluster() == token.cluster() => {
             remove_join_key(vfs, dir)?;

@@ -32,7 +32,7 @@ pub enum RevokeRequest {
     Signed(Vec<u8>),
 }
 
-/// A revocation in force.
+/// A revocation that is in force and durable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevokedSummary {
     /// Node id, if all certificates of the node are revoked.
@@ -93,7 +93,7 @@ pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, issuer: Option<
     });
     let own = endpoint.clone();
     router.register(LIST_REVOKED, move |context: Context, (): ()| {
-        let revoked = own.revocations();
+        let revoked = own.durable_revocations();
         async move {
             require_administrator(&context)?;
             Ok(revoked.iter().map(RevokedSummary::from).collect::<Vec<_>>())

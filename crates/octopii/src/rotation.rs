@@ -7,15 +7,16 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, CodecError, Context, Router, Status};
 use octopii_transport::{
-    Address, CertificateHash, Endpoint, Identity, IdentityError, IssuedCertificate, NodeKey, RevokeError,
+    Address, CertificateHash, Endpoint, Identity, IdentityError, IssuedCertificate, NodeKey, PeerRole,
+    RevocationSubject, RevokeError,
 };
-use octopii_vfs::Vfs;
+use octopii_vfs::{FileKind, Vfs};
 use tokio::sync::Mutex;
 
 use crate::config::ExternalIdentity;
 use crate::data_dir::WriteLease;
 use crate::error::{DataDirError, io_error};
-use crate::identity_files::{read_external, read_identity, write_identity};
+use crate::identity_files::{check_identity, read_external, read_identity, write_identity};
 use crate::issuing::{Issuer, RENEW, RenewError, Renewal, renew_status};
 use crate::revocation::now;
 use crate::service::{connect_to_member, require_administrator};
@@ -70,15 +71,29 @@ pub(crate) enum IdentityLocation {
 
 impl IdentityLocation {
     fn read(&self, vfs: &dyn Vfs) -> Result<Identity, RotateError> {
-        match self {
+        // A named pipe would wait for a writer without a limit.
+        let require_file = |path: &PathBuf| match vfs.canonicalize(path).and_then(|path| vfs.metadata(&path))
+        {
+            Ok(found) if found.kind == FileKind::Other => Err(io_error(
+                path,
+                std::io::Error::other("only a regular file can be read again: restart the node"),
+            )),
+            _ => Ok(()),
+        };
+        let (identity, path) = match self {
             Self::DataDir(path) | Self::UserFile(path) => {
-                let missing =
-                    || DataDirError::Io { path: path.clone(), source: std::io::ErrorKind::NotFound.into() };
-                Ok(read_identity(vfs, path)?.ok_or_else(missing)?)
+                require_file(path)?;
+                let missing = || io_error(path, std::io::ErrorKind::NotFound.into());
+                (read_identity(vfs, path)?.ok_or_else(missing)?, path)
             }
-            Self::External(files) => Ok(read_external(vfs, files)?),
-            Self::Memory => Err(RotateError::NoFile),
-        }
+            Self::External(files) => {
+                [&files.certificate, &files.key, &files.roots].into_iter().try_for_each(require_file)?;
+                (read_external(vfs, files)?, &files.certificate)
+            }
+            Self::Memory => return Err(RotateError::NoFile),
+        };
+        check_identity(&identity, path)?;
+        Ok(identity)
     }
 }
 
@@ -160,7 +175,8 @@ impl Rotation {
         }
     }
 
-    /// Reads the identity's file again. Returns whether the identity has changed.
+    /// Reads the identity's file again. Returns whether the identity has changed. Keeps the current one if
+    /// peers would refuse the new one.
     pub(crate) async fn reload(&self) -> Result<bool, RotateError> {
         let inner = &*self.0;
         let _change_lock = inner.changing.lock().await;
@@ -168,6 +184,7 @@ impl Rotation {
         let identity = inner.endpoint.executor().blocking(move || location.read(&*vfs)).await?;
         let changed = identity.to_pem() != inner.endpoint.identity().to_pem();
         if changed {
+            inner.check_successor(&identity)?;
             inner.sign_revocations_again().await?;
             inner.record(&identity).await?;
             inner.activate(&identity)?;
@@ -190,6 +207,20 @@ impl Rotation {
 }
 
 impl Inner {
+    /// Checks that this node can continue its work with `next`.
+    fn check_successor(&self, next: &Identity) -> Result<(), IdentityError> {
+        let (own, next_hash) = (self.endpoint.identity().peer(), RevocationSubject::Certificate(next.hash()));
+        if (next.node_id(), next.cluster()) != (own.node_id, own.cluster) {
+            Err(IdentityError::AnotherNode { found: next.node_id(), expected: own.node_id })
+        } else if own.role == PeerRole::Member && next.role() != own.role {
+            Err(IdentityError::AnotherRole { found: next.role(), expected: own.role })
+        } else if self.endpoint.revocations().iter().any(|revocation| revocation.subject() == next_hash) {
+            Err(IdentityError::Unacceptable("it is revoked: issue a new one".to_owned()))
+        } else {
+            Ok(())
+        }
+    }
+
     /// Signs the revocations of nodes again with this node's authority. The next identity may no longer trust
     /// the authority that signed them.
     async fn sign_revocations_again(&self) -> Result<(), RotateError> {

@@ -18,7 +18,7 @@ use self::accept::accept_connections;
 use self::acceptor::Dispatch;
 pub use self::acceptor::{Acceptor, AcceptorTaken, Incoming};
 use self::credentials::Credentials;
-use self::revocations::{apply, store};
+use self::revocations::{apply, store, subjects};
 use self::shared::Shared;
 use crate::connections::Connections;
 use crate::identity::public_key_of;
@@ -120,6 +120,7 @@ impl Endpoint {
             dispatch: Dispatch::new(options.limits.accept_queue),
             join_server,
             instance: rand::random_range(1..=u64::MAX),
+            stored_subjects: Mutex::new(subjects(&revoked.to_bytes())),
             connections: Connections::new(revoked, &options.limits),
             stored_generation: tokio::sync::Mutex::new(stored_generation),
             credentials: Mutex::new(Arc::new(credentials)),
@@ -316,6 +317,15 @@ impl Endpoint {
     /// Returns all revocations in force, one for each node or certificate.
     pub fn revocations(&self) -> Vec<Revocation> {
         self.shared.connections.revoked()
+    }
+
+    /// Returns the revocations in force that survive a restart, because
+    /// [`EndpointOptions::revocation_store`] has stored them.
+    pub fn durable_revocations(&self) -> Vec<Revocation> {
+        let mut revocations = self.revocations();
+        let stored = self.shared.stored_subjects.lock().expect("no panic while held");
+        revocations.retain(|revocation| stored.contains(&revocation.subject()));
+        revocations
     }
 
     #[cfg(test)]

@@ -1,12 +1,13 @@
 //! Distribution of revocations. New ones go to all peers at once, and each new peer receives the whole list.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::time::timeout;
 
 use super::shared::Shared;
 use crate::revocation::{Authorities, RevocationList, Verified};
-use crate::{Connection, PeerRole, RecvStream, Revocation, RevokeError, SendStream};
+use crate::{Connection, PeerRole, RecvStream, Revocation, RevocationSubject, RevokeError, SendStream};
 
 /// First byte of the streams that carry revocations. The transport handles these streams itself, so it is not
 /// a [`StreamKind`](crate::StreamKind).
@@ -88,14 +89,6 @@ pub(super) async fn apply(
     from: Option<&Connection>,
 ) -> Result<(), RevokeError> {
     let (added, others) = shared.connections.revoke(entries);
-    for subject in &added.new {
-        // Without stored revocations, the endpoint receives all of them again at each start.
-        if shared.options.revocation_store.is_some() {
-            tracing::warn!(?subject, "revoked by the cluster's authority");
-        } else {
-            tracing::debug!(?subject, "revoked by the cluster's authority");
-        }
-    }
     if !added.is_nothing() {
         for connection in others {
             if from.is_none_or(|from| from.quic().stable_id() != connection.quic().stable_id()) {
@@ -104,6 +97,15 @@ pub(super) async fn apply(
         }
     }
     let stored = store(shared).await;
+    // The log comes last, because the subscriber of the application can block or panic.
+    for subject in &added.new {
+        // Without stored revocations, the endpoint receives all of them again at each start.
+        if shared.options.revocation_store.is_some() {
+            tracing::warn!(?subject, "revoked by the cluster's authority");
+        } else {
+            tracing::debug!(?subject, "revoked by the cluster's authority");
+        }
+    }
     if added.refused > 0 {
         tracing::error!("ignored {} revocations: {}", added.refused, RevokeError::Full);
         return Err(RevokeError::Full);
@@ -125,10 +127,17 @@ pub(super) async fn store(shared: &Shared) -> Result<(), RevokeError> {
     if *stored_generation == Some(generation) {
         return Ok(());
     }
+    let subjects = subjects(&bytes);
     shared.executor.blocking(move || store.store(&bytes)).await.map_err(|e| {
         tracing::error!("cannot store the revocations, so a restart would lose them: {e}");
         RevokeError::NotStored(e.to_string())
     })?;
     *stored_generation = Some(generation);
+    *shared.stored_subjects.lock().expect("no panic while held") = subjects;
     Ok(())
+}
+
+/// Returns the subjects in an encoded list that this endpoint has checked before.
+pub(super) fn subjects(list: &[u8]) -> BTreeSet<RevocationSubject> {
+    list.chunks(Revocation::LEN).flat_map(Revocation::from_bytes).map(|entry| entry.subject()).collect()
 }

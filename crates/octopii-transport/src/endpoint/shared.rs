@@ -1,5 +1,6 @@
 //! State shared by the tasks of an endpoint.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::join::JoinServer;
 use crate::names::Names;
 use crate::pool::Pool;
 use crate::port::Port;
-use crate::{ClusterId, Connection, EndpointOptions, Executor, NodeId};
+use crate::{ClusterId, Connection, EndpointOptions, Executor, NodeId, RevocationSubject};
 
 /// State shared by the tasks of an endpoint.
 #[derive(Debug)]
@@ -31,6 +32,8 @@ pub(crate) struct Shared {
     pub(super) connections: Connections,
     /// Generation of the stored revocations. `None` if none have been stored yet.
     pub(super) stored_generation: tokio::sync::Mutex<Option<u64>>,
+    /// Subjects of the stored revocations.
+    pub(super) stored_subjects: Mutex<BTreeSet<RevocationSubject>>,
     pub(super) credentials: Mutex<Arc<Credentials>>,
     pub(super) options: EndpointOptions,
     pub(super) mtu: u16,

@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use super::key::MAX_ROOTS;
 use super::names::named_cluster;
-use super::pem::{certificates, pem, private_key, public_key_of};
+use super::pem::{certificates, normalize, pem, private_key, public_key_of};
 use super::{
     CertificateHash, ClusterId, IdentityError, IssuedCertificate, NameRules, NodeId, NodeKey, PeerIdentity,
     PeerRole, peer_identity,
@@ -60,7 +60,7 @@ impl Identity {
     /// - `key` is the private key, of any type that TLS 1.3 supports.
     /// - `roots` contains the authorities to trust.
     ///
-    /// All nodes of a cluster need the same `roots` and `rules`.
+    /// All nodes of a cluster need the same `roots` and `rules`. [`check`](Self::check) verifies the certificate.
     /// [`Endpoint::set_identity`](crate::Endpoint::set_identity) installs a renewed certificate. Octopii
     /// cannot revoke external certificates, so use short-lived ones.
     pub fn external(chain: &str, key: &str, roots: &str, rules: NameRules) -> Result<Self, IdentityError> {
@@ -71,7 +71,7 @@ impl Identity {
         if roots.is_empty() || roots.len() > MAX_EXTERNAL_ROOTS {
             return Err(IdentityError::Malformed { input: "the authorities' certificates" });
         }
-        let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
+        let key = PrivateKeyDer::from_pem_slice(normalize(key).as_bytes())
             .map_err(|_| IdentityError::Malformed { input: "the private key" })?;
         let peer = rules.identify(&chain[0])?;
         Ok(Self::from_parts(peer, chain, roots, key, Some(Arc::new(rules))))

@@ -69,6 +69,9 @@ pub enum IdentityError {
     /// The key cannot be generated, or cannot sign.
     #[error("cannot create a certificate: {0}")]
     Signing(String),
+    /// Peers would refuse the certificate. Contains the reason, with a remedy.
+    #[error("peers would refuse this certificate, because {0}")]
+    Unacceptable(String),
     /// Key and certificate do not match, or the TLS library rejects them.
     #[error("the identity is unusable: {0}")]
     Unusable(String),

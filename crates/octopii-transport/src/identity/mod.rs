@@ -2,6 +2,7 @@
 
 mod authority;
 mod certificate;
+mod check;
 mod error;
 mod key;
 mod name_rules;

@@ -6,14 +6,20 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use super::IdentityError;
 
 pub(super) fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
-    CertificateDer::pem_slice_iter(text.as_bytes())
+    CertificateDer::pem_slice_iter(normalize(text).as_bytes())
         .collect::<Result<_, _>>()
         .map_err(|_| IdentityError::Malformed { input: "a certificate" })
 }
 
 pub(super) fn private_key(text: &str) -> Result<PrivatePkcs8KeyDer<'static>, IdentityError> {
-    PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes())
+    PrivatePkcs8KeyDer::from_pem_slice(normalize(text).as_bytes())
         .map_err(|_| IdentityError::Malformed { input: "the private key" })
+}
+
+/// Repairs the result of joining files that begin with a byte order mark, or end without a line break. The
+/// parser would silently skip the section after such a place.
+pub(super) fn normalize(text: &str) -> String {
+    text.replace('\u{feff}', "").replace("----------BEGIN ", "-----\n-----BEGIN ")
 }
 
 pub(super) fn pem(label: &str, der: &[u8]) -> String {

@@ -5,7 +5,8 @@ use octopii_transport::{
     PeerRole,
 };
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, PKCS_ECDSA_P256_SHA256, SanType,
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    PKCS_ECDSA_P256_SHA256, SanType, date_time_ymd,
 };
 use tokio::runtime::Handle;
 
@@ -34,16 +35,20 @@ impl Company {
     }
 
     fn identity(&self, names: &[&str], rules: &NameRules) -> Result<Identity, IdentityError> {
+        let (chain, key) = self.issue(names, CertificateParams::default());
+        Identity::external(&chain, &key, &self.root, rules.clone())
+    }
+
+    /// Returns a chain and its key.
+    fn issue(&self, names: &[&str], mut params: CertificateParams) -> (String, String) {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
-        let mut params = CertificateParams::default();
         for name in names {
             let value = rcgen::string::Ia5String::try_from(*name).unwrap();
             let san = if name.contains("://") { SanType::URI(value) } else { SanType::DnsName(value) };
             params.subject_alt_names.push(san);
         }
         let certificate = params.signed_by(&key, &Issuer::from_params(&self.params, &self.key)).unwrap();
-        let chain = certificate.pem() + &self.intermediate;
-        Identity::external(&chain, &key.serialize_pem(), &self.root, rules.clone())
+        (certificate.pem() + &self.intermediate, key.serialize_pem())
     }
 }
 
@@ -107,4 +112,42 @@ async fn unmatched_certificates_are_refused() {
     }
     let unnamed = company.identity(&["host-9.example.com"], &ours);
     assert_eq!(unnamed.unwrap_err(), IdentityError::InvalidNodeName);
+}
+
+#[test]
+fn check_finds_certificates_that_peers_refuse() {
+    use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+    let (company, other) = (Company::new(), Company::new());
+    let issue = |usages: &[ExtendedKeyUsagePurpose], (from, until)| {
+        let mut params = CertificateParams::default();
+        params.extended_key_usages = usages.to_vec();
+        (params.not_before, params.not_after) = (date_time_ymd(from, 1, 1), date_time_ymd(until, 1, 1));
+        company.issue(&["node-7.prod.example.com"], params)
+    };
+    let identity = |(chain, key): &(String, String), roots: &str| {
+        Identity::external(chain, key, roots, rules("prod")).unwrap()
+    };
+    let (both, always) = ([ServerAuth, ClientAuth], (2000, 3000));
+    let (good, dials) = (issue(&both, always), issue(&[ClientAuth], always));
+    for (files, roots, reason) in [
+        (&issue(&both, (2000, 2001)), &company.root, "expired"),
+        (&issue(&both, (2999, 3000)), &company.root, "becomes valid"),
+        (&issue(&[ServerAuth], always), &company.root, "usage clientAuth"),
+        (&dials, &company.root, "usage serverAuth"),
+        (&good, &other.root, "none of the trusted"),
+        (&(good.0.replace(&company.intermediate, ""), good.1.clone()), &company.root, "intermediate"),
+        (&(good.0.clone(), dials.1.clone()), &company.root, "another private key"),
+    ] {
+        let error = identity(files, roots).check().unwrap_err().to_string();
+        assert!(error.contains(reason), "{reason}: {error}");
+    }
+    identity(&dials, &company.root).check_as_client().unwrap();
+    // Bundles as editors and `cat` make them.
+    for roots in [
+        format!("\u{feff}{}{}", company.root, other.root),
+        format!("{}\u{feff}{}", other.root, company.root),
+        format!("{}{}", other.root.trim_end(), company.root),
+    ] {
+        identity(&good, &roots).check().unwrap();
+    }
 }

@@ -86,6 +86,22 @@ async fn a_repeated_revoke_stores_what_failed_before() {
     assert_eq!(disk.tries(), tries);
 }
 
+#[tokio::test]
+async fn only_stored_revocations_count_as_durable() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let disk = Arc::new(Disk::default());
+    let node = on(&disk, &authority, 1);
+    let words = [7, 8].map(|id| authority.revoke(RevocationSubject::Node(id), 1).unwrap());
+    node.revoke(&words[0]).await.unwrap();
+    disk.set_full(true);
+    assert!(is_not_kept(&node.revoke(&words[1]).await));
+    assert_eq!(node.durable_revocations(), words[..1]);
+    assert_eq!(on(&disk, &authority, 2).durable_revocations(), words[..1]);
+    disk.set_full(false);
+    node.revoke(&words[1]).await.unwrap();
+    assert_eq!(node.durable_revocations(), words);
+}
+
 /// The node first receives the revocation from a peer, and fails to store it.
 #[tokio::test]
 async fn revoke_stores_a_received_revocation_that_failed_before() {

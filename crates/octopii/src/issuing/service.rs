@@ -138,7 +138,7 @@ pub(crate) fn register(
         async move {
             require_administrator(&context)?;
             let revoked: BTreeSet<RevocationSubject> =
-                endpoint.revocations().iter().map(Revocation::subject).collect();
+                endpoint.durable_revocations().iter().map(Revocation::subject).collect();
             let is_revoked = move |id, certificate: &CertificateHash| {
                 revoked.contains(&RevocationSubject::Node(id))
                     || revoked.contains(&RevocationSubject::Certificate(*certificate))

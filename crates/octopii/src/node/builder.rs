@@ -13,8 +13,8 @@ use octopii_raft::{
 use octopii_rpc::{Client as RpcClient, Messenger, Router, Server, StreamKind};
 use octopii_transfer::{ReceivePolicy, Transfer, TreeInbox, TreePolicy};
 use octopii_transport::{
-    Address, Admission, BindError, DatagramSocket, Endpoint, EndpointOptions, NodeId, PeerIdentity, PeerRole,
-    Resolve,
+    Address, Admission, BindError, ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, NodeId,
+    PeerIdentity, PeerRole, Resolve,
 };
 use octopii_vfs::{RealVfs, Vfs};
 use octopii_wal::{Committer, Options as WalOptions, WriteAheadLog};
@@ -24,7 +24,6 @@ use super::advertise::Advertiser;
 use super::{CLOSE_TIMEOUT, OctopiiNode, Parts, close, is_reachable_at, unreachable_member_address};
 use crate::data_dir::DataDir;
 use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
-use crate::identity_files::authority_at;
 use crate::inbox::{INBOX, Inbox};
 use crate::issuing::{IssuedRecord, Issuer, TokenStore};
 use crate::joining::join_into;
@@ -410,8 +409,8 @@ fn open_disk(
         *listed = addr.clone();
     }
     let mut data_dir = data_dir.assign_to_node(vfs)?;
-    let issuer = match &config.authority {
-        Some(path) => Some(issuer(vfs, &config, settings, path, &data_dir)?),
+    let issuer = match config.authority.as_ref().zip(data_dir.authority.take()) {
+        Some((path, authority)) => Some(issuer(vfs, &config, settings, path, authority, &data_dir)?),
         None => None,
     };
     let reset_secret = data_dir.reset_secret(&**vfs)?;
@@ -444,9 +443,9 @@ fn issuer(
     config: &Config,
     settings: &Settings,
     path: &Path,
+    authority: ClusterAuthority,
     data_dir: &DataDir,
 ) -> Result<Arc<Issuer>, DataDirError> {
-    let authority = authority_at(&**vfs, path)?;
     let identity = &data_dir.identity;
     if authority.cluster() != identity.cluster() {
         return Err(DataDirError::OtherAuthority { path: path.to_owned() });

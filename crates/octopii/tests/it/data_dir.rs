@@ -184,7 +184,10 @@ fn exposed_keys_are_refused() {
     let home = tempdir().unwrap();
     let runtime = OctopiiRuntime::new(1);
     runtime.block_on(start(&runtime, config(home.path(), "one")).unwrap().shutdown());
+    // A link in the data directory does not make a file the node's own.
     let secrets = [home.path().join("authority/local-authority.pem"), home.path().join("one/identity.pem")];
+    std::fs::rename(&secrets[1], home.path().join("outside.pem")).unwrap();
+    std::os::unix::fs::symlink("../outside.pem", &secrets[1]).unwrap();
     for (secret, node) in secrets.iter().zip(["two", "one"]) {
         for mode in [0o644, 0o602] {
             std::fs::set_permissions(secret, std::fs::Permissions::from_mode(mode)).unwrap();
@@ -196,6 +199,23 @@ fn exposed_keys_are_refused() {
         std::fs::set_permissions(secret, std::fs::Permissions::from_mode(0o600)).unwrap();
         until_unlocked(|| start(&runtime, config(home.path(), node))).unwrap();
     }
+}
+
+/// Container platforms give a group access to a whole volume.
+#[test]
+fn keys_inside_the_data_directory_are_protected_again() {
+    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(1));
+    let dir = home.path().join("one");
+    std::fs::create_dir(&dir).unwrap();
+    write_secret(&dir.join("ca.pem"), &ClusterAuthority::generate().unwrap().to_pem());
+    let config = Config { authority: Some(dir.join("ca.pem")), ..config(home.path(), "one") };
+    runtime.block_on(start(&runtime, config.clone()).unwrap().shutdown());
+    let keys = ["identity.pem", "reset.key", "ca.pem"].map(|name| dir.join(name));
+    for key in &keys {
+        std::fs::set_permissions(key, std::fs::Permissions::from_mode(0o660)).unwrap();
+    }
+    runtime.block_on(until_unlocked(|| start(&runtime, config.clone())).unwrap().shutdown());
+    assert_eq!(keys.map(|key| key.metadata().unwrap().permissions().mode() & 0o777), [0o600; 3]);
 }
 
 #[test]

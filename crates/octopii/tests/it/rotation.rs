@@ -10,11 +10,11 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii::identity::{ClusterAuthority, PeerRole, RotateError};
+use octopii::identity::{ClusterAuthority, PeerRole, RevocationSubject, RotateError};
 use octopii::network::Executor;
 use octopii::rpc::{Bincode, Codec, Context, Router, RpcClient, ServerOptions};
 use octopii::vfs::{RealVfs, Vfs};
-use octopii::{Code, Config, OctopiiNode, OctopiiRuntime, Status};
+use octopii::{Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Status};
 use octopii_rpc::{Server, StreamKind};
 use octopii_transport::{Endpoint, EndpointOptions};
 use octopii_vfs::VfsLayer;
@@ -276,5 +276,46 @@ fn dropped_rotation_completes() {
             }
         };
         tokio::time::timeout(SOON, in_use).await.expect("the node does not use the identity on disk");
+    });
+}
+
+#[test]
+fn node_refuses_identities_that_peers_would_refuse() {
+    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+    runtime.block_on(async {
+        let (authority, _) = authority(home.path());
+        let file = home.path().join("node.pem");
+        let good = authority.issue(7).unwrap();
+        // Another authority of the same cluster has issued the certificate.
+        let stranger = authority.successor().unwrap().issue(7).unwrap().to_pem();
+        let section = |pem: &str, n| format!("-----BEGIN{}", pem.split("-----BEGIN").nth(n).unwrap());
+        let unchained = section(&stranger, 1) + &section(&good.to_pem(), 2) + &section(&stranger, 4);
+        let identity = IdentitySource::File(file.clone());
+        let config = Config { identity, consensus: false, ..Config::new(home.path().join("data")) };
+        write_secret(&file, &unchained);
+        let error = OctopiiNode::start(config.clone(), &runtime).await.unwrap_err().to_string();
+        assert!(error.contains("node.pem") && error.contains("none of the trusted"), "{error}");
+
+        std::fs::write(&file, good.to_pem()).unwrap();
+        let node = OctopiiNode::start(config, &runtime).await.unwrap();
+        let revoked = authority.issue(7).unwrap();
+        let revocation = authority.revoke(RevocationSubject::Certificate(revoked.hash()), 1).unwrap();
+        node.revoke(&revocation).await.unwrap();
+        for (pem, reason) in [
+            (unchained, "none of the trusted"),
+            (authority.issue_as(7, PeerRole::Client).unwrap().to_pem(), "the role client"),
+            (authority.issue(8).unwrap().to_pem(), "belongs to node 8"),
+            (revoked.to_pem(), "revoked"),
+            (String::new(), "seems to be empty"),
+        ] {
+            std::fs::write(&file, pem).unwrap();
+            let error = node.reload_identity().await.unwrap_err().to_string();
+            assert!(error.contains(reason), "{reason}: {error}");
+            assert_eq!(node.identity().hash(), good.hash());
+        }
+        std::fs::remove_file(&file).unwrap();
+        std::os::unix::fs::symlink("/dev/null", &file).unwrap();
+        assert!(node.reload_identity().await.unwrap_err().to_string().contains("only a regular file"));
+        node.shutdown().await;
     });
 }

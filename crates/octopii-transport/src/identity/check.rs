@@ -1,0 +1,73 @@
+//! Checks an identity in the same way as its peers will.
+
+use rustls::pki_types::UnixTime;
+use rustls::sign::CertifiedKey;
+use webpki::{EndEntityCert, Error, KeyUsage};
+
+use super::{Identity, IdentityError};
+
+impl Identity {
+    /// Checks that peers with the same authorities accept this identity now, when it dials and when they dial.
+    ///
+    /// The key must match the certificate. The certificate needs a chain to one of the authorities, and the
+    /// usages `clientAuth` and `serverAuth`. No certificate in the chain may have expired.
+    pub fn check(&self) -> Result<(), IdentityError> {
+        self.check_as_client()?;
+        self.check_usage(KeyUsage::server_auth(), "serverAuth")
+    }
+
+    /// Like [`check`](Self::check), for an endpoint that only dials. It does not need the usage `serverAuth`.
+    pub fn check_as_client(&self) -> Result<(), IdentityError> {
+        self.check_usage(KeyUsage::client_auth(), "clientAuth")?;
+        let provider = rustls::crypto::ring::default_provider();
+        match CertifiedKey::from_der(self.chain(), self.key(), &provider) {
+            Ok(_) => Ok(()),
+            Err(rustls::Error::InconsistentKeys(_)) => Err(IdentityError::Unacceptable(
+                "it belongs to another private key: replace the certificate and the key together".to_owned(),
+            )),
+            Err(e) => Err(IdentityError::Unusable(e.to_string())),
+        }
+    }
+
+    fn check_usage(&self, usage: KeyUsage, name: &str) -> Result<(), IdentityError> {
+        let (chain, roots) = (self.chain(), self.root_store()?.roots);
+        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+        let verified = EndEntityCert::try_from(&chain[0]).and_then(|own| {
+            own.verify_for_usage(algorithms, &roots, &chain[1..], UnixTime::now(), usage, None, None)
+                .map(drop)
+        });
+        verified.map_err(|error| IdentityError::Unacceptable(explain(&error, name)))
+    }
+}
+
+fn explain(error: &Error, usage: &str) -> String {
+    match error {
+        Error::CertExpired { time, not_after } => format!(
+            "it or its issuer expired {} ago: renew it, or correct the clock",
+            between(*not_after, *time)
+        ),
+        Error::CertNotValidYet { time, not_before } => format!(
+            "it or its issuer becomes valid only in {}: wait, or correct the clock",
+            between(*time, *not_before)
+        ),
+        Error::RequiredEkuNotFoundContext(_) => format!(
+            "it or its issuer lacks the extended key usage {usage}: request one with serverAuth and clientAuth"
+        ),
+        Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => {
+            "none of the trusted authorities has issued it: append its intermediate certificates, or correct the roots"
+                .to_owned()
+        }
+        Error::CaUsedAsEndEntity => {
+            "it is the certificate of an authority: put the certificate of the node first".to_owned()
+        }
+        other => format!("its chain is invalid ({other}): request a new one"),
+    }
+}
+
+fn between(earlier: UnixTime, later: UnixTime) -> String {
+    match later.as_secs().saturating_sub(earlier.as_secs()) {
+        seconds @ ..7200 => format!("{seconds} s"),
+        seconds @ ..172_800 => format!("{} hours", seconds / 3600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}
