@@ -4,6 +4,7 @@ mod failover;
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -23,12 +24,15 @@ use crate::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, RevokedSummary};
 use crate::rotation::ROTATE;
 use crate::service::streams::{LongRead, Part, WATCH};
 use crate::service::{
-    ECHO, MEMBER, MembershipChange, NodeStatus, PROPOSE, PROPOSE_NUMBERED, QUERY, STATUS, connect_to_member,
+    MEMBER, MembershipChange, NodeStatus, PROPOSE, PROPOSE_NUMBERED, QUERY, STATUS, connect_to_member,
 };
 use crate::{OctopiiRuntime, Settings};
 
 /// Time limit for all parts of a list or a backup.
 const LONG_READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+/// Longest search for a member with a quorum, before a change of the membership.
+const QUORUM_SEARCH: Duration = Duration::from_secs(10);
 
 /// Client of a cluster, with a certificate from the cluster's authority. Cloning is cheap.
 ///
@@ -37,7 +41,8 @@ const LONG_READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// received a request and does not answer, the next step depends on the request:
 ///
 /// - Read: after 500 ms, the client also asks the next node.
-/// - Command: the client sends it to the next node if the first one is gone. The cluster applies it once.
+/// - Command: if the node is gone or has lost its quorum, the client sends the command to the next node after
+///   750 ms. The cluster applies it once.
 /// - Any other change: the call fails, and the error says whether the change may have been made.
 ///
 /// Only members answer for the cluster. The client skips other certificate holders at the given addresses.
@@ -64,6 +69,7 @@ pub struct Client {
     timeout: Duration,
     answered: Arc<Mutex<Option<Address>>>,
     proposer: Arc<Proposer>,
+    is_closed: Arc<AtomicBool>,
 }
 
 impl Client {
@@ -85,13 +91,22 @@ impl Client {
         timeout: Duration,
         settings: &Settings,
     ) -> Result<Self, BindError> {
+        identity.check_as_client()?;
         let nodes: Vec<Address> = nodes.into_iter().map(Into::into).collect();
         let options = EndpointOptions { bind: client_bind_address(&nodes), ..EndpointOptions::default() };
         let options = settings.endpoint.apply(options).map_err(BindError::InvalidOption)?;
         let endpoint = Endpoint::bind(runtime.executor(), identity, options)?;
         let rpc = RpcClient::with_options(&endpoint, StreamKind::Rpc, settings.client.clone());
         let proposer = Proposer::new(rand::random());
-        Ok(Self { endpoint, rpc, nodes, timeout, answered: Arc::default(), proposer })
+        Ok(Self {
+            endpoint,
+            rpc,
+            nodes,
+            timeout,
+            answered: Arc::default(),
+            proposer,
+            is_closed: Arc::default(),
+        })
     }
 
     /// Proposes a command to the replicated state machine and returns its reply.
@@ -129,7 +144,13 @@ impl Client {
     /// Changes the membership. Requires the role `operator` or `member`.
     pub async fn change_membership(&self, change: &MembershipChange) -> Result<(), Status> {
         let body = Bincode::encode(change)?.into();
-        let body = self.ask(MEMBER, body, RetryRule::OnlyIfNotExecuted).await?;
+        let end = self.executor().deadline(self.timeout);
+        if self.nodes.len() > 1 {
+            // Without a quorum anywhere, the answer to the change says what is wrong.
+            let search = (self.timeout / 3).min(QUORUM_SEARCH);
+            let _ = self.find_quorum(self.executor().deadline(search)).await;
+        }
+        let body = self.ask_until(end, MEMBER, body, RetryRule::OnlyIfNotExecuted).await?;
         Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
 
@@ -161,7 +182,7 @@ impl Client {
         self.ask_typed(REVOKE, request, RetryRule::Idempotent).await
     }
 
-    /// Returns the revocations in force on the first node that answers.
+    /// Returns the revocations that are in force and durable on the first node that answers.
     pub async fn revoked(&self) -> Result<Vec<RevokedSummary>, Status> {
         self.ask_typed(LIST_REVOKED, &(), RetryRule::ReadOnly).await
     }
@@ -195,7 +216,12 @@ impl Client {
 
     /// Closes the connections of this client. Idempotent.
     pub async fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
         self.endpoint.close(Duration::ZERO).await;
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
     }
 
     pub(crate) fn executor(&self) -> &Executor {
@@ -212,8 +238,7 @@ impl Client {
         method: &str,
         request: &(impl serde::Serialize + Sync),
     ) -> Result<LongRead, Status> {
-        // This moves a running member to the front.
-        self.ask(ECHO, Bytes::new(), RetryRule::ReadOnly).await?;
+        self.find_quorum(self.executor().deadline(self.timeout)).await?;
         let malformed = || Status::new(Code::DataLoss, "the node has sent its responses in a wrong order");
         let mut first_error = None;
         for node in self.in_order() {

@@ -22,7 +22,7 @@ mod transaction;
 mod watch;
 
 pub use octopii_raft::{Condition, KeyRange, KvChange, KvEntry, KvEvent, Operation};
-use octopii_raft::{KvCommand, KvQuery, KvReply, KvResponse};
+use octopii_raft::{KvCommand, KvQuery, KvReply, KvResponse, Role};
 use octopii_rpc::{Code, Status};
 use octopii_transport::Executor;
 
@@ -108,6 +108,16 @@ impl Kv {
         match &self.store {
             Store::Node(node) => node.executor(),
             Store::Remote(client) => client.executor(),
+        }
+    }
+
+    /// Returns whether this handle can never reach the store again.
+    fn is_closed(&self) -> bool {
+        match &self.store {
+            Store::Node(node) => node
+                .consensus_status()
+                .is_none_or(|status| matches!(status.role, Role::Stopped | Role::Removed)),
+            Store::Remote(client) => client.is_closed(),
         }
     }
 

@@ -19,6 +19,8 @@ pub(crate) const PROPOSE: &str = "octopii.propose";
 /// Like [`PROPOSE`], for a command that a client has numbered. The client may send it to several nodes.
 pub(crate) const PROPOSE_NUMBERED: &str = "octopii.propose_numbered";
 pub(crate) const QUERY: &str = "octopii.query";
+/// Returns nothing, as soon as a quorum has confirmed that the state of the node is current.
+pub(crate) const QUORUM: &str = "octopii.quorum";
 pub(crate) const STATUS: &str = "octopii.status";
 pub(crate) const MEMBER: &str = "octopii.member";
 pub(crate) const INCARNATIONS: &str = "octopii.incarnations";
@@ -138,6 +140,11 @@ pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, consensus: Opti
     router.register_raw(PROPOSE_NUMBERED, move |_: Context, numbered: Bytes| {
         let consensus = proposing.clone();
         async move { consensus.propose_numbered(numbered).await.map_err(change_status) }
+    });
+    let asking = consensus.clone();
+    router.register_raw(QUORUM, move |_: Context, _: Bytes| {
+        let consensus = asking.clone();
+        async move { consensus.current_revision().await.map(|_| Bytes::new()).map_err(query_status) }
     });
     let asking = consensus.clone();
     router.register_raw(QUERY, move |_: Context, query: Bytes| {

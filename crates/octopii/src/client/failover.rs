@@ -12,7 +12,7 @@ use octopii_transport::{Address, Connection};
 use tokio::time::Instant;
 
 use super::{Client, no_answer};
-use crate::service::{ECHO, connect_to_member};
+use crate::service::{ECHO, QUORUM, connect_to_member};
 
 /// Condition for sending a request to the next node when a node has not answered.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,10 +32,33 @@ const DIAL_NEXT: Duration = Duration::from_millis(100);
 /// Time after which the client also asks the next node, although a node has received the request.
 const ASK_NEXT: Duration = Duration::from_millis(500);
 
+/// Time after which the client checks that the node with its command still reaches a quorum.
+const CHECK_QUORUM: Duration = Duration::from_millis(250);
+
 impl Client {
     pub(super) async fn ask(&self, method: &str, body: Bytes, rule: RetryRule) -> Result<Bytes, Status> {
+        self.ask_until(self.executor().deadline(self.timeout), method, body, rule).await
+    }
+
+    /// Moves a member that reaches a quorum to the front, for a request that only one node may receive.
+    pub(super) async fn find_quorum(&self, end: Instant) -> Result<(), Status> {
+        match self.ask_until(end, QUORUM, Bytes::new(), RetryRule::ReadOnly).await {
+            // A node of an earlier release lacks this method.
+            Err(status) if status.code == Code::Unimplemented => {
+                self.ask_until(end, ECHO, Bytes::new(), RetryRule::ReadOnly).await.map(drop)
+            }
+            answered => answered.map(drop),
+        }
+    }
+
+    pub(super) async fn ask_until(
+        &self,
+        end: Instant,
+        method: &str,
+        body: Bytes,
+        rule: RetryRule,
+    ) -> Result<Bytes, Status> {
         let executor = self.endpoint.executor();
-        let end = executor.deadline(self.timeout);
         let mut connections = MemberConnections::new(self, end);
         let mut calls = FuturesUnordered::new();
         // The node that was asked last. `None` if the next node should be asked.
@@ -92,22 +115,28 @@ impl Client {
     /// Waits until the client should ask the next node. The current node may still answer.
     async fn wait_for_failover(&self, asked: Option<&Connection>, rule: RetryRule) {
         let Some(asked) = asked else { return std::future::pending().await };
-        let executor = self.endpoint.executor();
-        loop {
-            executor.timeout(ASK_NEXT, std::future::pending::<()>()).await;
-            match rule {
-                RetryRule::ReadOnly | RetryRule::Idempotent => return,
-                // Each copy of a command adds an entry to the log, so the client waits as long as the node
-                // responds.
-                RetryRule::Numbered => match self.rpc.call_on(asked, ECHO, Bytes::new(), ASK_NEXT).await {
-                    Err(status) if status.code == Code::Unavailable || status.code.is_outcome_unknown() => {
-                        return;
-                    }
-                    _ => {}
-                },
-                RetryRule::OnlyIfNotExecuted => return std::future::pending().await,
-            }
+        let sleep = |time| self.endpoint.executor().timeout(time, std::future::pending::<()>());
+        match rule {
+            RetryRule::ReadOnly | RetryRule::Idempotent => drop(sleep(ASK_NEXT).await),
+            // Each copy of a command adds an entry to the log, so the client waits as long as the node can
+            // commit it.
+            RetryRule::Numbered => loop {
+                sleep(CHECK_QUORUM).await;
+                if !self.has_quorum(asked).await {
+                    return;
+                }
+            },
+            RetryRule::OnlyIfNotExecuted => std::future::pending().await,
         }
+    }
+
+    /// Returns whether a node reaches a quorum. For a node of an earlier release, returns whether it responds.
+    async fn has_quorum(&self, node: &Connection) -> bool {
+        let mut answer = self.rpc.call_on(node, QUORUM, Bytes::new(), ASK_NEXT).await;
+        if answer.as_ref().is_err_and(|status| status.code == Code::Unimplemented) {
+            answer = self.rpc.call_on(node, ECHO, Bytes::new(), ASK_NEXT).await;
+        }
+        !answer.is_err_and(|status| status.code == Code::Unavailable || status.code.is_outcome_unknown())
     }
 }
 

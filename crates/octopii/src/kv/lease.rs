@@ -17,9 +17,9 @@ impl Kv {
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Status> {
         let asked = self.executor().now();
         let id = self.propose(&KvCommand::GrantLease(ttl)).await?.revision;
-        let (alive, lost) = watch::channel(());
-        let renewing = self.executor().spawn(keep_alive(self.clone(), id, ttl, asked, alive));
-        Ok(Lease { kv: self.clone(), id, lost, renewing })
+        let (extend, end) = watch::channel(safe_end(asked, ttl));
+        let renewing = self.executor().spawn(keep_alive(self.clone(), id, ttl, asked, extend));
+        Ok(Lease { kv: self.clone(), id, end, renewing })
     }
 }
 
@@ -30,7 +30,8 @@ impl Kv {
 pub struct Lease {
     kv: Kv,
     id: u64,
-    lost: watch::Receiver<()>,
+    /// Closed when the renewals have ended.
+    end: watch::Receiver<Instant>,
     renewing: JoinHandle<()>,
 }
 
@@ -45,10 +46,18 @@ impl Lease {
         Ok(self.kv.transaction().put_leased(key, value, self.id).commit().await?.revision)
     }
 
-    /// Waits until the lease may have ended, because no renewal has succeeded in time. Cancel-safe.
+    /// Waits until the lease has ended or is about to end, because no renewal has succeeded in time. Cancel-safe.
     pub async fn lost(&self) {
-        // Nothing is ever sent, so this returns when the renewals end.
-        let _ = self.lost.clone().changed().await;
+        // This returns when the channel is closed.
+        let _ = self.end.clone().wait_for(|_| false).await;
+    }
+
+    /// Returns the time until [`lost`](Self::lost) returns, unless a further renewal succeeds.
+    pub fn remaining(&self) -> Duration {
+        match self.end.has_changed() {
+            Ok(_) => self.end.borrow().saturating_duration_since(self.kv.executor().now()),
+            Err(_) => Duration::ZERO,
+        }
     }
 
     /// Ends the lease now.
@@ -63,8 +72,14 @@ impl Drop for Lease {
     }
 }
 
-/// Renews a lease until that fails. Counts from the start of each request, and so gives up before the leader does.
-async fn keep_alive(kv: Kv, id: u64, ttl: Duration, mut renewed: Instant, _alive: watch::Sender<()>) {
+/// Returns the time at which the holder gives up a lease. It counts from the start of the request, and keeps a
+/// margin, so that the holder can stop its work before the leader ends the lease.
+fn safe_end(asked: Instant, ttl: Duration) -> Instant {
+    asked + ttl - ttl / 10
+}
+
+/// Renews a lease until that fails.
+async fn keep_alive(kv: Kv, id: u64, ttl: Duration, mut renewed: Instant, end: watch::Sender<Instant>) {
     loop {
         sleep_until(renewed + ttl / 3).await;
         let renewing = async {
@@ -77,9 +92,10 @@ async fn keep_alive(kv: Kv, id: u64, ttl: Duration, mut renewed: Instant, _alive
                 }
             }
         };
-        match timeout_at(renewed + ttl, renewing).await {
+        match timeout_at(safe_end(renewed, ttl), renewing).await {
             Ok(Some(asked)) => renewed = asked,
             Ok(None) | Err(_) => return,
         }
+        end.send_replace(safe_end(renewed, ttl));
     }
 }

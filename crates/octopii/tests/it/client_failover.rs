@@ -7,11 +7,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii::identity::{ClusterAuthority, PeerRole, RevokeRequest, TokenRequest};
+use octopii::identity::{ClusterAuthority, PeerRole, RevokeRequest, TokenRequest, local_authority};
 use octopii::network::Executor;
 use octopii::raft::MembershipChange;
 use octopii::rpc::{Bincode, Codec, Context, ECHO, Router, ServerOptions};
-use octopii::{Client, Code, OctopiiRuntime, Status};
+use octopii::vfs::RealVfs;
+use octopii::{Client, Code, IdentitySource, OctopiiNode, OctopiiRuntime, Status};
 use octopii_rpc::{Server, StreamKind};
 use octopii_transport::{Endpoint, EndpointOptions};
 
@@ -245,5 +246,40 @@ fn silent_node_is_skipped_except_for_writes() {
         killed_runtime.shutdown(SOON);
         assert_eq!(proposing.await.unwrap().unwrap(), "here");
         assert_eq!(member.asked(), 2);
+    });
+}
+
+/// The first node runs and answers, but has lost its only peer. It would hold each request for minutes.
+#[test]
+fn member_without_a_quorum_is_skipped() {
+    let runtime = OctopiiRuntime::new(2);
+    runtime.block_on(async {
+        let (configs, mut nodes) = (octopii::testing::configs(2), Vec::new());
+        for mut config in configs.iter().cloned() {
+            config.raft.request_timeout = 10 * SOON;
+            nodes.push(OctopiiNode::start(config, &runtime).await.unwrap());
+        }
+        nodes[0].kv().put("a", "1").await.unwrap();
+        nodes[1].shutdown().await;
+
+        let IdentitySource::LocalAuthority(dir) = &configs[0].identity else { panic!() };
+        let authority = local_authority(&RealVfs, dir).unwrap();
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let healthy =
+            Endpoint::bind(&executor, &authority.issue(3).unwrap(), EndpointOptions::default()).unwrap();
+        let mut router = Router::new();
+        for method in ["octopii.quorum", "octopii.propose_numbered", "octopii.member"] {
+            router.register_raw(method, |_: Context, _: Bytes| async { Ok(Bytes::new()) });
+        }
+        let _server = Server::spawn(&healthy, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
+        let identity = authority.issue_as(1 << 61, PeerRole::Operator).unwrap();
+        let addresses = [nodes[0].local_addr(), healthy.local_addr()];
+        let client = || Client::new(&runtime, &identity, addresses, 10 * SOON).unwrap();
+        let asking = async {
+            client().propose("x".into()).await.unwrap();
+            client().change_membership(&MembershipChange::Remove { id: 2 }).await.unwrap();
+        };
+        tokio::time::timeout(SOON, asking).await.expect("the client has waited for the first node");
+        nodes[0].shutdown().await;
     });
 }

@@ -1,5 +1,6 @@
 //! Tests of transactions, lists, watches, leases, locks and backups, on nodes and through clients.
 
+use std::io::Read;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
@@ -157,6 +158,46 @@ fn lock_has_one_holder_and_fences_the_previous_one() {
     });
 }
 
+/// The lease of these locks lasts, so only their key shows the loss.
+#[test]
+fn lock_is_lost_with_its_key() {
+    with_cluster(1, async |nodes, client| {
+        let ttl = Duration::from_secs(3600);
+        for kv in [nodes[0].kv(), client.kv()] {
+            let removed = kv.lock_with_ttl("a", ttl).await.unwrap();
+            let overwritten = kv.lock_with("b", kv.lease(ttl).await.unwrap()).await.unwrap();
+            // The history no longer contains the revisions of the locks.
+            for _ in 0..5 {
+                kv.put("other", vec![0; 50_000]).await.unwrap();
+            }
+            assert!(kv.try_lock("a", ttl, Duration::ZERO).await.unwrap().is_none());
+            assert!(tokio::time::timeout(Duration::from_millis(500), removed.lost()).await.is_err());
+            assert!(removed.remaining() > ttl / 2 && removed.remaining() <= ttl - ttl / 10);
+            kv.delete("locks/a").await.unwrap();
+            kv.put("locks/b", "taken").await.unwrap();
+            let both = join_all([removed.lost(), overwritten.lost()]);
+            tokio::time::timeout(Duration::from_secs(30), both).await.expect("the locks are lost");
+            assert_eq!(removed.remaining(), Duration::ZERO);
+            kv.delete("locks/b").await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn wait_for_a_lock_ends_with_its_client_or_node() {
+    with_cluster(1, async |nodes, client| {
+        let (own, remote, long) = (nodes[0].kv(), client.kv(), Duration::from_secs(3600));
+        let _held = own.lock_with_ttl("job", long).await.unwrap();
+        let ending = async {
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            client.close().await;
+            nodes[0].shutdown().await;
+        };
+        let (own, remote, ()) = tokio::join!(own.lock("job"), remote.try_lock("job", long, long), ending);
+        assert!(own.is_err() && remote.is_err(), "{own:?} {remote:?}");
+    });
+}
+
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
 struct Numbers(Vec<u8>);
 
@@ -190,6 +231,12 @@ fn state_machine_in_memory_is_restored_from_an_intact_backup_only() {
         let new = testing::configs(1);
         assert!(matches!(restore(&old[0].data_dir, &mut &bytes[..]), Err(RestoreError::NotEmpty(_))));
         assert!(matches!(restore(&new[0].data_dir, &mut &bytes[1..]), Err(RestoreError::Damaged(_))));
+        let mut image = std::io::repeat(0).take(64 << 20);
+        assert!(matches!(restore(&new[0].data_dir, &mut image), Err(RestoreError::NotABackup(_))));
+        assert!(image.limit() > 63 << 20, "the wrong file was copied");
+        let newer = [&bytes[..8], &[99], &bytes[9..]].concat();
+        let error = restore(&new[0].data_dir, &mut &newer[..]).unwrap_err().to_string();
+        assert!(error.contains("format version 99"), "{error}");
         assert_eq!(restore(&new[0].data_dir, &mut &bytes[..]).unwrap(), backup.revision());
         for expected in [2, 3] {
             let node = start(&new[0]).await.unwrap();
