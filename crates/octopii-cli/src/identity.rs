@@ -2,7 +2,8 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use octopii::identity::{Identity, PeerRole};
 use octopii::network::ConnectError;
@@ -15,12 +16,17 @@ use crate::exit::Failure;
 /// Reads the identity in `file`. Without a file, issues a temporary identity from the authority of the user's
 /// local nodes.
 pub(crate) fn load(file: Option<&Path>, authority_dir: Option<&Path>) -> Result<Identity, Failure> {
-    if let Some(path) = file {
-        return octopii::identity::read_identity(&RealVfs, path)
-            .map_err(Failure::failed)?
-            .ok_or_else(|| Failure::failed(format!("{}: no such file", path.display())));
+    // A command can make several clients, but a pipe can be read only once.
+    static READ: OnceLock<(PathBuf, Identity)> = OnceLock::new();
+    let Some(path) = file else { return issue_temporary(authority_dir, client_id()) };
+    if let Some((_, identity)) = READ.get().filter(|(read, _)| read == path) {
+        return Ok(identity.clone());
     }
-    issue_temporary(authority_dir, client_id())
+    let identity = octopii::identity::read_identity(&RealVfs, path)
+        .map_err(Failure::failed)?
+        .ok_or_else(|| Failure::failed(format!("{}: no such file", path.display())))?;
+    READ.get_or_init(|| (path.to_owned(), identity.clone()));
+    Ok(identity)
 }
 
 fn issue_temporary(authority_dir: Option<&Path>, id: NodeId) -> Result<Identity, Failure> {

@@ -1,5 +1,7 @@
 //! `octopii kv`.
 
+mod descendants;
+pub(crate) mod guard;
 mod lock;
 mod print;
 mod transaction;
@@ -84,7 +86,7 @@ async fn ask(kv: &octopii::Kv, output: Output, command: KvCommand) -> Result<(),
             }
         }
         KvCommand::Txn { words } => transaction::run(kv, output, &words).await?,
-        KvCommand::Lock { name, ttl, command } => lock::run(kv, &name, ttl, &command).await?,
+        KvCommand::Lock { name, ttl, wait, command } => lock::run(kv, &name, ttl, wait, &command).await?,
     }
     Ok(())
 }

@@ -12,9 +12,11 @@ mod compat;
 mod demo;
 mod exit;
 mod get;
+mod huge_pages;
 mod identity;
 mod kv;
 mod local_cluster;
+mod log;
 mod ls;
 mod node;
 mod output;
@@ -33,14 +35,10 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use octopii::OctopiiRuntime;
-use tracing_subscriber::EnvFilter;
 
 use crate::args::{Args, Command};
 use crate::exit::Failure;
 use crate::output::Output;
-
-/// Permanent errors of a node also end its command, which prints them. Their log messages are off.
-const DEFAULT_LOG: &str = "warn,quinn=error,openraft=off,octopii::node=off";
 
 /// Returns the number of worker threads. An endpoint is a single task, so more threads would not make one node
 /// faster. With one thread, the tasks of consensus pass their messages on without waking another one.
@@ -53,14 +51,20 @@ fn threads(command: &Command) -> usize {
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    if let Some(code) = kv::guard::run_if_requested() {
+        return code;
+    }
     let hidden = ticket::hide();
+    huge_pages::disable();
     let args = Args::parse();
     // By default, freed memory stays for a second, and a receiver of files needs twice as much.
     let delay_ms = if matches!(args.command, Command::Node(_)) { 1 } else { 0 };
     mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, delay_ms);
-    let filter = EnvFilter::try_from_env("OCTOPII_LOG").unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_target(false).init();
-    let output = Output::new(args.json);
+    log::init();
+    let output = match args.command {
+        Command::Node(_) | Command::Up(_) | Command::Share(_) => Output::new(args.json).of_service(),
+        _ => Output::new(args.json),
+    };
     let threads = threads(&args.command);
     let start = || OctopiiRuntime::try_new(threads);
     let outcome = hidden
@@ -72,13 +76,16 @@ fn main() -> ExitCode {
             runtime.shutdown(std::time::Duration::from_secs(2));
             outcome
         });
-    match outcome {
+    log::STDOUT.drain(log::LAST_WAIT);
+    let code = match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             output.failure(&failure);
             failure.exit_code()
         }
-    }
+    };
+    log::STDERR.drain(log::LAST_WAIT);
+    code
 }
 
 async fn run(runtime: &OctopiiRuntime, output: &Output, args: Args) -> Result<(), Failure> {

@@ -17,15 +17,14 @@ use crate::token::read_join_token;
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -> Result<(), Failure> {
     let Node { until_eof, replace, no_add, .. } = args;
-    let mut settings = Settings::load(args.config.as_deref()).map_err(Failure::failed)?;
-    settings.advertise = args.advertise.clone().or(settings.advertise);
-    settings.no_form |= args.no_form;
-    let config = config(args)?;
+    let has_join = args.join.is_some();
+    let (config, settings) = config(args)?;
+    let is_token_gone = has_join && !matches!(config.identity, IdentitySource::Token(_));
     let members: Vec<Address> = match &config.identity {
         IdentitySource::Token(token) if config.consensus && config.members.is_empty() && !no_add => {
             token.addresses().iter().filter_map(|addr| addr.parse().ok()).collect()
         }
-        _ if replace.is_some() => {
+        _ if replace.is_some() && !is_token_gone => {
             return Err(Failure::failed("--replace is for a new node: add --join TOKEN"));
         }
         _ => Vec::new(),
@@ -37,6 +36,7 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
     // Listen for signals before writing to disk, so that a signal during recovery stops the node.
     let stop = stop_signal(until_eof)?;
     tokio::pin!(stop);
+    let mut reload = reload_signal()?;
     let builder = OctopiiNode::builder(config).settings(settings);
     let starting = builder.receive(octopii::transfer::INBOX, policy).start(runtime);
     let node = tokio::select! {
@@ -55,7 +55,13 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
     let (joined, added) = (node.joined(), node.join_cluster(&members, replace));
     tokio::pin!(joined, added);
     let (mut joining, mut adding) = (true, false);
-    let mut reload = reload_signal()?;
+    let is_outside = node.consensus_status().is_some_and(|status| status.members.is_empty());
+    if is_token_gone && is_outside && !no_add {
+        let (id, addr) = (node.node_id(), node.local_addr());
+        tracing::warn!(
+            "the token is gone, so this node cannot add itself: run `octopii cluster add {id} {addr}`"
+        );
+    }
     let outcome = loop {
         tokio::select! {
             () = &mut stop => break Ok(()),
@@ -64,7 +70,7 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
                     if changed { "a new identity is in use" } else { "the identity has not changed" },
                     &json!({ "event": "reloaded", "changed": changed }),
                 ),
-                Err(e) => tracing::error!("cannot reload the identity: {e}"),
+                Err(e) => tracing::error!("cannot reload the identity, so the current one stays in use: {e}"),
             },
             outcome = &mut joined, if joining => {
                 joining = false;
@@ -128,8 +134,11 @@ fn unreachable(output: Output, node: &OctopiiNode, listed: &Address) {
     );
 }
 
-fn config(args: Node) -> Result<Config, Failure> {
-    let mut config = Config::load(args.config.as_deref()).map_err(Failure::failed)?;
+fn config(args: Node) -> Result<(Config, Settings), Failure> {
+    let (mut config, mut settings) =
+        Config::load_with_settings(args.config.as_deref()).map_err(Failure::failed)?;
+    settings.advertise = args.advertise.or(settings.advertise);
+    settings.no_form |= args.no_form;
     if let Some(dir) = args.data_dir {
         config.data_dir = dir;
     }
@@ -137,9 +146,13 @@ fn config(args: Node) -> Result<Config, Failure> {
         config.bind = bind;
     }
     config.authority = args.authority.or(config.authority);
-    let token = if args.identity.is_some() { None } else { read_join_token(args.join.as_deref())? };
+    let token =
+        if args.identity.is_some() { None } else { read_join_token(args.join.as_deref(), &config.data_dir)? };
     if let Some(token) = token {
         config.identity = IdentitySource::Token(token);
+    } else if args.join.is_some() {
+        // The node has joined before, so its identity is in the data directory.
+        config.identity = IdentitySource::Auto;
     } else if let Some(path) = args.identity {
         config.identity = IdentitySource::File(path);
     } else if let Some(dir) = args.authority_dir {
@@ -147,5 +160,5 @@ fn config(args: Node) -> Result<Config, Failure> {
     }
     config.node_id = args.id.or(config.node_id);
     config.members.extend(args.members);
-    Ok(config)
+    Ok((config, settings))
 }

@@ -4,22 +4,29 @@ use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use octopii::rpc::Metadata;
 use serde_json::{Value, json};
-use tokio::sync::Notify;
 
 use crate::exit::Failure;
+use crate::log::{STDERR, STDOUT};
 
 /// Prints results on standard output. Errors and progress go to standard error.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Output {
     json: bool,
+    is_service: bool,
 }
 
 impl Output {
     pub(crate) fn new(json: bool) -> Self {
-        Self { json }
+        Self { json, is_service: false }
+    }
+
+    /// Returns an output for the events of a service. Like log lines, they never wait for their reader.
+    pub(crate) fn of_service(self) -> Self {
+        Self { is_service: true, ..self }
     }
 
     /// Returns whether to show progress bars: only for text output on a terminal.
@@ -30,7 +37,7 @@ impl Output {
     /// Prints a result as a line of text or as a JSON object. Escapes control characters, which can come from
     /// a peer.
     pub(crate) fn result(self, line: impl Display, value: &Value) {
-        print(self.rendered(line, value));
+        self.print(self.rendered(line, value));
     }
 
     fn rendered(self, line: impl Display, value: &Value) -> String {
@@ -49,20 +56,20 @@ impl Output {
 
     /// Prints a result that is always JSON: on one line with `--json`, otherwise indented.
     pub(crate) fn value(self, value: &Value) {
-        print(escape_json_controls(&if self.json { value.to_string() } else { format!("{value:#}") }));
+        self.print(escape_json_controls(&if self.json { value.to_string() } else { format!("{value:#}") }));
     }
 
     /// Prints a line only in text output.
     pub(crate) fn line(self, line: impl Display) {
         if !self.json {
-            print(escape_controls(&line.to_string()));
+            self.print(escape_controls(&line.to_string()));
         }
     }
 
     /// Prints an object only with `--json`.
     pub(crate) fn object(self, value: &Value) {
         if self.json {
-            print(escape_json_controls(&value.to_string()));
+            self.print(escape_json_controls(&value.to_string()));
         }
     }
 
@@ -82,8 +89,7 @@ impl Output {
                 (false, Some(text)) => format!("{name}: {text}"),
                 (false, None) => format!("{name}: 0x{}", hex()),
             };
-            // A failure to write to standard error cannot be reported.
-            let _ = writeln!(io::stderr(), "{line}");
+            STDERR.line(line);
         }
     }
 
@@ -94,22 +100,22 @@ impl Output {
         } else {
             format!("octopii: {failure}")
         };
-        // A failure to write to standard error cannot be reported. The exit code still shows the error.
-        let _ = writeln!(io::stderr(), "{line}");
+        STDERR.line(line);
+    }
+
+    fn print(self, line: impl Display) {
+        if self.is_service { STDOUT.line(line) } else { write(format!("{line}\n").as_bytes()) }
     }
 }
 
-fn print(line: impl Display) {
-    write(format!("{line}\n").as_bytes());
-}
-
 fn write(bytes: &[u8]) {
+    // Both streams can be the same terminal, where a progress bar must be gone before the result appears.
+    STDERR.drain(Duration::from_millis(200));
     let mut out = io::stdout().lock();
     if let Err(e) = out.write_all(bytes).and_then(|()| out.flush()) {
         CLOSED.store(true, Ordering::Relaxed);
-        if e.kind() == io::ErrorKind::BrokenPipe {
-            STDOUT_CLOSED.notify_one();
-        } else {
+        // A reader that has seen enough, as in `octopii … | head`, is no error.
+        if e.kind() != io::ErrorKind::BrokenPipe {
             let _ = WRITE_ERROR.set(e);
         }
     }
@@ -142,13 +148,6 @@ fn escape_json_controls(json: &str) -> String {
 
 /// Whether standard output is closed. Commands with long output can then stop.
 static CLOSED: AtomicBool = AtomicBool::new(false);
-
-static STDOUT_CLOSED: Notify = Notify::const_new();
-
-/// Completes when the reader has closed standard output, as in `octopii … | head`. This is not an error.
-pub(crate) async fn stdout_closed() {
-    STDOUT_CLOSED.notified().await;
-}
 
 static WRITE_ERROR: OnceLock<io::Error> = OnceLock::new();
 

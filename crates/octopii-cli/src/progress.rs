@@ -1,5 +1,7 @@
 //! Progress bars on a terminal.
 
+mod terminal;
+
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 use std::net::SocketAddr;
@@ -10,6 +12,7 @@ use indicatif::{
 };
 use octopii::transfer::{Phase, Progress, TreeProgress};
 
+use self::terminal::Terminal;
 use crate::output::{Output, bytes};
 use crate::resolve::ResolvedPeer;
 
@@ -22,8 +25,10 @@ pub(crate) struct Bars(MultiProgress);
 
 impl Bars {
     pub(crate) fn new(output: Output) -> Self {
-        let is_visible = output.interactive();
-        let target = if is_visible { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
+        let target = match output.interactive() && Terminal::is_capable() {
+            true => ProgressDrawTarget::term_like_with_hz(Box::new(Terminal::default()), 20),
+            false => ProgressDrawTarget::hidden(),
+        };
         Self(MultiProgress::with_draw_target(target))
     }
 

@@ -1,7 +1,6 @@
 //! Tickets: `octopii send` and `octopii recv` between two machines without a cluster.
 
 use std::ffi::{OsStr, OsString};
-use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -14,6 +13,7 @@ use serde_json::json;
 use crate::args::TicketArgs;
 use crate::exit::Failure;
 use crate::output::Output;
+use crate::token::read_bounded;
 
 /// Environment variable with a ticket.
 pub(crate) const VARIABLE: &str = "OCTOPII_TICKET";
@@ -43,10 +43,8 @@ pub(crate) fn hide() -> Result<(), Failure> {
 pub(crate) fn read(typed: Option<&OsStr>, permits: TicketUse) -> Result<Option<Ticket>, Failure> {
     let text = match typed {
         Some(typed) if typed == "-" => {
-            let mut text = String::new();
-            let reading = std::io::stdin().take(2 * Ticket::MAX_TEXT as u64).read_to_string(&mut text);
-            reading.map_err(|e| Failure::failed(format!("cannot read the ticket: {e}")))?;
-            text
+            let reading = read_bounded(std::io::stdin(), 2 * Ticket::MAX_TEXT);
+            reading.map_err(|e| Failure::failed(format!("cannot read the ticket: {e}")))?
         }
         Some(typed) => typed.to_string_lossy().into_owned(),
         None => match std::env::var(VARIABLE) {
@@ -97,6 +95,10 @@ pub(crate) async fn pair(
         ),
         &json!({ "event": "ticket", "ticket": text, "command": command, "port": port }),
     );
+    if !output.is_open() {
+        pairing.close().await;
+        return Err(Failure::failed("cannot print the ticket: check where standard output goes"));
+    }
     Ok(pairing)
 }
 

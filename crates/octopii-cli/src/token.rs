@@ -1,11 +1,12 @@
 //! `octopii token`, and the token of `octopii node --join`.
 
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use octopii::OctopiiRuntime;
 use octopii::identity::{JoinToken, TokenRequest, TokenState};
+use octopii::vfs::{decode_text, describe_content};
 use serde_json::json;
 
 use crate::args::{Token, TokenCommand};
@@ -69,31 +70,49 @@ async fn ask(client: &octopii::Client, output: Output, command: TokenCommand) ->
 
 /// Reads a join token from a file, from standard input (`-`) or from `$OCTOPII_JOIN`. Never accepts it on the
 /// command line, which every user of the machine can read.
-pub(crate) fn read_join_token(source: Option<&Path>) -> Result<Option<JoinToken>, Failure> {
-    let text = match source {
+///
+/// A node that has joined needs no token. For its `data_dir`, a missing or empty file is therefore no error.
+pub(crate) fn read_join_token(source: Option<&Path>, data_dir: &Path) -> Result<Option<JoinToken>, Failure> {
+    const LIMIT: usize = JoinToken::MAX_TEXT + 64;
+    let (origin, text) = match source {
         Some(path) if path.as_os_str().as_encoded_bytes().starts_with(b"octopii-join-") => {
             return Err(Failure::failed(
                 "every user of this machine can read a token on the command line: use --join with a file that contains it, or with - for \
                  standard input, or set OCTOPII_JOIN. Revoke this token if other people use the machine",
             ));
         }
-        Some(path) if path.as_os_str() == "-" => read_bounded(std::io::stdin().lock())
-            .map_err(|e| Failure::failed(format!("cannot read the token from standard input: {e}")))?,
-        Some(path) => std::fs::File::open(path)
-            .and_then(read_bounded)
-            .map_err(|e| Failure::failed(format!("{}: {e}", path.display())))?,
+        Some(path) if path.as_os_str() == "-" => {
+            (Path::new("standard input"), read_bounded(io::stdin(), LIMIT))
+        }
+        Some(path) => (path, std::fs::File::open(path).and_then(|file| read_bounded(file, LIMIT))),
         None => match std::env::var("OCTOPII_JOIN") {
-            Ok(text) if !text.is_empty() => text,
+            Ok(text) if !text.is_empty() => (Path::new("OCTOPII_JOIN"), Ok(text)),
             _ => return Ok(None),
         },
     };
-    text.trim().parse().map(Some).map_err(Failure::failed)
+    let is_gone =
+        text.as_ref().map_or_else(|e| e.kind() == io::ErrorKind::NotFound, |text| text.trim().is_empty());
+    if is_gone && data_dir.join("identity.pem").exists() {
+        return Ok(None);
+    }
+    let origin = origin.display();
+    let text = text.map_err(|e| Failure::failed(format!("cannot read the token from {origin}: {e}")))?;
+    text.trim().parse().map(Some).map_err(|e| match describe_content(text.trim().as_bytes()) {
+        Some(found) if !text.contains("octopii-join-") => {
+            Failure::failed(format!("{origin} seems to be {found}: {e}"))
+        }
+        _ => Failure::failed(e),
+    })
 }
 
-fn read_bounded(from: impl Read) -> std::io::Result<String> {
-    let mut text = String::new();
-    from.take(JoinToken::MAX_TEXT as u64 + 64).read_to_string(&mut text)?;
-    Ok(text)
+/// Reads a text of at most `limit` bytes. The error describes any other content.
+pub(crate) fn read_bounded(from: impl Read, limit: usize) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    if from.take(limit as u64 + 1).read_to_end(&mut bytes)? > limit {
+        let found = describe_content(&bytes).unwrap_or("binary data");
+        return Err(io::Error::other(format!("it has more than {limit} bytes, and seems to be {found}")));
+    }
+    decode_text(bytes)
 }
 
 fn seconds(time: SystemTime) -> u64 {

@@ -91,7 +91,10 @@ pub(crate) enum KvCommand {
         /// Time after which the lock is free if this process is gone
         #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "10s")]
         ttl: Duration,
-        /// The command and its arguments. It is killed if the lock is lost
+        /// Give up after this time, with exit code 6; 0s tries once. Default: wait, also through outages
+        #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+        wait: Option<Duration>,
+        /// The command and its arguments. It is killed with its children if the lock is lost
         #[arg(last = true, required = true)]
         command: Vec<OsString>,
     },

@@ -1,6 +1,6 @@
 //! `octopii cluster backup`, `restore` and `recover`.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::path::Path;
 
 use octopii::raft::Recovery;
@@ -13,6 +13,7 @@ use sha2::{Digest as _, Sha256};
 use crate::args::Target;
 use crate::exit::Failure;
 use crate::kv::client;
+use crate::log::STDERR;
 use crate::output::{Output, bytes};
 use crate::signals::stop_signal;
 
@@ -29,7 +30,7 @@ pub(super) async fn save(
         } else if io::stdout().is_terminal() {
             Err(Failure::failed("a backup is not text: name a file, or use a pipe"))
         } else {
-            copy(&client, &mut io::stdout()).await.map(|(line, _)| eprintln!("{line}"))
+            copy(&client, &mut io::stdout()).await.map(|(line, _)| STDERR.line(line))
         }
     };
     let outcome = tokio::select! {
@@ -73,7 +74,9 @@ async fn copy(client: &Client, out: &mut impl Write) -> Result<(String, Value), 
 
 #[expect(clippy::disallowed_methods, reason = "the file can be a pipe")]
 pub(super) fn restore(output: Output, path: &Path, dir: &Path) -> Result<(), Failure> {
-    let restored = if path == "-" {
+    let restored = if path == "-" && io::stdin().is_terminal() {
+        return Err(Failure::failed("a backup is not text: name a file, or use a pipe"));
+    } else if path == "-" {
         octopii::raft::restore(dir, &mut io::stdin())
     } else {
         let unreadable = |e| Failure::failed(format!("cannot read {}: {e}", path.display()));
@@ -101,15 +104,16 @@ pub(super) fn recover(output: Output, dir: &Path, is_confirmed: bool) -> Result<
     if removed.is_empty() {
         return Err(Failure::failed(format!("node {node} is the only member already: start it")));
     }
-    eprintln!(
+    STDERR.line(format_args!(
         "Node {node} becomes the only member. This removes {} for good.\n\
          Its log ends with entry {last}. Acknowledged writes that have not reached it are lost.\n\
          Writes in its log take effect, even if they were never acknowledged.",
         removed.join(", ")
-    );
+    ));
     if !is_confirmed {
-        eprint!("Type yes to continue: ");
-        if !io::stdin().lines().next().is_some_and(|line| line.is_ok_and(|line| line.trim() == "yes")) {
+        STDERR.push(b"Type yes to continue: ");
+        let answer = io::stdin().lock().take(256).lines().next();
+        if !answer.is_some_and(|line| line.is_ok_and(|line| line.trim() == "yes")) {
             return Err(Failure::failed("nothing was changed"));
         }
     }

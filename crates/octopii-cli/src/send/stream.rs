@@ -19,6 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::Send as SendArgs;
 use crate::exit::Failure;
+use crate::huge_pages;
 use crate::signals::stop_signal;
 use crate::ticket;
 
@@ -130,7 +131,7 @@ impl Shell {
             command.args(["-o", "pipefail"]);
         }
         command.arg("-c").arg(script).env_remove(ticket::VARIABLE).stdout(Stdio::piped());
-        let mut shell = Self(command.spawn()?);
+        let mut shell = Self(huge_pages::spawn(&mut command)?);
         let output = shell.0.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
         Ok((shell, pipe::Receiver::from_owned_fd(output.into())?))
     }

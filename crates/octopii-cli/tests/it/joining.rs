@@ -324,3 +324,23 @@ fn token_is_neither_an_argument_nor_logged() {
     assert!(logged.len() > 1000, "nothing was logged");
     assert!(!logged.contains(&token[13..50]), "the token is in the log");
 }
+
+/// The used token is deleted, and the platform gives a group access to the volume.
+#[test]
+fn joined_node_restarts_with_an_unchanged_command() {
+    let cluster = Cluster::new();
+    cluster.write("token", &cluster.token(&[]));
+    let second = free_addresses(1)[0].to_string();
+    let join = ["node", "--join", "token", "--replace", "1", "--bind", &second, "--data-dir", "two"];
+    let run = || {
+        let identity = cluster.home.path().join("two/identity.pem");
+        assert_eq!(cluster.home.start(&join).line()["event"], "ready");
+        std::fs::set_permissions(identity, PermissionsExt::from_mode(0o660)).unwrap();
+    };
+    run();
+    run();
+    cluster.write("token", "");
+    run();
+    std::fs::remove_file(cluster.home.path().join("token")).unwrap();
+    run();
+}

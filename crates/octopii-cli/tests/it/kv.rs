@@ -10,14 +10,14 @@ use octopii::{Address, Client, OctopiiRuntime};
 
 use crate::{Home, Running, failed, free_addresses, stdout, succeeded};
 
-struct Store {
-    node: Running,
-    address: String,
-    home: Home,
+pub(crate) struct Store {
+    pub(crate) node: Running,
+    pub(crate) address: String,
+    pub(crate) home: Home,
 }
 
 impl Store {
-    fn start() -> Self {
+    pub(crate) fn start() -> Self {
         let (home, address) = (Home::new(), free_addresses(1)[0].to_string());
         let node = home.start(&[
             "node",
@@ -33,13 +33,13 @@ impl Store {
         Self { node, address, home }
     }
 
-    fn command(&self, words: &str) -> Command {
+    pub(crate) fn command(&self, words: &str) -> Command {
         let mut command = self.home.command(&["kv", "--node", &self.address]);
         command.args(words.split(' '));
         command
     }
 
-    fn run(&self, words: &str) -> Output {
+    pub(crate) fn run(&self, words: &str) -> Output {
         self.command(words).output().unwrap()
     }
 }

@@ -14,6 +14,8 @@ mod excluding;
 mod interrupted;
 mod joining;
 mod kv;
+mod locks;
+mod logs;
 mod members;
 mod readme;
 mod released;
@@ -25,6 +27,7 @@ mod tickets;
 mod unauthenticated;
 mod user_errors;
 mod watching;
+mod wrong_files;
 
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, UdpSocket};

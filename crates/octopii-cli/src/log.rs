@@ -1,0 +1,134 @@
+//! Lines that only inform. A reader that is slow or gone loses them, but never delays or fails the command.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tracing_subscriber::EnvFilter;
+
+/// Permanent errors of a node also end its command, which prints them. Their log messages are off.
+const DEFAULT_FILTER: &str = "warn,quinn=error,openraft=off,octopii::node=off";
+
+/// Bytes that can wait for the reader of a stream.
+const MAX_WAITING: usize = 1 << 20;
+
+/// Time for which the end of the command waits for a reader.
+pub(crate) const LAST_WAIT: Duration = Duration::from_secs(5);
+
+/// Logs, progress and errors.
+pub(crate) static STDERR: Log = Log::new(|| io::stderr().as_fd().try_clone_to_owned());
+
+/// Events of a service.
+pub(crate) static STDOUT: Log = Log::new(|| io::stdout().as_fd().try_clone_to_owned());
+
+/// Sends the messages of the library to [`STDERR`].
+pub(crate) fn init() {
+    let filter = EnvFilter::try_from_env("OCTOPII_LOG").unwrap_or_else(|_| EnvFilter::new(DEFAULT_FILTER));
+    let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_target(false);
+    subscriber.with_writer(|| &STDERR).log_internal_errors(false).init();
+}
+
+/// A queue in front of a stream. Its own thread writes to the stream.
+pub(crate) struct Log {
+    /// Returns a copy of the descriptor. A write that blocks then does not hold the lock of the standard library.
+    open: fn() -> io::Result<OwnedFd>,
+    queue: Mutex<Queue>,
+    changed: Condvar,
+}
+
+struct Queue {
+    waiting: Vec<u8>,
+    dropped: u64,
+    has_thread: bool,
+    /// Start of the current write. `None` if everything is written.
+    busy_since: Option<Instant>,
+}
+
+impl Log {
+    const fn new(open: fn() -> io::Result<OwnedFd>) -> Self {
+        let queue = Queue { waiting: Vec::new(), dropped: 0, has_thread: false, busy_since: None };
+        Self { open, queue: Mutex::new(queue), changed: Condvar::new() }
+    }
+
+    /// Adds a line, like [`push`](Self::push).
+    pub(crate) fn line(&'static self, line: impl Display) {
+        self.push(format!("{line}\n").as_bytes());
+    }
+
+    /// Adds `text`, or drops it if the queue is full.
+    pub(crate) fn push(&'static self, text: &[u8]) {
+        if text.is_empty() {
+            return;
+        }
+        let mut queue = self.lock();
+        if !queue.has_thread {
+            let start = |fd| std::thread::Builder::new().spawn(move || self.write_all(&File::from(fd)));
+            queue.has_thread = (self.open)().and_then(start).is_ok();
+        }
+        if queue.waiting.len() >= MAX_WAITING {
+            queue.dropped += 1;
+            return;
+        }
+        queue.waiting.extend_from_slice(text);
+        queue.busy_since.get_or_insert_with(Instant::now);
+        self.changed.notify_all();
+    }
+
+    /// Waits until everything is written, or until one write has taken longer than `patience`.
+    pub(crate) fn drain(&self, patience: Duration) {
+        let (mut queue, start) = (self.lock(), Instant::now());
+        if !queue.has_thread && !queue.waiting.is_empty() {
+            // The system has no thread or descriptor left. This is probably the message that says so.
+            let _ = io::stderr().write_all(&std::mem::take(&mut queue.waiting));
+            queue.busy_since = None;
+        }
+        while let Some(left) =
+            queue.busy_since.and_then(|since| patience.checked_sub(since.min(start).elapsed()))
+        {
+            queue = self.changed.wait_timeout(queue, left).unwrap_or_else(PoisonError::into_inner).0;
+        }
+    }
+
+    fn write_all(&self, mut stream: &File) {
+        let mut queue = self.lock();
+        loop {
+            queue = self
+                .changed
+                .wait_while(queue, |queue| queue.waiting.is_empty())
+                .unwrap_or_else(PoisonError::into_inner);
+            let (text, dropped) = (std::mem::take(&mut queue.waiting), std::mem::take(&mut queue.dropped));
+            queue.busy_since = Some(Instant::now());
+            drop(queue);
+            // Single lines keep their place between those of other writers. There is nowhere to report an error.
+            let _ = text.split_inclusive(|byte| *byte == b'\n').try_for_each(|line| stream.write_all(line));
+            if dropped > 0 {
+                STDERR.line(format_args!(
+                    "octopii: dropped {dropped} lines, because their reader was too slow"
+                ));
+            }
+            queue = self.lock();
+            if queue.waiting.is_empty() {
+                queue.busy_since = None;
+                self.changed.notify_all();
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Write for &'static Log {
+    fn write(&mut self, text: &[u8]) -> io::Result<usize> {
+        self.push(text);
+        Ok(text.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,80 @@
+//! The terminal on standard error, behind its queue. A stopped or closed terminal does not affect a transfer.
+
+use std::io;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use indicatif::TermLike;
+
+use crate::log::STDERR;
+
+/// Collects the text of one frame, which the queue takes or drops as a whole.
+#[derive(Debug, Default)]
+pub(super) struct Terminal(Mutex<String>);
+
+impl Terminal {
+    /// Returns whether the terminal can move its cursor.
+    pub(super) fn is_capable() -> bool {
+        std::env::var_os("TERM").is_some_and(|name| name != "dumb")
+    }
+
+    fn size() -> (u16, u16) {
+        let size = rustix::termios::tcgetwinsize(io::stderr()).ok();
+        size.map(|size| (size.ws_col, size.ws_row))
+            .filter(|size| size.0 > 0 && size.1 > 0)
+            .unwrap_or((80, 24))
+    }
+
+    fn move_cursor(&self, steps: usize, direction: char) -> io::Result<()> {
+        // A terminal treats 0 as 1.
+        if steps == 0 { Ok(()) } else { self.write_str(&format!("\x1b[{steps}{direction}")) }
+    }
+
+    fn frame(&self) -> MutexGuard<'_, String> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl TermLike for Terminal {
+    fn width(&self) -> u16 {
+        Self::size().0
+    }
+
+    fn height(&self) -> u16 {
+        Self::size().1
+    }
+
+    fn move_cursor_up(&self, n: usize) -> io::Result<()> {
+        self.move_cursor(n, 'A')
+    }
+
+    fn move_cursor_down(&self, n: usize) -> io::Result<()> {
+        self.move_cursor(n, 'B')
+    }
+
+    fn move_cursor_right(&self, n: usize) -> io::Result<()> {
+        self.move_cursor(n, 'C')
+    }
+
+    fn move_cursor_left(&self, n: usize) -> io::Result<()> {
+        self.move_cursor(n, 'D')
+    }
+
+    fn write_line(&self, text: &str) -> io::Result<()> {
+        self.write_str(&format!("{text}\n"))
+    }
+
+    fn write_str(&self, text: &str) -> io::Result<()> {
+        self.frame().push_str(text);
+        Ok(())
+    }
+
+    fn clear_line(&self) -> io::Result<()> {
+        self.write_str("\r\x1b[2K")
+    }
+
+    fn flush(&self) -> io::Result<()> {
+        let frame = std::mem::take(&mut *self.frame());
+        STDERR.push(frame.as_bytes());
+        Ok(())
+    }
+}
