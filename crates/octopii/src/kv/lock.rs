@@ -72,7 +72,9 @@ impl Kv {
         };
         let token = tokio::select! {
             biased;
-            () = lease.lost() => return Err(lease_ended()),
+            () = lease.lost() => {
+                return Err(Status::new(Code::Unavailable, "the lease has ended during the wait for the lock: try again"));
+            }
             token = acquiring => token?,
         };
         Ok(self.hold(key, token, lease))
@@ -96,6 +98,13 @@ impl Kv {
                 Ok(Attempt::Taken { revision }) => {
                     (is_patient, has_warned) = (true, false);
                     executor.timeout(left(), self.next_change(&key, revision)).await.transpose().map(drop)
+                }
+                Ok(Attempt::Late) => {
+                    is_patient = true;
+                    Err(Status::new(
+                        Code::Unavailable,
+                        "the cluster needs longer than the time to live of the lock",
+                    ))
                 }
                 Err(status) => Err(status),
             };
@@ -127,7 +136,7 @@ impl Kv {
         let lease = self.executor().timeout(patience, self.lease(ttl)).await.unwrap_or_else(no_answer)?;
         let outcome = match self.claim(key, &lease).await {
             Ok(claim) if !claim.succeeded => Ok(Attempt::Taken { revision: claim.revision }),
-            _ if lease.remaining().is_zero() => Err(lease_ended()),
+            _ if lease.remaining().is_zero() => Ok(Attempt::Late),
             Ok(claim) => return Ok(Attempt::Won(self.hold(key.to_owned(), claim.revision, lease))),
             Err(status) => Err(status),
         };
@@ -183,6 +192,8 @@ enum Attempt {
     Taken {
         revision: u64,
     },
+    /// The cluster has granted the lease, but it was lost before the end of the attempt.
+    Late,
 }
 
 fn key_of(name: &str) -> String {
@@ -191,10 +202,6 @@ fn key_of(name: &str) -> String {
 
 fn is_outage(status: &Status) -> bool {
     matches!(status.code, Code::Unavailable | Code::ResourceExhausted) || status.code.is_outcome_unknown()
-}
-
-fn lease_ended() -> Status {
-    Status::new(Code::Unavailable, "the lease has ended during the wait for the lock: try again")
 }
 
 /// A lock that this process holds. Dropping it frees the lock only when its lease ends.
