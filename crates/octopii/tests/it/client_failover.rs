@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use octopii::identity::{ClusterAuthority, PeerRole, RevokeRequest, TokenRequest, local_authority};
 use octopii::network::Executor;
-use octopii::raft::MembershipChange;
+use octopii::raft::{KvCommand, MembershipChange};
 use octopii::rpc::{Bincode, Codec, Context, ECHO, Router, ServerOptions};
 use octopii::vfs::RealVfs;
 use octopii::{Client, Code, IdentitySource, OctopiiNode, OctopiiRuntime, Status};
@@ -276,7 +276,7 @@ fn member_without_a_quorum_is_skipped() {
         let addresses = [nodes[0].local_addr(), healthy.local_addr()];
         let client = || Client::new(&runtime, &identity, addresses, 10 * SOON).unwrap();
         let asking = async {
-            client().propose("x".into()).await.unwrap();
+            client().propose(KvCommand::Delete { key: "a".into() }.encode()).await.unwrap();
             client().change_membership(&MembershipChange::Remove { id: 2 }).await.unwrap();
         };
         tokio::time::timeout(SOON, asking).await.expect("the client has waited for the first node");
