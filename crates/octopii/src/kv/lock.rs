@@ -73,7 +73,7 @@ impl Kv {
         let token = tokio::select! {
             biased;
             () = lease.lost() => {
-                return Err(Status::new(Code::Unavailable, "the lease has ended during the wait for the lock: try again"));
+                return Err(Status::new(Code::Unavailable, "the lease has ended during the wait for the lock: try again").nested());
             }
             token = acquiring => token?,
         };
@@ -104,7 +104,8 @@ impl Kv {
                     Err(Status::new(
                         Code::Unavailable,
                         "the cluster needs longer than the time to live of the lock",
-                    ))
+                    )
+                    .nested())
                 }
                 Err(status) => Err(status),
             };
@@ -132,7 +133,8 @@ impl Kv {
 
     /// Tries to take the lock with a new lease. A waiting process has no lease, so an outage cannot end one.
     async fn attempt(&self, key: &str, ttl: Duration, patience: Duration) -> Result<Attempt, Status> {
-        let no_answer = || Err(Status::new(Code::Unavailable, "the cluster has not answered in time"));
+        let no_answer =
+            || Err(Status::new(Code::Unavailable, "the cluster has not answered in time").nested());
         let lease = self.executor().timeout(patience, self.lease(ttl)).await.unwrap_or_else(no_answer)?;
         let outcome = match self.claim(key, &lease).await {
             Ok(claim) if !claim.succeeded => Ok(Attempt::Taken { revision: claim.revision }),
