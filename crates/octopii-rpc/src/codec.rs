@@ -18,7 +18,7 @@ use self::bounded::Bounded;
 use self::checked::Checked;
 pub(crate) use self::limits::{Level, Limits};
 use self::self_describing::{Decoder, Encoder};
-use crate::reflection::TypeInfo;
+use crate::type_info::TypeInfo;
 
 /// An encoding of typed values.
 ///

@@ -36,6 +36,7 @@ mod service;
 mod shape;
 mod status;
 mod trace;
+mod type_info;
 mod wire;
 
 pub use call::{Body, Reply, Request, Requests, ResponseStream};
@@ -48,9 +49,10 @@ pub use middleware::{Call, Channel, HandlerService};
 pub use octopii_transport::{Address, StreamKind};
 #[doc(hidden)]
 pub use reflection::describe;
-pub use reflection::{FieldInfo, METHODS, MethodInfo, TypeInfo, VariantContent, VariantInfo};
+pub use reflection::{METHODS, MethodInfo};
 pub use router::Router;
 pub use server::{Server, ServerOptions};
 pub use shape::Shape;
 pub use status::{Advice, Code, Status};
 pub use trace::{NotATraceparent, TraceContext};
+pub use type_info::{FieldInfo, TypeInfo, VariantContent, VariantInfo};

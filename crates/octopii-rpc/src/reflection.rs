@@ -8,7 +8,6 @@ mod render;
 mod run;
 #[cfg(test)]
 mod tests;
-mod types;
 mod value;
 
 use std::collections::BTreeSet;
@@ -20,9 +19,9 @@ use self::compare::{At, Comparison, MethodTypes, TypeMismatch};
 use self::explore::TypeList;
 pub(crate) use self::probe::explore;
 pub(crate) use self::run::ProbeFn;
-pub use self::types::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
 pub(crate) use self::value::Fit;
 use crate::Shape;
+use crate::type_info::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
 
 /// Method that lists all methods, including itself. It takes no request and returns a `Vec<MethodInfo>`.
 pub const METHODS: &str = "octopii.methods";

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Value, json};
 
-use crate::samples::{Flat, Order, Sample, for_each_sample, order_without_discount};
+use crate::samples::{Flat, Order, Pair, Sample, for_each_sample, order_without_discount};
 
 fn assert_fails<T>(result: Result<T, CodecError>, part: &str) {
     let error = result.err().expect("an error").to_string();
@@ -100,7 +100,8 @@ fn self_describing_keeps_every_value_and_survives_damage() {
         };
     }
     for_each_sample!(check);
-    check!(Vec<crate::samples::Pair>);
+    let short = SelfDescribing::encode(&Pair(1, None)).unwrap();
+    assert_fails(SelfDescribing::decode::<Pair>(&short), "a tuple lacks a field");
     let nan = f64::from_bits(0x7ff8_0000_0000_0007);
     let back: f64 = SelfDescribing::decode(&SelfDescribing::encode(&nan).unwrap()).unwrap();
     assert_eq!(back.to_bits(), nan.to_bits());

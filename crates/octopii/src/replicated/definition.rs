@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 /// a clock, on randomness, on the iteration order of a hash map, on files or on the network. `apply` must not
 /// panic, because the same command would stop every member.
 ///
-/// The types can use every serde attribute. They can gain variants, and fields with a default, while the
+/// The types can use serde's attributes. They can gain variants, and fields with a default, while the
 /// members are upgraded one by one. Any other change needs a new [`VERSION`](Self::VERSION) and a
 /// [`Migration`](crate::raft::Migration). Without them, the node refuses to start and names the difference.
 ///

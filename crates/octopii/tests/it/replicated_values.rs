@@ -43,19 +43,8 @@ impl<T: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Replicated
 
 #[test]
 fn random_values_arrive_equal_and_survive_a_snapshot() {
-    type All = (
-        Order,
-        Flat,
-        Internal,
-        Adjacent,
-        Untagged,
-        External,
-        Pair,
-        OneWay,
-        Labelled,
-        Exotic,
-        serde_json::Value,
-    );
+    type All =
+        (Order, Flat, Internal, Adjacent, Untagged, External, OneWay, Labelled, Exotic, serde_json::Value);
     fn any<T: Sample>(rng: &mut StdRng) -> T {
         T::random(rng)
     }
@@ -64,8 +53,7 @@ fn random_values_arrive_equal_and_survive_a_snapshot() {
     runtime.block_on(async {
         let (node, mut sent) = (start::<List<All>>(&configs[0], &runtime).await, Vec::new());
         eventually("a purge", async || {
-            let value: All =
-                (any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r));
+            let value: All = (any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r), any(r));
             assert_eq!(node.propose(value.clone()).await.as_ref(), Ok(&value));
             sent.push(value);
             sent.len() >= 100 && node.consensus_status().unwrap().purged.is_some()
@@ -99,7 +87,7 @@ enum Filter {
 fn bad_commands_have_no_effect() {
     let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 100_000));
     runtime.block_on(async {
-        type Command = Result<Filter, Ambiguous>;
+        type Command = Result<Filter, (Ambiguous, Pair)>;
         let node = start::<List<Command>>(&configs[0], &runtime).await;
         // A client outside the cluster sends and receives bincode.
         let all = Bincode::encode(&Command::Ok(Filter::All)).unwrap();
@@ -107,7 +95,8 @@ fn bad_commands_have_no_effect() {
         node.propose(Ok(Filter::All)).await.unwrap().unwrap();
 
         let before = node.consensus_status().unwrap().last_log;
-        assert_rejected(node.propose(Err(noted())).await, &["note"]);
+        assert_rejected(node.propose(Err((noted(), Pair(1, Some(2))))).await, &["note"]);
+        assert_rejected(node.propose(Err((Ambiguous::Plain { amount: 1 }, Pair(1, None)))).await, &["tuple"]);
         assert_rejected(
             node.deref().propose([vec![0], vec![1; 100_000], vec![0]].concat()).await,
             &["nested"],

@@ -12,7 +12,7 @@ type Name = &'static str;
 #[derive(Debug)]
 pub(crate) struct Decoder<'de> {
     reader: Reader<'de>,
-    /// Whether an unknown field of a struct, or a missing one of a tuple, is an error.
+    /// Whether an unknown field of a struct is an error.
     strict: bool,
     /// Whether a type has accepted any value or any field, as serde does to fill its buffer.
     pub(crate) buffered: bool,
@@ -46,7 +46,8 @@ impl<'de> Decoder<'de> {
         };
         let (expected, exact) = match expected {
             Expected::Struct(expected) if self.strict => (Some(expected), kind == Kind::List),
-            Expected::Tuple => (None, self.strict),
+            // Nothing shows which field is missing, so the later ones could move.
+            Expected::Tuple => (None, true),
             _ => (None, false),
         };
         let mut parts = Parts { decoder: self, kind, expected, ended: false, may_end: !exact };

@@ -87,7 +87,7 @@ pub enum TypeInfo {
 
 impl TypeInfo {
     /// Returns the name of a primitive type.
-    pub(super) fn plain_name(&self) -> &'static str {
+    pub(crate) fn plain_name(&self) -> &'static str {
         match self {
             Self::Unit => "null",
             Self::Bool => "bool",
