@@ -5,4 +5,5 @@ pub(crate) mod handover;
 pub(crate) mod heartbeat;
 pub(crate) mod round_trip;
 pub(crate) mod silent_members;
+pub(crate) mod space;
 pub(crate) mod timers;

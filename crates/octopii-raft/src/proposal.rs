@@ -101,8 +101,9 @@ pub(crate) enum Commands {
     /// A command of a version without revisions. It gets none, because the members have replaced different
     /// numbers of these commands by snapshots.
     Legacy(Command),
-    /// Skips the revisions that a lost part of the log may have used.
-    SkipRevisions,
+    /// Skips the revisions that a lost part of the log may have used. Contains the Unix time of the restore or the
+    /// recovery in microseconds, except in entries of 0.1.0.
+    SkipRevisions(Option<u64>),
     /// Raises the cluster version.
     Upgrade(Upgrade),
     /// A batch in the types of the cluster version that the entry `since` has set.
@@ -116,7 +117,7 @@ impl Commands {
         match self {
             Self::Batch(commands) | Self::Marked { commands, .. } => commands,
             Self::Legacy(command) => std::slice::from_ref(command),
-            Self::SkipRevisions | Self::Upgrade(_) | Self::Newer { .. } => &[],
+            Self::SkipRevisions(_) | Self::Upgrade(_) | Self::Newer { .. } => &[],
         }
     }
 }

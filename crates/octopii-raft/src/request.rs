@@ -1,10 +1,10 @@
 //! Requests of the application. Every node accepts them, and the leader answers them.
 
+mod admission;
 pub(crate) mod leader_client;
 pub(crate) mod leader_operations;
 pub(crate) mod proposals;
 pub(crate) mod queries;
 pub(crate) mod read_index;
-mod typed_commands;
 mod upgrade;
 mod working_members;

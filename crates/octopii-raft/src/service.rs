@@ -74,6 +74,7 @@ impl Service {
         register!(register, message::VERSION, version);
         register!(register, message::UPGRADE, upgrade);
         register!(register, message::CHECK, check_commands);
+        register!(register, message::ROOM, room);
         router
     }
 
@@ -288,6 +289,15 @@ impl Service {
         self.local.check(&context, request.header)?;
         let check = |command: &ByteBuf| self.machine.typed.as_ref()?.check(command, true).err();
         Ok(request.body.iter().map(check).collect())
+    }
+
+    async fn room(&self, context: Context, request: Request<i64>) -> Response<()> {
+        self.local.check(&context, request.header)?;
+        // No commit waits for a learner.
+        if self.local.membership().voter_ids().any(|voter| voter == context.peer.node_id) {
+            self.machine.room.report(context.peer.node_id, request.body);
+        }
+        Ok(())
     }
 
     async fn membership(&self, context: Context, request: Request<()>) -> Response<MembershipReply> {

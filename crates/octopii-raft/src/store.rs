@@ -52,6 +52,25 @@ pub(crate) trait Store: Send {
     fn commit_staged(&mut self, header: Bytes) -> io::Result<()>;
 
     fn discard_staged(&mut self) -> io::Result<()>;
+
+    /// Starts a compaction that frees the space of deleted and overwritten values. Returns false if it cannot free any
+    /// now. With `has_deletions`, the tables can contain deletions that no compaction has seen.
+    fn reclaim(&mut self, has_deletions: bool) -> io::Result<bool> {
+        let _ = has_deletions;
+        Ok(false)
+    }
+
+    fn is_compacting(&self) -> bool {
+        false
+    }
+}
+
+/// Disk space of a store in bytes.
+#[derive(Default)]
+pub(crate) struct Size {
+    pub(crate) total: u64,
+    /// The part that a full compaction writes again.
+    pub(crate) tables: u64,
 }
 
 /// Content of a [`Store`] at one time.
@@ -63,6 +82,11 @@ pub(crate) trait StoreView: Send + Sync {
 
     /// Returns the entries in `start..end`, which is not empty.
     fn range(&self, start: Key, end: Key) -> Entries<'static>;
+
+    /// Returns the current size of the whole store.
+    fn size(&self) -> Size {
+        Size::default()
+    }
 }
 
 /// Returns the entries of `older` with the `changes` in `start..end`.

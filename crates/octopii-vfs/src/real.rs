@@ -124,7 +124,8 @@ impl Vfs for RealVfs {
 
     fn free_space(&self, path: &Path) -> io::Result<u64> {
         let stat = statvfs(path)?;
-        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+        // ramfs and some FUSE file systems report no size.
+        Ok(if stat.f_blocks == 0 { u64::MAX } else { stat.f_bavail.saturating_mul(stat.f_frsize) })
     }
 
     fn open_dir(&self, path: &Path) -> io::Result<DirHandle> {

@@ -219,6 +219,11 @@ impl WriteAheadLog {
         &self.handle
     }
 
+    /// Removes the files that the log keeps for reuse, to free their disk space. Blocks while a commit is in progress.
+    pub fn remove_spare_files(&self) {
+        self.handle.shared.writer().writer.release_spares();
+    }
+
     /// Makes all operations durable, stops the log for all handles and topics, and unlocks the directory.
     ///
     /// Dropping the last handle does the same, but discards errors. Closing a closed log succeeds.

@@ -264,6 +264,10 @@ impl Writer {
         self.spares.retire(&*self.vfs, &self.dir, self.segment_size, retired, is_full);
     }
 
+    pub(crate) fn release_spares(&mut self) {
+        self.spares.release(&*self.vfs);
+    }
+
     /// Returns the number of files kept for reuse.
     pub(crate) fn spares(&self) -> usize {
         self.spares.len()

@@ -98,7 +98,8 @@ pub enum RestoreError {
 /// Prepares a new data directory from a [`Backup`], and returns its revision. Blocks the thread.
 ///
 /// Then start a node in the directory as the only [member](crate::Config::members), and let the others join. The
-/// new cluster skips 10¹² revisions, so its fencing tokens are higher than those of the old one.
+/// new cluster continues at the Unix time in microseconds as its revision. With a correct clock, its fencing tokens are
+/// therefore higher than those of every earlier cluster.
 pub fn restore(data_dir: &Path, backup: &mut dyn Read) -> Result<u64, RestoreError> {
     create_dir_all_durable(&RealVfs, data_dir).map_err(|source| io_error(data_dir, source))?;
     let _lock = lock_dir(&RealVfs, data_dir)?;

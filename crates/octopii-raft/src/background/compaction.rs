@@ -17,6 +17,9 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// With less free disk space than this, the leader keeps no log for lagging members.
 const MIN_FREE: u64 = 256 << 20;
 
+/// Maximum of `keep_bytes` while a node is short of space.
+const SHORT_KEEP: u64 = 16 << 20;
+
 /// Runs until it is cancelled, or a request finds consensus stopped.
 pub(crate) async fn run(raft: Raft, network: Network) {
     let mut applied = network.machine.applied();
@@ -53,8 +56,9 @@ async fn compact(raft: &Raft, network: &Network) -> Result<bool, Fatal<TypeConfi
     };
     let is_pending = is_due || written > saved;
     let Some(saved) = saved else { return Ok(is_pending) };
-    let mut last =
-        machine.growth().purgeable(config.keep_bytes, saved).max(outdated.filter(|last| *last <= saved));
+    let keep_bytes =
+        if machine.room.is_short() { config.keep_bytes.min(SHORT_KEEP) } else { config.keep_bytes };
+    let mut last = machine.growth().purgeable(keep_bytes, saved).max(outdated.filter(|last| *last <= saved));
     if last <= purged {
         return Ok(is_pending);
     }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{ConsensusOptions, Inner, Queue, stored_types};
 use crate::background::round_trip::monitor_round_trips;
-use crate::background::{compaction, heartbeat, silent_members, timers};
+use crate::background::{compaction, heartbeat, silent_members, space, timers};
 use crate::core::{Raft, catch_core_panic, shutdown};
 use crate::disk::machine::AnyStateMachine;
 use crate::earlier_cluster::stop_second_cluster;
@@ -71,6 +71,11 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
     let (mut log, machine) = open(&storage, &recovery, state_machine).await?;
     if let Some(typed) = &machine.typed {
         stored_types::check(&wal, &mut log, &machine, typed).await?;
+    }
+    if machine.is_on_disk {
+        let machine = Arc::clone(&machine);
+        // The first command must find the room.
+        executor.blocking(move || machine.measure_room()).await?;
     }
     let SnapshotRecovery { endpoint, client, transfer, config, .. } = recovery;
     let write_client = Client::new(&endpoint, StreamKind::Raft);
@@ -223,11 +228,13 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
     tasks.spawn_on(stop_second_cluster(local.clone(), log.clone()), on);
     tasks.spawn_on(compaction::run(raft.clone(), network.clone()), on);
     tasks.spawn_on(Arc::clone(&removal).watch(), on);
-    tasks.spawn_on(monitor_round_trips(local, network), on);
+    tasks.spawn_on(monitor_round_trips(local.clone(), network.clone()), on);
     tasks.spawn_on(operations.clone().upgrade_when_possible(), on);
     tasks.spawn_on(operations.complete_changes(), on);
     if machine.is_on_disk {
         tasks.spawn_on(timers::run(leader.clone(), Arc::clone(&proposer)), on);
+        tasks.spawn_on(space::watch(local, network), on);
+        tasks.spawn_on(space::reclaim(Arc::clone(&machine), log.wal().clone()), on);
     }
     let tasks = Mutex::new(tasks);
     Ok(Inner {

@@ -62,6 +62,17 @@ impl StateView {
         let mut bounds = self.bounds()?;
         bounds.bytes += events.len() as u64;
         self.write(Space::History.key(&self.revision().to_be_bytes()), Some(Bytes::copy_from_slice(events)));
+        self.trim(bounds, keep_bytes)
+    }
+
+    /// Removes old records as long as `keep_bytes` remain.
+    pub(crate) fn trim_history(&mut self, keep_bytes: u64) -> io::Result<()> {
+        let bounds = self.bounds()?;
+        if bounds.bytes > 2 * keep_bytes { self.trim(bounds, keep_bytes) } else { Ok(()) }
+    }
+
+    /// Stores `bounds`, less the records that it removes.
+    fn trim(&mut self, mut bounds: Bounds, keep_bytes: u64) -> io::Result<()> {
         // With the surplus, one search of the store removes several records.
         if bounds.bytes > keep_bytes.saturating_add(keep_bytes / 256) {
             for record in self.by_revision(Space::History, bounds.first_record) {

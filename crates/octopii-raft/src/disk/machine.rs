@@ -31,6 +31,13 @@ pub trait DiskStateMachine: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns whether a command can make the state larger. The leader rejects such commands before the disk of a voter is
+    /// full, so that deletions still have space. By default, it rejects none.
+    fn needs_space(&self, command: &[u8]) -> bool {
+        let _ = command;
+        false
+    }
+
     /// Converts the snapshot of a [`StateMachine`] that the application used before. By default, this fails.
     fn import<'a>(&self, snapshot: &'a mut (dyn Read + Send)) -> io::Result<Entries<'a>> {
         let _ = snapshot;

@@ -46,6 +46,8 @@ pub struct StateView {
     recent_bytes: u64,
     /// Revision that has set the latest timer since the store was opened.
     pub(crate) latest_timer: u64,
+    /// Approximate size of the entries that commands have deleted since then.
+    pub(crate) deleted_bytes: u64,
 }
 
 /// Approximate memory of a change without its key and value, in bytes.
@@ -89,6 +91,7 @@ impl StateView {
             revision,
             recent_bytes: 0,
             latest_timer: 0,
+            deleted_bytes: 0,
         }
     }
 
@@ -190,7 +193,13 @@ impl<'a> StateWriter<'a> {
     pub fn delete(&mut self, key: &[u8]) {
         if key.len() <= StateView::MAX_KEY {
             self.change(Space::Application.key(key), None);
+            self.count_deleted(key.len());
         }
+    }
+
+    /// Adds the size of a deleted key or value.
+    pub(crate) fn count_deleted(&mut self, bytes: usize) {
+        self.state.deleted_bytes += bytes as u64;
     }
 
     pub(super) fn new(

@@ -90,7 +90,8 @@ pub(super) fn set(
         let created = previous.as_ref().map_or(revision, |previous| previous.created);
         state.put(&stored_key(key), stored_value(created, revision, lease, value))?;
         state.record(&[&key_len, key, &[1], value]);
-    } else if previous.is_some() {
+    } else if let Some(previous) = &previous {
+        state.count_deleted(previous.value.len());
         state.delete(&stored_key(key));
         state.record(&[&key_len, key]);
     }

@@ -66,6 +66,23 @@ impl DiskStateMachine for KvStore {
         StoreCommand::decode(command, version::LATEST).map(drop)
     }
 
+    fn needs_space(&self, command: &[u8]) -> bool {
+        let Ok(StoreCommand::Public(command)) = StoreCommand::decode(command, version::LATEST) else {
+            return true;
+        };
+        match command {
+            KvCommand::Put { .. } | KvCommand::GrantLease(_) => true,
+            KvCommand::CompareAndSet { value, .. } => value.is_some(),
+            KvCommand::Transaction(KvTransaction { then, otherwise, .. }) => {
+                then.iter().chain(&otherwise).any(|step| matches!(step, Operation::Put { .. }))
+            }
+            KvCommand::Delete { .. }
+            | KvCommand::RenewLease(_)
+            | KvCommand::RevokeLease(_)
+            | KvCommand::ExpireLease { .. } => false,
+        }
+    }
+
     fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
         let response = match KvQuery::decode(query).map_err(Rejected::new)? {
             KvQuery::Get { key } => KvResponse::Value(keys::get(state, &key)?.map(|entry| entry.value)),

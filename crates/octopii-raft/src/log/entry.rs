@@ -35,7 +35,7 @@ pub(crate) fn encode(entry: &Entry) -> Bytes {
         EntryPayload::Blank => BLANK,
         EntryPayload::Normal(Commands::Legacy(_)) => COMMAND,
         EntryPayload::Normal(Commands::Batch(_)) => BATCH,
-        EntryPayload::Normal(Commands::SkipRevisions) => SKIP,
+        EntryPayload::Normal(Commands::SkipRevisions(_)) => SKIP,
         EntryPayload::Normal(Commands::Upgrade(_)) => UPGRADE,
         EntryPayload::Normal(Commands::Marked { .. }) => MARKED,
         EntryPayload::Normal(Commands::Newer { kind, .. }) => *kind,
@@ -47,7 +47,8 @@ pub(crate) fn encode(entry: &Entry) -> Bytes {
     out.put_u64_le(entry.log_id.leader_id.term);
     out.put_u64_le(entry.log_id.leader_id.node_id);
     match &entry.payload {
-        EntryPayload::Blank | EntryPayload::Normal(Commands::SkipRevisions) => {}
+        EntryPayload::Blank | EntryPayload::Normal(Commands::SkipRevisions(None)) => {}
+        EntryPayload::Normal(Commands::SkipRevisions(Some(time))) => out.put_u64_le(*time),
         EntryPayload::Normal(Commands::Legacy(command)) => command.encode_to(&mut out),
         EntryPayload::Normal(Commands::Batch(commands)) => encode_batch(commands, &mut out),
         EntryPayload::Normal(Commands::Upgrade(upgrade)) => out.put_slice(&wire::encode(upgrade)),
@@ -75,14 +76,15 @@ pub(crate) fn decode(mut bytes: Bytes) -> io::Result<Entry> {
         BLANK if bytes.is_empty() => EntryPayload::Blank,
         COMMAND => EntryPayload::Normal(Commands::Legacy(Command::decode(bytes)?)),
         BATCH => EntryPayload::Normal(Commands::Batch(decode_batch(bytes)?)),
-        SKIP if bytes.is_empty() => EntryPayload::Normal(Commands::SkipRevisions),
+        SKIP if bytes.is_empty() => EntryPayload::Normal(Commands::SkipRevisions(None)),
+        SKIP if bytes.len() == 8 => EntryPayload::Normal(Commands::SkipRevisions(Some(bytes.get_u64_le()))),
         MEMBERSHIP => EntryPayload::Membership(wire::decode::<WireMembership>(&bytes)?.try_into()?),
         UPGRADE => EntryPayload::Normal(Commands::Upgrade(wire::decode(&bytes)?)),
         MARKED => {
             let since = bytes.try_get_u64_le()?;
             EntryPayload::Normal(Commands::Marked { since, commands: decode_batch(bytes)? })
         }
-        BLANK | SKIP => return Err(invalid("the entry is longer than its kind allows")),
+        BLANK | SKIP => return Err(invalid("the entry has the wrong length for its kind")),
         _ => EntryPayload::Normal(Commands::Newer { kind, content: bytes }),
     };
     Ok(Entry { log_id: LogId { leader_id, index }, payload })
@@ -123,7 +125,8 @@ mod tests {
             types: vec![1],
         })));
         round_trip(EntryPayload::Normal(Commands::Newer { kind: 200, content: "later".into() }));
-        round_trip(EntryPayload::Normal(Commands::SkipRevisions));
+        round_trip(EntryPayload::Normal(Commands::SkipRevisions(None)));
+        round_trip(EntryPayload::Normal(Commands::SkipRevisions(Some(7))));
         let nodes = BTreeMap::from([(1, Member::default()), (2, Member::default()), (3, Member::default())]);
         let membership = Membership::new(vec![BTreeSet::from([1, 2])], nodes).unwrap();
         round_trip(EntryPayload::Membership(membership));

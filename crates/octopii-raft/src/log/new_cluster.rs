@@ -4,6 +4,7 @@
 //! repeats the steps.
 
 use std::io;
+use std::time::UNIX_EPOCH;
 
 use octopii_transport::{Address, NodeId};
 use octopii_wal::{Ticket, WriteAheadLog};
@@ -47,9 +48,10 @@ pub(crate) async fn begin(
     let nodes = std::collections::BTreeMap::from([(node_id, Member { addr, incarnation })]);
     let membership = Membership::new(vec![[node_id].into()], nodes).map_err(io::Error::other)?;
     let end = LogId { leader_id, index: index + 1 };
+    let now = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_micros() as u64);
     let entries = [
         Entry { log_id: LogId { leader_id, index }, payload: EntryPayload::Membership(membership) },
-        Entry { log_id: end, payload: EntryPayload::Normal(Commands::SkipRevisions) },
+        Entry { log_id: end, payload: EntryPayload::Normal(Commands::SkipRevisions(Some(now))) },
     ];
     log.save_committed(Some(end)).await?;
     log.append(entries, IOFlushed::noop()).await?;

@@ -74,6 +74,10 @@ impl LogStore {
         Ok(Self { shared: Arc::new(SharedLog { executor, wal, topic, state: Mutex::new(state) }) })
     }
 
+    pub(crate) fn wal(&self) -> &WriteAheadLog {
+        &self.shared.wal
+    }
+
     /// Returns whether this node has never voted or stored an entry.
     pub(crate) fn is_blank(&self) -> bool {
         let topic = &self.shared.topic;

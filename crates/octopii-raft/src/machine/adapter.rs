@@ -178,6 +178,18 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn restore_continues_at_its_time_unless_the_clock_is_behind() {
+        let dir = tempfile::tempdir().unwrap();
+        let (machine, now) = (machine(dir.path()), 1_800_000_000_000_000);
+        for (index, (time, revision)) in
+            (1..).zip([(now, now), (now + 9, now + 9), (5, now + 9 + 10u64.pow(12))])
+        {
+            apply(&machine, index, Commands::SkipRevisions(Some(time))).unwrap();
+            assert_eq!(machine.shared.applied().borrow().revision, revision);
+        }
+    }
+
     /// A new leader can write an entry before it has applied the upgrade of its predecessor.
     #[tokio::test]
     async fn entries_for_a_replaced_version_have_no_effect() {

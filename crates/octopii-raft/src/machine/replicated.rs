@@ -16,7 +16,7 @@ use crate::typed::{TypedMachine, check_types};
 use crate::types::{Entry, StoredMembership};
 use crate::version::{self, ClusterVersion, Upgrade};
 
-/// Revisions that a restored or recovered cluster skips. At 30,000 commands per second, they last a year.
+/// Revisions that a restored or recovered cluster skips if its clock is behind. At 30,000 commands per second, they last a year.
 const SKIPPED_REVISIONS: u64 = 1_000_000_000_000;
 
 pub(super) struct ReplicatedState {
@@ -68,8 +68,11 @@ impl ReplicatedState {
             EntryPayload::Normal(Commands::Legacy(command)) => {
                 outcomes.push(self.apply_command(command, self.header.revision, &mut events)?);
             }
-            EntryPayload::Normal(Commands::SkipRevisions) => {
-                self.header.revision += SKIPPED_REVISIONS;
+            EntryPayload::Normal(Commands::SkipRevisions(time)) => {
+                // Two restores of one backup cannot know of each other. Only the time orders them.
+                let revision = self.header.revision;
+                self.header.revision =
+                    time.filter(|time| *time > revision).unwrap_or(revision + SKIPPED_REVISIONS);
                 if let Application::OnDisk(_, state) = &mut self.application {
                     state.skip_to(self.header.revision)?;
                 }

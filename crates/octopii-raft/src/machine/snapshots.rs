@@ -30,7 +30,7 @@ impl SharedMachine {
     ///
     /// On a full disk, the previous snapshot stays, the log keeps its entries, and the node continues. An error
     /// means that the node must stop. `is_requested` is true if openraft waits for this snapshot.
-    pub(super) fn write_snapshot(&self, is_requested: bool) -> io::Result<()> {
+    pub(crate) fn write_snapshot(&self, is_requested: bool) -> io::Result<()> {
         let written = if self.is_on_disk { self.write_checkpoint()? } else { self.write_file() };
         let had_failed = self.has_failed.swap(written.is_err(), Ordering::Relaxed);
         match written {

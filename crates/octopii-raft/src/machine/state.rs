@@ -16,6 +16,7 @@ use crate::disk::state::StateView;
 use crate::error::{ConsensusError, SHUT_DOWN};
 use crate::machine::growth::LogGrowth;
 use crate::machine::replicated::{Application, ReplicatedState, catch_panic};
+use crate::machine::room::Room;
 use crate::proposal::{Outcome, ProposalId};
 use crate::snapshot::checkpoint::{Checkpoint, CheckpointStore};
 use crate::snapshot::header::Header;
@@ -49,6 +50,7 @@ pub(crate) struct SharedMachine {
     pub(crate) is_on_disk: bool,
     /// The state machine, if it is on disk.
     pub(crate) disk_machine: Option<Arc<dyn DiskStateMachine>>,
+    pub(crate) room: Room,
     pub(crate) typed: Option<Arc<dyn TypedMachine>>,
     history_bytes: u64,
     /// Whether the last attempt to write a snapshot failed. Limits the warnings to one per series of failures.
@@ -69,14 +71,16 @@ pub(crate) struct Applied {
     pub(crate) latest_timer: u64,
     /// Memory of the changes that wait for a checkpoint.
     pub(crate) unsaved_bytes: u64,
+    pub(crate) deleted_bytes: u64,
 }
 
 impl Applied {
     fn of(state: &mut ReplicatedState) -> Self {
-        let (latest_timer, unsaved_bytes) =
-            state.on_disk().map_or((0, 0), |disk| (disk.latest_timer, disk.unsaved_bytes()));
+        let (latest_timer, unsaved_bytes, deleted_bytes) = state
+            .on_disk()
+            .map_or((0, 0, 0), |disk| (disk.latest_timer, disk.unsaved_bytes(), disk.deleted_bytes));
         let index = state.header.meta.last_log_id.map(|id| id.index);
-        Self { index, revision: state.header.revision, latest_timer, unsaved_bytes }
+        Self { index, revision: state.header.revision, latest_timer, unsaved_bytes, deleted_bytes }
     }
 }
 
@@ -110,6 +114,7 @@ impl SharedMachine {
             store,
             is_on_disk: checkpoints.is_some(),
             disk_machine,
+            room: Room::unknown(),
             typed,
             version,
             checkpoints: Mutex::new(checkpoints),

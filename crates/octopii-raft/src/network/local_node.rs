@@ -46,6 +46,12 @@ impl LocalNode {
         while condition() && metrics.changed().await.is_ok() {}
     }
 
+    /// Returns the leader, as far as this node knows.
+    pub(crate) fn leader(&self) -> Option<(NodeId, Member)> {
+        let leader = self.raft.server_metrics().borrow_watched().current_leader?;
+        Some((leader, self.member(leader)?))
+    }
+
     pub(crate) fn member(&self, id: NodeId) -> Option<Member> {
         self.membership().get_node(&id).cloned()
     }

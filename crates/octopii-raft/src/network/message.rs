@@ -51,6 +51,8 @@ pub(crate) const VERSION: &str = "raft.version";
 pub(crate) const UPGRADE: &str = "raft.upgrade";
 /// Asks a member whether it can read typed commands: their payloads → the reason for each one that it cannot.
 pub(crate) const CHECK: &str = "raft.check_commands";
+/// Reports that the sender is short of disk space: its room in bytes → `()`.
+pub(crate) const ROOM: &str = "raft.room";
 
 /// Time limit for the answer to a [`HELLO`] or [`MEMBERSHIP`] request.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(1);

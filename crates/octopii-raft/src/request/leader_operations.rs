@@ -18,7 +18,7 @@ use crate::member::Member;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
 use crate::network::message::{self, Change, Hello, HelloRequest};
-use crate::proposal::{Command, Commands, Outcome};
+use crate::proposal::{Commands, Outcome};
 use crate::request::working_members::{MAX_LAG, check_majority};
 use crate::types::{StoredMembership, TypeConfig};
 use crate::wire;
@@ -48,14 +48,6 @@ pub(crate) struct LeaderOperations {
 }
 
 impl LeaderOperations {
-    /// Commits and applies commands as one entry. The caller must limit the wait for a quorum.
-    pub(crate) async fn propose(&self, commands: Arc<[Command]>) -> Attempt<Vec<Outcome>> {
-        match &self.network.machine.typed {
-            Some(typed) => Box::pin(self.propose_typed(&**typed, &commands)).await,
-            None => self.write(Commands::Batch(commands)).await,
-        }
-    }
-
     /// Commits and applies one entry.
     pub(super) async fn write(&self, commands: Commands) -> Attempt<Vec<Outcome>> {
         match catch_core_panic(self.local.raft.client_write(commands)).await {

@@ -73,6 +73,10 @@ impl CheckpointStore {
         Self { store, vfs, record: record_path(dir), staged: None }
     }
 
+    pub(crate) fn store(&mut self) -> &mut dyn Store {
+        &mut *self.store
+    }
+
     pub(crate) fn latest(&self) -> io::Result<Checkpoint> {
         let stored = self.store.view();
         let Some(bytes) = stored.get(HEADER_KEY)? else {

@@ -31,7 +31,9 @@ pub(super) const MIN_VALUE: u32 = 256;
 const FILE_BYTES: u64 = 4 << 20;
 
 /// Share of garbage from which a file is emptied.
-const GARBAGE_PERCENT: u64 = 45;
+pub(super) const GARBAGE_PERCENT: u64 = 45;
+/// The same while the node frees space.
+pub(super) const RECLAIMED_PERCENT: u64 = 20;
 
 /// Files below this size are merged when there are [`MAX_SMALL_FILES`] of them.
 const SMALL_BYTES: u64 = FILE_BYTES / 8;
@@ -66,9 +68,14 @@ struct FileState {
 
 impl Collector {
     /// Returns the keys that the caller must write again, to empty files of about `budget` bytes.
-    pub(super) fn keys_to_move(&mut self, tree: &AnyTree, budget: u64) -> io::Result<BTreeSet<Key>> {
+    pub(super) fn keys_to_move(
+        &mut self,
+        tree: &AnyTree,
+        budget: u64,
+        min_percent: u64,
+    ) -> io::Result<BTreeSet<Key>> {
         let (mut keys, mut bytes) = (BTreeSet::new(), 0);
-        for (file, size) in self.candidates(tree)? {
+        for (file, size) in self.candidates(tree, min_percent)? {
             if bytes >= budget {
                 break;
             }
@@ -91,7 +98,7 @@ impl Collector {
     }
 
     /// Returns the files that are worth emptying with their sizes, those with most garbage first.
-    fn candidates(&mut self, tree: &AnyTree) -> io::Result<Vec<(BlobFile, u64)>> {
+    fn candidates(&mut self, tree: &AnyTree, min_percent: u64) -> io::Result<Vec<(BlobFile, u64)>> {
         let version = tree.current_version();
         let garbage = decode_garbage(version.gc_stats())?;
         self.files.retain(|id, _| version.blob_files.contains_key(*id));
@@ -107,7 +114,7 @@ impl Collector {
             }
             // `bytes` lacks the keys, which can be longer than the values.
             let percent = (100 * bytes / size.max(1)).max(100 * values / file.len());
-            if percent >= GARBAGE_PERCENT {
+            if percent >= min_percent {
                 chosen.push((percent, file, size));
             } else if size < SMALL_BYTES {
                 small.push((percent, file, size));

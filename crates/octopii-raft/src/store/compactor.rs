@@ -52,6 +52,7 @@ pub(super) struct Compactor {
     deleted_bytes: u64,
     /// Whether the thread has begun with a full compaction.
     is_full: bool,
+    is_full_requested: bool,
 }
 
 impl Compactor {
@@ -89,6 +90,15 @@ impl Compactor {
             && RealVfs.free_space(keyspace.path())? >= RESERVED + 2 * table_bytes(&keyspace.tree))
     }
 
+    /// Makes the next compaction a full one.
+    pub(super) fn request_full(&mut self) {
+        self.is_full_requested = true;
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.thread.as_ref().is_some_and(|thread| !thread.is_finished())
+    }
+
     /// Starts the compactions that are due, and waits if they lag. Fails if an earlier one has failed.
     #[expect(clippy::disallowed_methods, reason = "the simulator has another store")]
     pub(super) fn keep_up(
@@ -98,9 +108,10 @@ impl Compactor {
         collector: &Collector,
     ) -> io::Result<()> {
         loop {
-            if self.thread.as_ref().is_none_or(JoinHandle::is_finished) {
+            if !self.is_running() {
                 let (old, is_stopped) = (self.join()?, Arc::clone(&self.is_stopped));
-                let is_full = self.is_full_due(keyspace, collector)?;
+                let is_full =
+                    std::mem::take(&mut self.is_full_requested) || self.is_full_due(keyspace, collector)?;
                 self.is_full = is_full;
                 if is_full {
                     self.deleted_bytes = 0;
@@ -168,7 +179,7 @@ fn compact(
 }
 
 /// Returns the size of all tables.
-fn table_bytes(tree: &AnyTree) -> u64 {
+pub(super) fn table_bytes(tree: &AnyTree) -> u64 {
     tree.current_version().iter_tables().map(|table| table.metadata.file_size).sum()
 }
 

@@ -22,13 +22,19 @@ use lsm_tree::{AbstractTree, Guard, SeqNo};
 use octopii_vfs::{RealVfs, Vfs};
 
 use super::blobs::{self, Collector};
-use super::compactor::{Compactor, idle_strategy};
+use super::compactor::{Compactor, idle_strategy, table_bytes};
 use super::error::convert;
 use super::verify::{Verifier, verify_files, verify_manifests};
-use super::{Changes, Entries, HEADER_KEY, Key, REPLACED, Store, StoreView, damaged};
+use super::{Changes, Entries, HEADER_KEY, Key, REPLACED, Size, Store, StoreView, damaged};
 
 /// Free disk space that the garbage collection leaves to the log, to checkpoints and to compactions.
 const RESERVED: u64 = 256 << 20;
+
+/// The same while the node frees space. It has a reserve for that, and refuses to grow into it.
+const RESERVED_WHILE_RECLAIMING: u64 = 24 << 20;
+
+/// Maximum size of the blob files that one round of that empties. Their keys are in memory.
+const MAX_RECLAIMED: u64 = 256 << 20;
 
 /// Time that a start waits for the verification of the files.
 const VERIFY_WAIT: Duration = Duration::from_secs(1);
@@ -116,11 +122,11 @@ impl LsmStore {
         delete(&self.database, std::mem::replace(&mut self.keyspace, spare))
     }
 
-    /// Writes the live values of some blob files again, after a write of `bytes`. They get files of their own,
+    /// Writes the live values of some blob files again, and leaves `reserved` bytes free. They get files of their own,
     /// because they are likely to outlive new values.
-    fn collect_garbage(&mut self, bytes: u64) -> io::Result<()> {
-        let room = RealVfs.free_space(self.keyspace.path())?.saturating_sub(RESERVED) / 2;
-        let keys = self.collector.keys_to_move(&self.keyspace.tree, blobs::budget(bytes).min(room))?;
+    fn collect_garbage(&mut self, budget: u64, reserved: u64, min_percent: u64) -> io::Result<()> {
+        let room = RealVfs.free_space(self.keyspace.path())?.saturating_sub(reserved) / 2;
+        let keys = self.collector.keys_to_move(&self.keyspace.tree, budget.min(room), min_percent)?;
         let current = |key: Key| self.keyspace.get(&key).map(|value| (key, value)).map_err(convert);
         ingest(&self.keyspace, keys.into_iter().map(current)).map(drop)
     }
@@ -199,7 +205,7 @@ impl Store for LsmStore {
     fn apply(&mut self, changes: &Changes) -> io::Result<()> {
         let bytes =
             ingest(&self.keyspace, changes.iter().map(|(key, value)| Ok((key.clone(), value.as_ref()))))?;
-        self.collect_garbage(bytes)
+        self.collect_garbage(blobs::budget(bytes), RESERVED, blobs::GARBAGE_PERCENT)
             .and_then(|()| self.compactor.count_deleted(&self.keyspace.tree, changes))
             .and_then(|()| self.compactor.keep_up(&self.database, &self.keyspace, &self.collector))
             .inspect_err(|_| self.verifier.record_failure())
@@ -233,6 +239,21 @@ impl Store for LsmStore {
         }
         Ok(())
     }
+
+    fn reclaim(&mut self, has_deletions: bool) -> io::Result<bool> {
+        let reserved = RESERVED_WHILE_RECLAIMING + table_bytes(&self.keyspace.tree);
+        self.collect_garbage(MAX_RECLAIMED, reserved, blobs::RECLAIMED_PERCENT)?;
+        let has_garbage = has_deletions || self.collector.emptied_bytes(&self.keyspace.tree) > 0;
+        if !has_garbage || RealVfs.free_space(self.keyspace.path())? < reserved {
+            return Ok(false);
+        }
+        self.compactor.request_full();
+        self.compactor.keep_up(&self.database, &self.keyspace, &self.collector).map(|()| true)
+    }
+
+    fn is_compacting(&self) -> bool {
+        self.compactor.is_running()
+    }
 }
 
 struct LsmView {
@@ -243,6 +264,10 @@ struct LsmView {
 }
 
 impl StoreView for LsmView {
+    fn size(&self) -> Size {
+        Size { total: self.keyspace.disk_space(), tables: table_bytes(&self.keyspace.tree) }
+    }
+
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
         let value = self.snapshot.get(&self.keyspace, key).inspect_err(|_| self.verifier.record_failure());
         Ok(value.map_err(convert)?.map(Bytes::from_owner))

@@ -14,5 +14,6 @@ mod membership;
 mod names;
 mod replication;
 mod snapshots;
+mod space;
 mod store;
 mod versions;

@@ -427,8 +427,11 @@ fn open_disk(
             reset_secret,
         });
     }
+    // The log frees space by whole segments.
+    let is_small = vfs.free_space(&data_dir.path).map_err(|e| io_error(&data_dir.path, e))? < 1 << 30;
     let options = WalOptions {
         vfs: Arc::clone(vfs),
+        segment_size: if is_small { 4 << 20 } else { WalOptions::default().segment_size },
         committer: if simulated { Committer::Caller } else { Committer::Thread },
         ..WalOptions::default()
     };

@@ -99,13 +99,15 @@ pub(super) fn run(seed: u64) -> Trace {
 fn inject_fault(scenario: &mut Scenario, world: &World, victim: usize, rng: &mut Rng) {
     let (name, node) = (HOSTS[victim], &world.nodes[victim]);
     let others = || HOSTS.into_iter().filter(|other| *other != name);
-    match rng.below(8) {
+    match rng.below(9) {
         0 => scenario.disk(name).kill_after(rng.below(60)),
         1 => scenario.crash_after(name, rng.below(60)),
         2 => HOSTS.into_iter().for_each(|name| scenario.crash(name)),
         3 | 4 => others().for_each(|other| scenario.partition(name, other)),
         5 => others().filter(|_| rng.one_in(2)).for_each(|other| scenario.partition(name, other)),
         6 => node.has_slow_disk.store(true, Ordering::Relaxed),
+        // The store refuses to grow. The node must neither stop nor need a restart.
+        7 => scenario.disk(name).set_capacity(48 << 20),
         _ => {
             // The larger disk has room for the log, but not for checkpoints.
             scenario.disk(name).set_capacity(if rng.one_in(2) { 0 } else { 8 << 20 });
@@ -116,8 +118,8 @@ fn inject_fault(scenario: &mut Scenario, world: &World, victim: usize, rng: &mut
     others().for_each(|other| scenario.repair(name, other));
     node.has_slow_disk.store(false, Ordering::Relaxed);
     scenario.disk(name).cancel_scheduled_end();
+    scenario.disk(name).set_capacity(1 << 40);
     if node.has_full_disk.take() {
-        scenario.disk(name).set_capacity(1 << 40);
         scenario.kill(name);
     }
     for (name, node) in HOSTS.into_iter().zip(&world.nodes) {

@@ -59,6 +59,10 @@ impl DiskStateMachine for RecordingStore {
         Ok(reply)
     }
 
+    fn needs_space(&self, command: &[u8]) -> bool {
+        KvStore.needs_space(command)
+    }
+
     fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
         KvStore.query(state, query)
     }

@@ -1,4 +1,6 @@
-//! The leader checks the commands of a [`TypedMachine`] before it appends them, and marks them with the agreed types.
+//! The leader checks commands before it appends them: their types, and the disk space that they need.
+
+use std::sync::Arc;
 
 use futures_util::future::join_all;
 use openraft::Instant as _;
@@ -6,23 +8,53 @@ use openraft::async_runtime::watch::WatchReceiver;
 use serde_bytes::ByteBuf;
 
 use crate::config::COMMAND_LIMIT;
+use crate::disk::machine::DiskStateMachine;
 use crate::network::message;
 use crate::proposal::{Command, Commands, Outcome};
 use crate::request::leader_operations::{Attempt, LeaderOperations};
 use crate::state_machine::Rejected;
 use crate::typed::TypedMachine;
+use crate::version::ClusterVersion;
+
+/// A command for the log, or the reason why it is refused.
+type Checked = Result<Command, String>;
 
 impl LeaderOperations {
-    pub(super) async fn propose_typed(
+    /// Commits and applies commands as one entry. The caller must limit the wait for a quorum.
+    pub(crate) async fn propose(&self, commands: Arc<[Command]>) -> Attempt<Vec<Outcome>> {
+        let machine = &self.network.machine;
+        if let Some(typed) = &machine.typed {
+            return Box::pin(self.propose_typed(&**typed, &commands)).await;
+        }
+        let bytes = commands.iter().map(|command| command.encoded_len() as u64).sum();
+        match (machine.room.admit(self.local.node_id, bytes), &machine.disk_machine) {
+            (Err(_), Some(disk_machine)) => {
+                Box::pin(self.propose_on_full_disk(&**disk_machine, &commands)).await
+            }
+            (_admitted, _) => self.write(Commands::Batch(commands)).await,
+        }
+    }
+
+    async fn propose_on_full_disk(
         &self,
-        typed: &dyn TypedMachine,
+        disk_machine: &dyn DiskStateMachine,
         commands: &[Command],
     ) -> Attempt<Vec<Outcome>> {
-        let machine = &self.network.machine;
-        let version = machine.version();
-        let is_marked = !version.types.is_empty();
-        let mut room = COMMAND_LIMIT + (1 << 20);
-        let mut prepare = |command: &Command| {
+        let (machine, mut admitted) = (&self.network.machine, Vec::new());
+        let mut check = |command: &Command| {
+            if disk_machine.needs_space(&command.payload) {
+                admitted.push(machine.room.admit(self.local.node_id, command.encoded_len() as u64)?);
+            }
+            Ok(command.clone())
+        };
+        let checked = commands.iter().map(&mut check).collect();
+        self.write_checked(&machine.version(), commands, checked).await
+    }
+
+    async fn propose_typed(&self, typed: &dyn TypedMachine, commands: &[Command]) -> Attempt<Vec<Outcome>> {
+        let version = self.network.machine.version();
+        let (is_marked, mut room) = (!version.types.is_empty(), COMMAND_LIMIT + (1 << 20));
+        let mut check = |command: &Command| {
             let payload = typed.prepare(&version.types, &command.payload, command.is_typed)?;
             // A converted command is longer. The entry must still fit into a message.
             room = room
@@ -30,14 +62,24 @@ impl LeaderOperations {
                 .ok_or("the command is too large in its stored form: split it")?;
             Ok(Command { id: command.id, payload, is_typed: is_marked })
         };
-        let mut prepared: Vec<Result<Command, String>> = commands.iter().map(&mut prepare).collect();
+        let mut checked: Vec<Checked> = commands.iter().map(&mut check).collect();
         if is_marked && typed.has_hidden_commands() {
-            self.ask_members(&mut prepared).await;
+            self.ask_members(&mut checked).await;
         }
-        let accepted = prepared.iter().flatten().cloned().collect();
-        let entry = match is_marked {
-            true => Commands::Marked { since: version.since, commands: accepted },
-            false => Commands::Batch(accepted),
+        self.write_checked(&version, commands, checked).await
+    }
+
+    /// Writes the commands that have passed their check under `version`, and rejects the others.
+    async fn write_checked(
+        &self,
+        version: &ClusterVersion,
+        commands: &[Command],
+        checked: Vec<Checked>,
+    ) -> Attempt<Vec<Outcome>> {
+        let (machine, accepted) = (&self.network.machine, checked.iter().flatten().cloned().collect());
+        let entry = match version.types.is_empty() {
+            true => Commands::Batch(accepted),
+            false => Commands::Marked { since: version.since, commands: accepted },
         };
         // Even without commands, the entry shows that all earlier copies of the refused ones have been applied.
         let mut outcomes = match self.write(entry).await {
@@ -48,8 +90,8 @@ impl LeaderOperations {
             return Attempt::Failed("the cluster version has changed".to_owned());
         }
         let mut answer = Vec::with_capacity(commands.len());
-        for (id, prepared) in commands.iter().map(|command| command.id).zip(prepared) {
-            answer.extend(match prepared {
+        for (id, checked) in commands.iter().map(|command| command.id).zip(checked) {
+            answer.extend(match checked {
                 Ok(_) => outcomes.next(),
                 Err(reason) => match machine.run(move |machine| machine.outcome(id)).await {
                     Ok(earlier) => earlier.or(Some(Outcome::Rejected(Rejected::new(reason)))),
@@ -61,7 +103,7 @@ impl LeaderOperations {
     }
 
     /// Refuses the commands that a running member cannot read. Any other member stops when it meets such a command.
-    async fn ask_members(&self, prepared: &mut [Result<Command, String>]) {
+    async fn ask_members(&self, prepared: &mut [Checked]) {
         let (membership, recently) = (self.local.membership(), self.config.election_timeout_max);
         let is_running = |id| {
             let metrics = self.local.raft.data_metrics();
