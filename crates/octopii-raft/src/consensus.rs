@@ -155,8 +155,7 @@ impl Consensus {
         // The members take a command that is settled already for a copy.
         let id = ProposalId { client: 0, sequence: 0, settled: 1 };
         match self.submit_unchecked(Command::new(id, Bytes::new()), None).await {
-            // The leader rejects a command only after it has committed an entry.
-            Ok(_) | Err(ConsensusError::ReplyLost | ConsensusError::Rejected(_)) => Ok(()),
+            Ok(_) | Err(ConsensusError::ReplyLost) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -191,7 +190,7 @@ impl Consensus {
         if let Some(machine) = &self.inner.machine.disk_machine {
             machine.validate(&command.payload)?;
         }
-        // An older leader does not check commands. A newer one also recognizes a copy that other types have accepted.
+        // With agreed types, the leader checks the commands of clients. Other types may have accepted an earlier copy.
         if let Some(typed) = &self.inner.machine.typed
             && !command.is_typed
             && (open.is_some() || self.inner.machine.version().types.is_empty())

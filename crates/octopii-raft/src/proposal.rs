@@ -32,13 +32,16 @@ pub(crate) struct Command {
     /// Whether a [`TypedMachine`](crate::TypedMachine) has encoded the payload. Clients cannot set this, because only
     /// a batch contains it.
     pub(crate) is_typed: bool,
+    /// Whether the leader has replaced the payload by the reason why it refuses the command. The sessions then reject
+    /// every later copy too.
+    pub(crate) is_refused: bool,
 }
 
 impl Command {
     const HEADER: usize = 16 + 8 + 8;
 
     pub(crate) fn new(id: ProposalId, payload: Bytes) -> Self {
-        Self { id, payload, is_typed: false }
+        Self { id, payload, is_typed: false, is_refused: false }
     }
 
     pub(crate) fn encoded_len(&self) -> usize {
@@ -62,14 +65,16 @@ impl Command {
     }
 }
 
-/// Bit in the length of a command that stands for [`Command::is_typed`].
+/// Bits in the length of a command that stand for [`Command::is_typed`] and [`Command::is_refused`].
 const TYPED: u32 = 1 << 31;
+const REFUSED: u32 = 1 << 30;
 
 /// Encodes commands, each after its length (4 bytes).
 pub(crate) fn encode_batch(commands: &[Command], out: &mut BytesMut) {
     out.reserve(commands.iter().map(|command| 4 + command.encoded_len()).sum());
     for command in commands {
-        out.put_u32_le(command.encoded_len() as u32 | if command.is_typed { TYPED } else { 0 });
+        let flags = (u32::from(command.is_typed) * TYPED) | (u32::from(command.is_refused) * REFUSED);
+        out.put_u32_le(command.encoded_len() as u32 | flags);
         command.encode_to(out);
     }
 }
@@ -77,7 +82,8 @@ pub(crate) fn encode_batch(commands: &[Command], out: &mut BytesMut) {
 pub(crate) fn decode_batch(mut bytes: Bytes) -> io::Result<Arc<[Command]>> {
     let next = |bytes: &mut Bytes| {
         let len = bytes.try_get_u32_le()?;
-        Ok(Command { is_typed: len & TYPED != 0, ..Command::decode(take(bytes, len & !TYPED)?)? })
+        let command = Command::decode(take(bytes, len & !(TYPED | REFUSED))?)?;
+        Ok(Command { is_typed: len & TYPED != 0, is_refused: len & REFUSED != 0, ..command })
     };
     std::iter::from_fn(|| (!bytes.is_empty()).then(|| next(&mut bytes))).collect()
 }

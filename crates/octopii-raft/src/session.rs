@@ -69,15 +69,6 @@ impl Sessions {
         self.clients.is_empty()
     }
 
-    /// Returns the outcome of a command that was applied or settled.
-    pub(crate) fn outcome(&self, id: ProposalId) -> Option<Outcome> {
-        let session = self.clients.get(&id.client)?;
-        if id.sequence < session.settled {
-            return Some(Outcome::AlreadyApplied);
-        }
-        session.outcomes.get(&id.sequence).cloned()
-    }
-
     /// Stores the outcome of an applied command.
     pub(crate) fn finish(&mut self, id: ProposalId, outcome: Outcome) {
         let Some(session) = self.clients.get_mut(&id.client) else { return };

@@ -53,8 +53,8 @@ pub(crate) trait Store: Send {
 
     fn discard_staged(&mut self) -> io::Result<()>;
 
-    /// Starts a compaction that frees the space of deleted and overwritten values. Returns false if it cannot free any
-    /// now. With `has_deletions`, the tables can contain deletions that no compaction has seen.
+    /// Starts a compaction that frees the space of deleted and overwritten values. Returns false if there are none.
+    /// With `has_deletions`, the tables can contain deletions that no compaction has seen.
     fn reclaim(&mut self, has_deletions: bool) -> io::Result<bool> {
         let _ = has_deletions;
         Ok(false)

@@ -31,7 +31,7 @@ pub trait TypedMachine: Send + Sync {
     /// Returns whether a member with fitting descriptions can still lack a command.
     fn has_hidden_commands(&self) -> bool;
 
-    /// Returns a command as the log stores it for `types`. Fails if it does not fit them.
+    /// Returns a command as the log stores it for the agreed `types`. Fails if it does not fit them.
     fn prepare(&self, types: &[u8], command: &Bytes, is_typed: bool) -> Result<Bytes, String>;
 
     /// Checks that this program reads a command without loss.

@@ -10,11 +10,11 @@ mod state;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use octopii_raft::testing::Violation;
 use octopii_raft::{ConsensusError, Rejected, TypedMachine};
 use octopii_rpc::{Codec, SelfDescribing};
-use tokio::sync::OnceCell;
 
 pub use self::definition::Replicated;
 use self::machine::{Adapter, Agreed, Machine};
@@ -32,7 +32,7 @@ pub struct Replica<T> {
 struct Shared<T> {
     machine: Arc<Machine<T>>,
     /// Set after the first proposal has asked for the types of the cluster.
-    has_asked: OnceCell<()>,
+    has_asked: AtomicBool,
 }
 
 impl<T: Replicated> Replica<T> {
@@ -46,10 +46,11 @@ impl<T: Replicated> Replica<T> {
         // Each attempt takes its command from these bytes, so the type needs no `Clone`.
         let whole = SelfDescribing::encode(&command).map_err(Rejected::new)?;
         encoding::decode::<T::Command>(&whole, true).map_err(Rejected::new)?;
-        if !machine.is_newest(&machine.agreed()) {
-            self.shared.has_asked.get_or_try_init(async || self.obstacle().await.map(drop)).await?;
+        if !machine.is_newest(&machine.agreed()) && !self.shared.has_asked.load(Ordering::Relaxed) {
+            self.obstacle().await?;
+            self.shared.has_asked.store(true, Ordering::Relaxed);
         }
-        // The types change at most twice: to those of an older member, and to the newest ones.
+        // Only a switch to newer types causes another attempt.
         loop {
             let agreed = machine.agreed();
             let rejected = match self.propose_for(&agreed, &whole).await {
@@ -90,7 +91,7 @@ impl<T: Replicated> Replica<T> {
             };
             match consensus.propose_typed(command).await {
                 // The limit is for the shorter encoding. The leader converts the command.
-                Err(large @ ConsensusError::TooLarge { .. }) => {
+                Err(large @ ConsensusError::TooLarge { .. }) if agreed.takes_bincode => {
                     (consensus.propose(encode(Form::Bincode).map_err(|_| large)?).await?, false)
                 }
                 reply => (reply?, true),
@@ -168,7 +169,7 @@ impl<T: Replicated> ReplicaBuilder<T> {
         machine.rejects_undecodable = self.rejects_undecodable;
         let machine = Arc::new(machine);
         let builder = self.builder.state_machine(Adapter { machine: Arc::clone(&machine), show: None });
-        let shared = Arc::new(Shared { machine, has_asked: OnceCell::new() });
+        let shared = Arc::new(Shared { machine, has_asked: AtomicBool::new(false) });
         Ok(Replica { node: builder.start(runtime).await?, shared })
     }
 }

@@ -81,7 +81,7 @@ pub(crate) async fn reclaim(machine: Arc<SharedMachine>, wal: WriteAheadLog) {
         };
         if let Err(error) = freeing.await {
             tracing::warn!("cannot free disk space: {error}");
-            sleep(60 * IDLE).await;
+            sleep((10 * IDLE).max(2 * begun.elapsed())).await;
         } else if is_due {
             (deleted_before, size_before) = (now.deleted_bytes, is_short.then(|| machine.stored_bytes()));
             // Most of the time stays with commands.

@@ -50,9 +50,12 @@ pub(super) async fn check(
     let (mut entries, mut has_unmarked) = (pin!(log.entries_stream(first..).await), false);
     while let Some(entry) = entries.try_next().await? {
         let (index, EntryPayload::Normal(content)) = (entry.log_id.index, entry.payload) else { continue };
-        // No member applies a command that is settled already.
-        let mut commands =
-            content.as_slice().iter().filter(|command| command.id.sequence >= command.id.settled).peekable();
+        // No member applies a command that is refused or settled.
+        let mut commands = content
+            .as_slice()
+            .iter()
+            .filter(|command| !command.is_refused && command.id.sequence >= command.id.settled)
+            .peekable();
         let checked = match &content {
             Commands::Upgrade(upgrade) if upgrade.replaces == since => {
                 (since, is_marked) = (index, !upgrade.types.is_empty());

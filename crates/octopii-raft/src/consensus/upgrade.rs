@@ -35,7 +35,7 @@ impl Consensus {
     #[doc(hidden)]
     pub async fn propose_typed(&self, command: Bytes) -> Result<Bytes, ConsensusError> {
         let open = self.inner.proposer.open();
-        self.submit(Command { id: open.id(), payload: command, is_typed: true }, Some(open)).await
+        self.submit(Command { is_typed: true, ..Command::new(open.id(), command) }, Some(open)).await
     }
 }
 

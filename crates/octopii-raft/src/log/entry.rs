@@ -116,7 +116,11 @@ mod tests {
         round_trip(EntryPayload::Blank);
         let commands = ["put", ""].map(|payload| Command::new(id, payload.into()));
         round_trip(EntryPayload::Normal(Commands::Legacy(commands[0].clone())));
-        let typed = commands.clone().map(|command| Command { is_typed: true, ..command });
+        let typed = commands.clone().map(|command| Command {
+            is_typed: true,
+            is_refused: command.payload.is_empty(),
+            ..command
+        });
         round_trip(EntryPayload::Normal(Commands::Batch(commands.into())));
         round_trip(EntryPayload::Normal(Commands::Marked { since: 4, commands: typed.into() }));
         round_trip(EntryPayload::Normal(Commands::Upgrade(Upgrade {

@@ -11,7 +11,7 @@ use crate::disk::state::StateView;
 use crate::proposal::{Command, Commands, Outcome};
 use crate::session::MAX_REPLY_BYTES;
 use crate::snapshot::header::Header;
-use crate::state_machine::StateMachine;
+use crate::state_machine::{Rejected, StateMachine};
 use crate::typed::{TypedMachine, check_types};
 use crate::types::{Entry, StoredMembership};
 use crate::version::{self, ClusterVersion, Upgrade};
@@ -124,6 +124,9 @@ impl ReplicatedState {
         }
         let version = &self.header.version;
         let applied = match self.typed.as_ref().filter(|_| !version.types.is_empty()) {
+            _ if command.is_refused => {
+                Ok(Err(Rejected::new(String::from_utf8_lossy(&command.payload)).into()))
+            }
             // The leader has checked the command, so other members apply it. This one must not skip it.
             Some(typed) => catch_panic(|| typed.apply(&command.payload))?.map(Ok).map_err(io::Error::other),
             None => catch_panic(|| match &mut self.application {

@@ -17,7 +17,7 @@ use crate::error::{ConsensusError, SHUT_DOWN};
 use crate::machine::growth::LogGrowth;
 use crate::machine::replicated::{Application, ReplicatedState, catch_panic};
 use crate::machine::room::Room;
-use crate::proposal::{Outcome, ProposalId};
+use crate::proposal::Outcome;
 use crate::snapshot::checkpoint::{Checkpoint, CheckpointStore};
 use crate::snapshot::header::Header;
 use crate::snapshot::store::SnapshotStore;
@@ -161,11 +161,6 @@ impl SharedMachine {
     /// Returns the cluster version as of the last applied entry.
     pub(crate) fn version(&self) -> Arc<ClusterVersion> {
         Arc::clone(&lock(&self.version))
-    }
-
-    /// Returns the outcome of a command that was applied before.
-    pub(crate) fn outcome(&self, id: ProposalId) -> io::Result<Option<Outcome>> {
-        self.with_state(|state| state.header.sessions.outcome(id))
     }
 
     /// Applies an entry of the log.

@@ -12,23 +12,25 @@ use crate::disk::machine::DiskStateMachine;
 use crate::network::message;
 use crate::proposal::{Command, Commands, Outcome};
 use crate::request::leader_operations::{Attempt, LeaderOperations};
-use crate::state_machine::Rejected;
 use crate::typed::TypedMachine;
-use crate::version::ClusterVersion;
+use crate::version::{self, ClusterVersion};
 
 /// A command for the log, or the reason why it is refused.
 type Checked = Result<Command, String>;
+
+const OUTDATED: &str = "the cluster version has changed";
 
 impl LeaderOperations {
     /// Commits and applies commands as one entry. The caller must limit the wait for a quorum.
     pub(crate) async fn propose(&self, commands: Arc<[Command]>) -> Attempt<Vec<Outcome>> {
         let machine = &self.network.machine;
         if let Some(typed) = &machine.typed {
-            return Box::pin(self.propose_typed(&**typed, &commands)).await;
+            return Box::pin(self.propose_typed(&**typed, commands)).await;
         }
         let bytes = commands.iter().map(|command| command.encoded_len() as u64).sum();
         match (machine.room.admit(self.local.node_id, bytes), &machine.disk_machine) {
-            (Err(_), Some(disk_machine)) => {
+            // Older members cannot record a refusal.
+            (Err(_), Some(disk_machine)) if machine.version().number > version::FIRST => {
                 Box::pin(self.propose_on_full_disk(&**disk_machine, &commands)).await
             }
             (_admitted, _) => self.write(Commands::Batch(commands)).await,
@@ -51,55 +53,59 @@ impl LeaderOperations {
         self.write_checked(&machine.version(), commands, checked).await
     }
 
-    async fn propose_typed(&self, typed: &dyn TypedMachine, commands: &[Command]) -> Attempt<Vec<Outcome>> {
+    async fn propose_typed(
+        &self,
+        typed: &dyn TypedMachine,
+        commands: Arc<[Command]>,
+    ) -> Attempt<Vec<Outcome>> {
         let version = self.network.machine.version();
-        let (is_marked, mut room) = (!version.types.is_empty(), COMMAND_LIMIT + (1 << 20));
+        if version.types.is_empty() {
+            // The proposer of a typed command has applied an upgrade that this node has not reached yet.
+            return match commands.iter().any(|command| command.is_typed) {
+                true => Attempt::Failed(OUTDATED.to_owned()),
+                false => self.write_unless_outdated(Commands::Batch(commands)).await,
+            };
+        }
+        let mut room = COMMAND_LIMIT + (1 << 20);
         let mut check = |command: &Command| {
             let payload = typed.prepare(&version.types, &command.payload, command.is_typed)?;
             // A converted command is longer. The entry must still fit into a message.
             room = room
                 .checked_sub(payload.len())
                 .ok_or("the command is too large in its stored form: split it")?;
-            Ok(Command { id: command.id, payload, is_typed: is_marked })
+            Ok(Command { is_typed: true, ..Command::new(command.id, payload) })
         };
         let mut checked: Vec<Checked> = commands.iter().map(&mut check).collect();
-        if is_marked && typed.has_hidden_commands() {
+        if typed.has_hidden_commands() {
             self.ask_members(&mut checked).await;
         }
-        self.write_checked(&version, commands, checked).await
+        self.write_checked(&version, &commands, checked).await
     }
 
-    /// Writes the commands that have passed their check under `version`, and rejects the others.
+    /// Writes the commands that have passed their check under `version`, and the refusals of the others.
     async fn write_checked(
         &self,
         version: &ClusterVersion,
         commands: &[Command],
         checked: Vec<Checked>,
     ) -> Attempt<Vec<Outcome>> {
-        let (machine, accepted) = (&self.network.machine, checked.iter().flatten().cloned().collect());
+        let refuse = |id, reason: String| Command { is_refused: true, ..Command::new(id, reason.into()) };
+        let checked = commands
+            .iter()
+            .zip(checked)
+            .map(|(command, checked)| checked.unwrap_or_else(|why| refuse(command.id, why)));
         let entry = match version.types.is_empty() {
-            true => Commands::Batch(accepted),
-            false => Commands::Marked { since: version.since, commands: accepted },
+            true => Commands::Batch(checked.collect()),
+            false => Commands::Marked { since: version.since, commands: checked.collect() },
         };
-        // Even without commands, the entry shows that all earlier copies of the refused ones have been applied.
-        let mut outcomes = match self.write(entry).await {
-            Attempt::Done(outcomes) => outcomes.into_iter(),
-            failed => return failed,
-        };
-        if machine.version().since != version.since {
-            return Attempt::Failed("the cluster version has changed".to_owned());
+        self.write_unless_outdated(entry).await
+    }
+
+    async fn write_unless_outdated(&self, entry: Commands) -> Attempt<Vec<Outcome>> {
+        match self.write(entry).await {
+            Attempt::Done(outcomes) if outcomes.is_empty() => Attempt::Failed(OUTDATED.to_owned()),
+            written => written,
         }
-        let mut answer = Vec::with_capacity(commands.len());
-        for (id, checked) in commands.iter().map(|command| command.id).zip(checked) {
-            answer.extend(match checked {
-                Ok(_) => outcomes.next(),
-                Err(reason) => match machine.run(move |machine| machine.outcome(id)).await {
-                    Ok(earlier) => earlier.or(Some(Outcome::Rejected(Rejected::new(reason)))),
-                    Err(error) => return Attempt::Stopped(error.to_string()),
-                },
-            });
-        }
-        Attempt::Done(answer)
     }
 
     /// Refuses the commands that a running member cannot read. Any other member stops when it meets such a command.

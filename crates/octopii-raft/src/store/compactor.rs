@@ -16,11 +16,11 @@ use fjall::compaction::Leveled;
 use fjall::{Database, Keyspace};
 use lsm_tree::compaction::PullDown;
 use lsm_tree::table::filter::standard_bloom::Builder as BloomFilter;
-use lsm_tree::{AbstractTree, AnyTree, SeqNo};
+use lsm_tree::{AbstractTree, AnyTree, Guard, SeqNo};
 use octopii_vfs::{RealVfs, Vfs};
 
 use super::Changes;
-use super::blobs::{Collector, decode_pointer, has_unused_file};
+use super::blobs::{Collector, MIN_VALUE, decode_pointer, has_unused_file};
 use super::error::convert;
 
 /// Number of writes that one compaction merges. The first level holds as many tables.
@@ -181,6 +181,18 @@ fn compact(
 /// Returns the size of all tables.
 pub(super) fn table_bytes(tree: &AnyTree) -> u64 {
     tree.current_version().iter_tables().map(|table| table.metadata.file_size).sum()
+}
+
+/// Returns an upper bound for the size of the tables after a full compaction. Reads all of them twice.
+pub(super) fn live_table_bytes(tree: &AnyTree) -> io::Result<u64> {
+    /// Lengths, sequence number, filter and index of an entry.
+    const OVERHEAD: u64 = 32;
+    let entries = || tree.iter(SeqNo::MAX, None);
+    let size = |(key, value): (_, _)| {
+        let (key, value) = (Guard::key(key)?, Guard::size(value)?);
+        lsm_tree::Result::Ok(OVERHEAD + key.len() as u64 + u64::from(value.min(MIN_VALUE)))
+    };
+    entries().zip(entries()).map(size).sum::<Result<_, _>>().map_err(convert)
 }
 
 /// Returns the size for new tables.

@@ -22,7 +22,7 @@ use lsm_tree::{AbstractTree, Guard, SeqNo};
 use octopii_vfs::{RealVfs, Vfs};
 
 use super::blobs::{self, Collector};
-use super::compactor::{Compactor, idle_strategy, table_bytes};
+use super::compactor::{Compactor, idle_strategy, live_table_bytes, table_bytes};
 use super::error::convert;
 use super::verify::{Verifier, verify_files, verify_manifests};
 use super::{Changes, Entries, HEADER_KEY, Key, REPLACED, Size, Store, StoreView, damaged};
@@ -241,10 +241,19 @@ impl Store for LsmStore {
     }
 
     fn reclaim(&mut self, has_deletions: bool) -> io::Result<bool> {
-        let reserved = RESERVED_WHILE_RECLAIMING + table_bytes(&self.keyspace.tree);
+        let free = RealVfs.free_space(self.keyspace.path())?;
+        let mut reserved = RESERVED_WHILE_RECLAIMING + table_bytes(&self.keyspace.tree);
+        if free < reserved {
+            reserved = RESERVED_WHILE_RECLAIMING + live_table_bytes(&self.keyspace.tree)?;
+        }
+        if free < reserved {
+            let reason =
+                format!("a compaction needs {reserved} free bytes: delete more keys, or free other space");
+            return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
+        }
         self.collect_garbage(MAX_RECLAIMED, reserved, blobs::RECLAIMED_PERCENT)?;
         let has_garbage = has_deletions || self.collector.emptied_bytes(&self.keyspace.tree) > 0;
-        if !has_garbage || RealVfs.free_space(self.keyspace.path())? < reserved {
+        if !has_garbage {
             return Ok(false);
         }
         self.compactor.request_full();

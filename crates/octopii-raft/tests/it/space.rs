@@ -56,6 +56,7 @@ async fn full_follower_refuses_growth_until_keys_are_deleted() {
     leader.consensus.add_learner(2, follower.addr()).await.unwrap();
     leader.consensus.promote_learner(2).await.unwrap();
     let (value, proposal) = ("x".repeat(500_000), Proposer::new(7).open());
+    let later = Proposer::new(8).open();
     let first = proposal.numbered(put("big/first", &value));
     let reply = leader.consensus.propose_numbered(first.clone()).await;
 
@@ -74,6 +75,8 @@ async fn full_follower_refuses_growth_until_keys_are_deleted() {
     }
     assert_eq!(follower.get(&format!("big/{stored}")).await, None);
     assert_eq!(leader.consensus.propose_numbered(first).await, reply, "a copy gets the first reply");
+    let refused = later.numbered(put("refused", &value));
+    let refusal = leader.consensus.propose_numbered(refused.clone()).await.unwrap_err();
     assert!(follower.get("big/20").await.as_ref() == Some(&value), "only {stored} values fit");
     let backup: Vec<_> = follower.consensus.backup().await.unwrap().1.try_collect().await.unwrap();
     assert!(backup.concat().len() > stored * value.len());
@@ -87,6 +90,7 @@ async fn full_follower_refuses_growth_until_keys_are_deleted() {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+    assert_eq!(leader.consensus.propose_numbered(refused).await, Err(refusal), "a late copy was applied");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

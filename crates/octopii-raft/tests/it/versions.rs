@@ -46,7 +46,8 @@ async fn version_rises_only_when_every_member_supports_it() {
     assert!(obstacles.contains(&"node 3 runs an older release of Octopii".to_owned()), "{obstacles:?}");
     drop(server);
     older.close(Duration::from_secs(1)).await;
-    assert!(obstacle().await.starts_with("node 3 does not answer"));
+    let obstacle = obstacle().await;
+    assert!(obstacle.contains("does not answer"), "{obstacle}");
     nodes[0].put("k", "v").await.unwrap();
     assert_eq!(nodes.each_ref().map(version), [2, 2]);
 

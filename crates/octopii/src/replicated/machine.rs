@@ -31,6 +31,8 @@ pub(super) struct Agreed {
     at: usize,
     /// Present if this program has added to them.
     older: Option<Schema>,
+    /// Whether this program reads the bincode of a client as the client means it.
+    pub(super) takes_bincode: bool,
 }
 
 impl Agreed {
@@ -112,8 +114,9 @@ impl<T: Replicated> Machine<T> {
         }
         let (own, stored): (Vec<Schema>, Schema) = (schema::decode(&self.supported)?, schema::decode(types)?);
         let at = schema::find(&own, &stored)?;
+        let takes_bincode = own[at].keeps_bincode_of(&stored);
         let older = own[at].is_newer_than(&stored).then_some(stored);
-        Ok(Arc::new(Agreed { types: types.to_vec(), at, older }))
+        Ok(Arc::new(Agreed { types: types.to_vec(), at, older, takes_bincode }))
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, Box<dyn State<T>>> {
@@ -147,7 +150,8 @@ impl<T: Replicated> TypedMachine for Machine<T> {
         let decode =
             |(id, supported): &(NodeId, Vec<u8>)| Ok((*id, schema::decode::<Vec<Schema>>(supported)?));
         let members = members.iter().map(decode).collect::<Result<Vec<_>, String>>()?;
-        let mut best = if types.is_empty() { None } else { Some(schema::decode::<Schema>(types)?) };
+        let before = if types.is_empty() { None } else { Some(schema::decode::<Schema>(types)?) };
+        let mut best = before.clone();
         let mut obstacle = String::new();
         for candidate in members.iter().flat_map(|(_, versions)| versions) {
             let lacks = |(id, versions): &(NodeId, Vec<Schema>)| {
@@ -156,7 +160,10 @@ impl<T: Replicated> TypedMachine for Machine<T> {
             if let Some((id, difference)) = members.iter().find_map(lacks) {
                 obstacle = format!("the members have different types: on node {id}, {difference}");
             } else if best.as_ref().is_none_or(|best| candidate.is_newer_than(best)) {
-                best = Some(candidate.clone());
+                let takes_bincode = before
+                    .as_ref()
+                    .map_or(candidate.takes_bincode, |before| candidate.keeps_bincode_of(before));
+                best = Some(Schema { takes_bincode, ..candidate.clone() });
             }
         }
         best.map(|best| schema::encode(&best)).ok_or(obstacle)
@@ -169,13 +176,14 @@ impl<T: Replicated> TypedMachine for Machine<T> {
     fn prepare(&self, types: &[u8], command: &Bytes, is_typed: bool) -> Result<Bytes, String> {
         let agreed = self.resolve(types)?;
         let codec = self.codec(&agreed);
-        match (is_typed, agreed.is_typed()) {
-            (false, true) => return Ok(self.wrap(&agreed, &codec.convert(command, agreed.form())?, false)),
-            (true, true) => Envelope::decode(command)?.check_version(codec.schema())?,
-            (true, false) => return Err("the members have not agreed on their types yet".to_owned()),
-            (false, false) => {}
+        if is_typed {
+            Envelope::decode(command)?.check_version(codec.schema())?;
+            return self.check(command, true).map(|()| command.clone());
+        } else if !agreed.takes_bincode {
+            return Err("the replicated type has changed, so bincode is ambiguous: propose with `Replica::propose`, for example in \
+                        a method that clients call".to_owned());
         }
-        self.check(command, is_typed).map(|()| command.clone())
+        Ok(self.wrap(&agreed, &codec.convert(command, agreed.form())?, false))
     }
 
     fn check(&self, command: &[u8], is_typed: bool) -> Result<(), String> {

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Schema {
     pub(super) version: u32,
+    /// Whether the bincode of a client still has its meaning. It has no names and no version.
+    pub(super) takes_bincode: bool,
     pub(super) state: Described,
     pub(super) command: Described,
     pub(super) reply: Described,
@@ -53,12 +55,17 @@ impl Described {
 impl Schema {
     /// Checks that these types read all data of `stored`. They can have more variants, and more fields with defaults.
     pub(super) fn reads(&self, stored: &Self) -> Result<(), String> {
-        self.compare(stored, false)
+        self.compare(stored, [Order::Any; 3])
     }
 
     /// Checks that both have the same parts in the same order, as bincode requires.
     pub(super) fn equals(&self, stored: &Self) -> Result<(), String> {
-        self.compare(stored, true)
+        self.compare(stored, [Order::Same; 3])
+    }
+
+    /// Returns whether the bincode of clients keeps its meaning when these types follow `stored`.
+    pub(super) fn keeps_bincode_of(&self, stored: &Self) -> bool {
+        stored.takes_bincode && self.compare(stored, [Order::Any, Order::Appended, Order::Appended]).is_ok()
     }
 
     /// Returns whether a cluster with `stored` gains something from these types.
@@ -66,7 +73,7 @@ impl Schema {
         self.version > stored.version || (self.reads(stored).is_ok() && stored.reads(self).is_err())
     }
 
-    fn compare(&self, stored: &Self, is_exact: bool) -> Result<(), String> {
+    fn compare(&self, stored: &Self, orders: [Order; 3]) -> Result<(), String> {
         if self.version != stored.version {
             return Err(format!("the type has version {} instead of {}", self.version, stored.version));
         }
@@ -75,8 +82,8 @@ impl Schema {
             ("command", &self.command, &stored.command),
             ("reply", &self.reply, &stored.reply),
         ];
-        parts.into_iter().try_for_each(|(place, own, stored)| {
-            Comparison { own, stored, is_exact, seen: BTreeSet::new() }.types(own.root, stored.root, place)
+        parts.into_iter().zip(orders).try_for_each(|((place, own, stored), order)| {
+            Comparison { own, stored, order, seen: BTreeSet::new() }.types(own.root, stored.root, place)
         })
     }
 }
@@ -97,10 +104,19 @@ pub(super) fn find(versions: &[Schema], stored: &Schema) -> Result<usize, String
     versions[at].reads(stored).map(|()| at)
 }
 
+/// Required order of fields and variants.
+#[derive(Clone, Copy)]
+enum Order {
+    Any,
+    /// The same, except for more variants at the end.
+    Appended,
+    Same,
+}
+
 struct Comparison<'a> {
     own: &'a Described,
     stored: &'a Described,
-    is_exact: bool,
+    order: Order,
     /// Each pair is compared once, so the comparison of recursive types ends.
     seen: BTreeSet<(u32, u32)>,
 }
@@ -123,7 +139,12 @@ impl Comparison<'_> {
                 self.fields(own, stored, place)
             }
             (Some(Enum { variants: own, .. }), Some(Enum { variants: stored, .. })) => {
-                self.order(own.iter().map(|v| &v.name), stored.iter().map(|v| &v.name), place)?;
+                let compared = if matches!(self.order, Order::Appended) { stored.len() } else { own.len() };
+                self.order(
+                    own.iter().take(compared).map(|v| &v.name),
+                    stored.iter().map(|v| &v.name),
+                    place,
+                )?;
                 stored.iter().try_for_each(|stored| {
                     let place = format!("{place}::{}", stored.name);
                     match own.iter().find(|own| own.name == stored.name) {
@@ -176,7 +197,7 @@ impl Comparison<'_> {
         }
     }
 
-    /// Checks the names of fields or variants in an exact comparison.
+    /// Checks the names of fields or variants if their order matters.
     fn order<'a>(
         &self,
         own: impl Iterator<Item = &'a String>,
@@ -184,7 +205,7 @@ impl Comparison<'_> {
         place: &str,
     ) -> Result<(), String> {
         let (own, stored): (Vec<_>, Vec<_>) = (own.collect(), stored.collect());
-        if self.is_exact && own != stored {
+        if !matches!(self.order, Order::Any) && own != stored {
             return Err(format!("`{place}` has {own:?} instead of {stored:?}"));
         }
         Ok(())
@@ -216,6 +237,7 @@ mod tests {
     fn schema<T: DeserializeOwned>() -> Schema {
         Schema {
             version: 0,
+            takes_bincode: true,
             state: Described::of::<T>(),
             command: Described::of::<()>(),
             reply: Described::of::<()>(),

@@ -97,7 +97,7 @@ impl<S: Replicated, T: Replicated> Of<S, T> {
             (Described::of::<S>(), Described::of::<S::Command>(), Described::of::<S::Reply>());
         let (has_hidden_commands, has_hidden_replies) =
             (command.has_hidden_parts(), reply.has_hidden_parts());
-        let schema = Schema { version: S::VERSION, state, command, reply };
+        let schema = Schema { version: S::VERSION, takes_bincode: S::VERSION == 0, state, command, reply };
         let version = Version { schema, has_hidden_commands, has_hidden_replies, to_newest, commands };
         Self { state: Arc::new(initial), version: Arc::new(version) }
     }
@@ -207,7 +207,7 @@ impl<S: Replicated, T: Replicated> State<T> for Of<S, T> {
     fn reset_additions(&mut self, older: &Schema) -> Result<(), String> {
         if self.schema().state != older.state {
             let narrowed = encode(&*self.state, Some(&older.state)).map_err(|e| e.to_string())?;
-            self.state = Arc::new(decode(&narrowed.bytes, false)?);
+            self.state = Arc::new(decode(&narrowed.bytes, true)?);
         }
         Ok(())
     }

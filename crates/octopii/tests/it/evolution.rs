@@ -153,17 +153,20 @@ fn additions_wait_for_the_last_member_and_start_equal() {
             lead(leader).await;
             assert_rejected(new[1].propose(NewCommand::Withdraw(30)).await, &["`Withdraw`", "node 3"]);
             assert_rejected(new[1].propose(deposit(1, Some("tip"))).await, &["note`", "node 3"]);
-            let raw = Bincode::encode(&deposit(1, Some("tip"))).unwrap();
-            assert_rejected(new[1].deref().propose(raw).await, &[]);
             new[1].propose(deposit(1, None)).await.unwrap();
             old[2].propose(OldCommand::Deposit { amount: 1 }).await.unwrap();
         }
+        // The new types would read this deposit of a client as a withdrawal.
+        let raw = Bincode::encode(&OldCommand::Deposit { amount: 1 }).unwrap();
+        lead(&new[0]).await;
+        assert_rejected(old[2].deref().propose(raw.clone()).await, &["ambiguous"]);
         assert_eq!(old[2].read(|state| state.balance).await, Ok(104));
 
         old[2].shutdown().await;
         assert_rejected(new[0].propose(NewCommand::Withdraw(30)).await, &["node 3 does not answer"]);
         new.push(start::<New>(&configs[2], &runtime).await);
         upgrade(&new[2]).await;
+        assert_rejected(new[0].deref().propose(raw).await, &["ambiguous"]);
         assert_eq!(new[0].propose(NewCommand::Withdraw(30)).await, Ok(74));
         assert_eq!(new[1].propose(deposit(6, Some("tip"))).await, Ok(80));
         for node in &new {
@@ -258,6 +261,8 @@ fn migration_converts_all_members_at_one_position() {
         for node in &new {
             upgrade(node).await;
         }
+        // A command in bincode can be from before the migration.
+        assert_rejected(new[0].deref().propose(Bincode::encode(&5i64).unwrap()).await, &["ambiguous"]);
         assert_eq!(new[0].propose(1).await, Ok(901));
         for node in &new {
             node.shutdown().await;
