@@ -159,8 +159,13 @@ impl Walk {
         let name = name.into_vec();
         let attributes = self.root.attributes(path);
         // An excluded entry is no failure, and the receiver does not get its name.
-        let is_directory = attributes.as_ref().is_ok_and(|found| found.kind == EntryKind::Directory);
-        if self.rules.exclude.matches(path, is_directory) {
+        let matches = |is_directory| self.rules.exclude.matches(path, is_directory);
+        let is_excluded = match &attributes {
+            Ok(found) => matches(found.kind == EntryKind::Directory),
+            // The receiver would remove an included directory that the listing lacks.
+            Err(_) => matches(false) && matches(true),
+        };
+        if is_excluded {
             return Err(WalkError::Excluded);
         }
         if let Err(why) = check_entry_name(&name) {

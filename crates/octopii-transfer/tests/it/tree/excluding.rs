@@ -10,8 +10,9 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use super::{counts, put};
-use crate::nodes::{Node, names};
+use super::{chmod, counts, put};
+use crate::nodes::{Node, names, quick};
+use crate::recording::RecordingVfs;
 
 /// Editors on Windows write such lists, and `$(cat list)` removes the last line feed.
 #[tokio::test(flavor = "multi_thread")]
@@ -29,6 +30,27 @@ async fn list_with_crlf_and_bom_keeps_its_patterns() {
     ["tree/b.key", "tree/b.pem", "tree/gone"].iter().for_each(|path| put(&b.inbox(), path, b""));
     send().await;
     assert_eq!(names(&b.inbox().join("tree")), ["b.key", "b.pem", "sent"]);
+}
+
+/// The type of the entry is unknown. As a file it would be excluded, but the receiver has it as an included directory.
+#[tokio::test(flavor = "multi_thread")]
+async fn unreadable_directory_is_not_taken_for_an_excluded_file() {
+    let vfs = RecordingVfs::default();
+    vfs.set_unprivileged();
+    let (a, b) = (Node::with(1, vfs.shared(), quick()), Node::new(2));
+    b.open_trees(|inbox| inbox.delete(true));
+    put(&a.tree(), "photos/2024/a.jpg", b"");
+    let mut options = TreeOptions { delete: true, ..TreeOptions::new("tree") };
+    options.exclude.add("*\n!*/\n!*.jpg");
+    let send = async || a.transfer.send_tree(b.addr(), a.tree(), options.clone()).await.unwrap();
+    assert_eq!(send().await.stored, 1);
+    chmod(&a.tree().join("photos"), 0o600);
+    let report = send().await;
+    for root in [a.tree(), b.inbox().join("tree")] {
+        chmod(&root.join("photos"), 0o700);
+    }
+    assert_eq!((report.failed, report.removed), (1, 0));
+    assert_eq!(names(&b.inbox().join("tree/photos/2024")), ["a.jpg"]);
 }
 
 const DIRECTORIES: [&str; 4] = ["a", "ab", "b.c", "1"];
