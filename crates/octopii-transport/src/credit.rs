@@ -7,7 +7,7 @@
 //! - Each stream has a small *floor* of its own, so it never waits for another one. All floors together are
 //!   less than a quarter of the peer's window.
 //! - Beyond their floors, the streams share a *pool* of half the window. A stream takes at most as much as it
-//!   leaves free.
+//!   leaves free. The last quarter of the pool is for transfers, which carry the snapshots of consensus.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -68,11 +68,12 @@ impl Offsets {
 }
 
 impl Unread {
-    fn room(&self, id: u64) -> u64 {
+    fn room(&self, id: u64, is_transfer: bool) -> u64 {
         // The peer has dropped this stream, and discards its data.
         let Some(stream) = self.streams.get(&id) else { return u64::MAX };
         let own = self.floor.saturating_sub(stream.unread());
-        let free = self.pool.saturating_sub(self.pooled);
+        let pool = if is_transfer { self.pool } else { self.pool - self.pool / 4 };
+        let free = pool.saturating_sub(self.pooled);
         own.saturating_add(free.saturating_sub(stream.beyond(self.floor)) / 2)
     }
 
@@ -186,13 +187,21 @@ pub(crate) struct SendAccount {
     id: u64,
     written: u64,
     is_bulk: bool,
+    is_transfer: bool,
     /// Whether the stream can use all of the send window. Unary calls leave an eighth.
     is_urgent: bool,
 }
 
 impl SendAccount {
     pub(crate) fn new(credit: &Arc<Credit>, id: quinn::StreamId) -> Self {
-        Self { credit: Arc::clone(credit), id: id.into(), written: 0, is_bulk: false, is_urgent: false }
+        Self {
+            credit: Arc::clone(credit),
+            id: id.into(),
+            written: 0,
+            is_bulk: false,
+            is_transfer: false,
+            is_urgent: false,
+        }
     }
 
     /// Limits the bytes from here on.
@@ -202,13 +211,17 @@ impl SendAccount {
         self.credit.unread().streams.entry(self.id).or_insert(offsets);
     }
 
+    pub(crate) fn set_transfer(&mut self) {
+        self.is_transfer = true;
+    }
+
     pub(crate) fn set_urgent(&mut self) {
         self.is_urgent = true;
     }
 
     /// Returns the number of bytes that a bulk stream can write now, and `None` for other streams.
     pub(crate) fn room(&self) -> Option<u64> {
-        self.is_bulk.then(|| self.credit.unread().room(self.id))
+        self.is_bulk.then(|| self.credit.unread().room(self.id, self.is_transfer))
     }
 
     /// Waits until the stream can write. Cancel-safe.

@@ -39,7 +39,8 @@ pub struct Limits {
     /// | streams | share | default | beyond it |
     /// |---|---|---|---|
     /// | calls with streams | 10/16 | 640 | fail at once |
-    /// | these and messages | 11/16 | 704 | messages wait |
+    /// | messages | 8/16 | 512 | wait |
+    /// | both | 11/16 | 704 | calls fail, and messages wait |
     /// | these and transfers | 12/16 | 768 | wait |
     /// | these and unary calls | 13/16 | 832 | wait |
     pub streams_per_connection: u32,
@@ -56,6 +57,7 @@ pub struct Limits {
     /// Unread bytes of one connection. Default: 256 MiB.
     ///
     /// Messages, transfers and calls with streams share half of it, and one of them takes at most a quarter.
+    /// A quarter of that half is only for transfers.
     /// Each also has a small part of its own, 32 KiB by default, so that unread streams never stop it. The
     /// rest stays free for consensus and unary calls.
     ///

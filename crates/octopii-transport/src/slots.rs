@@ -23,13 +23,15 @@ pub(crate) enum Class {
 /// value must exceed 2, because quinn announces free streams only when they exceed an eighth of the limit.
 const LEFT_FREE: [u64; 4] = [6, 5, 4, 3];
 
-/// The right to one open stream.
+/// The right to one open stream. A message has the permit of its own class in the place of that for calls.
 pub(crate) type Slot = [Option<OwnedSemaphorePermit>; LEFT_FREE.len()];
 
 /// The free streams of each class.
 #[derive(Debug)]
 pub(crate) struct Slots {
     free: [Arc<Semaphore>; LEFT_FREE.len()],
+    /// Half of the limit, so that waiting messages leave streams for calls.
+    messages: Arc<Semaphore>,
     call_streams: usize,
 }
 
@@ -38,7 +40,8 @@ impl Slots {
     pub(crate) fn new(limit: u32) -> Self {
         let limit = u64::from(limit);
         let shares = LEFT_FREE.map(|left| ((limit - limit * left / 16) as usize).min(Semaphore::MAX_PERMITS));
-        Self { free: shares.map(|share| Arc::new(Semaphore::new(share))), call_streams: shares[0] }
+        let messages = Arc::new(Semaphore::new((limit.div_ceil(2) as usize).min(shares[1])));
+        Self { free: shares.map(|share| Arc::new(Semaphore::new(share))), messages, call_streams: shares[0] }
     }
 
     /// Waits for a slot. Cancel-safe.
@@ -47,6 +50,9 @@ impl Slots {
     /// It fails with its limit instead.
     pub(crate) async fn take(&self, class: Class) -> Result<Slot, usize> {
         let mut slot = Slot::default();
+        if class == Class::Message {
+            slot[0] = Some(Arc::clone(&self.messages).acquire_owned().await.expect("never closed"));
+        }
         for (level, free) in self.free.iter().enumerate().skip(class as usize) {
             let free = Arc::clone(free);
             slot[level] = Some(if class == Class::CallStream && level <= Class::Message as usize {

@@ -273,6 +273,9 @@ impl SendStream {
                 if kind.priority() != DEFAULT_PRIORITY {
                     self.set_priority(kind.priority());
                 }
+                if let Some(account) = self.account.as_mut().filter(|_| kind != StreamKind::Message) {
+                    account.set_transfer();
+                }
                 self.set_bulk();
                 recv.set_bulk();
             }

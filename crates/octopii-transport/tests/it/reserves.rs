@@ -76,6 +76,27 @@ async fn unread_streams_stop_no_other_stream() {
     pass(&connection, StreamKind::Tree, &mut acceptors[2], 20_000).await;
 }
 
+#[tokio::test]
+async fn unread_messages_leave_window_for_transfers_and_streams_for_calls() {
+    let limits = small_windows();
+    let (a, _b, connection) = connected(limits.clone()).await;
+    let _unread =
+        [StreamKind::Message, StreamKind::Transfer, StreamKind::Rpc].map(|kind| a.acceptor(kind).unwrap());
+    let mut stalled = Vec::new();
+    for _ in 0..limits.streams_per_connection / 2 {
+        let (mut send, recv) = timeout(SOON, connection.open(StreamKind::Message)).await.unwrap().unwrap();
+        if stalled.len() < 8 {
+            fill(&mut send).await;
+        }
+        stalled.push((send, recv));
+    }
+    assert!(timeout(Duration::from_millis(50), connection.open(StreamKind::Message)).await.is_err());
+    connection.open_lasting(StreamKind::Rpc, b"").await.unwrap();
+    let (mut send, _recv) = connection.open(StreamKind::Transfer).await.unwrap();
+    let sixteenth = vec![7; limits.connection_window as usize / 16];
+    timeout(SOON, send.write_all(&sixteenth)).await.expect("the transfer has only its floor").unwrap();
+}
+
 /// Each way in which a stream can end returns its part of the window.
 #[tokio::test]
 async fn ended_streams_return_their_window() {
