@@ -26,7 +26,7 @@ impl Advertiser {
     /// Repeats the move until it is done, because the cluster may lack a quorum for a long time. Calls `delayed` after
     /// each failure.
     pub(super) async fn run(self, delayed: impl Fn()) {
-        while let Err(status) = self.move_here().await {
+        while let Err(status) = Box::pin(self.move_here()).await {
             tracing::warn!("the cluster has not stored the address {} yet: {}", self.addr, status.message);
             delayed();
             tokio::time::sleep(PAUSE).await;

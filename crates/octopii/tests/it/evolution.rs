@@ -320,7 +320,7 @@ macro_rules! tagged {
             type Reply = i64;
 
             fn apply(&mut self, command: $command) -> i64 {
-                self.0 += match command { $($command::$variant { amount } => $sign * amount),* };
+                self.0 += match command { $($command::$variant { amount } => amount.saturating_mul($sign)),* };
                 self.0
             }
         }
