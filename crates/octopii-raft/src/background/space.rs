@@ -46,8 +46,7 @@ pub(crate) async fn watch(local: LocalNode, network: Network) {
         was_full = room < 0 || (was_full && room < SHORT);
         let leader = local.leader().filter(|(id, _)| *id != local.node_id && (was_short || room < SHORT));
         if let Some((id, member)) = leader {
-            let reporting =
-                network.call::<_, ()>(id, &member, message::ROOM, room, network.config.heartbeat_interval);
+            let reporting = network.call::<_, ()>(id, &member, message::ROOM, room, message::HELLO_TIMEOUT);
             // The next report follows soon. A leader of an older release takes none.
             drop(reporting.await);
         }
