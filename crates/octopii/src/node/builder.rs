@@ -262,7 +262,7 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
     let arrivals = Arrivals::install(&transfer, &vfs);
     sharing::register(&mut router, &endpoint, &transfer, &vfs, shares);
     let messenger = Messenger::start(&endpoint, config.messages.clone()).expect(FRESH);
-    let consensus = match &wal {
+    let started = match &wal {
         Some(wal) => Some(
             Consensus::start(ConsensusOptions {
                 endpoint: endpoint.clone(),
@@ -273,9 +273,18 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
                 config: config.raft.clone(),
                 state_machine,
             })
-            .await?,
+            .await,
         ),
         None => None,
+    };
+    let consensus = match started.transpose() {
+        Ok(consensus) => consensus,
+        Err(error) => {
+            // A corrected start in this process needs the port and the log.
+            endpoint.close(CLOSE_TIMEOUT).await;
+            close(&executor, wal.as_ref()).await;
+            return Err(error.into());
+        }
     };
     if let (Some(consensus), Some(listed)) = (&consensus, config.members.get(&node_id))
         && consensus.status().members.is_empty()
