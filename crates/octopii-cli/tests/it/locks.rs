@@ -111,7 +111,13 @@ fn command_inherits_only_the_state_of_the_caller() {
     let show = "sh -c 'grep -E \"^(THP|SigIgn|SigBlk|Umask)\" /proc/self/status; ls /proc/self/fd; cat'";
     let run = |prefix: &str| {
         let script = format!("trap '' HUP; echo input | {prefix} {show} 7</dev/null");
-        succeeded(&store.home.program("sh", &["-c", &script]).output().unwrap())
+        let state = succeeded(&store.home.program("sh", &["-c", &script]).output().unwrap());
+        // A test in the background of a shell ignores SIGINT. `octopii` handles it in any case.
+        let without_interrupt = |line: &str| match line.strip_prefix("SigIgn:\t") {
+            Some(mask) => format!("SigIgn: {:x}", u64::from_str_radix(mask, 16).unwrap() & !2),
+            None => line.to_owned(),
+        };
+        state.lines().map(without_interrupt).collect::<Vec<_>>()
     };
     let locked = format!("{} kv --node {} lock job --", env!("CARGO_BIN_EXE_octopii"), store.address);
     assert_eq!(run(&locked), run(""));

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use octopii::rpc::{Context, Router};
-use octopii::{Bytes, Client, Code, OctopiiNode, OctopiiRuntime, Status, testing};
+use octopii::{Client, Code, OctopiiNode, OctopiiRuntime, Status, testing};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -12,9 +12,10 @@ const OPERATIONS: [&str; 7] = ["propose", "put", "get", "list", "watch", "lock",
 
 async fn operate(node: Option<&OctopiiNode>, client: &Client, operation: &str) -> Result<(), Status> {
     let kv = node.map_or_else(|| client.kv(), OctopiiNode::kv);
+    let command = octopii::raft::KvCommand::Delete { key: "key".into() }.encode();
     match (operation, node) {
-        ("propose", Some(node)) => drop(node.propose(Bytes::new()).await?),
-        ("propose", None) => drop(client.propose(Bytes::new()).await?),
+        ("propose", Some(node)) => drop(node.propose(command).await?),
+        ("propose", None) => drop(client.propose(command).await?),
         ("put", _) => drop(kv.put("key", "value").await?),
         ("get", _) => drop(kv.get("key").await?),
         ("list", _) => drop(kv.list("").await?),
