@@ -138,7 +138,9 @@ impl Bincode {
 
     fn encode_within<T: Serialize>(value: &T, limits: Limits) -> Result<Vec<u8>, CodecError> {
         let encoded = limits.run(|level| {
-            bincode::serde::encode_to_vec(Checked::<_, true>::new(value, level), bincode::config::standard())
+            // Most values are small. Growing to this size would take four allocations.
+            let (value, mut out) = (Checked::<_, true>::new(value, level), Vec::with_capacity(128));
+            bincode::serde::encode_into_std_write(value, &mut out, bincode::config::standard()).map(|_| out)
         });
         encoded.map_err(cannot_encode)?.map_err(cannot_encode)
     }

@@ -80,6 +80,7 @@ impl<'a> Parts<'a> {
         }
     }
 
+    #[inline]
     pub(super) fn get(self, part: usize) -> At<'a> {
         let number = match self {
             Self::Elements(elements) => elements.get(part).copied(),
@@ -148,6 +149,7 @@ pub(super) enum Kind<'a> {
 pub(super) struct MethodTypes<'a>(pub(super) &'a [TypeInfo]);
 
 impl<'a> MethodTypes<'a> {
+    #[inline]
     pub(super) fn kind(self, mut at: At<'a>) -> Kind<'a> {
         for _ in 0..MAX_DEPTH {
             at = match at {
@@ -234,6 +236,7 @@ pub(super) fn number_of(variants: &[VariantInfo], name: &str) -> Option<usize> {
 }
 
 /// Returns whether two [plain](Kind::Plain) types decode each other's bytes as the same value.
+#[inline]
 pub(super) fn same(given: &TypeInfo, expected: &TypeInfo) -> bool {
     use TypeInfo::{Bytes, I16, I32, I64, I128, Text, U16, U32, U64, U128};
     match given {

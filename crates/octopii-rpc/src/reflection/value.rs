@@ -70,6 +70,7 @@ struct Position<'a> {
 }
 
 impl<'a> Position<'a> {
+    #[inline]
     fn kind(self) -> Kind<'a> {
         let kind = self.check.types.kind(self.at);
         if matches!(kind, Kind::Unknown) {
@@ -79,6 +80,7 @@ impl<'a> Position<'a> {
     }
 
     /// Returns a position inside this one.
+    #[inline]
     fn inner(self, at: At<'a>) -> Result<Self, CheckError> {
         Ok(Self { at, level: self.level.deeper().map_err(|_| CheckError::Enough)?, ..self })
     }
@@ -95,6 +97,7 @@ impl<'a> Position<'a> {
         CheckError::TypeMismatch(Box::new(TypeMismatch { names_help, ..mismatch }))
     }
 
+    #[inline]
     fn plain(self, given: &TypeInfo) -> Result<(), CheckError> {
         let fits = match self.kind() {
             Kind::Unknown => true,
