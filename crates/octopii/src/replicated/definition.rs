@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 /// [`Migration`](crate::raft::Migration). Without them, the node refuses to start and names the difference.
 ///
 /// The state is in memory. While a snapshot is written, the first command copies the state once. For state
-/// that is too large to copy, implement [`StateMachine`] instead.
+/// that is too large to copy, implement [`StateMachine`](crate::raft::StateMachine) instead.
 ///
 /// ```
 /// use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ use serde::de::DeserializeOwned;
 /// }
 /// ```
 pub trait Replicated: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// A change of the state. Propose it with [`Replica::propose`].
+    /// A change of the state. Propose it with [`Replica::propose`](crate::Replica::propose).
     type Command: Serialize + DeserializeOwned;
     /// Result of a command, returned to its proposer. Use a `Result` for commands that can fail.
     type Reply: Serialize + DeserializeOwned;
