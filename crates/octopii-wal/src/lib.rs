@@ -50,60 +50,38 @@
 #[cfg(all(test, shuttle))]
 extern crate self as octopii_wal;
 
-mod admission;
-mod append_future;
-mod batch;
-mod committer;
+mod commit;
 mod compat;
-mod cursor;
-mod delay;
-mod dump;
 mod error;
-mod footers;
 mod format;
-mod handle;
-mod index;
-mod inspect;
 #[cfg(all(test, shuttle))]
 mod interleavings;
-mod limits;
 mod log;
 mod options;
-mod read;
-mod reclaim;
 mod recovery;
-mod replay;
-mod salvage;
-mod scan;
-mod shared;
-mod spares;
 mod state;
 mod sync;
-mod ticket;
-mod topic;
-mod verify;
-mod waiter;
-mod writer;
+mod tools;
 
-pub use append_future::AppendFuture;
-pub use batch::Batch;
+pub use commit::reclaim::LaggingTopic;
 #[doc(hidden)]
 pub use compat::*;
-pub use cursor::Cursor;
-pub use cursor::wait::ReadyFuture;
-pub use delay::CommitDelay;
-pub use dump::{DumpItem, DumpedChange, DumpedRecord, dump};
 pub use error::{Damage, Error, OpenError};
-pub use inspect::{Inspection, SegmentInfo, TopicInfo, inspect};
+pub use log::append_future::AppendFuture;
+pub use log::batch::Batch;
+pub use log::cursor::Cursor;
+pub use log::cursor::wait::ReadyFuture;
+pub use log::ticket::{DurableFuture, Ticket};
+pub use log::topic::Topic;
 pub use log::{Stats, WriteAheadLog};
 pub use octopii_vfs as vfs;
+pub use options::delay::CommitDelay;
 pub use options::{Committer, Durability, MAX_ENTRY, MAX_INDEX, Options};
-pub use reclaim::LaggingTopic;
 pub use recovery::Tail;
-pub use salvage::{Salvage, SalvageError, SalvagedTopic, salvage};
-pub use ticket::{DurableFuture, Ticket};
-pub use topic::Topic;
-pub use verify::{Verification, verify};
+pub use tools::dump::{DumpItem, DumpedChange, DumpedRecord, dump};
+pub use tools::inspect::{Inspection, SegmentInfo, TopicInfo, inspect};
+pub use tools::salvage::{Salvage, SalvageError, SalvagedTopic, salvage};
+pub use tools::verify::{Verification, verify};
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

@@ -1,28 +1,36 @@
 //! The log: opening, topics, batches and closing.
 
+pub(crate) mod append_future;
+pub(crate) mod batch;
+pub(crate) mod cursor;
+pub(crate) mod handle;
+pub(crate) mod limits;
+pub(crate) mod ticket;
+pub(crate) mod topic;
+
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use octopii_vfs::create_dir_all_durable;
 
-use crate::batch::Batch;
-use crate::committer;
+use crate::commit::committer;
+use crate::commit::reclaim::LaggingTopic;
+use crate::commit::shared::Shared;
+use crate::commit::writer::Writer;
 use crate::error::{Error, OpenError};
 use crate::format::record::RecordKind;
-use crate::handle::Handle;
-use crate::limits::{NAME_LENGTHS, check_length};
+use crate::log::batch::Batch;
+use crate::log::handle::Handle;
+use crate::log::limits::{NAME_LENGTHS, check_length};
+use crate::log::ticket::Ticket;
+use crate::log::topic::Topic;
 use crate::options::{Committer, Durability, MAX_ENTRY, Options, SEGMENT_SIZES};
-use crate::reclaim::LaggingTopic;
 use crate::recovery;
-use crate::scan::SegmentFile;
-use crate::shared::Shared;
-use crate::spares::Spares;
+use crate::recovery::scan::SegmentFile;
 use crate::state::backpressure::SpaceRequest;
+use crate::state::spares::Spares;
 use crate::state::{Operation, Segment, State, TopicState};
-use crate::ticket::Ticket;
-use crate::topic::Topic;
-use crate::writer::Writer;
 
 const LOCK_FILE: &str = "lock";
 

@@ -1,11 +1,13 @@
 //! Options of a log.
 
+pub(crate) mod delay;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_vfs::{RealVfs, Vfs};
 
-use crate::delay::CommitDelay;
+use crate::options::delay::CommitDelay;
 
 /// Largest value of [`Options::max_entry`]: 64 MiB.
 pub const MAX_ENTRY: usize = 64 << 20;

@@ -4,6 +4,9 @@
 //! footers of the sealed segments contain their locations. A sealed segment without a valid footer is scanned
 //! too.
 
+pub(crate) mod replay;
+pub(crate) mod scan;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -14,8 +17,8 @@ use crate::format::footer::{HEADER_LEN, Summary};
 use crate::format::run::Run;
 use crate::format::segment::SegmentHeader;
 use crate::format::{PAGE, segment};
-use crate::replay::{Replayed, damaged, replay};
-use crate::scan::{Scanner, SegmentFile};
+use crate::recovery::replay::{Replayed, damaged, replay};
+use crate::recovery::scan::{Scanner, SegmentFile};
 use crate::state::TopicState;
 use crate::sync::atomic::{AtomicUsize, Ordering};
 use crate::sync::{Mutex, PoisonError};

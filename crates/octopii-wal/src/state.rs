@@ -2,6 +2,9 @@
 
 pub(crate) mod backpressure;
 mod cursors;
+pub(crate) mod index;
+pub(crate) mod spares;
+pub(crate) mod waiter;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -12,9 +15,9 @@ use octopii_vfs::FileHandle;
 use crate::error::Error;
 use crate::format::record::{HEADER_LEN, RecordKind};
 use crate::format::segment::SegmentHeader;
-use crate::index::{EntryLocations, Index, Location};
+use crate::state::index::{EntryLocations, Index, Location};
+use crate::state::waiter::Waiter;
 use crate::sync::atomic::{AtomicU64, Ordering};
-use crate::waiter::Waiter;
 use backpressure::Backpressure;
 use cursors::{Cursors, ReadPosition};
 

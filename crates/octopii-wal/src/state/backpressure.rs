@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::State;
-use crate::waiter::Waiter;
+use crate::state::waiter::Waiter;
 
 /// Pending bytes that a batch will use.
 #[derive(Debug, Clone)]

@@ -171,7 +171,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::index::Index;
+    use crate::state::index::Index;
 
     #[test]
     fn cursor_records_need_a_name_and_a_position_in_the_topic() {

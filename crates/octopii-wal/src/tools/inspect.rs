@@ -7,8 +7,8 @@ use std::sync::Arc;
 use octopii_vfs::{FileHandle, OpenMode, Vfs};
 
 use crate::error::OpenError;
+use crate::recovery::scan::SegmentFile;
 use crate::recovery::{self, Tail};
-use crate::scan::SegmentFile;
 
 /// Maximum number of attempts while the log changes.
 pub(crate) const MAX_ATTEMPTS: usize = 100;

@@ -12,9 +12,9 @@ use crate::format::frame::{self, FrameHeader, FrameKind};
 use crate::format::record::{self, RecordHeader, RecordKind};
 use crate::format::run::Slot;
 use crate::format::segment::SegmentHeader;
-use crate::index::{Index, Location};
 use crate::options::MAX_INDEX;
-use crate::scan::{FrameProbe, Scanner, SegmentFile, next_frame};
+use crate::recovery::scan::{FrameProbe, Scanner, SegmentFile, next_frame};
+use crate::state::index::{Index, Location};
 use crate::state::{Operation, TopicState};
 
 /// Result of replaying a segment.

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use octopii_vfs::{FileHandle, OpenMode, Vfs};
 
+use crate::commit::footers::read_slots;
 use crate::error::{Damage, OpenError};
-use crate::footers::read_slots;
 use crate::format::run::Slots;
 use crate::format::segment::SegmentHeader;
-use crate::inspect::{inspect, open_all, settled};
+use crate::recovery::replay::{Replayed, damaged, replay};
+use crate::recovery::scan::SegmentFile;
 use crate::recovery::{Tail, footer, in_parallel, threads};
-use crate::replay::{Replayed, damaged, replay};
-use crate::scan::SegmentFile;
+use crate::tools::inspect::{inspect, open_all, settled};
 
 /// Result of [`verify`].
 #[derive(Debug, Clone, PartialEq, Eq)]

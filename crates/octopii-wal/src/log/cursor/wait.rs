@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::Cursor;
 use crate::error::Error;
 use crate::options::Committer;
-use crate::waiter::{WaitSignal, Waiter};
+use crate::state::waiter::{WaitSignal, Waiter};
 
 /// Result of one check for entries.
 enum WaitStep {

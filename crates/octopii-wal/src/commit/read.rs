@@ -7,13 +7,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use octopii_vfs::FileHandle;
 
+use crate::commit::footers::read_slots;
+use crate::commit::shared::Shared;
 use crate::error::{Damage, Error};
-use crate::footers::read_slots;
 use crate::format::record::{self, HEADER_LEN, RecordHeader, RecordKind};
 use crate::format::run::{Slot, Slots};
 use crate::format::segment::file_name;
 use crate::options::MAX_ENTRY;
-use crate::shared::Shared;
 use crate::state::{Segment, Source};
 
 /// Largest size in bytes of one disk read that fetches several adjacent entries.

@@ -1,12 +1,12 @@
 //! Admission of new operations: waits until the limit on pending bytes allows them.
 
+use crate::commit::shared::Shared;
 use crate::error::Error;
 use crate::options::Committer;
-use crate::shared::Shared;
 use crate::state::State;
 use crate::state::backpressure::SpaceRequest;
+use crate::state::waiter::Waiter;
 use crate::sync::MutexGuard;
-use crate::waiter::Waiter;
 
 /// Position in the queue for space. To give up waiting, call [`Shared::cancel_wait`].
 pub(crate) type QueuePosition = Option<u64>;

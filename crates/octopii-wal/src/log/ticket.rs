@@ -6,13 +6,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use crate::delay::DelayFuture;
+use crate::commit::shared::Shared;
 use crate::error::Error;
 use crate::options::Committer;
-use crate::shared::Shared;
+use crate::options::delay::DelayFuture;
+use crate::state::waiter::Waiter;
 use crate::state::{Epoch, Lsn};
 use crate::sync::thread;
-use crate::waiter::Waiter;
 
 /// A handle for a pending operation. Tickets complete in call order, at the time that the log's
 /// [`Durability`](crate::Durability) determines.

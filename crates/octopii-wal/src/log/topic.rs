@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::commit::read;
 use crate::error::Error;
 use crate::format::record::RecordKind;
-use crate::handle::Handle;
-use crate::limits::{check_index, check_metadata};
-use crate::read;
+use crate::log::handle::Handle;
+use crate::log::limits::{check_index, check_metadata};
+use crate::log::ticket::Ticket;
 use crate::state::Operation;
 use crate::state::backpressure::SpaceRequest;
-use crate::ticket::Ticket;
 
 /// A named sequence of entries in a log. Clones refer to the same topic.
 ///

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use octopii_vfs::FileHandle;
 
+use crate::commit::shared::Shared;
 use crate::error::{Damage, Error, Failure, is_full};
 use crate::format::footer::{self, SLOTS_PER_PIECE, Summary};
 use crate::format::pages;
 use crate::format::run::{FooterSlots, Run, Slot, Slots};
 use crate::format::segment::{SegmentHeader, file_name};
-use crate::replay::replay;
-use crate::scan::SegmentFile;
-use crate::shared::Shared;
+use crate::recovery::replay::replay;
+use crate::recovery::scan::SegmentFile;
 use crate::state::State;
 
 /// A segment that needs a footer.

@@ -3,8 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
+use crate::commit::shared::Shared;
 use crate::options::Durability;
-use crate::shared::Shared;
 use crate::sync::atomic::Ordering;
 use crate::sync::thread::{self, JoinHandle};
 

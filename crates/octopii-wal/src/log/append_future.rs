@@ -7,16 +7,16 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 
-use crate::admission::QueuePosition;
-use crate::batch::Batch;
+use crate::commit::admission::QueuePosition;
 use crate::error::Error;
-use crate::handle::Handle;
 use crate::log::WriteAheadLog;
+use crate::log::batch::Batch;
+use crate::log::handle::Handle;
+use crate::log::ticket::Ticket;
+use crate::log::topic::Topic;
 use crate::state::backpressure::SpaceRequest;
+use crate::state::waiter::Waiter;
 use crate::state::{Operation, State};
-use crate::ticket::Ticket;
-use crate::topic::Topic;
-use crate::waiter::Waiter;
 
 /// Future of [`Topic::append_async`](crate::Topic::append_async) and
 /// [`WriteAheadLog::commit_async`](crate::WriteAheadLog::commit_async). It waits for the limit on pending

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::cursor::{Cursor, Reader};
 use crate::error::Error;
 use crate::format::record::RecordKind;
-use crate::handle::Handle;
-use crate::limits::{check_index, check_metadata};
+use crate::log::cursor::{Cursor, Reader};
+use crate::log::handle::Handle;
+use crate::log::limits::{check_index, check_metadata};
+use crate::log::topic::Topic;
 use crate::state::backpressure::SpaceRequest;
 use crate::state::{Operation, State};
-use crate::topic::Topic;
 
 /// Largest stored size of a batch, in bytes.
 const MAX_BATCH: usize = 1 << 30;

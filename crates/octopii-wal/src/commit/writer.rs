@@ -15,8 +15,8 @@ use crate::format::record::RecordHeader;
 use crate::format::segment::{SegmentHeader, file_name};
 use crate::format::{PAGE, pages};
 use crate::recovery::{LogPosition, RecoveredSegment};
-use crate::spares::Spares;
 use crate::state::Operation;
+use crate::state::spares::Spares;
 
 /// Bounds of the step by which a segment grows. Each step doubles the prepared space within these bounds.
 const GROWTH: std::ops::RangeInclusive<u64> = (256 << 10)..=(4 << 20);

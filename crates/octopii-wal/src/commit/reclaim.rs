@@ -15,13 +15,13 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use crate::commit::read;
+use crate::commit::shared::{FRAME_TARGET, Shared};
 use crate::error::Error;
 use crate::format::frame::HEADER_LEN as FRAME_HEADER_LEN;
 use crate::format::record::{HEADER_LEN, RecordKind};
 use crate::format::run::Slot;
-use crate::index::Location;
-use crate::read;
-use crate::shared::{FRAME_TARGET, Shared};
+use crate::state::index::Location;
 use crate::state::{Operation, Queued, ReclaimState, Source, State, Written};
 use crate::sync::atomic::Ordering;
 

@@ -3,20 +3,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::commit::footers::read_slots;
+use crate::commit::shared::FRAME_TARGET;
 use crate::error::{Damage, OpenError};
-use crate::footers::read_slots;
 use crate::format::PAGE;
 use crate::format::footer::Summary;
 use crate::format::frame::{self, FrameKind};
 use crate::format::record::{self, HEADER_LEN, RecordHeader, RecordKind};
 use crate::format::run::{Run, Slot, Slots};
 use crate::format::segment::SegmentHeader;
-use crate::index::Location;
 use crate::options::MAX_INDEX;
+use crate::recovery::replay::{Replay, damage};
+use crate::recovery::scan::{FrameProbe, Scanner, SegmentFile, next_frame};
 use crate::recovery::{combine, footer};
-use crate::replay::{Replay, damage};
-use crate::scan::{FrameProbe, Scanner, SegmentFile, next_frame};
-use crate::shared::FRAME_TARGET;
+use crate::state::index::Location;
 use crate::state::{Segment, TopicState};
 
 /// Readable content of a log.

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::commit::read;
 use crate::error::Error;
 use crate::format::record::{CURSOR_REMOVED, HEADER_LEN, RecordKind};
-use crate::limits::{NAME_LENGTHS, check_length};
+use crate::log::limits::{NAME_LENGTHS, check_length};
+use crate::log::ticket::Ticket;
+use crate::log::topic::Topic;
 use crate::options::Durability;
-use crate::read;
 use crate::state::backpressure::SpaceRequest;
 use crate::state::{Operation, State};
-use crate::ticket::Ticket;
-use crate::topic::Topic;
 
 /// Position of a consumer in a topic. It returns entries in order and records in the log which entries are
 /// processed.

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use crate::commit::shared::{Shared, lock};
 use crate::error::Error;
+use crate::log::ticket::Ticket;
 use crate::options::Durability;
-use crate::shared::{Shared, lock};
 use crate::state::backpressure::SpaceRequest;
 use crate::state::{Epoch, Lsn, State};
 use crate::sync::atomic::Ordering;
 use crate::sync::thread::{self, JoinHandle};
 use crate::sync::{Mutex, MutexGuard};
-use crate::ticket::Ticket;
 
 /// State shared by the handles of users. The commit thread holds only [`Shared`], so that dropping the last
 /// handle can close the log.

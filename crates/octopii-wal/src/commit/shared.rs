@@ -5,19 +5,19 @@ use std::sync::{Arc, OnceLock};
 
 use octopii_vfs::{FileHandle, LockGuard};
 
+use crate::commit::writer::{FramePurpose, Writer};
 use crate::error::{Error, Failure};
 use crate::format::frame::FrameKind;
 use crate::format::record::RecordKind;
 use crate::format::run::Slot;
-use crate::index::Location;
 use crate::options::{Committer, Durability, Options};
 use crate::state::backpressure::{Backpressure, SpaceRequest};
+use crate::state::index::Location;
+use crate::state::waiter::Waiter;
 use crate::state::{Epoch, Lsn, Operation, Queued, Segment, State};
 use crate::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::sync::thread::{self, Thread};
 use crate::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
-use crate::waiter::Waiter;
-use crate::writer::{FramePurpose, Writer};
 
 /// Approximate size limit of a frame in bytes. A frame contains whole batches.
 pub(crate) const FRAME_TARGET: usize = 8 << 20;

@@ -9,18 +9,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use octopii_vfs::{LockGuard, Vfs};
 
+use crate::commit::read;
+use crate::commit::shared::Shared;
+use crate::commit::writer::Writer;
 use crate::error::{Damage, Error, OpenError};
 use crate::format::record::RecordKind;
-use crate::inspect::open_all;
 use crate::log::WriteAheadLog;
 use crate::options::{Committer, Options};
-use crate::read;
 use crate::recovery::LogPosition;
-use crate::shared::Shared;
-use crate::spares::Spares;
 use crate::state::backpressure::SpaceRequest;
+use crate::state::spares::Spares;
 use crate::state::{Operation, State};
-use crate::writer::Writer;
+use crate::tools::inspect::open_all;
 use readable::{ReadableLog, read_all};
 
 /// Bytes of entries copied at a time.

@@ -14,9 +14,9 @@ use crate::format::PAGE;
 use crate::format::frame::HEADER_LEN as FRAME_HEADER_LEN;
 use crate::format::record::{self, CURSOR_REMOVED, HEADER_LEN, RecordHeader, RecordKind};
 use crate::format::segment::SegmentHeader;
-use crate::inspect::{MAX_ATTEMPTS, changing, open_all};
-use crate::replay::damage;
-use crate::scan::{FrameProbe, Scanner, SegmentFile, next_frame};
+use crate::recovery::replay::damage;
+use crate::recovery::scan::{FrameProbe, Scanner, SegmentFile, next_frame};
+use crate::tools::inspect::{MAX_ATTEMPTS, changing, open_all};
 
 /// An item that [`dump`] passes to its callback.
 #[derive(Debug, Clone, PartialEq, Eq)]
