@@ -1,5 +1,13 @@
 //! Verified connections.
 
+pub(crate) mod activity;
+pub(crate) mod credit;
+pub(crate) mod queue;
+pub(crate) mod sampler;
+pub(crate) mod slots;
+pub(crate) mod stats;
+pub(crate) mod stream;
+
 use std::any::Any;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -10,12 +18,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use tokio::time::Instant;
 
-use crate::activity::{Activity, Opened};
-use crate::credit::{Credit, RecvAccount, SendAccount};
-use crate::sampler::Sampler;
-use crate::slots::{Class, Slots};
+use crate::connection::activity::{Activity, Opened};
+use crate::connection::credit::{Credit, RecvAccount, SendAccount};
+use crate::connection::sampler::Sampler;
+use crate::connection::slots::{Class, Slots};
+use crate::connection::stream::lost;
 use crate::socket::canonical;
-use crate::stream::lost;
 use crate::{
     CertificateHash, Limits, PeerIdentity, RecvStream, RequestQueue, SendStream, StreamError, StreamKind,
 };

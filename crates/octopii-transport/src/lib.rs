@@ -16,41 +16,32 @@
 //!
 //! [`Limits`] bounds the resources that peers can use.
 
-mod activity;
 mod address;
 mod compat;
 mod congestion;
 mod connection;
-mod connections;
-mod credit;
 mod endpoint;
 mod error;
 mod executor;
-mod handshake_limiter;
 mod identity;
 mod join;
 mod limits;
-mod names;
 mod options;
 mod pool;
-mod port;
-mod profile;
-mod queue;
-mod revocation;
-mod sampler;
-mod slots;
 mod socket;
-mod stats;
-mod stream;
-mod tls;
 
 pub use address::{Address, NotAnAddress};
 #[doc(hidden)]
 pub use compat::*;
+pub use congestion::profile::{Congestion, Profile};
+pub use connection::queue::{InFlight, RequestQueue};
+pub use connection::stats::{Health, PeerStats};
+pub use connection::stream::{RecvStream, SendStream, StreamError, StreamKind};
 pub use connection::{Connection, ConnectionStats};
 pub use endpoint::{Acceptor, AcceptorTaken, Endpoint, Incoming};
 pub use error::{BindError, ConnectError};
 pub use executor::Executor;
+pub use identity::revocation::{Revocation, RevocationStore, RevocationSubject, RevokeError};
 pub use identity::{
     CertificateHash, ClusterAuthority, ClusterId, Identity, IdentityError, IssuedCertificate, NameRules,
     NodeId, NodeKey, PeerIdentity, PeerRole,
@@ -60,11 +51,6 @@ pub use join::{
     TokenVerifier, join, join_with_ticket,
 };
 pub use limits::Limits;
-pub use names::Resolve;
 pub use options::EndpointOptions;
-pub use profile::{Congestion, Profile};
-pub use queue::{InFlight, RequestQueue};
-pub use revocation::{Revocation, RevocationStore, RevocationSubject, RevokeError};
+pub use pool::names::Resolve;
 pub use socket::DatagramSocket;
-pub use stats::{Health, PeerStats};
-pub use stream::{RecvStream, SendStream, StreamError, StreamKind};

@@ -1,6 +1,8 @@
 //! Pool of connections, with one live connection per peer address. Concurrent callers share one dial, and
 //! failed dials have a jittered backoff.
 
+pub(crate) mod names;
+
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;

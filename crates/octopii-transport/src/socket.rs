@@ -1,5 +1,7 @@
 //! UDP sockets of the operating system, and an interface for simulated ones.
 
+pub(crate) mod handshake_limiter;
+
 use std::fmt;
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};

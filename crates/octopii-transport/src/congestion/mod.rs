@@ -7,6 +7,7 @@
 mod loss;
 mod path;
 mod probe;
+pub(crate) mod profile;
 
 use std::any::Any;
 use std::sync::Arc;

@@ -11,13 +11,14 @@ use super::Incoming;
 use super::revocations::{REVOCATION_STREAM, receive_revocations, send_revocations};
 use super::shared::Shared;
 use super::welcome::{await_welcome, welcome};
-use crate::connections::{PeerRejection, REVOKED};
-use crate::handshake_limiter::{HandshakeLimiter, HandshakePermit};
+use crate::connection::sampler::SAMPLE_EVERY;
+use crate::connection::stream::StreamKind;
+use crate::endpoint::connections::{PeerRejection, REVOKED};
+use crate::identity::tls;
 use crate::join::is_join_request;
-use crate::sampler::SAMPLE_EVERY;
 use crate::socket::canonical;
-use crate::stream::StreamKind;
-use crate::{Connection, PeerRole, tls};
+use crate::socket::handshake_limiter::{HandshakeLimiter, HandshakePermit};
+use crate::{Connection, PeerRole};
 
 /// Error code for refused streams, and for connections with a certificate that names no node of the cluster.
 const REFUSED: u32 = 1;

@@ -4,7 +4,7 @@ use std::sync::Mutex;
 
 use tokio::sync::mpsc;
 
-use crate::stream::StreamKind;
+use crate::connection::stream::StreamKind;
 use crate::{Connection, RecvStream, SendStream};
 
 /// A stream opened by a peer.

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig};
 
-use crate::credit::shared_send_window;
+use crate::connection::credit::shared_send_window;
+use crate::identity::tls;
 use crate::join::JoinServer;
-use crate::{EndpointOptions, Identity, IdentityError, congestion, tls};
+use crate::{EndpointOptions, Identity, IdentityError, congestion};
 
 /// Identity of an endpoint, and the QUIC configurations made from it.
 #[derive(Debug)]

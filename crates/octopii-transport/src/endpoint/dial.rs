@@ -8,11 +8,12 @@ use tokio::time::timeout;
 use super::accept::serve_streams;
 use super::shared::Shared;
 use super::welcome::{await_welcome, welcome};
-use crate::connections::{PeerRejection, REVOKED};
+use crate::endpoint::connections::{PeerRejection, REVOKED};
 use crate::identity::cluster_name;
+use crate::identity::tls;
 use crate::pool::Dialer;
 use crate::socket::canonical;
-use crate::{ConnectError, Connection, tls};
+use crate::{ConnectError, Connection};
 
 impl Dialer for Shared {
     async fn dial(&self, addr: SocketAddr) -> Result<Connection, ConnectError> {

@@ -2,8 +2,10 @@
 
 mod accept;
 mod acceptor;
+pub(crate) mod connections;
 mod credentials;
 mod dial;
+pub(crate) mod port;
 mod revocations;
 mod shared;
 mod welcome;
@@ -20,17 +22,19 @@ pub use self::acceptor::{Acceptor, AcceptorTaken, Incoming};
 use self::credentials::Credentials;
 use self::revocations::{apply, store, subjects};
 use self::shared::Shared;
-use crate::connections::Connections;
+use crate::connection::stats;
+use crate::endpoint::connections::Connections;
+use crate::endpoint::port::Port;
 use crate::identity::public_key_of;
+use crate::identity::revocation::{Authorities, RevocationList};
+use crate::identity::tls;
 use crate::join::JoinServer;
-use crate::names::Names;
 use crate::pool::Pool;
-use crate::port::Port;
-use crate::revocation::{Authorities, RevocationList};
+use crate::pool::names::Names;
 use crate::socket::{self, Adapted, canonical};
 use crate::{
     Address, BindError, ClusterAuthority, ClusterId, ConnectError, Connection, EndpointOptions, Executor,
-    Identity, IdentityError, NodeId, PeerStats, Revocation, RevokeError, StreamKind, stats, tls,
+    Identity, IdentityError, NodeId, PeerStats, Revocation, RevokeError, StreamKind,
 };
 
 /// A bound UDP port with the identity of a node. Accepts and dials connections, and keeps them for reuse.

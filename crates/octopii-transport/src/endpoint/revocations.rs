@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::time::timeout;
 
 use super::shared::Shared;
-use crate::revocation::{Authorities, RevocationList, Verified};
+use crate::identity::revocation::{Authorities, RevocationList, Verified};
 use crate::{Connection, PeerRole, RecvStream, Revocation, RevocationSubject, RevokeError, SendStream};
 
 /// First byte of the streams that carry revocations. The transport handles these streams itself, so it is not
@@ -24,7 +24,8 @@ pub(super) async fn send_revocations(shared: Arc<Shared>, connection: Connection
     }
     let (bytes, _) = shared.connections.revocations();
     let sending = async {
-        let (send, recv) = connection.quic().open_bi().await.map_err(|e| crate::stream::lost(&e))?;
+        let (send, recv) =
+            connection.quic().open_bi().await.map_err(|e| crate::connection::stream::lost(&e))?;
         let (mut send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
         // Revocations must not wait behind a large transfer.
         send.set_priority(PRIORITY);

@@ -8,11 +8,11 @@ use tokio::time::Instant;
 
 use super::acceptor::Dispatch;
 use super::credentials::Credentials;
-use crate::connections::Connections;
+use crate::endpoint::connections::Connections;
+use crate::endpoint::port::Port;
 use crate::join::JoinServer;
-use crate::names::Names;
 use crate::pool::Pool;
-use crate::port::Port;
+use crate::pool::names::Names;
 use crate::{ClusterId, Connection, EndpointOptions, Executor, NodeId, RevocationSubject};
 
 /// State shared by the tasks of an endpoint.

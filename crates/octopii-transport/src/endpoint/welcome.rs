@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::{BufMut, BytesMut};
 
 use super::shared::Shared;
-use crate::credit::{Credit, SendAccount};
+use crate::connection::credit::{Credit, SendAccount};
 use crate::{Connection, RecvStream, SendStream, StreamError};
 
 /// The welcome of a peer.

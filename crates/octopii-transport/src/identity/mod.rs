@@ -8,6 +8,8 @@ mod key;
 mod name_rules;
 mod names;
 mod pem;
+pub(crate) mod revocation;
+pub(crate) mod tls;
 
 use std::fmt;
 use std::str::FromStr;

@@ -14,10 +14,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::message::{MAX_RESPONSE, read_response, request, statement};
 use super::secret::Secret;
 use super::{ALPN, JoinRefusal, JoinToken, MARK, binding};
+use crate::connection::stream;
+use crate::identity::tls;
 use crate::identity::{cluster_name, named_cluster, peer_identity};
 use crate::{
     CertificateHash, Executor, Identity, IdentityError, IssuedCertificate, NodeKey, PeerRole, RecvStream,
-    SendStream, StreamError, stream, tls,
+    SendStream, StreamError,
 };
 
 /// Error of [`join()`](crate::join()).

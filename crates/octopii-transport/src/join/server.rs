@@ -12,9 +12,10 @@ use tokio::time::timeout;
 
 use super::message::{REQUEST, read_request, response};
 use super::{ALPN, JoinRefusal, MARK, TokenVerifier, binding};
-use crate::handshake_limiter::{HandshakeLimiter, HandshakePermit};
+use crate::identity::tls;
 use crate::socket::canonical;
-use crate::{Executor, Identity, IdentityError, IssuedCertificate, RecvStream, SendStream, tls};
+use crate::socket::handshake_limiter::{HandshakeLimiter, HandshakePermit};
+use crate::{Executor, Identity, IdentityError, IssuedCertificate, RecvStream, SendStream};
 
 /// Decides about join requests and issues certificates. Belongs on nodes with the key of the authority.
 pub trait Admission: Send + Sync + fmt::Debug + 'static {

@@ -6,8 +6,8 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::activity::InUse;
-use crate::credit::{RecvAccount, SendAccount};
+use crate::connection::activity::InUse;
+use crate::connection::credit::{RecvAccount, SendAccount};
 
 /// Kind of a stream, sent as its first byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

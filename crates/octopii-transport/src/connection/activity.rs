@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::credit::Credit;
-use crate::slots::Slot;
+use crate::connection::credit::Credit;
+use crate::connection::slots::Slot;
 
 /// Counts the streams of a connection. Each half of an open stream holds a reference.
 #[derive(Debug, Default)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::sampler::SAMPLE_EVERY;
+use crate::connection::sampler::SAMPLE_EVERY;
 use crate::{CertificateHash, Connection, PeerIdentity};
 
 /// Statistics of one open connection, returned by [`Endpoint::connections`](crate::Endpoint::connections).

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use crate::revocation::{
+use crate::identity::revocation::{
     Added, Authorities, Revocation, RevocationList, RevocationSubject, Signer, Verified,
 };
 use crate::{Connection, IdentityError, Limits};
