@@ -1,5 +1,7 @@
 //! Calls in the form that handlers and middleware receive: any shape, with bodies as bytes.
 
+pub(crate) mod context;
+
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Poll, ready};
@@ -9,7 +11,7 @@ use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
 use serde::de::DeserializeOwned;
 
-use crate::body::Format;
+use crate::wire::body::Format;
 use crate::{Context, Status};
 
 /// A call, as a handler or a middleware receives it.

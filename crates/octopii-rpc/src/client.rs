@@ -27,10 +27,10 @@ pub use self::options::{CallOptions, ClientOptions, RetryPolicy};
 use self::retry::RetryBudget;
 pub use self::stream::{Responses, Sender, Upload};
 use self::typed::{CallTypes, Encoded, only_bincode};
-use crate::body::{Format, ReaderId};
+use crate::call::context::Inherited;
 use crate::codec::{Reencode, reencode};
-use crate::context::Inherited;
 use crate::reflection::explore;
+use crate::wire::body::{Format, ReaderId};
 use crate::wire::{Head, INLINE, REFUSED, RESPONSE_OVERHEAD, Response, read_response_extras};
 use crate::{Code, CodecError, Encoding, Metadata, ResponseMetadata, Shape, Status};
 

@@ -6,6 +6,7 @@ mod bounded;
 mod checked;
 mod limits;
 mod self_describing;
+pub(crate) mod type_info;
 
 use std::fmt::Display;
 use std::marker::PhantomData;
@@ -18,7 +19,7 @@ use self::bounded::Bounded;
 use self::checked::Checked;
 pub(crate) use self::limits::{Level, Limits};
 use self::self_describing::{Decoder, Encoder};
-use crate::type_info::TypeInfo;
+use crate::codec::type_info::TypeInfo;
 
 /// An encoding of typed values.
 ///

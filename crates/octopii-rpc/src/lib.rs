@@ -16,18 +16,14 @@
 //! handler makes inherit it. Dropping the future of a call cancels its handler. [`ServerOptions`],
 //! [`ClientOptions`] and [`MessengerOptions`] contain all limits.
 
-mod body;
 mod call;
 mod client;
 mod codec;
 mod compat;
-mod compute_score;
-mod context;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
 mod message;
-mod metadata;
 mod middleware;
 mod reflection;
 mod router;
@@ -35,16 +31,14 @@ mod server;
 mod service;
 mod shape;
 mod status;
-mod trace;
-mod type_info;
 mod wire;
 
+pub use call::context::{Cancellation, Context};
 pub use call::{Body, Reply, Request, Requests, ResponseStream};
 pub use client::{CallOptions, Client, ClientOptions, Responses, RetryPolicy, Sender, Upload};
+pub use codec::type_info::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
 pub use codec::{Bincode, Codec, CodecError, Encoding, Json, SelfDescribing};
-pub use context::{Cancellation, Context};
 pub use message::{Message, Messenger, MessengerOptions};
-pub use metadata::{MAX_METADATA_BYTES, MAX_METADATA_ENTRIES, Metadata, MetadataError, ResponseMetadata};
 pub use middleware::{Call, Channel, HandlerService};
 pub use octopii_transport::{Address, StreamKind};
 #[doc(hidden)]
@@ -54,5 +48,7 @@ pub use router::Router;
 pub use server::{Server, ServerOptions};
 pub use shape::Shape;
 pub use status::{Advice, Code, Status};
-pub use trace::{NotATraceparent, TraceContext};
-pub use type_info::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
+pub use wire::metadata::{
+    MAX_METADATA_BYTES, MAX_METADATA_ENTRIES, Metadata, MetadataError, ResponseMetadata,
+};
+pub use wire::trace::{NotATraceparent, TraceContext};

@@ -21,7 +21,7 @@ pub(crate) use self::probe::explore;
 pub(crate) use self::run::ProbeFn;
 pub(crate) use self::value::Fit;
 use crate::Shape;
-use crate::type_info::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
+use crate::codec::type_info::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
 
 /// Method that lists all methods, including itself. It takes no request and returns a `Vec<MethodInfo>`.
 pub const METHODS: &str = "octopii.methods";

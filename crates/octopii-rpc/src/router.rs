@@ -1,5 +1,6 @@
 //! Handlers by method name.
 
+pub(crate) mod compute_score;
 mod describe;
 
 use std::collections::BTreeMap;
@@ -12,9 +13,9 @@ use futures_util::{Stream, StreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::body::{Format, MethodBodies};
-use crate::compute_score::ComputeScore;
 use crate::reflection::{TypeProbes, brief_type_name};
+use crate::router::compute_score::ComputeScore;
+use crate::wire::body::{Format, MethodBodies};
 use crate::{Body, Code, Context, Encoding, MethodInfo, Reply, Request, Requests, Shape, Status};
 
 pub(crate) type Replying = Pin<Box<dyn Future<Output = Result<Reply, Status>> + Send>>;

@@ -1,9 +1,12 @@
 //! Wire format of calls, as described in `docs/formats/rpc.md`.
 
+pub(crate) mod body;
 mod extras;
 mod lane;
+pub(crate) mod metadata;
 mod request;
 mod response;
+pub(crate) mod trace;
 
 pub(crate) use extras::{put_entry, put_lane_extras, put_response_extras, read_response_extras};
 pub(crate) use lane::{

@@ -11,8 +11,8 @@ use serde::de::DeserializeOwned;
 use super::attempt::{Attempts, Progress};
 use super::typed::{Agreement, Agreements, only_bincode};
 use super::{CallOptions, Client, PreparedCall};
-use crate::body::{MAX_LAYOUT, ReaderId};
 use crate::reflection::{Layout, ProbeFn, SCHEMA, TYPES};
+use crate::wire::body::{MAX_LAYOUT, ReaderId};
 use crate::{Bincode, Code, Codec, Encoding, MethodInfo, Status};
 
 impl Client {

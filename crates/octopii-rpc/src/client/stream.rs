@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use super::typed::{Agreement, CallTypes, Encoded, TypedRequest};
 use super::{CallOptions, Client, Progress, malformed, with_remedy};
-use crate::body::{Format, named};
 use crate::reflection::explore;
+use crate::wire::body::{Format, named};
 use crate::wire::{INLINE, Response};
 use crate::{Code, Encoding, ResponseMetadata, Shape, Status};
 

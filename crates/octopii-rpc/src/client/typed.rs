@@ -11,8 +11,8 @@ use bytes::Bytes;
 use serde::Serialize;
 use tokio::sync::OnceCell;
 
-use crate::body::{ONLY_BINCODE, ReaderId, is_marked, named};
 use crate::reflection::{Fit, ProbeFn, request_fits};
+use crate::wire::body::{ONLY_BINCODE, ReaderId, is_marked, named};
 use crate::{Code, CodecError, MethodInfo, Status};
 
 /// Maximum number of methods cached per connection.

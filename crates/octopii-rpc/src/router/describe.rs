@@ -5,9 +5,9 @@ use std::sync::{Arc, OnceLock};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::body::MethodBodies;
 use crate::codec::reencode;
 use crate::reflection::{Budget, SCHEMA, TYPES, TypeProbes, explore};
+use crate::wire::body::MethodBodies;
 use crate::{Context, METHODS, MethodInfo, Router};
 
 impl Router {

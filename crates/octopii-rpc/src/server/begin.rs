@@ -7,7 +7,7 @@ use bytes::Bytes;
 use octopii_transport::Connection;
 use tokio::time::Instant;
 
-use crate::context::EndOnDrop;
+use crate::call::context::EndOnDrop;
 use crate::router::Method;
 use crate::server::ServerShared;
 use crate::server::admission::Permit;

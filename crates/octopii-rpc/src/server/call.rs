@@ -9,7 +9,7 @@ use futures_util::stream::{BoxStream, StreamExt};
 use octopii_transport::{Connection, Incoming, NodeId, RecvStream, SendStream, StreamError};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::context::EndOnDrop;
+use crate::call::context::EndOnDrop;
 use crate::server::admission::Memory;
 use crate::server::begin::{AdmittedCall, begin, context, panicked};
 use crate::server::{ServerShared, lane};

@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::context::EndOnDrop;
+use crate::call::context::EndOnDrop;
 use crate::server::ServerShared;
 use crate::server::admission::{Flushing, Permit};
 use crate::server::begin::{AdmittedCall, begin, context, panicked};

@@ -6,7 +6,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::extras::{ENTRY, METADATA, READER, TRACE, malformed, put_entry, read_entry, take, take_extra};
 use super::{INLINE, VERSION};
-use crate::body::ReaderId;
+use crate::wire::body::ReaderId;
 use crate::{Code, Encoding, Metadata, Shape, Status, TraceContext};
 
 /// Version, shape, encoding, length of the name, deadline and length of the extras.

@@ -3,7 +3,7 @@
 use super::encoder::Encoder;
 use super::token::{self, Error, Reader, Token};
 use crate::codec::limits::Level;
-use crate::type_info::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
+use crate::codec::type_info::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
 
 /// Returns the value without the fields that the type lacks, and the first of its variants that the type lacks.
 pub(crate) fn narrow(

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use tokio::task::futures::TaskLocalFuture;
 use tokio::time::Instant;
 
-use crate::body::ReaderId;
+use crate::wire::body::ReaderId;
 use crate::wire::put_entry;
 use crate::{Encoding, Metadata, MetadataError, Shape, TraceContext};
 
