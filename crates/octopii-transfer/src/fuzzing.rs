@@ -6,14 +6,14 @@ use bytes::Bytes;
 
 use crate::digest::checksum;
 use crate::directory::protocol as tree;
-use crate::protocol::compression::{Compressor, Decompressor};
+use crate::protocol::blocks::compression::{Compressor, Decompressor};
+use crate::protocol::blocks::references;
+use crate::protocol::blocks::zero_pages::ZeroPageMap;
 use crate::protocol::framing::HEADER_LEN;
-use crate::protocol::references;
 use crate::protocol::relay;
-use crate::protocol::zero_pages::ZeroPageMap;
 use crate::protocol::{self, Header, ResumeKey, Tag};
-use crate::receiver::finished;
-use crate::receiver::journal::{self, JournalHeader};
+use crate::receiver::partial::journal::{self, JournalHeader};
+use crate::receiver::status::finished;
 use crate::{Digest, TransferId};
 
 /// Decodes one message of a chunk stream. A decoded message must be within its limits, and must survive

@@ -20,7 +20,7 @@ use crate::receiver::state::ReceiverState;
 use crate::sender::block_source::SendSource;
 use crate::sender::checkpoints;
 use crate::sender::options::SendOptions;
-use crate::sender::status_query;
+use crate::sender::session::status_query;
 use crate::sender::{self, SendOutcome};
 use crate::shared::{AbortOnDrop, Shared, TransferOptions};
 use crate::{

@@ -1,9 +1,14 @@
 //! Messages with content, and requests for repairs.
 
+pub(crate) mod buffer_pool;
+pub(crate) mod compression;
+pub(crate) mod references;
+pub(crate) mod zero_pages;
+
+use super::blocks::references::{Part, encode_parts};
+use super::blocks::zero_pages::ZeroPageMap;
 use super::framing::{HEADER_LEN, Malformed, Reader, message};
-use super::references::{Part, encode_parts};
 use super::tags::{DATA_SUFFIX, MAX_BLOCK, Tag};
-use super::zero_pages::ZeroPageMap;
 
 /// A part of the content that the receiver requests again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

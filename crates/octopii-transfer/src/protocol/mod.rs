@@ -7,20 +7,16 @@
 //! before it reads the body.
 
 pub(crate) mod blocks;
-pub(crate) mod buffer_pool;
-pub(crate) mod compression;
 pub(crate) mod display;
 pub(crate) mod framing;
 pub(crate) mod id;
 pub(crate) mod offer;
 pub(crate) mod outcome;
-pub(crate) mod references;
 pub(crate) mod relay;
 pub(crate) mod sample;
 pub(crate) mod stream;
 mod tags;
 pub(crate) mod transfer_activity;
-pub(crate) mod zero_pages;
 
 pub(crate) use self::blocks::{
     Span, again, compressed_start, content_start, data_start, decode_again, references_start, repair_start,

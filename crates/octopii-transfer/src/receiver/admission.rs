@@ -8,16 +8,16 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 
 use crate::protocol::{Acceptance, AckLevel, OfferBody, ResumePoint};
-use crate::receiver::destination::{OpenDestination, Opened};
-use crate::receiver::existing_file::ExistingFile;
-use crate::receiver::journal::{JournalHeader, SMALLEST_BLOCK};
-use crate::receiver::older_version::OlderVersion;
-use crate::receiver::partial_file::{check_destination_name, check_name_is_free};
+use crate::receiver::partial::journal::{JournalHeader, SMALLEST_BLOCK};
+use crate::receiver::partial::partial_file::{check_destination_name, check_name_is_free};
+use crate::receiver::partial::resume_claims::ResumeClaim;
 use crate::receiver::relay::store::RelayOffer;
-use crate::receiver::resume_claims::ResumeClaim;
 use crate::receiver::state::ReceiverState;
-use crate::receiver::status_registry::Registration;
-use crate::receiver::storage::{Announced, Resources};
+use crate::receiver::status::status_registry::Registration;
+use crate::receiver::write::destination::{OpenDestination, Opened};
+use crate::receiver::write::existing_file::ExistingFile;
+use crate::receiver::write::older_version::OlderVersion;
+use crate::receiver::write::storage::{Announced, Resources};
 use crate::{Destination, Existing, FailureCode, Offer, ReceivePolicy, Refusal, TransferError};
 
 /// Maximum wait for an earlier transfer of the same content to release it.

@@ -13,11 +13,11 @@ use tokio::sync::{mpsc, watch};
 
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{MAX_REPAIRS, Span};
-use crate::receiver::destination::OpenDestination;
-use crate::receiver::earlier_content::{check_earlier, repair_earlier};
-use crate::receiver::journal::Journal;
+use crate::receiver::partial::journal::Journal;
 use crate::receiver::relay::store::RelayOffer;
-use crate::receiver::storage::{IncomingBlock, ReceivedItem};
+use crate::receiver::write::destination::OpenDestination;
+use crate::receiver::write::earlier_content::{check_earlier, repair_earlier};
+use crate::receiver::write::storage::{IncomingBlock, ReceivedItem};
 use crate::shared::AbortOnDrop;
 use crate::{Digest, TransferError};
 

@@ -1,5 +1,9 @@
 //! Policies for incoming chunks.
 
+pub(crate) mod existing;
+pub(crate) mod file_name;
+pub(crate) mod inbox;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 

@@ -19,18 +19,18 @@ use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, AckLevel, Acknowledgement, OfferBody, Span, Tag};
 use crate::receiver::admission::{Accepted, Content, accept};
-use crate::receiver::content_reader::{Expected, read_arrivals, read_confirmation};
-use crate::receiver::destination::{Finished, OpenDestination};
-use crate::receiver::existing_file::ExistingFile;
-use crate::receiver::finished::FinishedTransfer;
+use crate::receiver::partial::resume_claims::ResumeClaim;
 use crate::receiver::pipeline::{DamagePolicy, WriteOutcome, WritePipeline};
 use crate::receiver::relay;
 use crate::receiver::relay::assembler::{RelayAssembler, Terms, read_sender_messages};
 use crate::receiver::relay::store::RelayOffer;
 use crate::receiver::replies::{Answers, answer_and_finish, respond};
-use crate::receiver::resume_claims::ResumeClaim;
 use crate::receiver::state::ReceiverState;
-use crate::receiver::storage::ReceivedItem;
+use crate::receiver::status::finished::FinishedTransfer;
+use crate::receiver::write::content_reader::{Expected, read_arrivals, read_confirmation};
+use crate::receiver::write::destination::{Finished, OpenDestination};
+use crate::receiver::write::existing_file::ExistingFile;
+use crate::receiver::write::storage::ReceivedItem;
 use crate::shared::AbortOnDrop;
 use crate::{
     Digest, FailureCode, Location, Offer, ReceivePolicy, ReceivedChunk, Refusal, TransferError, TransferId,

@@ -9,14 +9,14 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use crate::receiver::existing_file::FailedSyncs;
-use crate::receiver::finished::FinishedFile;
-use crate::receiver::memory_budget::MemoryBudget;
-use crate::receiver::partial_file::{RetentionLimits, SweepResult, sweep};
+use crate::receiver::partial::partial_file::{RetentionLimits, SweepResult, sweep};
+use crate::receiver::partial::resume_claims::ResumeClaims;
 use crate::receiver::relay::store::RelayStore;
-use crate::receiver::resume_claims::ResumeClaims;
-use crate::receiver::status_registry::Registry;
-use crate::receiver::storage::Resources;
+use crate::receiver::status::finished::FinishedFile;
+use crate::receiver::status::status_registry::Registry;
+use crate::receiver::write::existing_file::FailedSyncs;
+use crate::receiver::write::memory_budget::MemoryBudget;
+use crate::receiver::write::storage::Resources;
 use crate::shared::Shared;
 use crate::{Offer, ReceivePolicy, Refusal};
 

@@ -15,8 +15,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 
 use crate::digest::PrefixHasher;
-use crate::protocol::buffer_pool::Buffers;
-use crate::protocol::references::WORTHWHILE;
+use crate::protocol::blocks::buffer_pool::Buffers;
+use crate::protocol::blocks::references::WORTHWHILE;
 use crate::protocol::{self, Acceptance, CHECKPOINT, OfferBody, ResumePoint, Span, Tag};
 use crate::sender::checkpoints::{Checkpoints, content_key};
 use crate::sender::content::{Content, Feed, Next, Whole};

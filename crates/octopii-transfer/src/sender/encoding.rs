@@ -9,9 +9,9 @@ use octopii_transport::Executor;
 use tokio::sync::mpsc;
 
 use crate::Digest;
-use crate::protocol::compression::Compressor;
-use crate::protocol::references::Part;
-use crate::protocol::zero_pages::ZeroPageMap;
+use crate::protocol::blocks::compression::Compressor;
+use crate::protocol::blocks::references::Part;
+use crate::protocol::blocks::zero_pages::ZeroPageMap;
 use crate::protocol::{self, PART};
 
 /// Blocks per call on a blocking thread.

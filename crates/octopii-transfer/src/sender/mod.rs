@@ -4,15 +4,11 @@ pub(crate) mod block_source;
 pub(crate) mod checkpoints;
 pub(crate) mod content;
 pub(crate) mod encoding;
-pub(crate) mod in_transit;
 pub(crate) mod options;
 pub(crate) mod progress;
-pub(crate) mod rate_limit;
 pub(crate) mod references;
-pub(crate) mod retry;
 pub(crate) mod session;
 pub(crate) mod source;
-pub(crate) mod status_query;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

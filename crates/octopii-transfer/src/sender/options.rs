@@ -8,7 +8,7 @@ use bytes::Bytes;
 use octopii_transport::NodeId;
 
 use crate::protocol;
-use crate::protocol::compression::LEVELS;
+use crate::protocol::blocks::compression::LEVELS;
 use crate::sender::progress::ProgressFn;
 use crate::{AckLevel, Digest, TransferError, TransferId};
 

@@ -10,7 +10,7 @@ use octopii_transport::Executor;
 use tokio::sync::{mpsc, watch};
 
 use crate::TransferError;
-use crate::protocol::references::{MAX_PIECES, Part, Piece, PieceCutter, decode_pieces};
+use crate::protocol::blocks::references::{MAX_PIECES, Part, Piece, PieceCutter, decode_pieces};
 use crate::sender::encoding::Block;
 
 /// Blocks per call on a blocking thread.
@@ -222,8 +222,8 @@ impl Matcher {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::protocol::blocks::references::pieces;
     use crate::protocol::framing::HEADER_LEN;
-    use crate::protocol::references::pieces;
 
     /// Otherwise, a receiver could keep a transfer open forever.
     #[test]

@@ -5,6 +5,10 @@
 //! other.
 
 mod conversation;
+pub(crate) mod in_transit;
+pub(crate) mod rate_limit;
+pub(crate) mod retry;
+pub(crate) mod status_query;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -22,8 +26,8 @@ use crate::sender::SendOutcome;
 use crate::sender::content::{Content, Whole};
 use crate::sender::options::SendOptions;
 use crate::sender::progress::{Meter, Phase, Progress};
-use crate::sender::retry::{Retry, is_busy};
-use crate::sender::status_query::{connect, final_status, is_outcome_uncertain};
+use crate::sender::session::retry::{Retry, is_busy};
+use crate::sender::session::status_query::{connect, final_status, is_outcome_uncertain};
 use crate::shared::Shared;
 use crate::{FailureCode, Receipt, TransferError, TransferId};
 

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use octopii_vfs::{DirHandle, FileHandle, FileKind, FileVersion, OpenMode, Timestamp, Vfs, VfsFile};
 
 use crate::digest::PrefixHasher;
-use crate::protocol::buffer_pool::Buffers;
+use crate::protocol::blocks::buffer_pool::Buffers;
+use crate::protocol::blocks::zero_pages::zeroes;
 use crate::protocol::sample::sample;
-use crate::protocol::zero_pages::zeroes;
 use crate::protocol::{CHECKPOINT, Extension, Span};
 use crate::sender::checkpoints::Checkpoints;
 use crate::sender::encoding::Block;

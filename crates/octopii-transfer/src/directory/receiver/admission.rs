@@ -22,7 +22,7 @@ use crate::directory::messages::{finish, read_opening};
 use crate::directory::policy::{TreeDestination, TreeOffer};
 use crate::directory::protocol::chunk::{LARGE_AT_ONCE, PACKS_AT_ONCE};
 use crate::directory::protocol::{self, Open};
-use crate::protocol::compression::Decompressor;
+use crate::protocol::blocks::compression::Decompressor;
 use crate::{FailureCode, Refusal, TransferError};
 
 /// Time to wait for the lock of a directory.

@@ -22,7 +22,7 @@ use crate::directory::protocol::{Entry, Verdict};
 use crate::directory::report::failed;
 use crate::protocol::framing::Malformed;
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::receiver::file_name::TEMPORARY_PREFIX;
+use crate::receiver::policy::file_name::TEMPORARY_PREFIX;
 use crate::{EntryError, EntryOutcome, FailureCode, FailureReason, TransferError};
 
 /// Maximum length of a path below the destination, in bytes. The limit of the kernel is 4,095.

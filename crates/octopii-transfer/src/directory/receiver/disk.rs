@@ -16,7 +16,7 @@ use crate::directory::receiver::removal::Removal;
 use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
 use crate::directory::receiver::target_dir::Root;
 use crate::directory::report::OutcomeLog;
-use crate::protocol::compression::Decompressor;
+use crate::protocol::blocks::compression::Decompressor;
 use crate::protocol::framing::{HEADER_LEN, Malformed};
 use crate::{EntryError, EntryOutcome, FailureReason, TransferError};
 

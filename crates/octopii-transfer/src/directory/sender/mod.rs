@@ -18,7 +18,7 @@ use self::session::{Receiver, TreeSender};
 use self::source_dir::{Source, SourceDir};
 use super::options::{TreeOptions, TreeRequest};
 use super::report::PreviousAttempts;
-use crate::sender::retry::{Retry, is_busy};
+use crate::sender::session::retry::{Retry, is_busy};
 use crate::shared::Shared;
 use crate::{TransferError, TransferId, TreeReport};
 

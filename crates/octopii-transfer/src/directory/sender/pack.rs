@@ -9,7 +9,7 @@ use octopii_vfs::{DirHandle, Timestamp};
 
 use super::walk::{changed, read_small};
 use crate::directory::protocol;
-use crate::protocol::compression::Compressor;
+use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::framing::HEADER_LEN;
 use crate::sender::block_source::SendSource;
 use crate::sender::source::DirFile;

@@ -32,7 +32,7 @@ use crate::directory::protocol::{self, Open, PAGE_BYTES, PAGE_ENTRIES, Ready, Ta
 use crate::directory::report::OutcomeLog;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::sender::progress::{Meter, Phase, Progress, TreeProgress};
-use crate::sender::status_query::connect;
+use crate::sender::session::status_query::connect;
 use crate::shared::{AbortOnDrop, Shared};
 use crate::{Digest, EntryError, EntryOutcome, FailureCode, Refusal, TransferError, TransferId};
 

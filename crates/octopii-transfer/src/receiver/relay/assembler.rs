@@ -12,9 +12,9 @@ use crate::protocol::relay::{Need, RelayKey, Supplier, Vouched, decode_supplier,
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, Tag};
-use crate::receiver::content_reader::{BLOCK_PATIENCE, read_block, read_offset, size_mismatch};
 use crate::receiver::relay::fetch::{FetchRequest, RelayBlock, RelayFetch};
-use crate::receiver::storage::{IncomingBlock, ReceivedEncoding, ReceivedItem};
+use crate::receiver::write::content_reader::{BLOCK_PATIENCE, read_block, read_offset, size_mismatch};
+use crate::receiver::write::storage::{IncomingBlock, ReceivedEncoding, ReceivedItem};
 use crate::shared::Shared;
 use crate::{Digest, FailureCode, TransferError};
 

@@ -13,7 +13,7 @@ use crate::protocol::relay::{self, RelayKey};
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, DATA_PREFIX, Tag};
-use crate::receiver::content_reader::{Body, read_offset, read_sparse};
+use crate::receiver::write::content_reader::{Body, read_offset, read_sparse};
 use crate::shared::{AbortOnDrop, Shared};
 use crate::{FailureCode, TransferError};
 

@@ -8,8 +8,8 @@ use octopii_transport::{SendStream, StreamError};
 use tokio::time::timeout;
 
 use crate::protocol;
+use crate::protocol::blocks::zero_pages::ZeroPageMap;
 use crate::protocol::relay::RelayKey;
-use crate::protocol::zero_pages::ZeroPageMap;
 use crate::receiver::relay::store::{Completion, RelayStore, RelayedChunk};
 use crate::shared::Shared;
 use crate::{FailureCode, Refusal, TransferError};

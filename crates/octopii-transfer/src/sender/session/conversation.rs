@@ -12,10 +12,10 @@ use crate::protocol::stream::MessageReader;
 use crate::protocol::{self, Acknowledgement, MAX_REPAIRS, OfferBody, Tag};
 use crate::sender::content::{Content, Feed, Next};
 use crate::sender::encoding::Block;
-use crate::sender::in_transit::InTransit;
 use crate::sender::progress::Phase;
-use crate::sender::rate_limit::RateLimiter;
-use crate::sender::status_query::read_acceptance;
+use crate::sender::session::in_transit::InTransit;
+use crate::sender::session::rate_limit::RateLimiter;
+use crate::sender::session::status_query::read_acceptance;
 use crate::{FailureCode, TransferError};
 
 /// Capacity of the queue for requested repairs. If it is full, the receiver waits.

@@ -14,7 +14,7 @@ use crate::directory::protocol::{self, RECORDS, SMALL};
 use crate::directory::sender::group::{Delivery, GroupAttempt, GroupEvent, GroupLink, UnpackMessages};
 use crate::directory::sender::pack::{FileRequest, Packer, RECORD_COST, SentFile, send_large};
 use crate::protocol::transfer_activity::StallGuard;
-use crate::sender::rate_limit::RateLimiter;
+use crate::sender::session::rate_limit::RateLimiter;
 use crate::{EntryError, SendOptions, TransferError};
 
 /// Total size of small files in one request to the group, in bytes.

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use octopii_vfs::{Timestamp, Vfs, VfsFile};
 
 use crate::protocol::Span;
-use crate::protocol::references::Part;
-use crate::protocol::zero_pages::{Run, ZeroPageMap};
-use crate::receiver::memory_budget::{MemoryBudget, Reservation};
-use crate::receiver::partial_file::PartialFile;
+use crate::protocol::blocks::references::Part;
+use crate::protocol::blocks::zero_pages::{Run, ZeroPageMap};
+use crate::receiver::partial::partial_file::PartialFile;
+use crate::receiver::write::memory_budget::{MemoryBudget, Reservation};
 use crate::{Digest, Existing, FailureCode, Refusal, TransferError};
 
 /// Limits for the growth of a buffer in memory. Between them, the buffer doubles, because moving a large

@@ -7,12 +7,12 @@ use octopii_vfs::{FileHandle, Timestamp};
 
 use crate::digest::PrefixHasher;
 use crate::protocol::{AckLevel, ResumePoint};
-use crate::receiver::journal::{Entry, Journal, JournalHeader, ResumedContent};
-use crate::receiver::partial_file::PartialFile;
-use crate::receiver::storage::{
+use crate::receiver::partial::journal::{Entry, Journal, JournalHeader, ResumedContent};
+use crate::receiver::partial::partial_file::PartialFile;
+use crate::receiver::write::storage::{
     Announced, ChunkStorage, Resources, Target, no_memory, reserve_space, too_large,
 };
-use crate::receiver::verifier::BlockVerifier;
+use crate::receiver::write::verifier::BlockVerifier;
 use crate::{Destination, Digest, Location, TransferError};
 
 /// An open destination. Verification and storage are separate, so that one block can be verified while
@@ -211,7 +211,7 @@ impl OpenDestination {
 const OWNER_ACCESS: u16 = 0o600;
 
 /// Sets mode and time of a received file. Some file systems support neither, so an error is only logged.
-pub(super) fn set_attributes(file: &FileHandle, mode: u16, modified: Timestamp) {
+pub(crate) fn set_attributes(file: &FileHandle, mode: u16, modified: Timestamp) {
     if let Err(e) = file.set_attributes(mode.into(), Some(modified)) {
         tracing::warn!("cannot set mode and time of a received file: {e}");
     }

@@ -8,7 +8,7 @@ use octopii_transport::NodeId;
 use tokio::sync::watch;
 
 use crate::protocol::{Acknowledgement, TransferStatus};
-use crate::receiver::finished::FinishedTransfer;
+use crate::receiver::status::finished::FinishedTransfer;
 use crate::{FailureCode, Refusal, TransferId};
 
 /// The node id restricts queries to the transfers of the node that asks.

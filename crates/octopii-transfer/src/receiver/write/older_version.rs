@@ -10,8 +10,8 @@ use octopii_transport::Executor;
 use octopii_vfs::{FileHandle, FileKind, OpenMode, Vfs};
 use tokio::sync::{mpsc, watch};
 
-use crate::protocol::buffer_pool::Buffers;
-use crate::protocol::references::{self, MAX_PIECES, Part, Piece, PieceCutter, WORTHWHILE};
+use crate::protocol::blocks::buffer_pool::Buffers;
+use crate::protocol::blocks::references::{self, MAX_PIECES, Part, Piece, PieceCutter, WORTHWHILE};
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{MAX_BLOCK, PIECES_AT_ONCE};
 

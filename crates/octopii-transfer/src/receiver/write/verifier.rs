@@ -9,9 +9,9 @@ use bytes::Bytes;
 
 use crate::digest::{HashState, PrefixHasher};
 use crate::protocol::Span;
-use crate::protocol::compression::Decompressor;
-use crate::receiver::older_version::OlderVersion;
-use crate::receiver::storage::{ChunkStorage, IncomingBlock, ReceivedEncoding};
+use crate::protocol::blocks::compression::Decompressor;
+use crate::receiver::write::older_version::OlderVersion;
+use crate::receiver::write::storage::{ChunkStorage, IncomingBlock, ReceivedEncoding};
 use crate::{Digest, TransferError};
 
 /// Requests for one damaged block before the transfer fails.

@@ -10,10 +10,10 @@ use octopii_vfs::{FileHandle, FileKind, FileVersion, OpenMode, Timestamp, Vfs, V
 
 use crate::digest::PrefixHasher;
 use crate::protocol::Extension;
-use crate::protocol::references::COVERED;
+use crate::protocol::blocks::references::COVERED;
 use crate::protocol::sample::sample;
-use crate::receiver::destination::{Finished, set_attributes};
-use crate::receiver::file_name::numbered;
+use crate::receiver::policy::file_name::numbered;
+use crate::receiver::write::destination::{Finished, set_attributes};
 use crate::{AckLevel, Digest, Existing, FailureCode, Location, TransferError};
 
 /// Bytes that are hashed per call on a blocking thread.

@@ -9,15 +9,15 @@ use octopii_vfs::FileHandle;
 use crate::TransferError;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{MAX_REPAIRS, Span};
-use crate::receiver::destination::OpenDestination;
-use crate::receiver::journal::ResumedContent;
-use crate::receiver::verifier::still_damaged;
+use crate::receiver::partial::journal::ResumedContent;
+use crate::receiver::write::destination::OpenDestination;
+use crate::receiver::write::verifier::still_damaged;
 
 /// Maximum number of requests for the same block.
 const ATTEMPTS: u32 = 3;
 
 /// Verifies the content of an earlier transfer while the rest arrives. Returns the damaged blocks.
-pub(super) async fn check_earlier(
+pub(crate) async fn check_earlier(
     executor: Executor,
     activity: Arc<TransferActivity>,
     file: FileHandle,
@@ -56,7 +56,7 @@ pub(super) async fn check_earlier(
 }
 
 /// Repairs a block of an earlier transfer. Returns the block if it must be requested again.
-pub(super) fn repair_earlier(
+pub(crate) fn repair_earlier(
     sink: &mut OpenDestination,
     span: Span,
     attempts: u32,

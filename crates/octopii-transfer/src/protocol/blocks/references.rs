@@ -5,8 +5,8 @@
 
 use fastcdc::v2020::FastCDC;
 
-use super::framing::{Malformed, Reader, message};
-use super::tags::{MAX_BLOCK, PART, Tag};
+use crate::protocol::framing::{Malformed, Reader, message};
+use crate::protocol::tags::{MAX_BLOCK, PART, Tag};
 
 /// Sizes of a piece in bytes. On average, a change costs one piece more than its own length, and a list of
 /// pieces takes 0.02 % of the file.

@@ -12,14 +12,16 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use octopii_vfs::{FileHandle, FileKind, LockGuard, OpenMode, Vfs, create_dir_all_durable};
 
 use crate::digest::hex;
-use crate::receiver::file_name::{MAX_NUMBER, TEMPORARY_PREFIX, check_file_name, numbered, unsupported_name};
-use crate::receiver::journal::{Journal, JournalHeader, ResumedContent};
+use crate::receiver::partial::journal::{Journal, JournalHeader, ResumedContent};
+use crate::receiver::policy::file_name::{
+    MAX_NUMBER, TEMPORARY_PREFIX, check_file_name, numbered, unsupported_name,
+};
 use crate::{Existing, FailureCode, TransferError};
 
 mod sweep;
 
-use self::sweep::release_reserved_space;
-pub(crate) use self::sweep::{RetentionLimits, SweepResult, sweep};
+use crate::receiver::partial::partial_file::sweep::release_reserved_space;
+pub(crate) use crate::receiver::partial::partial_file::sweep::{RetentionLimits, SweepResult, sweep};
 
 const TEMPORARY_SUFFIX: &str = ".part";
 const JOURNAL_SUFFIX: &str = ".journal";

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::protocol::references::{Part, decode_parts};
+use crate::protocol::blocks::references::{Part, decode_parts};
+use crate::protocol::blocks::zero_pages::ZeroPageMap;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::protocol::zero_pages::ZeroPageMap;
 use crate::protocol::{self, Header, MAX_MAP, Tag};
-use crate::receiver::storage::{IncomingBlock, ReceivedEncoding, ReceivedItem};
+use crate::receiver::write::storage::{IncomingBlock, ReceivedEncoding, ReceivedItem};
 use crate::{Digest, FailureCode, TransferError};
 
 /// Time limit for one message, as a multiple of the idle timeout. A sender must not keep a

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::framing::Malformed;
-use super::tags::{MAX_BLOCK, MAX_MAP, PAGE};
+use crate::protocol::framing::Malformed;
+use crate::protocol::tags::{MAX_BLOCK, MAX_MAP, PAGE};
 
 static ZEROES: [u8; MAX_BLOCK as usize] = [0; MAX_BLOCK as usize];
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use zstd_safe::{CCtx, DCtx};
 
-use crate::protocol::buffer_pool::Buffers;
+use crate::protocol::blocks::buffer_pool::Buffers;
 
 /// Supported levels. Higher levels take tens of MiB per transfer and do not help with blocks of 1 MiB.
 pub(crate) const LEVELS: RangeInclusive<i32> = 1..=19;

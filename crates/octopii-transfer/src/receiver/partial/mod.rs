@@ -1,0 +1,5 @@
+//! Files that are not complete yet, and the state that lets their transfers resume.
+
+pub(crate) mod journal;
+pub(crate) mod partial_file;
+pub(crate) mod resume_claims;

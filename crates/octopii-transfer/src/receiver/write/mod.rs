@@ -1,0 +1,10 @@
+//! Verifies the content of a chunk, and writes it to its destination.
+
+pub(crate) mod content_reader;
+pub(crate) mod destination;
+pub(crate) mod earlier_content;
+pub(crate) mod existing_file;
+pub(crate) mod memory_budget;
+pub(crate) mod older_version;
+pub(crate) mod storage;
+pub(crate) mod verifier;
