@@ -1,6 +1,10 @@
 //! The consensus handle of a node: start, proposals, queries and membership changes.
 
+pub(crate) mod background;
+pub(crate) mod request;
+pub(crate) mod service;
 mod start;
+pub(crate) mod status;
 mod stored_types;
 mod upgrade;
 
@@ -22,23 +26,23 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::bootstrap::bootstrap;
+use crate::apply::state::SharedMachine;
 use crate::config::RaftConfig;
+use crate::consensus::request::leader_client::{LeaderClient, LeaderRequest};
+use crate::consensus::request::proposals::Proposal;
+use crate::consensus::request::queries::Query;
+use crate::consensus::start::bootstrap::bootstrap;
+use crate::consensus::start::earlier_cluster::wait_for_call;
+use crate::consensus::status::{PeerProgress, Role, Status};
 use crate::core::{Raft, shutdown};
-use crate::disk::machine::AnyStateMachine;
-use crate::earlier_cluster::wait_for_call;
 use crate::error::{BootstrapError, ConsensusError, SHUT_DOWN, StartError};
 use crate::log::store::LogStore;
-use crate::machine::state::SharedMachine;
 use crate::network::message::Change;
-use crate::proposal::{Command, OpenProposal, ProposalId, Proposer};
-use crate::removal::Removal;
-use crate::request::leader_client::{LeaderClient, LeaderRequest};
-use crate::request::proposals::Proposal;
-use crate::request::queries::Query;
+use crate::network::removal::Removal;
+use crate::protocol::proposal::{Command, OpenProposal, ProposalId, Proposer};
 use crate::snapshot::stream::to_stream;
 use crate::state_machine::Rejected;
-use crate::status::{self, PeerProgress, Role, Status};
+use crate::store::disk_machine::AnyStateMachine;
 
 /// Resources and settings for [`Consensus::start`].
 pub struct ConsensusOptions {

@@ -10,8 +10,8 @@ use std::panic::AssertUnwindSafe;
 use futures_util::FutureExt;
 use openraft::errors::Fatal;
 
-use crate::machine::adapter::RaftMachine;
-use crate::types::TypeConfig;
+use crate::apply::adapter::RaftMachine;
+use crate::protocol::types::TypeConfig;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, RaftMachine>;
 

@@ -18,44 +18,27 @@
 //! The consensus algorithm is that of the `openraft` crate. No type of `openraft` appears in this API, on
 //! disk or on the wire.
 
-mod background;
-mod bootstrap;
+mod apply;
 mod compat;
 mod config;
 mod consensus;
 mod core;
-mod disk;
-mod earlier_cluster;
 mod error;
 mod kv;
 mod log;
-mod machine;
-mod member;
 mod network;
-mod proposal;
-mod recovery;
-mod removal;
-mod request;
-mod restore;
-mod service;
-mod session;
+mod protocol;
 mod snapshot;
 mod state_machine;
-mod status;
-mod storage;
 mod store;
 pub mod testing;
-mod typed;
-mod types;
 mod version;
-mod wire;
 
 #[doc(hidden)]
 pub use compat::*;
 pub use config::RaftConfig;
+pub use consensus::status::{MemberStatus, PeerProgress, Role, Status};
 pub use consensus::{Consensus, ConsensusOptions};
-pub use disk::machine::{AnyStateMachine, DiskStateMachine, MachineError};
-pub use disk::state::{StateView, StateWriter};
 pub use error::{BootstrapError, ConsensusError, SnapshotError, StartError, UnreachableMember};
 pub use kv::machine::KvStore;
 pub use kv::message::{
@@ -63,11 +46,12 @@ pub use kv::message::{
     KvTransaction, Operation,
 };
 pub use log::incarnation::{ensure_incarnation, incarnation};
-pub use proposal::{OpenProposal, Proposer};
-pub use restore::{Survivor, adopt_backup, stage_backup};
+pub use protocol::proposal::{OpenProposal, Proposer};
+pub use snapshot::restore::{Survivor, adopt_backup, stage_backup};
 pub use snapshot::stream::BackupVerifier;
-pub use state_machine::{Rejected, SnapshotSource, StateMachine};
-pub use status::{MemberStatus, PeerProgress, Role, Status};
-pub use store::Entries;
 #[doc(hidden)]
-pub use typed::TypedMachine;
+pub use state_machine::typed::TypedMachine;
+pub use state_machine::{Rejected, SnapshotSource, StateMachine};
+pub use store::Entries;
+pub use store::disk_machine::{AnyStateMachine, DiskStateMachine, MachineError};
+pub use store::state::{StateView, StateWriter};

@@ -6,4 +6,5 @@ pub(crate) mod local_node;
 pub(crate) mod member_client;
 pub(crate) mod message;
 mod redial;
+pub(crate) mod removal;
 mod snapshots;

@@ -1,5 +1,7 @@
 //! The interface of the application's state machine.
 
+pub(crate) mod typed;
+
 use std::fmt;
 use std::io;
 use std::io::{Read, Write};
@@ -7,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::typed::TypedMachine;
+use crate::state_machine::typed::TypedMachine;
 
 /// A state machine in memory, replicated by [`Consensus`](crate::Consensus).
 ///

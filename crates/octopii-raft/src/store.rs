@@ -2,9 +2,12 @@
 
 mod blobs;
 mod compactor;
+pub(crate) mod disk_machine;
 mod error;
+pub(crate) mod history;
 pub(crate) mod lsm;
 pub(crate) mod simulated;
+pub(crate) mod state;
 mod verify;
 
 use std::io;

@@ -16,14 +16,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::disk::machine::{DiskStateMachine, MachineError};
-use crate::disk::state::StateView;
+use crate::protocol::wire::read_array;
 use crate::snapshot::header::FIRST_REVISION;
 use crate::snapshot::stream::{encode_entries, read_entry};
 use crate::state_machine::{Rejected, SnapshotSource, StateMachine};
+use crate::store::disk_machine::{DiskStateMachine, MachineError};
+use crate::store::state::StateView;
 use crate::store::{Changes, Key};
 use crate::version;
-use crate::wire::read_array;
 
 /// A rule that a state machine breaks. The numbers are positions in the list of commands.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,5 +1,10 @@
 //! Starts consensus: first the state on disk, then the core, then the server and the tasks.
 
+pub(crate) mod bootstrap;
+pub(crate) mod earlier_cluster;
+pub(crate) mod open;
+pub(crate) mod recovery;
+
 use std::io::ErrorKind;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,34 +18,34 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::{ConsensusOptions, Inner, Queue, stored_types};
-use crate::background::round_trip::monitor_round_trips;
-use crate::background::{compaction, heartbeat, silent_members, space, timers};
+use crate::apply::adapter::RaftMachine;
+use crate::apply::state::{OpenMachine, SharedMachine};
+use crate::consensus::background::round_trip::monitor_round_trips;
+use crate::consensus::background::{compaction, heartbeat, silent_members, space, timers};
+use crate::consensus::request::leader_client::LeaderClient;
+use crate::consensus::request::leader_operations::LeaderOperations;
+use crate::consensus::request::proposals::propose_all;
+use crate::consensus::request::queries::answer_all;
+use crate::consensus::request::read_index::ReadIndex;
+use crate::consensus::service::Service;
+use crate::consensus::start::earlier_cluster::stop_second_cluster;
+use crate::consensus::start::open::Storage;
+use crate::consensus::start::recovery::SnapshotRecovery;
+use crate::consensus::status;
 use crate::core::{Raft, catch_core_panic, shutdown};
-use crate::disk::machine::AnyStateMachine;
-use crate::earlier_cluster::stop_second_cluster;
 use crate::error::{SnapshotError, StartError};
 use crate::log::incarnation::ensure_incarnation;
 use crate::log::new_cluster;
 use crate::log::store::LogStore;
-use crate::machine::adapter::RaftMachine;
-use crate::machine::state::{OpenMachine, SharedMachine};
 use crate::network::append_order::AppendOrder;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
-use crate::proposal::Proposer;
-use crate::recovery::SnapshotRecovery;
-use crate::removal::Removal;
-use crate::request::leader_client::LeaderClient;
-use crate::request::leader_operations::LeaderOperations;
-use crate::request::proposals::propose_all;
-use crate::request::queries::answer_all;
-use crate::request::read_index::ReadIndex;
-use crate::service::Service;
+use crate::network::removal::Removal;
+use crate::protocol::proposal::Proposer;
+use crate::protocol::types::TypeConfig;
 use crate::snapshot::checkpoint::record_path;
 use crate::snapshot::received::{ReceivedSnapshots, SNAPSHOT_PURPOSE, SnapshotReceivePolicy};
-use crate::status;
-use crate::storage::Storage;
-use crate::types::TypeConfig;
+use crate::store::disk_machine::AnyStateMachine;
 
 /// Maximum wait for a dropped node in this process to close its store.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -11,11 +11,11 @@ use octopii_wal::{Topic, WriteAheadLog};
 use openraft::EntryPayload;
 use openraft::storage::RaftLogReader;
 
+use crate::apply::state::SharedMachine;
 use crate::error::StartError;
 use crate::log::store::{LogStore, TOPIC};
-use crate::machine::state::SharedMachine;
-use crate::proposal::Commands;
-use crate::typed::{TypedMachine, check_types};
+use crate::protocol::proposal::Commands;
+use crate::state_machine::typed::{TypedMachine, check_types};
 use crate::version;
 
 /// Length of one part of the recorded types, as the metadata of the log allows. A shorter part is the last one.

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Consensus, Inner, SHUTTING_DOWN};
+use crate::consensus::request::leader_client::{LeaderAnswer, LeaderRequest};
 use crate::error::ConsensusError;
 use crate::network::message::Upgraded;
-use crate::proposal::Command;
-use crate::request::leader_client::{LeaderAnswer, LeaderRequest};
+use crate::protocol::proposal::Command;
 use crate::version;
 
 impl Consensus {

@@ -8,12 +8,12 @@ use std::io;
 
 use bytes::{Buf, Bytes};
 
-use crate::disk::machine::MachineError;
-use crate::disk::state::{StateView, StateWriter, check_key};
 use crate::kv::leases::Lease;
 use crate::kv::message::{KeyRange, KvChange, KvEntry, KvEvent, KvResponse};
 use crate::snapshot::header::FIRST_REVISION;
 use crate::store::damaged;
+use crate::store::disk_machine::MachineError;
+use crate::store::state::{StateView, StateWriter, check_key};
 
 pub(super) const KEY_LIMIT: usize = 65_000;
 

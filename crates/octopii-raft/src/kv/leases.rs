@@ -10,11 +10,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::disk::machine::MachineError;
-use crate::disk::state::{StateView, StateWriter};
 use crate::kv::message::{KeyRange, KvCommand};
+use crate::protocol::wire;
 use crate::state_machine::Rejected;
-use crate::wire;
+use crate::store::disk_machine::MachineError;
+use crate::store::state::{StateView, StateWriter};
 
 const TTL: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(24 * 3600);
 

@@ -4,19 +4,19 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 
-use crate::disk::machine::{DiskStateMachine, MachineError};
-use crate::disk::state::{StateView, StateWriter};
 use crate::kv::command::StoreCommand;
 use crate::kv::keys;
 use crate::kv::leases::{Lease, MAX_WEIGHT, weight};
 use crate::kv::message::{
     Condition, KeyRange, KvCommand, KvQuery, KvReply, KvResponse, KvTransaction, Operation,
 };
+use crate::protocol::wire::{read_array, read_bytes};
 use crate::snapshot::header::FIRST_REVISION;
 use crate::state_machine::Rejected;
+use crate::store::disk_machine::{DiskStateMachine, MachineError};
+use crate::store::state::{StateView, StateWriter};
 use crate::store::{Entries, damaged};
 use crate::version;
-use crate::wire::{read_array, read_bytes};
 
 /// A sorted key-value store on disk. It applies [`KvCommand`]s, answers [`KvQuery`]s and returns [`KvReply`]s.
 #[derive(Debug, Clone, Copy, Default)]

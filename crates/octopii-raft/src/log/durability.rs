@@ -14,9 +14,9 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 
 use crate::log::store::LogStore;
-use crate::proposal::{Command, Commands, ProposalId};
-use crate::types::TypeConfig;
-use crate::types::{Entry, LeaderId, LogId, Vote};
+use crate::protocol::proposal::{Command, Commands, ProposalId};
+use crate::protocol::types::TypeConfig;
+use crate::protocol::types::{Entry, LeaderId, LogId, Vote};
 
 /// Blocks file syncs while it is closed.
 #[derive(Debug, Clone, Default)]

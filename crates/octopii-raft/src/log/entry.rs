@@ -16,9 +16,9 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
 
-use crate::proposal::{Command, Commands, decode_batch, encode_batch};
-use crate::types::{Entry, LeaderId, LogId};
-use crate::wire::{self, WireMembership};
+use crate::protocol::proposal::{Command, Commands, decode_batch, encode_batch};
+use crate::protocol::types::{Entry, LeaderId, LogId};
+use crate::protocol::wire::{self, WireMembership};
 
 const BLANK: u8 = 0;
 const COMMAND: u8 = 1;
@@ -99,9 +99,9 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
-    use crate::member::Member;
-    use crate::proposal::ProposalId;
-    use crate::types::Membership;
+    use crate::protocol::member::Member;
+    use crate::protocol::proposal::ProposalId;
+    use crate::protocol::types::Membership;
     use crate::version::Upgrade;
 
     fn round_trip(payload: EntryPayload<Commands, u64, Member>) {

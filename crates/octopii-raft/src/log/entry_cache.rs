@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use crate::types::Entry;
+use crate::protocol::types::Entry;
 
 /// Maximum size of the cache in bytes. Older entries are read from the log.
 const MAX_BYTES: usize = 16 << 20;
@@ -81,7 +81,7 @@ mod tests {
     use openraft::EntryPayload;
 
     use super::*;
-    use crate::types::{LeaderId, LogId};
+    use crate::protocol::types::{LeaderId, LogId};
 
     fn entry(index: u64) -> Entry {
         Entry {

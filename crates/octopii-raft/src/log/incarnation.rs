@@ -9,7 +9,7 @@ use std::io;
 use octopii_wal::{Topic, WriteAheadLog};
 
 use crate::log::store::{TOPIC, VOTE};
-use crate::wire;
+use crate::protocol::wire;
 
 pub(super) const INCARNATION: &str = "incarnation";
 

@@ -14,10 +14,10 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use crate::log::entry;
 use crate::log::incarnation::INCARNATION;
 use crate::log::store::{EARLIER_MEMBER, LogStore, TOPIC, metadata};
-use crate::member::Member;
-use crate::proposal::Commands;
-use crate::types::{Entry, LeaderId, LogId, Membership, Vote};
-use crate::wire;
+use crate::protocol::member::Member;
+use crate::protocol::proposal::Commands;
+use crate::protocol::types::{Entry, LeaderId, LogId, Membership, Vote};
+use crate::protocol::wire;
 
 /// Key of the request. Its value is the address of the node, or `None` after the cluster has formed.
 const REQUEST: &str = "new-cluster";

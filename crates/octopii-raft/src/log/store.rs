@@ -25,8 +25,8 @@ use openraft::{LogState, OptionalSend};
 
 use crate::log::entry;
 use crate::log::entry_cache::EntryCache;
-use crate::types::{Entry, LogId, TypeConfig, Vote};
-use crate::wire::{self, WireLogId, WireVote};
+use crate::protocol::types::{Entry, LogId, TypeConfig, Vote};
+use crate::protocol::wire::{self, WireLogId, WireVote};
 
 /// Topic that holds the log.
 pub(crate) const TOPIC: &str = "raft";

@@ -11,7 +11,7 @@ use openraft::raft::AppendEntriesRequest;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::types::TypeConfig;
+use crate::protocol::types::TypeConfig;
 
 /// Maximum delay of a notice. Watchers on followers see a change this much later.
 const MAX_DELAY: Duration = Duration::from_millis(3);
@@ -46,7 +46,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::types::{Entry, LeaderId, LogId, Vote};
+    use crate::protocol::types::{Entry, LeaderId, LogId, Vote};
 
     fn request(entries: usize) -> Request {
         let leader_id = LeaderId { term: 1, node_id: 1 };

@@ -9,10 +9,10 @@ use tokio::sync::watch;
 
 use crate::core::Raft;
 use crate::error::StartError;
-use crate::member::Member;
 use crate::network::message::RequestHeader;
-use crate::types::StoredMembership;
-use crate::wire::WireVote;
+use crate::protocol::member::Member;
+use crate::protocol::types::StoredMembership;
+use crate::protocol::wire::WireVote;
 
 /// This node as a member of the group.
 #[derive(Clone)]

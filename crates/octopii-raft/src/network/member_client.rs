@@ -23,14 +23,14 @@ use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2, Snapshot};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 
+use crate::apply::state::SharedMachine;
 use crate::config::RaftConfig;
-use crate::machine::state::SharedMachine;
-use crate::member::Member;
 use crate::network::commit_notice::merge_notices;
 use crate::network::message::{self, Append, AppendPosition, AppendReply, Request, RequestHeader};
+use crate::protocol::member::Member;
+use crate::protocol::types::{LeaderId, LogId, ServerMetrics, TypeConfig, Vote};
+use crate::protocol::wire;
 use crate::snapshot::store::SnapshotData;
-use crate::types::{LeaderId, LogId, ServerMetrics, TypeConfig, Vote};
-use crate::wire;
 
 /// Maximum number of concurrent append requests to one member.
 const MAX_CONCURRENT_APPENDS: usize = 16;

@@ -14,11 +14,11 @@ use openraft::raft::AppendEntriesRequest;
 use serde::{Deserialize, Serialize};
 
 use crate::log::entry;
-use crate::proposal::{Command, Outcome, decode_batch, encode_batch, take_part};
+use crate::protocol::proposal::{Command, Outcome, decode_batch, encode_batch, take_part};
+use crate::protocol::types::TypeConfig;
+use crate::protocol::wire::{self, WireLogId, WireSnapshotMeta, WireVote};
 use crate::snapshot::segment::Segment;
-use crate::types::TypeConfig;
 use crate::version::Support;
-use crate::wire::{self, WireLogId, WireSnapshotMeta, WireVote};
 
 /// Sends entries of the leader's log; see [`Append`].
 pub(crate) const APPEND: &str = "raft.append";

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::network::member_client::Network;
 use crate::network::message::{self, HelloRequest};
-use crate::wire;
+use crate::protocol::wire;
 
 impl Network {
     /// Returns the time within which a working node answers: 500 ms, or longer for distant members.

@@ -13,15 +13,15 @@ use openraft::Snapshot;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
-use crate::member::Member;
 use crate::network::member_client::Network;
 use crate::network::message;
+use crate::protocol::member::Member;
+use crate::protocol::types::LeaderId;
+use crate::protocol::wire::WireVote;
 use crate::snapshot::received::SNAPSHOT_PURPOSE;
 use crate::snapshot::segment::Segment;
 use crate::snapshot::store::SnapshotData;
 use crate::snapshot::stream::{Parts, to_stream};
-use crate::types::LeaderId;
-use crate::wire::WireVote;
 
 /// A segment takes one second at `snapshot_rate`, but ends after this many bytes.
 const MAX_SEGMENT: u64 = 64 << 20;

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use octopii_vfs::{Vfs, write_file_durable};
 
-use crate::disk::machine::DiskStateMachine;
-use crate::disk::state::{Space, StateView};
 use crate::snapshot::file::{VerifiedSnapshot, trailer};
 use crate::snapshot::header::Header;
 use crate::snapshot::segment::{Segment, Segments};
 use crate::snapshot::stream::{self, Parts};
+use crate::store::disk_machine::DiskStateMachine;
+use crate::store::state::{Space, StateView};
 use crate::store::{Changes, Entries, HEADER_KEY, MIN_HEADER, Store, StoreView, damaged};
 use crate::version::ClusterVersion;
 

@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use octopii_vfs::{FileHandle, OpenMode, Vfs};
 
 use crate::error::SnapshotError;
+use crate::protocol::wire::WireSnapshotMeta;
 use crate::snapshot::header::{Header, read_meta};
 use crate::state_machine::SnapshotSource;
-use crate::wire::WireSnapshotMeta;
 
 pub(super) const TRAILER: u64 = 12;
 /// Magic, version and length of the metadata.
@@ -201,7 +201,7 @@ mod tests {
     use octopii_vfs::{RealVfs, VfsLayer};
 
     use super::*;
-    use crate::types::{LeaderId, LogId};
+    use crate::protocol::types::{LeaderId, LogId};
     use crate::version::{ClusterVersion, LATEST};
 
     static OPEN: AtomicBool = AtomicBool::new(false);

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::error::SnapshotError;
-use crate::session::Sessions;
-use crate::types::SnapshotMeta;
+use crate::protocol::session::Sessions;
+use crate::protocol::types::SnapshotMeta;
+use crate::protocol::wire::{self, WireSnapshotMeta, read_array, read_bytes};
 use crate::version::{self, ClusterVersion};
-use crate::wire::{self, WireSnapshotMeta, read_array, read_bytes};
 
 const MAGIC: &[u8; 8] = b"OCTOSNAP";
 

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
+use crate::protocol::wire::WireLeader;
 use crate::snapshot::header::Header;
 use crate::snapshot::stream::{self, Parts};
 use crate::store::Entries;
-use crate::wire::WireLeader;
 
 /// Position of a file in a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use octopii_vfs::{FileKind, Vfs, create_dir_all_durable};
 
 use crate::error::SnapshotError;
+use crate::protocol::types::{LeaderId, LogId, SnapshotMeta};
 use crate::snapshot::checkpoint::{Checkpoint, StagingGuard};
 use crate::snapshot::file;
 use crate::snapshot::header::Header;
 use crate::state_machine::SnapshotSource;
-use crate::types::{LeaderId, LogId, SnapshotMeta};
 
 /// Subdirectory for received snapshots that are not installed yet.
 const INCOMING: &str = "incoming";

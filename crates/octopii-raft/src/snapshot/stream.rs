@@ -9,10 +9,10 @@ use futures_util::stream::{BoxStream, unfold};
 use octopii_transport::Executor;
 use octopii_vfs::{OpenMode, Vfs};
 
+use crate::protocol::wire::read_bytes;
 use crate::snapshot::file::{TRAILER, trailer};
 use crate::snapshot::header::Header;
 use crate::store::Entries;
-use crate::wire::read_bytes;
 
 /// Maximum size of a part in bytes.
 const PART: usize = 256 << 10;

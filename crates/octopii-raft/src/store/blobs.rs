@@ -22,7 +22,7 @@ use lsm_tree::{AbstractTree, AnyTree, BlobFile, InternalValue, SeqNo, ValueType}
 
 use super::Key;
 use super::error::{convert, mismatch};
-use crate::wire::read_array;
+use crate::protocol::wire::read_array;
 
 /// Minimum length of a value in a blob file.
 pub(super) const MIN_VALUE: u32 = 256;

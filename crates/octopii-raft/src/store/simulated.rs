@@ -12,7 +12,7 @@ use octopii_vfs::{Vfs, read_file, write_file_durable};
 use serde_bytes::ByteBuf;
 
 use super::{Changes, Entries, HEADER_KEY, Key, Store, StoreView};
-use crate::wire;
+use crate::protocol::wire;
 
 pub(crate) struct SimulatedStore {
     vfs: Arc<dyn Vfs>,

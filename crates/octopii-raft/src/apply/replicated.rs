@@ -1,0 +1,158 @@
+//! The state that all members share: the application's state, the sessions and the revision.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use openraft::EntryPayload;
+
+use crate::protocol::proposal::{Command, Commands, Outcome};
+use crate::protocol::session::MAX_REPLY_BYTES;
+use crate::protocol::types::{Entry, StoredMembership};
+use crate::snapshot::header::Header;
+use crate::state_machine::typed::{TypedMachine, check_types};
+use crate::state_machine::{Rejected, StateMachine};
+use crate::store::disk_machine::{DiskStateMachine, MachineError};
+use crate::store::state::StateView;
+use crate::version::{self, ClusterVersion, Upgrade};
+
+/// Revisions that a restored or recovered cluster skips if its clock is behind. At 30,000 commands per second, they last a year.
+const SKIPPED_REVISIONS: u64 = 1_000_000_000_000;
+
+pub(super) struct ReplicatedState {
+    pub(super) header: Header,
+    pub(super) application: Application,
+    pub(super) typed: Option<Arc<dyn TypedMachine>>,
+}
+
+pub(super) enum Application {
+    InMemory(Box<dyn StateMachine>),
+    OnDisk(Arc<dyn DiskStateMachine>, StateView),
+}
+
+/// Calls the application. An uncaught panic would end openraft's apply task, but not its core. The node would
+/// continue without ever applying another entry.
+pub(super) fn catch_panic<T>(f: impl FnOnce() -> T) -> io::Result<T> {
+    catch_unwind(AssertUnwindSafe(f))
+        .map_err(|_| io::Error::other("the state machine panicked: restart this node"))
+}
+
+impl ReplicatedState {
+    /// Applies an entry and returns the outcomes of its commands. After an error, the state is undefined.
+    pub(super) fn apply(&mut self, entry: &Entry, history_bytes: u64) -> io::Result<Vec<Outcome>> {
+        let (mut outcomes, mut events) = (Vec::new(), Vec::new());
+        match &entry.payload {
+            EntryPayload::Blank => {}
+            EntryPayload::Membership(membership) => {
+                self.header.meta.last_membership =
+                    StoredMembership::new(Some(entry.log_id), membership.clone());
+            }
+            // The leader has prepared these commands for types that the cluster no longer uses. It proposes them again.
+            EntryPayload::Normal(Commands::Batch(_)) if !self.header.version.types.is_empty() => {}
+            EntryPayload::Normal(Commands::Marked { since, .. }) if *since != self.header.version.since => {}
+            EntryPayload::Normal(Commands::Batch(commands) | Commands::Marked { commands, .. }) => {
+                // Short commands can have long replies.
+                let mut reply_bytes = 0;
+                for command in commands.iter() {
+                    let outcome = self.apply_command(command, self.header.revision + 1, &mut events)?;
+                    let is_dropped = reply_bytes > MAX_REPLY_BYTES && matches!(outcome, Outcome::Reply(_));
+                    reply_bytes += outcome.parts().1.len();
+                    outcomes.push(if is_dropped { Outcome::AlreadyApplied } else { outcome });
+                }
+                if let Application::OnDisk(_, state) = &mut self.application {
+                    state
+                        .extend_history(&events, history_bytes)
+                        .map_err(|e| io::Error::other(MachineError::Io(e)))?;
+                }
+            }
+            EntryPayload::Normal(Commands::Legacy(command)) => {
+                outcomes.push(self.apply_command(command, self.header.revision, &mut events)?);
+            }
+            EntryPayload::Normal(Commands::SkipRevisions(time)) => {
+                // Two restores of one backup cannot know of each other. Only the time orders them.
+                let revision = self.header.revision;
+                self.header.revision =
+                    time.filter(|time| *time > revision).unwrap_or(revision + SKIPPED_REVISIONS);
+                if let Application::OnDisk(_, state) = &mut self.application {
+                    state.skip_to(self.header.revision)?;
+                }
+            }
+            EntryPayload::Normal(Commands::Upgrade(upgrade)) => self.upgrade(upgrade, entry.log_id.index)?,
+            EntryPayload::Normal(Commands::Newer { kind, .. }) => {
+                return Err(io::Error::other(format!(
+                    "entry {} has the kind {kind} of a newer release of Octopii: start this node with that release",
+                    entry.log_id.index
+                )));
+            }
+        }
+        self.header.meta.last_log_id = Some(entry.log_id);
+        Ok(outcomes)
+    }
+
+    /// Raises the cluster version. Fails if this program lacks the new one.
+    fn upgrade(&mut self, Upgrade { replaces, number, types }: &Upgrade, index: u64) -> io::Result<()> {
+        let before = &self.header.version;
+        if *replaces != before.since {
+            return Ok(());
+        }
+        version::check_number(*number).map_err(io::Error::other)?;
+        check_types(self.typed.as_deref(), types).map_err(io::Error::other)?;
+        let mut follows_other_types = before.follows_other_types;
+        if let Some(typed) = self.typed.as_ref().filter(|_| *types != before.types) {
+            let is_blank = before.types.is_empty() && self.header.sessions.is_empty();
+            catch_panic(|| typed.switch(types, is_blank))?.map_err(io::Error::other)?;
+            follows_other_types |= !is_blank;
+        }
+        self.header.version = Arc::new(ClusterVersion {
+            number: *number,
+            types: types.clone(),
+            since: index,
+            follows_other_types,
+        });
+        Ok(())
+    }
+
+    /// Applies a command, unless it is a copy of an earlier one. Copies and rejected commands use no revision.
+    fn apply_command(
+        &mut self,
+        command: &Command,
+        revision: u64,
+        events: &mut Vec<u8>,
+    ) -> io::Result<Outcome> {
+        if let Some(seen) = self.header.sessions.begin(command.id) {
+            return Ok(seen);
+        }
+        let version = &self.header.version;
+        let applied = match self.typed.as_ref().filter(|_| !version.types.is_empty()) {
+            _ if command.is_refused => {
+                Ok(Err(Rejected::new(String::from_utf8_lossy(&command.payload)).into()))
+            }
+            // The leader has checked the command, so other members apply it. This one must not skip it.
+            Some(typed) => catch_panic(|| typed.apply(&command.payload))?.map(Ok).map_err(io::Error::other),
+            None => catch_panic(|| match &mut self.application {
+                Application::InMemory(machine) => Ok(machine.apply(&command.payload)?),
+                Application::OnDisk(machine, state) => {
+                    state.apply(&**machine, revision, version.number, &command.payload, events)
+                }
+            }),
+        };
+        let outcome = match applied? {
+            Ok(reply) => {
+                self.header.revision = revision;
+                Outcome::Reply(reply)
+            }
+            Err(MachineError::Rejected(rejected)) => Outcome::Rejected(rejected),
+            Err(error) => return Err(io::Error::other(error)),
+        };
+        self.header.sessions.finish(command.id, outcome.clone());
+        Ok(outcome)
+    }
+
+    /// Returns the map of a state machine on disk.
+    pub(super) fn on_disk(&mut self) -> Option<&mut StateView> {
+        match &mut self.application {
+            Application::InMemory(_) => None,
+            Application::OnDisk(_, state) => Some(state),
+        }
+    }
+}

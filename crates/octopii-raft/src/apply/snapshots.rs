@@ -1,0 +1,167 @@
+//! Writes and installs snapshots. All methods except `current_snapshot` block the thread.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::apply::growth::LogGrowth;
+use crate::apply::replicated::{Application, catch_panic};
+use crate::apply::state::{SharedMachine, lock};
+use crate::error::{SHUT_DOWN, SnapshotError};
+use crate::protocol::types::SnapshotMeta;
+use crate::snapshot::checkpoint::StagingGuard;
+use crate::snapshot::file::{self, RESERVED_FOR_LOG, VerifiedSnapshot};
+use crate::snapshot::segment::Segment;
+use crate::snapshot::store::SnapshotData;
+use crate::state_machine::typed::check_types;
+
+impl SharedMachine {
+    /// Returns the latest durable state. The log can be purged up to its position.
+    pub(super) fn current_snapshot(&self) -> Option<(SnapshotMeta, SnapshotData)> {
+        match lock(&self.latest_checkpoint).clone().filter(|latest| latest.header.meta.last_log_id.is_some())
+        {
+            Some(latest) => Some((latest.header.meta.clone(), SnapshotData::Checkpoint(Box::new(latest)))),
+            None => self.store.current().map(|(meta, path)| (meta, SnapshotData::File(path))),
+        }
+    }
+
+    /// Makes the current state durable, while the node applies further commands.
+    ///
+    /// On a full disk, the previous snapshot stays, the log keeps its entries, and the node continues. An error
+    /// means that the node must stop. `is_requested` is true if openraft waits for this snapshot.
+    pub(crate) fn write_snapshot(&self, is_requested: bool) -> io::Result<()> {
+        let written = if self.is_on_disk { self.write_checkpoint()? } else { self.write_file() };
+        let had_failed = self.has_failed.swap(written.is_err(), Ordering::Relaxed);
+        match written {
+            Ok(bytes) => {
+                let last = self.current_snapshot().and_then(|(meta, _)| meta.last_log_id).map(|id| id.index);
+                let mut growth = self.growth();
+                (growth.snapshot_bytes, growth.written, growth.is_unreported) = (bytes, last, !is_requested);
+                self.snapshot_written.notify_one();
+            }
+            Err(error) if !had_failed => tracing::warn!(
+                "cannot write a snapshot, so the log keeps growing; the next attempt follows after more entries: {error}"
+            ),
+            Err(_) => {}
+        }
+        Ok(())
+    }
+
+    fn write_file(&self) -> io::Result<u64> {
+        let (header, source) = self.with_state(|state| {
+            self.growth().snapshot_begins(state.header.meta.last_log_id.map(|id| id.index));
+            let Application::InMemory(machine) = &state.application else {
+                unreachable!("checked by the caller")
+            };
+            (state.header.clone(), catch_panic(|| machine.capture()))
+        })?;
+        self.store.write(&header, source?)
+    }
+
+    /// Returns the inner error if nothing was written, and the outer one if a write has failed.
+    fn write_checkpoint(&self) -> io::Result<io::Result<u64>> {
+        let mut checkpoints = lock(&self.checkpoints);
+        let checkpoints = checkpoints.as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?;
+        let unsaved_bytes = self.applied().borrow().unsaved_bytes;
+        let check_space = || self.check_space(2 * unsaved_bytes);
+        let space = check_space().or_else(|_| checkpoints.discard_staged().and_then(|()| check_space()));
+        let begun = self.change(|state| {
+            self.growth().snapshot_begins(state.header.meta.last_log_id.map(|id| id.index));
+            Ok(space.map(|()| (state.header.clone(), state.on_disk().expect(ON_DISK).begin_checkpoint())))
+        });
+        let (header, mut changes) = match begun? {
+            Ok(begun) => begun,
+            Err(no_space) => return Ok(Err(no_space)),
+        };
+        let written = checkpoints.write(header, &mut changes);
+        let latest = self.change(|state| {
+            written
+                .inspect(|latest| state.on_disk().expect(ON_DISK).end_checkpoint(Arc::clone(&latest.stored)))
+        })?;
+        Ok(Ok(lock(&self.latest_checkpoint).insert(latest).header_bytes))
+    }
+
+    /// Fails unless the disk has room for `bytes` and for the log.
+    pub(crate) fn check_space(&self, bytes: u64) -> io::Result<()> {
+        let (free, needed) = (self.store.vfs().free_space(self.store.dir())?, RESERVED_FOR_LOG + bytes);
+        if free < needed {
+            let message =
+                format!("the disk has {free} bytes free, but {needed} are needed: free some disk space");
+            return Err(io::Error::new(io::ErrorKind::StorageFull, message));
+        }
+        Ok(())
+    }
+
+    /// Replaces a state in memory by the snapshot in a file. The new state is durable on return.
+    pub(crate) fn install_file(&self, meta: &SnapshotMeta, path: &Path) -> Result<(), SnapshotError> {
+        let mut verified = self.open_received(meta, path)?;
+        let mut difference = None;
+        let installed = self.change(|state| {
+            let Application::InMemory(machine) = &mut state.application else {
+                return Err(io::Error::other("a store installs only staged snapshots"));
+            };
+            match &self.typed {
+                Some(typed) => {
+                    catch_panic(|| typed.restore(&verified.header.version.types, &mut verified.payload))??
+                        .map_err(|reason| io::Error::other(difference.insert(reason).clone()))?;
+                }
+                None => catch_panic(|| machine.restore(&mut verified.payload))??,
+            }
+            *self.growth() = LogGrowth::after(meta.last_log_id.map(|id| id.index), verified.size);
+            state.header = verified.header;
+            self.store.install_file(meta, path)
+        });
+        installed.map_err(|source| match difference {
+            Some(reason) => SnapshotError::OtherTypes { path: path.to_owned(), reason },
+            None => SnapshotError::Io { path: path.to_owned(), source },
+        })
+    }
+
+    /// Adds a segment to the snapshot that the store receives. An error leaves the state as it is.
+    pub(super) fn stage(&self, segment: Segment, file: VerifiedSnapshot) -> io::Result<StagingGuard> {
+        let mut checkpoints = lock(&self.checkpoints);
+        let checkpoints = checkpoints.as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?;
+        let machine = self.with_state(|_| self.disk_machine.clone().expect(ON_DISK))?;
+        if let Err(no_space) = self.check_space(2 * file.size) {
+            return checkpoints.discard_staged().and(Err(no_space));
+        }
+        catch_panic(|| checkpoints.stage(&*machine, segment, file, || self.store.is_closed()))?
+    }
+
+    /// Replaces a state on disk by the staged snapshot. The new state is durable on return.
+    pub(super) fn install_staged(&self) -> io::Result<()> {
+        let mut checkpoints = lock(&self.checkpoints);
+        let committed = checkpoints.as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?.commit_staged();
+        let replaced = self.change(|state| {
+            let latest = committed?;
+            (state.header, *state.on_disk().expect(ON_DISK)) = (latest.header.clone(), latest.state());
+            let replaced = lock(&self.latest_checkpoint).replace(latest);
+            *self.growth() = LogGrowth::after(state.header.meta.last_log_id.map(|id| id.index), 0);
+            Ok(replaced)
+        });
+        // Deletes the old files, which can take seconds.
+        replaced.map(drop)
+    }
+
+    /// Verifies a received snapshot. Its metadata must be `meta`.
+    pub(super) fn open_received(
+        &self,
+        meta: &SnapshotMeta,
+        path: &Path,
+    ) -> Result<VerifiedSnapshot, SnapshotError> {
+        let verified = file::open(&**self.store.vfs(), path)?;
+        let what = if verified.header.meta != *meta {
+            "its metadata differs from the announced metadata"
+        } else if verified.header.is_store && !self.is_on_disk {
+            "it belongs to a state machine on disk"
+        } else if let Err(reason) = check_types(self.typed.as_deref(), &verified.header.version.types) {
+            return Err(SnapshotError::OtherTypes { path: verified.path, reason });
+        } else {
+            return Ok(verified);
+        };
+        Err(SnapshotError::Damaged { path: verified.path, what })
+    }
+}
+
+const ON_DISK: &str = "a usable state is on disk if and only if there is a store";

@@ -1,0 +1,268 @@
+//! The state of a node, for the apply task, queries and snapshots.
+
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use octopii_transport::Executor;
+use openraft::EntryPayload;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use crate::apply::growth::LogGrowth;
+use crate::apply::replicated::{Application, ReplicatedState, catch_panic};
+use crate::apply::room::Room;
+use crate::error::{ConsensusError, SHUT_DOWN};
+use crate::protocol::proposal::Outcome;
+use crate::protocol::types::Entry;
+use crate::snapshot::checkpoint::{Checkpoint, CheckpointStore};
+use crate::snapshot::header::Header;
+use crate::snapshot::store::SnapshotStore;
+use crate::state_machine::typed::TypedMachine;
+use crate::state_machine::{Rejected, StateMachine};
+use crate::store::REPLACED;
+use crate::store::disk_machine::{DiskStateMachine, MachineError};
+use crate::store::state::StateView;
+use crate::version::ClusterVersion;
+
+/// Work that takes longer than this sends the next [`STEPS_AFTER_SLOW`] steps to blocking threads.
+const SLOW: Duration = Duration::from_millis(5);
+const STEPS_AFTER_SLOW: u32 = 50;
+
+/// The state of a node. Locks are taken in the order of the fields.
+pub(crate) struct SharedMachine {
+    pub(crate) executor: Executor,
+    pub(crate) store: SnapshotStore,
+    /// Present for a state machine on disk, until the shutdown.
+    pub(super) checkpoints: Mutex<Option<CheckpointStore>>,
+    /// The error is the reason why the state is no longer usable.
+    state: Mutex<Result<ReplicatedState, String>>,
+    pub(super) latest_checkpoint: Mutex<Option<Checkpoint>>,
+    growth: Mutex<LogGrowth>,
+    /// Copy of the version in `state`, which a slow command can lock for a long time.
+    version: Mutex<Arc<ClusterVersion>>,
+    applied: watch::Sender<Applied>,
+    pub(crate) snapshot_written: Notify,
+    /// Number of the next steps that run on blocking threads.
+    blocking_steps: AtomicU32,
+    pub(crate) is_on_disk: bool,
+    /// The state machine, if it is on disk.
+    pub(crate) disk_machine: Option<Arc<dyn DiskStateMachine>>,
+    pub(crate) room: Room,
+    pub(crate) typed: Option<Arc<dyn TypedMachine>>,
+    history_bytes: u64,
+    /// Whether the last attempt to write a snapshot failed. Limits the warnings to one per series of failures.
+    pub(super) has_failed: AtomicBool,
+}
+
+/// A state machine with its storage.
+pub(crate) enum OpenMachine {
+    InMemory(Box<dyn StateMachine>),
+    OnDisk(Arc<dyn DiskStateMachine>, Box<CheckpointStore>, Box<Checkpoint>),
+}
+
+/// Progress of the state machine.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Applied {
+    pub(crate) index: Option<u64>,
+    pub(crate) revision: u64,
+    pub(crate) latest_timer: u64,
+    /// Memory of the changes that wait for a checkpoint.
+    pub(crate) unsaved_bytes: u64,
+    pub(crate) deleted_bytes: u64,
+}
+
+impl Applied {
+    fn of(state: &mut ReplicatedState) -> Self {
+        let (latest_timer, unsaved_bytes, deleted_bytes) = state
+            .on_disk()
+            .map_or((0, 0, 0), |disk| (disk.latest_timer, disk.unsaved_bytes(), disk.deleted_bytes));
+        let index = state.header.meta.last_log_id.map(|id| id.index);
+        Self { index, revision: state.header.revision, latest_timer, unsaved_bytes, deleted_bytes }
+    }
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl SharedMachine {
+    pub(crate) fn new(
+        executor: Executor,
+        store: SnapshotStore,
+        machine: OpenMachine,
+        history_bytes: u64,
+    ) -> Arc<Self> {
+        let (application, checkpoints, latest) = match machine {
+            OpenMachine::InMemory(machine) => (Application::InMemory(machine), None, None),
+            OpenMachine::OnDisk(machine, checkpoints, latest) => {
+                (Application::OnDisk(machine, latest.state()), Some(*checkpoints), Some(*latest))
+            }
+        };
+        let header = latest.as_ref().map_or_else(Header::default, |latest| latest.header.clone());
+        let (typed, disk_machine) = match &application {
+            Application::InMemory(machine) => (machine.typed(), None),
+            Application::OnDisk(machine, _) => (None, Some(Arc::clone(machine))),
+        };
+        let version = Mutex::new(Arc::clone(&header.version));
+        let mut state = ReplicatedState { header, application, typed: typed.clone() };
+        let applied = Applied::of(&mut state);
+        Arc::new(Self {
+            executor,
+            store,
+            is_on_disk: checkpoints.is_some(),
+            disk_machine,
+            room: Room::unknown(),
+            typed,
+            version,
+            checkpoints: Mutex::new(checkpoints),
+            state: Mutex::new(Ok(state)),
+            latest_checkpoint: Mutex::new(latest),
+            growth: Mutex::new(LogGrowth::after(applied.index, 0)),
+            applied: watch::Sender::new(applied),
+            history_bytes,
+            snapshot_written: Notify::new(),
+            blocking_steps: AtomicU32::new(STEPS_AFTER_SLOW),
+            has_failed: AtomicBool::new(false),
+        })
+    }
+
+    /// Runs commands or queries. Most steps need no disk, and take less time than a change of the thread. They
+    /// run in place, unless a recent one was slow.
+    pub(crate) async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
+        let shared = Arc::clone(self);
+        let timed = move || {
+            let (begun, result) = (Instant::now(), work(&shared));
+            if begun.elapsed() > SLOW {
+                shared.blocking_steps.store(STEPS_AFTER_SLOW, Ordering::Relaxed);
+            }
+            result
+        };
+        let was_slow = self
+            .blocking_steps
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |steps| steps.checked_sub(1))
+            .is_ok();
+        if was_slow || self.state.try_lock().is_err() { self.executor.blocking(timed).await } else { timed() }
+    }
+
+    pub(crate) fn applied(&self) -> watch::Receiver<Applied> {
+        self.applied.subscribe()
+    }
+
+    pub(crate) fn growth(&self) -> MutexGuard<'_, LogGrowth> {
+        lock(&self.growth)
+    }
+
+    /// Returns the cluster version as of the last applied entry.
+    pub(crate) fn version(&self) -> Arc<ClusterVersion> {
+        Arc::clone(&lock(&self.version))
+    }
+
+    /// Applies an entry of the log.
+    pub(super) fn apply(&self, entry: &Entry) -> io::Result<Vec<Outcome>> {
+        self.change(|state| {
+            if let EntryPayload::Normal(commands) = &entry.payload {
+                self.growth().applied(commands.as_slice());
+            }
+            state.apply(entry, self.history_bytes)
+        })
+    }
+
+    /// Answers queries from the current state.
+    pub(crate) fn query<'a>(
+        &self,
+        queries: impl Iterator<Item = &'a [u8]>,
+    ) -> io::Result<Vec<Result<Bytes, ConsensusError>>> {
+        // A query cannot change the state, so the state machine remains usable after a panic.
+        let answer_all = |answer: &dyn Fn(&[u8]) -> Result<Bytes, MachineError>| {
+            let answers = queries.map(|query| match catch_panic(|| answer(query)) {
+                Ok(answer) => Ok(answer?),
+                Err(_) => Err(Rejected::new("the state machine panicked during this query").into()),
+            });
+            Ok(answers.collect())
+        };
+        let mut locked = lock(&self.state);
+        match &usable(&mut locked)?.application {
+            Application::InMemory(machine) => answer_all(&|query| Ok(machine.query(query)?)),
+            Application::OnDisk(machine, state) => {
+                let (machine, state) = (Arc::clone(machine), state.clone());
+                drop(locked);
+                answer_all(&|query| machine.query(&state, query))
+            }
+        }
+    }
+
+    /// Reads the current map of a state machine on disk.
+    pub(crate) async fn read<T: Send + 'static>(
+        self: &Arc<Self>,
+        read: impl FnOnce(&StateView) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, ConsensusError> {
+        let shared = Arc::clone(self);
+        let reading = self.executor.blocking(move || {
+            let state =
+                shared.with_state(|state| state.on_disk().cloned()).map_err(ConsensusError::stopped)?;
+            let state =
+                state.ok_or_else(|| Rejected::new("this cluster replicates a state machine in memory"))?;
+            Ok(read(&state).map_err(MachineError::Io)?)
+        });
+        reading.await
+    }
+
+    /// Stops writing snapshots and closes the store. openraft does not wait for snapshots when it shuts down.
+    pub(crate) async fn close(self: &Arc<Self>) {
+        // An interrupted snapshot is not worth a warning.
+        self.has_failed.store(true, Ordering::Relaxed);
+        let shared = Arc::clone(self);
+        let closing = move || {
+            shared.store.close();
+            let mut checkpoints = lock(&shared.checkpoints);
+            *lock(&shared.state) = Err(SHUT_DOWN.to_owned());
+            (*lock(&shared.latest_checkpoint), *checkpoints) = (None, None);
+        };
+        self.executor.blocking(closing).await;
+    }
+
+    pub(super) fn with_state<T>(&self, read: impl FnOnce(&mut ReplicatedState) -> T) -> io::Result<T> {
+        usable(&mut lock(&self.state)).map(read)
+    }
+
+    /// Changes the state. After an error, the state is undefined, so all later calls fail.
+    pub(super) fn change<T>(
+        &self,
+        change: impl FnOnce(&mut ReplicatedState) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let mut locked = lock(&self.state);
+        let state = usable(&mut locked)?;
+        let changed = change(state);
+        match &changed {
+            Ok(_) => {
+                *lock(&self.version) = Arc::clone(&state.header.version);
+                self.applied.send_modify(|applied| *applied = Applied::of(state));
+            }
+            Err(error) => *locked = Err(error.to_string()),
+        }
+        changed
+    }
+}
+
+fn usable(state: &mut Result<ReplicatedState, String>) -> io::Result<&mut ReplicatedState> {
+    state.as_mut().map_err(|reason| io::Error::other(reason.clone()))
+}
+
+impl From<MachineError> for ConsensusError {
+    fn from(error: MachineError) -> Self {
+        match error {
+            MachineError::Rejected(rejected) => rejected.into(),
+            MachineError::Io(error) if error.kind() == REPLACED => Self::Unreadable(error.to_string()),
+            MachineError::Io(_) => {
+                tracing::error!("{error}");
+                Self::Unreadable(error.to_string())
+            }
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! The leader checks commands before it appends them: their types, and the disk space that they need.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use openraft::Instant as _;
+use openraft::async_runtime::watch::WatchReceiver;
+use serde_bytes::ByteBuf;
+
+use crate::config::COMMAND_LIMIT;
+use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
+use crate::network::message;
+use crate::protocol::proposal::{Command, Commands, Outcome};
+use crate::state_machine::typed::TypedMachine;
+use crate::store::disk_machine::DiskStateMachine;
+use crate::version::{self, ClusterVersion};
+
+/// A command for the log, or the reason why it is refused.
+type Checked = Result<Command, String>;
+
+const OUTDATED: &str = "the cluster version has changed";
+
+impl LeaderOperations {
+    /// Commits and applies commands as one entry. The caller must limit the wait for a quorum.
+    pub(crate) async fn propose(&self, commands: Arc<[Command]>) -> Attempt<Vec<Outcome>> {
+        let machine = &self.network.machine;
+        if let Some(typed) = &machine.typed {
+            return Box::pin(self.propose_typed(&**typed, commands)).await;
+        }
+        let bytes = commands.iter().map(|command| command.encoded_len() as u64).sum();
+        match (machine.room.admit(self.local.node_id, bytes), &machine.disk_machine) {
+            // Older members cannot record a refusal.
+            (Err(_), Some(disk_machine)) if machine.version().number > version::FIRST => {
+                Box::pin(self.propose_on_full_disk(&**disk_machine, &commands)).await
+            }
+            (_admitted, _) => self.write(Commands::Batch(commands)).await,
+        }
+    }
+
+    async fn propose_on_full_disk(
+        &self,
+        disk_machine: &dyn DiskStateMachine,
+        commands: &[Command],
+    ) -> Attempt<Vec<Outcome>> {
+        let (machine, mut admitted) = (&self.network.machine, Vec::new());
+        let mut check = |command: &Command| {
+            if disk_machine.needs_space(&command.payload) {
+                admitted.push(machine.room.admit(self.local.node_id, command.encoded_len() as u64)?);
+            }
+            Ok(command.clone())
+        };
+        let checked = commands.iter().map(&mut check).collect();
+        self.write_checked(&machine.version(), commands, checked).await
+    }
+
+    async fn propose_typed(
+        &self,
+        typed: &dyn TypedMachine,
+        commands: Arc<[Command]>,
+    ) -> Attempt<Vec<Outcome>> {
+        let version = self.network.machine.version();
+        if version.types.is_empty() {
+            // The proposer of a typed command has applied an upgrade that this node has not reached yet.
+            return match commands.iter().any(|command| command.is_typed) {
+                true => Attempt::Failed(OUTDATED.to_owned()),
+                false => self.write_unless_outdated(Commands::Batch(commands)).await,
+            };
+        }
+        let mut room = COMMAND_LIMIT + (1 << 20);
+        let mut check = |command: &Command| {
+            let payload = typed.prepare(&version.types, &command.payload, command.is_typed)?;
+            // A converted command is longer. The entry must still fit into a message.
+            room = room
+                .checked_sub(payload.len())
+                .ok_or("the command is too large in its stored form: split it")?;
+            Ok(Command { is_typed: true, ..Command::new(command.id, payload) })
+        };
+        let mut checked: Vec<Checked> = commands.iter().map(&mut check).collect();
+        if typed.has_hidden_commands() {
+            self.ask_members(&mut checked).await;
+        }
+        self.write_checked(&version, &commands, checked).await
+    }
+
+    /// Writes the commands that have passed their check under `version`, and the refusals of the others.
+    async fn write_checked(
+        &self,
+        version: &ClusterVersion,
+        commands: &[Command],
+        checked: Vec<Checked>,
+    ) -> Attempt<Vec<Outcome>> {
+        let refuse = |id, reason: String| Command { is_refused: true, ..Command::new(id, reason.into()) };
+        let checked = commands
+            .iter()
+            .zip(checked)
+            .map(|(command, checked)| checked.unwrap_or_else(|why| refuse(command.id, why)));
+        let entry = match version.types.is_empty() {
+            true => Commands::Batch(checked.collect()),
+            false => Commands::Marked { since: version.since, commands: checked.collect() },
+        };
+        self.write_unless_outdated(entry).await
+    }
+
+    async fn write_unless_outdated(&self, entry: Commands) -> Attempt<Vec<Outcome>> {
+        match self.write(entry).await {
+            Attempt::Done(outcomes) if outcomes.is_empty() => Attempt::Failed(OUTDATED.to_owned()),
+            written => written,
+        }
+    }
+
+    /// Refuses the commands that a running member cannot read. Any other member stops when it meets such a command.
+    async fn ask_members(&self, prepared: &mut [Checked]) {
+        let (membership, recently) = (self.local.membership(), self.config.election_timeout_max);
+        let is_running = |id| {
+            let metrics = self.local.raft.data_metrics();
+            let answered = metrics.borrow_watched().heartbeat.as_ref().and_then(|times| *times.get(id)?);
+            answered.is_some_and(|at| at.elapsed() < 2 * recently)
+        };
+        let payloads: Vec<_> =
+            prepared.iter().flatten().map(|command| ByteBuf::from(command.payload.to_vec())).collect();
+        let others = membership.nodes().filter(|(id, _)| **id != self.local.node_id && is_running(id));
+        let asking = others.map(|(&id, member)| {
+            let reasons = self.network.call::<_, Vec<Option<String>>>(
+                id,
+                member,
+                message::CHECK,
+                &payloads,
+                2 * recently,
+            );
+            async move { (id, reasons.await) }
+        });
+        let mut asked: Vec<_> = prepared.iter_mut().filter(|prepared| prepared.is_ok()).collect();
+        for (id, reasons) in join_all(asking).await {
+            let reasons =
+                reasons.inspect_err(|status| tracing::debug!("node {id} has not checked commands: {status}"));
+            for (prepared, reason) in asked.iter_mut().zip(reasons.unwrap_or_default()) {
+                if let Some(reason) = reason {
+                    **prepared = Err(format!("on node {id}, {reason}: upgrade every member first"));
+                }
+            }
+        }
+    }
+}

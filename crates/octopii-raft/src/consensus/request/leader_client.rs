@@ -1,0 +1,270 @@
+//! Sends the requests of the application to the leader.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use octopii_rpc::{Code, Status};
+use octopii_transport::NodeId;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{Instant, timeout_at};
+
+use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
+use crate::consensus::request::read_index::ReadIndex;
+use crate::error::{ConsensusError, SHUT_DOWN};
+use crate::network::member_client::Network;
+use crate::network::message::{self, Change, LeaderReply, Proposed, Upgraded};
+use crate::network::removal::Removal;
+use crate::protocol::member::Member;
+use crate::protocol::proposal::{Command, Outcome};
+use crate::protocol::types::ServerMetrics;
+use crate::version::runs_older_release;
+
+/// A request that only the leader can answer.
+pub(crate) enum LeaderRequest {
+    Propose(Arc<[Command]>),
+    ReadIndex,
+    Change(Change),
+    /// Contains the newest types of this node.
+    Upgrade(Vec<u8>),
+}
+
+/// Answer of the leader.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum LeaderAnswer {
+    /// Outcomes of the first commands, at least one.
+    Outcomes(Vec<Outcome>),
+    ReadIndex(u64),
+    Changed,
+    Upgraded(Upgraded),
+}
+
+/// Pause after the first attempt. Each further pause is twice as long, up to [`LONGEST_PAUSE`]. A change of
+/// the leader ends a pause.
+const FIRST_PAUSE: Duration = Duration::from_millis(5);
+const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+
+/// Finds the leader and repeats a request until the leader answers or the deadline has passed.
+#[derive(Clone)]
+pub(crate) struct LeaderClient {
+    pub(crate) operations: LeaderOperations,
+    pub(crate) read_index: Arc<ReadIndex>,
+    pub(crate) network: Network,
+    pub(crate) removal: Arc<Removal>,
+}
+
+impl LeaderClient {
+    pub(crate) async fn ask(
+        &self,
+        request: &LeaderRequest,
+        deadline: Instant,
+    ) -> Result<LeaderAnswer, ConsensusError> {
+        let start = Instant::now();
+        let mut leaders = LeaderWatch { metrics: self.operations.local.raft.server_metrics() };
+        let mut pause = FIRST_PAUSE;
+        let mut last: Option<String> = None;
+        loop {
+            if self.removal.is_removed() {
+                let removed = ConsensusError::Removed { node: self.network.node_id };
+                return Err(if last.is_none() { removed } else { timeout_error(start, last) });
+            }
+            let Some((leader, member)) = leaders.current() else {
+                tokio::select! {
+                    elected = leaders.elected() => elected.map_err(ConsensusError::Stopped)?,
+                    () = self.removal.wait_until_removed() => {}
+                    () = tokio::time::sleep_until(deadline) => return Err(timeout_error(start, last)),
+                }
+                continue;
+            };
+            let mut attempting = pin!(self.attempt(leader, &member, request, deadline));
+            let attempt = tokio::select! {
+                biased;
+                attempt = &mut attempting => attempt,
+                // A replaced leader may never answer, or answer too late. It may still carry out the request.
+                // A repetition is safe, because the id of a proposal prevents a second application.
+                replaced = leaders.replaced(leader) => match replaced {
+                    Ok(()) => {
+                        last = Some(format!("node {leader} is no longer the leader"));
+                        continue;
+                    }
+                    // If this node is the leader, the attempt returns the cause of the stop.
+                    Err(stopped) if leader == self.network.node_id => {
+                        let attempt = timeout_at(deadline, attempting).await;
+                        attempt.unwrap_or(Attempt::Stopped(stopped))
+                    }
+                    Err(stopped) => Attempt::Stopped(stopped),
+                },
+                () = tokio::time::sleep_until(deadline) => {
+                    return Err(timeout_error(start, Some(format!("the leader, node {leader}, did not answer"))));
+                }
+            };
+            match attempt {
+                Attempt::Done(answer) => return Ok(answer),
+                Attempt::Refused(reason) if matches!(request, LeaderRequest::Change(_)) => {
+                    return Err(ConsensusError::Refused(reason));
+                }
+                // The leader refuses the requests of this node. An earlier attempt may have succeeded.
+                Attempt::Refused(reason) => return Err(timeout_error(start, Some(reason))),
+                Attempt::Stopped(reason) if leader == self.network.node_id => {
+                    return Err(ConsensusError::Stopped(reason));
+                }
+                Attempt::Failed(reason) | Attempt::Stopped(reason) => {
+                    last = Some(format!("node {leader}: {reason}"));
+                }
+                Attempt::NotLeader => {}
+            }
+            let until = deadline.min(Instant::now() + pause);
+            pause = (pause * 2).min(LONGEST_PAUSE);
+            if let Ok(Err(stopped)) = timeout_at(until, leaders.replaced(leader)).await {
+                return Err(ConsensusError::Stopped(stopped));
+            }
+            if Instant::now() >= deadline {
+                return Err(timeout_error(start, last));
+            }
+        }
+    }
+
+    async fn attempt(
+        &self,
+        leader: NodeId,
+        member: &Member,
+        request: &LeaderRequest,
+        deadline: Instant,
+    ) -> Attempt<LeaderAnswer> {
+        if leader == self.network.node_id {
+            return match request {
+                LeaderRequest::Propose(commands) => {
+                    self.operations.propose(Arc::clone(commands)).await.map(LeaderAnswer::Outcomes)
+                }
+                LeaderRequest::ReadIndex => {
+                    self.read_index.find(leader, None).await.map(LeaderAnswer::ReadIndex)
+                }
+                LeaderRequest::Change(change) => Box::pin(self.operations.change(change.clone(), deadline))
+                    .await
+                    .map(|()| LeaderAnswer::Changed),
+                LeaderRequest::Upgrade(types) => {
+                    Box::pin(self.operations.upgrade(types)).await.map(LeaderAnswer::Upgraded)
+                }
+            };
+        }
+        let left = deadline.saturating_duration_since(Instant::now());
+        let reply = match request {
+            LeaderRequest::Propose(commands) => {
+                return self.propose_to(leader, member, commands, left).await;
+            }
+            LeaderRequest::ReadIndex => {
+                self.network.call(leader, member, message::READ_INDEX, self.read_index.vote(), left).await
+            }
+            LeaderRequest::Change(change) => {
+                self.network.call(leader, member, message::CHANGE, change.clone(), left).await
+            }
+            LeaderRequest::Upgrade(types) => {
+                match self
+                    .network
+                    .call(leader, member, message::UPGRADE, serde_bytes::Bytes::new(types), left)
+                    .await
+                {
+                    Err(status) if status.code == Code::Unimplemented => {
+                        Ok(LeaderReply::Upgraded(Upgraded {
+                            since: 0,
+                            obstacle: Some(runs_older_release(leader)),
+                        }))
+                    }
+                    reply => reply,
+                }
+            }
+        };
+        match reply {
+            Ok(LeaderReply::ReadIndex(index)) => Attempt::Done(LeaderAnswer::ReadIndex(index)),
+            Ok(LeaderReply::Changed) => Attempt::Done(LeaderAnswer::Changed),
+            Ok(LeaderReply::Upgraded(upgraded)) => Attempt::Done(LeaderAnswer::Upgraded(upgraded)),
+            Ok(LeaderReply::NotLeader) => Attempt::NotLeader,
+            Ok(LeaderReply::Refused(reason)) => Attempt::Refused(reason),
+            Ok(LeaderReply::Failed(reason)) => Attempt::Failed(reason),
+            Err(status) => to_attempt(&status),
+        }
+    }
+
+    async fn propose_to(
+        &self,
+        leader: NodeId,
+        member: &Member,
+        commands: &[Command],
+        left: Duration,
+    ) -> Attempt<LeaderAnswer> {
+        let body = message::encode_propose(self.network.header(leader, member), commands);
+        let reply = match self.network.call_raw(leader, member, message::PROPOSE, body, left).await {
+            Ok(reply) => reply,
+            Err(status) => return to_attempt(&status),
+        };
+        match Proposed::decode(reply) {
+            Ok(Proposed::Applied(outcomes)) => Attempt::Done(LeaderAnswer::Outcomes(outcomes)),
+            Ok(Proposed::NotLeader) => Attempt::NotLeader,
+            Ok(Proposed::Failed(reason)) => Attempt::Failed(reason),
+            Err(error) => Attempt::Failed(error.to_string()),
+        }
+    }
+}
+
+impl<T> Attempt<T> {
+    pub(super) fn map<U>(self, f: impl FnOnce(T) -> U) -> Attempt<U> {
+        match self {
+            Self::Done(value) => Attempt::Done(f(value)),
+            Self::NotLeader => Attempt::NotLeader,
+            Self::Refused(reason) => Attempt::Refused(reason),
+            Self::Failed(reason) => Attempt::Failed(reason),
+            Self::Stopped(reason) => Attempt::Stopped(reason),
+        }
+    }
+}
+
+fn to_attempt<T>(status: &Status) -> Attempt<T> {
+    match status.code {
+        Code::PermissionDenied | Code::InvalidArgument | Code::Unimplemented => {
+            Attempt::Refused(status.to_string())
+        }
+        _ => Attempt::Failed(status.to_string()),
+    }
+}
+
+fn timeout_error(start: Instant, last: Option<String>) -> ConsensusError {
+    let waited = start.elapsed();
+    match last {
+        None => ConsensusError::NoLeader { waited },
+        Some(last) => ConsensusError::NoQuorum { waited, last },
+    }
+}
+
+/// Observes the current leader, as seen by this node.
+struct LeaderWatch {
+    metrics: ServerMetrics,
+}
+
+impl LeaderWatch {
+    fn current(&self) -> Option<(NodeId, Member)> {
+        let metrics = self.metrics.borrow_watched();
+        let leader = metrics.current_leader?;
+        Some((leader, metrics.membership_config.get_node(&leader)?.clone()))
+    }
+
+    /// Waits until there is a leader.
+    async fn elected(&mut self) -> Result<(), String> {
+        while self.current().is_none() {
+            self.next_change().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until `leader` no longer leads. A leader that removes itself from the membership leads until the
+    /// change is committed.
+    async fn replaced(&mut self, leader: NodeId) -> Result<(), String> {
+        while self.metrics.borrow_watched().current_leader == Some(leader) {
+            self.next_change().await?;
+        }
+        Ok(())
+    }
+
+    async fn next_change(&mut self) -> Result<(), String> {
+        self.metrics.changed().await.map_err(|_| SHUT_DOWN.to_owned())
+    }
+}

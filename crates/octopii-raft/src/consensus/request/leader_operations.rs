@@ -1,0 +1,445 @@
+//! Operations that only the leader can perform.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use octopii_transport::{Address, ConnectError, NodeId};
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::{ChangeMembers, ServerState};
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::{Instant, timeout_at};
+
+use crate::config::RaftConfig;
+use crate::consensus::request::working_members::{MAX_LAG, check_majority};
+use crate::core::catch_core_panic;
+use crate::error::SHUT_DOWN;
+use crate::network::local_node::LocalNode;
+use crate::network::member_client::Network;
+use crate::network::message::{self, Change, Hello, HelloRequest};
+use crate::protocol::member::Member;
+use crate::protocol::proposal::{Commands, Outcome};
+use crate::protocol::types::{StoredMembership, TypeConfig};
+use crate::protocol::wire;
+
+/// Result of an attempt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Attempt<T> {
+    Done(T),
+    /// The node is not the leader.
+    NotLeader,
+    /// The request is not possible. Contains the reason.
+    Refused(String),
+    /// The attempt failed. Another one may succeed.
+    Failed(String),
+    /// Consensus on the node has stopped.
+    Stopped(String),
+}
+
+/// Performs the leader's operations on this node. They return [`Attempt::NotLeader`] if another node leads.
+#[derive(Clone)]
+pub(crate) struct LeaderOperations {
+    pub(crate) local: LocalNode,
+    pub(crate) network: Network,
+    pub(crate) config: Arc<RaftConfig>,
+    /// Serializes the membership changes of this node. A change of voters takes two entries.
+    pub(crate) change_lock: Arc<Mutex<()>>,
+}
+
+impl LeaderOperations {
+    /// Commits and applies one entry.
+    pub(super) async fn write(&self, commands: Commands) -> Attempt<Vec<Outcome>> {
+        match catch_core_panic(self.local.raft.client_write(commands)).await {
+            Ok(response) => Attempt::Done(response.data),
+            Err(error) => from_write_error(error),
+        }
+    }
+
+    /// Changes the membership. Repeating a completed change succeeds.
+    pub(crate) async fn change(&self, change: Change, deadline: Instant) -> Attempt<()> {
+        if !self.local.raft.is_leader() {
+            return Attempt::NotLeader;
+        }
+        if !matches!(change, Change::TransferLeader { .. }) && !self.is_change_complete() {
+            return Attempt::Failed(IN_PROGRESS.to_owned());
+        }
+        match change {
+            Change::AddLearner { id, addr } => match self.find(id, addr, deadline).await {
+                Ok(member) => self.add_learner(id, member).await,
+                Err(reason) => Attempt::Refused(reason),
+            },
+            Change::Move { id, addr } => match self.find(id, addr, deadline).await {
+                Ok(member) => self.move_member(id, member).await,
+                Err(reason) => Attempt::Refused(reason),
+            },
+            Change::Promote { id } => self.promote(id, usize::MAX, deadline).await,
+            Change::PromoteIfNeeded { id } => self.promote(id, self.config.voters, deadline).await,
+            Change::Replace { old, new } => self.replace(old, new, deadline).await,
+            Change::Remove { id } => self.remove(id, deadline).await,
+            Change::TransferLeader { to } => self.transfer(to, deadline).await,
+        }
+    }
+
+    /// Checks that node `id` answers at `addr`, that it has not lost the log of a member, and that it has no log of
+    /// another cluster.
+    async fn find(&self, id: NodeId, addr: Address, deadline: Instant) -> Result<Member, String> {
+        // A host name must be resolved first, which takes longer.
+        let hello_timeout =
+            if addr.host().is_some() { 3 * message::HELLO_TIMEOUT } else { message::HELLO_TIMEOUT };
+        let end = deadline.min(Instant::now() + hello_timeout.max(4 * self.network.patience()));
+        // The connection can still lead to a dead node that had this address.
+        let _ = timeout_at(end, self.network.redial_if_silent(&addr)).await;
+        let wait = end.saturating_duration_since(Instant::now());
+        let hello = match self.hello(id, &addr, wait).await {
+            Ok(hello) => hello,
+            Err(HelloError::OtherNode(found)) => {
+                return Err(format!(
+                    "node {found} answers at {addr} instead of node {id}: correct the id or the address"
+                ));
+            }
+            Err(HelloError::NoAnswer(reason)) => {
+                return Err(format!("node {id} does not answer at {addr}: {reason}"));
+            }
+        };
+        if self.local.member(id).is_some_and(|known| known.incarnation != hello.incarnation) {
+            return Err(format!(
+                "node {id} is a member already, with another data directory: start the new node under a new id, add and \
+                 promote it, then remove node {id}"
+            ));
+        }
+        // Entries of two clusters can have the same position and leader, so the node would keep foreign ones.
+        if self.local.member(id).is_none() && hello.has_membership && hello.is_same_sender != Some(true) {
+            return Err(format!(
+                "node {id} has the data of another cluster, or of an earlier membership: start it with an empty data \
+                 directory and without initial members"
+            ));
+        }
+        Ok(Member { addr, incarnation: hello.incarnation })
+    }
+
+    async fn move_member(&self, id: NodeId, member: Member) -> Attempt<()> {
+        match self.local.member(id) {
+            None => Attempt::Refused(format!("node {id} is not a member: add it instead")),
+            Some(known) if known == member => Attempt::Done(()),
+            Some(known) if self.runs_twice(id, &known.addr, &member.addr).await => Attempt::Refused(format!(
+                "node {id} runs at {} and at {}: stop the copy of its data directory, and never start it again",
+                known.addr, member.addr
+            )),
+            Some(_) => {
+                let _changing = self.change_lock.lock().await;
+                self.commit_change(ChangeMembers::SetNodes(BTreeMap::from([(id, member)])), true).await
+            }
+        }
+    }
+
+    /// Returns whether two different processes answer as node `id`.
+    async fn runs_twice(&self, id: NodeId, first: &Address, second: &Address) -> bool {
+        let instance = async |addr| {
+            self.hello(id, addr, self.network.patience()).await.ok()?;
+            self.network.endpoint.cached_connection(addr)?.instance()
+        };
+        matches!(tokio::join!(instance(first), instance(second)), (Some(first), Some(second)) if first != second)
+    }
+
+    async fn add_learner(&self, id: NodeId, member: Member) -> Attempt<()> {
+        match self.local.member(id) {
+            Some(known) if known == member => return Attempt::Done(()),
+            Some(known) => {
+                return Attempt::Refused(format!(
+                    "node {id} is a member already, with the address {}",
+                    known.addr
+                ));
+            }
+            None => {}
+        }
+        let membership = self.local.membership();
+        let is_wildcard = |member: &Member| member.addr.ip().is_some_and(|addr| addr.ip().is_unspecified());
+        if let Some((other, Member { addr, .. })) = membership.nodes().find(|(_, member)| is_wildcard(member))
+        {
+            return Attempt::Refused(format!(
+                "node {id} could not reach node {other} at {addr}: give node {other} a real address first (`octopii cluster move`)"
+            ));
+        }
+        // The lock keeps the version from rising between the check and the change.
+        let _changing = self.change_lock.lock().await;
+        match self.check_joiner(id, &member).await {
+            Attempt::Done(()) => {}
+            refused => return refused,
+        }
+        match catch_core_panic(self.local.raft.add_learner(id, member, false)).await {
+            Ok(_) => Attempt::Done(()),
+            Err(error) => from_write_error(error),
+        }
+    }
+
+    /// Asks the node at `addr` for its identity and state. Fails if its id is not `id`. The node need not be
+    /// a member.
+    pub(crate) async fn hello(
+        &self,
+        id: NodeId,
+        addr: &Address,
+        deadline: Duration,
+    ) -> Result<Hello, HelloError> {
+        let end = Instant::now() + deadline;
+        let no_answer = HelloError::NoAnswer;
+        let connection = match timeout_at(end, self.network.endpoint.connect_to(id, addr)).await {
+            Ok(Ok(connection)) => connection,
+            Ok(Err(ConnectError::WrongNode { found, .. })) => return Err(HelloError::OtherNode(found)),
+            Ok(Err(e)) => return Err(no_answer(e.to_string())),
+            Err(_) => return Err(no_answer(format!("no connection within {deadline:?}"))),
+        };
+        let request = wire::encode(&HelloRequest { from_incarnation: self.local.incarnation });
+        let left = end.saturating_duration_since(Instant::now());
+        let answer = self.network.client.call_on(&connection, message::HELLO, request.into(), left).await;
+        let hello: Hello = answer
+            .map_err(|status| status.to_string())
+            .and_then(|answer| wire::decode(&answer).map_err(|e| e.to_string()))
+            .map_err(no_answer)?;
+        if hello.node == id { Ok(hello) } else { Err(HelloError::OtherNode(hello.node)) }
+    }
+
+    /// Makes a learner a voter, unless there are `enough` voters.
+    async fn promote(&self, id: NodeId, enough: usize, deadline: Instant) -> Attempt<()> {
+        let ready = self.wait_for_learner(id, deadline).await;
+        if ready != Attempt::Done(()) {
+            return ready;
+        }
+        let Some((_changing, mut voters)) = self.lock_voters().await else {
+            return Attempt::Failed(IN_PROGRESS.to_owned());
+        };
+        if voters.len() >= enough || !voters.insert(id) {
+            return Attempt::Done(());
+        }
+        if let Err(reason) = self.check_new_voters(&voters, Some(id), deadline).await {
+            return Attempt::Refused(reason);
+        }
+        self.commit_change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
+    }
+
+    /// Gives the vote of `old` to `new` and removes `old`, in one change.
+    async fn replace(&self, old: NodeId, new: NodeId, deadline: Instant) -> Attempt<()> {
+        if old == new {
+            return Attempt::Refused(format!(
+                "node {old} cannot replace itself: give the new node another id"
+            ));
+        }
+        let ready = self.wait_for_learner(new, deadline).await;
+        if ready != Attempt::Done(()) {
+            return ready;
+        }
+        let Some((_changing, voters)) = self.lock_voters().await else {
+            return Attempt::Failed(IN_PROGRESS.to_owned());
+        };
+        match (self.local.member(old).is_some(), voters.contains(&new)) {
+            (true, false) => self.commit_removal(voters, old, Some(new), deadline).await,
+            (true, true) => Attempt::Refused(format!(
+                "node {new} has a vote already, so it cannot replace node {old}: name a learner, or remove node {old}"
+            )),
+            (false, true) => Attempt::Done(()),
+            (false, false) => Attempt::Refused(format!("node {old} is not a member: check its id")),
+        }
+    }
+
+    /// Waits until a learner has caught up. Returns at once for a voter.
+    async fn wait_for_learner(&self, id: NodeId, deadline: Instant) -> Attempt<()> {
+        let membership = self.local.membership();
+        if membership.voter_ids().any(|voter| voter == id) {
+            return Attempt::Done(());
+        }
+        if membership.get_node(&id).is_none() {
+            return Attempt::Refused(format!("node {id} is not a learner: add it first"));
+        }
+        // A lagging voter would delay every commit that needs its vote.
+        let mut metrics = self.local.raft.metrics();
+        // The last quarter of the time is for the commit of the change.
+        let wait_until = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
+        loop {
+            let lag = {
+                let metrics = metrics.borrow_and_update();
+                let Some(replication) = &metrics.replication else { return Attempt::NotLeader };
+                let matched = replication.get(&id).copied().flatten().map_or(0, |matched| matched.index + 1);
+                metrics.last_log_index.map_or(0, |last| last + 1).saturating_sub(matched)
+            };
+            if lag <= MAX_LAG {
+                break;
+            }
+            match timeout_at(wait_until, metrics.changed()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) => return Attempt::Stopped(SHUT_DOWN.to_owned()),
+                Err(_) => {
+                    return Attempt::Refused(format!(
+                        "learner {id} lags by {lag} entries, and can be promoted from {MAX_LAG} on: try again later"
+                    ));
+                }
+            }
+        }
+        Attempt::Done(())
+    }
+
+    async fn remove(&self, id: NodeId, deadline: Instant) -> Attempt<()> {
+        let Some((_changing, voters)) = self.lock_voters().await else {
+            return Attempt::Failed(IN_PROGRESS.to_owned());
+        };
+        if self.local.member(id).is_none() {
+            return Attempt::Done(());
+        }
+        if voters == [id].into() {
+            return Attempt::Refused(format!("node {id} is the only voter: promote another node first"));
+        }
+        self.commit_removal(voters, id, None, deadline).await
+    }
+
+    /// Takes `change_lock` and returns the voters. Returns `None` if the previous holder left its change unfinished.
+    async fn lock_voters(&self) -> Option<(MutexGuard<'_, ()>, BTreeSet<NodeId>)> {
+        let changing = self.change_lock.lock().await;
+        self.is_change_complete().then(|| (changing, self.local.membership().voter_ids().collect()))
+    }
+
+    /// Removes the member `old`, and gives its vote to `successor`. The caller holds `change_lock`.
+    async fn commit_removal(
+        &self,
+        mut voters: BTreeSet<NodeId>,
+        old: NodeId,
+        successor: Option<NodeId>,
+        deadline: Instant,
+    ) -> Attempt<()> {
+        if !voters.contains(&old) {
+            return self.commit_change(ChangeMembers::RemoveNodes([old].into()), true).await;
+        }
+        // Without a quorum, the change would stay in the log and take effect at some later time.
+        if let Err(faults) = self.check_working(&voters, deadline).await {
+            return Attempt::Failed(format!("no majority of the voters works: {faults}"));
+        }
+        voters.remove(&old);
+        voters.extend(successor);
+        if let Err(reason) = self.check_new_voters(&voters, successor, deadline).await {
+            return Attempt::Refused(reason);
+        }
+        self.commit_change(ChangeMembers::ReplaceAllVoters(voters), false).await
+    }
+
+    /// Checks that the cluster would work with `voters`, and that the one that is `added` works.
+    async fn check_new_voters(
+        &self,
+        voters: &BTreeSet<NodeId>,
+        added: Option<NodeId>,
+        deadline: Instant,
+    ) -> Result<(), String> {
+        if let Some(id) = added {
+            let checked = self.check_working(&[id].into(), deadline).await;
+            checked.map_err(|fault| format!("{fault}, so it cannot vote: start it first"))?;
+        }
+        self.check_working(voters, deadline).await.map_err(|faults| {
+            format!(
+                "the change would leave the cluster without a quorum: {faults}. First start, replace or remove the voters \
+                 that do not work"
+            )
+        })
+    }
+
+    async fn check_working(&self, voters: &BTreeSet<NodeId>, deadline: Instant) -> Result<(), String> {
+        check_majority(&self.local, &self.network, voters, deadline).await
+    }
+
+    /// Commits a change. The caller holds `change_lock`.
+    async fn commit_change(&self, change: ChangeMembers<u64, Member>, retain: bool) -> Attempt<()> {
+        match catch_core_panic(self.local.raft.change_membership(change, retain)).await {
+            Ok(_) => Attempt::Done(()),
+            Err(error) => from_write_error(error),
+        }
+    }
+
+    /// Returns whether the last membership change is complete: committed, and not a joint membership.
+    fn is_change_complete(&self) -> bool {
+        let metrics = self.local.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let (membership, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
+        membership.log_id() == committed.log_id() && !is_joint(membership)
+    }
+
+    /// Completes changes of voters that another leader or a cancelled request left unfinished. Returns when
+    /// consensus stops.
+    ///
+    /// A change of voters writes a joint membership first, then the new one. While the joint membership is in
+    /// effect, every commit also needs a majority of the old voters.
+    pub(crate) async fn complete_changes(self) {
+        let mut metrics = self.local.raft.server_metrics();
+        loop {
+            let is_incomplete = {
+                let metrics = metrics.borrow_and_update();
+                metrics.state == ServerState::Leader && is_joint(&metrics.membership_config)
+            };
+            if !is_incomplete {
+                match metrics.changed().await {
+                    Ok(()) => continue,
+                    Err(_) => return,
+                }
+            }
+            // A change that is in progress on this node holds the lock and completes by itself.
+            let changing = self.change_lock.lock().await;
+            if !is_joint(&self.local.membership()) {
+                continue;
+            }
+            // A change without new voters replaces the joint membership by the new one.
+            let no_voters = ChangeMembers::<u64, Member>::AddVoterIds(BTreeSet::new());
+            let completed = catch_core_panic(self.local.raft.change_membership(no_voters, false)).await;
+            drop(changing);
+            match completed {
+                Ok(_) => tracing::info!("completed an interrupted membership change"),
+                Err(RaftError::Fatal(_)) => return,
+                // The joint membership is not committed yet, or another node leads.
+                Err(_) => tokio::time::sleep(COMPLETE_PAUSE).await,
+            }
+        }
+    }
+
+    pub(crate) async fn transfer(&self, to: NodeId, deadline: Instant) -> Attempt<()> {
+        if !self.local.membership().voter_ids().any(|voter| voter == to) {
+            return Attempt::Refused(format!("node {to} is not a voter"));
+        }
+        if to == self.local.node_id {
+            return Attempt::Done(());
+        }
+        // The leader accepts no writes from here on, until the next election.
+        if let Err(fault) = self.check_working(&[to].into(), deadline).await {
+            return Attempt::Refused(format!("{fault}, so it cannot lead: choose another voter"));
+        }
+        if let Err(error) = catch_core_panic(self.local.raft.trigger().transfer_leader(to)).await {
+            return Attempt::Stopped(error.to_string());
+        }
+        Attempt::Done(())
+    }
+}
+
+/// Error of [`LeaderOperations::hello`].
+#[derive(Debug)]
+pub(crate) enum HelloError {
+    /// Another node answers at the address.
+    OtherNode(NodeId),
+    /// No node answered. Contains the error.
+    NoAnswer(String),
+}
+
+/// Pause between attempts to complete a membership change.
+const COMPLETE_PAUSE: Duration = Duration::from_millis(50);
+
+fn is_joint(membership: &StoredMembership) -> bool {
+    membership.get_joint_config().len() > 1
+}
+
+const IN_PROGRESS: &str = "an earlier membership change is still in progress";
+
+fn from_write_error<T>(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Attempt<T> {
+    match error {
+        RaftError::Fatal(error) => Attempt::Stopped(error.to_string()),
+        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => Attempt::NotLeader,
+        RaftError::APIError(error @ ClientWriteError::LogEntryDiscarded(_)) => {
+            Attempt::Failed(error.to_string())
+        }
+        RaftError::APIError(ClientWriteError::ChangeMembershipError(
+            error @ (ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_)),
+        )) => Attempt::Failed(error.to_string()),
+        RaftError::APIError(error) => Attempt::Refused(error.to_string()),
+    }
+}

@@ -1,0 +1,98 @@
+//! Collects the proposals of this node into batches.
+//!
+//! Commands that arrive during a batch form the next one. A batch is one request to the leader and one log entry.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::time::{Instant, timeout_at};
+
+use crate::consensus::request::leader_client::{LeaderAnswer, LeaderClient, LeaderRequest};
+use crate::error::ConsensusError;
+use crate::protocol::proposal::{Command, OpenProposal, Outcome};
+
+/// Size at which a batch is full, in bytes.
+const FULL: usize = 256 << 10;
+
+/// Maximum wait for the previous batch. On a long path, several batches are therefore in flight.
+const MAX_WAIT: Duration = Duration::from_millis(5);
+
+/// Maximum number of batches in flight. The other streams of a connection are for votes and entries.
+const MAX_BATCHES: usize = 128;
+
+/// A command that waits for its reply.
+pub(crate) struct Proposal {
+    pub(crate) command: Command,
+    /// Present if this node has numbered the command.
+    pub(crate) _open: Option<OpenProposal>,
+    /// Limits the length of the queue.
+    pub(crate) _permit: OwnedSemaphorePermit,
+    pub(crate) deadline: Instant,
+    pub(crate) reply: oneshot::Sender<Result<Bytes, ConsensusError>>,
+}
+
+/// Proposes the commands in `queue` until it is closed.
+pub(crate) async fn propose_all(leader: LeaderClient, mut queue: mpsc::UnboundedReceiver<Proposal>) {
+    let (mut in_flight, mut wait_until, mut previous_len) = (FuturesUnordered::new(), Instant::now(), 0);
+    loop {
+        let first = tokio::select! {
+            biased;
+            Some(()) = in_flight.next() => continue,
+            first = queue.recv(), if in_flight.len() < MAX_BATCHES => first,
+        };
+        let Some(first) = first else { return };
+        if Instant::now() < wait_until {
+            // Returns at once if no batch is in flight.
+            let _ = timeout_at(wait_until, in_flight.next()).await;
+        }
+        if previous_len > 1 {
+            // The clients of the previous batch return together. Without this, the first one would get an entry of its own.
+            tokio::task::yield_now().await;
+        }
+        let (mut bytes, mut batch) = (first.command.encoded_len(), vec![first]);
+        while bytes < FULL
+            && let Ok(next) = queue.try_recv()
+        {
+            bytes += next.command.encoded_len();
+            batch.push(next);
+        }
+        wait_until = Instant::now() + if bytes < FULL { MAX_WAIT } else { Duration::ZERO };
+        previous_len = batch.len();
+        in_flight.push(propose(&leader, batch));
+    }
+}
+
+async fn propose(leader: &LeaderClient, mut batch: Vec<Proposal>) {
+    let mut is_applied = false;
+    while let Some(deadline) = batch.iter().map(|proposal| proposal.deadline).min() {
+        let request = LeaderRequest::Propose(batch.iter().map(|proposal| proposal.command.clone()).collect());
+        let replies = match leader.ask(&request, deadline).await {
+            Ok(LeaderAnswer::Outcomes(outcomes)) => outcomes.into_iter().map(to_reply).collect(),
+            Ok(other) => {
+                vec![
+                    Err(ConsensusError::Stopped(format!("unexpected answer to a proposal: {other:?}")));
+                    batch.len()
+                ]
+            }
+            Err(_) if is_applied => vec![Err(ConsensusError::ReplyLost); batch.len()],
+            Err(error) => vec![Err(error); batch.len()],
+        };
+        for (proposal, reply) in batch.drain(..replies.len().min(batch.len())).zip(replies) {
+            // An error means that the proposer no longer waits.
+            let _ = proposal.reply.send(reply);
+        }
+        // The replies of the remaining commands did not fit into the answer.
+        is_applied = true;
+    }
+}
+
+fn to_reply(outcome: Outcome) -> Result<Bytes, ConsensusError> {
+    match outcome {
+        Outcome::Reply(reply) => Ok(reply),
+        Outcome::Rejected(rejected) => Err(rejected.into()),
+        Outcome::AlreadyApplied => Err(ConsensusError::ReplyLost),
+    }
+}

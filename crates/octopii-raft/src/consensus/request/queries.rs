@@ -1,0 +1,93 @@
+//! Answers the queries of this node in batches, which share one request for a read position.
+//!
+//! A query that arrives during a request waits for the next one. The response is valid only for queries that
+//! began before the request.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+
+use crate::apply::state::SharedMachine;
+use crate::consensus::request::leader_client::{LeaderAnswer, LeaderClient, LeaderRequest};
+use crate::error::ConsensusError;
+
+/// Maximum number of batches that wait for the state machine. Each can occupy a blocking thread.
+const MAX_BATCHES: usize = 4;
+
+/// A query that waits for its answer.
+pub(crate) struct Query {
+    /// `None` only waits until the state of this node is current.
+    pub(crate) query: Option<Bytes>,
+    /// Limits the length of the queue.
+    pub(crate) _permit: OwnedSemaphorePermit,
+    pub(crate) deadline: Instant,
+    pub(crate) reply: oneshot::Sender<Result<Bytes, ConsensusError>>,
+}
+
+/// Answers the queries in `queue` until it is closed.
+pub(crate) async fn answer_all(
+    leader: LeaderClient,
+    machine: Arc<SharedMachine>,
+    mut queue: mpsc::UnboundedReceiver<Query>,
+) {
+    let (mut batch, mut answering) = (Vec::new(), JoinSet::new());
+    while !batch.is_empty() || queue.recv_many(&mut batch, usize::MAX).await > 0 {
+        let deadline = batch[0].deadline;
+        match wait_until_current(&leader, &machine, deadline).await {
+            Ok(()) => {
+                let (shared, batch) = (Arc::clone(&machine), std::mem::take(&mut batch));
+                answering.spawn_on(
+                    async move { shared.run(|shared| answer(shared, batch)).await },
+                    machine.executor.handle(),
+                );
+            }
+            Err(error) => {
+                // After a timeout, later queries keep the rest of their time.
+                let now = Instant::now();
+                fail(batch.extract_if(.., |query| now < deadline || query.deadline <= now), &error);
+            }
+        }
+        if answering.len() >= MAX_BATCHES {
+            answering.join_next().await;
+        }
+    }
+}
+
+/// Waits until this node has applied every command that was acknowledged before this call.
+async fn wait_until_current(
+    leader: &LeaderClient,
+    machine: &SharedMachine,
+    deadline: Instant,
+) -> Result<(), ConsensusError> {
+    let index = match leader.ask(&LeaderRequest::ReadIndex, deadline).await? {
+        LeaderAnswer::ReadIndex(index) => index,
+        other => return Err(ConsensusError::Stopped(format!("unexpected answer to a read: {other:?}"))),
+    };
+    let (mut applied, waited) = (machine.applied(), leader.network.config.request_timeout);
+    let lags =
+        |_| ConsensusError::NoQuorum { waited, last: format!("this node has not yet applied entry {index}") };
+    tokio::select! {
+        biased;
+        reached = timeout_at(deadline, applied.wait_for(|applied| applied.index >= Some(index))) => reached.map(drop).map_err(lags),
+        () = leader.removal.wait_until_removed() => Err(ConsensusError::Removed { node: leader.network.node_id }),
+    }
+}
+
+fn answer(machine: &SharedMachine, batch: Vec<Query>) {
+    let mut answers = match machine.query(batch.iter().filter_map(|query| query.query.as_deref())) {
+        Ok(answers) => answers.into_iter(),
+        Err(error) => return fail(batch.into_iter(), &ConsensusError::stopped(error)),
+    };
+    for Query { query, reply, .. } in batch {
+        // An error means that the query was cancelled.
+        let _ = reply.send(query.and_then(|_| answers.next()).unwrap_or(Ok(Bytes::new())));
+    }
+}
+
+fn fail(queries: impl Iterator<Item = Query>, error: &ConsensusError) {
+    // An error means that the query was cancelled.
+    queries.for_each(|query| drop(query.reply.send(Err(error.clone()))));
+}

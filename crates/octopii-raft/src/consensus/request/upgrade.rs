@@ -1,0 +1,186 @@
+//! The leader raises the cluster version when every member supports a newer one, and then refuses older joiners.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use octopii_rpc::{Code, Status};
+use octopii_transport::NodeId;
+use openraft::async_runtime::watch::WatchReceiver;
+
+use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
+use crate::network::message::{self, Upgraded, VersionReply};
+use crate::protocol::member::Member;
+use crate::protocol::proposal::Commands;
+use crate::state_machine::typed::support;
+use crate::version::{self, Support, Upgrade, runs_older_release};
+
+/// Pause between two attempts, while this program supports more than the cluster uses.
+const PAUSE: Duration = Duration::from_millis(500);
+
+impl LeaderOperations {
+    /// Runs until the cluster uses the newest version of this program, or consensus stops.
+    pub(crate) async fn upgrade_when_possible(self) {
+        let (mut metrics, machine) = (self.local.raft.server_metrics(), &self.network.machine);
+        let (newest, mut logged) = (machine.typed.as_ref().map_or(&[][..], |typed| typed.newest()), None);
+        while metrics.wait_until(|metrics| metrics.state.is_leader()).await.is_ok() {
+            let version = machine.version();
+            if version.number == version::LATEST && version.types == newest {
+                return;
+            }
+            match self.upgrade(newest).await {
+                Attempt::Done(Upgraded { obstacle: None, .. }) | Attempt::Stopped(_) => return,
+                Attempt::Done(Upgraded { obstacle: Some(obstacle), .. })
+                    if logged.as_ref() != Some(&obstacle) =>
+                {
+                    tracing::info!("the cluster keeps its version: {obstacle}");
+                    logged = Some(obstacle);
+                }
+                _ => {}
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Raises the version as far as all members allow. `wanted` are the newest types of the node that asks.
+    pub(crate) async fn upgrade(&self, wanted: &[u8]) -> Attempt<Upgraded> {
+        if !self.local.raft.is_leader() {
+            return Attempt::NotLeader;
+        }
+        let (machine, membership) = (&self.network.machine, self.local.membership());
+        let asking = membership.nodes().map(|(&id, member)| async move {
+            // A member that does not answer can run any version.
+            let support = self.support_of(id, member).await;
+            support
+                .map(|support| (id, support))
+                .map_err(|e| format!("node {id} does not answer ({})", e.code))
+        });
+        let answers: Result<Vec<_>, String> = join_all(asking).await.into_iter().collect();
+        let _changing = self.change_lock.lock().await;
+        let version = machine.version();
+        let (upgrade, obstacle) = match answers.and_then(|members| self.select(members, wanted)) {
+            Ok(selected) => selected,
+            Err(obstacle) => {
+                return Attempt::Done(Upgraded { since: version.since, obstacle: Some(obstacle) });
+            }
+        };
+        if upgrade.number > version.number || upgrade.types != version.types {
+            if self.local.membership().log_id() != membership.log_id() {
+                return Attempt::Failed("the membership has changed".to_owned());
+            }
+            let written = self.write(Commands::Upgrade(upgrade.clone())).await;
+            let now = machine.version();
+            if !matches!(written, Attempt::Done(_)) {
+                return written.map(|_| Upgraded { since: now.since, obstacle: None });
+            } else if (now.number, &now.types) != (upgrade.number, &upgrade.types) {
+                return Attempt::Failed("an earlier leader has changed the cluster version".to_owned());
+            }
+            tracing::info!(
+                "every member supports cluster version {} and its types, so the cluster uses them",
+                now.number
+            );
+        }
+        Attempt::Done(Upgraded { since: machine.version().since, obstacle })
+    }
+
+    /// Returns the newest version that all members support, and the reason if it is not the wanted one.
+    fn select(
+        &self,
+        members: Vec<(NodeId, Support)>,
+        wanted: &[u8],
+    ) -> Result<(Upgrade, Option<String>), String> {
+        let (version, typed) = (self.network.machine.version(), &self.network.machine.typed);
+        let oldest = members.iter().min_by_key(|(_, support)| support.number);
+        let (oldest, number) =
+            oldest.map(|(id, support)| (*id, support.number)).ok_or("the cluster has no members")?;
+        if number == version::FIRST || number < version.number {
+            return Err(runs_older_release(oldest));
+        }
+        if let Some((id, _)) = members.iter().find(|(_, support)| support.types.is_empty() != typed.is_none())
+        {
+            return Err(format!("node {id} has another kind of state machine"));
+        }
+        let mut obstacle = (number < version::LATEST).then(|| runs_older_release(oldest));
+        let mut types = Vec::new();
+        if let Some(typed) = typed {
+            let members: Vec<_> = members.into_iter().map(|(id, support)| (id, support.types)).collect();
+            types = typed.select(&version.types, &members)?;
+            let lacks = |(id, supported): &(NodeId, Vec<u8>)| {
+                typed.reads(supported, wanted).err().map(|difference| format!("on node {id}, {difference}"))
+            };
+            obstacle = obstacle.or_else(|| members.iter().find_map(lacks));
+        }
+        Ok((Upgrade { replaces: version.since, number, types }, obstacle))
+    }
+
+    /// Checks that a node can read the log and the snapshots of this cluster.
+    pub(super) async fn check_joiner(&self, id: NodeId, member: &Member) -> Attempt<()> {
+        let machine = &self.network.machine;
+        let (last, purged) = {
+            let metrics = self.local.raft.data_metrics();
+            let metrics = metrics.borrow_watched();
+            (metrics.last_log.map(|id| id.index), metrics.purged.map(|id| id.index))
+        };
+        // The log of a new leader can contain an upgrade that it has not applied yet.
+        let mut applied = machine.applied();
+        let applying = async { applied.wait_for(|applied| applied.index >= last).await.is_ok() };
+        if tokio::time::timeout(message::HELLO_TIMEOUT, applying).await != Ok(true) {
+            return Attempt::Failed("the leader has not applied its log yet".to_owned());
+        }
+        let support = match self.support_of(id, member).await {
+            Ok(support) => support,
+            Err(status) => {
+                return Attempt::Failed(format!("node {id} does not report its version: {status}"));
+            }
+        };
+        let version = machine.version();
+        if support.number < version.number {
+            return Attempt::Refused(format!(
+                "the cluster has version {}, but {}, with version {}: upgrade it, then add it again",
+                version.number,
+                runs_older_release(id),
+                support.number
+            ));
+        }
+        let Some(typed) = machine.typed.as_ref().filter(|_| support.number > version::FIRST) else {
+            return Attempt::Done(());
+        };
+        let is_unchanged = typed.is_unchanged(&support.types);
+        let fits = if version.types.is_empty() {
+            is_unchanged.clone()
+        } else {
+            typed.reads(&support.types, &version.types)
+        };
+        match fits {
+            Err(difference) => Attempt::Refused(format!(
+                "on node {id}, {difference}: start it with the types of the members"
+            )),
+            Ok(())
+                if is_unchanged.is_err() && version.follows_other_types && purged < Some(version.since) =>
+            {
+                Attempt::Failed(format!("the log still has entries in types that node {id} may lack"))
+            }
+            Ok(()) => Attempt::Done(()),
+        }
+    }
+
+    async fn support_of(&self, id: NodeId, member: &Member) -> Result<Support, Status> {
+        if id == self.local.node_id {
+            return Ok(support(self.network.machine.typed.as_deref()));
+        }
+        let reply = self.ask_version(id, member).await?;
+        Ok(reply.map_or(Support { number: version::FIRST, types: Vec::new() }, |reply| reply.support))
+    }
+
+    /// Returns `None` if the node is too old to know the request.
+    pub(crate) async fn ask_version(
+        &self,
+        id: NodeId,
+        member: &Member,
+    ) -> Result<Option<VersionReply>, Status> {
+        let timeout = message::HELLO_TIMEOUT.max(self.config.election_timeout_max);
+        match self.network.call(id, member, message::VERSION, (), timeout).await {
+            Err(status) if status.code == Code::Unimplemented => Ok(None),
+            reply => reply.map(Some),
+        }
+    }
+}

@@ -1,0 +1,362 @@
+//! Handles the requests of other members.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use bytes::Bytes;
+use octopii_rpc::{Code, Context, Router, Status};
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{Fatal, RaftError};
+use openraft::raft::{AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest};
+use openraft::{Snapshot, raft};
+use serde_bytes::ByteBuf;
+
+use crate::apply::state::SharedMachine;
+use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
+use crate::consensus::request::read_index::ReadIndex;
+use crate::core::catch_core_panic;
+use crate::log::store::LogStore;
+use crate::network::append_order::AppendOrder;
+use crate::network::local_node::{LocalNode, refused};
+use crate::network::member_client::Network;
+use crate::network::message::{
+    self, Append, AppendReply, Hello, LeaderReply, MembershipReply, Proposed, Request,
+};
+use crate::network::removal::Removal;
+use crate::protocol::types::TypeConfig;
+use crate::protocol::wire::{self, WireVote};
+use crate::snapshot::received::ReceivedSnapshots;
+use crate::state_machine::typed::support;
+
+/// State that all request handlers share.
+pub(crate) struct Service {
+    pub(crate) local: LocalNode,
+    pub(crate) operations: LeaderOperations,
+    pub(crate) read_index: Arc<ReadIndex>,
+    pub(crate) received: Arc<ReceivedSnapshots>,
+    pub(crate) machine: Arc<SharedMachine>,
+    pub(crate) network: Network,
+    pub(crate) append_order: AppendOrder,
+    pub(crate) removal: Arc<Removal>,
+    pub(crate) log: LogStore,
+}
+
+type Response<T> = Result<T, Status>;
+
+impl Service {
+    /// Returns a router with all consensus methods. The handlers keep the service, and thereby the consensus
+    /// core, alive until the server stops.
+    pub(crate) fn router(self: &Arc<Self>) -> Router {
+        let mut router = Router::new();
+        macro_rules! register {
+            ($register:ident, $method:expr, $handler:ident) => {{
+                let service = Arc::clone(self);
+                router.$register($method, move |context, request| {
+                    let service = Arc::clone(&service);
+                    async move { service.$handler(context, request).await }
+                });
+            }};
+        }
+        register!(register_raw, message::APPEND, append);
+        register!(register_raw, message::PROPOSE, propose);
+        register!(register, message::VOTE, vote);
+        register!(register, message::PRE_VOTE, pre_vote);
+        register!(register, message::TRANSFER, transfer_leader);
+        register!(register, message::INSTALL, install_snapshot);
+        register!(register, message::SNAPSHOT, snapshot);
+        register!(register, message::READ_INDEX, read_index);
+        register!(register, message::CURRENT_VOTE, current_vote);
+        register!(register, message::CHANGE, change);
+        register!(register, message::MEMBERSHIP, membership);
+        register!(register, message::HELLO, hello);
+        register!(register, message::VERSION, version);
+        register!(register, message::UPGRADE, upgrade);
+        register!(register, message::CHECK, check_commands);
+        register!(register, message::ROOM, room);
+        router
+    }
+
+    async fn append(&self, context: Context, request: Bytes) -> Response<Bytes> {
+        let Append { header, position, request } = Append::decode(request).map_err(malformed)?;
+        self.local.check(&context, header)?;
+        let vote = WireVote::from(request.vote);
+        self.local.check_vote(&context, &vote)?;
+        if !vote.committed {
+            return Err(refused(
+                Code::PermissionDenied,
+                "the sender of these entries is not an elected leader".to_owned(),
+            ));
+        }
+        let permit = match position {
+            None => None,
+            Some(position) => {
+                let permit = self.append_order.wait_for_turn(context.peer.node_id, position).await;
+                Some(permit.map_err(|_| {
+                    Status::new(Code::Aborted, "the leader has started a new sequence of entries".to_owned())
+                })?)
+            }
+        };
+        let mut appended = pin!(catch_core_panic(self.local.raft.append_entries(request)));
+        // The first poll passes the entries to the core, which preserves their order from then on. The
+        // response follows when the entries are durable. The next request must not wait for that.
+        let first = poll_fn(|cx| Poll::Ready(appended.as_mut().poll(cx))).await;
+        drop(permit);
+        let answer = match first {
+            Poll::Ready(answer) => answer,
+            Poll::Pending => appended.await,
+        };
+        let reply = match answer.map_err(stopped)? {
+            AppendEntriesResponse::Success => AppendReply::Success,
+            AppendEntriesResponse::PartialSuccess(id) => AppendReply::Partial(id.map(Into::into)),
+            AppendEntriesResponse::Conflict => AppendReply::Conflict,
+            AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(vote.into()),
+        };
+        if !matches!(reply, AppendReply::HigherVote(_)) {
+            self.removal.record_leader_request();
+        }
+        Ok(wire::encode(&reply).into())
+    }
+
+    async fn vote(
+        &self,
+        context: Context,
+        request: Request<message::VoteRequest>,
+    ) -> Response<message::VoteReply> {
+        let request = self.checked_vote(&context, request)?;
+        vote_reply(catch_core_panic(self.local.raft.vote(request)).await)
+    }
+
+    async fn pre_vote(
+        &self,
+        context: Context,
+        request: Request<message::VoteRequest>,
+    ) -> Response<message::VoteReply> {
+        let request = self.checked_vote(&context, request)?;
+        vote_reply(catch_core_panic(self.local.raft.pre_vote(request)).await)
+    }
+
+    fn checked_vote(
+        &self,
+        context: &Context,
+        request: Request<message::VoteRequest>,
+    ) -> Response<raft::VoteRequest<TypeConfig>> {
+        self.local.check(context, request.header)?;
+        self.local.check_vote(context, &request.body.vote)?;
+        Ok(raft::VoteRequest {
+            vote: request.body.vote.into(),
+            last_log_id: request.body.last.map(Into::into),
+            leadership_transfer: request.body.leadership_transfer,
+        })
+    }
+
+    async fn transfer_leader(
+        &self,
+        context: Context,
+        request: Request<message::TransferRequest>,
+    ) -> Response<message::TransferReply> {
+        self.local.check(&context, request.header)?;
+        let body = request.body;
+        self.local.check_vote(&context, &body.from)?;
+        let request = TransferLeaderRequest::new(body.from.into(), body.to, body.last.map(Into::into));
+        Ok(match catch_core_panic(self.local.raft.handle_transfer_leader(request)).await.map_err(fatal)? {
+            Ok(()) => message::TransferReply::Accepted,
+            Err(TransferLeaderError::VoteChanged { expected, actual }) => {
+                message::TransferReply::VoteChanged { expected: expected.into(), actual: actual.into() }
+            }
+            Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
+                message::TransferReply::LogNotFlushed {
+                    expected: expected.map(Into::into),
+                    actual: actual.map(Into::into),
+                }
+            }
+        })
+    }
+
+    async fn install_snapshot(
+        &self,
+        context: Context,
+        request: Request<message::InstallRequest>,
+    ) -> Response<WireVote> {
+        self.local.check(&context, request.header)?;
+        let message::InstallRequest { vote, meta, digest, segment } = request.body;
+        self.local.check_vote(&context, &vote)?;
+        let meta = meta.try_into().map_err(malformed)?;
+        let Some(path) = self.received.take(context.peer.node_id, &digest) else {
+            return Err(Status::new(
+                Code::NotFound,
+                "the snapshot has not arrived: send its file first".to_owned(),
+            ));
+        };
+        // A replaced leader must not interrupt the snapshot of its successor.
+        if let Some(newer) = self.read_index.vote().filter(|own| own.leader.term > vote.leader.term) {
+            self.machine.discard(path).await;
+            return Ok(newer);
+        }
+        let installed = match self.machine.prepare_incoming(&meta, segment, &path).await {
+            // Returns when the new state is durable. The core ignores the snapshot if this node has caught up, or
+            // follows another leader.
+            Ok(snapshot) if segment.is_last => {
+                let installing =
+                    self.local.raft.install_full_snapshot(vote.into(), Snapshot { meta, snapshot });
+                catch_core_panic(installing).await.map(|installed| installed.vote.into()).map_err(fatal)
+            }
+            Ok(_) => Ok(vote),
+            Err(error) => {
+                tracing::warn!(from = context.peer.node_id, "refused a received snapshot: {error}");
+                Err(Status::new(Code::Unavailable, format!("{error}: send another snapshot")))
+            }
+        };
+        self.machine.discard(path).await;
+        installed
+    }
+
+    /// Sends a snapshot to a member that found its own snapshot damaged.
+    async fn snapshot(
+        &self,
+        context: Context,
+        request: Request<message::SnapshotRequest>,
+    ) -> Response<message::SnapshotReply> {
+        self.local.check(&context, request.header)?;
+        let from = context.peer.node_id;
+        if self.local.member(from).is_none() {
+            return Err(refused(Code::PermissionDenied, format!("node {from} is not a member of the group")));
+        }
+        let unavailable = |reason: String| Status::new(Code::Unavailable, reason);
+        let taken = self.machine.snapshot_with(request.body.last).await;
+        let (meta, snapshot) = taken.map_err(|e| unavailable(e.to_string()))?;
+        let sending = self.network.send_snapshot(from, context.remote_addr, snapshot);
+        let digest = sending.await.map_err(|e| unavailable(e.to_string()))?;
+        Ok(message::SnapshotReply { meta: (&meta).into(), digest })
+    }
+
+    async fn propose(&self, context: Context, request: Bytes) -> Response<Bytes> {
+        let (header, commands) = message::decode_propose(request).map_err(malformed)?;
+        self.local.check(&context, header)?;
+        let proposed = match self.operations.propose(commands).await {
+            Attempt::Done(outcomes) => Proposed::Applied(outcomes),
+            Attempt::NotLeader => Proposed::NotLeader,
+            Attempt::Refused(reason) | Attempt::Failed(reason) => Proposed::Failed(reason),
+            Attempt::Stopped(reason) => return Err(Status::new(Code::Unavailable, reason)),
+        };
+        Ok(proposed.encode())
+    }
+
+    async fn read_index(
+        &self,
+        context: Context,
+        request: Request<Option<WireVote>>,
+    ) -> Response<LeaderReply> {
+        self.local.check(&context, request.header)?;
+        let found = self.read_index.find(context.peer.node_id, request.body).await;
+        // The sender cannot apply the log up to this position without the commit notice.
+        self.network.flush_notices.notify_waiters();
+        reply(found, LeaderReply::ReadIndex)
+    }
+
+    async fn current_vote(&self, context: Context, request: Request<()>) -> Response<Option<WireVote>> {
+        self.local.check(&context, request.header)?;
+        // After a shutdown, another instance of this node can open the log and vote.
+        self.local.raft.metrics().borrow_watched().running_state.clone().map_err(fatal)?;
+        Ok(self.read_index.vote())
+    }
+
+    async fn change(&self, context: Context, request: Request<message::Change>) -> Response<LeaderReply> {
+        self.local.check(&context, request.header)?;
+        reply(self.operations.change(request.body, context.deadline).await, |()| LeaderReply::Changed)
+    }
+
+    async fn version(&self, context: Context, request: Request<()>) -> Response<message::VersionReply> {
+        self.local.check(&context, request.header)?;
+        let support = support(self.machine.typed.as_deref());
+        Ok(message::VersionReply { support, applied: self.machine.applied().borrow().index })
+    }
+
+    async fn upgrade(&self, context: Context, request: Request<ByteBuf>) -> Response<LeaderReply> {
+        self.local.check(&context, request.header)?;
+        let upgraded = self.operations.upgrade(&request.body).await;
+        // The sender waits until it has applied the new version.
+        self.network.flush_notices.notify_waiters();
+        reply(upgraded, LeaderReply::Upgraded)
+    }
+
+    async fn check_commands(
+        &self,
+        context: Context,
+        request: Request<Vec<ByteBuf>>,
+    ) -> Response<Vec<Option<String>>> {
+        self.local.check(&context, request.header)?;
+        let check = |command: &ByteBuf| self.machine.typed.as_ref()?.check(command, true).err();
+        Ok(request.body.iter().map(check).collect())
+    }
+
+    async fn room(&self, context: Context, request: Request<i64>) -> Response<()> {
+        self.local.check(&context, request.header)?;
+        // No commit waits for a learner.
+        if self.local.membership().voter_ids().any(|voter| voter == context.peer.node_id) {
+            self.machine.room.report(context.peer.node_id, request.body);
+        }
+        Ok(())
+    }
+
+    async fn membership(&self, context: Context, request: Request<()>) -> Response<MembershipReply> {
+        self.local.check(&context, request.header)?;
+        let committed = self.local.committed_membership();
+        Ok(MembershipReply {
+            as_of: (*committed.log_id()).map(Into::into),
+            is_member: committed.get_node(&context.peer.node_id).is_some(),
+        })
+    }
+
+    async fn hello(&self, context: Context, request: message::HelloRequest) -> Response<Hello> {
+        Ok(Hello {
+            node: self.local.node_id,
+            incarnation: self.local.incarnation,
+            is_blank: self.log.is_blank() && !self.local.has_lost_its_log(),
+            has_membership: self.local.membership().nodes().next().is_some(),
+            is_same_sender: self
+                .local
+                .member(context.peer.node_id)
+                .map(|m| m.incarnation == request.from_incarnation),
+        })
+    }
+}
+
+fn reply<T>(attempt: Attempt<T>, done: impl FnOnce(T) -> LeaderReply) -> Response<LeaderReply> {
+    Ok(match attempt {
+        Attempt::Done(value) => done(value),
+        Attempt::NotLeader => LeaderReply::NotLeader,
+        Attempt::Refused(reason) => LeaderReply::Refused(reason),
+        Attempt::Failed(reason) => LeaderReply::Failed(reason),
+        Attempt::Stopped(reason) => return Err(Status::new(Code::Unavailable, reason)),
+    })
+}
+
+fn vote_reply(
+    answer: Result<raft::VoteResponse<TypeConfig>, RaftError<TypeConfig>>,
+) -> Response<message::VoteReply> {
+    let answer = answer.map_err(stopped)?;
+    Ok(message::VoteReply {
+        vote: answer.vote.into(),
+        granted: answer.vote_granted,
+        last: answer.last_log_id.map(Into::into),
+    })
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "it is a map_err argument")]
+fn malformed(error: std::io::Error) -> Status {
+    Status::new(Code::InvalidArgument, format!("malformed consensus message: {error}"))
+}
+
+fn stopped(error: RaftError<TypeConfig>) -> Status {
+    match error {
+        RaftError::Fatal(error) => fatal(error),
+        RaftError::APIError(never) => match never {},
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "it is a map_err argument")]
+fn fatal(error: Fatal<TypeConfig>) -> Status {
+    Status::new(Code::Unavailable, format!("consensus on this node has stopped: {error}"))
+}

@@ -1,0 +1,130 @@
+//! Replaces a damaged snapshot or store at start by the snapshot of another member.
+//!
+//! The log and the vote of this node are intact, so the node keeps its id. It lacks the entries that its log
+//! has purged. These entries are committed, so the state of every member that has applied them contains them.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use octopii_rpc::Client;
+use octopii_transfer::Transfer;
+use octopii_transport::{Endpoint, NodeId};
+use octopii_vfs::Vfs;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::config::RaftConfig;
+use crate::error::SnapshotError;
+use crate::network::message::{self, Request, RequestHeader, SnapshotReply, SnapshotRequest};
+use crate::protocol::member::Member;
+use crate::protocol::types::{LogId, SnapshotMeta};
+use crate::protocol::wire::{self, WireSnapshotMeta};
+use crate::snapshot::file;
+use crate::snapshot::received::{self, ReceivedSnapshots, SNAPSHOT_PURPOSE, SnapshotReceivePolicy};
+use crate::snapshot::store::{self, incoming, path_of, position};
+
+/// Time limit for a connection to a member.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause between two rounds of requests.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Requests a snapshot from the other members.
+pub(crate) struct SnapshotRecovery {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) client: Client,
+    pub(crate) transfer: Transfer,
+    pub(crate) vfs: Arc<dyn Vfs>,
+    pub(crate) state_dir: PathBuf,
+    pub(crate) incarnation: u64,
+    pub(crate) config: Arc<RaftConfig>,
+}
+
+impl SnapshotRecovery {
+    /// Asks the members that `damaged` lists, until one of them has sent a replacement. `damaged` is a snapshot,
+    /// or the record of a checkpoint. Returns the reason if none has within `bootstrap_timeout`.
+    pub(crate) async fn replace(&self, damaged: &Path) -> Result<(), String> {
+        let executor = self.endpoint.executor();
+        let (vfs, path) = (Arc::clone(&self.vfs), damaged.to_owned());
+        let meta = executor.blocking(move || file::read_unverified(&*vfs, &path)).await;
+        let meta = meta.map_err(|e| format!("its list of members cannot be read: {e}"))?;
+        let last = position(damaged).or(meta.last.map(Into::into)).ok_or("its log position is unknown")?;
+        let mut members = meta.membership.nodes;
+        members.remove(&self.endpoint.node_id());
+        if members.is_empty() {
+            return Err("the cluster has no other member".to_owned());
+        }
+        let known: Vec<NodeId> = members.keys().copied().collect();
+        let admission = Box::new(move |from| known.contains(&from));
+        let received = ReceivedSnapshots::new(Arc::clone(&self.vfs), incoming(&self.state_dir), admission);
+        self.transfer.receive(SNAPSHOT_PURPOSE, SnapshotReceivePolicy(Arc::clone(&received)));
+        let deadline = Instant::now() + self.config.bootstrap_timeout;
+        loop {
+            let mut reasons = Vec::new();
+            for (id, member) in &members {
+                match self.request_from(*id, member, last, &received).await {
+                    Ok(()) => {
+                        tracing::info!(
+                            node = id,
+                            "replaced the damaged snapshot by the snapshot of another member"
+                        );
+                        return Ok(());
+                    }
+                    Err(reason) => reasons.push(format!("node {id}: {reason}")),
+                }
+            }
+            if Instant::now() >= deadline {
+                return Err(format!("no other member has sent a snapshot ({})", reasons.join("; ")));
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    async fn request_from(
+        &self,
+        id: NodeId,
+        member: &Member,
+        last: LogId,
+        received: &ReceivedSnapshots,
+    ) -> Result<(), String> {
+        let connecting = self.endpoint.connect_to(id, &member.addr);
+        let connection = timeout_at(Instant::now() + CONNECT_TIMEOUT, connecting).await;
+        let connection = connection.map_err(|_| "no connection")?.map_err(|e| e.to_string())?;
+        let header =
+            RequestHeader { to: id, to_incarnation: member.incarnation, from_incarnation: self.incarnation };
+        let request = wire::encode(&Request { header, body: SnapshotRequest { last: last.index } });
+        let asking =
+            self.client.call_on(&connection, message::SNAPSHOT, request.into(), self.config.snapshot_timeout);
+        let reply = asking.await.map_err(|status| status.to_string())?;
+        let reply: SnapshotReply = wire::decode(&reply).map_err(|e| e.to_string())?;
+        let path = received.take(id, &reply.digest).ok_or("the snapshot did not arrive")?;
+        let (vfs, dir) = (Arc::clone(&self.vfs), self.state_dir.clone());
+        let moving = self
+            .endpoint
+            .executor()
+            .blocking(move || accept_replacement(&*vfs, &dir, reply.meta, &path, last));
+        moving.await.map_err(|e| e.to_string())
+    }
+}
+
+/// Moves a received snapshot to its final name. Fails if the snapshot is damaged or does not contain entry
+/// `last`.
+fn accept_replacement(
+    vfs: &dyn Vfs,
+    dir: &Path,
+    announced: WireSnapshotMeta,
+    path: &Path,
+    last: LogId,
+) -> Result<(), SnapshotError> {
+    let meta: SnapshotMeta = store::read_meta(vfs, path)?;
+    let is_expected = WireSnapshotMeta::from(&meta) == announced && meta.last_log_id >= Some(last);
+    if !is_expected {
+        return Err(SnapshotError::Damaged {
+            path: path.to_owned(),
+            what: "it is not the requested snapshot",
+        });
+    }
+    received::sync(vfs, path)?;
+    let moved: io::Result<()> = vfs.rename(path, &path_of(dir, &meta)).and_then(|()| vfs.sync_dir(dir));
+    moved.map_err(|source| SnapshotError::Io { path: dir.to_owned(), source })
+}

@@ -1,0 +1,105 @@
+//! Detects that this node has been removed from its cluster.
+//!
+//! The leader stops sending to a removed member, so the log of that member may not contain the removal.
+//! Therefore a member without a leader asks the other members whether it still belongs to the cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::network::local_node::LocalNode;
+use crate::network::member_client::Network;
+use crate::network::message::{self, HELLO_TIMEOUT, MembershipReply};
+use crate::protocol::types::LogId;
+
+/// Tracks whether this node has been removed.
+pub(crate) struct Removal {
+    local: LocalNode,
+    network: Network,
+    /// Time at which this node last accepted entries or a heartbeat.
+    last_leader_request: watch::Sender<Option<Instant>>,
+    removed: watch::Sender<bool>,
+}
+
+impl Removal {
+    pub(crate) fn new(local: LocalNode, network: Network) -> Arc<Self> {
+        let (last_leader_request, removed) = (watch::Sender::new(None), watch::Sender::new(false));
+        Arc::new(Self { local, network, last_leader_request, removed })
+    }
+
+    /// Records a request from a leader. Leaders send only to members, so this also clears an earlier removal.
+    pub(crate) fn record_leader_request(&self) {
+        self.last_leader_request.send_replace(Some(Instant::now()));
+        self.removed.send_if_modified(std::mem::take);
+    }
+
+    /// Returns the time of the latest request from a leader.
+    pub(crate) fn last_leader_request(&self) -> Option<Instant> {
+        *self.last_leader_request.borrow()
+    }
+
+    /// Returns whether this node has detected its removal.
+    pub(crate) fn is_removed(&self) -> bool {
+        *self.removed.borrow()
+    }
+
+    /// Waits until this node has detected its removal. Cancel-safe.
+    pub(crate) async fn wait_until_removed(&self) {
+        // The wait cannot fail, because `self` owns the sender.
+        let _ = self.removed.subscribe().wait_for(|removed| *removed).await;
+    }
+
+    /// Runs [`check`](Self::check) repeatedly. Never returns.
+    pub(crate) async fn watch(self: Arc<Self>) {
+        loop {
+            self.local.wait_while(|| self.local.raft.is_leader()).await;
+            self.check().await;
+            tokio::time::sleep(self.leader_timeout()).await;
+        }
+    }
+
+    /// Returns whether this node has been removed. If no leader has sent a request recently, asks the other
+    /// members, which takes up to a second.
+    pub(crate) async fn check(&self) -> bool {
+        let mut request = self.last_leader_request.subscribe();
+        let has_leader = request.borrow_and_update().is_some_and(|at| at.elapsed() < self.leader_timeout());
+        if has_leader || self.is_removed() || self.local.raft.is_leader() {
+            return self.is_removed();
+        }
+        let was_removed = tokio::select! {
+            biased;
+            _ = request.changed() => false,
+            was_removed = self.ask_members() => was_removed,
+        };
+        if was_removed && self.removed.send_if_modified(|removed| !std::mem::replace(removed, true)) {
+            let node = self.local.node_id;
+            tracing::warn!(
+                "node {node} has been removed from the cluster and refuses requests. To use this machine again, start a node with \
+                 an empty data directory and a new id, and add it to the cluster"
+            );
+        }
+        self.is_removed()
+    }
+
+    /// Asks the other members whether this node has been removed. The answer with the newest membership
+    /// decides, unless this node has a newer one.
+    async fn ask_members(&self) -> bool {
+        let membership = self.local.membership();
+        let others = membership.nodes().filter(|(id, _)| **id != self.local.node_id);
+        let answers = join_all(others.map(|(id, member)| {
+            self.network.call::<_, MembershipReply>(*id, member, message::MEMBERSHIP, (), HELLO_TIMEOUT)
+        }));
+        let answers = answers.await.into_iter().flatten();
+        let newest = answers.max_by_key(|reply| reply.as_of.map(LogId::from));
+        newest.is_some_and(|reply| !reply.is_member && reply.as_of.map(LogId::from) >= *membership.log_id())
+    }
+
+    /// Time without a leader after which this node asks the other members. It is also the shortest time after
+    /// which a follower starts an election.
+    fn leader_timeout(&self) -> Duration {
+        self.network.config.election_timeout_max + self.network.config.election_timeout_min
+    }
+}

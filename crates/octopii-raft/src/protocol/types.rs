@@ -1,0 +1,23 @@
+//! The types that openraft is instantiated with, and aliases for them.
+
+use openraft::type_config::alias;
+
+use crate::protocol::member::Member;
+use crate::protocol::proposal::{Commands, Outcome};
+
+openraft::declare_raft_types!(
+    pub(crate) TypeConfig:
+        D = Commands,
+        R = Vec<Outcome>,
+        Node = Member,
+);
+
+pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
+pub(crate) type Vote = alias::VoteOf<TypeConfig>;
+pub(crate) type Entry = alias::EntryOf<TypeConfig>;
+pub(crate) type LeaderId = alias::LeaderIdOf<TypeConfig>;
+pub(crate) type Membership = openraft::Membership<u64, Member>;
+pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
+pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+pub(crate) type ServerMetrics =
+    alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;

@@ -1,0 +1,92 @@
+//! The interface of a state machine on disk.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::state_machine::{Rejected, StateMachine};
+use crate::store::state::{StateView, StateWriter};
+use crate::store::{Entries, HOW_TO_REPAIR, damaged};
+
+/// A state machine with its state in a sorted map on disk. The state can be far larger than the memory.
+///
+/// The node stores the map, recovers it after a crash, and sends it to other members. The type itself must keep no
+/// state. As for a [`StateMachine`], results must depend only on the map and the command.
+///
+/// The methods should be fast. After a slow call, the node moves the next ones to blocking threads.
+pub trait DiskStateMachine: Send + Sync + 'static {
+    /// Applies a committed command and returns its reply. After a rejection, the node discards its changes.
+    fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError>;
+
+    /// Answers a query. The node applies further commands meanwhile, but `state` does not change.
+    fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError>;
+
+    /// Checks a command before the node proposes it, so that an invalid one does not reach the log. The result must
+    /// depend only on the command. By default, every command passes.
+    ///
+    /// [`apply`](Self::apply) must still reject invalid commands, because older members propose without this check.
+    fn validate(&self, command: &[u8]) -> Result<(), Rejected> {
+        let _ = command;
+        Ok(())
+    }
+
+    /// Returns whether a command can make the state larger. The leader rejects such commands before the disk of a voter is
+    /// full, so that deletions still have space. By default, it rejects none.
+    fn needs_space(&self, command: &[u8]) -> bool {
+        let _ = command;
+        false
+    }
+
+    /// Converts the snapshot of a [`StateMachine`] that the application used before. By default, this fails.
+    fn import<'a>(&self, snapshot: &'a mut (dyn Read + Send)) -> io::Result<Entries<'a>> {
+        let _ = snapshot;
+        Err(damaged("it belongs to a state machine in memory"))
+    }
+}
+
+/// Error of a [`DiskStateMachine`].
+#[derive(Debug, thiserror::Error)]
+pub enum MachineError {
+    /// The request is invalid. Only its sender receives the error.
+    #[error(transparent)]
+    Rejected(#[from] Rejected),
+    /// The state cannot be read. During a command, this stops consensus on the node.
+    #[error("cannot read the store: {0}. {HOW_TO_REPAIR}")]
+    Io(#[from] io::Error),
+}
+
+/// A state machine of either kind.
+pub enum AnyStateMachine {
+    /// The state is in memory, and snapshots make it durable.
+    InMemory(Box<dyn StateMachine>),
+    /// The state is on disk.
+    OnDisk(Arc<dyn DiskStateMachine>),
+}
+
+impl AnyStateMachine {
+    /// Wraps a state machine in memory, in its initial state.
+    pub fn in_memory(machine: impl StateMachine) -> Self {
+        Self::InMemory(Box::new(machine))
+    }
+
+    /// Wraps a state machine on disk.
+    pub fn on_disk(machine: impl DiskStateMachine) -> Self {
+        Self::OnDisk(Arc::new(machine))
+    }
+}
+
+impl StateView {
+    /// Applies a command at `revision`, and adds its events to `events`. An error changes neither.
+    pub(crate) fn apply(
+        &mut self,
+        machine: &dyn DiskStateMachine,
+        revision: u64,
+        cluster_version: u32,
+        command: &[u8],
+        events: &mut Vec<u8>,
+    ) -> Result<Bytes, MachineError> {
+        let mut writer = StateWriter::new(self, revision, cluster_version, events);
+        machine.apply(&mut writer, command).inspect_err(|_| writer.roll_back())
+    }
+}

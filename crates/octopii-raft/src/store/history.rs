@@ -1,0 +1,110 @@
+//! The latest events of a state machine on disk, for watchers.
+//!
+//! The events of one log entry form a record. Each event has its revision (8 bytes), its length (4) and its
+//! content. Commands never read the history, so members can keep different amounts of it.
+
+use std::io;
+
+use bytes::{Buf, Bytes};
+use serde::{Deserialize, Serialize};
+
+use crate::protocol::wire;
+use crate::store::damaged;
+use crate::store::state::{Space, StateView};
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Bounds {
+    /// No record has a lower revision. A search begins here, behind the removed records.
+    first_record: u64,
+    /// The history is complete from this revision on.
+    complete_from: u64,
+    /// Size of all records.
+    bytes: u64,
+}
+
+impl StateView {
+    /// Returns the revision from which the history is complete.
+    pub(crate) fn history_start(&self) -> io::Result<u64> {
+        Ok(self.bounds()?.complete_from)
+    }
+
+    /// Passes the events from the revision `from` on to `visit`. Ends between two revisions after about
+    /// `max_bytes`, and returns the revision to continue with.
+    pub(crate) fn read_history(
+        &self,
+        from: u64,
+        max_bytes: usize,
+        mut visit: impl FnMut(u64, &[u8]) -> io::Result<()>,
+    ) -> io::Result<u64> {
+        let (mut bytes, mut previous) = (0, 0);
+        for record in self.by_revision(Space::History, from) {
+            let mut rest = &record?.1[..];
+            while !rest.is_empty() {
+                let (revision, len) = (rest.try_get_u64_le()?, rest.try_get_u32_le()? as usize);
+                let event = rest.split_off(..len).ok_or_else(|| damaged("an event is too short"))?;
+                if bytes >= max_bytes && revision != previous {
+                    return Ok(revision);
+                }
+                if revision >= from {
+                    (bytes, previous) = (bytes + len, revision);
+                    visit(revision, event)?;
+                }
+            }
+        }
+        Ok(from.max(self.revision() + 1))
+    }
+
+    /// Stores the events up to the current revision. Removes old records as long as `keep_bytes` remain.
+    pub(crate) fn extend_history(&mut self, events: &[u8], keep_bytes: u64) -> io::Result<()> {
+        if events.is_empty() {
+            return Ok(());
+        }
+        let mut bounds = self.bounds()?;
+        bounds.bytes += events.len() as u64;
+        self.write(Space::History.key(&self.revision().to_be_bytes()), Some(Bytes::copy_from_slice(events)));
+        self.trim(bounds, keep_bytes)
+    }
+
+    /// Removes old records as long as `keep_bytes` remain.
+    pub(crate) fn trim_history(&mut self, keep_bytes: u64) -> io::Result<()> {
+        let bounds = self.bounds()?;
+        if bounds.bytes > 2 * keep_bytes { self.trim(bounds, keep_bytes) } else { Ok(()) }
+    }
+
+    /// Stores `bounds`, less the records that it removes.
+    fn trim(&mut self, mut bounds: Bounds, keep_bytes: u64) -> io::Result<()> {
+        // With the surplus, one search of the store removes several records.
+        if bounds.bytes > keep_bytes.saturating_add(keep_bytes / 256) {
+            for record in self.by_revision(Space::History, bounds.first_record) {
+                let (last, record) = record?;
+                let rest = bounds.bytes.saturating_sub(record.len() as u64);
+                if rest < keep_bytes {
+                    break;
+                }
+                self.write(Space::History.key(&last.to_be_bytes()), None);
+                bounds = Bounds {
+                    first_record: last + 1,
+                    complete_from: bounds.complete_from.max(last + 1),
+                    bytes: rest,
+                };
+            }
+        }
+        self.set_bounds(&bounds);
+        Ok(())
+    }
+
+    /// Continues at a higher revision. Watchers cannot resume from an earlier one.
+    pub(crate) fn skip_to(&mut self, revision: u64) -> io::Result<()> {
+        self.set_revision(revision);
+        self.set_bounds(&Bounds { complete_from: revision, ..self.bounds()? });
+        Ok(())
+    }
+
+    fn bounds(&self) -> io::Result<Bounds> {
+        self.read(&Space::HistoryBounds.key(&[]))?.map_or(Ok(Bounds::default()), |bytes| wire::decode(&bytes))
+    }
+
+    fn set_bounds(&mut self, bounds: &Bounds) {
+        self.write(Space::HistoryBounds.key(&[]), Some(wire::encode(bounds).into()));
+    }
+}

@@ -1,0 +1,276 @@
+//! The map of a state machine on disk.
+//!
+//! Commands change a map in memory, on top of the store. A *checkpoint* moves these changes to the store in one
+//! atomic write, together with the log position and the sessions. Until then, the consensus log makes them
+//! durable. Commands therefore do not wait for the writes and compactions of the store.
+
+use std::io;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes};
+
+use crate::state_machine::Rejected;
+use crate::store::{Changes, Entries, Key, StoreView, damaged, merge};
+
+/// First byte of a key in the store.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Space {
+    /// Log position, revision and sessions.
+    Header = 0,
+    Application = 1,
+    /// Events, by the revision of the last one in each record.
+    History = 2,
+    HistoryBounds = 3,
+    /// Timers, by the revision that has set them.
+    Timers = 4,
+}
+
+impl Space {
+    pub(crate) fn key(self, rest: &[u8]) -> Key {
+        [&[self as u8], rest].concat().into()
+    }
+
+    fn end(self) -> Key {
+        Key::new(&[self as u8 + 1])
+    }
+}
+
+/// The map of a [`DiskStateMachine`](crate::DiskStateMachine) at one revision.
+#[derive(Clone)]
+pub struct StateView {
+    /// Changes since the latest checkpoint began.
+    recent: Changes,
+    /// Changes that a checkpoint is writing.
+    writing: Changes,
+    stored: Arc<dyn StoreView>,
+    revision: u64,
+    /// Approximate memory of `recent`, in bytes.
+    recent_bytes: u64,
+    /// Revision that has set the latest timer since the store was opened.
+    pub(crate) latest_timer: u64,
+    /// Approximate size of the entries that commands have deleted since then.
+    pub(crate) deleted_bytes: u64,
+}
+
+/// Approximate memory of a change without its key and value, in bytes.
+const CHANGE_OVERHEAD: usize = 128;
+
+/// A command that the leader proposes after a delay.
+#[derive(Debug)]
+pub(crate) struct Timer {
+    pub(crate) revision: u64,
+    pub(crate) delay: Duration,
+    pub(crate) command: Bytes,
+}
+
+impl StateView {
+    /// Maximum length of a key in bytes.
+    pub const MAX_KEY: usize = 65_500;
+
+    /// Returns the revision: the number of the latest command. During a command, this is its own number.
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Returns the value of `key`.
+    pub fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
+        if key.len() > Self::MAX_KEY { Ok(None) } else { self.read(&Space::Application.key(key)) }
+    }
+
+    /// Returns the entries from `start` up to, but without, `end`. Later changes do not affect the result.
+    pub fn range(&self, start: &[u8], end: Option<&[u8]>) -> Entries<'static> {
+        // The rest of a longer bound has no effect on the order.
+        let bound = |key: &[u8]| Space::Application.key(&key[..key.len().min(Self::MAX_KEY + 1)]);
+        let entries = self.scan(bound(start), end.map_or_else(|| Space::Application.end(), bound));
+        Box::new(entries.map(|entry| entry.map(|(key, value)| (key.slice(1..), value))))
+    }
+
+    pub(crate) fn new(stored: Arc<dyn StoreView>, revision: u64) -> Self {
+        Self {
+            recent: Changes::new(),
+            writing: Changes::new(),
+            stored,
+            revision,
+            recent_bytes: 0,
+            latest_timer: 0,
+            deleted_bytes: 0,
+        }
+    }
+
+    pub(crate) fn read(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
+        match self.recent.get(key).or_else(|| self.writing.get(key)) {
+            Some(value) => Ok(value.clone()),
+            None => self.stored.get(key),
+        }
+    }
+
+    /// Changes a key, and returns its previous change.
+    pub(super) fn write(&mut self, key: Key, value: Option<Bytes>) -> Option<Option<Bytes>> {
+        self.recent_bytes += (CHANGE_OVERHEAD + key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
+        self.recent.insert(key, value)
+    }
+
+    fn scan(&self, start: Key, end: Key) -> Entries<'static> {
+        if start >= end {
+            return Box::new(std::iter::empty());
+        }
+        let stored = self.stored.range(start.clone(), end.clone());
+        merge(self.recent.clone(), &start, end.clone(), merge(self.writing.clone(), &start, end, stored))
+    }
+
+    /// Returns the values of a space with revisions as its keys, from the revision `from` on.
+    pub(super) fn by_revision(
+        &self,
+        space: Space,
+        from: u64,
+    ) -> impl Iterator<Item = io::Result<(u64, Bytes)>> + use<> {
+        self.scan(space.key(&from.to_be_bytes()), space.end()).map(|entry| {
+            let (key, value) = entry?;
+            Ok((key.slice(1..).try_get_u64()?, value))
+        })
+    }
+
+    /// Returns the entries of all spaces except the header.
+    pub(crate) fn content(&self) -> Entries<'static> {
+        self.scan(Space::Header.end(), Space::Timers.end())
+    }
+
+    /// Returns the timers that were set at the revision `from` or later.
+    pub(crate) fn timers(&self, from: u64) -> impl Iterator<Item = io::Result<Timer>> + use<> {
+        self.by_revision(Space::Timers, from).map(|entry| {
+            let (revision, value) = entry?;
+            let (delay, command) =
+                value.split_first_chunk().ok_or_else(|| damaged("a timer is too short"))?;
+            let delay = Duration::from_millis(u64::from_le_bytes(*delay));
+            Ok(Timer { revision, delay, command: Bytes::copy_from_slice(command) })
+        })
+    }
+
+    pub(crate) fn has_timer(&self, revision: u64) -> io::Result<bool> {
+        Ok(self.read(&Space::Timers.key(&revision.to_be_bytes()))?.is_some())
+    }
+
+    pub(super) fn set_revision(&mut self, revision: u64) {
+        self.revision = revision;
+    }
+
+    /// Returns the approximate size of the next checkpoint in bytes.
+    pub(crate) fn unsaved_bytes(&self) -> u64 {
+        self.recent_bytes
+    }
+
+    /// Returns the changes for a checkpoint. The previous checkpoint must have ended.
+    pub(crate) fn begin_checkpoint(&mut self) -> Changes {
+        (self.writing, self.recent_bytes) = (std::mem::take(&mut self.recent), 0);
+        self.writing.clone()
+    }
+
+    /// Continues on `stored`, which contains the changes of the checkpoint.
+    pub(crate) fn end_checkpoint(&mut self, stored: Arc<dyn StoreView>) {
+        (self.writing, self.stored) = (Changes::new(), stored);
+    }
+}
+
+/// The map of a [`DiskStateMachine`](crate::DiskStateMachine) during a command. Reads include its changes.
+pub struct StateWriter<'a> {
+    state: &'a mut StateView,
+    events: &'a mut Vec<u8>,
+    /// The changed keys with their previous changes.
+    undo: Vec<(Key, Option<Option<Bytes>>)>,
+    revision_before: u64,
+    events_before: usize,
+    /// Version that every member supports at this position of the log.
+    pub(crate) cluster_version: u32,
+}
+
+impl<'a> StateWriter<'a> {
+    /// Sets `key`. Fails if it is longer than [`StateView::MAX_KEY`].
+    pub fn put(&mut self, key: &[u8], value: impl Into<Bytes>) -> Result<(), Rejected> {
+        check_key(key, StateView::MAX_KEY)?;
+        self.change(Space::Application.key(key), Some(value.into()));
+        Ok(())
+    }
+
+    /// Removes `key` if it exists.
+    pub fn delete(&mut self, key: &[u8]) {
+        if key.len() <= StateView::MAX_KEY {
+            self.change(Space::Application.key(key), None);
+            self.count_deleted(key.len());
+        }
+    }
+
+    /// Adds the size of a deleted key or value.
+    pub(crate) fn count_deleted(&mut self, bytes: usize) {
+        self.state.deleted_bytes += bytes as u64;
+    }
+
+    pub(super) fn new(
+        state: &'a mut StateView,
+        revision: u64,
+        cluster_version: u32,
+        events: &'a mut Vec<u8>,
+    ) -> Self {
+        let revision_before = std::mem::replace(&mut state.revision, revision);
+        Self {
+            state,
+            undo: Vec::new(),
+            revision_before,
+            events_before: events.len(),
+            events,
+            cluster_version,
+        }
+    }
+
+    /// Adds one event, which consists of `parts`, to the history.
+    pub(crate) fn record(&mut self, parts: &[&[u8]]) {
+        self.events.put_u64_le(self.state.revision);
+        self.events.put_u32_le(parts.iter().map(|part| part.len() as u32).sum());
+        parts.iter().for_each(|part| self.events.put_slice(part));
+    }
+
+    /// Lets the leader propose `command` after `delay`, or later. The current revision identifies the timer.
+    ///
+    /// The command must cancel the timer. It can also arrive after another command has cancelled it.
+    pub(crate) fn set_timer(&mut self, delay: Duration, command: &[u8]) {
+        let value = [&(delay.as_millis() as u64).to_le_bytes(), command].concat();
+        self.state.latest_timer = self.revision;
+        self.change(Space::Timers.key(&self.revision.to_be_bytes()), Some(value.into()));
+    }
+
+    pub(crate) fn cancel_timer(&mut self, revision: u64) {
+        self.change(Space::Timers.key(&revision.to_be_bytes()), None);
+    }
+
+    fn change(&mut self, key: Key, value: Option<Bytes>) {
+        let before = self.state.write(key.clone(), value);
+        self.undo.push((key, before));
+    }
+
+    pub(super) fn roll_back(self) {
+        for (key, before) in self.undo.into_iter().rev() {
+            match before {
+                Some(change) => self.state.recent.insert(key, change),
+                None => self.state.recent.remove(&key[..]),
+            };
+        }
+        self.state.revision = self.revision_before;
+        self.events.truncate(self.events_before);
+    }
+}
+
+impl Deref for StateWriter<'_> {
+    type Target = StateView;
+
+    fn deref(&self) -> &StateView {
+        self.state
+    }
+}
+
+pub(crate) fn check_key(key: &[u8], limit: usize) -> Result<(), Rejected> {
+    if key.len() > limit {
+        return Err(Rejected::new(format_args!("the key is {} bytes long; the limit is {limit}", key.len())));
+    }
+    Ok(())
+}
