@@ -4,28 +4,22 @@
 //! ratio of both results is more stable.
 #![expect(clippy::disallowed_methods, reason = "measures real time on real files")]
 
-mod beside;
 mod cpu;
-mod distribute;
-mod file_tools;
 mod hosts;
-mod large;
-mod limited;
 mod memory;
 mod peers;
 mod process;
-mod propose;
 mod raw_quic;
-mod rpc;
-mod store;
-mod transfer;
-mod trees;
-mod wal;
+mod workload;
 
 use std::path::PathBuf;
 
 use clap::{Parser, ValueEnum};
 use octopii_bench::Outcome;
+
+use crate::workload::{
+    beside, distribute, file_tools, large, limited, propose, rpc, store, transfer, trees, wal,
+};
 
 /// Compare Octopii's layers with raw references.
 #[derive(Debug, Parser)]

@@ -6,30 +6,16 @@
 )]
 
 mod args;
-mod call;
-mod cluster;
+mod command;
 mod compat;
-mod demo;
 mod exit;
-mod get;
-mod huge_pages;
 mod identity;
-mod kv;
 mod local_cluster;
-mod log;
-mod ls;
-mod node;
 mod output;
+mod process;
 mod progress;
-mod recv;
 mod resolve;
-mod send;
-mod share;
-mod signals;
 mod ticket;
-mod token;
-mod up;
-mod wal;
 
 use std::process::ExitCode;
 
@@ -37,8 +23,10 @@ use clap::Parser;
 use octopii::OctopiiRuntime;
 
 use crate::args::{Args, Command};
+use crate::command::{call, cluster, demo, get, kv, ls, node, recv, send, share, token, up, wal};
 use crate::exit::Failure;
-use crate::output::Output;
+use crate::output::{Output, log};
+use crate::process::huge_pages;
 
 /// Returns the number of worker threads. An endpoint is a single task, so more threads would not make one node
 /// faster. With one thread, the tasks of consensus pass their messages on without waking another one.

@@ -1,5 +1,7 @@
 //! Output of the command: text, or JSON with `--json`.
 
+pub(crate) mod log;
+
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::sync::OnceLock;
@@ -10,7 +12,7 @@ use octopii::rpc::Metadata;
 use serde_json::{Value, json};
 
 use crate::exit::Failure;
-use crate::log::{STDERR, STDOUT};
+use crate::output::log::{STDERR, STDOUT};
 
 /// Prints results on standard output. Errors and progress go to standard error.
 #[derive(Debug, Clone, Copy)]

@@ -1,6 +1,7 @@
 //! Tickets: `octopii send` and `octopii recv` between two machines without a cluster.
 
 use std::ffi::{OsStr, OsString};
+use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -8,12 +9,12 @@ use std::process::Command;
 
 use octopii::OctopiiRuntime;
 use octopii::transfer::{Pairing, PairingError, PairingOptions, Ticket, TicketUse};
+use octopii::vfs::{decode_text, describe_content};
 use serde_json::json;
 
 use crate::args::TicketArgs;
 use crate::exit::Failure;
 use crate::output::Output;
-use crate::token::read_bounded;
 
 /// Environment variable with a ticket.
 pub(crate) const VARIABLE: &str = "OCTOPII_TICKET";
@@ -43,7 +44,7 @@ pub(crate) fn hide() -> Result<(), Failure> {
 pub(crate) fn read(typed: Option<&OsStr>, permits: TicketUse) -> Result<Option<Ticket>, Failure> {
     let text = match typed {
         Some(typed) if typed == "-" => {
-            let reading = read_bounded(std::io::stdin(), 2 * Ticket::MAX_TEXT);
+            let reading = read_bounded(io::stdin(), 2 * Ticket::MAX_TEXT);
             reading.map_err(|e| Failure::failed(format!("cannot read the ticket: {e}")))?
         }
         Some(typed) => typed.to_string_lossy().into_owned(),
@@ -107,4 +108,14 @@ pub(crate) fn failure(error: PairingError) -> Failure {
         PairingError::Unreachable { .. } | PairingError::Lost { .. } => Failure::unreachable(error),
         _ => Failure::failed(error),
     }
+}
+
+/// Reads a text of at most `limit` bytes. The error describes any other content.
+pub(crate) fn read_bounded(from: impl Read, limit: usize) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    if from.take(limit as u64 + 1).read_to_end(&mut bytes)? > limit {
+        let found = describe_content(&bytes).unwrap_or("binary data");
+        return Err(io::Error::other(format!("it has more than {limit} bytes, and seems to be {found}")));
+    }
+    decode_text(bytes)
 }

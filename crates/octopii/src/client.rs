@@ -17,11 +17,11 @@ use octopii_transport::{
 };
 
 use self::failover::RetryRule;
-use crate::issuing::{
+use crate::certificates::issuing::{
     CREATE_TOKEN, IssuedList, LIST_ISSUED, LIST_TOKENS, REVOKE_TOKEN, TokenRequest, TokenSummary,
 };
-use crate::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, RevokedSummary};
-use crate::rotation::ROTATE;
+use crate::certificates::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, RevokedSummary};
+use crate::certificates::rotation::ROTATE;
 use crate::service::streams::{LongRead, Part, WATCH};
 use crate::service::{
     MEMBER, MembershipChange, NodeStatus, PROPOSE, PROPOSE_NUMBERED, QUERY, STATUS, connect_to_member,

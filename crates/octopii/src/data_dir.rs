@@ -1,6 +1,9 @@
 //! Data directory of a node: its lock, its identity, and the record of its node and log.
 
+pub(crate) mod identity_files;
+pub(crate) mod local_authority;
 mod record;
+pub(crate) mod versioned;
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,11 +19,11 @@ use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 
 use self::record::LastStart;
 pub(crate) use self::record::NodeRecord;
-use crate::error::{DataDirError, StartError, io_error};
-use crate::identity_files::{
+use crate::data_dir::identity_files::{
     MAX_FILE, authority_at, check_identity, protect_own_key, read_external, read_identity, write_identity,
 };
-use crate::local_authority::{local_authority, state_dir};
+use crate::data_dir::local_authority::{local_authority, state_dir};
+use crate::error::{DataDirError, StartError, io_error};
 use crate::{Config, IdentitySource};
 
 /// Data directory of this node. Its lock lasts until [`release`](Self::release), or until this value is

@@ -80,31 +80,21 @@
 //! # }
 //! ```
 
-mod backup;
+mod certificates;
 mod client;
+mod cluster;
 mod compat;
 mod config;
 mod data_dir;
 mod error;
-mod identity_files;
-mod inbox;
-mod issuing;
-mod joining;
 pub mod kv;
-mod local_authority;
-mod membership;
 mod node;
-mod peer;
 mod replicated;
-mod revocation;
-mod rotation;
 mod runtime;
 mod service;
 mod sharing;
-mod slots;
 pub mod testing;
 pub mod transfer;
-mod versioned;
 
 pub use bytes::Bytes;
 pub use client::Client;
@@ -113,13 +103,13 @@ pub use compat::*;
 pub use config::{Config, ConfigError, IdentitySource, Settings, parse_duration};
 pub use error::{DataDirError, StartError};
 pub use kv::Kv;
+pub use node::peer::Peer;
 pub use node::{NodeBuilder, OctopiiNode};
 pub use octopii_raft::ConsensusError;
 pub use octopii_rpc::{Code, Status, service};
 pub use octopii_transfer::{ChunkSource, Receipt, TransferError, TransferResult};
 pub use octopii_transport::{Address, NodeId};
 pub use octopii_wal::WriteAheadLog;
-pub use peer::Peer;
 pub use replicated::{Replica, Replicated};
 pub use runtime::{OctopiiRuntime, RuntimeOptions};
 
@@ -180,7 +170,7 @@ pub mod raft {
         StateMachine, StateView, StateWriter, Status as ConsensusStatus, Survivor, UnreachableMember,
     };
 
-    pub use crate::backup::{Backup, Recovery, RestoreError, restore};
+    pub use crate::cluster::backup::{Backup, Recovery, RestoreError, restore};
     pub use crate::replicated::{Migration, Replica, ReplicaBuilder, Replicated};
     pub use crate::service::{Member, MembershipChange, NodeStatus};
 
@@ -200,13 +190,15 @@ pub mod identity {
         JoinToken, NameRules, PeerIdentity, PeerRole, Revocation, RevocationSubject, RevokeError, TokenError,
     };
 
+    pub use crate::certificates::issuing::{
+        IssuedBy, IssuedList, IssuedSummary, TokenRequest, TokenState, TokenSummary,
+    };
+    pub use crate::certificates::revocation::{RevokeRequest, RevokedSummary};
+    pub use crate::certificates::rotation::RotateError;
     pub use crate::config::{ExternalIdentity, IdentitySource};
+    pub use crate::data_dir::identity_files::{read_authority, read_identity};
+    pub use crate::data_dir::local_authority::{local_authority, state_dir};
     pub use crate::error::JoinClusterError;
-    pub use crate::identity_files::{read_authority, read_identity};
-    pub use crate::issuing::{IssuedBy, IssuedList, IssuedSummary, TokenRequest, TokenState, TokenSummary};
-    pub use crate::local_authority::{local_authority, state_dir};
-    pub use crate::revocation::{RevokeRequest, RevokedSummary};
-    pub use crate::rotation::RotateError;
 }
 
 /// Connections: addresses, limits, profiles, statistics, and the parts that a test can replace.

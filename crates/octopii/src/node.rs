@@ -2,6 +2,8 @@
 
 mod advertise;
 mod builder;
+pub(crate) mod inbox;
+pub(crate) mod peer;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -20,10 +22,10 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
 pub use self::builder::NodeBuilder;
+use crate::certificates::rotation::{RotateError, Rotation};
 use crate::data_dir::DataDir;
 use crate::error::StartError;
-use crate::inbox::Inbox;
-use crate::rotation::{RotateError, Rotation};
+use crate::node::inbox::Inbox;
 use crate::sharing::Arrivals;
 use crate::{Config, OctopiiRuntime};
 

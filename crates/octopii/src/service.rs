@@ -1,6 +1,7 @@
 //! RPC methods of every node: access to the replicated state machine, and status and membership of the
 //! cluster.
 
+pub(crate) mod slots;
 pub(crate) mod streams;
 
 use std::collections::BTreeMap;

@@ -45,5 +45,5 @@ pub use self::options::{All, One, Transfer};
 pub use self::pairing::{Pairing, PairingError, PairingOptions};
 pub use self::source::Source;
 pub use self::watch::{Watch, WatchEvent};
-pub use crate::inbox::INBOX;
+pub use crate::node::inbox::INBOX;
 pub use crate::sharing::{SharedFile, SharedKind};

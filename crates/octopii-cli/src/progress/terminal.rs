@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use indicatif::TermLike;
 
-use crate::log::STDERR;
+use crate::output::log::STDERR;
 
 /// Collects the text of one frame, which the queue takes or drops as a whole.
 #[derive(Debug, Default)]

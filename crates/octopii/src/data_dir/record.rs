@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::Config;
 use crate::config::ANY_ADDRESS;
+use crate::data_dir::identity_files::read_text;
+use crate::data_dir::versioned::parse_versioned;
 use crate::error::{DataDirError, io_error};
-use crate::identity_files::read_text;
-use crate::versioned::parse_versioned;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

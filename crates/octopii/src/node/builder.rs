@@ -22,15 +22,16 @@ use tokio::sync::{oneshot, watch};
 
 use super::advertise::Advertiser;
 use super::{CLOSE_TIMEOUT, OctopiiNode, Parts, close, is_reachable_at, unreachable_member_address};
+use crate::certificates::issuing;
+use crate::certificates::issuing::{IssuedRecord, Issuer, TokenStore};
+use crate::certificates::joining::join_into;
+use crate::certificates::revocation::{self, RevocationFile};
+use crate::certificates::rotation::{IdentityLocation, Rotation};
 use crate::data_dir::DataDir;
 use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
-use crate::inbox::{INBOX, Inbox};
-use crate::issuing::{IssuedRecord, Issuer, TokenStore};
-use crate::joining::join_into;
-use crate::revocation::{self, RevocationFile};
-use crate::rotation::{IdentityLocation, Rotation};
+use crate::node::inbox::{INBOX, Inbox};
 use crate::sharing::{self, Arrivals, Permits, Shares};
-use crate::{Config, IdentitySource, OctopiiRuntime, Settings, issuing, service};
+use crate::{Config, IdentitySource, OctopiiRuntime, Settings, service};
 
 /// Builds a node with options beyond its [`Config`]: [`Settings`], RPC handlers, a state machine, receive
 /// policies and replaced system interfaces.

@@ -12,7 +12,7 @@ use octopii_rpc::{Code, Context, Router, Status};
 use serde::{Deserialize, Serialize};
 
 use super::{nested_query_status, query_status, require_administrator};
-use crate::slots::{Slot, Slots};
+use crate::service::slots::{Slot, Slots};
 
 pub(crate) const LIST: &str = "octopii.list_keys";
 pub(crate) const WATCH: &str = "octopii.watch_keys";

@@ -24,7 +24,7 @@ use super::message::{
     FETCH, FetchProgress, FetchRequest, LIST, PURPOSE, Requested, SharedFile, SharedKind, refusal_status,
 };
 use super::shares::{Shares, missing, nothing_shared};
-use crate::slots::Slots;
+use crate::service::slots::Slots;
 
 /// Maximum level of compression. The caller requests a level, but this node needs its processor for others too.
 const MAX_LEVEL: i32 = 3;

@@ -11,7 +11,7 @@ use octopii_transport::{Address, ConnectError};
 
 use super::options::{All, One, Transfer};
 use super::source::Source;
-use crate::inbox::INBOX;
+use crate::node::inbox::INBOX;
 use crate::{OctopiiNode, Peer};
 
 impl OctopiiNode {

@@ -19,7 +19,7 @@ use super::send::Request;
 use super::source::Source;
 use super::watch::Watch;
 use crate::OctopiiNode;
-use crate::inbox::INBOX;
+use crate::node::inbox::INBOX;
 
 /// Receiver of a [`Transfer`] to one peer.
 #[derive(Debug)]

@@ -25,8 +25,8 @@ use self::admission::TicketAuthority;
 pub use self::error::PairingError;
 use self::message::Message;
 use crate::client::has_ipv6;
-use crate::inbox::INBOX;
-use crate::local_authority::{state_dir, user_key};
+use crate::data_dir::local_authority::{state_dir, user_key};
+use crate::node::inbox::INBOX;
 use crate::{Config, IdentitySource, NodeBuilder, OctopiiNode, OctopiiRuntime, Peer, StartError};
 
 /// One of two machines that a [`Ticket`] connects. No cluster and no identity files are necessary.

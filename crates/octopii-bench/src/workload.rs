@@ -1,0 +1,13 @@
+//! One module for each benchmark.
+
+pub(crate) mod beside;
+pub(crate) mod distribute;
+pub(crate) mod file_tools;
+pub(crate) mod large;
+pub(crate) mod limited;
+pub(crate) mod propose;
+pub(crate) mod rpc;
+pub(crate) mod store;
+pub(crate) mod transfer;
+pub(crate) mod trees;
+pub(crate) mod wal;

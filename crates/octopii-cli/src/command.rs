@@ -1,0 +1,15 @@
+//! One module for each command.
+
+pub(crate) mod call;
+pub(crate) mod cluster;
+pub(crate) mod demo;
+pub(crate) mod get;
+pub(crate) mod kv;
+pub(crate) mod ls;
+pub(crate) mod node;
+pub(crate) mod recv;
+pub(crate) mod send;
+pub(crate) mod share;
+pub(crate) mod token;
+pub(crate) mod up;
+pub(crate) mod wal;

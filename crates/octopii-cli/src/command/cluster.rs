@@ -1,0 +1,282 @@
+//! `octopii cluster`.
+
+mod backup;
+mod status;
+
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use octopii::identity::{ClusterAuthority, IssuedSummary, PeerRole, RevocationSubject, RevokeRequest};
+use octopii::raft::MembershipChange;
+use octopii::vfs::{RealVfs, create_file_durable};
+use octopii::{Address, Client, NodeId, OctopiiRuntime};
+use serde_json::json;
+
+use crate::args::{Cluster, ClusterCommand, Target};
+pub(crate) use crate::command::cluster::status::members;
+use crate::command::kv::client;
+use crate::command::token::relative_time;
+use crate::exit::Failure;
+use crate::output::Output;
+
+pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Cluster) -> Result<(), Failure> {
+    let change = match args.command {
+        ClusterCommand::Status => return status::show(runtime, *output, args.target).await,
+        ClusterCommand::Init { authority, operator } => return init(*output, &authority, &operator),
+        ClusterCommand::Rotate { issuer } => return rotate(runtime, *output, args.target, issuer).await,
+        ClusterCommand::Revoke { id, certificate, authority } => {
+            let subject = match (certificate, id) {
+                (Some(hash), _) => RevocationSubject::Certificate(hash),
+                (None, Some(id)) => RevocationSubject::Node(id),
+                (None, None) => return Err(Failure::failed("name the node to revoke")),
+            };
+            return revoke(runtime, *output, args.target, subject, authority.as_deref()).await;
+        }
+        ClusterCommand::ReplaceAuthority { authority, out } => {
+            return replace_authority(*output, &authority, &out);
+        }
+        ClusterCommand::Revoked => return revoked(runtime, *output, args.target).await,
+        ClusterCommand::Issued { id } => return issued(runtime, *output, args.target, id).await,
+        ClusterCommand::Issue { authority, id, role, out } => {
+            return issue(*output, &authority, (id, role), &out);
+        }
+        ClusterCommand::Backup { file } => return backup::save(runtime, *output, args.target, &file).await,
+        ClusterCommand::Restore { file, data_dir } => return backup::restore(*output, &file, &data_dir),
+        ClusterCommand::Recover { data_dir, yes } => return backup::recover(*output, &data_dir, yes),
+        ClusterCommand::Add { id, addr } => MembershipChange::Add { id, addr },
+        ClusterCommand::Promote { id } => MembershipChange::Promote { id },
+        ClusterCommand::Remove { member } => {
+            MembershipChange::Remove { id: status::member_id(runtime, &args.target, member).await? }
+        }
+        ClusterCommand::Replace { old, new } => {
+            let old = status::member_id(runtime, &args.target, old).await?;
+            let new = match new {
+                Some(new) => new,
+                None => status::spare(runtime, &args.target, old).await?,
+            };
+            MembershipChange::Replace { old, new }
+        }
+        ClusterCommand::Move { id, addr } => MembershipChange::Move { id, addr },
+        ClusterCommand::TransferLeader { id } => MembershipChange::TransferLeader { to: id },
+    };
+    let client = client(runtime, args.target)?;
+    let outcome = client.change_membership(&change).await;
+    client.close().await;
+    outcome?;
+    output.result("ok", &json!({ "ok": true }));
+    Ok(())
+}
+
+fn init(output: Output, path: &Path, operator_path: &Path) -> Result<(), Failure> {
+    let authority = ClusterAuthority::generate().map_err(Failure::failed)?;
+    let operator = authority.issue_as(OPERATOR, PeerRole::Operator).map_err(Failure::failed)?;
+    if let Some(taken) = [path, operator_path].into_iter().find(|path| path.exists()) {
+        return Err(already_exists(taken));
+    }
+    write_secret(path, &authority.to_pem())?;
+    write_secret(operator_path, &operator.to_pem()).inspect_err(|_| {
+        // Remove the unused authority, so that the next attempt can create it. If this fails, the next
+        // attempt reports the existing file.
+        let _ = std::fs::remove_file(path);
+    })?;
+    output.result(
+        format_args!(
+            "cluster {}: authority in {}, identity of an operator in {}; keep both secret",
+            authority.cluster(),
+            path.display(),
+            operator_path.display()
+        ),
+        &json!({ "cluster": authority.cluster().to_string(), "authority": path, "operator": operator_path }),
+    );
+    Ok(())
+}
+
+/// Creates the files for replacing an authority, and an identity for the operator. The issuing node runs with
+/// each of the three authorities in turn, and every node replaces its certificate after each step.
+fn replace_authority(output: Output, authority: &Path, out: &Path) -> Result<(), Failure> {
+    let old = read_authority(authority)?;
+    let new = old.successor().map_err(Failure::failed)?;
+    let announcing = old.with_successor(&new).map_err(Failure::failed)?;
+    let operator = new.issue_as(OPERATOR, PeerRole::Operator).map_err(Failure::failed)?;
+    let files = [
+        ("authority", "octopii-authority-1-announce.pem", announcing.to_pem()),
+        ("authority", "octopii-authority-2-transition.pem", new.to_pem()),
+        ("authority", "octopii-authority-3-final.pem", new.without_predecessors().to_pem()),
+        ("operator", "octopii-operator-new.pem", operator.to_pem()),
+    ];
+    if let Some(taken) = files.iter().map(|(_, name, _)| out.join(name)).find(|path| path.exists()) {
+        return Err(already_exists(&taken));
+    }
+    for (kind, name, text) in &files {
+        let path = out.join(name);
+        write_secret(&path, text)?;
+        output.result(path.display(), &json!({ *kind: path }));
+    }
+    output.line(
+        "For each authority in turn: restart the issuing node with --authority FILE, then run `octopii cluster rotate` for \
+         every node, the issuing node last.\n\
+         From the second authority on, the operator needs the new identity: --identity octopii-operator-new.pem",
+    );
+    Ok(())
+}
+
+/// Id of the first operator. It is above the usual ids of nodes and below the ids of local commands.
+const OPERATOR: NodeId = 1 << 61;
+
+async fn revoke(
+    runtime: &OctopiiRuntime,
+    output: Output,
+    target: Target,
+    subject: RevocationSubject,
+    authority: Option<&Path>,
+) -> Result<(), Failure> {
+    let request = match (authority, subject) {
+        (Some(path), _) => {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+            let revocation = read_authority(path)?.revoke(subject, now).map_err(Failure::failed)?;
+            RevokeRequest::Signed(revocation.to_bytes().to_vec())
+        }
+        (None, RevocationSubject::Node(id)) => RevokeRequest::Node(id),
+        (None, RevocationSubject::Certificate(hash)) => RevokeRequest::Certificate(hash.to_string()),
+    };
+    let client = client(runtime, target)?;
+    let outcome = client.revoke(&request).await;
+    let others = match (&outcome, subject) {
+        (Ok(()), RevocationSubject::Certificate(hash)) => {
+            other_certificates(&client, &hash.to_string()).await
+        }
+        _ => None,
+    };
+    client.close().await;
+    outcome?;
+    let still_valid = others.as_ref().map(|(id, others)| json!({ "node": id, "certificates": others }));
+    output.result("ok", &json!({ "ok": true, "still_valid": still_valid }));
+    match (others, subject) {
+        (Some((id, others)), _) if !others.is_empty() => {
+            for other in &others {
+                output.line(format_args!("still valid for node {id}: {}", certificate_line(other)));
+            }
+            output.line(format_args!(
+                "`octopii cluster revoke {id}` revokes all of them, and bars the node permanently"
+            ));
+        }
+        (None, RevocationSubject::Certificate(_)) => {
+            output.line("no issuing node has a record of this certificate, so its node may have others");
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Returns the node of a certificate, with its other valid certificates. `None` if no issuing node answers or
+/// has a record of the certificate.
+async fn other_certificates(client: &Client, hash: &str) -> Option<(NodeId, Vec<IssuedSummary>)> {
+    let list = client.issued(None).await.ok()?;
+    let id = list.entries.iter().find(|entry| entry.certificate == hash)?.node_id;
+    let good = |entry: &IssuedSummary| entry.node_id == id && entry.certificate != hash && !entry.revoked;
+    Some((id, list.entries.into_iter().filter(good).collect()))
+}
+
+async fn issued(
+    runtime: &OctopiiRuntime,
+    output: Output,
+    target: Target,
+    id: Option<NodeId>,
+) -> Result<(), Failure> {
+    let client = client(runtime, target)?;
+    let list = client.issued(id).await;
+    client.close().await;
+    let list = list?;
+    for entry in &list.entries {
+        output.result(format_args!("node {:>7}  {}", entry.node_id, certificate_line(entry)), &json!(entry));
+    }
+    if list.dropped > 0 {
+        output.line(format_args!("the record no longer contains {} older certificates", list.dropped));
+    }
+    Ok(())
+}
+
+fn certificate_line(entry: &IssuedSummary) -> String {
+    let from = entry.from.as_deref().unwrap_or("this node");
+    format!(
+        "{}  {:<8} {:<7} {from:<21} {}{}",
+        entry.certificate,
+        entry.role,
+        entry.by.as_str(),
+        relative_time(entry.at),
+        if entry.revoked { ", revoked" } else { "" }
+    )
+}
+
+async fn revoked(runtime: &OctopiiRuntime, output: Output, target: Target) -> Result<(), Failure> {
+    let client = client(runtime, target)?;
+    let revoked = client.revoked().await;
+    client.close().await;
+    for entry in revoked? {
+        let line = match (&entry.node_id, &entry.certificate) {
+            (Some(id), _) => format!("node {id}"),
+            (None, hash) => format!("certificate {}", hash.as_deref().unwrap_or("?")),
+        };
+        output.result(line, &json!(entry));
+    }
+    Ok(())
+}
+
+async fn rotate(
+    runtime: &OctopiiRuntime,
+    output: Output,
+    target: Target,
+    issuer: Option<Address>,
+) -> Result<(), Failure> {
+    let client = client(runtime, target)?;
+    let mut failed = None;
+    for node in client.nodes() {
+        match client.rotate_identity_of(node, issuer.clone()).await {
+            Ok(hash) => output.result(
+                format_args!("{node} has a new key with the certificate {hash}"),
+                &json!({ "addr": node.to_string(), "certificate": hash }),
+            ),
+            Err(status) => {
+                output.line(format_args!("{node} keeps its key: {}", status.message));
+                failed = Some(status);
+            }
+        }
+    }
+    client.close().await;
+    failed.map_or(Ok(()), |status| Err(status.into()))
+}
+
+fn issue(
+    output: Output,
+    authority: &Path,
+    (id, role): (NodeId, PeerRole),
+    out: &Path,
+) -> Result<(), Failure> {
+    let authority = read_authority(authority)?;
+    write_secret(out, &authority.issue_as(id, role).map_err(Failure::failed)?.to_pem())?;
+    output.result(
+        format_args!("identity of {role} {id} in {}; keep it secret", out.display()),
+        &json!({ "node": id, "role": role.to_string(), "identity": out }),
+    );
+    Ok(())
+}
+
+fn read_authority(path: &Path) -> Result<ClusterAuthority, Failure> {
+    octopii::identity::read_authority(&RealVfs, path).map_err(Failure::failed)?.ok_or_else(|| {
+        Failure::failed(format!(
+            "{}: no such file; `octopii cluster init` creates an authority",
+            path.display()
+        ))
+    })
+}
+
+fn already_exists(path: &Path) -> Failure {
+    Failure::failed(format!("{} already exists: move it away, or choose another name", path.display()))
+}
+
+fn write_secret(path: &Path, text: &str) -> Result<(), Failure> {
+    create_file_durable(&RealVfs, path, text.as_bytes()).map_err(|e| match e.kind() {
+        std::io::ErrorKind::AlreadyExists => already_exists(path),
+        _ => Failure::failed(format!("{}: {e}", path.display())),
+    })
+}

@@ -1,0 +1,128 @@
+//! `octopii cluster backup`, `restore` and `recover`.
+
+use std::io::{self, BufRead, IsTerminal, Read, Write};
+use std::path::Path;
+
+use octopii::raft::Recovery;
+use octopii::transfer::Digest;
+use octopii::vfs::{RealVfs, Vfs};
+use octopii::{Client, OctopiiRuntime};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+use crate::args::Target;
+use crate::command::kv::client;
+use crate::exit::Failure;
+use crate::output::log::STDERR;
+use crate::output::{Output, bytes};
+use crate::process::signals::stop_signal;
+
+pub(super) async fn save(
+    runtime: &OctopiiRuntime,
+    output: Output,
+    target: Target,
+    path: &Path,
+) -> Result<(), Failure> {
+    let (client, stop) = (client(runtime, target)?, stop_signal(false)?);
+    let saving = async {
+        if path != "-" {
+            save_file(&client, path).await.map(|(line, object)| output.result(line, &object))
+        } else if io::stdout().is_terminal() {
+            Err(Failure::failed("a backup is not text: name a file, or use a pipe"))
+        } else {
+            copy(&client, &mut io::stdout()).await.map(|(line, _)| STDERR.line(line))
+        }
+    };
+    let outcome = tokio::select! {
+        biased;
+        saved = saving => saved,
+        () = stop => Err(Failure::stopped("the backup was interrupted")),
+    };
+    client.close().await;
+    outcome
+}
+
+/// Gives the file its name only when it is complete, verified and durable.
+async fn save_file(client: &Client, path: &Path) -> Result<(String, Value), Failure> {
+    if path.exists() {
+        return Err(Failure::failed(format!("{} exists: choose another name", path.display())));
+    }
+    let failed = |e: io::Error| Failure::failed(format!("cannot write {}: {}", path.display(), e.kind()));
+    let dir = path.parent().filter(|dir| *dir != "").unwrap_or(Path::new("."));
+    let mut file = tempfile::NamedTempFile::with_prefix_in(".octopii-backup-", dir).map_err(failed)?;
+    let summary = copy(client, file.as_file_mut()).await?;
+    file.as_file().sync_data().map_err(failed)?;
+    file.persist_noclobber(path).map_err(|e| failed(e.error))?;
+    RealVfs.sync_dir(dir).map_err(failed)?;
+    Ok(summary)
+}
+
+/// Writes a backup, and returns its description as text and as JSON.
+async fn copy(client: &Client, out: &mut impl Write) -> Result<(String, Value), Failure> {
+    let failed = |e| Failure::failed(format!("cannot write the backup: {e}"));
+    let (mut backup, mut hasher, mut size) = (client.backup().await?, Sha256::new(), 0);
+    while let Some(part) = backup.next().await? {
+        out.write_all(&part).map_err(failed)?;
+        hasher.update(&part);
+        size += part.len() as u64;
+    }
+    out.flush().map_err(failed)?;
+    let (revision, digest) = (backup.revision(), Digest(hasher.finalize().into()));
+    let line = format!("backup of revision {revision}: {}, verified, SHA-256 {digest}", bytes(size));
+    Ok((line, json!({ "revision": revision, "bytes": size, "sha256": digest.to_string() })))
+}
+
+#[expect(clippy::disallowed_methods, reason = "the file can be a pipe")]
+pub(super) fn restore(output: Output, path: &Path, dir: &Path) -> Result<(), Failure> {
+    let restored = if path == "-" && io::stdin().is_terminal() {
+        return Err(Failure::failed("a backup is not text: name a file, or use a pipe"));
+    } else if path == "-" {
+        octopii::raft::restore(dir, &mut io::stdin())
+    } else {
+        let unreadable = |e| Failure::failed(format!("cannot read {}: {e}", path.display()));
+        octopii::raft::restore(dir, &mut std::fs::File::open(path).map_err(unreadable)?)
+    };
+    let (revision, dir) = (restored.map_err(Failure::failed)?, dir.display());
+    output.result(
+        format_args!(
+            "{dir} has the state of revision {revision}. Start its node as the only member, then let the others join:\n  \
+             octopii node --data-dir {dir} --authority FILE --id ID --member ID=ADDRESS --bind ADDRESS"
+        ),
+        &json!({ "revision": revision }),
+    );
+    Ok(())
+}
+
+pub(super) fn recover(output: Output, dir: &Path, is_confirmed: bool) -> Result<(), Failure> {
+    let recovery = Recovery::open(dir).map_err(Failure::failed)?;
+    let (node, mut others) = (recovery.node_id(), recovery.survivor().members.clone());
+    let last = recovery.survivor().last_log.unwrap_or(0);
+    others.remove(&node);
+    let mut removed: Vec<_> = others.iter().map(|(id, addr)| format!("node {id} at {addr}")).collect();
+    let earlier = recovery.survivor().earlier_member;
+    removed.extend(earlier.map(|id| format!("node {id} and the other members of its earlier cluster")));
+    if removed.is_empty() {
+        return Err(Failure::failed(format!("node {node} is the only member already: start it")));
+    }
+    STDERR.line(format_args!(
+        "Node {node} becomes the only member. This removes {} for good.\n\
+         Its log ends with entry {last}. Acknowledged writes that have not reached it are lost.\n\
+         Writes in its log take effect, even if they were never acknowledged.",
+        removed.join(", ")
+    ));
+    if !is_confirmed {
+        STDERR.push(b"Type yes to continue: ");
+        let answer = io::stdin().lock().take(256).lines().next();
+        if !answer.is_some_and(|line| line.is_ok_and(|line| line.trim() == "yes")) {
+            return Err(Failure::failed("nothing was changed"));
+        }
+    }
+    recovery.commit().map_err(Failure::failed)?;
+    output.result(
+        format_args!(
+            "start node {node} as before, then let new nodes join; never start the removed nodes again"
+        ),
+        &json!({ "node": node, "last_log": last, "removed": others.keys().collect::<Vec<_>>() }),
+    );
+    Ok(())
+}

@@ -1,0 +1,278 @@
+//! `octopii cluster status`.
+
+mod health;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use octopii::raft::{Member, NodeStatus};
+use octopii::{Address, Client, Code, NodeId, OctopiiRuntime, Status};
+use serde_json::json;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::args::{MemberName, Target};
+use crate::command::cluster::status::health::STRAGGLER_TIMEOUT;
+use crate::command::kv::client;
+use crate::exit::Failure;
+use crate::output::Output;
+
+pub(super) async fn show(runtime: &OctopiiRuntime, output: Output, target: Target) -> Result<(), Failure> {
+    let client = client(runtime, target)?;
+    let examined = examine(&client).await;
+    client.close().await;
+    let (cluster, health) = examined?;
+    output.line(format_args!(
+        "{:<8} {:<21} {:<11} {:>6} {:>10} {:>10} {:>8}",
+        "NODE", "ADDRESS", "ROLE", "TERM", "LAST LOG", "APPLIED", "LAG"
+    ));
+    let position = |p: Option<u64>| p.map_or_else(|| "-".to_owned(), |p| p.to_string());
+    for (addr, answer) in &cluster.answers {
+        match answer {
+            Ok(s) => {
+                let mut object = json!(s);
+                object["lag"] = json!(cluster.lag(s.node_id));
+                object["listens"] = json!(s.addr);
+                if s.addr.ip().is_unspecified() {
+                    object["addr"] = json!(addr.to_string());
+                }
+                output.result(
+                    format_args!(
+                        "{:<8} {:<21} {:<11} {:>6} {:>10} {:>10} {:>8}",
+                        s.node_id,
+                        addr.to_string(),
+                        s.role,
+                        s.term,
+                        position(s.last_log),
+                        position(s.applied),
+                        position(cluster.lag(s.node_id))
+                    ),
+                    &object,
+                );
+            }
+            Err(e) => {
+                let id = cluster.member_at(addr).map(|member| member.id);
+                let lag = id.and_then(|id| cluster.lag(id));
+                output.result(
+                    format_args!(
+                        "{:<8} {:<21} unreachable {:>37}",
+                        id.map_or_else(|| "?".to_owned(), |id| id.to_string()),
+                        addr.to_string(),
+                        position(lag)
+                    ),
+                    &json!({ "node_id": id, "addr": addr.to_string(), "lag": lag, "error": e.message }),
+                );
+            }
+        }
+    }
+    for (addr, node) in cluster.non_members() {
+        output.line(format_args!(
+            "node {0} is not a member of the cluster: `octopii cluster add {0} {addr}` adds it",
+            node.node_id
+        ));
+    }
+    let committing = health?;
+    for member in &cluster.members {
+        cluster.advice(member, &committing).into_iter().for_each(|advice| output.line(advice));
+    }
+    Ok(())
+}
+
+/// Returns the status of the cluster, and the result of [`health::check`].
+async fn examine(client: &Client) -> Result<(ClusterStatus, Result<BTreeSet<NodeId>, Failure>), Failure> {
+    let mut cluster = ClusterStatus::from_answers(query_nodes(client).await)?;
+    let health = health::check(client, &cluster.answering_at().collect::<Vec<_>>(), &cluster.members).await;
+    // The check has waited for an election.
+    if health.is_ok() && cluster.answering().all(|node| node.role != "leader") {
+        cluster = ClusterStatus::from_answers(query_nodes(client).await)?;
+    }
+    Ok((cluster, health))
+}
+
+/// Returns the id of a member. Fails if there is no such member.
+pub(super) async fn member_id(
+    runtime: &OctopiiRuntime,
+    target: &Target,
+    name: MemberName,
+) -> Result<NodeId, Failure> {
+    let cluster = ClusterStatus::query(runtime, target.clone()).await?;
+    let addr = match name {
+        MemberName::Id(id) if cluster.members.iter().any(|member| member.id == id) => return Ok(id),
+        MemberName::Id(id) => {
+            return Err(Failure::failed(format!(
+                "node {id} is not a member, so nothing was changed: use an id from `octopii cluster status`"
+            )));
+        }
+        MemberName::At(addr) => addr,
+    };
+    match cluster.members.iter().filter(|member| member.addr == addr).collect::<Vec<_>>()[..] {
+        [member] => Ok(member.id),
+        ref all => Err(Failure::failed(format!(
+            "{} members have the address {addr}: use an id from `octopii cluster status`",
+            all.len()
+        ))),
+    }
+}
+
+/// Returns the running learner that is best suited to replace `old`.
+pub(super) async fn spare(runtime: &OctopiiRuntime, target: &Target, old: NodeId) -> Result<NodeId, Failure> {
+    let cluster = ClusterStatus::query(runtime, target.clone()).await?;
+    let is_spare = |id| id != old && cluster.members.iter().any(|member| member.id == id && !member.voter);
+    let best = cluster.answering().filter(|node| is_spare(node.node_id)).max_by_key(|node| node.applied);
+    let none = || {
+        Failure::failed(format!(
+            "no learner runs: start a new node with `octopii node --join TOKEN --replace {old}`"
+        ))
+    };
+    best.map(|node| node.node_id).ok_or_else(none)
+}
+
+/// Returns the addresses of all members.
+pub(crate) async fn members(runtime: &OctopiiRuntime, target: Target) -> Result<BTreeSet<Address>, Failure> {
+    let cluster = ClusterStatus::query(runtime, target).await?;
+    let members: BTreeSet<_> = cluster.members.iter().map(|member| member.addr.clone()).collect();
+    if members.is_empty() {
+        return Err(Failure::failed(
+            "the nodes that answer belong to no cluster: name the peers instead of --to-all",
+        ));
+    }
+    Ok(members)
+}
+
+/// Status of the given nodes and of the members that they report.
+struct ClusterStatus {
+    answers: BTreeMap<Address, Result<NodeStatus, Status>>,
+    /// Members according to the most advanced node.
+    members: Vec<Member>,
+}
+
+/// Maximum number of nodes to ask. Real clusters are far smaller.
+const MAX_ASKED: usize = 256;
+
+impl ClusterStatus {
+    async fn query(runtime: &OctopiiRuntime, target: Target) -> Result<Self, Failure> {
+        let client = client(runtime, target)?;
+        let answers = query_nodes(&client).await;
+        client.close().await;
+        Self::from_answers(answers)
+    }
+
+    fn from_answers(answers: BTreeMap<Address, Result<NodeStatus, Status>>) -> Result<Self, Failure> {
+        let latest = answers.values().flatten().max_by_key(|status| {
+            (health::is_active(status), status.term, status.role == "leader", status.committed)
+        });
+        let Some(members) = latest.map(|status| status.members.clone()) else {
+            let reason = answers.into_values().find_map(Result::err).map(|status| status.message);
+            return Err(Failure::unreachable(format!("no node answers: {}", reason.unwrap_or_default())));
+        };
+        Ok(Self { answers, members })
+    }
+
+    fn answering(&self) -> impl Iterator<Item = &NodeStatus> {
+        self.answers.values().flatten()
+    }
+
+    fn answering_at(&self) -> impl Iterator<Item = (&Address, &NodeStatus)> {
+        self.answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?)))
+    }
+
+    fn member_at(&self, addr: &Address) -> Option<&Member> {
+        self.members.iter().find(|member| member.addr == *addr)
+    }
+
+    /// Returns nodes that could join: they do not belong to a cluster, but there is one.
+    fn non_members(&self) -> impl Iterator<Item = (&Address, &NodeStatus)> {
+        // A new member has no membership until it has received its snapshot.
+        let is_unknown = |id| !self.members.is_empty() && self.members.iter().all(|member| member.id != id);
+        self.answering_at()
+            .filter(move |(_, status)| status.role == "no member" && is_unknown(status.node_id))
+    }
+
+    /// Returns the number of entries that a member lacks, if the leader has answered.
+    fn lag(&self, id: NodeId) -> Option<u64> {
+        let leader = self.answering().filter(|node| node.role == "leader").max_by_key(|node| node.term)?;
+        let matched = leader.members.iter().find(|member| member.id == id)?.matched;
+        Some(leader.last_log?.saturating_sub(matched?))
+    }
+
+    /// Returns the next step for a member that does not work as a voter. Writes succeed through `committing`.
+    fn advice(
+        &self,
+        Member { id, addr, voter, .. }: &Member,
+        committing: &BTreeSet<NodeId>,
+    ) -> Option<String> {
+        let is_at_its_address =
+            self.answers.get(addr).is_none_or(|answer| answer.as_ref().is_ok_and(|node| node.node_id == *id));
+        Some(match self.answering_at().find(|(_, node)| node.node_id == *id) {
+            None if *voter => {
+                format!("node {id} does not answer: start it, or `octopii cluster replace {id}`")
+            }
+            None => format!("node {id} does not answer: start it, or `octopii cluster remove {id}`"),
+            Some((_, node)) if node.role == "stopped" => {
+                format!("node {id} has stopped: read its log, and start it again")
+            }
+            Some((_, node)) if *voter && node.members.is_empty() => {
+                format!(
+                    "node {id} runs without its data: start it with its data directory, or `octopii cluster replace {id}`"
+                )
+            }
+            Some((found, _)) if !is_at_its_address => {
+                format!("node {id} has moved: `octopii cluster move {id} {found}`")
+            }
+            Some((_, node)) if health::is_active(node) && !committing.contains(id) => {
+                format!(
+                    "node {id} does not reach the leader: check the network and the firewall between the members"
+                )
+            }
+            Some(_) if *voter => return None,
+            Some(_) => format!("node {id} does not vote: `octopii cluster promote {id}` makes it a voter"),
+        })
+    }
+}
+
+/// Asks the given nodes and all members that they report, at most [`MAX_ASKED`].
+async fn query_nodes(client: &Client) -> BTreeMap<Address, Result<NodeStatus, Status>> {
+    let mut answers: BTreeMap<Address, _> = BTreeMap::new();
+    let mut waiting: BTreeSet<Address> = client.nodes().iter().cloned().collect();
+    while !waiting.is_empty() {
+        let mut pending = std::mem::take(&mut waiting);
+        let mut queries = JoinSet::new();
+        for addr in pending.iter().cloned() {
+            let client = client.clone();
+            queries.spawn(async move {
+                let answer = client.status_of(&addr).await;
+                (addr, answer)
+            });
+        }
+        loop {
+            // Until the first answer, only the time limit of the client applies.
+            let limit = if answers.values().any(Result::is_ok) { STRAGGLER_TIMEOUT } else { Duration::MAX };
+            let Ok(Some(answer)) = timeout(limit, queries.join_next()).await else { break };
+            let Ok((addr, answer)) = answer else { continue };
+            if let Ok(status) = &answer {
+                waiting.extend(status.members.iter().map(|member| member.addr.clone()));
+            }
+            pending.remove(&addr);
+            answers.insert(addr, answer);
+        }
+        for addr in pending {
+            let status = Status::new(Code::Unavailable, format!("no answer from {addr}"));
+            answers.insert(addr, Err(status));
+        }
+        waiting.retain(|addr| !answers.contains_key(addr));
+        // The limit stops a faulty member that reports ever more members.
+        while answers.len() + waiting.len() > MAX_ASKED && waiting.pop_last().is_some() {}
+    }
+    // A node can answer at several addresses. Keep the one in the membership, or else the first one.
+    let listed =
+        |node: &NodeStatus| Some(node.members.iter().find(|member| member.id == node.node_id)?.addr.clone());
+    let mut kept = BTreeMap::new();
+    for (addr, node) in answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?))) {
+        let best = kept.entry((node.node_id, node.addr, listed(node))).or_insert_with(|| addr.clone());
+        if listed(node).as_ref() == Some(addr) {
+            *best = addr.clone();
+        }
+    }
+    answers.retain(|addr, answer| answer.is_err() || kept.values().any(|kept| kept == addr));
+    answers
+}

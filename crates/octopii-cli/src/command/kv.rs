@@ -1,0 +1,173 @@
+//! `octopii kv`.
+
+mod descendants;
+pub(crate) mod guard;
+mod lock;
+mod print;
+mod transaction;
+
+use std::ffi::OsString;
+use std::io::{self, IsTerminal, Read};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::Path;
+use std::time::Duration;
+
+use octopii::kv::{KeyRange, KeyWatch, WatchError};
+use octopii::{Client, OctopiiRuntime};
+use serde_json::json;
+
+use crate::args::{Kv, KvCommand, Target};
+use crate::exit::Failure;
+use crate::identity;
+use crate::output::{Output, counted};
+use crate::process::signals::stop_signal;
+
+/// No cluster accepts a longer value.
+const MAX_VALUE: u64 = 8 << 20;
+
+pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Kv) -> Result<(), Failure> {
+    let client = client(runtime, args.target)?;
+    let outcome = ask(&client.kv(), *output, args.command).await;
+    client.close().await;
+    outcome
+}
+
+async fn ask(kv: &octopii::Kv, output: Output, command: KvCommand) -> Result<(), Failure> {
+    let missing = |key: &OsString| Failure::no_such_key(&key.to_string_lossy());
+    match command {
+        KvCommand::Get { key, raw } => {
+            let (revision, entry) = kv.entry(key.as_bytes()).await?;
+            let entry = entry.ok_or_else(|| missing(&key))?;
+            output.binary(&entry.value, if raw { "" } else { "\n" }, &print::entry(revision, &entry));
+        }
+        KvCommand::Put { key, value, file, if_revision, ttl } => {
+            let value = value.map_or_else(|| read_value(file.as_deref()), |value| Ok(value.into_vec()))?;
+            put(kv, output, (key.as_bytes(), value), if_revision, ttl).await?;
+        }
+        KvCommand::Del { key, prefix: true } => {
+            let done = kv.transaction().delete_range(KeyRange::prefix(key.as_bytes())).commit().await?;
+            let line = format!("{} removed", counted(done.deleted, "key"));
+            output.result(line, &json!({ "revision": done.revision, "deleted": done.deleted }));
+        }
+        KvCommand::Del { key, prefix: false } => {
+            let mut done = kv.transaction().get(key.as_bytes()).delete(key.as_bytes()).commit().await?;
+            let previous = done.entries.pop().flatten().ok_or_else(|| missing(&key))?;
+            output.result(
+                "ok",
+                &print::object(done.revision, &previous.key, "previous", Some(&previous.value)),
+            );
+        }
+        KvCommand::List { prefix, keys } => {
+            let mut list = kv.list(KeyRange::prefix(prefix.unwrap_or_default().as_bytes())).await?;
+            while output.is_open()
+                && let Some(entry) = list.next().await.transpose()?
+            {
+                match keys {
+                    true => {
+                        output
+                            .result(print::line(&entry.key, None), &print::key(list.revision(), &entry.key));
+                    }
+                    false => output.result(
+                        print::line(&entry.key, Some(&entry.value)),
+                        &print::entry(list.revision(), &entry),
+                    ),
+                }
+            }
+        }
+        KvCommand::Watch { prefix, exact, from, count } => {
+            let (stop, key) = (stop_signal(false)?, prefix.unwrap_or_default().into_vec());
+            // This also reports an unreachable cluster, for which a watch would wait.
+            let from = from.unwrap_or(kv.revision().await? + 1);
+            let changes =
+                kv.watch(if exact { KeyRange::key(key) } else { KeyRange::prefix(key) }).from(from).await?;
+            tokio::select! {
+                () = stop => {}
+                watched = watch(changes, output, count.unwrap_or(u64::MAX)) => watched?,
+            }
+        }
+        KvCommand::Txn { words } => transaction::run(kv, output, &words).await?,
+        KvCommand::Lock { name, ttl, wait, command } => lock::run(kv, &name, ttl, wait, &command).await?,
+    }
+    Ok(())
+}
+
+async fn put(
+    kv: &octopii::Kv,
+    output: Output,
+    (key, value): (&[u8], Vec<u8>),
+    if_revision: Option<u64>,
+    ttl: Option<Duration>,
+) -> Result<(), Failure> {
+    let lease = match ttl {
+        Some(ttl) => Some(kv.lease(ttl).await?),
+        None => None,
+    };
+    let mut transaction = match &lease {
+        Some(lease) => kv.transaction().get(key).put_leased(key, value, lease.id()),
+        None => kv.transaction().get(key).put(key, value),
+    };
+    if let Some(revision) = if_revision {
+        transaction = transaction.when_revision(key, revision).otherwise().get(key);
+    }
+    let mut done = transaction.commit().await?;
+    match done.entries.pop().flatten() {
+        previous if done.succeeded => {
+            let previous = previous.map(|entry| entry.value);
+            output.result("ok", &print::object(done.revision, key, "previous", previous.as_deref()));
+            Ok(())
+        }
+        Some(entry) => {
+            Err(Failure::condition(format!("not set: the key was changed at revision {}", entry.modified)))
+        }
+        None => Err(Failure::condition("not set: the key does not exist")),
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "the file can be a pipe")]
+fn read_value(file: Option<&Path>) -> Result<Vec<u8>, Failure> {
+    let mut value = Vec::new();
+    let read = match file {
+        Some(path) => {
+            std::fs::File::open(path).and_then(|file| file.take(MAX_VALUE + 1).read_to_end(&mut value))
+        }
+        None if io::stdin().is_terminal() => {
+            return Err(Failure::failed("give a value, --file PATH, or a pipe"));
+        }
+        None => io::stdin().take(MAX_VALUE + 1).read_to_end(&mut value),
+    };
+    let source = file.unwrap_or(Path::new("standard input")).display();
+    if read.map_err(|e| Failure::failed(format!("cannot read {source}: {e}")))? as u64 > MAX_VALUE {
+        return Err(Failure::failed(format!(
+            "{source} is too large for a value: copy it with `octopii send`"
+        )));
+    }
+    Ok(value)
+}
+
+async fn watch(mut changes: KeyWatch, output: Output, mut count: u64) -> Result<(), Failure> {
+    let mut is_interrupted = false;
+    while count > 0
+        && output.is_open()
+        && let Some(change) = changes.next().await
+    {
+        let was_interrupted = std::mem::replace(&mut is_interrupted, change.is_err());
+        match change {
+            Ok(change) => {
+                count -= 1;
+                print::change(output, &change);
+            }
+            Err(WatchError::Interrupted(_)) if was_interrupted => {}
+            Err(error @ WatchError::Interrupted(_)) => {
+                tracing::warn!("{error}; it continues when the cluster answers");
+            }
+            Err(error) => return Err(Failure::failed(error)),
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn client(runtime: &OctopiiRuntime, target: Target) -> Result<Client, Failure> {
+    identity::require_identity(&target.nodes, target.identity.as_deref())?;
+    let identity = identity::load(target.identity.as_deref(), None)?;
+    Client::new(runtime, &identity, target.nodes, target.timeout).map_err(Failure::failed)
+}

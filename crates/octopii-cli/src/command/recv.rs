@@ -1,0 +1,281 @@
+//! `octopii recv`.
+
+mod progress;
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::path::Path;
+use std::pin::pin;
+
+use octopii::transfer::{
+    INBOX, InboxPolicy, Location, Pairing, PairingError, ReceivedChunk, ReceivedTree, TicketUse, TreeInbox,
+    display_path,
+};
+use octopii::{OctopiiNode, OctopiiRuntime};
+use serde_json::json;
+use tempfile::TempDir;
+use tokio::sync::mpsc;
+
+use crate::args::{Recv, exit_with_usage_error};
+use crate::command::recv::progress::ReceiveBars;
+use crate::exit::Failure;
+use crate::identity::start_temporary_node;
+use crate::local_cluster::shell_quoted;
+use crate::output::{Output, bytes, counted};
+use crate::process::signals::stop_signal;
+use crate::{compat, ticket};
+
+pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, mut args: Recv) -> Result<(), Failure> {
+    let (dir, ticket) = args.split_ticket();
+    args.dir = dir;
+    let ticket = ticket::read(ticket.as_deref(), TicketUse::Receive)?;
+    if args.bind.is_some() && ticket.is_some() {
+        exit_with_usage_error("use either a ticket or --bind, not both");
+    }
+    let for_peers = ticket.is_none() && (args.bind.is_some() || args.identity.identity.is_some());
+    if for_peers {
+        let identity = args.identity.identity.as_deref();
+        check_bind("recv", &[&args.dir], args.bind.unwrap_or(LOCAL), identity)?;
+    }
+    prepare_directory(&args.dir)?;
+    let mut stop = pin!(stop_signal(false)?);
+    let (arrived, mut arrivals) = mpsc::channel(1024);
+    let bars = ReceiveBars::new(*output);
+    let holds_ticket = ticket.is_some();
+    let node = match holds_ticket {
+        true => None,
+        false => match listen(runtime, *output, &args, &bars, arrived.clone()).await {
+            Err(e) if !for_peers => {
+                tracing::warn!("local nodes cannot send to this command: {e}");
+                None
+            }
+            node => Some(node?),
+        },
+    };
+    let pairing = match for_peers {
+        true => None,
+        false => {
+            let pairing = ticket::pair(runtime, *output, ticket, TicketUse::Send, &args.issued).await?;
+            let (files, trees) = policies(&args, arrived);
+            pairing.accept(bars.watch(files), bars.watch(trees));
+            Some(pairing)
+        }
+    };
+    let mut remaining = args.count.unwrap_or(u64::MAX);
+    let outcome = {
+        let serves_many = args.issued.keep && !holds_ticket;
+        let mut receiving = pin!(receive_all(pairing.as_ref(), serves_many, node.is_some()));
+        loop {
+            if remaining == 0 {
+                break Ok(());
+            }
+            tokio::select! {
+                () = &mut stop => {
+                    let count = bars.count();
+                    if count > 0 {
+                        bars.suspend(|| output.line(format_args!(
+                            "unfinished transfers: {count}. Their parts stay for a day: start this command again to continue"
+                        )));
+                    }
+                    break match holds_ticket {
+                        true => Err(Failure::stopped("stopped before everything arrived")),
+                        false => Ok(()),
+                    };
+                }
+                arrival = arrivals.recv() => match arrival {
+                    Some(arrival) => bars.suspend(|| arrival.print(*output)),
+                    None => break Ok(()),
+                },
+                outcome = &mut receiving => break outcome,
+            }
+            remaining -= 1;
+        }
+    };
+    if let Some(pairing) = pairing {
+        pairing.close().await;
+    }
+    if let Some((node, _dir)) = node {
+        node.shutdown().await;
+    }
+    // Report files that were acknowledged during the shutdown.
+    while let Ok(arrival) = arrivals.try_recv() {
+        arrival.print(*output);
+    }
+    outcome
+}
+
+/// Waits until the other side of the ticket has sent everything. With `serves_many`, waits for further
+/// machines. With `serves_nodes`, the command continues after the expiry of an unused ticket.
+async fn receive_all(
+    pairing: Option<&Pairing>,
+    serves_many: bool,
+    serves_nodes: bool,
+) -> Result<(), Failure> {
+    let Some(pairing) = pairing else { return std::future::pending().await };
+    loop {
+        match pairing.receive().await {
+            Ok(_) if serves_many => {}
+            Ok(0) => return Ok(()),
+            Ok(failed) => {
+                return Err(Failure::failed(format!("{failed} transfers failed on the other machine")));
+            }
+            Err(PairingError::Unused) if serves_nodes => {
+                tracing::warn!("the ticket has expired, but local nodes can still send");
+                return std::future::pending().await;
+            }
+            Err(e) => return Err(ticket::failure(e)),
+        }
+    }
+}
+
+/// Starts a node that receives from peers, or from this user's local nodes.
+async fn listen(
+    runtime: &OctopiiRuntime,
+    output: Output,
+    args: &Recv,
+    bars: &ReceiveBars,
+    arrived: mpsc::Sender<Arrival>,
+) -> Result<(OctopiiNode, TempDir), Failure> {
+    let (files, trees) = policies(args, arrived);
+    let (files, trees) = (bars.watch(files), bars.watch(trees));
+    let identity = args.identity.identity.as_deref();
+    let (node, dir) = start_temporary_node(runtime, args.bind.unwrap_or(LOCAL), identity, |builder| {
+        builder.receive(INBOX, files).receive_trees(INBOX, trees)
+    })
+    .await?;
+    output.result(
+        format_args!("receiving into {} on {}", args.dir.display(), node.local_addr()),
+        &json!({ "event": "listening", "addr": node.local_addr() }),
+    );
+    Ok((node, dir))
+}
+
+/// Address for local nodes.
+const LOCAL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4700);
+
+/// Returns policies that report every arrival to `arrived`.
+fn policies(args: &Recv, arrived: mpsc::Sender<Arrival>) -> (InboxPolicy, TreeInbox) {
+    let trees = arrived.clone();
+    let files = InboxPolicy::new(&args.dir).existing(args.existing.files).on_received(move |chunk| {
+        // Runs before the sender gets its acknowledgement. The channel blocks if printing is slower than
+        // receiving.
+        let _ = arrived.blocking_send(Arrival::File(Box::new(chunk)));
+    });
+    let trees = TreeInbox::new(&args.dir)
+        .existing(args.existing.directories)
+        .fresh(args.existing.is_fresh)
+        .links(args.links)
+        .delete(args.delete)
+        .on_received(move |tree| {
+            let _ = trees.blocking_send(Arrival::Tree(Box::new(tree)));
+        });
+    (files, trees)
+}
+
+/// Checks that `octopii recv` or `share` can listen on the address. Otherwise, the error contains a command that works.
+pub(crate) fn check_bind(
+    command: &str,
+    dirs: &[impl AsRef<Path>],
+    bind: SocketAddr,
+    identity: Option<&Path>,
+) -> Result<(), Failure> {
+    let dirs: Vec<_> = dirs.iter().map(|dir| shell_quoted(&dir.as_ref().to_string_lossy())).collect();
+    let command = format!("octopii {command} {}", dirs.join(" "));
+    if bind.ip().is_loopback() || identity.is_some() {
+        return match UdpSocket::bind(bind) {
+            Err(e) if e.kind() == io::ErrorKind::AddrInUse => Err(Failure::failed(format!(
+                "{bind} is already in use, perhaps by another `octopii recv`; `{command} --bind {}` selects a free port",
+                SocketAddr::new(bind.ip(), 0)
+            ))),
+            // Starting the node reports other errors.
+            _ => Ok(()),
+        };
+    }
+    Err(Failure::failed(format!(
+        "other machines can reach {bind}, so both sides need an identity: run `octopii cluster init` once, then \
+         `octopii cluster issue --id 2 --out receiver.pem`, then `{command} --bind {bind} --identity receiver.pem`"
+    )))
+}
+
+/// Creates the directory if it is missing. Detects a read-only one before a sender connects.
+fn prepare_directory(dir: &Path) -> Result<(), Failure> {
+    if dir.exists() && !dir.is_dir() {
+        return Err(Failure::failed(format!("{} is not a directory", dir.display())));
+    }
+    let is_new = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+    let new: Vec<_> = dir.ancestors().take_while(is_new).collect();
+    // Received files are durable only if the names of the directories above them are.
+    let sync_name = |dir: &&Path| std::fs::File::open(dir.join(".."))?.sync_all();
+    std::fs::create_dir_all(dir)
+        .and_then(|()| new.iter().try_for_each(sync_name))
+        .map_err(|e| Failure::failed(format!("cannot create {}: {e}", dir.display())))?;
+    tempfile::tempfile_in(dir)
+        .map_err(|e| Failure::failed(format!("cannot write into {}: {e}", dir.display())))?;
+    Ok(())
+}
+
+enum Arrival {
+    File(Box<ReceivedChunk>),
+    Tree(Box<ReceivedTree>),
+}
+
+impl Arrival {
+    fn print(&self, output: Output) {
+        match self {
+            Self::File(chunk) => print_received(output, chunk),
+            Self::Tree(tree) => print_received_tree(output, tree),
+        }
+    }
+}
+
+fn print_received_tree(output: Output, tree: &ReceivedTree) {
+    let (path, report) = (display_path(&tree.path), &tree.report);
+    let from = tree.offer.peer.node_id;
+    output.result(
+        format_args!(
+            "{path}  {} ({}), {} unchanged, {} not received, from node {from}",
+            counted(report.stored, "file"),
+            bytes(report.stored_bytes),
+            report.unchanged,
+            report.failed,
+        ),
+        &compat::received_directory(
+            json!({
+                "event": "received_tree",
+                "path": path,
+                "stored": report.stored,
+                "bytes": report.stored_bytes,
+                "unchanged": report.unchanged,
+                "directories": report.directories,
+                "failed": report.failed,
+                "manifest_sha256": report.manifest.to_string(),
+                "from": from,
+            }),
+            report,
+        ),
+    );
+}
+
+pub(crate) fn print_received(output: Output, chunk: &ReceivedChunk) {
+    let path = match &chunk.location {
+        Location::File(path) => path.as_path(),
+        Location::Memory(_) => Path::new(""),
+    };
+    output.result(
+        format_args!(
+            "{}  {}  {} from node {}",
+            chunk.digest,
+            display_path(path),
+            bytes(chunk.size),
+            chunk.offer.peer.node_id
+        ),
+        &json!({
+            "event": "received",
+            "path": path.to_string_lossy(),
+            "bytes": chunk.size,
+            "sha256": chunk.digest.to_string(),
+            "level": chunk.level.to_string(),
+            "from": chunk.offer.peer.node_id,
+        }),
+    );
+}

@@ -1,0 +1,265 @@
+//! `octopii send`.
+
+mod directory;
+mod file;
+mod paired;
+mod patterns;
+mod stream;
+mod watch;
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use octopii::transfer::{Digest, FailureCode, TicketUse, display_path};
+use octopii::{Address, OctopiiNode, OctopiiRuntime, TransferError};
+use serde_json::json;
+
+use crate::args::{Send, Target, exit_with_usage_error};
+use crate::command::cluster;
+use crate::command::send::directory::Directory;
+use crate::command::send::file::Chunk;
+use crate::command::send::patterns::Patterns;
+use crate::command::send::stream::Producer;
+use crate::exit::{Failure, one_line};
+use crate::identity::{require_identity, start_temporary_node};
+use crate::output::{Output, counted};
+use crate::process::signals::stop_signal;
+use crate::ticket;
+
+/// Time limit for asking nodes for the members.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A file, directory or input to send.
+#[derive(Debug, Clone)]
+enum SendItem {
+    Chunk(Chunk),
+    Directory(Directory),
+}
+
+/// Parameters of the command that all items share.
+struct Sender<'a> {
+    node: &'a OctopiiNode,
+    output: Output,
+    args: &'a Send,
+    peers: &'a [Address],
+    /// Whether the command sends more than one item. Each line then starts with a path.
+    has_several: bool,
+}
+
+/// Result of sending one item to all peers.
+#[derive(Debug)]
+struct ItemResult {
+    path: String,
+    /// Digest of the file, if a peer has received it.
+    digest: Option<Digest>,
+    failure: Option<Failure>,
+}
+
+pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Send) -> Result<(), Failure> {
+    let (mut paths, peers) = args.split_peers();
+    let uses_ticket = peers.is_empty() && !args.to_all;
+    let ticket = if uses_ticket { paths.pop_if(|last| last.as_os_str() == "-") } else { None };
+    if paths.is_empty() {
+        exit_with_usage_error("name the files to send first");
+    }
+    if !uses_ticket && std::env::var_os(ticket::VARIABLE).is_some() {
+        exit_with_usage_error("use either a ticket or peers, not both");
+    }
+    if args.to_all && !peers.is_empty() {
+        exit_with_usage_error("use either --to-all or the addresses of peers, not both");
+    }
+    let is_address = |path: &PathBuf| path.to_str().is_some_and(|text| text.parse::<Address>().is_ok());
+    if uses_ticket && paths.iter().any(|path| is_address(path) && !path.exists()) {
+        exit_with_usage_error("name all files first, and then the peers");
+    }
+    // Detect invalid paths before connecting.
+    let items = match Producer::of(&args)? {
+        Some(producer) => vec![stream_item(&paths, producer, peers.len())?],
+        None => path_items(paths, &Patterns::read(&args)?, *output, peers.len())?,
+    };
+    if args.dry_run && items.iter().any(|item| matches!(item, SendItem::Chunk(_))) {
+        exit_with_usage_error("--dry-run works only for directories");
+    }
+    if args.watch && (uses_ticket || !matches!(items[..], [SendItem::Directory(_)])) {
+        exit_with_usage_error("--watch works for one directory and the addresses of peers");
+    }
+    if uses_ticket {
+        let ticket = ticket::read(ticket.as_deref().map(Path::as_os_str), TicketUse::Send)?;
+        return paired::send(runtime, *output, &args, &items, ticket).await;
+    }
+    let identity = args.identity.identity.as_deref();
+    let peers = if args.to_all { members(runtime, &args).await? } else { peers };
+    if args.quorum.is_some_and(|quorum| quorum.get() > peers.len()) {
+        exit_with_usage_error(format_args!("the quorum is larger than the number of peers, {}", peers.len()));
+    }
+    require_identity(&peers, identity)?;
+    let has_several = items.len() > 1;
+    let stop = stop_signal(false)?;
+    tokio::pin!(stop);
+    let bind = octopii::network::client_bind_address(&peers);
+    let (node, _dir) = start_temporary_node(runtime, bind, identity, |builder| builder).await?;
+    let sender = Sender { node: &node, output: *output, args: &args, peers: &peers, has_several };
+    let mut results = Vec::new();
+    for item in items {
+        let result = match item {
+            SendItem::Directory(dir) if args.watch => watch::watch(&sender, &dir, stop.as_mut()).await,
+            SendItem::Directory(dir) => directory::send(&sender, &dir, stop.as_mut()).await,
+            SendItem::Chunk(chunk) => file::send(&sender, chunk, stop.as_mut()).await,
+        };
+        let is_stopped = result.failure.as_ref().is_some_and(Failure::is_stop);
+        results.push(result);
+        if is_stopped {
+            break;
+        }
+    }
+    node.shutdown().await;
+    if has_several {
+        print_summary(*output, &results, peers.len());
+    }
+    exit_result(results)
+}
+
+async fn members(runtime: &OctopiiRuntime, args: &Send) -> Result<Vec<Address>, Failure> {
+    let identity = args.identity.identity.clone();
+    require_identity(&args.nodes, identity.as_deref())?;
+    let target = Target { nodes: args.nodes.clone(), timeout: MEMBERS_TIMEOUT, identity };
+    Ok(cluster::members(runtime, target).await?.into_iter().collect())
+}
+
+fn stream_item(names: &[PathBuf], producer: Producer, peers: usize) -> Result<SendItem, Failure> {
+    let (option, what) = match producer {
+        Producer::Stdin => ("--stdin", "standard input"),
+        Producer::Command { .. } => ("--exec", "the output of a command"),
+    };
+    match (names, peers) {
+        ([name], 0 | 1) => {
+            Ok(SendItem::Chunk(Chunk::Stream { name: name.to_string_lossy().into_owned(), producer }))
+        }
+        ([_], _) => Err(Failure::failed(format!(
+            "{what} can be sent to one peer only: write it to a file, and send that file"
+        ))),
+        _ => Err(Failure::failed(format!("{option} takes one name for the received file"))),
+    }
+}
+
+/// Checks the paths. Prints and omits those that the patterns exclude.
+fn path_items(
+    paths: Vec<PathBuf>,
+    patterns: &Patterns,
+    output: Output,
+    peers: usize,
+) -> Result<Vec<SendItem>, Failure> {
+    let is_alone = paths.len() == 1;
+    let (excluded, paths): (Vec<_>, Vec<_>) =
+        paths.into_iter().partition(|path| patterns.excludes(path, is_alone));
+    if paths.is_empty() {
+        return Err(Failure::failed(
+            "the patterns exclude every path, so nothing was sent; to apply them only inside a directory, name it alone, with a slash at the end",
+        ));
+    }
+    for path in excluded.iter().map(|path| display_path(path)) {
+        output.result(format_args!("{path}  excluded"), &json!({ "event": "excluded", "path": path }));
+    }
+    let item = |path: PathBuf| {
+        let metadata = std::fs::metadata(&path).map_err(|e| {
+            let hint = if peers == 0 { "; the address of a peer has a port, such as web1:4700" } else { "" };
+            Failure::failed(format!("{}: {e}{hint}", path.display()))
+        })?;
+        if metadata.is_dir() {
+            let exclude = patterns.inside(&path, is_alone)?;
+            return Ok(SendItem::Directory(Directory { path, exclude }));
+        }
+        if !metadata.is_file() {
+            return Err(Failure::failed(format!("{} is neither a file nor a directory", path.display())));
+        }
+        // Offers contain names in UTF-8. Directories have no such limit.
+        if let Some(byte) = path.file_name().and_then(invalid_byte) {
+            return Err(Failure::failed(format!(
+                "{}: the byte \\x{byte:02x} in the name is not UTF-8: rename the file, or send its directory",
+                display_path(&path)
+            )));
+        }
+        Ok(SendItem::Chunk(Chunk::File(path)))
+    };
+    let items = paths.iter().cloned().map(item).collect::<Result<_, _>>()?;
+    check_names_differ(&paths)?;
+    Ok(items)
+}
+
+/// Fails if two sources have one name. At a peer that replaces, the second would destroy the first.
+fn check_names_differ(paths: &[PathBuf]) -> Result<(), Failure> {
+    let mut known = BTreeMap::new();
+    for path in paths {
+        let real = path.canonicalize().map_err(|e| Failure::failed(format!("{}: {e}", path.display())))?;
+        let name = path.file_name().or(real.file_name()).unwrap_or_default().to_owned();
+        if let Some((other, other_real)) = known.insert(name.clone(), (path, real.clone()))
+            && other_real != real
+        {
+            return Err(Failure::failed(format!(
+                "{} and {} would both arrive as {}: rename one, or send the directories above them",
+                display_path(other),
+                display_path(path),
+                display_path(Path::new(&name)),
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the first byte of a name that is not UTF-8.
+fn invalid_byte(name: &OsStr) -> Option<u8> {
+    name.as_bytes().utf8_chunks().find_map(|chunk| chunk.invalid().first().copied())
+}
+
+fn print_summary(output: Output, results: &[ItemResult], peers: usize) {
+    let good = results.iter().filter(|result| result.failure.is_none()).count();
+    let mut lines = vec![format!("{good} of {} sent to {}", results.len(), counted(peers as u64, "peer"))];
+    for result in results {
+        let digest = result.digest.map_or_else(|| "-".repeat(64), |digest| digest.to_string());
+        let reason = result.failure.as_ref().map(|failure| format!("  ({failure})")).unwrap_or_default();
+        lines.push(format!("{digest}  {}{reason}", one_line(&result.path)));
+    }
+    let items = results.iter().map(|result| {
+        json!({
+            "path": result.path,
+            "sha256": result.digest.map(|digest| digest.to_string()),
+            "error": result.failure.as_ref().map(ToString::to_string),
+        })
+    });
+    let items: Vec<_> = items.collect();
+    output.result(
+        lines.join("\n"),
+        &json!({ "event": "summary", "sent": good, "peers": peers, "items": items }),
+    );
+}
+
+/// Returns the result of the whole command.
+fn exit_result(mut results: Vec<ItemResult>) -> Result<(), Failure> {
+    let all = results.len();
+    let mut failures: Vec<_> = results.iter_mut().filter_map(|result| result.failure.take()).collect();
+    match (failures.pop(), failures.len()) {
+        (None, _) => Ok(()),
+        (Some(only), 0) if all == 1 || only.is_stop() => Err(only),
+        (Some(last), _) if last.is_stop() => Err(last),
+        (Some(last), others) if others + 1 == all && last.is_unreachable() => {
+            match failures.iter().all(Failure::is_unreachable) {
+                true => Err(Failure::unreachable("no peer could be reached")),
+                false => Err(Failure::failed(format!("{all} of {all} did not reach all peers"))),
+            }
+        }
+        (Some(_), others) => Err(Failure::failed(format!("{} of {all} did not reach all peers", others + 1))),
+    }
+}
+
+/// Returns whether the peer keeps an existing file or directory. This is not a failure.
+fn is_skipped(error: &TransferError) -> bool {
+    match error {
+        TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. } => {
+            refusal.code == FailureCode::Skipped
+        }
+        _ => false,
+    }
+}

@@ -1,0 +1,187 @@
+//! Streams of `octopii send`: standard input, and the output of a command.
+//!
+//! A pipe ends in the same way whether its writer has finished or was killed. The peer names the file at the end
+//! of the stream, so the streams here end only when they count as complete.
+
+use std::ffi::{OsStr, OsString};
+use std::future::{pending, ready};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::pin::Pin;
+use std::process::{Child, Command, Stdio};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::net::unix::pipe;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::args::Send as SendArgs;
+use crate::exit::Failure;
+use crate::process::huge_pages;
+use crate::process::signals::stop_signal;
+use crate::ticket;
+
+/// Time to wait for a signal after the end of the bytes. A terminal or a service manager signals the processes of
+/// a pipeline one after the other, so the writer can end before this process gets its signal.
+const SIGNAL_DELAY: Duration = Duration::from_millis(250);
+
+/// Shells that can have the option `pipefail`, in order of preference.
+const SHELLS: [&str; 2] = ["bash", "/bin/sh"];
+
+/// Origin of a stream.
+#[derive(Debug, Clone)]
+pub(super) enum Producer {
+    Stdin,
+    Command { shell: &'static str, has_pipefail: bool, script: OsString },
+}
+
+/// Bytes of a producer. The stream ends only if the producer has succeeded and no signal has arrived.
+pub(super) struct Stream {
+    /// `None` after their end.
+    bytes: Option<Pin<Box<dyn AsyncRead + Send>>>,
+    outcome: Outcome,
+}
+
+type Outcome = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
+
+impl Producer {
+    /// Returns `None` if the command sends files.
+    pub(super) fn of(args: &SendArgs) -> Result<Option<Self>, Failure> {
+        match &args.exec {
+            Some(script) => Self::command(script, &SHELLS).map(Some),
+            None => Ok(args.stdin.then_some(Self::Stdin)),
+        }
+    }
+
+    fn command(script: &OsStr, shells: &[&'static str]) -> Result<Self, Failure> {
+        // For example, an unset variable. An empty file would replace the one at the peer.
+        if script.as_bytes().trim_ascii().is_empty() {
+            return Err(Failure::failed("the command of --exec is empty"));
+        }
+        let has_pipefail = |shell: &&str| {
+            let mut probe = Command::new(shell);
+            probe.args(["-o", "pipefail", "-c", ":"]).output().is_ok_and(|output| output.status.success())
+        };
+        let shell = shells.iter().copied().find(has_pipefail);
+        if shell.is_none() && script.as_bytes().contains(&b'|') {
+            return Err(Failure::failed(
+                "/bin/sh has no pipefail, so it would hide a failure in the pipeline: install bash, or use a command without `|`",
+            ));
+        }
+        let (has_pipefail, script) = (shell.is_some(), script.to_owned());
+        Ok(Self::Command { shell: shell.unwrap_or("/bin/sh"), has_pipefail, script })
+    }
+
+    /// Starts the command, if there is one. Dropping the stream ends it.
+    pub(super) fn start(self) -> Result<Stream, Failure> {
+        let stop = stop_signal(false)?;
+        let (bytes, ended): (Pin<Box<dyn AsyncRead + Send>>, Outcome) = match self {
+            Self::Stdin => (Box::pin(tokio::io::stdin()), Box::pin(ready(Ok(())))),
+            Self::Command { shell, has_pipefail, script } => {
+                let started = Shell::spawn(shell, has_pipefail, &script);
+                let (shell, output) =
+                    started.map_err(|e| Failure::failed(format!("cannot run {shell}: {e}")))?;
+                (Box::pin(output), Box::pin(shell.wait()))
+            }
+        };
+        let outcome = async move {
+            let outcome = ended.await;
+            tokio::select! {
+                biased;
+                // The command has the same signal, and cancels the transfer.
+                () = stop => pending().await,
+                () = tokio::time::sleep(SIGNAL_DELAY) => outcome,
+            }
+        };
+        Ok(Stream { bytes: Some(bytes), outcome: Box::pin(outcome) })
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if let Some(bytes) = &mut self.bytes {
+            let room = buf.remaining();
+            ready!(bytes.as_mut().poll_read(cx, buf))?;
+            if room == 0 || buf.remaining() < room {
+                return Poll::Ready(Ok(()));
+            }
+            self.bytes = None;
+        }
+        let outcome = ready!(self.outcome.as_mut().poll(cx));
+        self.outcome = Box::pin(ready(outcome.clone()));
+        Poll::Ready(outcome.map_err(io::Error::other))
+    }
+}
+
+/// A running shell. Dropping it ends the shell and its programs.
+///
+/// It stays in the process group of this command, so that its programs can ask for passwords on the terminal.
+struct Shell(Child);
+
+impl Shell {
+    fn spawn(shell: &str, has_pipefail: bool, script: &OsStr) -> io::Result<(Self, pipe::Receiver)> {
+        let mut command = Command::new(shell);
+        if has_pipefail {
+            command.args(["-o", "pipefail"]);
+        }
+        command.arg("-c").arg(script).env_remove(ticket::VARIABLE).stdout(Stdio::piped());
+        let mut shell = Self(huge_pages::spawn(&mut command)?);
+        let output = shell.0.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
+        Ok((shell, pipe::Receiver::from_owned_fd(output.into())?))
+    }
+
+    /// Waits for the end of the shell. Fails unless its exit code is 0.
+    async fn wait(mut self) -> Result<(), String> {
+        let unknown = |e| format!("cannot wait for the command: {e}");
+        let mut ended = signal(SignalKind::child()).map_err(unknown)?;
+        loop {
+            match self.0.try_wait().map_err(unknown)? {
+                Some(status) if status.success() => return Ok(()),
+                Some(status) => {
+                    return Err(format!("the command failed ({status}), so the peer discards its output"));
+                }
+                None => ended.recv().await,
+            };
+        }
+    }
+}
+
+impl Drop for Shell {
+    fn drop(&mut self) {
+        if !matches!(self.0.try_wait(), Ok(None)) {
+            return;
+        }
+        let mut todo = vec![Pid::from_child(&self.0)];
+        while let Some(pid) = todo.pop() {
+            // Without this list, the programs end at their next write to the closed pipe.
+            let children =
+                std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", pid.as_raw_nonzero()));
+            let children = children.unwrap_or_default();
+            todo.extend(children.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)));
+            if let Err(e) = kill_process(pid, Signal::TERM) {
+                tracing::debug!("cannot end a process of --exec: {e}");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pipelines_need_a_shell_with_pipefail() {
+        // `false` stands for a shell that refuses the option.
+        let shells = ["no-such-shell", "false"];
+        let refusal = Producer::command("false | gzip".as_ref(), &shells).unwrap_err();
+        assert!(refusal.to_string().contains("install bash"), "{refusal}");
+        let plain = Producer::command("cat dump".as_ref(), &shells).unwrap();
+        assert!(matches!(plain, Producer::Command { has_pipefail: false, .. }), "{plain:?}");
+    }
+}

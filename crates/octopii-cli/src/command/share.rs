@@ -1,0 +1,29 @@
+//! `octopii share`.
+
+use octopii::OctopiiRuntime;
+use serde_json::json;
+
+use crate::args::Share;
+use crate::command::recv::check_bind;
+use crate::exit::Failure;
+use crate::identity::start_temporary_node;
+use crate::output::Output;
+use crate::process::signals::stop_signal;
+
+pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Share) -> Result<(), Failure> {
+    let identity = args.identity.identity.as_deref();
+    check_bind("share", &args.dirs, args.bind, identity)?;
+    let stop = stop_signal(false)?;
+    let (node, _dir) = start_temporary_node(runtime, args.bind, identity, |builder| {
+        args.dirs.iter().fold(builder, |builder, dir| builder.share(dir))
+    })
+    .await?;
+    let addr = node.local_addr();
+    output.result(
+        format_args!("sharing on {addr}; list the files with `octopii ls {addr}`"),
+        &json!({ "event": "listening", "addr": addr }),
+    );
+    stop.await;
+    node.shutdown().await;
+    Ok(())
+}

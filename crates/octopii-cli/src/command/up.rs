@@ -1,0 +1,121 @@
+//! `octopii up`.
+
+use std::time::Duration;
+
+use octopii::raft::KvCommand;
+use octopii::{Client, OctopiiRuntime};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::args::Up;
+use crate::exit::Failure;
+use crate::identity;
+use crate::local_cluster::{LocalCluster, NodeProcess, START_TIMEOUT};
+use crate::output::Output;
+use crate::process::signals::stop_signal;
+
+pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Up) -> Result<(), Failure> {
+    let stop = stop_signal(false)?;
+    tokio::pin!(stop);
+    if args.base_port > u16::MAX - 2 {
+        return Err(Failure::failed("--base-port is the first of three ports, so it must be below 65534"));
+    }
+    std::fs::create_dir_all(&args.dir)
+        .map_err(|e| Failure::failed(format!("{}: {e}", args.dir.display())))?;
+    let members = (1u16..=3).map(|n| (n.into(), ([127, 0, 0, 1], args.base_port + n - 1).into())).collect();
+    let cluster = LocalCluster { dir: args.dir, members, authority_dir: None };
+    let nodes = cluster.members.values().copied();
+    let client = Client::new(runtime, &identity::load(None, None)?, nodes, Duration::from_secs(5))
+        .map_err(Failure::failed)?;
+    let mut processes = Vec::new();
+    for id in cluster.members.keys() {
+        processes.push(cluster.start(*id)?);
+    }
+    let outcome = tokio::select! {
+        () = &mut stop => Ok(()),
+        outcome = ready(&mut processes, &client) => outcome,
+    };
+    if outcome.is_ok() {
+        describe(*output, &cluster, &processes);
+        watch(*output, &cluster, &mut processes, stop).await;
+    }
+    // Stop all nodes at the same time, because each may need a few seconds.
+    processes.iter_mut().for_each(NodeProcess::request_stop);
+    for process in &mut processes {
+        process.stop(Duration::from_secs(5)).await;
+    }
+    client.close().await;
+    outcome
+}
+
+/// Waits until every node answers and the cluster accepts writes.
+async fn ready(processes: &mut [NodeProcess], client: &Client) -> Result<(), Failure> {
+    for process in processes {
+        process.wait_until_ready(client).await?;
+    }
+    // Replaces a value with the same value. This goes through the log like every write, but changes nothing.
+    let value = Some(Vec::new());
+    let write = KvCommand::CompareAndSet { key: Vec::new(), expected: value.clone(), value }.encode();
+    let end = Instant::now() + START_TIMEOUT;
+    while let Err(status) = client.propose(write.clone()).await {
+        if Instant::now() > end {
+            return Err(Failure::failed(format!(
+                "the nodes answer, but the cluster accepts no writes: {}",
+                status.message
+            )));
+        }
+        sleep(Duration::from_millis(50)).await;
+    }
+    Ok(())
+}
+
+fn describe(output: Output, cluster: &LocalCluster, processes: &[NodeProcess]) {
+    for process in processes {
+        output.result(
+            format_args!("node {}  {}  process {}  {}", process.id, process.addr, process.pid(), process.data_dir.display()),
+            &json!({ "node": process.id, "addr": process.addr, "pid": process.pid(), "data_dir": process.data_dir }),
+        );
+    }
+    let nodes: Vec<_> = cluster.members.values().map(ToString::to_string).collect();
+    let hint = match nodes.first() {
+        Some(first) if !first.ends_with(&format!(":{}", crate::args::DEFAULT_PORT)) => {
+            format!(" --node {}", nodes.join(","))
+        }
+        _ => String::new(),
+    };
+    output.line(format_args!(
+        "Try, in another terminal:\n  octopii kv{hint} put greeting hello\n  octopii kv{hint} get greeting\n  \
+         octopii cluster{hint} status\nCtrl-C stops the nodes. Their data stays in {}.",
+        cluster.dir.display()
+    ));
+}
+
+/// Reports nodes that end, until the command is stopped. Does not restart them, so that users can test
+/// failures.
+async fn watch(
+    output: Output,
+    cluster: &LocalCluster,
+    processes: &mut [NodeProcess],
+    mut stop: std::pin::Pin<&mut impl Future<Output = ()>>,
+) {
+    let mut reported = vec![false; processes.len()];
+    loop {
+        for (process, is_reported) in processes.iter_mut().zip(&mut reported) {
+            if !*is_reported && process.has_ended() {
+                *is_reported = true;
+                output.result(
+                    format_args!(
+                        "node {} is down; start it again with:\n  {}",
+                        process.id,
+                        cluster.command_line(process.id)
+                    ),
+                    &json!({ "event": "down", "node": process.id }),
+                );
+            }
+        }
+        tokio::select! {
+            () = &mut stop => return,
+            () = sleep(Duration::from_millis(200)) => {}
+        }
+    }
+}

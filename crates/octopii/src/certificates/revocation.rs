@@ -1,0 +1,146 @@
+//! Revocation of certificates: RPC methods and storage.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use octopii_rpc::{Code, Context, Router, Status};
+use octopii_transport::{Endpoint, Revocation, RevocationStore, RevocationSubject, RevokeError};
+use octopii_vfs::{Vfs, read_file, write_file_durable};
+use serde::{Deserialize, Serialize};
+
+use crate::certificates::issuing::Issuer;
+use crate::data_dir::WriteLease;
+use crate::error::{DataDirError, io_error};
+use crate::service::{require_administrator, require_operator};
+
+pub(crate) const REVOKE: &str = "octopii.revoke";
+pub(crate) const LIST_REVOKED: &str = "octopii.revoked";
+
+/// Request for a revocation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RevokeRequest {
+    /// Revokes all certificates of a node, permanently. The issuing node signs the revocation. Requires the
+    /// role `operator`.
+    Node(u64),
+    /// Revokes the certificate with this hash. The issuing node signs the revocation. Requires the role
+    /// `operator`.
+    Certificate(String),
+    /// Applies a revocation that the authority has signed ([`Revocation::to_bytes`]). Every node accepts it,
+    /// also from members.
+    Signed(Vec<u8>),
+}
+
+/// A revocation that is in force and durable.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RevokedSummary {
+    /// Node id, if all certificates of the node are revoked.
+    pub node_id: Option<u64>,
+    /// Hash of the certificate, if only this certificate is revoked.
+    pub certificate: Option<String>,
+    /// Time of the signature, in seconds since 1970.
+    pub at: u64,
+}
+
+/// The file `revocations` in the data directory. Each revocation has [`Revocation::LEN`] bytes and its own
+/// signature.
+#[derive(Debug)]
+pub(crate) struct RevocationFile {
+    vfs: Arc<dyn Vfs>,
+    path: PathBuf,
+    lease: WriteLease,
+}
+
+/// Maximum size of the file in bytes. A full list of revocations is far shorter.
+const MAX_FILE: u64 = 1 << 20;
+
+impl RevocationFile {
+    pub(crate) fn open(
+        vfs: &Arc<dyn Vfs>,
+        path: PathBuf,
+        lease: WriteLease,
+    ) -> Result<(Self, Vec<u8>), DataDirError> {
+        let content = match read_file(&**vfs, &path, MAX_FILE) {
+            Ok(bytes) => bytes,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
+            Err(source) => return Err(io_error(&path, source)),
+        };
+        Ok((Self { vfs: Arc::clone(vfs), path, lease }, content))
+    }
+}
+
+impl RevocationStore for RevocationFile {
+    fn store(&self, revocations: &[u8]) -> io::Result<()> {
+        let _lease = self.lease.begin_write()?;
+        write_file_durable(&*self.vfs, &self.path, revocations)
+    }
+}
+
+pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, issuer: Option<&Arc<Issuer>>) {
+    let (own, issuer) = (endpoint.clone(), issuer.cloned());
+    router.register(REVOKE, move |context: Context, request: RevokeRequest| {
+        let (endpoint, issuer) = (own.clone(), issuer.clone());
+        async move {
+            match request {
+                // The authority has signed the revocation, so the sender is irrelevant.
+                RevokeRequest::Signed(_) => require_administrator(&context)?,
+                RevokeRequest::Node(_) | RevokeRequest::Certificate(_) => require_operator(&context)?,
+            }
+            let revocation = signed(request, issuer.as_deref())?;
+            endpoint.revoke(&revocation).await.map_err(revoke_status)
+        }
+    });
+    let own = endpoint.clone();
+    router.register(LIST_REVOKED, move |context: Context, (): ()| {
+        let revoked = own.durable_revocations();
+        async move {
+            require_administrator(&context)?;
+            Ok(revoked.iter().map(RevokedSummary::from).collect::<Vec<_>>())
+        }
+    });
+    router.describe_response::<()>(REVOKE).describe_response::<Vec<RevokedSummary>>(LIST_REVOKED);
+}
+
+fn signed(request: RevokeRequest, issuer: Option<&Issuer>) -> Result<Revocation, Status> {
+    let invalid = |e: octopii_transport::IdentityError| Status::new(Code::InvalidArgument, e.to_string());
+    let what = match request {
+        RevokeRequest::Signed(bytes) => return Revocation::from_bytes(&bytes).map_err(invalid),
+        RevokeRequest::Node(id) => RevocationSubject::Node(id),
+        RevokeRequest::Certificate(hash) => RevocationSubject::Certificate(hash.parse().map_err(invalid)?),
+    };
+    // `Unavailable` makes the client ask the next node, because this node has done nothing.
+    let issuer = issuer.ok_or_else(|| {
+        Status::new(
+            Code::Unavailable,
+            "this node cannot sign revocations: ask the node with the key of the authority, or sign with the file of the \
+             authority (--authority)",
+        )
+    })?;
+    issuer.revoke(what, now()).map_err(|e| Status::new(Code::Internal, e.to_string()))
+}
+
+/// Returns the seconds since 1970.
+pub(crate) fn now() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+fn revoke_status(e: RevokeError) -> Status {
+    let code = match &e {
+        RevokeError::NotSigned => Code::PermissionDenied,
+        RevokeError::Full => Code::FailedPrecondition,
+        RevokeError::EndpointClosed => Code::Unknown,
+        _ => Code::Internal,
+    };
+    Status::new(code, e.to_string())
+}
+
+impl From<&Revocation> for RevokedSummary {
+    fn from(revocation: &Revocation) -> Self {
+        let (node_id, certificate) = match revocation.subject() {
+            RevocationSubject::Node(id) => (Some(id), None),
+            RevocationSubject::Certificate(hash) => (None, Some(hash.to_string())),
+        };
+        Self { node_id, certificate, at: revocation.signed_at() }
+    }
+}

@@ -1,0 +1,296 @@
+//! Replaces the identity of a running node.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, CodecError, Context, Router, Status};
+use octopii_transport::{
+    Address, CertificateHash, Endpoint, Identity, IdentityError, IssuedCertificate, NodeKey, PeerRole,
+    RevocationSubject, RevokeError,
+};
+use octopii_vfs::{FileKind, Vfs};
+use tokio::sync::Mutex;
+
+use crate::certificates::issuing::{Issuer, RENEW, RenewError, Renewal, renew_status};
+use crate::certificates::revocation::now;
+use crate::config::ExternalIdentity;
+use crate::data_dir::WriteLease;
+use crate::data_dir::identity_files::{check_identity, read_external, read_identity, write_identity};
+use crate::error::{DataDirError, io_error};
+use crate::service::{connect_to_member, require_administrator};
+
+/// Error of an identity change. The node keeps its current identity.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RotateError {
+    /// The node does not manage its identity: it was given in code, or comes from files that the user or an
+    /// external authority manages.
+    #[error(
+        "the identity of this node comes from {0}: replace it there, then reload it (`OctopiiNode::reload_identity`, SIGHUP)"
+    )]
+    NotManaged(String),
+    /// The identity was given in code, so there is no file to read.
+    #[error("the identity of this node was set in code, so there is no file to reload")]
+    NoFile,
+    /// The call named no issuing node, and this node does not issue certificates.
+    #[error("this node issues no certificates: name the issuing node (--issuer)")]
+    NoIssuer,
+    /// The issuing node returned no certificate.
+    #[error("the issuing node returned no certificate: {0}")]
+    NotIssued(Status),
+    /// The new authority could not sign the revocations of the old one, so they would end with the change.
+    #[error(
+        "the new authority could not sign the existing revocations, so the identity stays unchanged: {0}"
+    )]
+    RevocationsNotSigned(#[from] RevokeError),
+    /// The runtime ended during the change. The next start uses the identity on disk.
+    #[error("the runtime is shutting down: the next start uses the identity on disk")]
+    ShuttingDown,
+    /// The new identity is invalid.
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    /// The identity cannot be read or written.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+}
+
+/// Location of a node's identity.
+#[derive(Debug, Clone)]
+pub(crate) enum IdentityLocation {
+    /// In the data directory.
+    DataDir(PathBuf),
+    /// In a file that the user manages.
+    UserFile(PathBuf),
+    /// In files that an external authority manages.
+    External(ExternalIdentity),
+    /// Given in code.
+    Memory,
+}
+
+impl IdentityLocation {
+    fn read(&self, vfs: &dyn Vfs) -> Result<Identity, RotateError> {
+        // A named pipe would wait for a writer without a limit.
+        let require_file = |path: &PathBuf| match vfs.canonicalize(path).and_then(|path| vfs.metadata(&path))
+        {
+            Ok(found) if found.kind == FileKind::Other => Err(io_error(
+                path,
+                std::io::Error::other("only a regular file can be read again: restart the node"),
+            )),
+            _ => Ok(()),
+        };
+        let (identity, path) = match self {
+            Self::DataDir(path) | Self::UserFile(path) => {
+                require_file(path)?;
+                let missing = || io_error(path, std::io::ErrorKind::NotFound.into());
+                (read_identity(vfs, path)?.ok_or_else(missing)?, path)
+            }
+            Self::External(files) => {
+                [&files.certificate, &files.key, &files.roots].into_iter().try_for_each(require_file)?;
+                (read_external(vfs, files)?, &files.certificate)
+            }
+            Self::Memory => return Err(RotateError::NoFile),
+        };
+        check_identity(&identity, path)?;
+        Ok(identity)
+    }
+}
+
+/// Replaces the identity of a node. Only one change runs at a time.
+#[derive(Debug, Clone)]
+pub(crate) struct Rotation(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    endpoint: Endpoint,
+    rpc: RpcClient,
+    vfs: Arc<dyn Vfs>,
+    location: IdentityLocation,
+    lease: WriteLease,
+    issuer: Option<Arc<Issuer>>,
+    changing: Arc<Mutex<()>>,
+}
+
+pub(crate) const ROTATE: &str = "octopii.rotate";
+
+const RENEW_TRIES: usize = 3;
+
+/// Time limit for an answer of the issuing node.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Rotation {
+    pub(crate) fn new(
+        endpoint: Endpoint,
+        rpc: RpcClient,
+        vfs: Arc<dyn Vfs>,
+        (location, lease): (IdentityLocation, WriteLease),
+        issuer: Option<Arc<Issuer>>,
+    ) -> Self {
+        Self(Arc::new(Inner { endpoint, rpc, vfs, location, lease, issuer, changing: Arc::default() }))
+    }
+
+    /// Creates a new key and gets a certificate for it. Stores both, then uses them.
+    ///
+    /// If the future is dropped before the issuing node has answered, the old key remains in use. Later, the
+    /// change completes.
+    pub(crate) async fn rotate(&self, issuer: Option<Address>) -> Result<CertificateHash, RotateError> {
+        let inner = &*self.0;
+        let path = match &inner.location {
+            IdentityLocation::DataDir(path) => path.clone(),
+            IdentityLocation::UserFile(path) => {
+                return Err(RotateError::NotManaged(path.display().to_string()));
+            }
+            IdentityLocation::External(files) => {
+                return Err(RotateError::NotManaged(files.certificate.display().to_string()));
+            }
+            IdentityLocation::Memory => return Err(RotateError::NotManaged("the program".to_owned())),
+        };
+        let change_lock = Arc::clone(&inner.changing).lock_owned().await;
+        let key = NodeKey::generate()?;
+        let certified = inner.request_certificate(&key, issuer).await?;
+        // This check precedes the replacement of the old key. Any node may have answered, but only an
+        // authority that this node trusts can have signed the certificate.
+        let identity = inner.endpoint.identity().renewed(key, certified)?;
+        inner.sign_revocations_again().await?;
+        let (rotation, vfs) = (Arc::clone(&self.0), Arc::clone(&inner.vfs));
+        // A separate task holds the lock and completes the change. Otherwise the key on disk could differ
+        // from the key in use, or a second change could write to the same file.
+        let changing = async move {
+            let (path, stored) = (path, identity.clone());
+            let lease = rotation.lease.clone();
+            let writing = move || {
+                let _lease = lease.begin_write().map_err(|source| io_error(&path, source))?;
+                write_identity(&vfs, &path, &stored)
+            };
+            rotation.endpoint.executor().blocking(writing).await?;
+            rotation.activate(&identity)?;
+            drop(change_lock);
+            Ok(identity.hash())
+        };
+        match inner.endpoint.executor().spawn(changing).await {
+            Ok(outcome) => outcome,
+            Err(e) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
+            Err(_) => Err(RotateError::ShuttingDown),
+        }
+    }
+
+    /// Reads the identity's file again. Returns whether the identity has changed. Keeps the current one if
+    /// peers would refuse the new one.
+    pub(crate) async fn reload(&self) -> Result<bool, RotateError> {
+        let inner = &*self.0;
+        let _change_lock = inner.changing.lock().await;
+        let (location, vfs) = (inner.location.clone(), Arc::clone(&inner.vfs));
+        let identity = inner.endpoint.executor().blocking(move || location.read(&*vfs)).await?;
+        let changed = identity.to_pem() != inner.endpoint.identity().to_pem();
+        if changed {
+            inner.check_successor(&identity)?;
+            inner.sign_revocations_again().await?;
+            inner.record(&identity).await?;
+            inner.activate(&identity)?;
+        }
+        Ok(changed)
+    }
+
+    pub(crate) fn register(&self, router: &mut Router) {
+        let own = self.clone();
+        router.register(ROTATE, move |context: Context, issuer: Option<Address>| {
+            let rotation = own.clone();
+            async move {
+                require_administrator(&context)?;
+                let hash = rotation.rotate(issuer).await.map_err(status)?;
+                Ok(hash.to_string())
+            }
+        });
+        router.describe_response::<String>(ROTATE);
+    }
+}
+
+impl Inner {
+    /// Checks that this node can continue its work with `next`.
+    fn check_successor(&self, next: &Identity) -> Result<(), IdentityError> {
+        let (own, next_hash) = (self.endpoint.identity().peer(), RevocationSubject::Certificate(next.hash()));
+        if (next.node_id(), next.cluster()) != (own.node_id, own.cluster) {
+            Err(IdentityError::AnotherNode { found: next.node_id(), expected: own.node_id })
+        } else if own.role == PeerRole::Member && next.role() != own.role {
+            Err(IdentityError::AnotherRole { found: next.role(), expected: own.role })
+        } else if self.endpoint.revocations().iter().any(|revocation| revocation.subject() == next_hash) {
+            Err(IdentityError::Unacceptable("it is revoked: issue a new one".to_owned()))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Signs the revocations of nodes again with this node's authority. The next identity may no longer trust
+    /// the authority that signed them.
+    async fn sign_revocations_again(&self) -> Result<(), RotateError> {
+        match &self.issuer {
+            Some(issuer) => Ok(self.endpoint.sign_again(issuer.authority(), now()).await?),
+            None => Ok(()),
+        }
+    }
+
+    /// Records an identity from outside, if this node issues certificates.
+    async fn record(&self, identity: &Identity) -> Result<(), RotateError> {
+        let Some(issuer) = self.issuer.clone() else { return Ok(()) };
+        let identity = identity.clone();
+        let recording = move || issuer.record_own(&identity, SystemTime::now());
+        let recorded = self.endpoint.executor().blocking(recording).await;
+        recorded.map_err(|e| RotateError::NotIssued(renew_status(&RenewError::NotRecorded(e))))
+    }
+
+    fn activate(&self, identity: &Identity) -> Result<(), IdentityError> {
+        self.endpoint.set_identity(identity)?;
+        if let Some(issuer) = &self.issuer {
+            issuer.set_own_authority(identity);
+        }
+        Ok(())
+    }
+
+    async fn request_certificate(
+        &self,
+        key: &NodeKey,
+        issuer: Option<Address>,
+    ) -> Result<IssuedCertificate, RotateError> {
+        let peer = self.endpoint.identity().peer();
+        let request = Renewal::new(key, &peer)?;
+        // An issuing node issues its own certificate and ignores `issuer`.
+        if let Some(own) = &self.issuer {
+            let own = Arc::clone(own);
+            let renewing = move || own.renew(&peer, &request, None, SystemTime::now());
+            let renewed = self.endpoint.executor().blocking(renewing).await;
+            let certified = renewed.map_err(|e| RotateError::NotIssued(renew_status(&e)))?;
+            tracing::info!(node_id = peer.node_id, certificate = %certified.hash(), "renewed the certificate of this node");
+            return Ok(certified);
+        }
+        let addr = issuer.ok_or(RotateError::NoIssuer)?;
+        let unreadable = |e: CodecError| RotateError::NotIssued(e.into());
+        let request = Bytes::from(Bincode::encode(&request).map_err(unreadable)?);
+        let mut tries = 0;
+        // A second certificate does no harm. The first call may have used a connection to a previous process
+        // of the issuing node.
+        let answer = loop {
+            tries += 1;
+            let connection =
+                connect_to_member(&self.endpoint, &addr).await.map_err(RotateError::NotIssued)?;
+            match self.rpc.call_on(&connection, RENEW, request.clone(), RENEW_TIMEOUT).await {
+                Err(status) if tries < RENEW_TRIES && status.code.is_outcome_unknown() => {}
+                answered => break answered.map_err(RotateError::NotIssued)?,
+            }
+        };
+        let bytes: Vec<u8> = Bincode::decode(&answer).map_err(unreadable)?;
+        Ok(IssuedCertificate::from_bytes(&bytes)?)
+    }
+}
+
+fn status(e: RotateError) -> Status {
+    let code = match &e {
+        RotateError::NotIssued(status) => status.code,
+        RotateError::DataDir(_) | RotateError::Identity(_) | RotateError::RevocationsNotSigned(_) => {
+            Code::Internal
+        }
+        RotateError::ShuttingDown => Code::Unknown,
+        _ => Code::FailedPrecondition,
+    };
+    Status::new(code, e.to_string())
+}

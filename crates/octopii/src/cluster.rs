@@ -1,0 +1,4 @@
+//! Operations on a whole cluster: backups and changes of its members.
+
+pub(crate) mod backup;
+pub(crate) mod membership;
