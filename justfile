@@ -78,6 +78,11 @@ bench-peers *args:
 bench-rpc-peers *args:
     cd crates/octopii-bench-peers && cargo run --release --locked --no-default-features --features rpc --bin rpc-peers -- {{args}}
 
+# Draw the README's picture from a run of the demo
+picture:
+    cargo build --release
+    docs/images/draw-demo target/release/octopii
+
 # Check licences, sources and the direction of dependencies (needs cargo-deny)
 deny:
     cargo deny check
