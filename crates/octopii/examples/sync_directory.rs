@@ -1,4 +1,4 @@
-//! Keeps a directory in step on several nodes. `cargo run --example sync_directory`
+//! Keeps a directory in sync on several nodes. `cargo run --example sync_directory`
 
 use octopii::{OctopiiNode, OctopiiRuntime, testing};
 

@@ -88,6 +88,8 @@ mod config;
 mod data_dir;
 mod error;
 pub mod kv;
+#[cfg(doctest)]
+mod manual;
 mod node;
 mod replicated;
 mod runtime;
@@ -112,10 +114,6 @@ pub use octopii_transport::{Address, NodeId};
 pub use octopii_wal::WriteAheadLog;
 pub use replicated::{Replica, Replicated};
 pub use runtime::{OctopiiRuntime, RuntimeOptions};
-
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/RAFT.md")]
-struct RaftGuide;
 
 /// Calls and messages: handlers, streams, deadlines, metadata, retries and reflection.
 ///

@@ -16,6 +16,7 @@ mod fetch;
 mod isolation;
 mod joining;
 mod kv;
+mod manual;
 mod module_cycles;
 mod nested_errors;
 mod pairing;

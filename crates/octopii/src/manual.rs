@@ -1,0 +1,25 @@
+//! Makes the Rust blocks of the manual doctests.
+
+#[doc = include_str!("../../../README.md")]
+struct Readme;
+
+#[doc = include_str!("../../../docs/API.md")]
+struct Api;
+
+#[doc = include_str!("../../../docs/CONFIGURATION.md")]
+struct Configuration;
+
+#[doc = include_str!("../../../docs/KV.md")]
+struct Kv;
+
+#[doc = include_str!("../../../docs/RAFT.md")]
+struct Raft;
+
+#[doc = include_str!("../../../docs/RPC_AND_TRANSPORT.md")]
+struct Calls;
+
+#[doc = include_str!("../../../docs/TRANSFERS.md")]
+struct Transfers;
+
+#[doc = include_str!("../../../docs/WAL.md")]
+struct Wal;
