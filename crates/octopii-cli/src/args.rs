@@ -21,7 +21,7 @@ pub(crate) use self::client::{Call, Kv, KvCommand};
 pub(crate) use self::cluster::{Cluster, ClusterCommand, MemberName, Token, TokenCommand};
 pub(crate) use self::fetch::{Get, GetFrom, Ls, Share};
 pub(crate) use self::node::{DEFAULT_PORT, Demo, Node, Sabotage, Up};
-pub(crate) use self::transfer::{Ack, Recv, Send, TicketArgs};
+pub(crate) use self::transfer::{Ack, DirectoryArgs, Recv, Send, TicketArgs};
 pub(crate) use self::wal::{Wal, WalCommand, WalDump};
 
 /// Send files, run a replicated key-value store and manage clusters

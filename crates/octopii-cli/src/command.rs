@@ -1,4 +1,4 @@
-//! One module for each command.
+//! One module for each command. They do not import each other.
 
 pub(crate) mod call;
 pub(crate) mod cluster;

@@ -5,7 +5,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitCode, ExitStatus};
 
 use octopii::transfer::FetchError;
-use octopii::{Code, Status, TransferError};
+use octopii::{Code, Status};
 
 /// Shown at the end of `--help`.
 pub(crate) const HELP_FOOTER: &str =
@@ -52,14 +52,6 @@ impl Failure {
 
     pub(crate) fn unreachable(message: impl fmt::Display) -> Self {
         Self { kind: Kind::Unreachable, message: one_line(message) }
-    }
-
-    /// A transfer to the only peer failed.
-    pub(crate) fn transfer(error: &TransferError) -> Self {
-        match error {
-            TransferError::Connect(_) => Self::unreachable(error),
-            _ => Self::failed(error),
-        }
     }
 
     /// The command was interrupted before its end, for example with Ctrl-C.

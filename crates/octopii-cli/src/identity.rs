@@ -1,7 +1,8 @@
 //! Identities of commands.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
@@ -9,9 +10,11 @@ use octopii::identity::{Identity, PeerRole};
 use octopii::network::ConnectError;
 use octopii::transfer::TransferOptions;
 use octopii::vfs::RealVfs;
-use octopii::{Address, Config, IdentitySource, NodeBuilder, NodeId, OctopiiNode, OctopiiRuntime};
+use octopii::{Address, Client, Config, IdentitySource, NodeBuilder, NodeId, OctopiiNode, OctopiiRuntime};
 
+use crate::args::Target;
 use crate::exit::Failure;
+use crate::local_cluster::shell_quoted;
 
 /// Reads the identity in `file`. Without a file, issues a temporary identity from the authority of the user's
 /// local nodes.
@@ -138,4 +141,36 @@ async fn start_as(
     let builder = configure(OctopiiNode::builder(config));
     let node = builder.start(runtime).await.map_err(Failure::failed)?;
     Ok((node, dir))
+}
+
+/// Returns a client of the cluster.
+pub(crate) fn client(runtime: &OctopiiRuntime, target: Target) -> Result<Client, Failure> {
+    require_identity(&target.nodes, target.identity.as_deref())?;
+    let identity = load(target.identity.as_deref(), None)?;
+    Client::new(runtime, &identity, target.nodes, target.timeout).map_err(Failure::failed)
+}
+
+/// Checks that `octopii recv` or `share` can listen on the address. Otherwise, the error contains a command that works.
+pub(crate) fn check_bind(
+    command: &str,
+    dirs: &[impl AsRef<Path>],
+    bind: SocketAddr,
+    identity: Option<&Path>,
+) -> Result<(), Failure> {
+    let dirs: Vec<_> = dirs.iter().map(|dir| shell_quoted(&dir.as_ref().to_string_lossy())).collect();
+    let command = format!("octopii {command} {}", dirs.join(" "));
+    if bind.ip().is_loopback() || identity.is_some() {
+        return match UdpSocket::bind(bind) {
+            Err(e) if e.kind() == io::ErrorKind::AddrInUse => Err(Failure::failed(format!(
+                "{bind} is already in use, perhaps by another `octopii recv`; `{command} --bind {}` selects a free port",
+                SocketAddr::new(bind.ip(), 0)
+            ))),
+            // Starting the node reports other errors.
+            _ => Ok(()),
+        };
+    }
+    Err(Failure::failed(format!(
+        "other machines can reach {bind}, so both sides need an identity: run `octopii cluster init` once, then \
+         `octopii cluster issue --id 2 --out receiver.pem`, then `{command} --bind {bind} --identity receiver.pem`"
+    )))
 }

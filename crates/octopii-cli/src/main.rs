@@ -8,13 +8,14 @@
 mod args;
 mod command;
 mod compat;
+mod delivery;
 mod exit;
 mod identity;
 mod local_cluster;
+mod members;
 mod output;
 mod process;
 mod progress;
-mod resolve;
 mod ticket;
 
 use std::process::ExitCode;

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use octopii::rpc::Metadata;
 use serde_json::{Value, json};
@@ -166,6 +166,18 @@ pub(crate) fn bytes(n: u64) -> String {
 /// Returns a number with its noun, such as "1 file" or "2 files".
 pub(crate) fn counted(n: u64, noun: &str) -> String {
     format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
+}
+
+/// Returns the seconds since the Unix epoch.
+pub(crate) fn unix_seconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+/// Formats a time relative to now. `at` is in seconds since the Unix epoch.
+pub(crate) fn relative_time(at: u64) -> String {
+    let now = unix_seconds(SystemTime::now());
+    let rounded = |secs: u64| indicatif::HumanDuration(Duration::from_secs(secs)).to_string();
+    if at > now { format!("in {}", rounded(at - now)) } else { format!("{} ago", rounded(now - at)) }
 }
 
 #[cfg(test)]

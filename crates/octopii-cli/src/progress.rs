@@ -14,7 +14,6 @@ use octopii::transfer::{Phase, Progress, TreeProgress};
 
 use self::terminal::Terminal;
 use crate::output::{Output, bytes};
-use crate::resolve::ResolvedPeer;
 
 /// Weight of a file in the progress of a directory, in bytes. Without it, many small files would show no
 /// progress.
@@ -129,9 +128,13 @@ impl Tally {
 }
 
 impl TransferBars {
-    pub(crate) fn new(output: Output, peers: &[ResolvedPeer]) -> Self {
+    /// Creates a bar with a label for each peer.
+    pub(crate) fn new(
+        output: Output,
+        peers: impl IntoIterator<Item = (impl fmt::Display, SocketAddr)>,
+    ) -> Self {
         let all = Bars::new(output);
-        let bars = peers.iter().map(|peer| (peer.addr, all.add(&peer.name))).collect();
+        let bars = peers.into_iter().map(|(label, addr)| (addr, all.add(label))).collect();
         Self { bars, tallies: Arc::default() }
     }
 

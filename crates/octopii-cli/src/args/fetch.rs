@@ -2,14 +2,13 @@
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
-use std::num::NonZeroU64;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::Args;
 use octopii::Address;
 use octopii::transfer::{Digest, Existing};
 
+use super::transfer::TransferArgs;
 use super::{IdentityArgs, parse};
 
 #[derive(Debug, Args)]
@@ -51,19 +50,8 @@ pub(crate) struct Get {
     /// same source is updated. The others are replace, skip and refuse
     #[arg(long, value_name = "POLICY", default_value_t)]
     pub(crate) existing: Existing,
-    /// Time limit, such as 90s
-    #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "1h")]
-    pub(crate) timeout: Duration,
-    /// Maximum number of consecutive attempts to continue after a lost connection
-    #[arg(long, value_name = "N", default_value_t = 5)]
-    pub(crate) retries: u32,
-    /// Let the peer compress with zstd if that makes the data smaller; LEVEL is 1 to 19, by default 3
-    #[arg(long, value_name = "LEVEL", num_args = 0..=1, require_equals = true, default_missing_value = "3",
-          value_parser = clap::value_parser!(i32).range(1..=19))]
-    pub(crate) compress: Option<i32>,
-    /// Maximum rate in bytes per second, such as 500k or 10M (powers of 1024)
-    #[arg(long, value_name = "RATE", value_parser = parse::rate)]
-    pub(crate) limit_rate: Option<NonZeroU64>,
+    #[command(flatten)]
+    pub(crate) transfer: TransferArgs,
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,
 }

@@ -34,15 +34,12 @@ pub(crate) struct Send {
     /// there
     #[arg(long, value_name = "N")]
     pub(crate) quorum: Option<NonZeroUsize>,
-    /// Time limit, such as 90s
-    #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "1h")]
-    pub(crate) timeout: Duration,
     /// Send standard input to one peer. A pipe does not show that its writer has failed, so prefer --exec
-    #[arg(long)]
+    #[arg(long, conflicts_with = "exclude_from")]
     pub(crate) stdin: bool,
     /// Run a shell command and send its output to one peer. The peer keeps it only if the command succeeds, with
     /// every part of a pipeline
-    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["stdin", "watch"])]
+    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["stdin", "watch", "exclude_from"])]
     pub(crate) exec: Option<OsString>,
     /// Files: send everything again, even if a peer has a partial file
     #[arg(long, overrides_with = "resume")]
@@ -50,22 +47,43 @@ pub(crate) struct Send {
     /// Files: continue with the partial file of a peer (default)
     #[arg(long, overrides_with = "no_resume")]
     pub(crate) resume: bool,
-    /// Maximum number of consecutive attempts to continue after a lost connection
-    #[arg(long, value_name = "N", default_value_t = 5)]
-    pub(crate) retries: u32,
     /// Files: acknowledgement to wait for at each peer (directories are always durable)
     #[arg(long, value_enum, value_name = "LEVEL", default_value_t = Ack::Durable)]
     pub(crate) ack: Ack,
+    /// One directory: send it, then send every change in it until Ctrl-C
+    #[arg(long, conflicts_with_all = ["stdin", "dry_run", "quorum"])]
+    pub(crate) watch: bool,
+    #[command(flatten)]
+    pub(crate) directory: DirectoryArgs,
+    #[command(flatten)]
+    pub(crate) transfer: TransferArgs,
+    #[command(flatten)]
+    pub(crate) issued: TicketArgs,
+    #[command(flatten)]
+    pub(crate) identity: IdentityArgs,
+}
+
+/// Options of both `send` and `get`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct TransferArgs {
+    /// Time limit, such as 90s
+    #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "1h")]
+    pub(crate) timeout: Duration,
+    /// Maximum number of consecutive attempts to continue after a lost connection
+    #[arg(long, value_name = "N", default_value_t = 5)]
+    pub(crate) retries: u32,
     /// Compress with zstd if that makes the data smaller; LEVEL is 1 to 19, by default 3
     #[arg(long, value_name = "LEVEL", num_args = 0..=1, require_equals = true, default_missing_value = "3",
           value_parser = clap::value_parser!(i32).range(1..=19))]
     pub(crate) compress: Option<i32>,
-    /// Maximum rate to each peer in bytes per second, such as 500k or 10M (powers of 1024)
+    /// Maximum rate for each peer in bytes per second, such as 500k or 10M (powers of 1024)
     #[arg(long, value_name = "RATE", value_parser = parse::rate)]
     pub(crate) limit_rate: Option<NonZeroU64>,
-    /// One directory: send it, then send every change in it until Ctrl-C
-    #[arg(long, conflicts_with_all = ["stdin", "dry_run", "quorum"])]
-    pub(crate) watch: bool,
+}
+
+/// Options for directories.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DirectoryArgs {
     /// Directories: compare files by SHA-256 instead of size and time
     #[arg(long)]
     pub(crate) checksum: bool,
@@ -82,7 +100,7 @@ pub(crate) struct Send {
     #[arg(long, value_name = "PATTERN", value_parser = parse::pattern)]
     pub(crate) exclude: Vec<String>,
     /// Read patterns for --exclude from a file or pipe, one per line; repeatable
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["stdin", "exec"])]
+    #[arg(long, value_name = "FILE")]
     pub(crate) exclude_from: Vec<PathBuf>,
     /// Directories: only list the files to send and to remove, in a single attempt
     #[arg(long)]
@@ -93,10 +111,6 @@ pub(crate) struct Send {
     /// Directories: fail at the first unreadable entry, and if symbolic links or special files were omitted
     #[arg(long)]
     pub(crate) strict: bool,
-    #[command(flatten)]
-    pub(crate) issued: TicketArgs,
-    #[command(flatten)]
-    pub(crate) identity: IdentityArgs,
 }
 
 /// Options for the ticket that a command prints.

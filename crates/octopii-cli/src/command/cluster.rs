@@ -4,7 +4,7 @@ mod backup;
 mod status;
 
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use octopii::identity::{ClusterAuthority, IssuedSummary, PeerRole, RevocationSubject, RevokeRequest};
 use octopii::raft::MembershipChange;
@@ -13,11 +13,9 @@ use octopii::{Address, Client, NodeId, OctopiiRuntime};
 use serde_json::json;
 
 use crate::args::{Cluster, ClusterCommand, Target};
-pub(crate) use crate::command::cluster::status::members;
-use crate::command::kv::client;
-use crate::command::token::relative_time;
 use crate::exit::Failure;
-use crate::output::Output;
+use crate::identity::client;
+use crate::output::{Output, relative_time, unix_seconds};
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Cluster) -> Result<(), Failure> {
     let change = match args.command {
@@ -132,7 +130,7 @@ async fn revoke(
 ) -> Result<(), Failure> {
     let request = match (authority, subject) {
         (Some(path), _) => {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+            let now = unix_seconds(SystemTime::now());
             let revocation = read_authority(path)?.revoke(subject, now).map_err(Failure::failed)?;
             RevokeRequest::Signed(revocation.to_bytes().to_vec())
         }

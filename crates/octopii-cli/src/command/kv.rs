@@ -12,13 +12,13 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::time::Duration;
 
+use octopii::OctopiiRuntime;
 use octopii::kv::{KeyRange, KeyWatch, WatchError};
-use octopii::{Client, OctopiiRuntime};
 use serde_json::json;
 
-use crate::args::{Kv, KvCommand, Target};
+use crate::args::{Kv, KvCommand};
 use crate::exit::Failure;
-use crate::identity;
+use crate::identity::client;
 use crate::output::{Output, counted};
 use crate::process::signals::stop_signal;
 
@@ -164,10 +164,4 @@ async fn watch(mut changes: KeyWatch, output: Output, mut count: u64) -> Result<
         }
     }
     Ok(())
-}
-
-pub(crate) fn client(runtime: &OctopiiRuntime, target: Target) -> Result<Client, Failure> {
-    identity::require_identity(&target.nodes, target.identity.as_deref())?;
-    let identity = identity::load(target.identity.as_deref(), None)?;
-    Client::new(runtime, &identity, target.nodes, target.timeout).map_err(Failure::failed)
 }

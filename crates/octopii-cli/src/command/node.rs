@@ -1,5 +1,7 @@
 //! `octopii node`.
 
+mod join_token;
+
 use std::net::SocketAddr;
 
 use octopii::raft::BootstrapError;
@@ -9,8 +11,8 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::args::Node;
-use crate::command::recv::print_received;
-use crate::command::token::read_join_token;
+use crate::command::node::join_token::read_join_token;
+use crate::delivery::printer;
 use crate::exit::Failure;
 use crate::output::Output;
 use crate::process::signals::{reload_signal, stop_signal};
@@ -105,13 +107,13 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
                 let advice = "fix the cause, then start the node again";
                 break Err(Failure::failed(format!("consensus on this node has stopped: {reason} ({advice})")));
             }
-            Some(chunk) = arrivals.recv() => print_received(*output, &chunk),
+            Some(chunk) = arrivals.recv() => printer::received_file(*output, &chunk),
         }
     };
     node.shutdown().await;
     // Report files that were acknowledged during the shutdown.
     while let Ok(chunk) = arrivals.try_recv() {
-        print_received(*output, &chunk);
+        printer::received_file(*output, &chunk);
     }
     outcome
 }

@@ -2,14 +2,12 @@
 
 mod progress;
 
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::pin::pin;
 
 use octopii::transfer::{
-    INBOX, InboxPolicy, Location, Pairing, PairingError, ReceivedChunk, ReceivedTree, TicketUse, TreeInbox,
-    display_path,
+    INBOX, InboxPolicy, Pairing, PairingError, ReceivedChunk, ReceivedTree, TicketUse, TreeInbox,
 };
 use octopii::{OctopiiNode, OctopiiRuntime};
 use serde_json::json;
@@ -18,12 +16,12 @@ use tokio::sync::mpsc;
 
 use crate::args::{Recv, exit_with_usage_error};
 use crate::command::recv::progress::ReceiveBars;
+use crate::delivery::printer;
 use crate::exit::Failure;
-use crate::identity::start_temporary_node;
-use crate::local_cluster::shell_quoted;
-use crate::output::{Output, bytes, counted};
+use crate::identity::{check_bind, start_temporary_node};
+use crate::output::Output;
 use crate::process::signals::stop_signal;
-use crate::{compat, ticket};
+use crate::ticket;
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, mut args: Recv) -> Result<(), Failure> {
     let (dir, ticket) = args.split_ticket();
@@ -172,31 +170,6 @@ fn policies(args: &Recv, arrived: mpsc::Sender<Arrival>) -> (InboxPolicy, TreeIn
     (files, trees)
 }
 
-/// Checks that `octopii recv` or `share` can listen on the address. Otherwise, the error contains a command that works.
-pub(crate) fn check_bind(
-    command: &str,
-    dirs: &[impl AsRef<Path>],
-    bind: SocketAddr,
-    identity: Option<&Path>,
-) -> Result<(), Failure> {
-    let dirs: Vec<_> = dirs.iter().map(|dir| shell_quoted(&dir.as_ref().to_string_lossy())).collect();
-    let command = format!("octopii {command} {}", dirs.join(" "));
-    if bind.ip().is_loopback() || identity.is_some() {
-        return match UdpSocket::bind(bind) {
-            Err(e) if e.kind() == io::ErrorKind::AddrInUse => Err(Failure::failed(format!(
-                "{bind} is already in use, perhaps by another `octopii recv`; `{command} --bind {}` selects a free port",
-                SocketAddr::new(bind.ip(), 0)
-            ))),
-            // Starting the node reports other errors.
-            _ => Ok(()),
-        };
-    }
-    Err(Failure::failed(format!(
-        "other machines can reach {bind}, so both sides need an identity: run `octopii cluster init` once, then \
-         `octopii cluster issue --id 2 --out receiver.pem`, then `{command} --bind {bind} --identity receiver.pem`"
-    )))
-}
-
 /// Creates the directory if it is missing. Detects a read-only one before a sender connects.
 fn prepare_directory(dir: &Path) -> Result<(), Failure> {
     if dir.exists() && !dir.is_dir() {
@@ -222,60 +195,8 @@ enum Arrival {
 impl Arrival {
     fn print(&self, output: Output) {
         match self {
-            Self::File(chunk) => print_received(output, chunk),
-            Self::Tree(tree) => print_received_tree(output, tree),
+            Self::File(chunk) => printer::received_file(output, chunk),
+            Self::Tree(tree) => printer::received_directory(output, tree),
         }
     }
-}
-
-fn print_received_tree(output: Output, tree: &ReceivedTree) {
-    let (path, report) = (display_path(&tree.path), &tree.report);
-    let from = tree.offer.peer.node_id;
-    output.result(
-        format_args!(
-            "{path}  {} ({}), {} unchanged, {} not received, from node {from}",
-            counted(report.stored, "file"),
-            bytes(report.stored_bytes),
-            report.unchanged,
-            report.failed,
-        ),
-        &compat::received_directory(
-            json!({
-                "event": "received_tree",
-                "path": path,
-                "stored": report.stored,
-                "bytes": report.stored_bytes,
-                "unchanged": report.unchanged,
-                "directories": report.directories,
-                "failed": report.failed,
-                "manifest_sha256": report.manifest.to_string(),
-                "from": from,
-            }),
-            report,
-        ),
-    );
-}
-
-pub(crate) fn print_received(output: Output, chunk: &ReceivedChunk) {
-    let path = match &chunk.location {
-        Location::File(path) => path.as_path(),
-        Location::Memory(_) => Path::new(""),
-    };
-    output.result(
-        format_args!(
-            "{}  {}  {} from node {}",
-            chunk.digest,
-            display_path(path),
-            bytes(chunk.size),
-            chunk.offer.peer.node_id
-        ),
-        &json!({
-            "event": "received",
-            "path": path.to_string_lossy(),
-            "bytes": chunk.size,
-            "sha256": chunk.digest.to_string(),
-            "level": chunk.level.to_string(),
-            "from": chunk.offer.peer.node_id,
-        }),
-    );
 }

@@ -1,7 +1,6 @@
 //! `octopii send`.
 
-mod directory;
-mod file;
+mod item;
 mod paired;
 mod patterns;
 mod stream;
@@ -11,19 +10,19 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::Duration;
 
-use octopii::transfer::{Digest, FailureCode, TicketUse, display_path};
-use octopii::{Address, OctopiiNode, OctopiiRuntime, TransferError};
+use octopii::transfer::{TicketUse, display_path};
+use octopii::{Address, OctopiiRuntime};
 use serde_json::json;
 
 use crate::args::{Send, Target, exit_with_usage_error};
-use crate::command::cluster;
-use crate::command::send::directory::Directory;
-use crate::command::send::file::Chunk;
+use crate::command::send::item::{Item, ItemResult, Kind};
 use crate::command::send::patterns::Patterns;
 use crate::command::send::stream::Producer;
-use crate::exit::{Failure, one_line};
+use crate::delivery::{Delivery, LabelledPeer};
+use crate::exit::Failure;
 use crate::identity::{require_identity, start_temporary_node};
 use crate::output::{Output, counted};
 use crate::process::signals::stop_signal;
@@ -31,32 +30,6 @@ use crate::ticket;
 
 /// Time limit for asking nodes for the members.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A file, directory or input to send.
-#[derive(Debug, Clone)]
-enum SendItem {
-    Chunk(Chunk),
-    Directory(Directory),
-}
-
-/// Parameters of the command that all items share.
-struct Sender<'a> {
-    node: &'a OctopiiNode,
-    output: Output,
-    args: &'a Send,
-    peers: &'a [Address],
-    /// Whether the command sends more than one item. Each line then starts with a path.
-    has_several: bool,
-}
-
-/// Result of sending one item to all peers.
-#[derive(Debug)]
-struct ItemResult {
-    path: String,
-    /// Digest of the file, if a peer has received it.
-    digest: Option<Digest>,
-    failure: Option<Failure>,
-}
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Send) -> Result<(), Failure> {
     let (mut paths, peers) = args.split_peers();
@@ -78,12 +51,12 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Send) -
     // Detect invalid paths before connecting.
     let items = match Producer::of(&args)? {
         Some(producer) => vec![stream_item(&paths, producer, peers.len())?],
-        None => path_items(paths, &Patterns::read(&args)?, *output, peers.len())?,
+        None => path_items(paths, &Patterns::read(&args.directory)?, *output, peers.len())?,
     };
-    if args.dry_run && items.iter().any(|item| matches!(item, SendItem::Chunk(_))) {
+    if args.directory.dry_run && !items.iter().all(Item::is_directory) {
         exit_with_usage_error("--dry-run works only for directories");
     }
-    if args.watch && (uses_ticket || !matches!(items[..], [SendItem::Directory(_)])) {
+    if args.watch && (uses_ticket || !matches!(items[..], [Item { kind: Kind::Directory(_), .. }])) {
         exit_with_usage_error("--watch works for one directory and the addresses of peers");
     }
     if uses_ticket {
@@ -96,28 +69,33 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Send) -
         exit_with_usage_error(format_args!("the quorum is larger than the number of peers, {}", peers.len()));
     }
     require_identity(&peers, identity)?;
-    let has_several = items.len() > 1;
-    let stop = stop_signal(false)?;
-    tokio::pin!(stop);
+    let stop = pin!(stop_signal(false)?);
     let bind = octopii::network::client_bind_address(&peers);
     let (node, _dir) = start_temporary_node(runtime, bind, identity, |builder| builder).await?;
-    let sender = Sender { node: &node, output: *output, args: &args, peers: &peers, has_several };
+    let peers: Vec<_> = peers.into_iter().map(LabelledPeer::from).collect();
+    let delivery =
+        Delivery { node: &node, peers: &peers, output: *output, stop, dry_run: args.directory.dry_run };
+    let outcome = send_all(delivery, &items, &args).await;
+    node.shutdown().await;
+    outcome
+}
+
+/// Sends the items one after the other, and prints the results.
+async fn send_all(mut delivery: Delivery<'_>, items: &[Item], args: &Send) -> Result<(), Failure> {
+    if args.watch {
+        return watch::watch(&mut delivery, &items[0], args).await;
+    }
     let mut results = Vec::new();
     for item in items {
-        let result = match item {
-            SendItem::Directory(dir) if args.watch => watch::watch(&sender, &dir, stop.as_mut()).await,
-            SendItem::Directory(dir) => directory::send(&sender, &dir, stop.as_mut()).await,
-            SendItem::Chunk(chunk) => file::send(&sender, chunk, stop.as_mut()).await,
-        };
+        let result = item.send(&mut delivery, args, items.len() > 1).await;
         let is_stopped = result.failure.as_ref().is_some_and(Failure::is_stop);
         results.push(result);
         if is_stopped {
             break;
         }
     }
-    node.shutdown().await;
-    if has_several {
-        print_summary(*output, &results, peers.len());
+    if items.len() > 1 {
+        print_summary(delivery.output, &results, delivery.peers.len());
     }
     exit_result(results)
 }
@@ -126,18 +104,16 @@ async fn members(runtime: &OctopiiRuntime, args: &Send) -> Result<Vec<Address>, 
     let identity = args.identity.identity.clone();
     require_identity(&args.nodes, identity.as_deref())?;
     let target = Target { nodes: args.nodes.clone(), timeout: MEMBERS_TIMEOUT, identity };
-    Ok(cluster::members(runtime, target).await?.into_iter().collect())
+    Ok(crate::members::members(runtime, target).await?.into_iter().collect())
 }
 
-fn stream_item(names: &[PathBuf], producer: Producer, peers: usize) -> Result<SendItem, Failure> {
+fn stream_item(names: &[PathBuf], producer: Producer, peers: usize) -> Result<Item, Failure> {
     let (option, what) = match producer {
         Producer::Stdin => ("--stdin", "standard input"),
         Producer::Command { .. } => ("--exec", "the output of a command"),
     };
     match (names, peers) {
-        ([name], 0 | 1) => {
-            Ok(SendItem::Chunk(Chunk::Stream { name: name.to_string_lossy().into_owned(), producer }))
-        }
+        ([name], 0 | 1) => Ok(Item { path: name.clone(), kind: Kind::Stream(producer) }),
         ([_], _) => Err(Failure::failed(format!(
             "{what} can be sent to one peer only: write it to a file, and send that file"
         ))),
@@ -151,7 +127,7 @@ fn path_items(
     patterns: &Patterns,
     output: Output,
     peers: usize,
-) -> Result<Vec<SendItem>, Failure> {
+) -> Result<Vec<Item>, Failure> {
     let is_alone = paths.len() == 1;
     let (excluded, paths): (Vec<_>, Vec<_>) =
         paths.into_iter().partition(|path| patterns.excludes(path, is_alone));
@@ -170,7 +146,7 @@ fn path_items(
         })?;
         if metadata.is_dir() {
             let exclude = patterns.inside(&path, is_alone)?;
-            return Ok(SendItem::Directory(Directory { path, exclude }));
+            return Ok(Item { path, kind: Kind::Directory(exclude) });
         }
         if !metadata.is_file() {
             return Err(Failure::failed(format!("{} is neither a file nor a directory", path.display())));
@@ -182,7 +158,7 @@ fn path_items(
                 display_path(&path)
             )));
         }
-        Ok(SendItem::Chunk(Chunk::File(path)))
+        Ok(Item { path, kind: Kind::File })
     };
     let items = paths.iter().cloned().map(item).collect::<Result<_, _>>()?;
     check_names_differ(&paths)?;
@@ -220,11 +196,11 @@ fn print_summary(output: Output, results: &[ItemResult], peers: usize) {
     for result in results {
         let digest = result.digest.map_or_else(|| "-".repeat(64), |digest| digest.to_string());
         let reason = result.failure.as_ref().map(|failure| format!("  ({failure})")).unwrap_or_default();
-        lines.push(format!("{digest}  {}{reason}", one_line(&result.path)));
+        lines.push(format!("{digest}  {}{reason}", display_path(&result.path)));
     }
     let items = results.iter().map(|result| {
         json!({
-            "path": result.path,
+            "path": result.path.to_string_lossy(),
             "sha256": result.digest.map(|digest| digest.to_string()),
             "error": result.failure.as_ref().map(ToString::to_string),
         })
@@ -251,15 +227,5 @@ fn exit_result(mut results: Vec<ItemResult>) -> Result<(), Failure> {
             }
         }
         (Some(_), others) => Err(Failure::failed(format!("{} of {all} did not reach all peers", others + 1))),
-    }
-}
-
-/// Returns whether the peer keeps an existing file or directory. This is not a failure.
-fn is_skipped(error: &TransferError) -> bool {
-    match error {
-        TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. } => {
-            refusal.code == FailureCode::Skipped
-        }
-        _ => false,
     }
 }

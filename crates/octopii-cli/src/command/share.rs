@@ -4,9 +4,8 @@ use octopii::OctopiiRuntime;
 use serde_json::json;
 
 use crate::args::Share;
-use crate::command::recv::check_bind;
 use crate::exit::Failure;
-use crate::identity::start_temporary_node;
+use crate::identity::{check_bind, start_temporary_node};
 use crate::output::Output;
 use crate::process::signals::stop_signal;
 

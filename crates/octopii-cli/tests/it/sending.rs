@@ -451,3 +451,24 @@ fn contradictory_arguments_are_usage_errors() {
     }
     assert!(!home.path().join("state").exists());
 }
+
+#[test]
+fn skipped_files_and_directories_are_no_failures() {
+    let home = Home::new();
+    for dir in ["site", "in/site"] {
+        std::fs::create_dir_all(home.path().join(dir)).unwrap();
+        std::fs::write(home.path().join(dir).with_file_name("file"), dir).unwrap();
+    }
+    let addresses: Vec<_> = free_addresses(2).iter().map(ToString::to_string).collect();
+    let _skipping = home.start(&["recv", "in", "--bind", &addresses[0], "--existing", "skip"]);
+    let _taking = home.start(&["recv", "other", "--bind", &addresses[1]]);
+    for what in ["file", "site"] {
+        for peers in [&[&*addresses[0]][..], &[&addresses[0], &addresses[1]]] {
+            let printed = succeeded(&home.run(&[&["send", what], peers].concat()));
+            assert!(printed.starts_with(&format!("{}  skipped: ", addresses[0])), "{printed}");
+            assert!(!printed.contains("failed:"), "{printed}");
+        }
+        let lines = json_lines(&home.run(&["--json", "send", what, &addresses[0]]));
+        assert_eq!((&lines[0]["success"], &lines[0]["skipped"]), (&false.into(), &true.into()));
+    }
+}

@@ -7,6 +7,9 @@ use std::path::Path;
 /// Modules that must not import each other, not even through other modules.
 const INDEPENDENT: [(&str, &str); 1] = [("octopii-transfer/sender", "octopii-transfer/receiver")];
 
+/// Folder in which no module imports another one.
+const COMMANDS: &str = "octopii-cli/command";
+
 /// Maps modules like `octopii-wal/format/frame` to their code, without comments and unit tests.
 type Sources = BTreeMap<String, String>;
 
@@ -121,6 +124,10 @@ fn modules_have_no_cycles() {
         }
     }
     assert!(cycles.is_empty(), "imports that close a cycle, by folder: {cycles:#?}");
+    let commands = graph.iter().filter(|(module, _)| module.rsplit_once('/').unwrap().0 == COMMANDS);
+    let commands: Vec<_> = commands.collect();
+    assert!(sources.contains_key(COMMANDS), "{COMMANDS} does not exist");
+    assert!(commands.is_empty(), "commands that import other commands: {commands:#?}");
     for (one, other) in INDEPENDENT {
         assert!(graph.contains_key(one) && graph.contains_key(other), "{one} or {other} does not exist");
         for (from, to) in [(one, other), (other, one)] {

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::args::Target;
-use crate::command::kv::client;
 use crate::exit::Failure;
+use crate::identity::client;
 use crate::output::log::STDERR;
 use crate::output::{Output, bytes};
 use crate::process::signals::stop_signal;

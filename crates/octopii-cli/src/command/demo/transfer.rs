@@ -19,7 +19,6 @@ use crate::args::Sabotage;
 use crate::exit::Failure;
 use crate::output::bytes;
 use crate::progress::TransferBars;
-use crate::resolve::ResolvedPeer;
 
 /// Size of the generated file in bytes.
 const SAMPLE: usize = 256 << 20;
@@ -48,8 +47,7 @@ pub(super) async fn show(
     );
 
     let calls: Vec<_> = peers.iter().map(|peer| CallStream::start(&demo.node, *peer)).collect();
-    let shown: Vec<_> = peers.iter().map(|addr| ResolvedPeer { name: (*addr).into(), addr: *addr }).collect();
-    let bars = TransferBars::new(*demo.output, &shown);
+    let bars = TransferBars::new(*demo.output, peers.iter().map(|addr| (addr, *addr)));
     let results = demo.node.transfer_to_all(&file, peers).on_progress(bars.callback()).await;
     bars.clear();
     let mut round_trips = Vec::new();

@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use octopii::transfer::{Ticket, TicketUse};
 use octopii::{Address, OctopiiRuntime, Peer};
 
-use super::file::Chunk;
+use super::item::{Item, Kind};
 use super::stream::Producer;
-use super::{ItemResult, SendItem, Sender, directory, exit_result, file, print_summary};
+use super::{exit_result, print_summary};
 use crate::args::Send;
+use crate::delivery::Delivery;
 use crate::exit::Failure;
 use crate::output::Output;
 use crate::process::signals::stop_signal;
@@ -20,7 +21,7 @@ pub(super) async fn send(
     runtime: &OctopiiRuntime,
     output: Output,
     args: &Send,
-    items: &[SendItem],
+    items: &[Item],
     ticket: Option<Ticket>,
 ) -> Result<(), Failure> {
     let serves_many = args.issued.keep && ticket.is_none();
@@ -30,21 +31,17 @@ pub(super) async fn send(
         () = &mut stop => return Err(Failure::stopped("stopped before anything was sent")),
     };
     let has_read_stdin = AtomicBool::new(false);
-    let send = async |peer: Peer, item: &SendItem| {
-        let peers: [Address; 1] = [peer.addr().into()];
-        let has_several = items.len() > 1;
-        let sender = Sender { node: pairing.node(), output, args, peers: &peers, has_several };
+    let send = async |peer: Peer, item: &Item| {
+        let peers = &[Address::from(peer.addr()).into()];
         // The signal below stops the whole command.
-        let never = pin!(std::future::pending());
-        let result = match item {
-            SendItem::Directory(dir) => directory::send(&sender, dir, never).await,
-            SendItem::Chunk(Chunk::Stream { name, producer: Producer::Stdin })
-                if has_read_stdin.swap(true, Ordering::Relaxed) =>
-            {
-                let failure = Failure::failed("standard input was read before the connection was lost");
-                ItemResult { path: name.clone(), digest: None, failure: Some(failure) }
+        let stop = pin!(std::future::pending());
+        let mut delivery =
+            Delivery { node: pairing.node(), peers, output, stop, dry_run: args.directory.dry_run };
+        let result = match item.kind {
+            Kind::Stream(Producer::Stdin) if has_read_stdin.swap(true, Ordering::Relaxed) => {
+                item.result(Err(Failure::failed("standard input was read before the connection was lost")))
             }
-            SendItem::Chunk(chunk) => file::send(&sender, chunk.clone(), never).await,
+            _ => item.send(&mut delivery, args, items.len() > 1).await,
         };
         if result.failure.is_none() { Ok(result) } else { Err(result) }
     };

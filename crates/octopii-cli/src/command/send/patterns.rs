@@ -10,7 +10,7 @@ use std::path::{Component, Path, PathBuf};
 
 use octopii::transfer::{Exclude, display_path};
 
-use crate::args::Send;
+use crate::args::DirectoryArgs;
 use crate::exit::Failure;
 
 /// Maximum size of a file of patterns, with its comments, in bytes.
@@ -22,7 +22,7 @@ pub(super) struct Patterns(Exclude);
 
 impl Patterns {
     /// Reads and checks the patterns. Those of `--exclude` come last, so they override those of files.
-    pub(super) fn read(args: &Send) -> Result<Self, Failure> {
+    pub(super) fn read(args: &DirectoryArgs) -> Result<Self, Failure> {
         let mut patterns = Self::default();
         for path in &args.exclude_from {
             let text = read_text(path).and_then(|text| {

@@ -1,55 +1,48 @@
 //! `octopii send --watch`.
 
 use std::collections::BTreeSet;
-use std::pin::Pin;
 
 use octopii::Address;
-use octopii::transfer::{TreeReport, WatchEvent};
+use octopii::transfer::{Watch, WatchEvent};
 use serde_json::json;
 
-use super::directory::{Directory, object, print_failures, with_options};
-use super::{ItemResult, Sender};
+use super::item::Item;
+use crate::args::Send;
+use crate::delivery::{Delivery, LabelledPeer, printer};
 use crate::exit::{Failure, one_line};
-use crate::output::{Output, bytes, counted};
+use crate::output::Output;
 
-/// Sends a directory and its changes until `stop`. Prints a line for each transfer.
-pub(super) async fn watch(
-    sender: &Sender<'_>,
-    dir: &Directory,
-    stop: Pin<&mut impl Future<Output = ()>>,
-) -> ItemResult {
-    let shown = dir.path.display().to_string();
-    let failure = tokio::select! {
-        failure = print_events(sender, dir) => Some(failure),
-        () = stop => None,
-    };
-    ItemResult { path: shown, digest: None, failure }
+/// Sends a directory and its changes until the user stops the command. Prints a line for each transfer.
+pub(super) async fn watch(delivery: &mut Delivery<'_>, dir: &Item, args: &Send) -> Result<(), Failure> {
+    let addresses = delivery.peers.iter().map(|peer| peer.address.clone());
+    // The watch reports each interruption, and retries without a limit.
+    let watch = dir.transfer(delivery.node, addresses, args)?.retries(0).watch().map_err(Failure::failed)?;
+    tokio::select! {
+        failure = print_events(delivery.output, delivery.peers, watch) => Err(failure),
+        () = &mut delivery.stop => Ok(()),
+    }
 }
 
-async fn print_events(sender: &Sender<'_>, Directory { path, exclude }: &Directory) -> Failure {
-    let Sender { node, output, args, peers, .. } = *sender;
-    let source = match std::fs::canonicalize(path) {
-        Ok(source) => source,
-        Err(e) => return Failure::failed(format!("{}: {e}", path.display())),
-    };
-    let mut watch = match with_options(node.transfer_to_all(path, peers), args, &source, exclude).watch() {
-        Ok(watch) => watch,
-        Err(error) => return Failure::failed(error),
+async fn print_events(output: Output, peers: &[LabelledPeer], mut watch: Watch) -> Failure {
+    let label = |address: Address| {
+        let known = peers.iter().find(|peer| peer.address == address);
+        known.map_or_else(|| address.to_string(), |peer| peer.label.clone())
     };
     let (mut has_started, mut interrupted) = (false, BTreeSet::new());
     while let Some(event) = watch.next().await {
         match event {
             WatchEvent::Sent { peer, report, in_step } => {
-                let is_back = interrupted.remove(&peer.to_string());
-                print_sent(output, &peer, &report, (in_step, is_back));
+                let peer = label(peer);
+                let is_back = interrupted.remove(&peer);
+                printer::sent_changes(output, &peer, &report, (in_step, is_back));
             }
             WatchEvent::Interrupted { peer, error } => {
-                let error = error.to_string();
+                let (peer, error) = (label(peer), error.to_string());
                 output.result(
                     format_args!("{peer}  interrupted: {}; trying again until it succeeds", one_line(&error)),
                     &json!({ "event": "interrupted", "peer": peer, "error": error }),
                 );
-                interrupted.insert(peer.to_string());
+                interrupted.insert(peer);
             }
             // For example, the system does not allow enough watches.
             WatchEvent::Unwatched { error } if !has_started => return Failure::failed(error),
@@ -62,29 +55,4 @@ async fn print_events(sender: &Sender<'_>, Directory { path, exclude }: &Directo
         has_started = true;
     }
     Failure::failed("the node has shut down")
-}
-
-fn print_sent(output: Output, peer: &Address, report: &TreeReport, (in_step, is_back): (bool, bool)) {
-    print_failures(output, peer, report);
-    let back = if is_back { "connected again, " } else { "" };
-    let removed = match report.removed {
-        0 => String::new(),
-        n => format!(", {n} removed"),
-    };
-    let failed = match report.failed - report.omitted {
-        0 => String::new(),
-        n => format!(", {n} failed"),
-    };
-    let state = if in_step { "in step" } else { "more to send" };
-    let (stored, size, duration) = (report.stored, bytes(report.stored_bytes), report.duration);
-    let mut value = object(peer, report, false);
-    value["event"] = json!("sent");
-    value["in_step"] = json!(in_step);
-    output.result(
-        format_args!(
-            "{peer}  {back}{} sent ({size}){removed}{failed} in {duration:.2?}: {state}",
-            counted(stored, "file")
-        ),
-        &value,
-    );
 }

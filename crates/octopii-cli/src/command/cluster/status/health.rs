@@ -9,18 +9,10 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::exit::Failure;
-
-/// Once a node has answered, the others have this long before they count as unreachable. An answer needs
-/// almost no work.
-pub(super) const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::members::{STRAGGLER_TIMEOUT, is_active};
 
 /// A node, with the address at which it has answered.
 type Node<'a> = (&'a Address, &'a NodeStatus);
-
-/// Returns whether a node takes part in a cluster.
-pub(super) fn is_active(node: &NodeStatus) -> bool {
-    ["leader", "follower", "candidate", "learner"].contains(&node.role.as_str())
-}
 
 /// Fails unless `nodes` belong to one cluster, and it commits a write. Returns the nodes through which it does.
 pub(super) async fn check(

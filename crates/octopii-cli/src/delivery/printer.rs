@@ -1,0 +1,325 @@
+//! Results of transfers, as text and as JSON.
+
+use std::path::Path;
+use std::time::Duration;
+
+use octopii::transfer::{
+    EntryOutcome, FailedEntry, FailureCode, FailureReason, Fetched, Location, ReceivedChunk, ReceivedTree,
+    TreeReport, display_path,
+};
+use octopii::{Receipt, TransferError};
+use serde_json::{Value, json};
+
+use crate::compat;
+use crate::exit::one_line;
+use crate::output::{Output, bytes, counted};
+use crate::progress::Tally;
+
+/// Maximum number of failed entries in text output. `--json` prints more.
+const MAX_SHOWN: usize = 20;
+
+/// Prints the result of each peer for one file or directory of `send`.
+pub(crate) struct Printer<'a> {
+    pub(crate) output: Output,
+    pub(crate) path: &'a Path,
+    /// Whether the command sends more than one item. Lines then contain the path.
+    pub(crate) has_several: bool,
+    /// The error of the only peer is that of the command, and needs no other line.
+    pub(crate) has_one_peer: bool,
+    /// Time that a failed transfer has taken.
+    pub(crate) elapsed: Duration,
+}
+
+impl Printer<'_> {
+    pub(crate) fn file(&self, peer: &str, result: &Result<Receipt, TransferError>, tally: Tally) {
+        let Tally { resumed, resent, verified, .. } = tally;
+        let receipt = result.as_ref().ok();
+        let object = compat::sent_file(json!({
+            "path": self.path.to_string_lossy(),
+            "peer": peer,
+            "name": receipt.and_then(|receipt| receipt.name.as_deref()).map(display_path),
+            "success": result.is_ok(),
+            "bytes": receipt.map_or(verified, |receipt| receipt.bytes),
+            "resumed": resumed,
+            "resent": resent,
+            "sent_bytes": receipt.map(|receipt| receipt.sent_bytes),
+            "sha256": receipt.map(|receipt| receipt.digest.to_string()),
+            "level": receipt.map(|receipt| receipt.level.to_string()),
+            "seconds": receipt.map_or(self.elapsed, |receipt| receipt.duration).as_secs_f64(),
+            "error": null,
+        }));
+        let Receipt { digest, bytes: size, name, sent_bytes, level, duration, .. } = match result {
+            Ok(receipt) => receipt,
+            Err(error) => return self.error(peer, error, object),
+        };
+        let mut notes = Vec::new();
+        if let Some(name) = name.as_deref().filter(|name| self.path.file_name() != name.file_name()) {
+            notes.push(format!("as {}", display_path(name)));
+        }
+        if resumed > 0 {
+            notes.push(format!("{} already there", bytes(resumed)));
+        }
+        if sent_bytes + resumed < *size && *sent_bytes > 0 {
+            notes.push(format!("{} uploaded", bytes(*sent_bytes)));
+        }
+        let notes = if notes.is_empty() { String::new() } else { format!(" ({})", notes.join(", ")) };
+        let (subject, size) = (self.subject(peer), bytes(*size));
+        self.output
+            .result(format_args!("{digest}  {subject}  {size}{notes} in {duration:.2?}, {level}"), &object);
+    }
+
+    pub(crate) fn directory(&self, peer: &str, result: Result<&TreeReport, &TransferError>, dry_run: bool) {
+        match result {
+            Ok(report) => {
+                failed_entries(self.output, peer, report);
+                self.output
+                    .result(directory_line(peer, report, dry_run), &directory_object(peer, report, dry_run));
+            }
+            Err(error) => self.error(peer, error, json!({ "peer": peer, "success": false })),
+        }
+    }
+
+    fn error(&self, peer: &str, error: &TransferError, mut object: Value) {
+        object["error"] = json!(error.to_string());
+        object["skipped"] = json!(is_skipped(error));
+        let state = match error {
+            _ if is_skipped(error) => format!("skipped: {}", one_line(error)),
+            _ if self.has_one_peer => return self.output.object(&object),
+            TransferError::Unfinished => {
+                "stopped, because the quorum has the file; send it again to continue".into()
+            }
+            _ => format!("failed: {}", one_line(error)),
+        };
+        self.output.result(format_args!("{}  {state}", self.subject(peer)), &object);
+    }
+
+    fn subject(&self, peer: &str) -> String {
+        if self.has_several { format!("{}  {peer}", display_path(self.path)) } else { peer.to_owned() }
+    }
+}
+
+/// Returns whether the receiver keeps an existing file or directory. This is not a failure.
+pub(crate) fn is_skipped(error: &TransferError) -> bool {
+    matches!(error, TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. }
+        if refusal.code == FailureCode::Skipped)
+}
+
+/// Returns whether an entry has a type that the options of the transfer leave out.
+pub(crate) fn is_omitted(entry: &FailedEntry) -> bool {
+    matches!(entry.error.reason, FailureReason::Link | FailureReason::UnsupportedType)
+}
+
+/// Prints what a transfer would do with an entry.
+pub(crate) fn dry_run_entry(output: Output, peer: &str, path: &Path, outcome: &EntryOutcome) {
+    let (action, size) = match outcome {
+        EntryOutcome::Stored { bytes } => ("send", *bytes),
+        EntryOutcome::Removed => ("remove", 0),
+        EntryOutcome::Directory | EntryOutcome::Unchanged | EntryOutcome::Failed(_) => return,
+    };
+    let path = display_path(path);
+    let object = json!({ "peer": peer, "would": action, "path": path, "bytes": size });
+    output.result(format_args!("{peer}  would {action} {path}"), &object);
+}
+
+/// Prints one transfer of `send --watch`.
+pub(crate) fn sent_changes(
+    output: Output,
+    peer: &str,
+    report: &TreeReport,
+    (in_step, is_back): (bool, bool),
+) {
+    failed_entries(output, peer, report);
+    let back = if is_back { "connected again, " } else { "" };
+    let removed = match report.removed {
+        0 => String::new(),
+        n => format!(", {n} removed"),
+    };
+    let failed = match report.failed - report.omitted {
+        0 => String::new(),
+        n => format!(", {n} failed"),
+    };
+    let state = if in_step { "in sync" } else { "more to send" };
+    let (stored, size, duration) = (report.stored, bytes(report.stored_bytes), report.duration);
+    let mut value = directory_object(peer, report, false);
+    value["event"] = json!("sent");
+    value["in_step"] = json!(in_step);
+    output.result(
+        format_args!(
+            "{peer}  {back}{} sent ({size}){removed}{failed} in {duration:.2?}: {state}",
+            counted(stored, "file")
+        ),
+        &value,
+    );
+}
+
+pub(crate) fn fetched_file(output: Output, label: &str, fetched: &Fetched) {
+    let Fetched { path, peer, digest, bytes: size, resumed, duration, .. } = fetched;
+    let notes = if *resumed > 0 { format!(" ({} already here)", bytes(*resumed)) } else { String::new() };
+    output.result(
+        format_args!(
+            "{digest}  {}  {}{notes} in {duration:.2?} from {label}",
+            display_path(path),
+            bytes(*size)
+        ),
+        &json!({
+            "path": path.to_string_lossy(),
+            "peer": peer,
+            "bytes": size,
+            "resumed": resumed,
+            "sha256": digest.to_string(),
+            "seconds": duration.as_secs_f64(),
+        }),
+    );
+}
+
+pub(crate) fn fetched_directory(output: Output, label: &str, fetched: &Fetched, report: &TreeReport) {
+    let Fetched { path, peer, duration, .. } = fetched;
+    let (omitted, failed) = (report.omitted, report.failed - report.omitted);
+    failed_entries(output, label, report);
+    output.result(
+        format_args!(
+            "{}  {}, {omitted} omitted, {failed} failed in {duration:.2?} from {label}",
+            display_path(path),
+            arrived(report),
+        ),
+        &counts(
+            report,
+            json!({
+                "path": path.to_string_lossy(),
+                "peer": peer,
+                "omitted": omitted,
+                "failed": failed,
+                "seconds": duration.as_secs_f64(),
+            }),
+        ),
+    );
+}
+
+pub(crate) fn received_directory(output: Output, ReceivedTree { path, report, offer, .. }: &ReceivedTree) {
+    let (path, from, failed) = (display_path(path), offer.peer.node_id, report.failed);
+    let object =
+        counts(report, json!({ "event": "received_tree", "path": path, "failed": failed, "from": from }));
+    output.result(
+        format_args!("{path}  {}, {failed} not received, from node {from}", arrived(report)),
+        &compat::received_directory(object, report),
+    );
+}
+
+pub(crate) fn received_file(output: Output, chunk: &ReceivedChunk) {
+    let path = match &chunk.location {
+        Location::File(path) => path.as_path(),
+        Location::Memory(_) => Path::new(""),
+    };
+    output.result(
+        format_args!(
+            "{}  {}  {} from node {}",
+            chunk.digest,
+            display_path(path),
+            bytes(chunk.size),
+            chunk.offer.peer.node_id
+        ),
+        &json!({
+            "event": "received",
+            "path": path.to_string_lossy(),
+            "bytes": chunk.size,
+            "sha256": chunk.digest.to_string(),
+            "level": chunk.level.to_string(),
+            "from": chunk.offer.peer.node_id,
+        }),
+    );
+}
+
+fn failed_entries(output: Output, peer: &str, report: &TreeReport) {
+    for entry in report.failures.iter().take(MAX_SHOWN) {
+        let verb = if report.omitted > 0 && is_omitted(entry) { "omitted" } else { "failed" };
+        output.line(format_args!("{peer}  {verb}: {entry}"));
+    }
+    if report.failed > MAX_SHOWN as u64 {
+        output.line(format_args!("{peer}  and {} more", report.failed - MAX_SHOWN as u64));
+    }
+}
+
+fn arrived(report: &TreeReport) -> String {
+    format!(
+        "{} ({}), {} unchanged",
+        counted(report.stored, "file"),
+        bytes(report.stored_bytes),
+        report.unchanged
+    )
+}
+
+/// Adds the fields that both sides print for a directory.
+fn counts(report: &TreeReport, mut object: Value) -> Value {
+    object["stored"] = json!(report.stored);
+    object["bytes"] = json!(report.stored_bytes);
+    object["unchanged"] = json!(report.unchanged);
+    object["directories"] = json!(report.directories);
+    object["manifest_sha256"] = json!(report.manifest.to_string());
+    object
+}
+
+fn directory_line(peer: &str, report: &TreeReport, dry_run: bool) -> String {
+    let name = display_path(&report.name);
+    let (stored, size) = (report.stored, bytes(report.stored_bytes));
+    let TreeReport { unchanged, directories, omitted, duration, .. } = report;
+    let failed = report.failed - omitted;
+    let failed = if *omitted > 0 { format!("{omitted} omitted, {failed}") } else { failed.to_string() };
+    let stored = counted(stored, "file");
+    let directories =
+        format!("{directories} {}", if *directories == 1 { "directory" } else { "directories" });
+    if dry_run {
+        return format!(
+            "{peer}  {name}: would send {stored} ({size}) and remove {}; {unchanged} are unchanged, {failed} would fail",
+            report.removed
+        );
+    }
+    let size = match report.sent_bytes + report.resumed_bytes < report.stored_bytes && report.sent_bytes > 0 {
+        true => format!("{size}, {} uploaded", bytes(report.sent_bytes)),
+        false => size,
+    };
+    let before = match report.retries {
+        0 => String::new(),
+        1 => format!(" ({} of them sent before an interruption)", report.stored_before),
+        n => format!(" ({} of them sent before {n} interruptions)", report.stored_before),
+    };
+    let removed = match (report.removed, report.removed_before) {
+        (0, 0) => String::new(),
+        (n, 0) => format!(", {n} removed"),
+        (n, earlier) => {
+            format!(", {} removed ({earlier} of them before an interruption)", n + earlier)
+        }
+    };
+    format!(
+        "{peer}  {name}: {stored} sent ({size}), {unchanged} unchanged{before}, {failed} failed, \
+         {directories}{removed}, in {duration:.2?}, durable"
+    )
+}
+
+fn directory_object(peer: &str, report: &TreeReport, dry_run: bool) -> Value {
+    let failures = report.failures.iter().map(|entry| {
+        json!({
+            "path": display_path(&entry.path),
+            "reason": entry.error.reason.to_string(),
+            "message": entry.error.message,
+        })
+    });
+    let object = json!({
+        "peer": peer,
+        "success": report.failed == report.omitted,
+        "dry_run": dry_run,
+        "name": display_path(&report.name),
+        "sent_bytes": report.sent_bytes,
+        "resumed_bytes": report.resumed_bytes,
+        "retries": report.retries,
+        "stored_before": report.stored_before,
+        "stored_bytes_before": report.stored_bytes_before,
+        "removed_before": report.removed_before,
+        "removed": report.removed,
+        "omitted": report.omitted,
+        "failed": report.failed - report.omitted,
+        "failures": failures.collect::<Vec<_>>(),
+        "seconds": report.duration.as_secs_f64(),
+        "error": null,
+    });
+    compat::sent_directory(counts(report, object), report)
+}
