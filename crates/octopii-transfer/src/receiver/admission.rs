@@ -29,57 +29,30 @@ const OPEN_PERIOD: Duration = Duration::from_millis(50);
 
 /// An accepted offer, with the resources of its transfer.
 pub(crate) struct Accepted {
+    pub(crate) session: Session,
+    pub(crate) content: Content,
+    pub(crate) acceptance: Acceptance,
+    pub(crate) slot: OwnedSemaphorePermit,
+}
+
+/// The parts of a transfer that last until its answer.
+pub(crate) struct Session {
     pub(crate) offer: Arc<Offer>,
     pub(crate) policy: Arc<dyn ReceivePolicy>,
-    pub(crate) registration: Registration,
-    pub(crate) content: Content,
+    /// Present if other receivers can fetch the content from this node.
+    pub(crate) relay_offer: Option<Arc<RelayOffer>>,
     pub(crate) claim: Option<ResumeClaim>,
-    pub(crate) slot: OwnedSemaphorePermit,
+    pub(crate) registration: Registration,
+    /// Whether the acknowledgement can contain a name. Older senders expect none.
+    pub(crate) expects_name: bool,
 }
 
 /// Content of an accepted offer.
 pub(crate) enum Content {
     /// The sender sends it.
-    New {
-        sink: Box<OpenDestination>,
-        /// Present if other receivers can fetch the content from this node.
-        relay_offer: Option<Arc<RelayOffer>>,
-        /// Whether the sender can compress blocks.
-        decompresses: bool,
-    },
+    New(Box<OpenDestination>),
     /// An existing file has it, if the sender confirms the digest.
     Existing(Box<ExistingFile>, AckLevel),
-}
-
-impl Content {
-    /// Returns the answer to the offer.
-    pub(crate) fn acceptance(&self) -> Acceptance {
-        match self {
-            Self::New { sink, relay_offer, decompresses } => Acceptance {
-                shares: relay_offer.is_some(),
-                decompresses: *decompresses,
-                exists: false,
-                lists_older: sink.checker.older.is_some(),
-                have: sink.have,
-            },
-            Self::Existing(file, _) => {
-                let have = ResumePoint { bytes: file.size, prefix: file.digest };
-                Acceptance { shares: false, decompresses: false, exists: true, lists_older: false, have }
-            }
-        }
-    }
-}
-
-fn offer(body: &OfferBody, connection: &Connection) -> Offer {
-    Offer {
-        id: body.id,
-        purpose: body.purpose.clone(),
-        name: body.name.clone(),
-        size: body.size,
-        meta: body.meta.clone(),
-        peer: *connection.peer(),
-        remote_addr: connection.remote_addr(),
-    }
 }
 
 /// Decides about an offer and opens its destination.
@@ -88,7 +61,15 @@ pub(crate) async fn accept(
     body: &OfferBody,
     connection: &Connection,
 ) -> Result<Accepted, Refusal> {
-    let offer = Arc::new(offer(body, connection));
+    let offer = Arc::new(Offer {
+        id: body.id,
+        purpose: body.purpose.clone(),
+        name: body.name.clone(),
+        size: body.size,
+        meta: body.meta.clone(),
+        peer: *connection.peer(),
+        remote_addr: connection.remote_addr(),
+    });
     let Some(policy) = shared.policy(&offer.purpose) else {
         return Err(Refusal::new(FailureCode::UnknownPurpose, "no policy here accepts this purpose"));
     };
@@ -120,7 +101,11 @@ pub(crate) async fn accept(
         ));
     };
     match prepare(shared, &policy, &offer, body, about).await {
-        Ok(content) => Ok(Accepted { offer, policy, registration, content, claim, slot }),
+        Ok((content, acceptance, relay_offer)) => {
+            let expects_name = body.extension.is_some();
+            let session = Session { offer, policy, relay_offer, claim, registration, expects_name };
+            Ok(Accepted { session, content, acceptance, slot })
+        }
         Err(refusal) => {
             registration.forget();
             Err(refusal)
@@ -135,7 +120,7 @@ async fn prepare(
     offer: &Arc<Offer>,
     body: &OfferBody,
     about: Option<JournalHeader>,
-) -> Result<Content, Refusal> {
+) -> Result<(Content, Acceptance, Option<Arc<RelayOffer>>), Refusal> {
     let refuse = |e: TransferError| {
         tracing::debug!(id = %offer.id, "cannot receive: {e}");
         e.to_peer()
@@ -161,7 +146,10 @@ async fn prepare(
                 ExistingFile::find(&shared.executor, vfs, target, offered, &shared.failed_syncs).await
             && policy.required_digest(offer).is_none_or(|required| required == file.digest)
         {
-            return Ok(Content::Existing(Box::new(file), level));
+            let have = ResumePoint { bytes: file.size, prefix: file.digest };
+            let acceptance =
+                Acceptance { shares: false, decompresses: false, exists: true, lists_older: false, have };
+            return Ok((Content::Existing(Box::new(file), level), acceptance, None));
         }
         let (vfs, path, existing) = (Arc::clone(vfs), dir.join(name), *existing);
         let has_references = body.extension.is_some_and(|extension| extension.references);
@@ -188,9 +176,11 @@ async fn prepare(
     if relay_offer.is_some() {
         sink.store.expect_readers();
     }
+    let (shares, lists_older) = (relay_offer.is_some(), older.is_some());
     sink.checker.older = older;
     let decompresses = body.compressed && shared.options.decompress && sink.checker.enable_compression();
-    Ok(Content::New { sink, relay_offer, decompresses })
+    let acceptance = Acceptance { shares, decompresses, exists: false, lists_older, have: sink.have };
+    Ok((Content::New(sink), acceptance, relay_offer))
 }
 
 /// Returns the acknowledgement level of a chunk: the requested level or a higher one.

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii_transport::{SendStream, StreamError};
-use tokio::sync::{mpsc, oneshot, watch};
+use octopii_transport::{Executor, SendStream, StreamError};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::protocol::relay::Need;
-use crate::protocol::{self, Span};
+use crate::protocol::{self, Acceptance, MAX_REPAIRS, Span};
+use crate::receiver::admission::Session;
+use crate::shared::AbortOnDrop;
 
 /// Maximum interval between progress messages.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
@@ -17,53 +19,66 @@ const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
 /// sides, so it needs recent values.
 const PROGRESS_STEP: u64 = 2 << 20;
 
-/// Sources of the messages to the sender.
-pub(crate) struct Answers {
-    pub(crate) verified: Arc<watch::Sender<u64>>,
-    pub(crate) on_progress: Box<dyn Fn(u64) + Send>,
-    pub(crate) needed: mpsc::Receiver<Need>,
-    pub(crate) wanted: mpsc::Receiver<Span>,
+/// Blocks in the queue between network and disk. With the blocks that are read, verified or written, a
+/// transfer holds up to 13 blocks.
+pub(crate) const QUEUE: usize = 4;
+
+/// The task that writes to the sender.
+pub(crate) type Responding = AbortOnDrop<Result<(), StreamError>>;
+
+/// Queues of the requests to the sender.
+pub(crate) struct Requests {
+    pub(crate) needs: mpsc::Sender<Need>,
+    pub(crate) again: mpsc::Sender<Span>,
     /// List of the pieces of an older version.
-    pub(crate) pieces: mpsc::Receiver<Vec<u8>>,
-    pub(crate) last: oneshot::Receiver<Vec<u8>>,
+    pub(crate) pieces: mpsc::Sender<Vec<u8>>,
 }
 
-/// Sends the acceptance, then progress and requests, and at last the result. If there is no
-/// result, resets the stream.
-pub(crate) async fn respond(
+/// Starts a task that sends the acceptance, then progress and requests, and at last the result from the returned
+/// channel. If there is no result, it resets the stream.
+pub(crate) fn respond(
+    executor: &Executor,
     mut send: SendStream,
-    acceptance: Vec<u8>,
-    answers: Answers,
-) -> Result<(), StreamError> {
-    let Answers { verified, on_progress, mut needed, mut wanted, mut pieces, mut last } = answers;
-    send.write_all(&acceptance).await?;
-    let mut next_progress = Instant::now() + PROGRESS_PERIOD;
-    let mut progress = verified.subscribe();
-    let mut reported = *progress.borrow();
-    loop {
-        let advanced = async {
-            // Cannot fail, because this task holds the sender.
-            let _ = progress.wait_for(|verified| *verified >= reported + PROGRESS_STEP).await;
-        };
-        tokio::select! {
-            biased;
-            message = &mut last => {
-                let Ok(message) = message else { return Ok(()) };
-                answer_and_finish(&mut send, &message).await?;
-                // The transfer has ended when the sender has the result. `Transfer::drain` waits for that.
-                return send.stopped().await.map(|_| ());
+    acceptance: &Acceptance,
+    session: &Session,
+) -> (Responding, Requests, oneshot::Sender<Vec<u8>>) {
+    let (result, mut last) = oneshot::channel::<Vec<u8>>();
+    let (needs, mut needed) = mpsc::channel(1);
+    let (again, mut wanted) = mpsc::channel(MAX_REPAIRS);
+    let (pieces, mut listed) = mpsc::channel::<Vec<u8>>(QUEUE);
+    let (policy, offer) = (Arc::clone(&session.policy), Arc::clone(&session.offer));
+    let (acceptance, verified) = (protocol::accept(acceptance), Arc::clone(session.registration.verified()));
+    let responding = executor.spawn(async move {
+        send.write_all(&acceptance).await?;
+        let mut next_progress = Instant::now() + PROGRESS_PERIOD;
+        let mut progress = verified.subscribe();
+        let mut reported = *progress.borrow();
+        loop {
+            let advanced = async {
+                // Cannot fail, because this task holds the sender.
+                let _ = progress.wait_for(|verified| *verified >= reported + PROGRESS_STEP).await;
+            };
+            tokio::select! {
+                biased;
+                message = &mut last => {
+                    let Ok(message) = message else { return Ok(()) };
+                    answer_and_finish(&mut send, &message).await?;
+                    // The transfer has ended when the sender has the result. `Transfer::drain` waits for that.
+                    return send.stopped().await.map(|_| ());
+                }
+                Some(need) = needed.recv() => send.write_all(&protocol::relay::need(&need)).await?,
+                Some(span) = wanted.recv() => send.write_all(&protocol::again(span)).await?,
+                _ = timeout_at(next_progress, advanced) => {
+                    reported = *verified.borrow();
+                    policy.progress(&offer, reported);
+                    send.write_all(&protocol::progress(reported)).await?;
+                    next_progress = Instant::now() + PROGRESS_PERIOD;
+                }
+                Some(pieces) = listed.recv() => send.write_all(&pieces).await?,
             }
-            Some(need) = needed.recv() => send.write_all(&protocol::relay::need(&need)).await?,
-            Some(span) = wanted.recv() => send.write_all(&protocol::again(span)).await?,
-            _ = timeout_at(next_progress, advanced) => {
-                reported = *verified.borrow();
-                on_progress(reported);
-                send.write_all(&protocol::progress(reported)).await?;
-                next_progress = Instant::now() + PROGRESS_PERIOD;
-            }
-            Some(pieces) = pieces.recv() => send.write_all(&pieces).await?,
         }
-    }
+    });
+    (AbortOnDrop(responding), Requests { needs, again, pieces }, result)
 }
 
 pub(crate) async fn answer_and_finish(send: &mut SendStream, answer: &[u8]) -> Result<(), StreamError> {

@@ -60,9 +60,9 @@ impl ResumeClaims {
 
 impl ResumeClaim {
     /// Waits until another transfer claims the key. Cancel-safe.
-    pub(crate) async fn superseded(&mut self) {
+    pub(crate) async fn superseded(&self) {
         // No error is possible: the table contains the sending half as long as this claim exists.
-        if self.given_up.wait_for(|wanted| *wanted).await.is_err() {
+        if self.given_up.clone().wait_for(|wanted| *wanted).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
@@ -82,7 +82,7 @@ mod tests {
     async fn the_latest_claim_wins_when_the_one_before_has_let_go() {
         let claims = Arc::new(ResumeClaims::default());
         let (key, limit) = (ResumeKey([1; 16]), Duration::from_secs(5));
-        let mut first = claims.claim(key, limit).await.unwrap();
+        let first = claims.claim(key, limit).await.unwrap();
         let _other = claims.claim(ResumeKey([2; 16]), limit).await.unwrap();
         assert!(claims.claim(key, limit).await.is_none(), "it does not let go");
         let second = claims.claim(key, limit);
@@ -91,7 +91,7 @@ mod tests {
             drop(first);
         };
         let (second, ()) = tokio::join!(second, letting_go);
-        let mut second = second.unwrap();
+        let second = second.unwrap();
         let wanted = timeout(Duration::from_secs(1), second.superseded()).await;
         assert!(wanted.is_err(), "nobody wants it");
     }

@@ -1,0 +1,217 @@
+//! Receives the content of an accepted chunk. This task reads the messages of the sender, while the
+//! [`WritePipeline`] verifies and writes the blocks behind a bounded queue.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use octopii_transport::StreamError;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use crate::protocol::stream::MessageReader;
+use crate::protocol::transfer_activity::TransferActivity;
+use crate::protocol::{AckLevel, OfferBody};
+use crate::receiver::admission::Session;
+use crate::receiver::partial::resume_claims::ResumeClaim;
+use crate::receiver::pipeline::{DamagePolicy, WriteOutcome, WritePipeline};
+use crate::receiver::relay::assembler::{RelayAssembler, Terms, read_sender_messages};
+use crate::receiver::replies::{QUEUE, Requests};
+use crate::receiver::state::ReceiverState;
+use crate::receiver::write::content_reader::{Expected, read_arrivals, read_confirmation};
+use crate::receiver::write::destination::{Finished, OpenDestination};
+use crate::receiver::write::existing_file::ExistingFile;
+use crate::receiver::write::storage::ReceivedItem;
+use crate::shared::AbortOnDrop;
+use crate::{Digest, TransferError};
+
+/// Rate at which a slow disk reads, in bytes per second.
+const SLOW_DISK: u64 = 4 << 20;
+
+/// Context for receiving the blocks of one chunk.
+pub(super) struct Receiving<'a> {
+    pub(super) shared: &'a Arc<ReceiverState>,
+    pub(super) body: &'a OfferBody,
+    pub(super) session: &'a Session,
+    pub(super) activity: Arc<TransferActivity>,
+}
+
+/// Result of storing, and the error that interrupted the reading, if there was one.
+type Passed = (WriteOutcome, Result<(), TransferError>);
+
+/// The sink with all content, and the digest that the sender states.
+type Received = Result<(Box<OpenDestination>, Digest), TransferError>;
+
+impl Receiving<'_> {
+    /// Receives all blocks: from the sender, or from the suppliers that it names for a relayed chunk.
+    pub(super) async fn run(
+        &self,
+        mut sink: Box<OpenDestination>,
+        compressed: bool,
+        recv: &mut MessageReader,
+        Requests { needs, again, pieces }: Requests,
+    ) -> Received {
+        let Self { shared, body: &OfferBody { size, block_size, relay, .. }, session, ref activity } = *self;
+        let (idle, verified) = (shared.options.idle_timeout, session.registration.verified());
+        let (from, required) = (sink.have.bytes, session.policy.required_digest(&session.offer));
+        let _listing = sink.checker.older.clone().map(|older| {
+            let list =
+                older.list(shared.executor.clone(), from, Arc::clone(verified), Arc::clone(activity), pieces);
+            AbortOnDrop(shared.executor.spawn(list))
+        });
+        let damage = if relay.is_some() { DamagePolicy::Stop(again) } else { DamagePolicy::Ask(again) };
+        let (executor, relay_offer) = (shared.executor.clone(), session.relay_offer.clone());
+        let mut pipeline = WritePipeline::new(
+            executor,
+            Arc::clone(activity),
+            Arc::clone(verified),
+            relay_offer,
+            damage,
+            &sink,
+        );
+        let Some(key) = relay else {
+            let older_len = sink.checker.older.as_ref().map_or(0, |older| older.len);
+            let expected = Expected { from, size, block_size, compressed, older_len };
+            let read = async |arrivals| read_arrivals(recv, arrivals, expected, activity, idle).await;
+            return self.conclude(self.run_pipeline(pipeline, sink, read).await?, required).await;
+        };
+        let terms = Terms { key, block_size, announced: size, have: from };
+        let (tx, orders) = mpsc::channel(QUEUE);
+        let mut assembler = RelayAssembler::new(&shared.service, activity, verified, &terms, orders, needs);
+        let gathering = async {
+            loop {
+                match self
+                    .run_pipeline(pipeline, sink, async |arrivals| assembler.run(arrivals).await)
+                    .await?
+                {
+                    (WriteOutcome::Mismatch(good, rest, error), Ok(())) => {
+                        tracing::debug!("{error}; requesting them again");
+                        (sink, pipeline) = (good, *rest);
+                        assembler.rewind(sink.checker.offset()).await?;
+                    }
+                    (WriteOutcome::Mismatch(sink, ..), Err(error)) => {
+                        return Err(self.abandon(sink, 0, error).await);
+                    }
+                    passed => return self.conclude(passed, required).await,
+                }
+            }
+        };
+        tokio::pin!(gathering);
+        tokio::select! {
+            biased;
+            gathered = &mut gathering => gathered,
+            // The sender sends no more messages. Store the blocks that have arrived, and end.
+            () = read_sender_messages(recv, tx, block_size, activity, idle) => gathering.await,
+        }
+    }
+
+    async fn conclude(&self, (stored, read): Passed, required: Option<Digest>) -> Received {
+        match (stored, read) {
+            (WriteOutcome::Whole(sink, digest), _) if required.is_some_and(|other| other != digest) => {
+                let message = format!("the content has the SHA-256 {digest}, which is not the requested one");
+                Err(self.abandon(sink, 0, TransferError::DigestMismatch(message)).await)
+            }
+            // The sender can disconnect after all content has arrived.
+            (WriteOutcome::Whole(sink, digest), Ok(()) | Err(TransferError::Lost(_))) => Ok((sink, digest)),
+            (WriteOutcome::Whole(sink, _), Err(error)) | (WriteOutcome::Mismatch(sink, _, error), _) => {
+                Err(self.abandon(sink, 0, error).await)
+            }
+            (WriteOutcome::Cut(sink, stored), read) => {
+                Err(self.abandon(sink, stored, read.err().unwrap_or(TransferError::Cancelled)).await)
+            }
+        }
+    }
+
+    /// Passes blocks from `reading` to the sink, until the content is complete, no more blocks arrive, or a
+    /// block is damaged.
+    async fn run_pipeline(
+        &self,
+        pipeline: WritePipeline,
+        sink: Box<OpenDestination>,
+        reading: impl AsyncFnOnce(mpsc::Sender<ReceivedItem>) -> Result<(), TransferError>,
+    ) -> Result<Passed, TransferError> {
+        let (arrivals, rx) = mpsc::channel(QUEUE);
+        let mut pipeline = AbortOnDrop(self.shared.executor.spawn(pipeline.run(sink, rx)));
+        let idle = self.shared.options.idle_timeout;
+        let read = tokio::select! {
+            biased;
+            // While blocks can still arrive, storing ends in three cases: the content is complete, a block is
+            // damaged, or an error occurred. The sender must get that result now, not with its next block.
+            stored = &mut pipeline.0 => {
+                return Ok((stored.map_err(|_| TransferError::ShuttingDown).flatten()?, Ok(())));
+            }
+            read = reading(arrivals) => read,
+            () = superseded(self.session.claim.as_ref()) => Err(TransferError::Superseded),
+            error = self.activity.inactive(idle) => Err(error),
+        };
+        // No more blocks arrive. Storing ends after the blocks in the queue. If the content is complete, it
+        // ends after the check of the content from an earlier transfer.
+        let stored = tokio::select! {
+            biased;
+            stored = &mut pipeline.0 => stored.map_err(|_| TransferError::ShuttingDown).flatten()?,
+            error = self.activity.inactive(idle) => return Err(error),
+        };
+        Ok((stored, read))
+    }
+
+    /// Ends a failed transfer. Keeps the partial file if a later transfer can resume after this error.
+    async fn abandon(
+        &self,
+        mut sink: Box<OpenDestination>,
+        stored: u64,
+        error: TransferError,
+    ) -> TransferError {
+        let service = Arc::clone(self.shared);
+        let error = abandoned(error);
+        let resumable = matches!(
+            error,
+            TransferError::Lost(_)
+                | TransferError::Stalled { .. }
+                | TransferError::Superseded
+                | TransferError::ShuttingDown
+        );
+        let letting_go = self.shared.executor.blocking(move || {
+            if !resumable {
+                sink.store.set_keep(false);
+                return;
+            }
+            let dir = sink.store.file().map(|file| file.dir().to_owned());
+            if sink.keep(stored)
+                && let Some(dir) = dir
+            {
+                service.sweep(&dir);
+            }
+        });
+        letting_go.await;
+        error
+    }
+}
+
+async fn superseded(claim: Option<&ResumeClaim>) {
+    match claim {
+        Some(claim) => claim.superseded().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Returns [`TransferError::Cancelled`] if the sender has reset or dropped the stream.
+fn abandoned(error: TransferError) -> TransferError {
+    match error {
+        TransferError::Lost(StreamError::Reset(_) | StreamError::UnexpectedEnd) => TransferError::Cancelled,
+        other => other,
+    }
+}
+
+/// Waits until the sender confirms that an existing file has the offered content.
+pub(super) async fn confirm(
+    shared: &Arc<ReceiverState>,
+    recv: &mut MessageReader,
+    file: ExistingFile,
+    level: AckLevel,
+) -> Result<Finished, TransferError> {
+    // The sender hashes its whole source first, and sends nothing meanwhile.
+    let limit = shared.options.idle_timeout + Duration::from_secs(file.size / SLOW_DISK);
+    let confirmed = timeout(limit, read_confirmation(recv)).await;
+    let digest = confirmed.unwrap_or(Err(TransferError::Stalled { idle: limit })).map_err(abandoned)?;
+    let state = Arc::clone(shared);
+    shared.executor.blocking(move || file.finish(digest, level, &state.failed_syncs)).await
+}
