@@ -38,8 +38,8 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// Returns the entries of a directory that failed, up to [`TreeReport::MAX_LISTED`]. Empty for files and
-    /// memory.
+    /// Returns the entries of a directory that failed, up to [`TreeReport::MAX_LISTED`], and its
+    /// [warnings](TreeReport::warnings). Empty for files and memory.
     pub fn failures(&self) -> &[FailedEntry] {
         self.tree.as_ref().map_or(&[], |tree| &tree.failures)
     }
@@ -109,6 +109,8 @@ pub struct TreeReport {
     pub omitted: u64,
     /// Failed entries, sorted by path. The list is limited by [`TreeReport::MAX_LISTED`] and
     /// [`TreeReport::MAX_LISTED_BYTES`].
+    ///
+    /// The [warnings](TreeReport::warnings) follow them.
     pub failures: Vec<FailedEntry>,
     /// SHA-256 of the manifest. It covers the name, type, size, mode and time of every entry in order. If
     /// checksums are compared, it also covers the digests of all files.
@@ -126,6 +128,19 @@ impl TreeReport {
     /// Returns whether the receiver has everything of the source.
     pub fn is_complete(&self) -> bool {
         self.failed == 0
+    }
+
+    /// Returns the attributes that the receiver could not set, such as modes on a file system without them. The
+    /// content of these entries has arrived, so they do not count as [`failed`](Self::failed).
+    ///
+    /// Each warning has one cause, the path of its first entry, and the number of further ones in its message.
+    pub fn warnings(&self) -> impl Iterator<Item = &FailedEntry> {
+        self.failures.iter().filter(|entry| entry.error.reason == FailureReason::Attributes)
+    }
+
+    /// Returns the listed [`failures`](Self::failures) without the warnings.
+    pub fn errors(&self) -> impl Iterator<Item = &FailedEntry> {
+        self.failures.iter().filter(|entry| entry.error.reason != FailureReason::Attributes)
     }
 }
 
@@ -172,12 +187,15 @@ pub enum FailureReason {
     UnsupportedType,
     /// The receiver has refused the directory of this entry.
     InRefusedDirectory,
+    /// The content has arrived, but the receiver could not set an attribute. Only in
+    /// [warnings](TreeReport::warnings).
+    Attributes,
     /// A reason that this version does not know.
     Other(u16),
 }
 
 impl FailureReason {
-    const KNOWN: [Self; 11] = [
+    const KNOWN: [Self; 12] = [
         Self::BadName,
         Self::NameConflict,
         Self::Limit,
@@ -189,6 +207,7 @@ impl FailureReason {
         Self::Link,
         Self::UnsupportedType,
         Self::InRefusedDirectory,
+        Self::Attributes,
     ];
 
     /// Returns the code of the directory format (see `docs/formats/tree.md`).
@@ -220,6 +239,7 @@ impl fmt::Display for FailureReason {
             Self::Link => "symbolic link",
             Self::UnsupportedType => "not a regular file",
             Self::InRefusedDirectory => "its directory was refused",
+            Self::Attributes => "attribute not set",
             Self::Other(code) => return write!(f, "failure code {code}"),
         })
     }
@@ -277,7 +297,7 @@ mod tests {
             assert_eq!(failure.to_u16() as usize, i + 1, "{failure:?} must stay at its place");
             assert_eq!(FailureReason::from_u16(failure.to_u16()), failure);
         }
-        for n in [0, 12, u16::MAX] {
+        for n in [0, 13, u16::MAX] {
             assert_eq!(FailureReason::from_u16(n), FailureReason::Other(n));
             assert_eq!(FailureReason::Other(n).to_u16(), n);
         }

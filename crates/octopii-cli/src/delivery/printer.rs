@@ -230,13 +230,14 @@ pub(crate) fn received_file(output: Output, chunk: &ReceivedChunk) {
 }
 
 fn failed_entries(output: Output, peer: &str, report: &TreeReport) {
-    for entry in report.failures.iter().take(MAX_SHOWN) {
+    for entry in report.errors().take(MAX_SHOWN) {
         let verb = if report.omitted > 0 && is_omitted(entry) { "omitted" } else { "failed" };
         output.line(format_args!("{peer}  {verb}: {entry}"));
     }
     if report.failed > MAX_SHOWN as u64 {
         output.line(format_args!("{peer}  and {} more", report.failed - MAX_SHOWN as u64));
     }
+    report.warnings().for_each(|entry| output.line(format_args!("{peer}  warning: {entry}")));
 }
 
 fn arrived(report: &TreeReport) -> String {
@@ -296,13 +297,13 @@ fn directory_line(peer: &str, report: &TreeReport, dry_run: bool) -> String {
 }
 
 fn directory_object(peer: &str, report: &TreeReport, dry_run: bool) -> Value {
-    let failures = report.failures.iter().map(|entry| {
+    let entry = |entry: &FailedEntry| {
         json!({
             "path": display_path(&entry.path),
             "reason": entry.error.reason.to_string(),
             "message": entry.error.message,
         })
-    });
+    };
     let object = json!({
         "peer": peer,
         "success": report.failed == report.omitted,
@@ -317,7 +318,8 @@ fn directory_object(peer: &str, report: &TreeReport, dry_run: bool) -> Value {
         "removed": report.removed,
         "omitted": report.omitted,
         "failed": report.failed - report.omitted,
-        "failures": failures.collect::<Vec<_>>(),
+        "failures": report.errors().map(entry).collect::<Vec<_>>(),
+        "warnings": report.warnings().map(entry).collect::<Vec<_>>(),
         "seconds": report.duration.as_secs_f64(),
         "error": null,
     });

@@ -98,6 +98,12 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
                 patterns.matches(std::path::Path::new("a/b.c/d"), false);
             }
         }
+        Tag::Warning => {
+            if let Ok(warning) = protocol::decode_warning(body) {
+                let again = protocol::warning(&warning);
+                assert_eq!(protocol::decode_warning(&again[HEADER_LEN..]).ok(), Some(warning));
+            }
+        }
         Tag::Alive => {
             if let Ok(works) = protocol::decode_alive(body) {
                 assert_eq!(&protocol::alive(works)[..], message);

@@ -1,6 +1,7 @@
 //! Options for sending a directory.
 
 use std::fmt;
+use std::path::PathBuf;
 
 use octopii_vfs::ChangedDirs;
 
@@ -28,7 +29,7 @@ pub struct TreeOptions {
     /// Identifies the source. By default, a receiver updates an existing directory only if it came from the
     /// same source and the same node. Operators can name the source of another node.
     ///
-    /// Default: the id of this node and the path of the directory.
+    /// Default: this machine and the path of the directory, with or without its symbolic links.
     pub source: Option<String>,
     /// Compares files by their SHA-256 instead of their size and modification time. Both sides then read all
     /// files, even unchanged ones. Default: no.
@@ -82,11 +83,17 @@ pub struct TreeRequest {
     /// If there are more, the receiver stores the new files, removes nothing, and fails with
     /// [`FailureCode::TooLarge`](crate::FailureCode::TooLarge). A receiver of version 0.1.0 refuses the transfer.
     pub max_delete: Option<u64>,
+    /// Whether this node has another id in each run. Its id is then no part of the default
+    /// [`source`](TreeOptions::source). Default: no.
+    pub is_node_id_temporary: bool,
+    /// Path that the user has named, if the caller has resolved its symbolic links. It is a part of the default
+    /// [`source`](TreeOptions::source). Default: the path of the transfer.
+    pub typed_path: Option<PathBuf>,
 }
 
 impl From<TreeOptions> for TreeRequest {
     fn from(options: TreeOptions) -> Self {
-        Self { options, max_delete: None }
+        Self { options, max_delete: None, is_node_id_temporary: false, typed_path: None }
     }
 }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use octopii_transport::PeerIdentity;
 
+use super::path::MAX_DEPTH;
 use crate::{EntryOutcome, Existing, Refusal, TransferError, TransferId, TreeReport};
 
 /// A directory that a peer offers to send. Only `peer` and `remote_addr` are verified. The sender chooses all
@@ -40,13 +41,13 @@ pub struct TreeLimits {
     /// Maximum total size of the files that the receiver does not have yet, in bytes. Default: the free disk
     /// space, less [`TransferOptions::min_free_space`](crate::TransferOptions::min_free_space).
     pub bytes: u64,
-    /// Maximum depth of nested directories. At most 128. Default: 64.
+    /// Maximum depth of nested directories. Default and maximum: 2,048, which is the limit of a path.
     pub depth: usize,
 }
 
 impl Default for TreeLimits {
     fn default() -> Self {
-        Self { entries: 10_000_000, bytes: u64::MAX, depth: 64 }
+        Self { entries: 10_000_000, bytes: u64::MAX, depth: MAX_DEPTH }
     }
 }
 

@@ -5,6 +5,7 @@
 
 pub(crate) mod chunk;
 mod entry;
+mod origin;
 mod pack;
 mod removed;
 mod unpack;
@@ -13,12 +14,13 @@ use bytes::Bytes;
 
 use self::entry::MAX_ENTRY;
 pub(crate) use self::entry::{Entry, MAX_TARGET, put_entry};
+pub(crate) use self::origin::{Mark, Origin};
 use self::pack::WHOLE_LEN;
 pub(crate) use self::pack::{
     MAX_PACK, Packed, begin_pack, compressed_pack, decode_compressed, decode_pack, finish_pack, put_packed,
 };
 use self::removed::MAX_REMOVED;
-pub(crate) use self::removed::{decode_removed, removed};
+pub(crate) use self::removed::{decode_removed, decode_warning, removed, warning};
 use self::unpack::UNPACK_FIXED;
 pub(crate) use self::unpack::{Unpack, decode_unpack, unpack};
 use super::exclude::Exclude;
@@ -41,6 +43,8 @@ pub(crate) const RECORDS: usize = 4096;
 pub(crate) const WINDOW: u64 = 32 << 10;
 /// Maximum length of the reason for a failure, in bytes.
 pub(crate) const MAX_REASON: usize = 160;
+/// Maximum number of warnings for one directory.
+pub(crate) const MAX_WARNINGS: usize = 64;
 
 const MAX_PURPOSE: usize = crate::protocol::MAX_PURPOSE;
 const MAX_META: usize = crate::protocol::MAX_META;
@@ -53,6 +57,7 @@ const FLAG_DELETE: u8 = 2;
 const FLAG_DRY_RUN: u8 = 4;
 const FLAG_COMPRESSED: u8 = 8;
 const FLAG_MAX_DELETE: u8 = 16;
+const FLAG_ORIGIN: u8 = 128;
 
 /// Flag of the ready message: packs can be compressed.
 const FLAG_DECOMPRESSES: u8 = 1;
@@ -60,7 +65,7 @@ const FLAG_DECOMPRESSES: u8 = 1;
 messages! {
     /// Types of messages.
     Tag {
-        Open = 1: OPEN_FIXED..=OPEN_FIXED + MAX_PURPOSE + MAX_NAME + MAX_META + 8,
+        Open = 1: OPEN_FIXED..=OPEN_FIXED + MAX_PURPOSE + MAX_NAME + MAX_META + 8 + Origin::LEN,
         Ready = 2: 2..=2 + MAX_NAME,
         Refuse = 3: 4..=4 + MAX_MESSAGE,
         Page = 4: 3..=2 + PAGE_BYTES + MAX_ENTRY,
@@ -75,6 +80,7 @@ messages! {
         Compressed = 13: WHOLE_LEN + 1..=WHOLE_LEN + MAX_PACK - 1,
         Unpack = 14: UNPACK_FIXED..=UNPACK_FIXED + RECORDS * 8,
         Exclude = 15: 1..=Exclude::MAX_LEN,
+        Warning = 20: 5..=2 + MAX_REMOVED + MAX_NOT_DONE,
     }
 }
 
@@ -87,6 +93,8 @@ pub(crate) struct Open {
     pub(crate) id: TransferId,
     /// Identifies the source. By default, a sender can update only directories from the same source.
     pub(crate) source: [u8; 32],
+    /// Receivers of version 0.1.0 refuse its flag. With it, both sides know warnings and deep directories.
+    pub(crate) origin: Option<Origin>,
     /// Whether file entries contain digests.
     pub(crate) checksum: bool,
     /// Whether the receiver removes everything that the manifest does not contain.
@@ -143,7 +151,8 @@ pub(crate) fn opening(open: &Open) -> Bytes {
         let (checksum, delete) = (flag(open.checksum, FLAG_CHECKSUM), flag(open.delete, FLAG_DELETE));
         let compressed = flag(open.compressed, FLAG_COMPRESSED);
         let max_delete = flag(open.max_delete.is_some(), FLAG_MAX_DELETE);
-        out.push(checksum | delete | flag(open.dry_run, FLAG_DRY_RUN) | compressed | max_delete);
+        let origin = flag(open.origin.is_some(), FLAG_ORIGIN);
+        out.push(checksum | delete | flag(open.dry_run, FLAG_DRY_RUN) | compressed | max_delete | origin);
         out.extend_from_slice(&open.id.0.to_le_bytes());
         out.extend_from_slice(&open.source);
         out.push(open.purpose.len() as u8);
@@ -153,6 +162,7 @@ pub(crate) fn opening(open: &Open) -> Bytes {
         out.extend_from_slice(&open.name);
         out.extend_from_slice(&open.meta);
         out.extend(open.max_delete.iter().flat_map(|most| most.to_le_bytes()));
+        open.origin.iter().for_each(|origin| origin.put(out));
     });
     [&[VERSION][..], &opening].concat().into()
 }
@@ -260,7 +270,9 @@ fn put_entry_error(out: &mut Vec<u8>, why: &EntryError) {
 pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
     let mut r = Reader(body);
     let flags = r.u8()?;
-    if flags & !(FLAG_CHECKSUM | FLAG_DELETE | FLAG_DRY_RUN | FLAG_COMPRESSED | FLAG_MAX_DELETE) != 0 {
+    if flags & !(FLAG_CHECKSUM | FLAG_DELETE | FLAG_DRY_RUN | FLAG_COMPRESSED | FLAG_MAX_DELETE | FLAG_ORIGIN)
+        != 0
+    {
         return Err(Malformed("reserved flags are set in the open message"));
     }
     let id = TransferId(u128::from_le_bytes(r.array()?));
@@ -274,10 +286,11 @@ pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
     let name = r.take(name)?.to_vec();
     let meta = Bytes::copy_from_slice(r.take(meta)?);
     let max_delete = if flags & FLAG_MAX_DELETE != 0 { Some(r.u64()?) } else { None };
+    let origin = if flags & FLAG_ORIGIN != 0 { Some(Origin::read(&mut r)?) } else { None };
     r.end()?;
     let (checksum, delete) = (flags & FLAG_CHECKSUM != 0, flags & FLAG_DELETE != 0);
     let (dry_run, compressed) = (flags & FLAG_DRY_RUN != 0, flags & FLAG_COMPRESSED != 0);
-    Ok(Open { id, source, checksum, delete, max_delete, dry_run, compressed, purpose, name, meta })
+    Ok(Open { id, source, origin, checksum, delete, max_delete, dry_run, compressed, purpose, name, meta })
 }
 
 pub(crate) fn decode_ready(body: &[u8]) -> Result<Ready, Malformed> {

@@ -60,6 +60,7 @@ impl PreviousAttempts {
 pub(crate) struct OutcomeLog {
     pub(crate) tally: Tally,
     pub(crate) failures: Vec<FailedEntry>,
+    pub(crate) warnings: Vec<FailedEntry>,
     listed_bytes: usize,
     /// Number of failed entries that the other side does not count, because the format has no entry for them.
     unlisted: u64,
@@ -118,6 +119,7 @@ impl OutcomeLog {
         let Tally { stored, stored_bytes, unchanged, directories, failed, removed } = self.tally;
         let mut failures = self.failures;
         failures.sort_by(|a, b| a.path.cmp(&b.path));
+        failures.extend(self.warnings);
         TreeReport {
             id,
             name,

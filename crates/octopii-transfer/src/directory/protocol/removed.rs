@@ -1,14 +1,14 @@
-//! Messages about removed files.
+//! Messages about removed files, and warnings. Both name their entries by path.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
 use super::{PAGE_BYTES, RECORDS, Tag, message, put_entry_error};
-use crate::EntryOutcome;
 use crate::protocol::framing::{Malformed, Reader};
+use crate::{EntryOutcome, FailedEntry, FailureReason};
 
 /// Maximum length of a path, in bytes.
 pub(super) const MAX_REMOVED: usize = 4096;
@@ -18,10 +18,7 @@ pub(crate) fn removed(outcomes: &[(PathBuf, EntryOutcome)]) -> Vec<Bytes> {
     let mut messages = Vec::new();
     let (mut body, mut count) = (Vec::new(), 0u16);
     for (path, outcome) in outcomes {
-        let path = path.as_os_str().as_bytes();
-        let path = fitting(path);
-        body.extend_from_slice(&(path.len() as u16).to_le_bytes());
-        body.extend_from_slice(path);
+        put_path(&mut body, path);
         match outcome {
             EntryOutcome::Failed(why) => {
                 body.push(1);
@@ -38,6 +35,19 @@ pub(crate) fn removed(outcomes: &[(PathBuf, EntryOutcome)]) -> Vec<Bytes> {
         messages.push(finish_removed(&mut body, &mut count));
     }
     messages
+}
+
+pub(crate) fn warning(FailedEntry { path, error }: &FailedEntry) -> Bytes {
+    message(Tag::Warning, |out| {
+        put_path(out, path);
+        put_entry_error(out, error);
+    })
+}
+
+fn put_path(out: &mut Vec<u8>, path: &Path) {
+    let path = fitting(path.as_os_str().as_bytes());
+    out.extend_from_slice(&(path.len() as u16).to_le_bytes());
+    out.extend_from_slice(path);
 }
 
 /// Returns the path, or the longest parent directory that is within the limit.
@@ -62,19 +72,11 @@ pub(crate) fn decode_removed(body: &[u8]) -> Result<Vec<(PathBuf, EntryOutcome)>
     let count = r.records()?;
     let mut outcomes = Vec::with_capacity(count.min(body.len() / 3));
     for _ in 0..count {
-        let len = usize::from(r.u16()?);
-        if len > MAX_REMOVED {
-            return Err(Malformed("a path is longer than 4,096 bytes"));
-        }
-        let path = r.take(len)?.to_vec();
-        // Applications can append the path to their own ones.
-        let is_plain = |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.contains(&0);
-        if len > 0 && !path.split(|byte| *byte == b'/').all(is_plain) {
-            return Err(Malformed("the path of a removed entry contains an invalid name"));
-        }
-        let path = PathBuf::from(OsString::from_vec(path));
+        let path = read_path(&mut r)?;
         let outcome = match r.u8()? {
-            0 if len == 0 => return Err(Malformed("the sent directory itself cannot be removed")),
+            0 if path.as_os_str().is_empty() => {
+                return Err(Malformed("the sent directory itself cannot be removed"));
+            }
             0 => EntryOutcome::Removed,
             1 => EntryOutcome::Failed(r.entry_error()?),
             _ => return Err(Malformed("unknown outcome of a removal")),
@@ -83,6 +85,30 @@ pub(crate) fn decode_removed(body: &[u8]) -> Result<Vec<(PathBuf, EntryOutcome)>
     }
     r.end()?;
     Ok(outcomes)
+}
+
+pub(crate) fn decode_warning(body: &[u8]) -> Result<FailedEntry, Malformed> {
+    let mut r = Reader(body);
+    let (path, error) = (read_path(&mut r)?, r.entry_error()?);
+    if error.reason != FailureReason::Attributes {
+        return Err(Malformed("a warning has the reason of a failure"));
+    }
+    r.end()?;
+    Ok(FailedEntry { path, error })
+}
+
+fn read_path(r: &mut Reader<'_>) -> Result<PathBuf, Malformed> {
+    let len = usize::from(r.u16()?);
+    if len > MAX_REMOVED {
+        return Err(Malformed("a path is longer than 4,096 bytes"));
+    }
+    let path = r.take(len)?.to_vec();
+    // Applications can append the path to their own ones.
+    let is_plain = |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.contains(&0);
+    if len > 0 && !path.split(|byte| *byte == b'/').all(is_plain) {
+        return Err(Malformed("the path of an entry contains an invalid name"));
+    }
+    Ok(PathBuf::from(OsString::from_vec(path)))
 }
 
 #[cfg(test)]

@@ -68,7 +68,8 @@ async fn accept(
     open: Open,
 ) -> Result<(Accepted, OwnedSemaphorePermit), Refusal> {
     let shared = &trees.receiver;
-    let Open { id, source, checksum, delete, max_delete, dry_run, compressed, purpose, name, meta } = open;
+    let Open { id, source, origin, checksum, delete, max_delete, dry_run, compressed, purpose, name, meta } =
+        open;
     let Some(policy) = trees.policy(&purpose) else {
         return Err(Refusal::new(
             FailureCode::UnknownPurpose,
@@ -133,7 +134,7 @@ async fn accept(
         }
     }
     let work = ReceiverDisk::new(offer, receiving_policy, root, checker, (awaited, packs), decompressor);
-    Ok((Accepted { work, checksum, max_delete, arrivals, session }, slot))
+    Ok((Accepted { work, checksum, knows_warnings: origin.is_some(), max_delete, arrivals, session }, slot))
 }
 
 /// Opens the root of the directory. Waits for its lock, up to `patience`.

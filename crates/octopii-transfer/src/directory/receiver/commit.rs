@@ -20,6 +20,7 @@ use octopii_vfs::{DirHandle, OpenMode, Timestamp};
 use super::compare::Closing;
 use super::requested::{RequestedFile, RequestedFiles};
 use super::target_dir::Root;
+use super::warnings::Warnings;
 use crate::directory::protocol::chunk::is_small;
 use crate::directory::protocol::{EntryResult, Packed};
 use crate::directory::report::failed;
@@ -107,8 +108,10 @@ fn write(root: &mut Root, wanted: &RequestedFile, content: &[u8]) -> Result<Path
     let at = root.next_staged();
     let file = root.base.open(&at, OpenMode::CreateNew).map_err(failed("creating a file"))?;
     // The mode is set last. Until then, no other user can read the file.
-    let written =
-        file.write_all_at(content, 0).and_then(|()| file.set_attributes(wanted.mode, Some(wanted.modified)));
+    let written = file.write_all_at(content, 0).and_then(|()| {
+        let set = |time| file.set_attributes(wanted.mode, time);
+        root.warnings.set_attributes(&wanted.path, Some(wanted.modified), set)
+    });
     // Through this handle, because some file systems report a failed write to no other one.
     let written = written.and_then(|()| if root.syncs_each { file.sync_all() } else { Ok(()) });
     drop(file);
@@ -136,6 +139,7 @@ pub(crate) fn commit(
     base: &Arc<dyn octopii_vfs::VfsDir>,
     base_path: &Path,
     syncs_each: bool,
+    warnings: &Warnings,
     staged: Vec<Staged>,
     closing: Vec<Closing>,
 ) -> Result<Vec<Settled>, TransferError> {
@@ -148,7 +152,8 @@ pub(crate) fn commit(
     let mut ready = Vec::with_capacity(staged.len());
     for file in staged {
         let set = match file.attributes {
-            Some((mode, modified)) => base.set_attributes(&file.at, mode, Some(modified)),
+            Some((mode, modified)) => warnings
+                .set_attributes(&file.path, Some(modified), |time| base.set_attributes(&file.at, mode, time)),
             None => Ok(()),
         };
         match set {
@@ -181,7 +186,7 @@ pub(crate) fn commit(
     }
     let mut synced = BTreeSet::new();
     for Closing { entry, path, mode, modified } in closing {
-        let set = base.set_attributes(&path, mode, Some(modified));
+        let set = warnings.set_attributes_at(&**base, &path, mode, modified);
         // At once, because the mode of the directory above can forbid access later.
         if syncs_each && set.is_ok() {
             base.sync_entry(&path).map_err(not_synced)?;

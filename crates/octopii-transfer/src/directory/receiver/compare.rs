@@ -400,7 +400,8 @@ impl Checker {
                 None => found.modified == wanted.modified,
             };
         if same && (found.mode != wanted.mode || found.modified != wanted.modified) {
-            let set = root.base.set_attributes(&wanted.path, wanted.mode, Some(wanted.modified));
+            let set =
+                root.warnings.set_attributes_at(&*root.base, &wanted.path, wanted.mode, wanted.modified);
             set.map_err(failed("setting its mode and time"))?;
         }
         // Another program can have written the file just now. If its sync fails, a new copy replaces it.

@@ -11,3 +11,4 @@ pub(crate) mod removal;
 pub(crate) mod requested;
 pub(crate) mod session;
 pub(crate) mod target_dir;
+pub(crate) mod warnings;

@@ -47,6 +47,8 @@ const QUEUE: usize = 2;
 pub(in crate::directory) struct Accepted {
     pub(in crate::directory) work: ReceiverDisk,
     pub(in crate::directory) checksum: bool,
+    /// Whether the sender can read warnings.
+    pub(in crate::directory) knows_warnings: bool,
     /// Maximum number of entries to remove.
     pub(in crate::directory) max_delete: Option<u64>,
     pub(in crate::directory) arrivals: mpsc::UnboundedReceiver<Arrival>,
@@ -62,7 +64,7 @@ pub(in crate::directory) async fn receive(
     send: SendStream,
     mut recv: RecvStream,
 ) {
-    let Accepted { work, checksum, max_delete, arrivals, session } = accepted;
+    let Accepted { work, checksum, knows_warnings, max_delete, arrivals, session } = accepted;
     let (out, queued) = mpsc::channel(QUEUE);
     let pulse = Arc::clone(&work.checker.pulse);
     let idle = shared.options.idle_timeout;
@@ -78,6 +80,7 @@ pub(in crate::directory) async fn receive(
         out: &out,
         pulse: Arc::clone(&pulse),
         checksum,
+        knows_warnings,
         max_delete,
         dry_run,
         started: Instant::now(),
@@ -138,6 +141,7 @@ struct TreeReceiver<'a> {
     out: &'a mpsc::Sender<Bytes>,
     pulse: Arc<TransferActivity>,
     checksum: bool,
+    knows_warnings: bool,
     max_delete: Option<u64>,
     dry_run: bool,
     started: Instant,
@@ -169,6 +173,7 @@ impl TreeReceiver<'_> {
             {
                 // Still inside this future, so that the transfer fails if the sender stops reading.
                 self.remove().await?;
+                self.tell_warnings().await?;
                 return Ok(manifest);
             }
             let (full, has_work, nothing_awaited) = {
@@ -287,7 +292,7 @@ impl TreeReceiver<'_> {
             closing.push(first);
         }
         let (base, base_path) = (Arc::clone(&work.root.base), work.root.base_path.clone());
-        let syncs_each = work.root.syncs_each;
+        let (syncs_each, warnings) = (work.root.syncs_each, Arc::clone(&work.root.warnings));
         // A slow disk can continue after the transfer has failed. The lock protects the files that it then
         // renames.
         let locked = work.root.lock();
@@ -295,7 +300,7 @@ impl TreeReceiver<'_> {
         let executor = self.shared.executor.clone();
         self.committing = Some(AbortOnDrop(self.shared.executor.spawn(async move {
             let committing = executor.blocking(move || {
-                let settled = commit::commit(&base, &base_path, syncs_each, staged, closing);
+                let settled = commit::commit(&base, &base_path, syncs_each, &warnings, staged, closing);
                 drop(locked);
                 settled
             });
@@ -359,6 +364,19 @@ impl TreeReceiver<'_> {
 
     async fn tell_removed(&self, outcomes: &[(PathBuf, EntryOutcome)]) -> Result<(), TransferError> {
         for message in protocol::removed(outcomes) {
+            enqueue(self.out, message).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the warnings to the report of the policy, and sends them to the sender.
+    async fn tell_warnings(&self) -> Result<(), TransferError> {
+        let messages: Vec<_> = {
+            let mut work = lock(&self.work);
+            work.ledger.warnings = work.root.warnings.take(&work.root.path);
+            work.ledger.warnings.iter().filter(|_| self.knows_warnings).map(protocol::warning).collect()
+        };
+        for message in messages {
             enqueue(self.out, message).await?;
         }
         Ok(())

@@ -15,6 +15,7 @@ use octopii_transport::NodeId;
 use super::owner::{Owner, WriteRequest};
 use super::read_only_dir::ReadOnlyDir;
 use super::requested::RequestedFile;
+use super::warnings::Warnings;
 use crate::directory::path::check_entry_name;
 use crate::directory::policy::TreeDestination;
 use crate::{Digest, Existing, FailureCode, TransferError};
@@ -42,6 +43,7 @@ pub(crate) struct Root {
     pub(crate) fresh: bool,
     /// Whether each file and directory needs a sync of its own.
     pub(crate) syncs_each: bool,
+    pub(crate) warnings: Arc<Warnings>,
     vfs: Arc<dyn Vfs>,
     hidden: PathBuf,
     /// `None` if another program has created the root, and in a dry run.
@@ -168,6 +170,7 @@ impl Root {
             path: path.to_owned(),
             fresh,
             syncs_each: !base.is_file_system_sync_reliable(),
+            warnings: Arc::default(),
             vfs: Arc::clone(vfs),
             hidden,
             owner,

@@ -4,6 +4,7 @@ pub(crate) mod group;
 pub(crate) mod pack;
 pub(crate) mod session;
 pub(crate) mod source_dir;
+pub(crate) mod source_id;
 pub(crate) mod walk;
 
 use std::net::SocketAddr;
@@ -41,13 +42,15 @@ pub(crate) async fn send_opened(
     shared: Arc<Shared>,
     addr: SocketAddr,
     opened: SourceDir,
-    TreeRequest { options, max_delete }: TreeRequest,
+    request: TreeRequest,
     group: Option<GroupLink>,
 ) -> Result<TreeReport, TransferError> {
     let started = Instant::now();
-    options.check()?;
+    request.options.check()?;
+    let service = Arc::clone(&shared);
+    let identifying = shared.executor.blocking(move || (Source::new(&service, opened, &request), request));
+    let (source, TreeRequest { options, max_delete, .. }) = identifying.await;
     let options = Arc::new(options);
-    let source = Source::new(opened, &options);
     let settled = Arc::new(AtomicU64::new(0));
     let to = Receiver { addr, group, max_delete: max_delete.filter(|_| options.delete) };
     let persisting = run_with_retries(&shared, to, Arc::new(source), &options, started, &settled);

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_transport::{RecvStream, SendStream, StreamError, StreamKind};
+use octopii_transport::{Connection, RecvStream, SendStream, StreamError, StreamKind};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
@@ -28,7 +28,8 @@ use super::source_dir::Source;
 use super::walk::{ListedEntry, Walk};
 use crate::directory::messages::{Message, enqueue, read_message, read_messages, write_messages};
 use crate::directory::options::TreeOptions;
-use crate::directory::protocol::{self, Open, PAGE_BYTES, PAGE_ENTRIES, Ready, Tag, WINDOW};
+use crate::directory::path::EARLIER_MAX_DEPTH;
+use crate::directory::protocol::{self, MAX_WARNINGS, Open, PAGE_BYTES, PAGE_ENTRIES, Ready, Tag, WINDOW};
 use crate::directory::report::OutcomeLog;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::sender::progress::{Meter, Phase, Progress, TreeProgress};
@@ -120,7 +121,7 @@ impl TreeSender {
     pub(in crate::directory) async fn run(&self, walk: Walk) -> Result<(PathBuf, Digest), TransferError> {
         let connection = connect(&self.shared, self.addr, self.options.send.node).await?;
         self.connected.store(true, Ordering::Relaxed);
-        let (send, recv) = connection.open(StreamKind::Tree).await?;
+        let stream = connection.open(StreamKind::Tree).await?;
         let idle = self.options.send.idle_timeout;
         let under_way = || {
             let TreeProgress { found_bytes, settled_bytes, .. } = self.lock().progress;
@@ -129,28 +130,48 @@ impl TreeSender {
         let _ending = self.pulse.end_on_drop();
         tokio::select! {
             biased;
-            result = self.run_stream(send, recv, walk) => result,
+            result = self.run_stream(&connection, stream, walk) => result,
             error = self.pulse.receiver_stalled(idle, under_way) => Err(error),
+        }
+    }
+
+    /// Sends the open message, and returns the answer.
+    async fn offer(
+        &self,
+        (send, recv): (&mut SendStream, &mut RecvStream),
+        open: &Open,
+    ) -> Result<Message, TransferError> {
+        let sent = send.write_chunk(protocol::opening(open)).await;
+        match read_message(recv).await {
+            Ok(message) => Ok(message),
+            // The transport of the receiver resets streams of a kind without an acceptor.
+            Err(TransferError::Lost(StreamError::Reset(1))) => {
+                let refusal =
+                    Refusal::new(FailureCode::UnknownPurpose, "the peer does not receive directories");
+                Err(TransferError::Refused { peer: self.addr, refusal })
+            }
+            Err(error) => Err(sent.map_err(TransferError::Lost).err().unwrap_or(error)),
         }
     }
 
     async fn run_stream(
         &self,
-        mut send: SendStream,
-        mut recv: RecvStream,
-        walk: Walk,
+        connection: &Connection,
+        (mut send, mut recv): (SendStream, RecvStream),
+        mut walk: Walk,
     ) -> Result<(PathBuf, Digest), TransferError> {
-        let sent = send.write_chunk(protocol::opening(&self.opening()?)).await;
-        let Message { tag, body } = match read_message(&mut recv).await {
-            Ok(message) => message,
-            // The transport of the receiver resets streams of a kind without an acceptor.
-            Err(TransferError::Lost(StreamError::Reset(1))) => {
-                let refusal =
-                    Refusal::new(FailureCode::UnknownPurpose, "the peer does not receive directories");
-                return Err(TransferError::Refused { peer: self.addr, refusal });
-            }
-            Err(error) => return Err(sent.map_err(TransferError::Lost).err().unwrap_or(error)),
-        };
+        let open = self.opening()?;
+        let mut answer = self.offer((&mut send, &mut recv), &open).await?;
+        // A receiver of version 0.1.0 refuses flags that it does not know.
+        let is_earlier_version = answer.tag == Tag::Refuse
+            && protocol::decode_refusal(&answer.body)?.code == FailureCode::Protocol;
+        if is_earlier_version {
+            walk.limit_depth(EARLIER_MAX_DEPTH);
+            drop((send, recv));
+            (send, recv) = connection.open(StreamKind::Tree).await?;
+            answer = self.offer((&mut send, &mut recv), &Open { origin: None, ..open }).await?;
+        }
+        let Message { tag, body } = answer;
         let Ready { decompresses, name } = match tag {
             Tag::Ready => protocol::decode_ready(&body)?,
             Tag::Refuse => {
@@ -231,18 +252,10 @@ impl TreeSender {
                 }
             },
         };
-        let mut source = Sha256::new();
-        match &self.options.source {
-            Some(own) => source.update([b"octopii tree of ", own.as_bytes()].concat()),
-            None => {
-                source.update(b"octopii tree at ");
-                source.update(self.shared.endpoint.node_id().to_le_bytes());
-                source.update(self.source.path.as_os_str().as_bytes());
-            }
-        }
         Ok(Open {
             id: self.id,
-            source: source.finalize().into(),
+            source: self.source.id.digest,
+            origin: Some(self.source.id.origin),
             checksum: self.options.checksum,
             delete: self.options.delete,
             max_delete: self.max_delete,
@@ -326,6 +339,10 @@ impl TreeSender {
                     let outcomes = protocol::decode_removed(&body)?;
                     self.lock().removed(&outcomes)?;
                     outcomes
+                }
+                Tag::Warning if self.lock().ledger.warnings.len() < MAX_WARNINGS => {
+                    self.lock().ledger.warnings.push(protocol::decode_warning(&body)?);
+                    continue;
                 }
                 Tag::Done => {
                     let (tally, manifest) = protocol::decode_done(&body)?;

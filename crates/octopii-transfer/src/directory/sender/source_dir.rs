@@ -7,10 +7,12 @@ use std::sync::Arc;
 use octopii_vfs::{Attributes, DirHandle, Vfs};
 
 use super::pack::FileRequest;
+use super::source_id::{SourceId, typed_path};
 use super::walk::{Rules, Walk, nanoseconds};
 use crate::SourceError;
-use crate::directory::options::TreeOptions;
+use crate::directory::options::{TreeOptions, TreeRequest};
 use crate::sender::source::DirFile;
+use crate::shared::Shared;
 
 /// An open directory to send. All walks read this directory, even if its path later refers to another one.
 #[derive(Debug, Clone)]
@@ -19,6 +21,8 @@ pub(crate) struct SourceDir {
     name: Option<OsString>,
     /// Path without symbolic links.
     path: PathBuf,
+    /// Absolute path with its symbolic links.
+    typed: PathBuf,
     vfs: Arc<dyn Vfs>,
 }
 
@@ -30,6 +34,7 @@ pub(crate) struct Source {
     pub(crate) name: Option<OsString>,
     /// Path without symbolic links.
     pub(crate) path: PathBuf,
+    pub(crate) id: SourceId,
     vfs: Arc<dyn Vfs>,
     rules: Rules,
     device: Option<u64>,
@@ -43,7 +48,7 @@ impl SourceDir {
         let target = vfs.canonicalize(&path).map_err(unreadable)?;
         let root = vfs.open_dir(&target).map_err(unreadable)?;
         let name = path.file_name().or(target.file_name()).map(OsStr::to_owned);
-        Ok(Self { root, name, path: target, vfs: Arc::clone(vfs) })
+        Ok(Self { root, name, path: target, typed: typed_path(&**vfs, &path), vfs: Arc::clone(vfs) })
     }
 
     /// Returns the handle of the directory.
@@ -66,7 +71,7 @@ impl SourceDir {
             return Err(SourceError::Replaced(full));
         }
         let name = path.file_name().map(OsStr::to_owned);
-        Ok(Self { root, name, path: full, vfs: Arc::clone(&self.vfs) })
+        Ok(Self { root, name, path: full, typed: self.typed.join(path), vfs: Arc::clone(&self.vfs) })
     }
 
     /// Returns the file at `path` below this directory.
@@ -83,11 +88,14 @@ impl SourceDir {
 }
 
 impl Source {
-    pub(crate) fn new(SourceDir { root, name, path, vfs }: SourceDir, options: &TreeOptions) -> Self {
+    /// Blocks.
+    pub(crate) fn new(shared: &Shared, dir: SourceDir, request: &TreeRequest) -> Self {
+        let (SourceDir { root, name, path, typed, vfs }, options) = (dir, &request.options);
+        let id = SourceId::new(shared, &*root, (&path, &typed), request);
         let TreeOptions { links, checksum, strict, delete, .. } = *options;
         let (exclude, changed) = (options.exclude.clone(), options.changed.clone());
         let rules = Rules { links, checksum, strict, delete, exclude, changed };
-        Self { root, name, path, vfs, rules, device: options.device }
+        Self { root, name, path, id, vfs, rules, device: options.device }
     }
 
     /// Returns the source of a requested file.

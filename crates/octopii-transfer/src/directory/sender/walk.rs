@@ -55,6 +55,7 @@ pub(crate) struct Walk {
     /// Path of the current directory, from the root.
     path: PathBuf,
     rules: Rules,
+    max_depth: usize,
     /// Failures without an entry in the manifest.
     unlisted: Vec<(PathBuf, EntryError)>,
 }
@@ -70,7 +71,21 @@ impl Walk {
     pub(crate) fn new(vfs: Arc<dyn Vfs>, at: PathBuf, root: DirHandle, rules: Rules) -> io::Result<Self> {
         let path = PathBuf::new();
         let level = Level { attributes: root.attributes(&path)?, names: root.names(&path)?.into_iter() };
-        Ok(Self { vfs, at, root, levels: vec![level], path, rules, unlisted: Vec::new() })
+        Ok(Self {
+            vfs,
+            at,
+            root,
+            levels: vec![level],
+            path,
+            rules,
+            max_depth: MAX_DEPTH,
+            unlisted: Vec::new(),
+        })
+    }
+
+    /// Omits directories that are deeper than the receiver can take.
+    pub(crate) fn limit_depth(&mut self, depth: usize) {
+        self.max_depth = depth;
     }
 
     /// Returns the device of the current directory's file system.
@@ -188,8 +203,8 @@ impl Walk {
                     digest,
                 })
             }
-            EntryKind::Directory if self.levels.len() > MAX_DEPTH => {
-                let why = format!("more than {MAX_DEPTH} directories deep");
+            EntryKind::Directory if self.levels.len() > self.max_depth => {
+                let why = format!("more than {} directories deep", self.max_depth);
                 Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Limit, why)))
             }
             EntryKind::Directory if path.as_os_str().len() > MAX_DIRECTORY_PATH => {

@@ -203,9 +203,11 @@ async fn refused_directories_have_a_depth_limit() {
     let (a, b) = nodes();
     let mut hand = RawTree::open(&a, &b).await;
     let mut nested = vec![directory(b".octopii-mine")];
-    nested.extend((1..128).map(|_| directory(b"d")));
+    nested.extend((1..1024).map(|_| directory(b"d")));
     let verdicts = hand.page(&nested).await;
-    assert_eq!((verdicts[0], &verdicts[1..]), ((3, 1), &[(3, 11); 127][..]));
+    assert_eq!((verdicts[0], &verdicts[1..]), ((3, 1), &[(3, 11); 1023][..]));
+    // The deepest path has 4,095 bytes.
+    assert_eq!(hand.page(&vec![directory(b"d"); 1018]).await, [(3, 11); 1018]);
     assert_eq!(hand.page(&[file(b"f", 0)]).await, [(3, 11)]);
     hand.tell(&[directory(b"g")]).await;
     hand.expect_fail(7).await;

@@ -67,6 +67,10 @@ async fn older_receiver_refuses_the_limit() {
     let (a, old) = (Node::new(1), endpoint(2));
     let mut acceptor = old.acceptor(StreamKind::Tree).unwrap();
     let refusing = async {
+        // The first offer also has the origin.
+        let mut first = RawTree::accept(&mut acceptor).await;
+        first.read().await;
+        first.write(&message(REFUSE, &[7, 0, 0, 0])).await;
         let mut hand = RawTree::accept(&mut acceptor).await;
         let (_, open) = hand.read().await;
         assert_eq!((open[0], &open[open.len() - 8..]), (0b1_0010, &9u64.to_le_bytes()[..]));

@@ -3,11 +3,14 @@
 mod changed;
 mod claims;
 mod compressed;
+mod depth;
 mod dry_run;
 mod durability;
 mod excluding;
+mod file_systems;
 mod hidden_files;
 mod hostile;
+mod limited_dir;
 mod many;
 mod max_delete;
 mod raw_tree;

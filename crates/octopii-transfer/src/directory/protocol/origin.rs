@@ -1,0 +1,47 @@
+//! Origin of a directory: the machine and the path from which it is sent.
+
+use crate::protocol::framing::{Malformed, Reader};
+
+/// Start of a SHA-256. All zeroes mean that the value is unknown.
+pub(crate) type Mark = [u8; 16];
+
+/// Origin of a directory. The sender states it, and the receiver records it.
+///
+/// It is all zeroes if the application has named the source.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Origin {
+    /// Machine id and host name.
+    pub(crate) host: Mark,
+    /// Random id in the sender's state directory.
+    pub(crate) installation: Mark,
+    /// Inode and creation time of the directory.
+    pub(crate) directory: Mark,
+    /// Absolute path as the user has typed it, with its symbolic links.
+    pub(crate) path: Mark,
+}
+
+impl Origin {
+    pub(crate) const LEN: usize = 4 * 16;
+
+    pub(crate) fn is_known(&self) -> bool {
+        *self != Self::default()
+    }
+
+    /// Returns whether both come from one machine. Containers and cloned machines can share id and host name, so
+    /// the state directory or the directory itself must be the same too.
+    pub(crate) fn is_same_machine(&self, other: &Self) -> bool {
+        let unknown = Mark::default();
+        let is_same_installation = self.installation == other.installation
+            || [self.installation, other.installation].contains(&unknown);
+        let is_same_directory = self.directory == other.directory && self.directory != unknown;
+        self.host == other.host && (is_same_installation || is_same_directory)
+    }
+
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        out.extend([self.host, self.installation, self.directory, self.path].as_flattened());
+    }
+
+    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+        Ok(Self { host: r.array()?, installation: r.array()?, directory: r.array()?, path: r.array()? })
+    }
+}

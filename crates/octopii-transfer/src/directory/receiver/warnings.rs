@@ -1,0 +1,101 @@
+//! Attributes that the receiver could not set. The content of these entries has arrived, so they do not fail.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use octopii_vfs::{Timestamp, VfsDir};
+
+use crate::directory::protocol::MAX_WARNINGS;
+use crate::{EntryError, FailedEntry, FailureReason};
+
+/// Warnings of one transfer. Entries with the same cause share one warning.
+#[derive(Debug, Default)]
+pub(crate) struct Warnings(Mutex<BTreeMap<String, Affected>>);
+
+#[derive(Debug)]
+struct Affected {
+    /// Path of the first entry, below the base.
+    first: PathBuf,
+    others: u64,
+}
+
+impl Warnings {
+    /// Records that the entry at `path`, below the base, lacks an attribute. `cause` has at most 120 bytes, and
+    /// does not name the entry.
+    pub(crate) fn add(&self, path: &Path, cause: &str) {
+        let mut causes = self.lock();
+        let has_room = causes.len() < MAX_WARNINGS - 1 || causes.contains_key(cause);
+        let cause = if has_room { cause } else { "further attributes were not set" };
+        match causes.get_mut(cause) {
+            Some(affected) => affected.others += 1,
+            None => drop(causes.insert(cause.to_owned(), Affected { first: path.to_owned(), others: 0 })),
+        }
+    }
+
+    /// Turns a refusal to set `what`, such as "the owner", into a warning. Returns all other errors, because
+    /// they can mean that content was lost.
+    pub(crate) fn tolerate(&self, path: &Path, what: &str, set: io::Result<()>) -> io::Result<()> {
+        match set {
+            Err(e) if is_refusal(&e) => {
+                self.add(path, &format!("the receiver cannot set {what}: {}", e.kind()));
+                Ok(())
+            }
+            other => other,
+        }
+    }
+
+    /// Sets mode and time of the entry at `path` with `set`, as far as the file system allows it.
+    pub(crate) fn set_attributes(
+        &self,
+        path: &Path,
+        modified: Option<Timestamp>,
+        set: impl Fn(Option<Timestamp>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        match set(modified) {
+            // The time is set first, so its refusal has prevented the mode.
+            Err(e) if is_refusal(&e) && modified.is_some() => match set(None) {
+                Ok(()) => self.tolerate(path, "the time", Err(e)),
+                refused => self.tolerate(path, "mode or time", refused),
+            },
+            other => self.tolerate(path, "mode or time", other),
+        }
+    }
+
+    /// Like [`set_attributes`](Self::set_attributes), for an entry under its final name. An entry of another
+    /// user causes no warning if it already has these attributes.
+    pub(crate) fn set_attributes_at(
+        &self,
+        base: &dyn VfsDir,
+        path: &Path,
+        mode: u32,
+        modified: Timestamp,
+    ) -> io::Result<()> {
+        let is_set = || base.attributes(path).is_ok_and(|it| (it.mode, it.modified) == (mode, modified));
+        self.set_attributes(path, Some(modified), |time| match base.set_attributes(path, mode, time) {
+            Err(e) if is_refusal(&e) && is_set() => Ok(()),
+            other => other,
+        })
+    }
+
+    /// Returns the warnings for the report, with paths inside the directory `root`.
+    pub(crate) fn take(&self, root: &Path) -> Vec<FailedEntry> {
+        let warning = |(cause, Affected { first, others }): (String, Affected)| {
+            let message = if others == 0 { cause } else { format!("{cause}; also for {others} more") };
+            let path = first.strip_prefix(root).unwrap_or(&first).to_owned();
+            FailedEntry { path, error: EntryError::new(FailureReason::Attributes, message) }
+        };
+        std::mem::take(&mut *self.lock()).into_iter().map(warning).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Affected>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns whether the error means that the file system, or this user, cannot store an attribute.
+pub(crate) fn is_refusal(error: &io::Error) -> bool {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    matches!(error.kind(), PermissionDenied | Unsupported | InvalidInput)
+}

@@ -1,0 +1,106 @@
+//! Identifies the source of a directory. By default, a receiver updates a directory only from the same source.
+
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use octopii_vfs::{Vfs, VfsDir, create_dir_all_durable, create_file_durable, read_file};
+
+use crate::Digest;
+use crate::directory::options::TreeRequest;
+use crate::directory::protocol::{Mark, Origin};
+use crate::shared::Shared;
+
+/// File with a random id, in the state directory.
+const INSTALLATION: &str = "installation";
+
+/// Files that identify the machine. Containers can lack the first.
+const HOST: [&str; 2] = ["/etc/machine-id", "/proc/sys/kernel/hostname"];
+
+/// The fields of the open message that identify the source.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SourceId {
+    pub(crate) digest: [u8; 32],
+    pub(crate) origin: Origin,
+}
+
+impl SourceId {
+    /// Identifies the directory `dir`. `real` is its path without links, and `typed` the result of
+    /// [`typed_path`]. Blocks.
+    pub(crate) fn new(
+        shared: &Shared,
+        dir: &dyn VfsDir,
+        (real, typed): (&Path, &Path),
+        request: &TreeRequest,
+    ) -> Self {
+        let (vfs, node) = (&*shared.vfs, shared.endpoint.node_id().to_le_bytes());
+        let text = match &request.options.source {
+            Some(own) => format!("octopii tree of {own}").into_bytes(),
+            // Receivers have recorded these texts, so they cannot change.
+            None if request.is_node_id_temporary => {
+                format!("octopii tree of this machine's {}", real.display()).into_bytes()
+            }
+            None => [b"octopii tree at ", &node[..], real.as_os_str().as_bytes()].concat(),
+        };
+        let digest = Digest::of(&text).0;
+        if request.options.source.is_some() {
+            return Self { digest, origin: Origin::default() };
+        }
+        let host = HOST.map(|path| read_file(vfs, Path::new(path), 1024).unwrap_or_default());
+        let installation = shared.options.state_dir.as_ref().and_then(|dir| {
+            installation(vfs, dir)
+                .inspect_err(|e| tracing::debug!("cannot store an id in the state: {e}"))
+                .ok()
+        });
+        let typed =
+            request.typed_path.as_ref().map_or_else(|| typed.to_owned(), |path| typed_path(vfs, path));
+        let origin = Origin {
+            host: mark(&host.join(&0)),
+            installation: installation.unwrap_or_default(),
+            directory: directory(dir).unwrap_or_default(),
+            path: mark(typed.as_os_str().as_bytes()),
+        };
+        Self { digest, origin }
+    }
+}
+
+/// Makes `path` absolute, but keeps its symbolic links, also those that lead to the working directory. The result
+/// stays the same when a link such as `current` is switched to another release. Blocks.
+pub(crate) fn typed_path(vfs: &dyn Vfs, path: &Path) -> PathBuf {
+    if path.is_absolute() {
+        return path.components().collect();
+    }
+    let real = vfs.canonicalize(Path::new(".")).unwrap_or_default();
+    let shell = std::env::var_os("PWD").map(PathBuf::from);
+    let shell = shell.filter(|dir| dir.is_absolute() && vfs.canonicalize(dir).is_ok_and(|dir| dir == real));
+    shell.unwrap_or(real).join(path).components().collect()
+}
+
+/// Reads the random id in the state directory, or creates it.
+fn installation(vfs: &dyn Vfs, dir: &Path) -> io::Result<Mark> {
+    let path = dir.join(INSTALLATION);
+    let read = || read_file(vfs, &path, 1024).map(|id| mark(&id));
+    match read() {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+        other => return other,
+    }
+    // The temporary file has the id of the process in its name, so only one thread can create it.
+    static CREATING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    let _held = CREATING.lock();
+    create_dir_all_durable(vfs, dir)?;
+    match create_file_durable(vfs, &path, &rand::random::<Mark>()) {
+        Err(e) if e.kind() != io::ErrorKind::AlreadyExists => Err(e),
+        _ => read(),
+    }
+}
+
+/// Returns `None` without a creation time, because inodes repeat on other machines.
+fn directory(dir: &dyn VfsDir) -> Option<Mark> {
+    let (created, inode) = (dir.created(Path::new("")).ok()??, dir.attributes(Path::new("")).ok()?.id.1);
+    Some(mark(format!("{inode} {} {}", created.seconds, created.nanoseconds).as_bytes()))
+}
+
+fn mark(bytes: &[u8]) -> Mark {
+    let digest = Digest::of(&[b"octopii origin ", bytes].concat());
+    std::array::from_fn(|at| digest.0[at])
+}
