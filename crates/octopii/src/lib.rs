@@ -102,7 +102,9 @@ pub use bytes::Bytes;
 pub use client::Client;
 #[doc(hidden)]
 pub use compat::*;
-pub use config::{Config, ConfigError, IdentitySource, Settings, parse_duration};
+pub use config::{
+    Config, ConfigError, IdentitySource, Settings, expand_home, parse_duration, parse_list, parse_size,
+};
 pub use error::{DataDirError, StartError};
 pub use kv::Kv;
 pub use node::peer::Peer;
@@ -225,4 +227,6 @@ pub mod wal {
     };
     #[doc(hidden)]
     pub use octopii_wal::{Appending, Dumped, Laggard, Ready};
+
+    pub use crate::config::WalSettings;
 }

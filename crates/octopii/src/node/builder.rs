@@ -445,7 +445,7 @@ fn open_disk(
         committer: if simulated { Committer::Caller } else { Committer::Thread },
         ..WalOptions::default()
     };
-    let wal = data_dir.open_log(options)?;
+    let wal = data_dir.open_log(settings.wal.apply(options))?;
     let alone_at = config.members.values().next().filter(|_| config.members.len() == 1);
     adopt_backup(&wal, &**vfs, &data_dir.path.join("state"), alone_at)?;
     Ok(DiskState { config, data_dir, wal: Some(wal), issuer, revocation_file, revocations, reset_secret })

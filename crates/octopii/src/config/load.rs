@@ -1,0 +1,194 @@
+//! Reads the file and the variables.
+
+use std::ffi::OsString;
+use std::ops::Range;
+use std::path::Path;
+
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use super::keys::{ALIASES, Draft, KEYS, Key, Value};
+use super::{Config, ConfigError, Settings};
+
+/// Maximum size of a configuration file in bytes.
+const MAX_FILE: u64 = 1 << 20;
+
+impl Config {
+    /// Reads a TOML file and the environment variables. Variables override the file. Without a file, reads
+    /// only the environment.
+    ///
+    /// Each key has the name of its field, such as `bind`, or `cache_bytes` in the table `[raft]`. Its variable
+    /// is `OCTOPII_BIND` or `OCTOPII_RAFT_CACHE_BYTES`. Times and sizes have the forms of
+    /// [`parse_duration`](crate::parse_duration) and [`parse_size`](crate::parse_size). These keys differ:
+    ///
+    /// - `identity` is the path of a PEM file. Its variable is `OCTOPII_NODE_IDENTITY`, because
+    ///   `OCTOPII_IDENTITY` is for client commands.
+    /// - `[external_identity]` has `certificate`, `key` and `roots` (paths of PEM files), `cluster` (its name),
+    ///   `names` (patterns, see [`NameRules`](crate::identity::NameRules)) and `role` (for names without a role).
+    /// - `[members]` is a table of node ids and addresses, such as `1 = "node-1.example.com:4701"`.
+    ///
+    /// The file can also contain the fields of [`Settings`]. This function checks them, but they take effect
+    /// only through [`NodeBuilder::settings`](crate::NodeBuilder::settings).
+    ///
+    /// Unknown keys are errors. So is a `durability` other than `"synced"`.
+    pub fn load(file: Option<&Path>) -> Result<Self, ConfigError> {
+        Ok(Self::load_with_settings(file)?.0)
+    }
+
+    /// Combines [`load`](Self::load) and [`Settings::load`]. Reads the file only once, so it can be a pipe.
+    pub fn load_with_settings(file: Option<&Path>) -> Result<(Self, Settings), ConfigError> {
+        let variable = |name: &str| std::env::var_os(name);
+        let Some(path) = file else { return combine("", "the environment", variable) };
+        let text = octopii_vfs::read_file(&octopii_vfs::RealVfs, path, MAX_FILE)
+            .and_then(octopii_vfs::decode_text)
+            .map_err(|e| ConfigError::Read { path: path.to_owned(), reason: e.to_string() })?;
+        combine(&text, &path.display().to_string(), variable)
+    }
+}
+
+impl Settings {
+    /// Reads the settings from the same file and variables as [`Config::load`]. Both functions check all keys.
+    pub fn load(file: Option<&Path>) -> Result<Self, ConfigError> {
+        Ok(Config::load_with_settings(file)?.1)
+    }
+}
+
+/// A value for the key at this position of [`KEYS`].
+struct Entry {
+    key: usize,
+    value: Value,
+    source: Source,
+}
+
+enum Source {
+    File(Range<usize>),
+    Variable(String),
+}
+
+/// Applies the file `text`, which has the name `origin`, and then the variables.
+pub(super) fn combine(
+    text: &str,
+    origin: &str,
+    variable: impl Fn(&str) -> Option<OsString>,
+) -> Result<(Config, Settings), ConfigError> {
+    let invalid = |origin: &str, reason| ConfigError::Invalid { origin: origin.to_owned(), reason };
+    let in_file = |(span, message): (Range<usize>, String)| invalid(origin, describe(text, span, &message));
+    let file = DeTable::parse(text).map_err(|e| {
+        // The message must not quote a token or a key.
+        match octopii_vfs::describe_content(text.as_bytes()).filter(|found| *found != "plain text") {
+            Some(found) => invalid(origin, format!("it is not a configuration, and seems to be {found}")),
+            None => in_file((e.span().unwrap_or_default(), e.message().to_owned())),
+        }
+    })?;
+    let (mut draft, mut entries) = (Draft::default(), Vec::new());
+    collect(file.get_ref(), "", &mut entries).map_err(in_file)?;
+    for name in ALIASES.iter().map(|(alias, _)| *alias).chain(KEYS.iter().map(|key| key.name)) {
+        let (key, name) = (position(name), Key::variable(name));
+        // Templates of services leave unused variables empty.
+        if let Some((key, value)) = key.zip(variable(&name).filter(|value| !value.is_empty())) {
+            let value = value.into_string().map_err(|_| invalid(&name, "it is not UTF-8".to_owned()))?;
+            entries.push(Entry { key, value: Value::Text(value), source: Source::Variable(name) });
+        }
+    }
+    if file
+        .get_ref()
+        .get("external_identity")
+        .and_then(|table| table.get_ref().as_table())
+        .is_some_and(DeTable::is_empty)
+    {
+        draft.external();
+    }
+    // A profile only changes the defaults of other keys, wherever it comes from.
+    entries.sort_by_key(|Entry { key, source, .. }| {
+        (KEYS[*key].name != "profile", matches!(source, Source::Variable(_)), *key)
+    });
+    for Entry { key, value, source } in entries {
+        let Key { name, set } = &KEYS[key];
+        set(&mut draft, &value).map_err(|reason| match source {
+            Source::File(span) => in_file((span, format!("{name}: {reason}"))),
+            Source::Variable(name) => {
+                invalid(&name, format!("{:?}: {reason}", value.text().unwrap_or_default()))
+            }
+        })?;
+    }
+    draft.finish().map_err(|reason| invalid(origin, reason))
+}
+
+fn position(name: &str) -> Option<usize> {
+    let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, name)| name);
+    KEYS.iter().position(|key| key.name == name)
+}
+
+/// Adds the values of a table, whose keys begin with `prefix`. An error has its position in the file.
+fn collect(
+    table: &DeTable<'_>,
+    prefix: &str,
+    entries: &mut Vec<Entry>,
+) -> Result<(), (Range<usize>, String)> {
+    for (field, value) in table {
+        let (name, span) = (format!("{prefix}{}", field.get_ref()), field.span());
+        let inside = format!("{name}.");
+        let is_table = KEYS.iter().any(|key| key.name.starts_with(&inside));
+        match (position(&name), value.get_ref()) {
+            (Some(key), _) if entries.iter().any(|entry| entry.key == key) => {
+                return Err((span, format!("{} is set twice", KEYS[key].name)));
+            }
+            (Some(key), found) => {
+                let value = match found {
+                    DeValue::Array(items) => Value::List(items.iter().map(scalar).collect::<Result<_, _>>()?),
+                    DeValue::Table(members) if name == "members" => {
+                        let member =
+                            |(id, addr): (&Spanned<_>, _)| Ok(format!("{}={}", id.get_ref(), scalar(addr)?));
+                        Value::List(members.iter().map(member).collect::<Result<_, _>>()?)
+                    }
+                    _ => Value::Text(scalar(value)?),
+                };
+                entries.push(Entry { key, value, source: Source::File(span) });
+            }
+            (None, DeValue::Table(table)) if is_table => collect(table, &inside, entries)?,
+            (None, _) if is_table => return Err((span, format!("`{name}` is a table: write [{name}]"))),
+            (None, _) => return Err((span, unknown(prefix, field.get_ref()))),
+        }
+    }
+    Ok(())
+}
+
+/// Returns a single value as a variable would spell it.
+fn scalar(value: &Spanned<DeValue<'_>>) -> Result<String, (Range<usize>, String)> {
+    match value.get_ref() {
+        DeValue::String(text) => Ok(text.to_string()),
+        DeValue::Integer(n) => i128::from_str_radix(n.as_str(), n.radix())
+            .map(|n| n.to_string())
+            .map_err(|e| (value.span(), e.to_string())),
+        DeValue::Float(number) => Ok(number.as_str().to_owned()),
+        DeValue::Boolean(flag) => Ok(flag.to_string()),
+        other => Err((value.span(), format!("expected a text or a number, found: {}", other.type_str()))),
+    }
+}
+
+/// Describes an unknown key. Names its table if it is in the wrong one, and the known keys otherwise.
+fn unknown(prefix: &str, field: &str) -> String {
+    let tables = KEYS.iter().filter_map(|key| match key.name.rsplit_once('.') {
+        Some((table, name)) => (name == field).then(|| format!("in `[{table}]`")),
+        None => (key.name == field).then(|| "before the first table".to_owned()),
+    });
+    let tables: Vec<_> = tables.collect();
+    if !tables.is_empty() {
+        return format!("unknown field `{field}`: it belongs {}", tables.join(" or "));
+    }
+    let mut known: Vec<_> =
+        KEYS.iter().filter_map(|key| key.name.strip_prefix(prefix)?.split('.').next()).collect();
+    known.dedup();
+    format!("unknown field `{field}`, expected one of `{}`", known.join("`, `"))
+}
+
+/// Formats an error in one line: line number, content of the line and message.
+fn describe(text: &str, span: Range<usize>, message: &str) -> String {
+    let number = text.get(..span.start).map_or(0, |before| before.matches('\n').count());
+    let line = text.lines().nth(number).unwrap_or_default().trim();
+    let shorten = |text: &str, max| match text.char_indices().nth(max) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    };
+    format!("line {}, `{}`: {}", number + 1, shorten(line, 80), shorten(&message.replace('\n', " "), 600))
+}
