@@ -38,6 +38,8 @@ pub struct Router {
 #[derive(Clone)]
 pub(crate) struct Method {
     pub(crate) shape: Shape,
+    /// Whether only the deadline of the caller limits a call.
+    pub(crate) is_long: bool,
     pub(crate) handler: Handler,
     /// Computing time of the handler. Calls with a long one start in tasks of their own, so that they do not
     /// delay others.
@@ -174,6 +176,7 @@ impl Router {
                 info,
                 probes: TypeProbes::default(),
                 bodies: None,
+                is_long: false,
             },
         );
         self

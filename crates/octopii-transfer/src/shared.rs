@@ -36,6 +36,8 @@ pub struct TransferOptions {
     pub max_sparse_size: u64,
     /// An incoming transfer fails after this time without data. The transfer of a directory also fails if its
     /// sender is alive, but nothing is completed for ten times as long. Default: 30 s.
+    ///
+    /// A stream of unknown length can pause between its blocks for as long as the connection lives.
     pub idle_timeout: Duration,
     /// Time limit for the offer on a new stream. Default: 5 s.
     pub offer_timeout: Duration,

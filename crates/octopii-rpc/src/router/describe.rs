@@ -42,6 +42,15 @@ impl Router {
         self
     }
 
+    /// For fetches. Exempts a method from the maximum deadline of the server. Its handler must detect stalls itself.
+    #[doc(hidden)]
+    pub fn allow_any_deadline(&mut self, method: &str) -> &mut Self {
+        if let Some(method) = self.methods.get_mut(method) {
+            method.is_long = true;
+        }
+        self
+    }
+
     /// For `service!`. Makes a method refuse requests with a field that `Req` drops from serde's buffer.
     #[doc(hidden)]
     pub fn verify_requests<Req: Serialize + DeserializeOwned>(&mut self, method: &str) -> &mut Self {

@@ -39,7 +39,7 @@ pub(super) fn begin<'a>(
         if head.shape == Shape::Unary { admission.begin(peer) } else { admission.begin_stream(peer) }?;
     let options = &shared.options;
     let longest = if head.shape == Shape::Unary { options.max_deadline } else { options.max_stream_deadline };
-    let deadline = now + head.deadline.min(longest);
+    let deadline = now + if method.is_long { head.deadline } else { head.deadline.min(longest) };
     Ok(AdmittedCall { method, head, body, permit, deadline })
 }
 

@@ -8,13 +8,15 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use octopii_transfer::{
-    ChunkSource, Digest, Location, Phase, ProgressStream, SendOptions, TransferError, TransferOptions,
+    ChunkSource, Destination, Digest, Location, Phase, ProgressStream, SendOptions, TransferError,
+    TransferOptions,
 };
+use octopii_transport::EndpointOptions;
 use octopii_vfs::RealVfs;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 use tokio::time::Instant;
 
-use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read};
+use crate::nodes::{BLOCK, Node, content, endpoint_with, eventually, impatient, names, quick, read};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_of_unknown_length_arrives() {
@@ -54,6 +56,57 @@ async fn slow_stream_arrives_without_delay() {
     let (sent, ()) = tokio::join!(a.transfer.send_stream(b.addr(), read_half, options), feeding);
     assert_eq!(sent.unwrap().digest, Digest::of(&[0, 1, 2, 3, 4, 5, 6, 7]));
     assert_eq!(read(&b.inbox().join("s")), [0, 1, 2, 3, 4, 5, 6, 7]);
+}
+
+/// The second pause exceeds the ten idle timeouts that a sender waits for progress.
+#[tokio::test(flavor = "multi_thread")]
+async fn silent_source_keeps_its_stream() {
+    let a = Node::new(1);
+    let b = Node::with(2, RealVfs::shared(), impatient());
+    b.open_inbox();
+    let idle_timeout = Duration::from_secs(1);
+    let (mut write, read_half) = tokio::io::duplex(100);
+    let feeding = async move {
+        tokio::time::sleep(2 * idle_timeout).await;
+        write.write_all(b"head ").await?;
+        tokio::time::sleep(13 * idle_timeout).await;
+        write.write_all(b"tail").await
+    };
+    let options = SendOptions { name: Some("s".into()), idle_timeout, ..SendOptions::new("file") };
+    let (sent, fed) = tokio::join!(a.transfer.send_stream(b.addr(), read_half, options), feeding);
+    assert_eq!((sent.unwrap().bytes, fed.ok()), (9, Some(())));
+    assert_eq!(read(&b.inbox().join("s")), b"head tail");
+}
+
+/// The runtime of the sender stops, so it neither closes its connection nor answers pings.
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_sender_of_a_silent_stream_is_detected() {
+    let (keep_alive, idle_timeout) = (Duration::from_millis(200), Duration::from_secs(3));
+    let options = EndpointOptions { keep_alive, idle_timeout, ..EndpointOptions::default() };
+    let b = Node::on(endpoint_with(2, options), RealVfs::shared(), impatient());
+    let events = b.receive_into("file", Destination::Memory { limit: 100 });
+    let (addr, (thaw, frozen)) = (b.addr(), std::sync::mpsc::channel::<()>());
+    let sender = std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let (a, (progress, mut reports)) = (Node::new(1), ProgressStream::new());
+            let (mut write, read_half) = tokio::io::duplex(100);
+            write.write_all(b"head").await.unwrap();
+            let options = SendOptions { progress: Some(Arc::new(progress)), ..SendOptions::new("file") };
+            let freezing = async {
+                while reports.next().await.unwrap().verified < 4 {}
+                frozen.recv().unwrap_err();
+            };
+            tokio::select! {
+                sent = a.transfer.send_stream(addr, read_half, options) => panic!("{sent:?}"),
+                () = freezing => {}
+            }
+        });
+    });
+    let error = events.recv_timeout(Duration::from_secs(60)).unwrap().failed();
+    assert!(matches!(error, TransferError::Lost(_)), "{error}");
+    drop(thaw);
+    sender.join().unwrap();
 }
 
 /// No space can be reserved for a stream of unknown length.

@@ -88,6 +88,7 @@ pub(crate) fn register(
             false,
         )
         .describe_response::<FetchProgress>(FETCH)
+        .allow_any_deadline(FETCH)
         .describe(LIST, "(path: String) -> stream Vec<SharedFile>", "Lists a shared directory.", true)
         .describe_response::<Vec<SharedFile>>(LIST);
 }

@@ -22,7 +22,8 @@ impl Source {
     /// [`Transfer::name`](super::Transfer::name).
     ///
     /// The stream is read once, on Octopii's threads. If the transfer is interrupted, it can therefore
-    /// neither be retried nor resumed. The latest 32 MiB stay in memory, to replace damaged blocks.
+    /// neither be retried nor resumed. The latest 40 MiB stay in memory, to replace damaged blocks. The reader can
+    /// be silent for any time.
     ///
     /// The receiver names the file when the reader ends. If the content is incomplete, the reader must return an
     /// error instead.

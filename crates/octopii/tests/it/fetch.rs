@@ -56,6 +56,20 @@ fn code(error: &FetchError) -> Option<Code> {
 }
 
 #[test]
+fn a_fetch_outlasts_the_deadline_of_other_calls() {
+    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+    put(home.path(), "logs/big", &content(200_000));
+    let mut sharing = config(home.path(), "a");
+    sharing.rpc.max_stream_deadline = Duration::from_millis(300);
+    runtime.block_on(async {
+        let a = start(&runtime, sharing, |builder| builder.share(home.path().join("logs"))).await;
+        let b = start(&runtime, config(home.path(), "b"), |builder| builder).await;
+        let fetch = b.fetch(a.local_addr(), "logs/big", home.path().join("copy"));
+        assert_eq!(fetch.rate_limit(100_000).await.unwrap().bytes, 200_000);
+    });
+}
+
+#[test]
 fn files_and_directories_are_listed_and_fetched() {
     let home = tempdir().unwrap();
     let (logs, copies) = (home.path().join("logs"), home.path().join("copies"));

@@ -48,7 +48,11 @@ pub(crate) async fn read_arrivals(
     let mut last_was_short = false;
     let mut done = false;
     loop {
+        // The source of a stream can be silent for any time. The idle timeout of the connection detects a dead
+        // sender meanwhile.
+        let awaiting_source = (expected.size.is_none() && !done).then(|| activity.working());
         let header = recv.header().await?;
+        drop(awaiting_source);
         let message = async {
             match header.tag {
                 Tag::Data | Tag::Sparse | Tag::Compressed | Tag::References

@@ -198,7 +198,11 @@ impl SendSession {
         loop {
             let ready = async {
                 if next.is_none() {
-                    next = Some(feed.next().await?);
+                    tokio::select! {
+                        biased;
+                        fed = feed.next() => next = Some(fed?),
+                        never = self.await_source(), if self.size.is_none() && self.whole().is_none() => match never {},
+                    }
                 }
                 if let Some(Next::Block(block)) = &next {
                     tokio::select! {
@@ -233,6 +237,16 @@ impl SendSession {
                 }
             }
         }
+    }
+
+    /// Suppresses the limits for progress while the receiver has verified all of a stream, and its source is
+    /// silent. A silent receiver still ends the transfer.
+    async fn await_source(&self) -> Infallible {
+        let sent = self.sent.load(Ordering::Relaxed);
+        // Cannot fail, because the session holds the sender.
+        let _ = self.verified.subscribe().wait_for(|verified| *verified >= sent).await;
+        let _working = self.activity.working();
+        std::future::pending().await
     }
 
     async fn send_block(

@@ -18,8 +18,8 @@ use crate::sharing::{
     ArrivalState, Arrived, FETCH, FetchPhase, FetchProgress, FetchRequest, Requested, Target,
 };
 
-/// Maximum duration of one attempt.
-const LONGEST: Duration = Duration::from_secs(24 * 3600);
+/// Maximum duration of one attempt: the latest deadline that a call can have, 49 days.
+const LONGEST: Duration = Duration::from_millis(u32::MAX as u64);
 
 /// Maximum time without a report of the peer. It reports five times a second.
 const SILENCE: Duration = Duration::from_secs(30);
