@@ -5,14 +5,15 @@ mod cluster;
 mod fetch;
 mod node;
 mod parse;
+mod patterns;
 mod transfer;
 mod wal;
 
 use std::fmt;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser};
 use clap::error::ErrorKind;
 use clap::{Args as ClapArgs, CommandFactory, Parser, Subcommand};
 use octopii::Address;
@@ -21,12 +22,14 @@ pub(crate) use self::client::{Call, Kv, KvCommand};
 pub(crate) use self::cluster::{Cluster, ClusterCommand, MemberName, Token, TokenCommand};
 pub(crate) use self::fetch::{Get, GetFrom, Ls, Share};
 pub(crate) use self::node::{DEFAULT_PORT, Demo, Node, Sabotage, Up};
+pub(crate) use self::patterns::PatternArg;
 pub(crate) use self::transfer::{Ack, DirectoryArgs, Recv, Send, TicketArgs};
 pub(crate) use self::wal::{Wal, WalCommand, WalDump};
 
 /// Send files, run a replicated key-value store and manage clusters
 #[derive(Debug, Parser)]
 #[command(version = env!("OCTOPII_VERSION"), about, after_help = crate::exit::HELP_FOOTER)]
+#[command(mut_subcommands = expand_paths)]
 pub(crate) struct Args {
     /// Print JSON, one object per line
     #[arg(long, global = true)]
@@ -75,20 +78,41 @@ pub(crate) struct IdentityArgs {
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct Target {
     /// Nodes to ask; the next one is tried if a node does not answer
-    #[arg(long = "node", value_name = "ADDR", value_parser = parse::peer, env = "OCTOPII_NODES", value_delimiter = ',', global = true,
-          default_values_t = [local_node(0), local_node(1), local_node(2)])]
-    pub(crate) nodes: Vec<Address>,
-    /// Time limit
-    #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "10s", global = true)]
+    #[arg(long = "node", value_name = "ADDR", value_parser = parse::peers, env = "OCTOPII_NODES", global = true, default_value = LOCAL_NODES)]
+    pub(crate) nodes: Vec<Addresses>,
+    /// Time limit; 0 for none
+    #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "10s", global = true)]
     pub(crate) timeout: Duration,
     /// Certificate and key created by `octopii cluster issue`; created automatically on loopback
     #[arg(long, value_name = "FILE", env = "OCTOPII_IDENTITY", global = true)]
     pub(crate) identity: Option<PathBuf>,
 }
 
-/// Returns the address of a node that `octopii up` starts.
-fn local_node(offset: u16) -> Address {
-    SocketAddr::from(([127, 0, 0, 1], DEFAULT_PORT + offset)).into()
+/// The value of one option with a list of addresses.
+type Addresses = Vec<Address>;
+
+/// The nodes that `octopii up` starts.
+const LOCAL_NODES: &str = "127.0.0.1:4701,127.0.0.1:4702,127.0.0.1:4703";
+
+impl Command {
+    /// Returns whether the user wants to see only errors.
+    pub(crate) fn is_quiet(&self) -> bool {
+        match self {
+            Self::Send(Send { transfer, .. }) | Self::Get(Get { transfer, .. }) => transfer.quiet,
+            Self::Recv(recv) => recv.quiet,
+            _ => false,
+        }
+    }
+}
+
+/// Lets every option that is a path begin with `~/`. A shell leaves it as it is after `=` and in quoted variables.
+fn expand_paths(command: clap::Command) -> clap::Command {
+    let expand = |arg: clap::Arg| match arg.get_value_parser().type_id() == ValueParser::path_buf().type_id()
+    {
+        true => arg.value_parser(PathBufValueParser::new().map(octopii::expand_home)),
+        false => arg,
+    };
+    command.mut_args(expand).mut_subcommands(expand_paths)
 }
 
 /// Exits with a usage error, in the same way as clap.

@@ -25,7 +25,8 @@ pub(crate) const NODE_VARIABLES: &str = "\
 Environment, where the option is not given:
   OCTOPII_DATA_DIR, OCTOPII_BIND, OCTOPII_AUTHORITY   --data-dir, --bind, --authority
   OCTOPII_NODE_ID, OCTOPII_NODE_IDENTITY              --id, --identity
-  OCTOPII_JOIN                                        the join token itself, instead of --join";
+  OCTOPII_JOIN                                        the join token itself, instead of --join
+  OCTOPII_PROFILE, OCTOPII_RAFT_VOTERS and so on      every other setting of the configuration file";
 
 /// Error of a command.
 #[derive(Debug)]

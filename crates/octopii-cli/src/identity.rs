@@ -145,9 +145,9 @@ async fn start_as(
 
 /// Returns a client of the cluster.
 pub(crate) fn client(runtime: &OctopiiRuntime, target: Target) -> Result<Client, Failure> {
-    require_identity(&target.nodes, target.identity.as_deref())?;
+    require_identity(&target.nodes.concat(), target.identity.as_deref())?;
     let identity = load(target.identity.as_deref(), None)?;
-    Client::new(runtime, &identity, target.nodes, target.timeout).map_err(Failure::failed)
+    Client::new(runtime, &identity, target.nodes.concat(), target.timeout).map_err(Failure::failed)
 }
 
 /// Checks that `octopii recv` or `share` can listen on the address. Otherwise, the error contains a command that works.

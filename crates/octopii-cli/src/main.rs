@@ -52,7 +52,7 @@ fn main() -> ExitCode {
     log::init();
     let output = match args.command {
         Command::Node(_) | Command::Up(_) | Command::Share(_) => Output::new(args.json).of_service(),
-        _ => Output::new(args.json),
+        _ => Output::new(args.json).quiet(args.command.is_quiet()),
     };
     let threads = threads(&args.command);
     let start = || OctopiiRuntime::try_new(threads);

@@ -19,11 +19,17 @@ use crate::output::log::{STDERR, STDOUT};
 pub(crate) struct Output {
     json: bool,
     is_service: bool,
+    is_quiet: bool,
 }
 
 impl Output {
     pub(crate) fn new(json: bool) -> Self {
-        Self { json, is_service: false }
+        Self { json, is_service: false, is_quiet: false }
+    }
+
+    /// Returns an output that omits text and progress, or one that prints them. JSON is always printed.
+    pub(crate) fn quiet(self, is_quiet: bool) -> Self {
+        Self { is_quiet: is_quiet && !self.json, ..self }
     }
 
     /// Returns an output for the events of a service. Like log lines, they never wait for their reader.
@@ -33,7 +39,7 @@ impl Output {
 
     /// Returns whether to show progress bars: only for text output on a terminal.
     pub(crate) fn interactive(self) -> bool {
-        !self.json && io::stderr().is_terminal()
+        !self.json && !self.is_quiet && io::stderr().is_terminal()
     }
 
     /// Prints a result as a line of text or as a JSON object. Escapes control characters, which can come from
@@ -106,6 +112,9 @@ impl Output {
     }
 
     fn print(self, line: impl Display) {
+        if self.is_quiet {
+            return;
+        }
         if self.is_service { STDOUT.line(line) } else { write(format!("{line}\n").as_bytes()) }
     }
 }

@@ -1,18 +1,20 @@
 //! Tickets: `octopii send` and `octopii recv` between two machines without a cluster.
 
 use std::ffi::{OsStr, OsString};
+use std::fmt::Display;
 use std::io::{self, Read};
+use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
 use octopii::OctopiiRuntime;
-use octopii::transfer::{Pairing, PairingError, PairingOptions, Ticket, TicketUse};
+use octopii::transfer::{Pairing, PairingError, PairingOptions, Ticket, TicketError, TicketUse};
 use octopii::vfs::{decode_text, describe_content};
 use serde_json::json;
 
-use crate::args::TicketArgs;
+use crate::args::{TicketArgs, exit_with_usage_error};
 use crate::exit::Failure;
 use crate::output::Output;
 
@@ -29,14 +31,56 @@ pub(crate) fn hide() -> Result<(), Failure> {
     if !command.is_some_and(|command| command == "send" || command == "recv") {
         return Ok(());
     }
-    let is_ticket = |arg: &OsString| arg.to_str().is_some_and(Ticket::resembles) && !Path::new(arg).exists();
-    let Some(at) = args.iter().skip(1).position(is_ticket) else { return Ok(()) };
-    let ticket = args.remove(at + 1);
+    let Some(words) = (1..args.len()).find_map(|at| Some(at..at + ticket_words(&args[at..])?)) else {
+        return Ok(());
+    };
+    let ticket: OsString = args.drain(words).collect();
     let name = args.remove(0);
     let failed = |e| Failure::failed(format!("cannot start this program again: {e}"));
     let program = std::env::current_exe().map_err(failed)?;
     // Returns only if it fails.
     Err(failed(Command::new(program).arg0(name).args(args).env(VARIABLE, ticket).exec()))
+}
+
+/// Returns the number of arguments that a ticket at the start of `args` takes. A line break in a pasted ticket can
+/// split it.
+fn ticket_words(args: &[OsString]) -> Option<usize> {
+    let first = args[0].to_str().filter(|first| !first.starts_with('-') && !Path::new(first).exists())?;
+    let word = first.split_whitespace().next()?.trim_matches(|c: char| !c.is_alphanumeric() && c != '/');
+    let is_whole = |count: &usize| pasted(&args[..*count].join(OsStr::new(" ")).to_string_lossy()).is_ok();
+    let most = if is_start(word) { args.len().min(4) } else { 1 };
+    // A mistyped ticket is almost as secret as a correct one, and no name for a directory.
+    (1..=most).find(is_whole).or(Ticket::resembles(word).then_some(1))
+}
+
+/// Parses a ticket with what mail, chat programs and terminals add: quotes, punctuation, line breaks, invisible
+/// characters, and the printed command around it. The checksum confirms the result.
+fn pasted(text: &str) -> Result<Ticket, TicketError> {
+    let (mut joined, mut parsed) = (String::new(), Err(TicketError::NotATicket));
+    for word in text.split(|c: char| !c.is_ascii_alphanumeric()).skip_while(|word| !is_start(word)) {
+        joined.push_str(word);
+        parsed = joined.parse();
+        if matches!(parsed, Ok(_) | Err(TicketError::Version)) || joined.len() > Ticket::MAX_TEXT {
+            break;
+        }
+    }
+    parsed
+}
+
+fn is_start(word: &str) -> bool {
+    word.to_ascii_lowercase().starts_with("octo") && !word.eq_ignore_ascii_case("octopii")
+}
+
+/// Returns the addresses for `--advertise`.
+async fn resolve((host, port): &(String, u16)) -> Result<Vec<SocketAddr>, Failure> {
+    let failed = |why: &dyn Display| Failure::failed(format!("--advertise {host}: {why}"));
+    let found = tokio::net::lookup_host((host.as_str(), *port)).await.map_err(|e| failed(&e))?;
+    let found: Vec<_> =
+        found.filter(|addr| !addr.ip().is_unspecified() && !addr.ip().is_multicast()).collect();
+    match found.is_empty() {
+        true => Err(failed(&"no machine can connect to it: name the address that is forwarded to this one")),
+        false => Ok(found),
+    }
 }
 
 /// Returns the ticket for this command, if there is one. `typed` is the argument in its place, where `-` stands
@@ -53,7 +97,7 @@ pub(crate) fn read(typed: Option<&OsStr>, permits: TicketUse) -> Result<Option<T
             _ => return Ok(None),
         },
     };
-    let ticket: Ticket = text.parse().map_err(Failure::failed)?;
+    let ticket = pasted(&text).map_err(Failure::failed)?;
     match (ticket.permits(), permits) {
         (TicketUse::Send, TicketUse::Receive) => Err(Failure::failed(
             "this ticket is for sending: type octopii send, your files, and then the ticket",
@@ -81,18 +125,27 @@ pub(crate) async fn pair(
         ..PairingOptions::default()
     };
     if let Some(ticket) = ticket {
+        if args.advertise.is_some() {
+            exit_with_usage_error("--advertise is for the machine that prints the ticket");
+        }
         return Pairing::join(runtime, &ticket, options).await.map_err(failure);
     }
-    let pairing = Pairing::issue(runtime, permits, options).await.map_err(failure)?;
-    let (text, port) = (pairing.ticket().expose(), pairing.ticket().port());
+    let advertised = match &args.advertise {
+        Some(address) => resolve(address).await?,
+        None => Vec::new(),
+    };
+    let pairing = Pairing::issue_advertised(runtime, permits, options, &advertised).await.map_err(failure)?;
+    let (text, port) = (pairing.ticket().expose(), pairing.node().local_addr().port());
+    let through = advertised.first().map(|addr| SocketAddr::new(addr.ip(), pairing.ticket().port()));
+    let through = through.map_or(String::new(), |addr| format!(", through {addr}"));
     let command = match permits {
         TicketUse::Receive => format!("octopii recv {text}"),
         TicketUse::Send => format!("octopii send FILE {text}"),
     };
     let uses = if args.keep { "until you stop this command" } else { "once" };
-    output.result(
+    output.quiet(false).result(
         format_args!(
-            "On the other machine, type:\n\n    {command}\n\nThis works {uses}. The other machine connects to UDP port {port} here."
+            "On the other machine, type:\n\n    {command}\n\nThis works {uses}. The other machine connects to UDP port {port} here{through}."
         ),
         &json!({ "event": "ticket", "ticket": text, "command": command, "port": port }),
     );

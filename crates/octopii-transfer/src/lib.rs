@@ -18,7 +18,8 @@
 //! - Transfers that were cancelled, or failed for another reason, leave no files.
 //! - Files with holes keep their holes. Holes are not read, sent or stored.
 //! - Memory use is bounded on both sides, for chunks of any size and for hostile peers.
-//! - Every wait ends: at the time limit of the transfer, or after an idle timeout.
+//! - Every wait ends: at the time limit of the transfer, or after an idle timeout. Only the reader of a stream
+//!   can be silent for longer.
 //!
 //! Access control is limited to the policies. `docs/formats/transfer.md` and `docs/formats/tree.md` describe
 //! the wire formats and the files.
@@ -44,8 +45,8 @@ pub use digest::Digest;
 #[cfg(feature = "fuzzing")]
 pub use directory::decode_tree_message;
 pub use directory::{
-    EntryFn, Exclude, Links, ReceivedTree, SharedDir, TreeDestination, TreeInbox, TreeLimits, TreeOffer,
-    TreeOptions, TreePolicy, TreeRequest,
+    Depth, EntryFn, Exclude, Links, ReceivedTree, SharedDir, TreeDestination, TreeInbox, TreeLimits,
+    TreeOffer, TreeOptions, TreePolicy, TreeRequest,
 };
 pub use error::{FailureCode, Refusal, SourceError, StartError, TransferError};
 pub use fanout::{Distribution, Topology, TransferResult};

@@ -131,6 +131,20 @@ impl Transfer {
         executor.run(sending).await.map_or(Err(TransferError::ShuttingDown), |outcome| outcome.result)
     }
 
+    /// Returns whether [`send`](Self::send) would transfer content. `false` means that the receiver has it.
+    ///
+    /// Offers the chunk, and cancels the transfer after the answer. Fails if the receiver refuses the offer.
+    pub async fn would_send(
+        &self,
+        addr: SocketAddr,
+        source: &ChunkSource,
+        options: SendOptions,
+    ) -> Result<bool, TransferError> {
+        let asking =
+            sender::dry_run::would_send(self.shared(), addr, SendSource::Chunk(source.clone()), options);
+        self.executor().run(asking).await.unwrap_or(Err(TransferError::ShuttingDown))
+    }
+
     /// Sends a chunk to all peers at the same time. Returns one result per peer, in the order of `peers`.
     ///
     /// The failure of one peer does not affect the others. Dropping the future cancels all transfers.
@@ -164,6 +178,8 @@ impl Transfer {
     ///
     /// The stream is read once, on Octopii's threads. If the transfer is interrupted, it can therefore
     /// neither be retried nor resumed. The latest 40 MiB stay in memory, to replace damaged blocks.
+    ///
+    /// The reader can be silent for any time. Only [`SendOptions::timeout`] limits it.
     pub async fn send_stream(
         &self,
         addr: SocketAddr,

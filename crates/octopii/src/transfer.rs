@@ -32,11 +32,11 @@ mod source;
 mod watch;
 
 pub use octopii_transfer::{
-    AckLevel, ChunkSource, Destination, Digest, EntryError, EntryOutcome, Exclude, Existing, FailedEntry,
-    FailureCode, FailureReason, InboxPolicy, Location, Offer, Phase, Progress, ProgressStream, Receipt,
-    ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, SourceError, Topology, TransferError, TransferId,
-    TransferOptions, TransferResult, TransferStatus, TreeDestination, TreeInbox, TreeLimits, TreeOffer,
-    TreePolicy, TreeProgress, TreeReport, display_path,
+    AckLevel, ChunkSource, Depth, Destination, Digest, EntryError, EntryOutcome, Exclude, Existing,
+    FailedEntry, FailureCode, FailureReason, InboxPolicy, Location, Offer, Phase, Progress, ProgressStream,
+    Receipt, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, SourceError, Topology, TransferError,
+    TransferId, TransferOptions, TransferResult, TransferStatus, TreeDestination, TreeInbox, TreeLimits,
+    TreeOffer, TreePolicy, TreeProgress, TreeReport, check_file_name, display_path,
 };
 pub use octopii_transport::{Ticket, TicketError, TicketUse};
 

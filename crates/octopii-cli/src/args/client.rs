@@ -34,6 +34,7 @@ pub(crate) enum KvCommand {
         raw: bool,
     },
     /// Set a key
+    #[command(allow_negative_numbers = true)]
     Put {
         key: OsString,
         /// The value; without it and --file, standard input
@@ -57,18 +58,18 @@ pub(crate) enum KvCommand {
     },
     /// Print keys and values, all at one revision
     List {
-        /// Only keys that begin with this text
-        prefix: Option<OsString>,
+        #[command(flatten)]
+        prefix: Prefix,
         /// Print no values
         #[arg(long)]
         keys: bool,
     },
     /// Print changes as they happen, until Ctrl-C
     Watch {
-        /// Only keys that begin with this text
-        prefix: Option<OsString>,
+        #[command(flatten)]
+        prefix: Prefix,
         /// Only the key PREFIX itself
-        #[arg(long, requires = "prefix")]
+        #[arg(long, requires = "prefix", conflicts_with = "option")]
         exact: bool,
         /// Begin at this revision instead of now
         #[arg(long, value_name = "REVISION")]
@@ -101,6 +102,26 @@ pub(crate) enum KvCommand {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct Prefix {
+    /// Only keys that begin with this text
+    prefix: Option<OsString>,
+    /// The same as an option, as for `kv del`
+    #[arg(long = "prefix", value_name = "PREFIX")]
+    #[expect(clippy::option_option, reason = "the option can stand before or after the text")]
+    option: Option<Option<OsString>>,
+}
+
+impl Prefix {
+    /// Returns the prefix, which is empty for all keys.
+    pub(crate) fn text(self) -> OsString {
+        match (self.prefix, self.option.flatten()) {
+            (Some(_), Some(_)) => super::exit_with_usage_error("name only one prefix"),
+            (argument, option) => argument.or(option).unwrap_or_default(),
+        }
+    }
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct Call {
     /// Peer to call, such as 127.0.0.1:4701 or node1.example.com:4701
     #[arg(value_name = "PEER", value_parser = parse::peer)]
@@ -120,8 +141,8 @@ pub(crate) struct Call {
     /// Print the response metadata on standard error
     #[arg(long, short)]
     pub(crate) verbose: bool,
-    /// Time limit
-    #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "10s")]
+    /// Time limit; 0 for none
+    #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "10s")]
     pub(crate) timeout: Duration,
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,

@@ -1,6 +1,6 @@
 //! Parsers of argument values. Their errors show the expected form.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU64;
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use octopii::{Address, NodeId};
 
 pub(super) fn member(text: &str) -> Result<(NodeId, Address), String> {
     let (id, addr) = text.split_once('=').ok_or("it should look like 1=127.0.0.1:4701")?;
-    let id = id.parse().map_err(|_| format!("{id:?} is not a node id (a number)"))?;
-    Ok((id, peer(addr)?))
+    let id = id.trim().parse().map_err(|_| format!("{id:?} is not a node id (a number)"))?;
+    Ok((id, peer(addr.trim())?))
 }
 
 pub(super) fn address(text: &str) -> Result<SocketAddr, String> {
@@ -21,15 +21,28 @@ pub(super) fn peer(text: &str) -> Result<Address, String> {
     text.parse().map_err(|e: octopii::network::NotAnAddress| e.to_string())
 }
 
+/// Parses a list of addresses, with commas or spaces between them.
+pub(super) fn peers(text: &str) -> Result<Vec<Address>, String> {
+    let peers: Vec<_> =
+        octopii::parse_list(text).flat_map(str::split_whitespace).map(peer).collect::<Result<_, _>>()?;
+    if peers.is_empty() { Err("name a node, such as 127.0.0.1:4701".to_owned()) } else { Ok(peers) }
+}
+
+/// Splits `HOST[:PORT]`. The port is 0 if it is missing.
+pub(super) fn advertised(text: &str) -> Result<(String, u16), String> {
+    let (text, bare) = (text.trim(), |host: &str| host.trim_matches(['[', ']']).to_owned());
+    match (peer(text), text.rsplit_once(':')) {
+        (Ok(address), Some((host, _))) => Ok((bare(host), address.port())),
+        _ if bare(text).parse::<IpAddr>().is_ok() || peer(&format!("{text}:1")).is_ok() => {
+            Ok((bare(text), 0))
+        }
+        _ => Err("it should look like 203.0.113.7 or home.example.com:4710".to_owned()),
+    }
+}
+
 pub(super) fn rate(text: &str) -> Result<NonZeroU64, String> {
-    let (number, shift) = match text.split_at_checked(text.len().saturating_sub(1)) {
-        Some((number, "k" | "K")) => (number, 10),
-        Some((number, "m" | "M")) => (number, 20),
-        Some((number, "g" | "G")) => (number, 30),
-        _ => (text, 0),
-    };
-    let rate = number.parse::<u64>().ok().and_then(|n| n.checked_mul(1 << shift)).and_then(NonZeroU64::new);
-    rate.ok_or_else(|| "it should look like 100000, 500k, 10M or 1G".to_owned())
+    let rate = octopii::parse_size(text).and_then(NonZeroU64::new);
+    rate.ok_or_else(|| "it should be bytes per second, such as 100000, 500k, 10MB or 1.5G".to_owned())
 }
 
 /// Accepts a pattern for files to leave out. In a `.gitignore` file, the others are comments.
@@ -41,7 +54,12 @@ pub(super) fn pattern(text: &str) -> Result<String, String> {
 }
 
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    octopii::parse_duration(text).ok_or_else(|| "it should look like 250ms, 5s, 2m or 1h".to_owned())
+    octopii::parse_duration(text).ok_or_else(|| "it should look like 250ms, 5s, 2m, 1h30m or 1d".to_owned())
+}
+
+/// Parses the time limit of a request. Every call has a deadline, so 0 stands for the latest one.
+pub(super) fn timeout(text: &str) -> Result<Duration, String> {
+    duration(text).map(|limit| if limit.is_zero() { Duration::from_millis(u32::MAX.into()) } else { limit })
 }
 
 /// Splits `PEER:PATH` after the port. The path can be missing.

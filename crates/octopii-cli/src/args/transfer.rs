@@ -6,10 +6,11 @@ use std::num::{NonZeroU64, NonZeroUsize};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::{ArgAction, Args, ValueEnum};
 use octopii::Address;
 
-use super::{IdentityArgs, local_node, parse};
+use super::patterns::PatternArgs;
+use super::{Addresses, IdentityArgs, LOCAL_NODES, parse};
 use crate::compat::ExistingNames;
 
 #[derive(Debug, Clone, Args)]
@@ -27,19 +28,18 @@ pub(crate) struct Send {
     #[arg(long)]
     pub(crate) to_all: bool,
     /// With --to-all: nodes to ask for the members
-    #[arg(long = "node", value_name = "ADDR", value_parser = parse::peer, env = "OCTOPII_NODES", value_delimiter = ',',
-          default_values_t = [local_node(0), local_node(1), local_node(2)])]
-    pub(crate) nodes: Vec<Address>,
+    #[arg(long = "node", value_name = "ADDR", value_parser = parse::peers, env = "OCTOPII_NODES", default_value = LOCAL_NODES)]
+    pub(crate) nodes: Vec<Addresses>,
     /// Files: succeed once N peers have the file. Slower peers are disconnected; sending again continues
     /// there
     #[arg(long, value_name = "N")]
     pub(crate) quorum: Option<NonZeroUsize>,
     /// Send standard input to one peer. A pipe does not show that its writer has failed, so prefer --exec
-    #[arg(long, conflicts_with = "exclude_from")]
+    #[arg(long, conflicts_with_all = ["exclude_from", "include_from", "files_from", "dry_run"])]
     pub(crate) stdin: bool,
     /// Run a shell command and send its output to one peer. The peer keeps it only if the command succeeds, with
     /// every part of a pipeline
-    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["stdin", "watch", "exclude_from"])]
+    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["stdin", "watch", "exclude_from", "include_from", "files_from", "dry_run"])]
     pub(crate) exec: Option<OsString>,
     /// Files: send everything again, even if a peer has a partial file
     #[arg(long, overrides_with = "resume")]
@@ -50,6 +50,10 @@ pub(crate) struct Send {
     /// Files: acknowledgement to wait for at each peer (directories are always durable)
     #[arg(long, value_enum, value_name = "LEVEL", default_value_t = Ack::Durable)]
     pub(crate) ack: Ack,
+    /// One directory: send only the paths in this file (- for standard input), which begin below the directory. One
+    /// per line, or between NUL characters
+    #[arg(long, value_name = "FILE")]
+    pub(crate) files_from: Option<PathBuf>,
     /// One directory: send it, then send every change in it until Ctrl-C
     #[arg(long, conflicts_with_all = ["stdin", "dry_run", "quorum"])]
     pub(crate) watch: bool,
@@ -66,26 +70,44 @@ pub(crate) struct Send {
 /// Options of both `send` and `get`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TransferArgs {
-    /// Time limit, such as 90s
-    #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "1h")]
-    pub(crate) timeout: Duration,
+    /// Time limit of each transfer, such as 90s or 1h30m; by default and with 0, none. A transfer that stalls always
+    /// ends
+    #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+    timeout: Option<Duration>,
     /// Maximum number of consecutive attempts to continue after a lost connection
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub(crate) retries: u32,
     /// Compress with zstd if that makes the data smaller; LEVEL is 1 to 19, by default 3
-    #[arg(long, value_name = "LEVEL", num_args = 0..=1, require_equals = true, default_missing_value = "3",
+    #[arg(long, short = 'z', value_name = "LEVEL", num_args = 0..=1, require_equals = true, default_missing_value = "3",
           value_parser = clap::value_parser!(i32).range(1..=19))]
     pub(crate) compress: Option<i32>,
-    /// Maximum rate for each peer in bytes per second, such as 500k or 10M (powers of 1024)
+    /// Maximum rate for each peer in bytes per second, such as 500k, 1.5G (powers of 1024) or 10MB (of 1000)
     #[arg(long, value_name = "RATE", value_parser = parse::rate)]
     pub(crate) limit_rate: Option<NonZeroU64>,
+    /// Print only errors and tickets
+    #[arg(long, short)]
+    pub(crate) quiet: bool,
+    /// Directories: print each file that is stored or removed
+    #[arg(long, short, action = ArgAction::Count)]
+    pub(crate) verbose: u8,
+    /// No effect, like -p and -t: a terminal shows the progress, and partial files, modes and times are kept
+    #[arg(long = "progress", short = 'P', aliases = ["partial", "perms", "times"], short_aliases = ['p', 't'],
+          action = ArgAction::Count)]
+    _defaults: u8,
+}
+
+impl TransferArgs {
+    /// Returns the time limit of a transfer, if there is one.
+    pub(crate) fn timeout(&self) -> Option<Duration> {
+        self.timeout.filter(|limit| !limit.is_zero())
+    }
 }
 
 /// Options for directories.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DirectoryArgs {
     /// Directories: compare files by SHA-256 instead of size and time
-    #[arg(long)]
+    #[arg(long, short)]
     pub(crate) checksum: bool,
     /// Directories: delete files at the peer that no longer exist here, after everything else succeeded; the
     /// peer must allow it
@@ -95,18 +117,16 @@ pub(crate) struct DirectoryArgs {
     /// directory
     #[arg(long, value_name = "N", requires = "delete")]
     pub(crate) max_delete: Option<u64>,
-    /// Leave out paths that match, also those on the command line; they are neither sent nor deleted. In the
-    /// syntax of .gitignore, repeatable
-    #[arg(long, value_name = "PATTERN", value_parser = parse::pattern)]
-    pub(crate) exclude: Vec<String>,
-    /// Read patterns for --exclude from a file or pipe, one per line; repeatable
-    #[arg(long, value_name = "FILE")]
-    pub(crate) exclude_from: Vec<PathBuf>,
-    /// Directories: only list the files to send and to remove, in a single attempt
-    #[arg(long)]
+    #[command(flatten)]
+    pub(crate) patterns: PatternArgs,
+    /// Send directories with their content. This is the default, except for those in the list of --files-from
+    #[arg(long, short)]
+    pub(crate) recursive: bool,
+    /// Only list the files to send and to remove, in a single attempt
+    #[arg(long, short = 'n')]
     pub(crate) dry_run: bool,
     /// Directories: send symbolic links as links if they stay inside the directory
-    #[arg(long)]
+    #[arg(long, short)]
     pub(crate) links: bool,
     /// Directories: fail at the first unreadable entry, and if symbolic links or special files were omitted
     #[arg(long)]
@@ -125,6 +145,9 @@ pub(crate) struct TicketArgs {
     /// Printed ticket: UDP address to listen on [default: port 4710 on all addresses]
     #[arg(long, value_name = "ADDR", value_parser = parse::address)]
     pub(crate) listen: Option<SocketAddr>,
+    /// Printed ticket: address that is forwarded to this machine, such as that of its router
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = parse::advertised)]
+    pub(crate) advertise: Option<(String, u16)>,
 }
 
 impl Send {
@@ -178,6 +201,9 @@ pub(crate) struct Recv {
     /// --existing replace to every peer
     #[arg(long)]
     pub(crate) delete: bool,
+    /// Print only errors and tickets
+    #[arg(long, short)]
+    pub(crate) quiet: bool,
     /// Directories: create symbolic links that stay inside the directory
     #[arg(long)]
     pub(crate) links: bool,

@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::pin::pin;
 
-use octopii::transfer::{FailureCode, FetchError, display_path};
+use octopii::transfer::{FailureCode, Fetch, FetchError, display_path};
 use octopii::{OctopiiRuntime, TransferError};
 use serde_json::json;
 
@@ -51,10 +51,13 @@ async fn fetch(
             (Some(digest), ..) => node.fetch_digest(digest, peers.addresses(), destination),
             (None, ..) => node.fetch(peers.found[0].1, path, destination),
         };
-        let fetch = fetch
+        let fetch = args
+            .transfer
+            .timeout()
+            .into_iter()
+            .fold(fetch, Fetch::timeout)
             .existing(args.existing)
             .on_progress(bars.callback())
-            .timeout(args.transfer.timeout)
             .retries(args.transfer.retries)
             .compress(args.transfer.compress)
             .rate_limit(args.transfer.limit_rate.map_or(0, NonZeroU64::get));

@@ -58,7 +58,7 @@ async fn ask(kv: &octopii::Kv, output: Output, command: KvCommand) -> Result<(),
             );
         }
         KvCommand::List { prefix, keys } => {
-            let mut list = kv.list(KeyRange::prefix(prefix.unwrap_or_default().as_bytes())).await?;
+            let mut list = kv.list(KeyRange::prefix(prefix.text().as_bytes())).await?;
             while output.is_open()
                 && let Some(entry) = list.next().await.transpose()?
             {
@@ -75,7 +75,7 @@ async fn ask(kv: &octopii::Kv, output: Output, command: KvCommand) -> Result<(),
             }
         }
         KvCommand::Watch { prefix, exact, from, count } => {
-            let (stop, key) = (stop_signal(false)?, prefix.unwrap_or_default().into_vec());
+            let (stop, key) = (stop_signal(false)?, prefix.text().into_vec());
             // This also reports an unreachable cluster, for which a watch would wait.
             let from = from.unwrap_or(kv.revision().await? + 1);
             let changes =

@@ -32,9 +32,10 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
         _ => Vec::new(),
     };
     let (arrived, mut arrivals) = mpsc::channel(1024);
-    let policy = InboxPolicy::new(config.data_dir.join("inbox")).on_received(move |chunk| {
-        let _ = arrived.blocking_send(chunk);
-    });
+    let policy =
+        InboxPolicy::new(config.data_dir.join("inbox")).existing(config.existing).on_received(move |chunk| {
+            let _ = arrived.blocking_send(chunk);
+        });
     // Listen for signals before writing to disk, so that a signal during recovery stops the node.
     let stop = stop_signal(until_eof)?;
     tokio::pin!(stop);

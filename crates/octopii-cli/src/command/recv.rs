@@ -31,6 +31,11 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, mut args: Rec
         exit_with_usage_error("use either a ticket or --bind, not both");
     }
     let for_peers = ticket.is_none() && (args.bind.is_some() || args.identity.identity.is_some());
+    if for_peers && args.issued.advertise.is_some() {
+        exit_with_usage_error(
+            "--advertise is for a printed ticket: use --listen instead of --bind and --identity",
+        );
+    }
     if for_peers {
         let identity = args.identity.identity.as_deref();
         check_bind("recv", &[&args.dir], args.bind.unwrap_or(LOCAL), identity)?;

@@ -1,6 +1,7 @@
 //! `octopii send`.
 
 mod item;
+mod list;
 mod paired;
 mod patterns;
 mod stream;
@@ -13,11 +14,11 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
-use octopii::transfer::{TicketUse, display_path};
+use octopii::transfer::{TicketUse, check_file_name, display_path};
 use octopii::{Address, OctopiiRuntime};
 use serde_json::json;
 
-use crate::args::{Send, Target, exit_with_usage_error};
+use crate::args::{PatternArg, Send, Target, exit_with_usage_error};
 use crate::command::send::item::{Item, ItemResult, Kind};
 use crate::command::send::patterns::Patterns;
 use crate::command::send::stream::Producer;
@@ -49,12 +50,30 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Send) -
         exit_with_usage_error("name all files first, and then the peers");
     }
     // Detect invalid paths before connecting.
-    let items = match Producer::of(&args)? {
+    check_standard_input(&args, ticket.is_some());
+    let mut items = match Producer::of(&args)? {
         Some(producer) => vec![stream_item(&paths, producer, peers.len())?],
         None => path_items(paths, &Patterns::read(&args.directory)?, *output, peers.len())?,
     };
-    if args.directory.dry_run && !items.iter().all(Item::is_directory) {
-        exit_with_usage_error("--dry-run works only for directories");
+    if let Some(list) = &args.files_from {
+        let [Item { path, kind: Kind::Directory(exclude) }] = &mut items[..] else {
+            exit_with_usage_error(
+                "with --files-from, name the one directory below which its paths begin, such as .",
+            );
+        };
+        exclude.select(list::read(list, path, args.directory.recursive)?);
+        if args.directory.delete {
+            exclude.protected().map_err(Failure::failed)?;
+        }
+    }
+    if args.quorum.is_some() && items.iter().any(Item::is_directory) {
+        return Err(Failure::failed("a directory has no quorum: leave out --quorum, and wait for all peers"));
+    }
+    if uses_ticket && args.quorum.is_some_and(|quorum| quorum.get() > 1) {
+        exit_with_usage_error("the quorum is larger than the number of peers, 1");
+    }
+    if !uses_ticket && args.issued.advertise.is_some() {
+        exit_with_usage_error("--advertise is for a printed ticket: leave it out, or the peers");
     }
     if args.watch && (uses_ticket || !matches!(items[..], [Item { kind: Kind::Directory(_), .. }])) {
         exit_with_usage_error("--watch works for one directory and the addresses of peers");
@@ -80,6 +99,20 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Send) -
     outcome
 }
 
+/// Exits if two inputs would share standard input. The second one would be empty.
+fn check_standard_input(args: &Send, has_ticket: bool) {
+    let patterns = args.directory.patterns.0.iter().filter_map(|arg| match arg {
+        PatternArg::ExcludeFrom(file) | PatternArg::IncludeFrom(file) => Some(file),
+        PatternArg::Exclude(_) | PatternArg::Include(_) => None,
+    });
+    let files = patterns.chain(&args.files_from).filter(|file| *file == "-" || *file == "/dev/stdin");
+    if files.count() + usize::from(has_ticket) + usize::from(args.stdin) > 1 {
+        exit_with_usage_error(
+            "standard input can be read only once: use a file, or OCTOPII_TICKET for a ticket",
+        );
+    }
+}
+
 /// Sends the items one after the other, and prints the results.
 async fn send_all(mut delivery: Delivery<'_>, items: &[Item], args: &Send) -> Result<(), Failure> {
     if args.watch {
@@ -102,7 +135,7 @@ async fn send_all(mut delivery: Delivery<'_>, items: &[Item], args: &Send) -> Re
 
 async fn members(runtime: &OctopiiRuntime, args: &Send) -> Result<Vec<Address>, Failure> {
     let identity = args.identity.identity.clone();
-    require_identity(&args.nodes, identity.as_deref())?;
+    require_identity(&args.nodes.concat(), identity.as_deref())?;
     let target = Target { nodes: args.nodes.clone(), timeout: MEMBERS_TIMEOUT, identity };
     Ok(crate::members::members(runtime, target).await?.into_iter().collect())
 }
@@ -113,7 +146,13 @@ fn stream_item(names: &[PathBuf], producer: Producer, peers: usize) -> Result<It
         Producer::Command { .. } => ("--exec", "the output of a command"),
     };
     match (names, peers) {
-        ([name], 0 | 1) => Ok(Item { path: name.clone(), kind: Kind::Stream(producer) }),
+        ([name], 0 | 1) => {
+            // The peer would refuse the name only after the command has started.
+            check_file_name(&name.to_string_lossy()).map_err(|why| {
+                Failure::failed(format!("{}: {why}; choose another one", display_path(name)))
+            })?;
+            Ok(Item { path: name.clone(), kind: Kind::Stream(producer) })
+        }
         ([_], _) => Err(Failure::failed(format!(
             "{what} can be sent to one peer only: write it to a file, and send that file"
         ))),
@@ -144,6 +183,10 @@ fn path_items(
             let hint = if peers == 0 { "; the address of a peer has a port, such as web1:4700" } else { "" };
             Failure::failed(format!("{}: {e}{hint}", path.display()))
         })?;
+        if metadata.is_dir() || metadata.is_file() {
+            std::fs::File::open(&path)
+                .map_err(|e| Failure::failed(format!("cannot read {}: {e}", display_path(&path))))?;
+        }
         if metadata.is_dir() {
             let exclude = patterns.inside(&path, is_alone)?;
             return Ok(Item { path, kind: Kind::Directory(exclude) });

@@ -79,6 +79,19 @@ impl Printer<'_> {
         }
     }
 
+    /// Prints what a transfer would do with a file of `size` bytes.
+    pub(crate) fn dry_run_file(&self, peer: &str, is_needed: &Result<bool, TransferError>, size: u64) {
+        let path = display_path(self.path);
+        let mut object = json!({ "peer": peer, "path": path, "dry_run": true, "success": is_needed.is_ok() });
+        let (action, size, line) = match is_needed {
+            Ok(true) => ("send", size, format!("would send {path} ({})", bytes(size))),
+            Ok(false) => ("keep", 0, format!("{path} is unchanged")),
+            Err(error) => return self.error(peer, error, object),
+        };
+        (object["would"], object["bytes"]) = (json!(action), json!(size));
+        self.output.result(format_args!("{peer}  {line}"), &object);
+    }
+
     fn error(&self, peer: &str, error: &TransferError, mut object: Value) {
         object["error"] = json!(error.to_string());
         object["skipped"] = json!(is_skipped(error));
@@ -90,7 +103,8 @@ impl Printer<'_> {
             }
             _ => format!("failed: {}", one_line(error)),
         };
-        self.output.result(format_args!("{}  {state}", self.subject(peer)), &object);
+        let output = if is_skipped(error) { self.output } else { self.output.quiet(false) };
+        output.result(format_args!("{}  {state}", self.subject(peer)), &object);
     }
 
     fn subject(&self, peer: &str) -> String {
@@ -119,6 +133,18 @@ pub(crate) fn dry_run_entry(output: Output, peer: &str, path: &Path, outcome: &E
     let path = display_path(path);
     let object = json!({ "peer": peer, "would": action, "path": path, "bytes": size });
     output.result(format_args!("{peer}  would {action} {path}"), &object);
+}
+
+/// Prints a stored or removed entry, for `--verbose`.
+pub(crate) fn changed_entry(output: Output, peer: &str, path: &Path, outcome: &EntryOutcome) {
+    let (event, size) = match outcome {
+        EntryOutcome::Stored { bytes } => ("stored", *bytes),
+        EntryOutcome::Removed => ("removed", 0),
+        EntryOutcome::Directory | EntryOutcome::Unchanged | EntryOutcome::Failed(_) => return,
+    };
+    let path = display_path(path);
+    let object = json!({ "event": event, "peer": peer, "path": path, "bytes": size });
+    output.result(format_args!("{peer}  {event} {path}"), &object);
 }
 
 /// Prints one transfer of `send --watch`.
@@ -230,6 +256,7 @@ pub(crate) fn received_file(output: Output, chunk: &ReceivedChunk) {
 }
 
 fn failed_entries(output: Output, peer: &str, report: &TreeReport) {
+    let output = output.quiet(false);
     for entry in report.errors().take(MAX_SHOWN) {
         let verb = if report.omitted > 0 && is_omitted(entry) { "omitted" } else { "failed" };
         output.line(format_args!("{peer}  {verb}: {entry}"));

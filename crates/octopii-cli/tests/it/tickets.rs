@@ -92,6 +92,33 @@ fn files_travel_in_both_directions_and_no_log_contains_the_ticket() {
     }
 }
 
+#[test]
+fn pasted_tickets_work_and_never_become_directories() {
+    let from = sender();
+    let issuer = Issuer::start(&from, &["send", "file", "photos", "--keep"]);
+    let (ticket, (start, end)) = (issuer.text(), issuer.text().split_at(20));
+    let (quoted, broken) = (format!("`{ticket}`."), format!("{start}\r\n> {end}"));
+    for pasted in [&[&*quoted][..], &[&broken], &[start, end]] {
+        let to = Home::new();
+        succeeded(&to.run(&[&["recv"], pasted].concat()));
+        has_received(&to);
+    }
+    failed(&Home::new().run(&["recv", &format!("{}.", &ticket[..50])]), 1, "copy it again");
+}
+
+#[test]
+fn a_ticket_contains_the_advertised_address() {
+    let from = sender();
+    let addresses = |advertised| {
+        let issuer = Issuer::start(&from, &["send", "file", "--advertise", advertised]);
+        let ticket: octopii::transfer::Ticket = issuer.text().parse().unwrap();
+        (ticket.addresses().map(|addr| addr.to_string()).collect::<Vec<_>>(), issuer.ticket["port"].clone())
+    };
+    assert_eq!(addresses("127.0.0.7:9").0, ["127.0.0.7:9"]);
+    let (found, port) = addresses("127.0.0.7");
+    assert_eq!(found, [format!("127.0.0.7:{port}"), format!("127.0.0.1:{port}")]);
+}
+
 /// Changes one bit of the secret, and corrects the checksum (`docs/formats/identity.md`).
 fn with_another_secret(ticket: &str) -> String {
     const DIGITS: &str = "abcdefghijklmnopqrstuvwxyz234567";

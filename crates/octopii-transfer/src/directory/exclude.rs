@@ -3,14 +3,24 @@
 //! gix-glob does the matching. The receiver also matches patterns, and they come from the network. This module
 //! therefore limits them, so that the work stays proportional to the product of the lengths of pattern and path.
 
+mod selection;
+
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use gix_glob::Pattern;
 use gix_glob::pattern::Case;
 use gix_glob::wildmatch::Mode;
+use octopii_vfs::{DirHandle, EntryKind};
 
+pub use self::selection::Depth;
+use self::selection::Selection;
 use crate::TransferError;
+
+/// Start of a line with a pattern for directories to search. For version 0.1.0, such a line is a comment.
+const SEARCH: &str = "#octopii:search ";
 
 /// Maximum number of stars in a pattern. At 64, gix-glob gives up and reports no match.
 const MAX_STARS: usize = 60;
@@ -27,9 +37,18 @@ const CLASSES: [&str; 10] =
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Exclude {
     text: String,
-    rules: Vec<Pattern>,
+    rules: Vec<(Pattern, Effect)>,
+    /// If it is set, all other paths are left out too.
+    selection: Option<Arc<Selection>>,
     /// Defect of the first invalid pattern.
     defect: Option<&'static str>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Effect {
+    Exclude,
+    Include,
+    Search,
 }
 
 impl Exclude {
@@ -42,18 +61,58 @@ impl Exclude {
         for line in patterns.split('\n') {
             let line = line.trim_start_matches('\u{feff}');
             let line = trim_spaces(line.strip_suffix('\r').unwrap_or(line));
+            let (prefix, line) = line.split_at(if line.starts_with(SEARCH) { SEARCH.len() } else { 0 });
             if line.trim().is_empty() || line.starts_with('#') {
                 continue;
             }
             let line = portable(line);
             match parse(&line) {
-                Ok(rule) => self.rules.push(rule),
+                Ok(rule) if !prefix.is_empty() => self.rules.push((rule, Effect::Search)),
+                Ok(rule) if rule.is_negative() => self.rules.push((rule, Effect::Include)),
+                Ok(rule) => self.rules.push((rule, Effect::Exclude)),
                 Err(defect) => self.defect = self.defect.or(Some(defect)),
             }
+            self.text.push_str(prefix);
             self.text.push_str(&line);
             // The space keeps a carriage return of the pattern apart from the end of the line.
             self.text.push_str(if line.ends_with('\r') { " \n" } else { "\n" });
         }
+    }
+
+    /// Adds a pattern for directories to search, although earlier patterns leave them out. Such a directory is sent
+    /// if it contains something that is not left out. It is never removed.
+    ///
+    /// `add("*")`, `search("*/")` and `add("!*.jpg")` select the pictures in all directories.
+    pub fn search(&mut self, pattern: &str) {
+        self.add(&format!("{SEARCH}{pattern}"));
+    }
+
+    /// Leaves out everything except these paths and the directories above them. The paths begin below the directory
+    /// to send, and the patterns still apply to them. [`as_text`](Self::as_text) does not contain them.
+    ///
+    /// A transfer then removes files only from directories whose content is listed. The paths of these directories
+    /// count towards [`MAX_LEN`](Self::MAX_LEN).
+    pub fn select(&mut self, paths: impl IntoIterator<Item = (PathBuf, Depth)>) {
+        match Selection::new(paths) {
+            Ok(selection) => self.selection = Some(Arc::new(selection)).filter(|all| !all.is_everything()),
+            Err(defect) => self.defect = self.defect.or(Some(defect)),
+        }
+    }
+
+    /// Returns the patterns for the entries that a receiver must not remove. Fails if they are too long.
+    pub fn protected(&self) -> Result<Self, TransferError> {
+        let Some(selection) = &self.selection else { return Ok(self.clone()) };
+        let mut protected = Self::default();
+        protected.add(&selection.outside().map_err(TransferError::InvalidOptions)?);
+        // The other patterns would also expose entries outside the selection.
+        let excluding = self.text.split('\n').filter(|line| !line.starts_with(['!', '#']));
+        excluding.for_each(|line| protected.add(line));
+        if protected.text.len() > Self::MAX_LEN {
+            return Err(TransferError::InvalidOptions(
+                "with removal, the listed directories and the patterns have at most 8 KiB: split the list",
+            ));
+        }
+        protected.check().map(|()| protected)
     }
 
     /// Fails if a pattern is invalid, or if all of them have more than [`MAX_LEN`](Self::MAX_LEN) bytes.
@@ -76,17 +135,56 @@ impl Exclude {
     /// Returns whether a file or directory is left out. `path` begins below the directory to send. No
     /// directory above it is left out.
     pub fn matches(&self, path: &Path, is_directory: bool) -> bool {
-        if self.rules.is_empty() {
+        self.effect(path, is_directory) == Effect::Exclude
+    }
+
+    /// Returns whether a directory is part of the transfer only because of its content.
+    pub(crate) fn is_searched(&self, dir: &Path) -> bool {
+        self.effect(dir, true) == Effect::Search
+    }
+
+    /// Returns whether a directory is only searched, and contains nothing to send. An error counts as content, so
+    /// that the walk reports it. Calls `advance` for each entry, and gives up if it returns false. Blocks.
+    pub(crate) fn is_searched_in_vain(
+        &self,
+        root: &DirHandle,
+        dir: &Path,
+        advance: &dyn Fn() -> bool,
+    ) -> bool {
+        if !self.is_searched(dir) {
             return false;
+        }
+        let mut todo = vec![dir.to_owned()];
+        while let Some(dir) = todo.pop() {
+            let Ok(names) = root.names(&dir) else { return false };
+            for path in names.into_iter().map(|name| dir.join(name)) {
+                let is_directory = root.attributes(&path).map(|found| found.kind == EntryKind::Directory);
+                match is_directory.map(|is_directory| self.effect(&path, is_directory)) {
+                    Ok(Effect::Exclude) if advance() => {}
+                    Ok(Effect::Search) if advance() => todo.push(path),
+                    _ => return false,
+                }
+            }
+        }
+        true
+    }
+
+    fn effect(&self, path: &Path, is_directory: bool) -> Effect {
+        if self.rules.is_empty() && self.selection.is_none() {
+            return Effect::Include;
         }
         let names = path.iter().map(OsStrExt::as_bytes).filter(|name| *name != b"/");
         let path = names.collect::<Vec<_>>().join(&b'/');
+        if self.selection.as_ref().is_some_and(|all| !all.contains(Path::new(OsStr::from_bytes(&path)))) {
+            return Effect::Exclude;
+        }
         let name_at = path.iter().rposition(|byte| *byte == b'/').map(|slash| slash + 1);
         let (path, mode) = (path.as_slice().into(), Mode::NO_MATCH_SLASH_LITERAL);
-        let matches = |rule: &&Pattern| {
-            rule.matches_repo_relative_path(path, name_at, Some(is_directory), Case::Sensitive, mode)
+        let matches = |(rule, effect): &&(Pattern, Effect)| {
+            (is_directory || *effect != Effect::Search)
+                && rule.matches_repo_relative_path(path, name_at, Some(is_directory), Case::Sensitive, mode)
         };
-        self.rules.iter().rev().find(matches).is_some_and(|rule| !rule.is_negative())
+        self.rules.iter().rev().find(matches).map_or(Effect::Include, |(_, effect)| *effect)
     }
 }
 
@@ -227,6 +325,31 @@ mod tests {
         let mut exclude = Exclude::default();
         exclude.add("\u{feff}*.key\r\n# comment\r\n\r\na/***/b  \r\n!/**/\r");
         assert_eq!(exclude.as_text(), "*.key\na/**/b\n!**/\n");
+    }
+
+    #[test]
+    fn a_selection_protects_everything_but_its_listed_content() {
+        let mut exclude = Exclude::default();
+        exclude.add("*.tmp\n!*.jpg");
+        let listed = [("a/file", Depth::Entry), ("./w[1]", Depth::All), ("a/flat", Depth::Children)];
+        exclude.select(listed.map(|(path, depth)| (path.into(), depth)));
+        let protected = exclude.protected().unwrap();
+        for (path, is_sent, is_removable) in [
+            ("a/file", true, false),
+            ("a/other.jpg", false, false),
+            ("w1/x", false, false),
+            ("w[1]/d/x", true, true),
+            ("w[1]/x.tmp", false, false),
+            ("a/flat/x", true, true),
+            ("a/flat/d/x", false, false),
+        ] {
+            let found = [&exclude, &protected].map(|patterns| !patterns.matches(Path::new(path), false));
+            assert_eq!(found, [is_sent, is_removable], "{path}");
+        }
+        exclude.select((0..2000).map(|n| (n.to_string().into(), Depth::All)));
+        exclude.protected().unwrap_err();
+        exclude.select([("../a".into(), Depth::Entry)]);
+        exclude.check().unwrap_err();
     }
 
     /// A matcher that tries all combinations of stars would not return.

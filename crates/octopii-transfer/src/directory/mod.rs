@@ -35,7 +35,7 @@ use self::receiver::incoming_files::{LargeFiles, Sessions, SharedPacks, not_aske
 use crate::receiver::state::ReceiverState;
 use crate::{Offer, ReceivePolicy};
 
-pub use exclude::Exclude;
+pub use exclude::{Depth, Exclude};
 pub(crate) use fanout::send_to_all;
 #[cfg(feature = "fuzzing")]
 pub use fuzzing::decode_tree_message;

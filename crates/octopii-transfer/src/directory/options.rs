@@ -108,6 +108,9 @@ impl TreeOptions {
             return Err(TransferError::InvalidOptions("the name of a directory must be 1 to 255 bytes long"));
         }
         self.exclude.check()?;
+        if self.delete {
+            self.exclude.protected()?;
+        }
         self.send.check()
     }
 }

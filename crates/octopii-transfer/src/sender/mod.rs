@@ -3,6 +3,7 @@
 pub(crate) mod block_source;
 pub(crate) mod checkpoints;
 pub(crate) mod content;
+pub(crate) mod dry_run;
 pub(crate) mod encoding;
 pub(crate) mod options;
 pub(crate) mod progress;

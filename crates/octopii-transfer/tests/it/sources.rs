@@ -16,7 +16,9 @@ use octopii_vfs::RealVfs;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 use tokio::time::Instant;
 
-use crate::nodes::{BLOCK, Node, content, endpoint_with, eventually, impatient, names, quick, read};
+use crate::nodes::{
+    BLOCK, Node, content, endpoint_with, eventually, impatient, names, quick, read, send_and_cut,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_of_unknown_length_arrives() {
@@ -107,6 +109,21 @@ async fn dead_sender_of_a_silent_stream_is_detected() {
     assert!(matches!(error, TransferError::Lost(_)), "{error}");
     drop(thaw);
     sender.join().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn asking_a_receiver_keeps_its_partial_file() {
+    let (a, b, c) = (Node::new(1), Node::new(2), Node::new(3));
+    b.open_inbox();
+    let data = content(24 * BLOCK);
+    let options = SendOptions { content: Some(Digest::of(&data)), ..SendOptions::new("file") };
+    let slow = SendOptions { rate_limit: NonZeroU64::new(4 * BLOCK as u64), ..options.clone() };
+    let path = a.source("big", &data);
+    send_and_cut(&a, &path, &b, 5 * BLOCK, slow).await;
+    let source = ChunkSource::File(path);
+    assert!(c.transfer.would_send(b.addr(), &source, options.clone()).await.unwrap());
+    assert!(c.transfer.send(b.addr(), &source, options.clone()).await.unwrap().resumed > 0);
+    assert!(!c.transfer.would_send(b.addr(), &source, options).await.unwrap());
 }
 
 /// No space can be reserved for a stream of unknown length.

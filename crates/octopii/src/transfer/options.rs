@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transfer::{
-    AckLevel, EntryOutcome, Links, Progress, Receipt, SendOptions, Topology, TransferError, TransferId,
-    TreeOptions,
+    AckLevel, EntryOutcome, Exclude, Links, Progress, Receipt, SendOptions, Topology, TransferError,
+    TransferId, TreeOptions,
 };
 use octopii_transport::{Address, ConnectError, NodeId};
 
@@ -97,6 +97,13 @@ impl<P> Transfer<All<P>> {
     pub fn quorum(mut self, peers: usize) -> Self {
         self.request.quorum = Some(peers);
         self
+    }
+
+    /// Asks each peer whether it needs the content of a file, and sends none. `false` means that the peer has it.
+    /// A refusal is an error. For a directory, use [`dry_run`](Self::dry_run).
+    pub async fn would_send(self) -> Vec<(P, Result<bool, TransferError>)> {
+        let answers = self.request.would_send(self.source, self.to.addresses).await;
+        self.to.peers.into_iter().zip(answers).collect()
     }
 
     /// How a file reaches the peers. Default: peers relay files of at least 8 MiB to each other. Directories
@@ -231,6 +238,12 @@ impl<To> Transfer<To> {
     /// `.gitignore`. They are neither sent nor removed at the receiver. Only for directories.
     pub fn exclude(self, patterns: impl AsRef<str>) -> Self {
         self.set_tree(|tree| tree.exclude.add(patterns.as_ref()))
+    }
+
+    /// Like [`exclude`](Self::exclude), but replaces all patterns. `exclude` can also contain a
+    /// [list of paths](Exclude::select). Only for directories.
+    pub fn filter(self, exclude: Exclude) -> Self {
+        self.set_tree(|tree| tree.exclude = exclude)
     }
 
     /// Compares files by their SHA-256 instead of their size and modification time. Only for directories.

@@ -59,6 +59,23 @@ impl Request {
         resolved.into_iter().map(outcome).collect()
     }
 
+    /// Returns for each address whether the peer lacks the content of a file.
+    pub(super) async fn would_send(
+        self,
+        source: Source,
+        addresses: Vec<Result<Address, ConnectError>>,
+    ) -> Vec<Result<bool, TransferError>> {
+        let chunk = self.open(source).await.and_then(|opened| match opened {
+            Opened::Chunk(chunk) => Ok(chunk),
+            _ => Err(TransferError::InvalidOptions("`would_send` works only for files and memory")),
+        });
+        let ask = async |address| {
+            let (chunk, addr) = (chunk.as_ref().map_err(Clone::clone)?, self.resolve(address).await?);
+            self.node.parts.transfer.would_send(addr, chunk, self.options.send.clone()).await
+        };
+        join_all(addresses.into_iter().map(ask)).await
+    }
+
     /// Looks a host name up. Returns the address that answered.
     async fn resolve(&self, address: Result<Address, ConnectError>) -> Result<SocketAddr, ConnectError> {
         let address = address?;

@@ -38,10 +38,13 @@ pub(super) fn read_join_token(source: Option<&Path>, data_dir: &Path) -> Result<
     }
     let origin = origin.display();
     let text = text.map_err(|e| Failure::failed(format!("cannot read the token from {origin}: {e}")))?;
-    text.trim().parse().map(Some).map_err(|e| match describe_content(text.trim().as_bytes()) {
-        Some(found) if !text.contains("octopii-join-") => {
-            Failure::failed(format!("{origin} seems to be {found}: {e}"))
+    // Mail programs and terminals break long lines.
+    text.split_whitespace().collect::<String>().parse().map(Some).map_err(|e| {
+        match describe_content(text.trim().as_bytes()) {
+            Some(found) if !text.contains("octopii-join-") => {
+                Failure::failed(format!("{origin} seems to be {found}: {e}"))
+            }
+            _ => Failure::failed(e),
         }
-        _ => Failure::failed(e),
     })
 }

@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use octopii::transfer::{AckLevel, All, Digest, Exclude, Source, SourceError, Transfer, display_path};
 use octopii::{Address, OctopiiNode};
@@ -58,6 +59,9 @@ impl Item {
         has_several: bool,
     ) -> ItemResult {
         let Delivery { node, output, dry_run, .. } = *delivery;
+        if dry_run && !self.is_directory() {
+            return self.result(self.ask(delivery, args, has_several).await);
+        }
         let advice = match self.kind {
             Kind::Directory(_) => {
                 "stopped; the peers keep the received files, so send the directory again to continue"
@@ -75,6 +79,13 @@ impl Item {
                 // A second attempt would print all entries again.
                 transfer = transfer.retries(0).dry_run().on_entry(move |addr, path, outcome| {
                     printer::dry_run_entry(output, &peers.label(addr), path, outcome);
+                });
+            } else if args.transfer.verbose > 0 && self.is_directory() {
+                let peers = peers.clone();
+                // The lines would tear the bars.
+                bars.clear();
+                transfer = transfer.on_progress(drop).on_entry(move |addr, path, outcome| {
+                    printer::changed_entry(output, &peers.label(addr), path, outcome);
                 });
             }
             let sent = peers.found.iter().zip(transfer.await);
@@ -112,6 +123,27 @@ impl Item {
         ItemResult { digest, ..self.result(outcome) }
     }
 
+    /// Asks all peers whether they need the file, and prints the answer of each.
+    async fn ask(&self, delivery: &mut Delivery<'_>, args: &Send, has_several: bool) -> Result<(), Failure> {
+        let Delivery { node, output, .. } = *delivery;
+        let asked = delivery.run("stopped; nothing was sent", async |peers, _| {
+            let answers = self.transfer(node, peers.addresses(), args)?.would_send().await;
+            let answers =
+                peers.found.iter().zip(answers).map(|((label, _), (_, answer))| (label.clone(), answer));
+            let missing = peers.missing.iter().cloned().map(|(label, e)| (label, Err(e.into())));
+            Ok::<_, Failure>(answers.chain(missing).unzip())
+        });
+        let (peers, answers): (Vec<_>, Vec<_>) = asked.await??;
+        let found = self
+            .path
+            .metadata()
+            .map_err(|e| Failure::failed(format!("{}: {e}", display_path(&self.path))))?;
+        let (has_one_peer, elapsed) = (peers.len() == 1, Duration::ZERO);
+        let printer = Printer { output, path: &self.path, has_several, has_one_peer, elapsed };
+        peers.iter().zip(&answers).for_each(|(peer, answer)| printer.dry_run_file(peer, answer, found.len()));
+        check_peers("file", &answers, args.quorum.map(usize::from))
+    }
+
     /// Returns a transfer with the options of the command. Starts the producer of a stream.
     pub(super) fn transfer(
         &self,
@@ -128,11 +160,14 @@ impl Item {
             }
             Kind::Directory(exclude) => {
                 directory_options(node.transfer_to_all(&self.path, peers), &self.path, args)?
-                    .exclude(exclude.as_text())
+                    .filter(exclude.clone())
             }
         };
-        Ok(transfer
-            .timeout(args.transfer.timeout)
+        Ok(args
+            .transfer
+            .timeout()
+            .into_iter()
+            .fold(transfer, Transfer::timeout)
             .retries(args.transfer.retries)
             .rate_limit(args.transfer.limit_rate.map_or(0, NonZeroU64::get))
             .compress(args.transfer.compress))

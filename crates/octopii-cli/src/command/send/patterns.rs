@@ -1,8 +1,12 @@
-//! Patterns of `--exclude` and `--exclude-from`, and their effect on the paths of the command line.
+//! Patterns of `--exclude`, `--include` and their files, and their effect on the paths of the command line.
+//!
+//! Among patterns to exclude, the last match decides, as in git. Between them and `--include`, the first one decides,
+//! as in rsync. `--exclude '*'` is the exception: wherever it stands, it takes only what no `--include` matches.
 //!
 //! As in a `.gitignore` file, a pattern with a slash begins inside the directory to send. People also write it as
 //! they write the paths, from the current directory. Both readings apply.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
@@ -10,31 +14,74 @@ use std::path::{Component, Path, PathBuf};
 
 use octopii::transfer::{Exclude, display_path};
 
-use crate::args::DirectoryArgs;
+use crate::args::{DirectoryArgs, PatternArg};
 use crate::exit::Failure;
 
 /// Maximum size of a file of patterns, with its comments, in bytes.
 const MAX_FILE: usize = 64 << 10;
 
-/// All patterns of the command.
+/// Patterns that match every path.
+const EVERYTHING: [&str; 4] = ["*", "**", "/**", "**/*"];
+
+/// Patterns that also stand for "the rest", but leave the content of a directory alone.
+const OTHERS: [&str; 2] = ["/*", "*.*"];
+
+/// All patterns of the command: those in the order of git, and those for the rest that no `--include` matches.
 #[derive(Debug, Default)]
-pub(super) struct Patterns(Exclude);
+pub(super) struct Patterns(Exclude, Vec<String>);
+
+/// A pattern with its place on the command line.
+struct Line {
+    text: String,
+    is_include: bool,
+    is_from_file: bool,
+    origin: String,
+}
 
 impl Patterns {
-    /// Reads and checks the patterns. Those of `--exclude` come last, so they override those of files.
+    /// Reads and checks the patterns. Those of `--exclude` override those of files.
     pub(super) fn read(args: &DirectoryArgs) -> Result<Self, Failure> {
-        let mut patterns = Self::default();
-        for path in &args.exclude_from {
-            let text = read_text(path).and_then(|text| {
-                let mut lines = text.split('\n').zip(1..);
-                lines.try_for_each(|(line, n)| patterns.add(line).map_err(|why| format!("line {n}: {why}")))
-            });
-            text.map_err(|why| Failure::failed(format!("--exclude-from {}: {why}", display_path(path))))?;
+        let mut lines = Vec::new();
+        for arg in &args.patterns.0 {
+            lines.extend(lines_of(arg)?);
         }
-        for line in args.exclude.iter().flat_map(|text| text.split('\n')) {
-            patterns.add(line).map_err(|why| Failure::failed(format!("--exclude {line}: {why}")))?;
+        let mut patterns = Self::default();
+        if lines.iter().any(|line| line.is_include) {
+            let is_rest = |line: &mut Line| {
+                !line.is_include && EVERYTHING.iter().chain(&OTHERS).any(|rest| *rest == line.text.trim())
+            };
+            patterns.1 = lines.extract_if(.., is_rest).map(|line| line.text.trim().to_owned()).collect();
+            if patterns.1.is_empty() && lines.iter().all(|line| line.is_include) {
+                tracing::warn!("--include alone leaves nothing out: add --exclude '*' for only these files");
+            }
+        }
+        // In the order of git, earlier groups come last.
+        for group in lines.chunk_by_mut(|a, b| a.is_include == b.is_include).rev() {
+            group.sort_by_key(|line| !line.is_from_file);
+            for Line { text, is_include, origin, .. } in group {
+                let added = if *is_include { patterns.include(text) } else { patterns.add(text) };
+                added.map_err(|why| Failure::failed(format!("{origin}: {why}")))?;
+            }
+        }
+        for Line { text, origin, .. } in lines.iter().filter(|line| line.is_include) {
+            if patterns.0.matches(Path::new(text.trim()), text.trim().ends_with('/')) {
+                tracing::warn!(
+                    "{origin} has no effect, because an earlier --exclude matches it: put it first"
+                );
+            }
         }
         Ok(patterns)
+    }
+
+    /// Adds a pattern of `--include`. In rsync, `dir/***` is a directory with its content.
+    fn include(&mut self, pattern: &str) -> Result<(), String> {
+        match pattern.trim_end().strip_suffix("/***") {
+            Some(dir) => {
+                let dir = format!("/{}", dir.trim_start_matches("./").trim_start_matches('/'));
+                self.add(&format!("!{dir}/")).and_then(|()| self.add(&format!("!{dir}/**")))
+            }
+            None => self.add(&format!("!{pattern}")),
+        }
     }
 
     fn add(&mut self, line: &str) -> Result<(), String> {
@@ -52,7 +99,10 @@ impl Patterns {
         if is_alone && (typed.ends_with(b"/") || typed.ends_with(b"/.")) {
             return false;
         }
-        spellings(path).iter().any(|spelling| self.0.matches(spelling, path.is_dir()))
+        let (spellings, all) = (spellings(path), self.with_rest(&self.0));
+        // A directory can contain included files.
+        let is_rest = path.is_file() && spellings.iter().all(|spelling| all.matches(spelling, false));
+        is_rest || spellings.iter().any(|spelling| self.0.matches(spelling, path.is_dir()))
     }
 
     /// Returns the patterns for the content of a directory. For `conf`, the pattern `conf/key` also yields `/key`.
@@ -79,9 +129,58 @@ impl Patterns {
                 }
             }
         }
+        let inside = self.with_rest(&inside);
         inside.check().map_err(|error| Failure::failed(format!("{}: {error}", display_path(dir))))?;
         Ok(inside)
     }
+
+    /// Puts the patterns for the rest before `patterns`, and searches the directories that can lead to included files.
+    fn with_rest(&self, patterns: &Exclude) -> Exclude {
+        let (mut all, mut searched) = (Exclude::default(), BTreeSet::new());
+        self.1.iter().for_each(|rest| all.add(rest));
+        for included in patterns.as_text().split('\n').filter_map(|line| line.strip_prefix('!')) {
+            if !included.contains('/') {
+                searched.insert("*/".to_owned());
+            }
+            let ends = included.trim_end_matches('/').match_indices('/').filter(|(at, _)| *at > 0);
+            searched.extend(ends.map(|(at, _)| format!("/{}", included[..=at].trim_start_matches('/'))));
+        }
+        if self.1.iter().any(|rest| EVERYTHING.contains(&rest.as_str())) {
+            searched.iter().for_each(|dirs| all.search(dirs));
+        }
+        all.add(patterns.as_text());
+        all
+    }
+}
+
+/// Returns the patterns of an option. In a file, `+ ` and `- ` mark patterns to include and to exclude, as in rsync.
+fn lines_of(arg: &PatternArg) -> Result<Vec<Line>, Failure> {
+    let is_include = matches!(arg, PatternArg::Include(_) | PatternArg::IncludeFrom(_));
+    let option = if is_include { "--include" } else { "--exclude" };
+    let mut lines = Vec::new();
+    match arg {
+        PatternArg::Exclude(text) | PatternArg::Include(text) => {
+            for text in text.split('\n') {
+                let origin = format!("{option} {text}");
+                lines.push(Line { text: text.to_owned(), is_include, is_from_file: false, origin });
+            }
+        }
+        PatternArg::ExcludeFrom(path) | PatternArg::IncludeFrom(path) => {
+            let file = format!("{option}-from {}", display_path(path));
+            let content = read_text(path).map_err(|why| Failure::failed(format!("{file}: {why}")))?;
+            for (line, number) in content.split('\n').zip(1..) {
+                let line = line.trim_start_matches('\u{feff}');
+                let (text, is_include) = match line.split_at_checked(2) {
+                    Some((sign @ ("+ " | "- "), text)) => (text, sign == "+ "),
+                    _ => (line, is_include),
+                };
+                let origin = format!("{file}: line {number}");
+                lines.push(Line { text: text.to_owned(), is_include, is_from_file: true, origin });
+            }
+        }
+    }
+    lines.retain(|line| !line.text.trim().is_empty() && !line.text.starts_with('#'));
+    Ok(lines)
 }
 
 fn split_negation(line: &str) -> (&str, &str) {
@@ -94,11 +193,20 @@ fn spellings(path: &Path) -> Vec<PathBuf> {
     path.file_name().map(|name| vec![name.into(), parts.collect()]).unwrap_or_default()
 }
 
-/// Reads a file or pipe. The error says what a wrong file seems to be, and contains none of its content.
-fn read_text(path: &Path) -> Result<String, String> {
+/// Reads a file, a pipe or standard input (`-`). Stops one byte after `limit`.
+pub(super) fn read_input(path: &Path, limit: usize) -> Result<Vec<u8>, String> {
+    let input: Box<dyn Read> = match path == "-" {
+        true => Box::new(std::io::stdin()),
+        false => Box::new(File::open(path).map_err(|e| e.to_string())?),
+    };
     let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(MAX_FILE as u64 + 1).read_to_end(&mut bytes));
-    read.map_err(|e| e.to_string())?;
+    input.take(limit as u64 + 1).read_to_end(&mut bytes).map_err(|e| e.to_string())?;
+    Ok(bytes)
+}
+
+/// Reads a file of patterns. The error says what a wrong file seems to be, and contains none of its content.
+fn read_text(path: &Path) -> Result<String, String> {
+    let bytes = read_input(path, MAX_FILE)?;
     let what = match &bytes[..] {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "it seems to be UTF-16",
         _ if bytes.contains(&0) => "it seems to be binary data",

@@ -16,7 +16,14 @@ use crate::output::Output;
 pub(super) async fn watch(delivery: &mut Delivery<'_>, dir: &Item, args: &Send) -> Result<(), Failure> {
     let addresses = delivery.peers.iter().map(|peer| peer.address.clone());
     // The watch reports each interruption, and retries without a limit.
-    let watch = dir.transfer(delivery.node, addresses, args)?.retries(0).watch().map_err(Failure::failed)?;
+    let mut transfer = dir.transfer(delivery.node, addresses, args)?.retries(0);
+    if args.transfer.verbose > 0 {
+        let output = delivery.output;
+        transfer = transfer.on_entry(move |addr, path, outcome| {
+            printer::changed_entry(output, &addr.to_string(), path, outcome);
+        });
+    }
+    let watch = transfer.watch().map_err(Failure::failed)?;
     tokio::select! {
         failure = print_events(delivery.output, delivery.peers, watch) => Err(failure),
         () = &mut delivery.stop => Ok(()),
@@ -38,7 +45,7 @@ async fn print_events(output: Output, peers: &[LabelledPeer], mut watch: Watch) 
             }
             WatchEvent::Interrupted { peer, error } => {
                 let (peer, error) = (label(peer), error.to_string());
-                output.result(
+                output.quiet(false).result(
                     format_args!("{peer}  interrupted: {}; trying again until it succeeds", one_line(&error)),
                     &json!({ "event": "interrupted", "peer": peer, "error": error }),
                 );
@@ -46,7 +53,7 @@ async fn print_events(output: Output, peers: &[LabelledPeer], mut watch: Watch) 
             }
             // For example, the system does not allow enough watches.
             WatchEvent::Unwatched { error } if !has_started => return Failure::failed(error),
-            WatchEvent::Unwatched { error } => output.result(
+            WatchEvent::Unwatched { error } => output.quiet(false).result(
                 format_args!("not watched: {}; waiting for the directory", one_line(&error)),
                 &json!({ "event": "unwatched", "error": error.to_string() }),
             ),

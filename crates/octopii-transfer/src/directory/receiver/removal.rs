@@ -195,8 +195,8 @@ impl Removal {
         }
         self.make_writable(path, &found)?;
         let names = self.base.names(path).inspect_err(|_| self.restore_attributes(path, &found))?;
-        let (path, names) = (path.to_owned(), names.into_iter());
-        self.emptying.push(EmptiedDir { path, before: found, names, stays: false });
+        let (stays, path, names) = (self.exclude.is_searched(below), path.to_owned(), names.into_iter());
+        self.emptying.push(EmptiedDir { path, before: found, names, stays });
         Ok(false)
     }
 

@@ -207,8 +207,9 @@ impl TreeSender {
         let (pages, packs) = (out.clone(), out.clone());
         let working = async move {
             let TreeOptions { delete, exclude, .. } = &*self.options;
-            if *delete && !exclude.as_text().is_empty() {
-                enqueue(&pages, protocol::exclude(exclude)).await?;
+            let protected = delete.then(|| exclude.protected()).transpose()?;
+            if let Some(protected) = protected.filter(|patterns| !patterns.as_text().is_empty()) {
+                enqueue(&pages, protocol::exclude(&protected)).await?;
             }
             let serving = FileSender::start(self, packs, compress).await;
             tokio::try_join!(self.send_manifest(walk, pages), serving.run())?;

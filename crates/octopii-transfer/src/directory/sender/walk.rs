@@ -203,6 +203,9 @@ impl Walk {
                     digest,
                 })
             }
+            EntryKind::Directory if self.rules.exclude.is_searched_in_vain(&self.root, path, advance) => {
+                Err(WalkError::Excluded)
+            }
             EntryKind::Directory if self.levels.len() > self.max_depth => {
                 let why = format!("more than {} directories deep", self.max_depth);
                 Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Limit, why)))

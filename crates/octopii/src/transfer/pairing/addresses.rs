@@ -4,9 +4,22 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use octopii_transport::Ticket;
 
+/// Returns the port and the addresses for the ticket of a socket that `listens`.
+pub(super) fn for_ticket(listens: SocketAddr, advertised: &[SocketAddr]) -> (u16, Vec<IpAddr>) {
+    let port = advertised.first().map(SocketAddr::port).filter(|port| *port != 0).unwrap_or(listens.port());
+    let mut addresses: Vec<_> = advertised.iter().map(SocketAddr::ip).collect();
+    if port == listens.port() {
+        addresses.extend(
+            reachable(listens.ip()).into_iter().filter(|ip| advertised.iter().all(|a| a.ip() != *ip)),
+        );
+    }
+    addresses.truncate(Ticket::MAX_ADDRESSES);
+    (port, addresses)
+}
+
 /// Returns the addresses at which other machines can reach a socket that is bound to `bound`, the most likely
 /// one first. Without any, returns a loopback address.
-pub(super) fn reachable(bound: IpAddr) -> Vec<IpAddr> {
+fn reachable(bound: IpAddr) -> Vec<IpAddr> {
     if !bound.is_unspecified() {
         return vec![bound];
     }

@@ -136,6 +136,20 @@ impl Pairing {
         permits: TicketUse,
         options: PairingOptions,
     ) -> Result<Self, PairingError> {
+        Self::issue_advertised(runtime, permits, options, &[]).await
+    }
+
+    /// Like [`issue`](Self::issue), for a machine that is reached through a forwarded port. The ticket contains the
+    /// `advertised` addresses, and those of this machine if it listens on the same port.
+    ///
+    /// A ticket has one port: that of the first address, where 0 stands for the port of this machine. Without
+    /// [`PairingOptions::bind`], fails if port 4710 is in use, because no forwarding leads to a random port.
+    pub async fn issue_advertised(
+        runtime: &OctopiiRuntime,
+        permits: TicketUse,
+        options: PairingOptions,
+        advertised: &[SocketAddr],
+    ) -> Result<Self, PairingError> {
         let key = own_key(runtime, &options).await?;
         let expires = (!options.reusable).then(|| runtime.executor().deadline(options.lifetime));
         let own = |source| PairingError::Join(octopii_transport::JoinError::Identity(source));
@@ -151,7 +165,9 @@ impl Pairing {
         let started = match options.bind {
             Some(bind) => start_at(bind).await,
             None => match start_at(SocketAddr::new(any, PORT)).await {
-                Err(PairingError::Start(StartError::Bind(BindError::AddressInUse(_)))) => {
+                Err(PairingError::Start(StartError::Bind(BindError::AddressInUse(_))))
+                    if advertised.is_empty() =>
+                {
                     start_at(SocketAddr::new(any, 0)).await
                 }
                 started => started,
@@ -159,8 +175,8 @@ impl Pairing {
         };
         let (node, dir) = started?;
         let listens = node.local_addr();
-        let addresses = addresses::reachable(listens.ip());
-        let ticket = Ticket::generate(permits, authority.authority.hash(), listens.port(), &addresses)?;
+        let (port, addresses) = addresses::for_ticket(listens, advertised);
+        let ticket = Ticket::generate(permits, authority.authority.hash(), port, &addresses)?;
         authority.ticket.get_or_init(|| ticket.verifier());
         // After the ticket has expired, refuses it for the same time again. A late machine then gets the reason
         // instead of no answer.

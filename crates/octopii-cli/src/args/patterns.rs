@@ -1,0 +1,70 @@
+//! `--include`, `--exclude` and their files. Their order matters, which derived arguments do not keep.
+
+use std::path::PathBuf;
+
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
+
+use super::parse;
+
+/// The options for patterns, in the order of the command line.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct PatternArgs(pub(crate) Vec<PatternArg>);
+
+#[derive(Debug, Clone)]
+pub(crate) enum PatternArg {
+    Exclude(String),
+    Include(String),
+    ExcludeFrom(PathBuf),
+    IncludeFrom(PathBuf),
+}
+
+impl Args for PatternArgs {
+    fn augment_args(command: Command) -> Command {
+        let option = |id, long| Arg::new(id).long(long).action(ArgAction::Append);
+        let pattern = |id| option(id, id).value_name("PATTERN").value_parser(parse::pattern);
+        let file = |id, long| option(id, long).value_name("FILE").value_parser(value_parser!(PathBuf));
+        command.args([
+            pattern("exclude").help(
+                "Leave out paths that match, also those on the command line; they are neither sent nor deleted. In \
+                 the syntax of .gitignore, repeatable",
+            ),
+            pattern("include").help(
+                "Keep paths that match although a later --exclude matches them. --include '*.jpg' --exclude '*' \
+                 selects only these files, in all directories",
+            ),
+            file("exclude_from", "exclude-from")
+                .help("Read patterns for --exclude from a file (- for standard input), one per line; repeatable"),
+            file("include_from", "include-from").help("The same for --include"),
+        ])
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for PatternArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let mut typed = Vec::new();
+        typed.extend(positioned(matches, "exclude", PatternArg::Exclude));
+        typed.extend(positioned(matches, "include", PatternArg::Include));
+        typed.extend(positioned(matches, "exclude_from", PatternArg::ExcludeFrom));
+        typed.extend(positioned(matches, "include_from", PatternArg::IncludeFrom));
+        typed.sort_by_key(|(position, _)| *position);
+        Ok(Self(typed.into_iter().map(|(_, arg)| arg).collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.0.extend(Self::from_arg_matches(matches)?.0);
+        Ok(())
+    }
+}
+
+fn positioned<T: Clone + Send + Sync + 'static>(
+    matches: &ArgMatches,
+    id: &str,
+    wrap: fn(T) -> PatternArg,
+) -> impl Iterator<Item = (usize, PatternArg)> {
+    let values = matches.get_many::<T>(id).into_iter().flatten().cloned().map(wrap);
+    matches.indices_of(id).into_iter().flatten().zip(values)
+}

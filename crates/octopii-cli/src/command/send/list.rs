@@ -1,0 +1,102 @@
+//! The list of `--files-from`: paths below the directory to send, one per line or between NUL characters.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+
+use octopii::transfer::{Depth, display_path};
+use octopii::vfs::describe_content;
+
+use super::patterns::read_input;
+use crate::exit::Failure;
+
+/// Maximum size of a list in bytes.
+const MAX_LIST: usize = 64 << 20;
+
+/// Reads a list, and checks that `dir` contains all its paths. As in rsync, a listed directory includes its content
+/// only if `is_recursive`, and its direct content if it ends with a slash.
+pub(super) fn read(list: &Path, dir: &Path, is_recursive: bool) -> Result<Vec<(PathBuf, Depth)>, Failure> {
+    let failed = |why: String| Failure::failed(format!("--files-from {}: {why}", display_path(list)));
+    let bytes = read_input(list, MAX_LIST).map_err(&failed)?;
+    if bytes.len() > MAX_LIST {
+        return Err(failed("it has more than 64 MiB: split it, or use patterns".to_owned()));
+    }
+    let real = dir.canonicalize().map_err(|e| Failure::failed(format!("{}: {e}", display_path(dir))))?;
+    let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
+    let separator = if text.contains(&0) { 0 } else { b'\n' };
+    let mut paths = Vec::new();
+    for (line, number) in text.split(|byte| *byte == separator).zip(1..) {
+        let trimmed = line.trim_ascii();
+        let path = match find(line, dir, &real) {
+            Ok(path) => path,
+            Err(_) if matches!(trimmed, [] | [b'#' | b';', ..]) => continue,
+            // The message must not quote a key.
+            Err(why) => {
+                return Err(failed(match describe_content(text) {
+                    Some(found) if !found.ends_with("text") && !found.ends_with("UTF-8") => {
+                        format!("it seems to be {found}: name a text file in UTF-8 with one path per line")
+                    }
+                    _ => format!(
+                        "line {number}, {}: {why}",
+                        display_path(as_path(&line[..line.len().min(300)]))
+                    ),
+                }));
+            }
+        };
+        let depth = match std::fs::symlink_metadata(real.join(&path)).is_ok_and(|found| found.is_dir()) {
+            true if is_recursive => Depth::All,
+            true if trimmed.ends_with(b"/") => Depth::Children,
+            _ => Depth::Entry,
+        };
+        paths.push((path, depth));
+    }
+    Ok(paths)
+}
+
+/// Returns the path below `dir` that a line names. A name can contain spaces and quotes, so the exact line comes
+/// first. `find DIR` prints the directory before each path.
+fn find(line: &[u8], dir: &Path, real: &Path) -> Result<PathBuf, String> {
+    let trimmed = line.trim_ascii();
+    let unquoted = trimmed.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(trimmed);
+    let spellings = [line, line.strip_suffix(b"\r").unwrap_or(line), trimmed, unquoted];
+    let (mut first_error, dir_below) = (None, relative(dir));
+    for typed in spellings.into_iter().filter(|typed| !typed.is_empty()).map(as_path) {
+        let path = relative(typed);
+        let inside = [path.strip_prefix(&dir_below).ok(), typed.strip_prefix(real).ok()];
+        for path in [&*path].into_iter().chain(inside.into_iter().flatten()) {
+            match check(real, path) {
+                Ok(()) => return Ok(path.to_owned()),
+                Err(why) => first_error = first_error.or(Some(why)),
+            }
+        }
+    }
+    Err(match first_error {
+        Some(error) if error.kind() != io::ErrorKind::NotFound => error.to_string(),
+        _ => format!("{} does not contain it; nothing was sent", display_path(dir)),
+    })
+}
+
+/// Fails unless a transfer of `dir` reaches `path`.
+fn check(dir: &Path, path: &Path) -> io::Result<()> {
+    if path.components().any(|part| part == Component::ParentDir) {
+        return Err(io::Error::other("it contains `..`: send a directory further up"));
+    }
+    std::fs::symlink_metadata(dir.join(path))?;
+    for above in path.ancestors().skip(1).filter(|above| !above.as_os_str().is_empty()) {
+        if std::fs::symlink_metadata(dir.join(above))?.is_symlink() {
+            let link = display_path(above);
+            return Err(io::Error::other(format!("{link} is a symbolic link: list its target instead")));
+        }
+    }
+    Ok(())
+}
+
+/// Removes `./`, and the first slash as rsync does.
+fn relative(path: &Path) -> PathBuf {
+    path.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir)).collect()
+}
+
+fn as_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
