@@ -7,15 +7,14 @@ mod node;
 mod parse;
 mod patterns;
 mod transfer;
+mod usage;
 mod wal;
 
-use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser};
-use clap::error::ErrorKind;
-use clap::{Args as ClapArgs, CommandFactory, Parser, Subcommand};
+use clap::{Args as ClapArgs, Parser, Subcommand};
 use octopii::Address;
 
 pub(crate) use self::client::{Call, Kv, KvCommand};
@@ -24,6 +23,7 @@ pub(crate) use self::fetch::{Get, GetFrom, Ls, Share};
 pub(crate) use self::node::{DEFAULT_PORT, Demo, Node, Sabotage, Up};
 pub(crate) use self::patterns::PatternArg;
 pub(crate) use self::transfer::{Ack, DirectoryArgs, Recv, Send, TicketArgs};
+pub(crate) use self::usage::{exit_with_usage_error, parse_or_exit};
 pub(crate) use self::wal::{Wal, WalCommand, WalDump};
 
 /// Send files, run a replicated key-value store and manage clusters
@@ -113,9 +113,4 @@ fn expand_paths(command: clap::Command) -> clap::Command {
         false => arg,
     };
     command.mut_args(expand).mut_subcommands(expand_paths)
-}
-
-/// Exits with a usage error, in the same way as clap.
-pub(crate) fn exit_with_usage_error(message: impl fmt::Display) -> ! {
-    Args::command().error(ErrorKind::ValueValidation, message).exit()
 }

@@ -66,7 +66,7 @@ pub(crate) fn check_peers<T>(
         _ if good >= quorum.unwrap_or(all).min(all) => return Ok(()),
         _ if all == 1 => errors[0].to_string(),
         _ if good == 0 => format!("no peer received the {noun}"),
-        Some(quorum) => format!("{good} peers received the {noun}, not {quorum}"),
+        Some(quorum) => format!("{good} of {all} peers received the {noun}, but the quorum is {quorum}"),
         None => format!("{} of {all} peers did not receive the {noun}", errors.len()),
     };
     match good == 0 && errors.iter().all(|error| matches!(error, TransferError::Connect(_))) {
@@ -83,7 +83,8 @@ pub(crate) fn check_entries<'a>(
 ) -> Result<(), Failure> {
     let (failed, omitted) = reports.fold((0, 0), |sum, r| (sum.0 + r.failed - r.omitted, sum.1 + r.omitted));
     Err(Failure::failed(match (failed, omitted) {
-        (1.., _) => format!("{failed} entries of the directory failed"),
+        (1, _) => "1 entry of the directory failed".to_owned(),
+        (2.., _) => format!("{failed} entries of the directory failed"),
         (0, 1..) if strict => format!("--strict allows no omitted entries, and there are {omitted}"),
         (0, 1..) if delete => {
             format!("nothing was removed at the peer, because {omitted} entries were omitted")

@@ -4,7 +4,7 @@ use std::fmt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitCode, ExitStatus};
 
-use octopii::transfer::FetchError;
+use octopii::transfer::{FetchError, display_text};
 use octopii::{Code, Status};
 
 /// Shown at the end of `--help`.
@@ -38,6 +38,7 @@ pub(crate) struct Failure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Failed,
+    Usage,
     Unknown,
     Unreachable,
     NoSuchKey,
@@ -49,6 +50,10 @@ enum Kind {
 impl Failure {
     pub(crate) fn failed(message: impl fmt::Display) -> Self {
         Self { kind: Kind::Failed, message: one_line(message) }
+    }
+
+    pub(crate) fn usage(message: impl fmt::Display) -> Self {
+        Self { kind: Kind::Usage, message: one_line(message) }
     }
 
     pub(crate) fn unreachable(message: impl fmt::Display) -> Self {
@@ -89,6 +94,7 @@ impl Failure {
     pub(crate) fn code(&self) -> u8 {
         match self.kind {
             Kind::Failed => 1,
+            Kind::Usage => 2,
             Kind::Unknown => 3,
             Kind::Unreachable => 4,
             Kind::NoSuchKey => 5,
@@ -130,11 +136,7 @@ impl From<FetchError> for Failure {
 
 /// Formats a message as one line. Escapes control characters, which can come from peers and file names.
 pub(crate) fn one_line(message: impl fmt::Display) -> String {
-    let mut line = String::new();
-    for c in message.to_string().chars() {
-        if c.is_control() { line.extend(c.escape_default()) } else { line.push(c) }
-    }
-    line
+    display_text(message.to_string())
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use octopii::{Address, Client, Config, IdentitySource, NodeBuilder, NodeId, Octo
 
 use crate::args::Target;
 use crate::exit::Failure;
-use crate::local_cluster::shell_quoted;
+use crate::output::CommandLine;
 
 /// Reads the identity in `file`. Without a file, issues a temporary identity from the authority of the user's
 /// local nodes.
@@ -152,18 +152,18 @@ pub(crate) fn client(runtime: &OctopiiRuntime, target: Target) -> Result<Client,
 
 /// Checks that `octopii recv` or `share` can listen on the address. Otherwise, the error contains a command that works.
 pub(crate) fn check_bind(
-    command: &str,
+    command: &'static str,
     dirs: &[impl AsRef<Path>],
     bind: SocketAddr,
     identity: Option<&Path>,
 ) -> Result<(), Failure> {
-    let dirs: Vec<_> = dirs.iter().map(|dir| shell_quoted(&dir.as_ref().to_string_lossy())).collect();
-    let command = format!("octopii {command} {}", dirs.join(" "));
+    let command = dirs.iter().fold(CommandLine::new(command), |command, dir| command.path(dir.as_ref()));
+    let command = command.typed(|name| name != "bind").words("--bind");
     if bind.ip().is_loopback() || identity.is_some() {
         return match UdpSocket::bind(bind) {
             Err(e) if e.kind() == io::ErrorKind::AddrInUse => Err(Failure::failed(format!(
-                "{bind} is already in use, perhaps by another `octopii recv`; `{command} --bind {}` selects a free port",
-                SocketAddr::new(bind.ip(), 0)
+                "{bind} is already in use, perhaps by another `octopii recv`; `{}` selects a free port",
+                command.arg(SocketAddr::new(bind.ip(), 0))
             ))),
             // Starting the node reports other errors.
             _ => Ok(()),
@@ -171,6 +171,7 @@ pub(crate) fn check_bind(
     }
     Err(Failure::failed(format!(
         "other machines can reach {bind}, so both sides need an identity: run `octopii cluster init` once, then \
-         `octopii cluster issue --id 2 --out receiver.pem`, then `{command} --bind {bind} --identity receiver.pem`"
+         `octopii cluster issue --id 2 --out receiver.pem`, then `{} --identity receiver.pem`",
+        command.arg(bind)
     )))
 }

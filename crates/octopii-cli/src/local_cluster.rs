@@ -13,6 +13,7 @@ use octopii::{Client, NodeId};
 use tokio::time::{Instant, sleep};
 
 use crate::exit::Failure;
+use crate::output::CommandLine;
 
 /// A node in its own process, started from this executable. Dropping the handle kills it. It also stops if
 /// this process ends for any reason.
@@ -43,8 +44,8 @@ impl LocalCluster {
     }
 
     /// Returns the shell command that starts a node again. The data directory contains the other options.
-    pub(crate) fn command_line(&self, id: NodeId) -> String {
-        format!("octopii node --data-dir {}", shell_quoted(&self.data_dir(id).to_string_lossy()))
+    pub(crate) fn command_line(&self, id: NodeId) -> CommandLine {
+        CommandLine::new("node --data-dir").path(&self.data_dir(id))
     }
 
     /// Starts the process of a member. Use [`NodeProcess::wait_until_ready`] to wait for it.
@@ -167,21 +168,4 @@ pub(crate) fn free_addresses(n: usize) -> Result<Vec<SocketAddr>, Failure> {
     sockets
         .and_then(|sockets| sockets.iter().map(UdpSocket::local_addr).collect())
         .map_err(|e| Failure::failed(format!("no free port on 127.0.0.1: {e}")))
-}
-
-/// Quotes a text for a shell.
-pub(crate) fn shell_quoted(text: &str) -> String {
-    let is_plain = |c: char| c.is_alphanumeric() || "/._-+=:,@%".contains(c);
-    if text.chars().all(is_plain) { text.to_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::shell_quoted;
-
-    #[test]
-    fn paths_are_quoted_for_a_shell() {
-        assert_eq!(shell_quoted("octopii-cluster/node1"), "octopii-cluster/node1");
-        assert_eq!(shell_quoted("my dir/it's $HOME"), r"'my dir/it'\''s $HOME'");
-    }
 }

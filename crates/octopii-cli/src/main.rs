@@ -20,7 +20,6 @@ mod ticket;
 
 use std::process::ExitCode;
 
-use clap::Parser;
 use octopii::OctopiiRuntime;
 
 use crate::args::{Args, Command};
@@ -45,7 +44,7 @@ fn main() -> ExitCode {
     }
     let hidden = ticket::hide();
     huge_pages::disable();
-    let args = Args::parse();
+    let args = args::parse_or_exit();
     // By default, freed memory stays for a second, and a receiver of files needs twice as much.
     let delay_ms = if matches!(args.command, Command::Node(_)) { 1 } else { 0 };
     mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, delay_ms);

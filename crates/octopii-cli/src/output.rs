@@ -1,17 +1,24 @@
 //! Output of the command: text, or JSON with `--json`.
 
+pub(crate) mod command_line;
 pub(crate) mod log;
 
+use std::ffi::OsStr;
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use data_encoding::HEXLOWER;
 use octopii::rpc::Metadata;
+use octopii::transfer::{display_path, display_text};
 use serde_json::{Value, json};
 
 use crate::exit::Failure;
+pub(crate) use crate::output::command_line::CommandLine;
 use crate::output::log::{STDERR, STDOUT};
 
 /// Prints results on standard output. Errors and progress go to standard error.
@@ -49,14 +56,15 @@ impl Output {
     }
 
     fn rendered(self, line: impl Display, value: &Value) -> String {
-        if self.json { escape_json_controls(&value.to_string()) } else { escape_controls(&line.to_string()) }
+        if self.json { escape_json(&value.to_string()) } else { escape_lines(&line.to_string()) }
     }
 
     /// Prints stored bytes followed by `end`. Escapes control characters only on a terminal and in JSON, so that
     /// files and programs receive the exact bytes.
     pub(crate) fn binary(self, bytes: &[u8], end: &str, value: &Value) {
         if self.json || io::stdout().is_terminal() {
-            self.result(String::from_utf8_lossy(bytes), value);
+            let lines: Vec<_> = bytes.split(|byte| *byte == b'\n').map(display_text).collect();
+            self.result(lines.join("\n"), value);
         } else {
             write(&[bytes, end.as_bytes()].concat());
         }
@@ -64,20 +72,20 @@ impl Output {
 
     /// Prints a result that is always JSON: on one line with `--json`, otherwise indented.
     pub(crate) fn value(self, value: &Value) {
-        self.print(escape_json_controls(&if self.json { value.to_string() } else { format!("{value:#}") }));
+        self.print(escape_json(&if self.json { value.to_string() } else { format!("{value:#}") }));
     }
 
     /// Prints a line only in text output.
     pub(crate) fn line(self, line: impl Display) {
         if !self.json {
-            self.print(escape_controls(&line.to_string()));
+            self.print(escape_lines(&line.to_string()));
         }
     }
 
     /// Prints an object only with `--json`.
     pub(crate) fn object(self, value: &Value) {
         if self.json {
-            self.print(escape_json_controls(&value.to_string()));
+            self.print(escape_json(&value.to_string()));
         }
     }
 
@@ -89,7 +97,7 @@ impl Output {
     /// Prints response metadata on standard error. Binary values are hexadecimal.
     pub(crate) fn metadata(self, metadata: &Metadata) {
         for (name, value) in metadata.iter() {
-            let text = std::str::from_utf8(value).ok().filter(|text| !text.chars().any(char::is_control));
+            let text = std::str::from_utf8(value).ok().filter(|text| !text.contains(char::is_control));
             let hex = || value.iter().map(|b| format!("{b:02x}")).collect::<String>();
             let line = match (self.json, text) {
                 (true, Some(text)) => json!({ "metadata": name, "value": text }).to_string(),
@@ -97,7 +105,7 @@ impl Output {
                 (false, Some(text)) => format!("{name}: {text}"),
                 (false, None) => format!("{name}: 0x{}", hex()),
             };
-            STDERR.line(line);
+            self.notice(line);
         }
     }
 
@@ -108,7 +116,11 @@ impl Output {
         } else {
             format!("octopii: {failure}")
         };
-        STDERR.line(line);
+        self.notice(line);
+    }
+
+    fn notice(self, line: String) {
+        STDERR.line(if self.json { escape_json(&line) } else { display_text(line) });
     }
 
     fn print(self, line: impl Display) {
@@ -132,29 +144,44 @@ fn write(bytes: &[u8]) {
     }
 }
 
-/// Escapes control characters except line breaks.
-fn escape_controls(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for c in text.chars() {
-        if c.is_control() && c != '\n' { escaped.extend(c.escape_default()) } else { escaped.push(c) }
+/// Escapes text for a terminal, but keeps its line breaks.
+pub(crate) fn escape_lines(text: &str) -> String {
+    text.split('\n').map(display_text).collect::<Vec<_>>().join("\n")
+}
+
+/// Formats a key or another name that consists of bytes.
+pub(crate) fn display_name(name: impl AsRef<[u8]>) -> String {
+    display_path(Path::new(OsStr::from_bytes(name.as_ref())))
+}
+
+/// Escapes the characters that a JSON writer leaves as they are, but a terminal must not receive. They occur only in
+/// strings, so the escape preserves the value.
+fn escape_json(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for c in json.chars() {
+        match matches!(c, '\n' | ' '..='~') || display_text(c.to_string()).starts_with(c) {
+            true => escaped.push(c),
+            false => escaped.push_str(&format!("\\u{:04x}", u32::from(c))),
+        }
     }
     escaped
 }
 
-/// Escapes the control characters in JSON that its writer leaves as they are: DEL and the C1 controls, such
-/// as CSI, which starts terminal commands.
-///
-/// They occur only in strings, so the escape preserves the value.
-fn escape_json_controls(json: &str) -> String {
-    let mut escaped = String::with_capacity(json.len());
-    for c in json.chars() {
-        if c.is_control() && c != '\n' {
-            escaped.push_str(&format!("\\u{:04x}", u32::from(c)));
-        } else {
-            escaped.push(c);
+/// Adds names of files to JSON objects. `json!` panics for a path that is not UTF-8.
+pub(crate) trait WithName {
+    /// Adds the exact name. If it is not UTF-8, `field` has the escaped text, and `{field}_hex` has the bytes.
+    fn with_name(self, field: &str, name: impl AsRef<OsStr>) -> Value;
+}
+
+impl WithName for Value {
+    fn with_name(mut self, field: &str, name: impl AsRef<OsStr>) -> Value {
+        let name = name.as_ref();
+        self[field] = name.to_str().map_or_else(|| display_name(name.as_bytes()), str::to_owned).into();
+        if name.to_str().is_none() {
+            self[format!("{field}_hex")] = HEXLOWER.encode(name.as_bytes()).into();
         }
+        self
     }
-    escaped
 }
 
 /// Whether standard output is closed. Commands with long output can then stop.
@@ -195,21 +222,21 @@ mod tests {
 
     #[test]
     fn printed_text_is_escaped() {
-        let text = "a\u{1b}]0;x\u{7}\u{9b}2J\u{7f}\r\u{8}\u{85}\u{0}ä\nb";
+        let text = "a\u{1b}]0;x\u{7}\u{9b}2J\u{7f}\r\u{8}\u{85}\u{0}\u{202e}ä\nb";
         for json in [false, true] {
             let shown = Output::new(json).rendered(format_args!("role {text:<20}"), &json!({ "role": text }));
             assert!(shown.chars().all(|c| !c.is_control() || c == '\n'), "{shown:?}");
-            assert!(shown.contains('ä'), "{shown}");
+            assert!(shown.contains('ä') && !shown.contains('\u{202e}'), "{shown}");
             assert_eq!(shown.lines().count(), if json { 1 } else { 2 });
         }
-        assert_eq!(escape_controls("\u{9b}2J\u{7f}\t\n\n"), "\\u{9b}2J\\u{7f}\\t\n\n");
+        assert_eq!(escape_lines("\u{9b}2J\u{7f}\t\n\n"), "\\u{9b}2J\\u{7f}\\t\n\n");
     }
 
     #[test]
     fn peer_output_is_escaped() {
         let value = json!({ "na\u{9b}me": ["\u{9b}2J", "\u{1b}[2J", "\u{7f}\n\t", "tä"] });
         for text in [value.to_string(), format!("{value:#}")] {
-            let shown = escape_json_controls(&text);
+            let shown = escape_json(&text);
             assert!(shown.chars().all(|c| !c.is_control() || c == '\n'), "{shown:?}");
             assert_eq!(serde_json::from_str::<Value>(&shown).unwrap(), value, "the value has changed");
         }

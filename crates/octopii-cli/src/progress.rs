@@ -13,6 +13,7 @@ use indicatif::{
 use octopii::transfer::{Phase, Progress, TreeProgress};
 
 use self::terminal::Terminal;
+use crate::exit::one_line;
 use crate::output::{Output, bytes};
 
 /// Weight of a file in the progress of a directory, in bytes. Without it, many small files would show no
@@ -49,7 +50,7 @@ impl Bars {
             .expect("the template is valid")
             .with_key("status", status)
             .progress_chars("=> ");
-        let bar = self.0.add(ProgressBar::new(0).with_style(style).with_prefix(label.to_string()));
+        let bar = self.0.add(ProgressBar::new(0).with_style(style).with_prefix(one_line(label)));
         Bar { bar, text }
     }
 }

@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::args::{TicketArgs, exit_with_usage_error};
 use crate::exit::Failure;
-use crate::output::Output;
+use crate::output::{CommandLine, Output};
 
 /// Environment variable with a ticket.
 pub(crate) const VARIABLE: &str = "OCTOPII_TICKET";
@@ -109,13 +109,14 @@ pub(crate) fn read(typed: Option<&OsStr>, permits: TicketUse) -> Result<Option<T
     }
 }
 
-/// Connects to the issuer of `ticket`. Without a ticket, issues one and prints the command for the other
-/// machine. `permits` is the use of the printed ticket.
+/// Connects to the issuer of `ticket`. Without a ticket, issues one and prints it after `other`, the command for
+/// the other machine. `permits` is the use of the printed ticket.
 pub(crate) async fn pair(
     runtime: &OctopiiRuntime,
     output: Output,
     ticket: Option<Ticket>,
     permits: TicketUse,
+    other: CommandLine,
     args: &TicketArgs,
 ) -> Result<Pairing, Failure> {
     let options = PairingOptions {
@@ -138,10 +139,7 @@ pub(crate) async fn pair(
     let (text, port) = (pairing.ticket().expose(), pairing.node().local_addr().port());
     let through = advertised.first().map(|addr| SocketAddr::new(addr.ip(), pairing.ticket().port()));
     let through = through.map_or(String::new(), |addr| format!(", through {addr}"));
-    let command = match permits {
-        TicketUse::Receive => format!("octopii recv {text}"),
-        TicketUse::Send => format!("octopii send FILE {text}"),
-    };
+    let command = other.arg(&text).to_string();
     let uses = if args.keep { "until you stop this command" } else { "once" };
     output.quiet(false).result(
         format_args!(

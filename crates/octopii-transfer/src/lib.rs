@@ -50,8 +50,9 @@ pub use directory::{
 };
 pub use error::{FailureCode, Refusal, SourceError, StartError, TransferError};
 pub use fanout::{Distribution, Topology, TransferResult};
-pub use protocol::display::display_path;
+pub use protocol::display::{display_path, display_text};
 pub use protocol::id::TransferId;
+pub use protocol::name::{decode_name, encode_name};
 pub use protocol::{AckLevel, Acknowledgement, TransferStatus};
 pub use receipt::{EntryError, EntryOutcome, FailedEntry, FailureReason, Receipt, TreeReport};
 pub use receiver::policy::existing::Existing;

@@ -36,7 +36,8 @@ pub use octopii_transfer::{
     FailedEntry, FailureCode, FailureReason, InboxPolicy, Location, Offer, Phase, Progress, ProgressStream,
     Receipt, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, SourceError, Topology, TransferError,
     TransferId, TransferOptions, TransferResult, TransferStatus, TreeDestination, TreeInbox, TreeLimits,
-    TreeOffer, TreePolicy, TreeProgress, TreeReport, check_file_name, display_path,
+    TreeOffer, TreePolicy, TreeProgress, TreeReport, check_file_name, decode_name, display_path,
+    display_text, encode_name,
 };
 pub use octopii_transport::{Ticket, TicketError, TicketUse};
 

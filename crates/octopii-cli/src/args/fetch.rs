@@ -5,11 +5,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use octopii::Address;
-use octopii::transfer::{Digest, Existing};
+use octopii::transfer::{Digest, Existing, encode_name};
 
 use super::transfer::TransferArgs;
 use super::{IdentityArgs, parse};
+use crate::output::CommandLine;
 
 #[derive(Debug, Args)]
 pub(crate) struct Share {
@@ -27,7 +29,7 @@ pub(crate) struct Share {
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
     /// Peer and shared directory, such as web1:4700:logs. Without a directory, list all that the peer shares
-    #[arg(value_name = "PEER:[PATH]", value_parser = parse::shared)]
+    #[arg(value_name = "PEER:[PATH]", value_parser = OsStringValueParser::new().try_map(|from| parse::shared(&encode_name(from))))]
     pub(crate) from: (Address, String),
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,
@@ -75,12 +77,10 @@ impl Get {
                 (self.from.iter().map_while(peer).collect::<Vec<_>>(), String::new())
             }
             None => {
-                let from = text(&self.from[0]).ok_or("the path of a shared file must be valid UTF-8")?;
-                let (peer, path) = parse::shared(&from)?;
+                let (peer, path) = parse::shared(&encode_name(&self.from[0]))?;
                 if path.is_empty() {
-                    return Err(format!(
-                        "name a file or directory, such as {peer}:logs; `octopii ls {peer}` lists them"
-                    ));
+                    let ls = CommandLine::new("ls").arg(&peer).same_peers();
+                    return Err(format!("name a file or directory, such as {peer}:logs; `{ls}` lists them"));
                 }
                 (vec![peer], path)
             }

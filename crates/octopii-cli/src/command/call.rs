@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::args::Call;
 use crate::exit::Failure;
 use crate::identity;
-use crate::output::Output;
+use crate::output::{CommandLine, Output};
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Call) -> Result<(), Failure> {
     identity::require_identity(std::slice::from_ref(&args.peer), args.identity.identity.as_deref())?;
@@ -39,8 +39,9 @@ async fn call(rpc: &RpcClient, output: Output, args: &Call) -> Result<(), Failur
     };
     let method = methods.iter().find(|m| m.name == name).ok_or_else(|| {
         Failure::failed(format!(
-            "{} has no method {name:?}; `octopii call --list {}` lists its methods",
-            args.peer, args.peer
+            "{} has no method {name:?}; `{}` lists its methods",
+            args.peer,
+            CommandLine::new("call --list").arg(&args.peer).same_peers()
         ))
     })?;
     if !method.json {

@@ -8,14 +8,15 @@ use std::time::SystemTime;
 
 use octopii::identity::{ClusterAuthority, IssuedSummary, PeerRole, RevocationSubject, RevokeRequest};
 use octopii::raft::MembershipChange;
+use octopii::transfer::display_path;
 use octopii::vfs::{RealVfs, create_file_durable};
 use octopii::{Address, Client, NodeId, OctopiiRuntime};
 use serde_json::json;
 
 use crate::args::{Cluster, ClusterCommand, Target};
-use crate::exit::Failure;
+use crate::exit::{Failure, one_line};
 use crate::identity::client;
-use crate::output::{Output, relative_time, unix_seconds};
+use crate::output::{CommandLine, Output, WithName, relative_time, unix_seconds};
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Cluster) -> Result<(), Failure> {
     let change = match args.command {
@@ -81,10 +82,12 @@ fn init(output: Output, path: &Path, operator_path: &Path) -> Result<(), Failure
         format_args!(
             "cluster {}: authority in {}, identity of an operator in {}; keep both secret",
             authority.cluster(),
-            path.display(),
-            operator_path.display()
+            display_path(path),
+            display_path(operator_path)
         ),
-        &json!({ "cluster": authority.cluster().to_string(), "authority": path, "operator": operator_path }),
+        &json!({ "cluster": authority.cluster().to_string() })
+            .with_name("authority", path)
+            .with_name("operator", operator_path),
     );
     Ok(())
 }
@@ -108,7 +111,7 @@ fn replace_authority(output: Output, authority: &Path, out: &Path) -> Result<(),
     for (kind, name, text) in &files {
         let path = out.join(name);
         write_secret(&path, text)?;
-        output.result(path.display(), &json!({ *kind: path }));
+        output.result(display_path(&path), &json!({}).with_name(kind, &path));
     }
     output.line(
         "For each authority in turn: restart the issuing node with --authority FILE, then run `octopii cluster rotate` for \
@@ -155,7 +158,10 @@ async fn revoke(
                 output.line(format_args!("still valid for node {id}: {}", certificate_line(other)));
             }
             output.line(format_args!(
-                "`octopii cluster revoke {id}` revokes all of them, and bars the node permanently"
+                "`{}` revokes all of them, and bars the node permanently",
+                CommandLine::new("cluster revoke")
+                    .arg(id)
+                    .typed(|name| matches!(name, "node" | "identity" | "authority"))
             ));
         }
         (None, RevocationSubject::Certificate(_)) => {
@@ -235,7 +241,7 @@ async fn rotate(
                 &json!({ "addr": node.to_string(), "certificate": hash }),
             ),
             Err(status) => {
-                output.line(format_args!("{node} keeps its key: {}", status.message));
+                output.line(format_args!("{node} keeps its key: {}", one_line(&status.message)));
                 failed = Some(status);
             }
         }
@@ -253,8 +259,8 @@ fn issue(
     let authority = read_authority(authority)?;
     write_secret(out, &authority.issue_as(id, role).map_err(Failure::failed)?.to_pem())?;
     output.result(
-        format_args!("identity of {role} {id} in {}; keep it secret", out.display()),
-        &json!({ "node": id, "role": role.to_string(), "identity": out }),
+        format_args!("identity of {role} {id} in {}; keep it secret", display_path(out)),
+        &json!({ "node": id, "role": role.to_string() }).with_name("identity", out),
     );
     Ok(())
 }

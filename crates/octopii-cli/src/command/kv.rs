@@ -19,7 +19,7 @@ use serde_json::json;
 use crate::args::{Kv, KvCommand};
 use crate::exit::Failure;
 use crate::identity::client;
-use crate::output::{Output, counted};
+use crate::output::{Output, counted, display_name};
 use crate::process::signals::stop_signal;
 
 /// No cluster accepts a longer value.
@@ -33,7 +33,7 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Kv) -> 
 }
 
 async fn ask(kv: &octopii::Kv, output: Output, command: KvCommand) -> Result<(), Failure> {
-    let missing = |key: &OsString| Failure::no_such_key(&key.to_string_lossy());
+    let missing = |key: &OsString| Failure::no_such_key(&display_name(key.as_bytes()));
     match command {
         KvCommand::Get { key, raw } => {
             let (revision, entry) = kv.entry(key.as_bytes()).await?;

@@ -1,13 +1,13 @@
 //! `octopii ls`.
 
 use octopii::OctopiiRuntime;
-use octopii::transfer::{SharedFile, SharedKind};
+use octopii::transfer::{SharedFile, SharedKind, decode_name, display_path};
 use serde_json::json;
 
 use crate::args::Ls;
 use crate::exit::Failure;
 use crate::identity::{require_identity, start_temporary_node};
-use crate::output::{Output, bytes};
+use crate::output::{Output, WithName, bytes};
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Ls) -> Result<(), Failure> {
     let (peer, path) = args.from;
@@ -28,6 +28,7 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Ls) -> 
 
 fn print_file(output: Output, file: &SharedFile) {
     let SharedFile { name, kind, size, modified } = file;
+    let name = decode_name(name);
     let (kind, size_shown, mark) = match kind {
         SharedKind::File => ("file", bytes(*size), ""),
         SharedKind::Directory => ("directory", "-".to_owned(), "/"),
@@ -35,8 +36,8 @@ fn print_file(output: Output, file: &SharedFile) {
         SharedKind::Special => ("special", "-".to_owned(), "?"),
     };
     output.result(
-        format_args!("{size_shown:>11}  {}  {}{mark}", utc(*modified), name.replace('\n', "\\n")),
-        &json!({ "name": name, "kind": kind, "bytes": size, "modified": modified }),
+        format_args!("{size_shown:>11}  {}  {}{mark}", utc(*modified), display_path(name.as_ref())),
+        &json!({ "kind": kind, "bytes": size, "modified": modified }).with_name("name", &name),
     );
 }
 

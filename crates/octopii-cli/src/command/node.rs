@@ -5,7 +5,7 @@ mod join_token;
 use std::net::SocketAddr;
 
 use octopii::raft::BootstrapError;
-use octopii::transfer::InboxPolicy;
+use octopii::transfer::{InboxPolicy, display_path};
 use octopii::{Address, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -14,7 +14,7 @@ use crate::args::Node;
 use crate::command::node::join_token::read_join_token;
 use crate::delivery::printer;
 use crate::exit::Failure;
-use crate::output::Output;
+use crate::output::{CommandLine, Output};
 use crate::process::signals::{reload_signal, stop_signal};
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -> Result<(), Failure> {
@@ -51,7 +51,7 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
             "node {} listens on {}, data in {}",
             node.node_id(),
             node.local_addr(),
-            node.data_dir().display()
+            display_path(node.data_dir())
         ),
         &json!({ "event": "listening", "node": node.node_id(), "addr": node.local_addr() }),
     );
@@ -62,7 +62,8 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
     if is_token_gone && is_outside && !no_add {
         let (id, addr) = (node.node_id(), node.local_addr());
         tracing::warn!(
-            "the token is gone, so this node cannot add itself: run `octopii cluster add {id} {addr}`"
+            "the token is gone, so this node cannot add itself: run `{}`",
+            CommandLine::new("cluster add").arg(id).arg(addr)
         );
     }
     let outcome = loop {
@@ -131,7 +132,7 @@ fn unreachable(output: Output, node: &OctopiiNode, listed: &Address) {
     output.result(
         format_args!(
             "not ready: the members expect node {id} at {listed}, but it listens on {local}. Start it with --bind {bind}, or with \
-             --advertise {listed} if that address leads here. If this machine has a new address, run `octopii cluster move {id} {new}`"
+             --advertise {listed} if that address leads here. If this machine has a new address, run `{}`", CommandLine::new("cluster move").arg(id).arg(new)
         ),
         &json!({ "event": "unreachable", "node": id, "addr": local, "listed": listed }),
     );

@@ -8,6 +8,7 @@ use std::pin::pin;
 
 use octopii::transfer::{
     INBOX, InboxPolicy, Pairing, PairingError, ReceivedChunk, ReceivedTree, TicketUse, TreeInbox,
+    display_path,
 };
 use octopii::{OctopiiNode, OctopiiRuntime};
 use serde_json::json;
@@ -19,7 +20,7 @@ use crate::command::recv::progress::ReceiveBars;
 use crate::delivery::printer;
 use crate::exit::Failure;
 use crate::identity::{check_bind, start_temporary_node};
-use crate::output::Output;
+use crate::output::{CommandLine, Output, counted};
 use crate::process::signals::stop_signal;
 use crate::ticket;
 
@@ -58,7 +59,9 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, mut args: Rec
     let pairing = match for_peers {
         true => None,
         false => {
-            let pairing = ticket::pair(runtime, *output, ticket, TicketUse::Send, &args.issued).await?;
+            let other = CommandLine::new("send FILE").typed(|name| name == "links");
+            let pairing =
+                ticket::pair(runtime, *output, ticket, TicketUse::Send, other, &args.issued).await?;
             let (files, trees) = policies(&args, arrived);
             pairing.accept(bars.watch(files), bars.watch(trees));
             Some(pairing)
@@ -120,7 +123,10 @@ async fn receive_all(
             Ok(_) if serves_many => {}
             Ok(0) => return Ok(()),
             Ok(failed) => {
-                return Err(Failure::failed(format!("{failed} transfers failed on the other machine")));
+                return Err(Failure::failed(format!(
+                    "{} failed on the other machine",
+                    counted(failed.into(), "transfer")
+                )));
             }
             Err(PairingError::Unused) if serves_nodes => {
                 tracing::warn!("the ticket has expired, but local nodes can still send");
@@ -147,7 +153,7 @@ async fn listen(
     })
     .await?;
     output.result(
-        format_args!("receiving into {} on {}", args.dir.display(), node.local_addr()),
+        format_args!("receiving into {} on {}", display_path(&args.dir), node.local_addr()),
         &json!({ "event": "listening", "addr": node.local_addr() }),
     );
     Ok((node, dir))

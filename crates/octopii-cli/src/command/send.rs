@@ -25,7 +25,7 @@ use crate::command::send::stream::Producer;
 use crate::delivery::{Delivery, LabelledPeer};
 use crate::exit::Failure;
 use crate::identity::{require_identity, start_temporary_node};
-use crate::output::{Output, counted};
+use crate::output::{Output, WithName, counted};
 use crate::process::signals::stop_signal;
 use crate::ticket;
 
@@ -128,7 +128,7 @@ async fn send_all(mut delivery: Delivery<'_>, items: &[Item], args: &Send) -> Re
         }
     }
     if items.len() > 1 {
-        print_summary(delivery.output, &results, delivery.peers.len());
+        print_summary(delivery.output, args, &results, items.len(), delivery.peers.len());
     }
     exit_result(results)
 }
@@ -175,13 +175,14 @@ fn path_items(
             "the patterns exclude every path, so nothing was sent; to apply them only inside a directory, name it alone, with a slash at the end",
         ));
     }
-    for path in excluded.iter().map(|path| display_path(path)) {
-        output.result(format_args!("{path}  excluded"), &json!({ "event": "excluded", "path": path }));
+    for path in &excluded {
+        let object = json!({ "event": "excluded" }).with_name("path", path);
+        output.result(format_args!("{}  excluded", display_path(path)), &object);
     }
     let item = |path: PathBuf| {
         let metadata = std::fs::metadata(&path).map_err(|e| {
             let hint = if peers == 0 { "; the address of a peer has a port, such as web1:4700" } else { "" };
-            Failure::failed(format!("{}: {e}{hint}", path.display()))
+            Failure::failed(format!("{}: {e}{hint}", display_path(&path)))
         })?;
         if metadata.is_dir() || metadata.is_file() {
             std::fs::File::open(&path)
@@ -192,7 +193,10 @@ fn path_items(
             return Ok(Item { path, kind: Kind::Directory(exclude) });
         }
         if !metadata.is_file() {
-            return Err(Failure::failed(format!("{} is neither a file nor a directory", path.display())));
+            return Err(Failure::failed(format!(
+                "{} is neither a file nor a directory",
+                display_path(&path)
+            )));
         }
         // Offers contain names in UTF-8. Directories have no such limit.
         if let Some(byte) = path.file_name().and_then(invalid_byte) {
@@ -212,7 +216,8 @@ fn path_items(
 fn check_names_differ(paths: &[PathBuf]) -> Result<(), Failure> {
     let mut known = BTreeMap::new();
     for path in paths {
-        let real = path.canonicalize().map_err(|e| Failure::failed(format!("{}: {e}", path.display())))?;
+        let real =
+            path.canonicalize().map_err(|e| Failure::failed(format!("{}: {e}", display_path(path))))?;
         let name = path.file_name().or(real.file_name()).unwrap_or_default().to_owned();
         if let Some((other, other_real)) = known.insert(name.clone(), (path, real.clone()))
             && other_real != real
@@ -233,20 +238,30 @@ fn invalid_byte(name: &OsStr) -> Option<u8> {
     name.as_bytes().utf8_chunks().find_map(|chunk| chunk.invalid().first().copied())
 }
 
-fn print_summary(output: Output, results: &[ItemResult], peers: usize) {
+/// Prints the results of the items. There are fewer results than `items` if the user has stopped the command.
+fn print_summary(output: Output, args: &Send, results: &[ItemResult], items: usize, peers: usize) {
     let good = results.iter().filter(|result| result.failure.is_none()).count();
-    let mut lines = vec![format!("{good} of {} sent to {}", results.len(), counted(peers as u64, "peer"))];
+    let skipped = results.iter().filter(|result| result.is_skipped).count();
+    let verb = if args.directory.dry_run { "would be sent" } else { "sent" };
+    let others = if skipped > 0 { format!(", {skipped} skipped") } else { String::new() };
+    let mut lines =
+        vec![format!("{} of {items} {verb} to {}{others}", good - skipped, counted(peers as u64, "peer"))];
     for result in results {
         let digest = result.digest.map_or_else(|| "-".repeat(64), |digest| digest.to_string());
-        let reason = result.failure.as_ref().map(|failure| format!("  ({failure})")).unwrap_or_default();
+        let reason = match &result.failure {
+            Some(failure) => format!("  ({failure})"),
+            None if result.is_skipped => "  (skipped)".to_owned(),
+            None => String::new(),
+        };
         lines.push(format!("{digest}  {}{reason}", display_path(&result.path)));
     }
     let items = results.iter().map(|result| {
         json!({
-            "path": result.path.to_string_lossy(),
+            "skipped": result.is_skipped,
             "sha256": result.digest.map(|digest| digest.to_string()),
             "error": result.failure.as_ref().map(ToString::to_string),
         })
+        .with_name("path", &result.path)
     });
     let items: Vec<_> = items.collect();
     output.result(

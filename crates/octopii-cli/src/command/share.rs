@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::args::Share;
 use crate::exit::Failure;
 use crate::identity::{check_bind, start_temporary_node};
-use crate::output::Output;
+use crate::output::{CommandLine, Output};
 use crate::process::signals::stop_signal;
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Share) -> Result<(), Failure> {
@@ -18,8 +18,11 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Share) 
     })
     .await?;
     let addr = node.local_addr();
+    // No peer can dial the unspecified address.
+    let host = if addr.ip().is_unspecified() { format!("HOST:{}", addr.port()) } else { addr.to_string() };
+    let ls = CommandLine::new("ls").arg(host).same_peers();
     output.result(
-        format_args!("sharing on {addr}; list the files with `octopii ls {addr}`"),
+        format_args!("sharing on {addr}; list the files with `{ls}`"),
         &json!({ "event": "listening", "addr": addr }),
     );
     stop.await;

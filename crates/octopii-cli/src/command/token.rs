@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::args::{Token, TokenCommand};
 use crate::exit::Failure;
 use crate::identity::client;
-use crate::output::{Output, relative_time, unix_seconds};
+use crate::output::{CommandLine, Output, relative_time, unix_seconds};
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Token) -> Result<(), Failure> {
     let client = client(runtime, args.target)?;
@@ -54,7 +54,8 @@ async fn ask(client: &octopii::Client, output: Output, command: TokenCommand) ->
         TokenCommand::Revoke { id } => {
             if !client.revoke_token(&id).await? {
                 return Err(Failure::failed(format!(
-                    "there is no token {id}; `octopii token list` shows all tokens"
+                    "there is no token {id}; `{}` shows all tokens",
+                    CommandLine::new("token list").same_peers()
                 )));
             }
             output.result("ok", &json!({ "ok": true }));

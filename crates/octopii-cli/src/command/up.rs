@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use octopii::raft::KvCommand;
+use octopii::transfer::display_path;
 use octopii::{Client, OctopiiRuntime};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -11,7 +12,7 @@ use crate::args::Up;
 use crate::exit::Failure;
 use crate::identity;
 use crate::local_cluster::{LocalCluster, NodeProcess, START_TIMEOUT};
-use crate::output::Output;
+use crate::output::{Output, WithName};
 use crate::process::signals::stop_signal;
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Up) -> Result<(), Failure> {
@@ -72,8 +73,15 @@ async fn ready(processes: &mut [NodeProcess], client: &Client) -> Result<(), Fai
 fn describe(output: Output, cluster: &LocalCluster, processes: &[NodeProcess]) {
     for process in processes {
         output.result(
-            format_args!("node {}  {}  process {}  {}", process.id, process.addr, process.pid(), process.data_dir.display()),
-            &json!({ "node": process.id, "addr": process.addr, "pid": process.pid(), "data_dir": process.data_dir }),
+            format_args!(
+                "node {}  {}  process {}  {}",
+                process.id,
+                process.addr,
+                process.pid(),
+                display_path(&process.data_dir)
+            ),
+            &json!({ "node": process.id, "addr": process.addr, "pid": process.pid() })
+                .with_name("data_dir", &process.data_dir),
         );
     }
     let nodes: Vec<_> = cluster.members.values().map(ToString::to_string).collect();
@@ -86,7 +94,7 @@ fn describe(output: Output, cluster: &LocalCluster, processes: &[NodeProcess]) {
     output.line(format_args!(
         "Try, in another terminal:\n  octopii kv{hint} put greeting hello\n  octopii kv{hint} get greeting\n  \
          octopii cluster{hint} status\nCtrl-C stops the nodes. Their data stays in {}.",
-        cluster.dir.display()
+        display_path(&cluster.dir)
     ));
 }
 

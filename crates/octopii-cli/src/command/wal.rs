@@ -1,8 +1,11 @@
 //! `octopii wal`.
 
+use std::ffi::OsStr;
 use std::ops::{ControlFlow, Range};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use octopii::transfer::display_path;
 use octopii::vfs::RealVfs;
 use octopii::wal::{
     Damage, DumpItem, DumpedChange, DumpedRecord, Options, SalvagedTopic, Tail, dump, inspect, salvage,
@@ -11,8 +14,8 @@ use octopii::wal::{
 use serde_json::{Value, json};
 
 use crate::args::{Wal, WalCommand, WalDump};
-use crate::exit::Failure;
-use crate::output::{Output, bytes};
+use crate::exit::{Failure, one_line};
+use crate::output::{CommandLine, Output, WithName, bytes, counted, display_name};
 
 /// Maximum number of characters of an entry in text output.
 const MAX_SHOWN: usize = 60;
@@ -32,11 +35,15 @@ pub(crate) fn run(output: &Output, args: &Wal) -> Result<(), Failure> {
 fn find_log(dir: &Path) -> Result<PathBuf, Failure> {
     let inner = dir.join("wal");
     let dir = if inner.is_dir() { inner } else { dir.to_owned() };
-    if dir.is_dir() { Ok(dir) } else { Err(Failure::failed(format!("{} is not a directory", dir.display()))) }
+    if dir.is_dir() {
+        Ok(dir)
+    } else {
+        Err(Failure::failed(format!("{} is not a directory", display_path(&dir))))
+    }
 }
 
 fn no_log(dir: &Path) -> Failure {
-    Failure::failed(format!("{} contains no log", dir.display()))
+    Failure::failed(format!("{} contains no log", display_path(dir)))
 }
 
 fn describe_tail(tail: Tail) -> String {
@@ -54,9 +61,15 @@ fn run_inspect(output: &Output, dir: &Path) -> Result<(), Failure> {
         return Err(no_log(dir));
     }
     let tail = describe_tail(log.tail);
-    let summary = json!({ "dir": dir, "segments": log.segments.len(), "bytes": log.bytes, "tail": tail });
+    let summary =
+        json!({ "segments": log.segments.len(), "bytes": log.bytes, "tail": tail }).with_name("dir", dir);
     output.result(
-        format_args!("{}: {} segments, {}, tail {tail}", dir.display(), log.segments.len(), bytes(log.bytes)),
+        format_args!(
+            "{}: {} segments, {}, tail {tail}",
+            display_path(dir),
+            log.segments.len(),
+            bytes(log.bytes)
+        ),
         &summary,
     );
     for s in &log.segments {
@@ -70,16 +83,17 @@ fn run_inspect(output: &Output, dir: &Path) -> Result<(), Failure> {
                 s.salt
             ),
             &json!({
-                "segment": s.sequence, "path": s.path, "used": s.used, "bytes": s.bytes, "frames": s.frames,
+                "segment": s.sequence, "used": s.used, "bytes": s.bytes, "frames": s.frames,
                 "salt": format!("{:016x}", s.salt),
-            }),
+            })
+            .with_name("path", &s.path),
         );
     }
     for t in &log.topics {
         output.result(
             format_args!(
                 "  topic {:<20}  entries {}..{}",
-                t.name.escape_default().to_string(),
+                display_name(&t.name),
                 t.first_index,
                 t.next_index
             ),
@@ -101,7 +115,7 @@ fn run_verify(output: &Output, dir: &Path) -> Result<(), Failure> {
     output.result(
         format_args!(
             "{}: {} segments with {} frames and {} entries in {} are intact, {} without a footer, tail {tail}",
-            dir.display(),
+            display_path(dir),
             found.segments,
             found.frames,
             found.entries,
@@ -109,15 +123,16 @@ fn run_verify(output: &Output, dir: &Path) -> Result<(), Failure> {
             found.without_footer,
         ),
         &json!({
-            "dir": dir, "segments": found.segments, "frames": found.frames, "entries": found.entries,
+            "segments": found.segments, "frames": found.frames, "entries": found.entries,
             "bytes": found.bytes, "without_footer": found.without_footer, "damaged": found.damage.len(), "tail": tail,
-        }),
+        }).with_name("dir", dir),
     );
     match found.damage.len() {
         0 => Ok(()),
         n => Err(Failure::failed(format!(
-            "{n} damaged places: {MEMBER_ADVICE}; otherwise `octopii wal salvage {} OUT` copies the readable entries to a new log",
-            dir.display()
+            "{}: {MEMBER_ADVICE}; otherwise `{} OUT` copies the readable entries to a new log",
+            counted(n as u64, "damaged place"),
+            CommandLine::new("wal salvage").path(dir)
         ))),
     }
 }
@@ -129,8 +144,9 @@ fn run_salvage(output: &Output, dir: &Path, out: &Path) -> Result<(), Failure> {
     let complete = found.topics.iter().filter(|topic| topic.is_complete()).count();
     let is_whole = found.is_complete() && complete > 0;
     output.result(
-        format_args!("{}: {complete} of {} topics are complete", out.display(), found.topics.len()),
-        &json!({ "out": out, "topics": found.topics.len(), "whole_topics": complete, "whole": is_whole }),
+        format_args!("{}: {complete} of {} topics are complete", display_path(out), found.topics.len()),
+        &json!({ "topics": found.topics.len(), "whole_topics": complete, "whole": is_whole })
+            .with_name("out", out),
     );
     let loss = if found.topics.is_empty() {
         "no topic is readable, so nothing was saved"
@@ -141,13 +157,12 @@ fn run_salvage(output: &Output, dir: &Path, out: &Path) -> Result<(), Failure> {
     } else {
         "the entries listed above are missing"
     };
-    Err(Failure::failed(format!("{loss} in {}: {MEMBER_ADVICE}", out.display())))
+    Err(Failure::failed(format!("{loss} in {}: {MEMBER_ADVICE}", display_path(out))))
 }
 
 fn print_salvaged(output: &Output, topic: &SalvagedTopic) {
     let name = if topic.name.is_empty() { "(unknown name)" } else { &topic.name };
-    let mut line =
-        format!("  topic {:<20}  entries {}", name.escape_default().to_string(), format_range(&topic.kept));
+    let mut line = format!("  topic {:<20}  entries {}", display_name(name), format_range(&topic.kept));
     for (ranges, label) in [(&topic.lost, "lost"), (&topic.omitted, "omitted")] {
         if !ranges.is_empty() {
             let ranges: Vec<_> = ranges.iter().map(format_range).collect();
@@ -179,8 +194,9 @@ fn print_damage(output: &Output, damage: &Damage) {
         .map(|(topic, lost)| json!({ "topic": topic, "first": lost.start, "next": lost.end }))
         .collect();
     output.result(
-        format_args!("damaged: {}", damage.to_string().escape_debug()),
-        &json!({ "damaged": damage.segment, "offset": damage.offset, "detail": damage.detail, "topics": topics }),
+        format_args!("damaged: {}", one_line(damage)),
+        &json!({ "offset": damage.offset, "detail": damage.detail, "topics": topics })
+            .with_name("damaged", &damage.segment),
     );
 }
 
@@ -203,7 +219,7 @@ fn run_dump(output: &Output, dir: &Path, args: &WalDump) -> Result<(), Failure> 
     match damaged {
         _ if !any => Err(no_log(dir)),
         0 => Ok(()),
-        n => Err(Failure::failed(format!("{n} damaged places; all other records are printed"))),
+        n => Err(Failure::failed(format!("{}; all other records are printed", counted(n, "damaged place")))),
     }
 }
 
@@ -220,7 +236,7 @@ fn is_wanted(record: &DumpedRecord, args: &WalDump) -> bool {
 fn print_record(output: &Output, record: &DumpedRecord) {
     let hex = |data: &[u8]| data.iter().map(|b| format!("{b:02x}")).collect::<String>();
     let text = |data: &[u8]| {
-        let text = String::from_utf8_lossy(&data[..data.len().min(MAX_SHOWN)]).escape_debug().to_string();
+        let text = display_name(&data[..data.len().min(MAX_SHOWN)]).replace('"', "\\\"");
         if data.len() > MAX_SHOWN { format!("\"{text}\"...") } else { format!("\"{text}\"") }
     };
     let (description, mut value) = match &record.change {
@@ -239,14 +255,14 @@ fn print_record(output: &Output, record: &DumpedRecord) {
         DumpedChange::Purge(to) => (format!("purge {to}"), json!({ "kind": "purge", "to": to })),
         DumpedChange::Metadata { key, value } => (
             format!("metadata {} = {}", text(key), text(value)),
-            json!({ "kind": "metadata", "key": String::from_utf8_lossy(key), "hex": hex(value) }),
+            json!({ "kind": "metadata", "hex": hex(value) }).with_name("key", OsStr::from_bytes(key)),
         ),
         DumpedChange::Cursor { name, position } => (
             match position {
                 Some(position) => format!("cursor {} at {position}", text(name)),
                 None => format!("cursor {} removed", text(name)),
             },
-            json!({ "kind": "cursor", "name": String::from_utf8_lossy(name), "position": position }),
+            json!({ "kind": "cursor", "position": position }).with_name("name", OsStr::from_bytes(name)),
         ),
         DumpedChange::Define => ("define".to_owned(), json!({ "kind": "define" })),
         DumpedChange::Bounds { first, next } => {
@@ -264,7 +280,7 @@ fn print_record(output: &Output, record: &DumpedRecord) {
             "{:>4} {:>10}  {:<16} {description}",
             record.segment,
             record.offset,
-            record.topic.escape_default().to_string()
+            display_name(&*record.topic)
         ),
         &value,
     );

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::compat;
 use crate::exit::one_line;
-use crate::output::{Output, bytes, counted};
+use crate::output::{Output, WithName, bytes, counted};
 use crate::progress::Tally;
 
 /// Maximum number of failed entries in text output. `--json` prints more.
@@ -34,10 +34,9 @@ impl Printer<'_> {
     pub(crate) fn file(&self, peer: &str, result: &Result<Receipt, TransferError>, tally: Tally) {
         let Tally { resumed, resent, verified, .. } = tally;
         let receipt = result.as_ref().ok();
-        let object = compat::sent_file(json!({
-            "path": self.path.to_string_lossy(),
+        let mut object = compat::sent_file(json!({
             "peer": peer,
-            "name": receipt.and_then(|receipt| receipt.name.as_deref()).map(display_path),
+            "name": null,
             "success": result.is_ok(),
             "bytes": receipt.map_or(verified, |receipt| receipt.bytes),
             "resumed": resumed,
@@ -47,7 +46,11 @@ impl Printer<'_> {
             "level": receipt.map(|receipt| receipt.level.to_string()),
             "seconds": receipt.map_or(self.elapsed, |receipt| receipt.duration).as_secs_f64(),
             "error": null,
-        }));
+        }))
+        .with_name("path", self.path);
+        if let Some(name) = receipt.and_then(|receipt| receipt.name.as_ref()) {
+            object = object.with_name("name", name);
+        }
         let Receipt { digest, bytes: size, name, sent_bytes, level, duration, .. } = match result {
             Ok(receipt) => receipt,
             Err(error) => return self.error(peer, error, object),
@@ -82,7 +85,8 @@ impl Printer<'_> {
     /// Prints what a transfer would do with a file of `size` bytes.
     pub(crate) fn dry_run_file(&self, peer: &str, is_needed: &Result<bool, TransferError>, size: u64) {
         let path = display_path(self.path);
-        let mut object = json!({ "peer": peer, "path": path, "dry_run": true, "success": is_needed.is_ok() });
+        let mut object = json!({ "peer": peer, "dry_run": true, "success": is_needed.is_ok() })
+            .with_name("path", self.path);
         let (action, size, line) = match is_needed {
             Ok(true) => ("send", size, format!("would send {path} ({})", bytes(size))),
             Ok(false) => ("keep", 0, format!("{path} is unchanged")),
@@ -99,7 +103,7 @@ impl Printer<'_> {
             _ if is_skipped(error) => format!("skipped: {}", one_line(error)),
             _ if self.has_one_peer => return self.output.object(&object),
             TransferError::Unfinished => {
-                "stopped, because the quorum has the file; send it again to continue".into()
+                "stopped, because the quorum was decided; send it again to continue".into()
             }
             _ => format!("failed: {}", one_line(error)),
         };
@@ -130,9 +134,8 @@ pub(crate) fn dry_run_entry(output: Output, peer: &str, path: &Path, outcome: &E
         EntryOutcome::Removed => ("remove", 0),
         EntryOutcome::Directory | EntryOutcome::Unchanged | EntryOutcome::Failed(_) => return,
     };
-    let path = display_path(path);
-    let object = json!({ "peer": peer, "would": action, "path": path, "bytes": size });
-    output.result(format_args!("{peer}  would {action} {path}"), &object);
+    let object = json!({ "peer": peer, "would": action, "bytes": size }).with_name("path", path);
+    output.result(format_args!("{peer}  would {action} {}", display_path(path)), &object);
 }
 
 /// Prints a stored or removed entry, for `--verbose`.
@@ -142,9 +145,8 @@ pub(crate) fn changed_entry(output: Output, peer: &str, path: &Path, outcome: &E
         EntryOutcome::Removed => ("removed", 0),
         EntryOutcome::Directory | EntryOutcome::Unchanged | EntryOutcome::Failed(_) => return,
     };
-    let path = display_path(path);
-    let object = json!({ "event": event, "peer": peer, "path": path, "bytes": size });
-    output.result(format_args!("{peer}  {event} {path}"), &object);
+    let object = json!({ "event": event, "peer": peer, "bytes": size }).with_name("path", path);
+    output.result(format_args!("{peer}  {event} {}", display_path(path)), &object);
 }
 
 /// Prints one transfer of `send --watch`.
@@ -188,13 +190,13 @@ pub(crate) fn fetched_file(output: Output, label: &str, fetched: &Fetched) {
             bytes(*size)
         ),
         &json!({
-            "path": path.to_string_lossy(),
             "peer": peer,
             "bytes": size,
             "resumed": resumed,
             "sha256": digest.to_string(),
             "seconds": duration.as_secs_f64(),
-        }),
+        })
+        .with_name("path", path),
     );
 }
 
@@ -211,22 +213,22 @@ pub(crate) fn fetched_directory(output: Output, label: &str, fetched: &Fetched, 
         &counts(
             report,
             json!({
-                "path": path.to_string_lossy(),
                 "peer": peer,
                 "omitted": omitted,
                 "failed": failed,
                 "seconds": duration.as_secs_f64(),
-            }),
+            })
+            .with_name("path", path),
         ),
     );
 }
 
 pub(crate) fn received_directory(output: Output, ReceivedTree { path, report, offer, .. }: &ReceivedTree) {
-    let (path, from, failed) = (display_path(path), offer.peer.node_id, report.failed);
-    let object =
-        counts(report, json!({ "event": "received_tree", "path": path, "failed": failed, "from": from }));
+    let (from, failed) = (offer.peer.node_id, report.failed);
+    let object = counts(report, json!({ "event": "received_tree", "failed": failed, "from": from }))
+        .with_name("path", path);
     output.result(
-        format_args!("{path}  {}, {failed} not received, from node {from}", arrived(report)),
+        format_args!("{}  {}, {failed} not received, from node {from}", display_path(path), arrived(report)),
         &compat::received_directory(object, report),
     );
 }
@@ -246,12 +248,12 @@ pub(crate) fn received_file(output: Output, chunk: &ReceivedChunk) {
         ),
         &json!({
             "event": "received",
-            "path": path.to_string_lossy(),
             "bytes": chunk.size,
             "sha256": chunk.digest.to_string(),
             "level": chunk.level.to_string(),
             "from": chunk.offer.peer.node_id,
-        }),
+        })
+        .with_name("path", path),
     );
 }
 
@@ -259,7 +261,7 @@ fn failed_entries(output: Output, peer: &str, report: &TreeReport) {
     let output = output.quiet(false);
     for entry in report.errors().take(MAX_SHOWN) {
         let verb = if report.omitted > 0 && is_omitted(entry) { "omitted" } else { "failed" };
-        output.line(format_args!("{peer}  {verb}: {entry}"));
+        output.line(format_args!("{peer}  {verb}: {}", one_line(entry)));
     }
     if report.failed > MAX_SHOWN as u64 {
         output.line(format_args!("{peer}  and {} more", report.failed - MAX_SHOWN as u64));
@@ -326,16 +328,15 @@ fn directory_line(peer: &str, report: &TreeReport, dry_run: bool) -> String {
 fn directory_object(peer: &str, report: &TreeReport, dry_run: bool) -> Value {
     let entry = |entry: &FailedEntry| {
         json!({
-            "path": display_path(&entry.path),
             "reason": entry.error.reason.to_string(),
             "message": entry.error.message,
         })
+        .with_name("path", &entry.path)
     };
     let object = json!({
         "peer": peer,
         "success": report.failed == report.omitted,
         "dry_run": dry_run,
-        "name": display_path(&report.name),
         "sent_bytes": report.sent_bytes,
         "resumed_bytes": report.resumed_bytes,
         "retries": report.retries,
@@ -350,5 +351,5 @@ fn directory_object(peer: &str, report: &TreeReport, dry_run: bool) -> Value {
         "seconds": report.duration.as_secs_f64(),
         "error": null,
     });
-    compat::sent_directory(counts(report, object), report)
+    compat::sent_directory(counts(report, object).with_name("name", &report.name), report)
 }

@@ -7,6 +7,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use octopii::transfer::display_text;
 use tracing_subscriber::EnvFilter;
 
 /// Permanent errors of a node also end its command, which prints them. Their log messages are off.
@@ -122,9 +123,10 @@ impl Log {
     }
 }
 
+/// Each write is one event of the library. Its fields can come from peers.
 impl Write for &'static Log {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-        self.push(text);
+        self.line(display_text(text.strip_suffix(b"\n").unwrap_or(text)));
         Ok(text.len())
     }
 

@@ -17,6 +17,7 @@ mod kv;
 mod locks;
 mod logs;
 mod members;
+mod printing;
 mod readme;
 mod released;
 mod selecting;

@@ -453,6 +453,20 @@ fn contradictory_arguments_are_usage_errors() {
 }
 
 #[test]
+fn node_applies_the_setting_existing_to_files() {
+    let home = Home::new();
+    std::fs::write(home.path().join("node.toml"), "existing = \"replace\"").unwrap();
+    let address = free_addresses(1)[0].to_string();
+    let _node =
+        home.start(&["node", "--config", "node.toml", "--id", "1", "--data-dir", "data", "--bind", &address]);
+    for content in ["old", "new"] {
+        std::fs::write(home.path().join("file"), content).unwrap();
+        succeeded(&home.run(&["send", "file", &address]));
+        assert_eq!(std::fs::read_to_string(home.path().join("data/inbox/file")).unwrap(), content);
+    }
+}
+
+#[test]
 fn skipped_files_and_directories_are_no_failures() {
     let home = Home::new();
     for dir in ["site", "in/site"] {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::{Home, Running, free_addresses};
 
-/// A directory that is kept in step, and its copy.
+/// A directory that is kept in sync, and its copy.
 struct Scene {
     home: Home,
     address: String,

@@ -3,21 +3,25 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-/// Formats a path for a terminal. Escapes control characters, characters that change the direction of text,
-/// and invalid UTF-8.
+/// Formats a path or another name for a terminal, like [`display_text`]. It also doubles backslashes, so different
+/// names look different.
 pub fn display_path(path: &Path) -> String {
+    path.as_os_str().as_bytes().split(|byte| *byte == b'\\').map(display_text).collect::<Vec<_>>().join(r"\\")
+}
+
+/// Formats text as one line for a terminal. Escapes control characters, characters that change the direction of
+/// text, and invalid UTF-8. Text that is already escaped stays unchanged.
+pub fn display_text(text: impl AsRef<[u8]>) -> String {
     let mut out = String::new();
-    for chunk in path.as_os_str().as_bytes().utf8_chunks() {
+    for chunk in text.as_ref().utf8_chunks() {
         for c in chunk.valid().chars() {
-            if c.is_control() || is_reordering(c) || c == '\\' {
-                out.extend(c.escape_default());
-            } else {
-                out.push(c);
+            match c {
+                '\0' => out.push_str(r"\x00"),
+                _ if c.is_control() || is_reordering(c) => out.extend(c.escape_default()),
+                _ => out.push(c),
             }
         }
-        for byte in chunk.invalid() {
-            out.push_str(&format!("\\x{byte:02x}"));
-        }
+        out.extend(chunk.invalid().escape_ascii().map(char::from));
     }
     out
 }
@@ -25,7 +29,7 @@ pub fn display_path(path: &Path) -> String {
 /// Returns whether the character is a bidirectional override or isolate, or a line break that
 /// `is_control` does not cover.
 fn is_reordering(c: char) -> bool {
-    matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 #[cfg(test)]
@@ -37,5 +41,6 @@ mod tests {
     fn displayed_paths_contain_no_terminal_escapes() {
         let path = Path::new(OsStr::from_bytes(b"a/\x1b[2Jb\xff\\x\xe2\x80\xae/ok\xc3\xa9"));
         assert_eq!(display_path(path), "a/\\u{1b}[2Jb\\xff\\\\x\\u{202e}/ok\u{e9}");
+        assert_eq!(display_text(display_path(path)), display_path(path));
     }
 }

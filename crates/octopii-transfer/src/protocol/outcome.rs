@@ -1,8 +1,11 @@
 //! Messages about the progress and the result of a transfer.
 
+use std::ffi::OsStr;
 use std::fmt;
+use std::os::unix::ffi::OsStrExt;
 
 use super::framing::{Malformed, Reader, message, put_refusal};
+use super::name::{decode_name, encode_name};
 use super::tags::Tag;
 use crate::{Digest, Refusal, TransferId};
 
@@ -63,7 +66,7 @@ pub struct Acknowledgement {
     pub size: u64,
     /// SHA-256 of the chunk, computed by the receiver.
     pub digest: Digest,
-    /// Name of the file at the receiver.
+    /// Name of the file at the receiver, in the form of [`encode_name`]. It can contain control characters.
     ///
     /// `None` for a chunk in memory, at the level [`AckLevel::Received`], and from a receiver that has
     /// restarted or runs an older version.
@@ -137,7 +140,7 @@ fn put_ack(out: &mut Vec<u8>, ack: &Acknowledgement) {
     out.push(ack.level.to_u8());
     out.extend_from_slice(&ack.size.to_le_bytes());
     out.extend_from_slice(&ack.digest.0);
-    out.extend_from_slice(ack.name.as_deref().unwrap_or_default().as_bytes());
+    out.extend_from_slice(decode_name(ack.name.as_deref().unwrap_or_default()).as_bytes());
 }
 
 pub(crate) fn decode_done(body: &[u8]) -> Result<(u64, Digest), Malformed> {
@@ -192,8 +195,12 @@ impl Reader<'_> {
     fn ack(&mut self) -> Result<Acknowledgement, Malformed> {
         let level = AckLevel::from_u8(self.u8()?).ok_or(Malformed("unknown acknowledgement level"))?;
         let (size, digest) = (self.u64()?, Digest(self.array()?));
-        // The rest of the message. The name can appear on a terminal.
-        let name = self.text(self.0.len())?.replace(char::is_control, " ");
+        // The rest of the message. No file name contains NUL, which has a meaning in the text.
+        let name = self.take(self.0.len())?;
+        if name.contains(&0) {
+            return Err(Malformed("a name contains NUL"));
+        }
+        let name = encode_name(OsStr::from_bytes(name));
         Ok(Acknowledgement { level, size, digest, name: Some(name).filter(|name| !name.is_empty()) })
     }
 }

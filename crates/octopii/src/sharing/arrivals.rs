@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use octopii_transfer::{
     Destination, Digest, Existing, Location, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
-    Transfer, TransferError, TransferId, TreeDestination, TreeOffer, TreePolicy, TreeReport,
+    Transfer, TransferError, TransferId, TreeDestination, TreeOffer, TreePolicy, TreeReport, decode_name,
+    encode_name,
 };
 use octopii_transport::{NodeId, PeerIdentity};
 use octopii_vfs::{FileKind, Vfs};
@@ -116,10 +117,10 @@ impl Target {
     /// directory for it.
     fn split(&self, is_directory: impl FnOnce(&Path) -> bool) -> (PathBuf, String) {
         let ends_with_slash = self.path.as_os_str().as_encoded_bytes().ends_with(b"/");
-        match self.path.file_name().and_then(|name| name.to_str()) {
+        match self.path.file_name().map(encode_name) {
             Some(name) if !ends_with_slash && !is_directory(&self.path) => {
                 let parent = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
-                (parent.unwrap_or(Path::new(".")).to_owned(), name.to_owned())
+                (parent.unwrap_or(Path::new(".")).to_owned(), name)
             }
             _ => (self.path.clone(), self.name.clone()),
         }
@@ -169,7 +170,7 @@ impl TreePolicy for Arrivals {
             Existing::Replace if is_place => Existing::KeepBoth,
             existing => existing,
         };
-        Ok(TreeDestination { existing, links: true, ..TreeDestination::new(dir, name) })
+        Ok(TreeDestination { existing, links: true, ..TreeDestination::new(dir, decode_name(&name)) })
     }
 
     fn received(&self, received: ReceivedTree) {

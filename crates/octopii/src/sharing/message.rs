@@ -124,6 +124,7 @@ impl FetchProgress {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedFile {
     /// Name, without the path of its directory. The peer chooses it, so escape it before you print it.
+    /// It has the form of [`encode_name`](crate::transfer::encode_name), which a fetch takes.
     pub name: String,
     /// Kind of the entry.
     pub kind: SharedKind,

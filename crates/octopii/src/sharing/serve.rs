@@ -12,7 +12,7 @@ use futures_util::stream::unfold;
 use octopii_rpc::{Code, Context, Router, Status};
 use octopii_transfer::{
     Digest, FailureCode, Links, Progress, Refusal, SendOptions, SharedDir, SourceError, Transfer,
-    TransferError, TransferId, TreeOptions,
+    TransferError, TransferId, TreeOptions, encode_name,
 };
 use octopii_transport::Endpoint;
 use octopii_vfs::{Attributes, EntryKind, Vfs};
@@ -225,7 +225,7 @@ impl ShareServer {
             let unreadable = |e: std::io::Error| io_status(&e, &path);
             let found = dir.attributes(&below).map_err(unreadable)?;
             if found.kind != EntryKind::Directory {
-                let name = below.file_name().map(|name| name.to_string_lossy().into_owned());
+                let name = below.file_name().map(encode_name);
                 return Ok(Listing::Complete(vec![shared_file(name.unwrap_or_default(), &found)]));
             }
             let names = dir.names(&below).map_err(unreadable)?.into_iter();
@@ -262,7 +262,7 @@ impl Listing {
             Self::Directory { dir, below, names } => {
                 let read = |name: std::ffi::OsString| {
                     let found = dir.attributes(&below.join(&name)).ok()?;
-                    Some(shared_file(name.to_string_lossy().into_owned(), &found))
+                    Some(shared_file(encode_name(name), &found))
                 };
                 names.filter_map(read).take(PAGE).collect()
             }

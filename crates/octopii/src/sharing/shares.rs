@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_rpc::{Code, Status};
-use octopii_transfer::SharedDir;
+use octopii_transfer::{SharedDir, decode_name, encode_name};
 use octopii_transport::PeerIdentity;
 use octopii_vfs::Vfs;
 
@@ -46,7 +46,7 @@ impl Shares {
             None => vfs.canonicalize(path).map_err(|e| e.to_string())?,
         };
         let name = path.file_name().ok_or("it has no name: share a directory in it")?;
-        let name = name.to_str().ok_or("its name is not valid UTF-8: share it through a link")?.to_owned();
+        let name = encode_name(name);
         if let Some(other) = self.0.iter().find(|other| other.name == name) {
             return Err(format!("{} has the same name: share it through a link", other.path.display()));
         }
@@ -64,7 +64,7 @@ impl Shares {
         let path = path.trim_matches('/');
         let (name, rest) = path.split_once('/').unwrap_or((path, ""));
         match self.0.iter().find(|share| share.name == name) {
-            Some(share) if (share.permits)(peer) => Ok((share.clone(), PathBuf::from(rest))),
+            Some(share) if (share.permits)(peer) => Ok((share.clone(), decode_name(rest).into())),
             Some(_) => {
                 let message = format!("node {} is not permitted to read {name}", peer.node_id);
                 Err(Status::new(Code::PermissionDenied, message))

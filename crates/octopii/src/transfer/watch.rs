@@ -1,4 +1,4 @@
-//! Keeps directories at peers in step with a local one.
+//! Keeps directories at peers in sync with a local one.
 //!
 //! First, all peers receive the whole directory together, so that they can relay it. After that, each peer
 //! receives the changed directories in transfers of its own. A slow or missing peer thus delays no other.
@@ -34,7 +34,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 /// Longest pause between two attempts to send an entry that fails, for example an unreadable file.
 const LONGEST_ENTRY_PAUSE: Duration = Duration::from_secs(600);
 
-/// Keeps a directory in step at several peers, until it is dropped. Returned by
+/// Keeps a directory in sync at several peers, until it is dropped. Returned by
 /// [`Transfer::watch`](super::Transfer::watch).
 ///
 /// Read the events: transfers stop while 64 of them wait.

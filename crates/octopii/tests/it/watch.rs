@@ -1,4 +1,4 @@
-//! Directories that are kept in step.
+//! Directories that are kept in sync.
 
 use std::collections::BTreeMap;
 use std::fs;

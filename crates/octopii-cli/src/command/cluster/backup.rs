@@ -4,7 +4,7 @@ use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::path::Path;
 
 use octopii::raft::Recovery;
-use octopii::transfer::Digest;
+use octopii::transfer::{Digest, display_path};
 use octopii::vfs::{RealVfs, Vfs};
 use octopii::{Client, OctopiiRuntime};
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use crate::args::Target;
 use crate::exit::Failure;
 use crate::identity::client;
 use crate::output::log::STDERR;
-use crate::output::{Output, bytes};
+use crate::output::{CommandLine, Output, bytes};
 use crate::process::signals::stop_signal;
 
 pub(super) async fn save(
@@ -82,11 +82,12 @@ pub(super) fn restore(output: Output, path: &Path, dir: &Path) -> Result<(), Fai
         let unreadable = |e| Failure::failed(format!("cannot read {}: {e}", path.display()));
         octopii::raft::restore(dir, &mut std::fs::File::open(path).map_err(unreadable)?)
     };
-    let (revision, dir) = (restored.map_err(Failure::failed)?, dir.display());
+    let start = CommandLine::new("node --data-dir").path(dir);
+    let (revision, dir) = (restored.map_err(Failure::failed)?, display_path(dir));
     output.result(
         format_args!(
             "{dir} has the state of revision {revision}. Start its node as the only member, then let the others join:\n  \
-             octopii node --data-dir {dir} --authority FILE --id ID --member ID=ADDRESS --bind ADDRESS"
+             {start} --authority FILE --id ID --member ID=ADDRESS --bind ADDRESS"
         ),
         &json!({ "revision": revision }),
     );

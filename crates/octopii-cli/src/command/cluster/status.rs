@@ -9,10 +9,10 @@ use octopii::{Address, Client, NodeId, OctopiiRuntime};
 use serde_json::json;
 
 use crate::args::{MemberName, Target};
-use crate::exit::Failure;
+use crate::exit::{Failure, one_line};
 use crate::identity::client;
 use crate::members::{ClusterStatus, is_active, query_nodes};
-use crate::output::Output;
+use crate::output::{CommandLine, Output};
 
 pub(super) async fn show(runtime: &OctopiiRuntime, output: Output, target: Target) -> Result<(), Failure> {
     let client = client(runtime, target)?;
@@ -38,7 +38,7 @@ pub(super) async fn show(runtime: &OctopiiRuntime, output: Output, target: Targe
                         "{:<8} {:<21} {:<11} {:>6} {:>10} {:>10} {:>8}",
                         s.node_id,
                         addr.to_string(),
-                        s.role,
+                        one_line(&s.role),
                         s.term,
                         position(s.last_log),
                         position(s.applied),
@@ -64,8 +64,9 @@ pub(super) async fn show(runtime: &OctopiiRuntime, output: Output, target: Targe
     }
     for (addr, node) in cluster.non_members() {
         output.line(format_args!(
-            "node {0} is not a member of the cluster: `octopii cluster add {0} {addr}` adds it",
-            node.node_id
+            "node {} is not a member of the cluster: `{}` adds it",
+            node.node_id,
+            CommandLine::new("cluster add").arg(node.node_id).arg(addr).same_peers()
         ));
     }
     let committing = health?;
@@ -93,11 +94,12 @@ pub(super) async fn member_id(
     name: MemberName,
 ) -> Result<NodeId, Failure> {
     let cluster = ClusterStatus::query(runtime, target.clone()).await?;
+    let status = CommandLine::new("cluster status").same_peers();
     let addr = match name {
         MemberName::Id(id) if cluster.members.iter().any(|member| member.id == id) => return Ok(id),
         MemberName::Id(id) => {
             return Err(Failure::failed(format!(
-                "node {id} is not a member, so nothing was changed: use an id from `octopii cluster status`"
+                "node {id} is not a member, so nothing was changed: use an id from `{status}`"
             )));
         }
         MemberName::At(addr) => addr,
@@ -105,7 +107,7 @@ pub(super) async fn member_id(
     match cluster.members.iter().filter(|member| member.addr == addr).collect::<Vec<_>>()[..] {
         [member] => Ok(member.id),
         ref all => Err(Failure::failed(format!(
-            "{} members have the address {addr}: use an id from `octopii cluster status`",
+            "{} members have the address {addr}: use an id from `{status}`",
             all.len()
         ))),
     }
@@ -160,21 +162,26 @@ impl ClusterStatus {
     ) -> Option<String> {
         let is_at_its_address =
             self.answers.get(addr).is_none_or(|answer| answer.as_ref().is_ok_and(|node| node.node_id == *id));
+        let command = |words| CommandLine::new(words).arg(id).same_peers();
         Some(match self.answering_at().find(|(_, node)| node.node_id == *id) {
             None if *voter => {
-                format!("node {id} does not answer: start it, or `octopii cluster replace {id}`")
+                format!("node {id} does not answer: start it, or `{}`", command("cluster replace"))
             }
-            None => format!("node {id} does not answer: start it, or `octopii cluster remove {id}`"),
+            None => format!("node {id} does not answer: start it, or `{}`", command("cluster remove")),
             Some((_, node)) if node.role == "stopped" => {
                 format!("node {id} has stopped: read its log, and start it again")
             }
             Some((_, node)) if *voter && node.members.is_empty() => {
                 format!(
-                    "node {id} runs without its data: start it with its data directory, or `octopii cluster replace {id}`"
+                    "node {id} runs without its data: start it with its data directory, or `{}`",
+                    command("cluster replace")
                 )
             }
             Some((found, _)) if !is_at_its_address => {
-                format!("node {id} has moved: `octopii cluster move {id} {found}`")
+                format!(
+                    "node {id} has moved: `{}`",
+                    CommandLine::new("cluster move").arg(id).arg(found).same_peers()
+                )
             }
             Some((_, node)) if is_active(node) && !committing.contains(id) => {
                 format!(
@@ -182,7 +189,7 @@ impl ClusterStatus {
                 )
             }
             Some(_) if *voter => return None,
-            Some(_) => format!("node {id} does not vote: `octopii cluster promote {id}` makes it a voter"),
+            Some(_) => format!("node {id} does not vote: `{}` makes it a voter", command("cluster promote")),
         })
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::{DemoCluster, claim_failed};
 use crate::args::Sabotage;
 use crate::exit::Failure;
-use crate::output::bytes;
+use crate::output::{WithName, bytes};
 use crate::progress::TransferBars;
 
 /// Size of the generated file in bytes.
@@ -43,7 +43,7 @@ pub(super) async fn show(
             peers[0],
             peers[1]
         ),
-        &json!({ "event": "sending", "file": file, "bytes": size }),
+        &json!({ "event": "sending", "bytes": size }).with_name("file", &file),
     );
 
     let calls: Vec<_> = peers.iter().map(|peer| CallStream::start(&demo.node, *peer)).collect();

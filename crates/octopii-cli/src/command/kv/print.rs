@@ -3,15 +3,12 @@
 use octopii::kv::{KvChange, KvEntry};
 use serde_json::{Value, json};
 
-use crate::output::Output;
+use crate::output::{Output, display_name};
 
 /// Formats a key and its value as one line. Escapes line breaks and binary content.
 pub(super) fn line(key: &[u8], value: Option<&[u8]>) -> String {
-    let text = |bytes: &[u8]| match std::str::from_utf8(bytes) {
-        Ok(text) if !text.contains(char::is_control) => text.to_owned(),
-        _ => bytes.escape_ascii().to_string(),
-    };
-    value.map_or_else(|| text(key), |value| format!("{} = {}", text(key), text(value)))
+    value
+        .map_or_else(|| display_name(key), |value| format!("{} = {}", display_name(key), display_name(value)))
 }
 
 pub(super) fn key(revision: u64, key: &[u8]) -> Value {

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::print;
 use crate::exit::Failure;
-use crate::output::Output;
+use crate::output::{Output, display_name};
 
 pub(super) async fn run(kv: &Kv, output: Output, words: &[OsString]) -> Result<(), Failure> {
     let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
@@ -63,10 +63,10 @@ fn parse<'a>(mut steps: Transaction<'a>, words: &[&[u8]]) -> Result<Transaction<
             (Then | Else, []) => return Ok(steps),
             (If, []) => return Err("`then` is missing after the conditions".to_owned()),
             (If, [word, ..]) => {
-                return Err(format!("`{}` does not begin a whole condition", word.escape_ascii()));
+                return Err(format!("`{}` does not begin a whole condition", display_name(word)));
             }
             (_, [word, ..]) => {
-                return Err(format!("`{}` does not begin a whole operation", word.escape_ascii()));
+                return Err(format!("`{}` does not begin a whole operation", display_name(word)));
             }
         };
     }

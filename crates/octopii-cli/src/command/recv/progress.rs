@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use octopii::NodeId;
 use octopii::transfer::{
     AckLevel, Destination, EntryOutcome, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
-    TransferError, TransferId, TreeDestination, TreeOffer, TreePolicy, display_path,
+    TransferError, TransferId, TreeDestination, TreeOffer, TreePolicy, decode_name, display_path,
 };
 
 use crate::output::{Output, bytes};
@@ -86,9 +86,9 @@ impl<P: ReceivePolicy> ReceivePolicy for Watched<P> {
         if offer.size == Some(verified) {
             return;
         }
-        let name = offer.name.as_deref().unwrap_or("unnamed");
+        let name = decode_name(offer.name.as_deref().unwrap_or("unnamed"));
         let key = (offer.peer.node_id, offer.id);
-        self.bars.update(key, Path::new(name), verified, |incoming| match offer.size {
+        self.bars.update(key, Path::new(&name), verified, |incoming| match offer.size {
             Some(size) => incoming.bar.set(verified, size, ""),
             None => incoming.bar.set(0, u64::MAX, bytes(verified)),
         });

@@ -4,7 +4,9 @@ use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use octopii::transfer::{AckLevel, All, Digest, Exclude, Source, SourceError, Transfer, display_path};
+use octopii::transfer::{
+    AckLevel, All, Digest, Exclude, Source, SourceError, Transfer, display_path, encode_name,
+};
 use octopii::{Address, OctopiiNode};
 use tokio::time::Instant;
 
@@ -39,6 +41,8 @@ pub(super) struct ItemResult {
     pub(super) path: PathBuf,
     /// Digest of the file, if a peer has received it.
     pub(super) digest: Option<Digest>,
+    /// Whether every peer keeps what it has under this name.
+    pub(super) is_skipped: bool,
     pub(super) failure: Option<Failure>,
 }
 
@@ -48,7 +52,7 @@ impl Item {
     }
 
     pub(super) fn result(&self, outcome: Result<(), Failure>) -> ItemResult {
-        ItemResult { path: self.path.clone(), digest: None, failure: outcome.err() }
+        ItemResult { path: self.path.clone(), digest: None, is_skipped: false, failure: outcome.err() }
     }
 
     /// Sends the item to all peers, and prints the result of each. With `has_several`, lines contain the path.
@@ -63,6 +67,7 @@ impl Item {
             return self.result(self.ask(delivery, args, has_several).await);
         }
         let advice = match self.kind {
+            _ if dry_run => "stopped; a dry run changes nothing",
             Kind::Directory(_) => {
                 "stopped; the peers keep the received files, so send the directory again to continue"
             }
@@ -99,6 +104,7 @@ impl Item {
         };
         let (has_one_peer, elapsed) = (peers.len() == 1, started.elapsed());
         let printer = Printer { output, path: &self.path, has_several, has_one_peer, elapsed };
+        let is_skipped = results.iter().all(|result| result.as_ref().is_err_and(printer::is_skipped));
         if self.is_directory() {
             let not_a_directory = || SourceError::NotADirectory(self.path.clone()).into();
             let reports: Vec<_> =
@@ -109,7 +115,8 @@ impl Item {
                 .for_each(|((peer, _), r)| printer.directory(peer, r.as_deref(), dry_run));
             let (strict, delete) = (args.directory.strict, args.directory.delete);
             let entries = || check_entries(reports.iter().flatten().map(|report| &**report), strict, delete);
-            return self.result(check_peers("directory", &reports, None).and_then(|()| entries()));
+            let outcome = check_peers("directory", &reports, None).and_then(|()| entries());
+            return ItemResult { is_skipped, ..self.result(outcome) };
         }
         peers.iter().zip(&results).for_each(|((peer, tally), result)| printer.file(peer, result, *tally));
         let outcome = check_peers("file", &results, args.quorum.map(usize::from));
@@ -120,7 +127,7 @@ impl Item {
             ));
         }
         let digest = results.iter().flatten().next().map(|receipt| receipt.digest);
-        ItemResult { digest, ..self.result(outcome) }
+        ItemResult { digest, is_skipped, ..self.result(outcome) }
     }
 
     /// Asks all peers whether they need the file, and prints the answer of each.
@@ -156,7 +163,7 @@ impl Item {
             Kind::File => file_options(node.transfer_to_all(&self.path, peers), args),
             Kind::Stream(producer) => {
                 let transfer = node.transfer_to_all(Source::stream(producer.clone().start()?), peers);
-                file_options(transfer.name(self.path.to_string_lossy()), args)
+                file_options(transfer.name(encode_name(&self.path)), args)
             }
             Kind::Directory(exclude) => {
                 directory_options(node.transfer_to_all(&self.path, peers), &self.path, args)?

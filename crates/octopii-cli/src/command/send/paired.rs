@@ -12,7 +12,7 @@ use super::{exit_result, print_summary};
 use crate::args::Send;
 use crate::delivery::Delivery;
 use crate::exit::Failure;
-use crate::output::Output;
+use crate::output::{CommandLine, Output};
 use crate::process::signals::stop_signal;
 use crate::ticket;
 
@@ -26,8 +26,16 @@ pub(super) async fn send(
 ) -> Result<(), Failure> {
     let serves_many = args.issued.keep && ticket.is_none();
     let mut stop = pin!(stop_signal(false)?);
+    // The receiver must allow these options.
+    let mut other = CommandLine::new("recv");
+    if args.directory.links {
+        other = other.words("--links");
+    }
+    if args.directory.delete {
+        other = other.words("--delete");
+    }
     let pairing = tokio::select! {
-        pairing = ticket::pair(runtime, output, ticket, TicketUse::Receive, &args.issued) => pairing?,
+        pairing = ticket::pair(runtime, output, ticket, TicketUse::Receive, other, &args.issued) => pairing?,
         () = &mut stop => return Err(Failure::stopped("stopped before anything was sent")),
     };
     let has_read_stdin = AtomicBool::new(false);
@@ -64,7 +72,7 @@ pub(super) async fn send(
         let results: Vec<_> =
             results.into_iter().map(|result| result.unwrap_or_else(|failed| failed)).collect();
         if items.len() > 1 {
-            print_summary(output, &results, 1);
+            print_summary(output, args, &results, items.len(), 1);
         }
         if !serves_many {
             pairing.node().shutdown().await;

@@ -1,0 +1,63 @@
+//! Parsing of the command line, and usage errors.
+
+use std::fmt;
+
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
+
+use super::Args;
+use crate::exit::Failure;
+use crate::output::command_line::TYPED;
+use crate::output::{Output, escape_lines, log};
+
+/// Parses the arguments of this process, or exits. Records the typed options for printed commands.
+pub(crate) fn parse_or_exit() -> Args {
+    let mut command = Args::command();
+    let matches = command.try_get_matches_from_mut(std::env::args_os()).unwrap_or_else(|e| exit(&e));
+    TYPED.get_or_init(|| typed_options(&command, &matches));
+    Args::from_arg_matches(&matches).unwrap_or_else(|e| exit(&e))
+}
+
+/// Exits with a usage error, in the same way as clap.
+pub(crate) fn exit_with_usage_error(message: impl fmt::Display) -> ! {
+    exit(&Args::command().error(ErrorKind::ValueValidation, message))
+}
+
+fn exit(error: &clap::Error) -> ! {
+    if !error.use_stderr() {
+        // The user asked for the help or the version.
+        error.exit();
+    }
+    let text = error.render().to_string();
+    if std::env::args_os().take_while(|arg| arg != "--").any(|arg| arg == "--json") {
+        let cause =
+            text.lines().take_while(|line| !line.starts_with("Usage:") && !line.starts_with("For more"));
+        let cause = cause.map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ");
+        // Without a command, the text is the help.
+        let cause = cause.strip_prefix("error: ").unwrap_or("name a command; --help lists them");
+        Output::new(true).failure(&Failure::usage(cause));
+    } else {
+        log::STDERR.push(escape_lines(&text).as_bytes());
+    }
+    log::STDERR.drain(log::LAST_WAIT);
+    std::process::exit(error.exit_code())
+}
+
+/// Returns the options of the innermost command. They include the global ones.
+fn typed_options(command: &clap::Command, matches: &ArgMatches) -> Vec<(String, Option<std::ffi::OsString>)> {
+    if let Some((name, matches)) = matches.subcommand()
+        && let Some(command) = command.find_subcommand(name)
+    {
+        return typed_options(command, matches);
+    }
+    let mut typed = Vec::new();
+    for id in matches.ids().filter(|id| matches.value_source(id.as_str()) == Some(ValueSource::CommandLine)) {
+        let Some(arg) = command.get_arguments().find(|arg| arg.get_id() == id) else { continue };
+        let Some(name) = arg.get_long() else { continue };
+        for value in matches.get_raw(id.as_str()).into_iter().flatten() {
+            typed.push((name.to_owned(), arg.get_action().takes_values().then(|| value.to_owned())));
+        }
+    }
+    typed
+}

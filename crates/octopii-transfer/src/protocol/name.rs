@@ -1,0 +1,57 @@
+//! File names as text.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+
+/// Converts a file name or a path to text, without loss. [`decode_name`] reverses it.
+///
+/// A name in UTF-8 stays as it is. Every other byte becomes NUL, which no name contains, and two hexadecimal
+/// digits. Every `String` that names a transferred or shared file has this form.
+///
+/// ```
+/// # use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
+/// # use octopii_transfer::{decode_name, encode_name};
+/// let latin1 = OsStr::from_bytes(b"caf\xe9");
+/// assert_eq!(encode_name(latin1), "caf\0e9");
+/// assert_eq!(decode_name("caf\0e9"), latin1);
+/// ```
+pub fn encode_name(name: impl AsRef<OsStr>) -> String {
+    let mut text = String::new();
+    for chunk in name.as_ref().as_bytes().utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().iter().map(|byte| format!("\0{byte:02x}")));
+    }
+    text
+}
+
+/// Converts text from [`encode_name`] to the file name or path. Returns any other text unchanged.
+pub fn decode_name(text: &str) -> OsString {
+    let decode = || {
+        let mut parts = text.split('\0');
+        let mut bytes = Vec::from(parts.next()?);
+        for part in parts {
+            let (digits, rest) = part.split_at_checked(2)?;
+            bytes.push(u8::from_str_radix(digits, 16).ok()?);
+            bytes.extend_from_slice(rest.as_bytes());
+        }
+        Some(OsString::from_vec(bytes))
+    };
+    // A name has only one form. Otherwise, a peer could hide a slash, or a name that a policy refuses.
+    decode().filter(|name| encode_name(name) == text).unwrap_or_else(|| text.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_name_has_exactly_one_text() {
+        for [a, b] in (0..=u16::MAX).map(u16::to_le_bytes).filter(|pair| !pair.contains(&0)) {
+            let name = OsString::from_vec(vec![a, b, b'e', b'9', 0xe6, a]);
+            assert_eq!(decode_name(&encode_name(&name)), name);
+        }
+        for other in ["..\x002fup", "\0c3\0a9", "\0E9", "\0+f", "a\0", "a\0e", "\0é", "\x0000"] {
+            assert_eq!(decode_name(other), other);
+        }
+    }
+}
