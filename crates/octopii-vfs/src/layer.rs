@@ -65,6 +65,13 @@ pub trait VfsLayer: Send + Sync + fmt::Debug + 'static {
         self.inner().lock(path)
     }
 
+    /// See [`Vfs::open_locked`]. Calls [`lock`](Self::lock) and [`open`](Self::open) of this layer, so that a layer
+    /// sees all files. A layer above a file system with mandatory locks must override it.
+    fn open_locked(&self, path: &Path) -> io::Result<(FileHandle, Box<dyn LockGuard>)> {
+        let lock = VfsLayer::lock(self, path)?;
+        Ok((VfsLayer::open(self, path, OpenMode::ReadWrite)?, lock))
+    }
+
     /// See [`Vfs::free_space`].
     fn free_space(&self, path: &Path) -> io::Result<u64> {
         self.inner().free_space(path)
@@ -116,6 +123,10 @@ impl<T: VfsLayer> Vfs for T {
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn LockGuard>> {
         VfsLayer::lock(self, path)
+    }
+
+    fn open_locked(&self, path: &Path) -> io::Result<(FileHandle, Box<dyn LockGuard>)> {
+        VfsLayer::open_locked(self, path)
     }
 
     fn free_space(&self, path: &Path) -> io::Result<u64> {

@@ -114,6 +114,9 @@ pub trait Vfs: Send + Sync + fmt::Debug + 'static {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Renames `from` to `to` atomically. Fails with `AlreadyExists` and changes nothing if `to` exists.
+    ///
+    /// Some file systems can neither refuse an existing name nor link files. There, the call can replace a file
+    /// that another process creates at the same moment.
     fn rename_no_replace(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes the name of a file. The removal is durable after [`Vfs::sync_dir`] of its directory.
@@ -139,7 +142,18 @@ pub trait Vfs: Send + Sync + fmt::Debug + 'static {
     /// lock ends when the guard is dropped or the process ends.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn LockGuard>>;
 
-    /// Returns the free bytes available to this user on the file system that holds `path`.
+    /// Takes a lock like [`lock`](Self::lock), and opens the locked file for reading and writing. Fails with
+    /// `NotFound` if the previous holder has removed the file meanwhile.
+    ///
+    /// Use only the returned handle: locks on SMB are mandatory, so I/O through any other handle fails. On a file
+    /// system without locks, the lock excludes only this process.
+    fn open_locked(&self, path: &Path) -> io::Result<(FileHandle, Box<dyn LockGuard>)> {
+        let lock = self.lock(path)?;
+        Ok((self.open(path, OpenMode::ReadWrite)?, lock))
+    }
+
+    /// Returns the free bytes available to this user on the file system that holds `path`, or `u64::MAX` if it
+    /// reports no size.
     fn free_space(&self, path: &Path) -> io::Result<u64>;
 
     /// Opens a directory, so that everything beneath it can be accessed without following links. Links in

@@ -2,7 +2,9 @@
 #![expect(clippy::disallowed_methods, reason = "this is the one place that touches std::fs")]
 
 mod dir;
+mod fallback;
 mod file;
+mod lock;
 mod syncfs;
 
 use std::fs::{self, File, OpenOptions};
@@ -11,7 +13,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{FlockOperation, RenameFlags, flock, renameat_with, statvfs};
+use rustix::fs::{CWD, statvfs};
 use rustix::io::Errno;
 
 use crate::{DirEntry, DirHandle, FileHandle, FileKind, LockGuard, Metadata, OpenMode, Vfs};
@@ -29,26 +31,6 @@ impl RealVfs {
         Arc::new(Self)
     }
 }
-
-#[derive(Debug)]
-struct RealLock {
-    file: File,
-    /// Id of the process that has taken the lock.
-    owner: u32,
-}
-
-impl Drop for RealLock {
-    fn drop(&mut self) {
-        // The kernel binds the lock to the open file description. A child process shares it from `fork` until
-        // `exec`, so closing the file may not release the lock. The child must not release it either.
-        if self.owner == std::process::id() {
-            // After an error, the lock ends with the last descriptor.
-            let _ = flock(&self.file, FlockOperation::Unlock);
-        }
-    }
-}
-
-impl LockGuard for RealLock {}
 
 impl Vfs for RealVfs {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
@@ -71,15 +53,7 @@ impl Vfs for RealVfs {
     }
 
     fn rename_no_replace(&self, from: &Path, to: &Path) -> io::Result<()> {
-        match renameat_with(rustix::fs::CWD, from, rustix::fs::CWD, to, RenameFlags::NOREPLACE) {
-            // Some file systems lack the flag. A hard link also fails atomically if the name exists. A crash
-            // between the two calls leaves the complete file under both names.
-            Err(Errno::INVAL | Errno::NOSYS) => {
-                fs::hard_link(from, to)?;
-                fs::remove_file(from)
-            }
-            other => Ok(other?),
-        }
+        Ok(fallback::rename_no_replace(CWD, from.as_os_str(), CWD, to.as_os_str())?)
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
@@ -92,7 +66,7 @@ impl Vfs for RealVfs {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        File::open(path)?.sync_all()
+        fallback::sync_dir(File::open(path)?)
     }
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
@@ -115,17 +89,20 @@ impl Vfs for RealVfs {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn LockGuard>> {
-        let file =
-            OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
-        // `flock` locks the open file description, so a second open in this process fails too.
-        flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-        Ok(Box::new(RealLock { file, owner: std::process::id() }))
+        lock::lock(path)
+    }
+
+    fn open_locked(&self, path: &Path) -> io::Result<(FileHandle, Box<dyn LockGuard>)> {
+        lock::open_locked(path)
     }
 
     fn free_space(&self, path: &Path) -> io::Result<u64> {
-        let stat = statvfs(path)?;
-        // ramfs and some FUSE file systems report no size.
-        Ok(if stat.f_blocks == 0 { u64::MAX } else { stat.f_bavail.saturating_mul(stat.f_frsize) })
+        match statvfs(path) {
+            Ok(stat) if stat.f_blocks > 0 => Ok(stat.f_bavail.saturating_mul(stat.f_frsize)),
+            // ramfs and some FUSE file systems report no size.
+            Ok(_) | Err(Errno::NOSYS | Errno::OPNOTSUPP) => Ok(u64::MAX),
+            Err(e) => Err(e.into()),
+        }
     }
 
     fn open_dir(&self, path: &Path) -> io::Result<DirHandle> {

@@ -10,9 +10,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use rustix::fs::{
-    AtFlags, Dir, FileType, Mode, OFlags, RawMode, RenameFlags, ResolveFlags, Stat, StatxFlags,
-};
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawMode, ResolveFlags, Stat, StatxFlags};
 use rustix::io::Errno;
 
 use super::file::{RealFile, set_attributes_of};
@@ -277,15 +275,7 @@ impl VfsDir for RealDir {
             if replace {
                 return rustix::fs::renameat(from_dir, from, to_dir, to);
             }
-            match rustix::fs::renameat_with(from_dir, from, to_dir, to, RenameFlags::NOREPLACE) {
-                // Some file systems lack the flag. A hard link also fails atomically if the name exists. A
-                // crash between the two calls leaves the complete file under both names.
-                Err(Errno::INVAL | Errno::NOSYS) => {
-                    rustix::fs::linkat(from_dir, from, to_dir, to, AtFlags::empty())?;
-                    rustix::fs::unlinkat(from_dir, from, AtFlags::empty())
-                }
-                other => other,
-            }
+            super::fallback::rename_no_replace(from_dir, from, to_dir, to)
         };
         // The inner result is wrapped in `Ok`, since a closure can fail only with an `Errno`. The `io::Error`
         // of the inner call thus keeps its kind.
@@ -327,7 +317,7 @@ impl VfsDir for RealDir {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        Ok(rustix::fs::fsync(self.readable(path)?)?)
+        super::fallback::sync_dir(self.readable(path)?)
     }
 
     fn sync_file_system(&self) -> io::Result<()> {

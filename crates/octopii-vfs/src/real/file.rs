@@ -33,6 +33,14 @@ impl RealFile {
         OpenOptions::new().write(true).custom_flags(flags).open(name).ok()
     }
 
+    /// Writes `data` through the page cache, without its first `done` bytes.
+    pub(super) fn write_cached(&self, data: &[u8], offset: u64, done: usize) -> io::Result<()> {
+        for (i, piece) in data[done..].chunks(CACHED_WRITE_SIZE).enumerate() {
+            self.0.write_all_at(piece, offset + (done + i * CACHED_WRITE_SIZE) as u64)?;
+        }
+        Ok(())
+    }
+
     /// Writes zeroes to `range` if `punched` is the error of a file system that cannot make holes.
     fn zero_if_unsupported(&self, punched: Result<(), Errno>, range: Range<u64>) -> io::Result<()> {
         match punched {
@@ -61,23 +69,8 @@ impl VfsFile for RealFile {
     }
 
     fn write_all_at_uncached(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        let mut done = 0;
-        if let Some(file) = self.open_uncached() {
-            while done < data.len() {
-                match file.write_at(&data[done..], offset + done as u64) {
-                    Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                    Ok(n) => done += n,
-                    Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                    // The device requires another alignment, or the file system does not support `O_DIRECT`.
-                    Err(e) if e.kind() == io::ErrorKind::InvalidInput => break,
-                    Err(e) => return Err(e),
-                }
-            }
-        }
-        for (i, piece) in data[done..].chunks(CACHED_WRITE_SIZE).enumerate() {
-            self.0.write_all_at(piece, offset + (done + i * CACHED_WRITE_SIZE) as u64)?;
-        }
-        Ok(())
+        let done = self.open_uncached().map_or(Ok(0), |file| write_uncached(&file, data, offset))?;
+        self.write_cached(data, offset, done)
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -130,7 +123,15 @@ impl VfsFile for RealFile {
 
     fn allocate(&self, len: u64) -> io::Result<()> {
         // A signal may interrupt a long reservation.
-        match retry_on_intr(|| fallocate(&self.0, FallocateFlags::KEEP_SIZE, 0, len)) {
+        let reserve =
+            |from| retry_on_intr(|| fallocate(&self.0, FallocateFlags::KEEP_SIZE, from, len - from));
+        // XFS needs free space for the whole range, also for the part that the file already has.
+        let reserved = reserve(0).or_else(|e| match (e, seek(&self.0, SeekFrom::Hole(0))) {
+            (Errno::NOSPC | Errno::DQUOT, Ok(written)) if written >= len => Ok(()),
+            (Errno::NOSPC | Errno::DQUOT, Ok(written)) if written > 0 => reserve(written),
+            _ => Err(e),
+        });
+        match reserved {
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
             Err(e) => Err(e.into()),
         }
@@ -175,6 +176,22 @@ impl VfsFile for RealFile {
     fn sync_all(&self) -> io::Result<()> {
         self.0.sync_all()
     }
+}
+
+/// Writes to a file with the flag `O_DIRECT`, as far as the file system accepts that. Returns the number of bytes.
+pub(super) fn write_uncached(file: &File, data: &[u8], offset: u64) -> io::Result<usize> {
+    let mut done = 0;
+    while done < data.len() {
+        match file.write_at(&data[done..], offset + done as u64) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(n) => done += n,
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+            // The device requires another alignment, or the file system does not support `O_DIRECT`.
+            Err(e) if e.kind() == io::ErrorKind::InvalidInput => break,
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(done)
 }
 
 /// Implements [`VfsFile::set_attributes`] and [`crate::VfsDir::set_attributes`].

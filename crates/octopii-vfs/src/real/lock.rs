@@ -1,0 +1,174 @@
+//! Locks, and the files that hold them.
+
+use std::collections::BTreeSet;
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use rustix::fs::{FlockOperation, OFlags, fcntl_getfl, fcntl_setfl, flock};
+use rustix::io::Errno;
+
+use super::file::{RealFile, write_uncached};
+use crate::{FileHandle, FileLayer, LockGuard, VfsFile};
+
+/// Implements [`Vfs::lock`](crate::Vfs::lock).
+pub(super) fn lock(path: &Path) -> io::Result<Box<dyn LockGuard>> {
+    Ok(Box::new(RealLock::take(&open(path)?)?))
+}
+
+/// Implements [`Vfs::open_locked`](crate::Vfs::open_locked).
+pub(super) fn open_locked(path: &Path) -> io::Result<(FileHandle, Box<dyn LockGuard>)> {
+    let file = open(path)?;
+    let id = |found: fs::Metadata| (found.dev(), found.ino());
+    let own = id(file.0.metadata()?);
+    let lock: Box<dyn LockGuard> = match RealLock::take(&file) {
+        Err(Errno::NOLCK | Errno::NOSYS | Errno::OPNOTSUPP) => Box::new(LocalLock::take(own)?),
+        other => Box::new(other?),
+    };
+    if id(fs::metadata(path)?) != own {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    Ok((Arc::new(LockedFile { file, direct: Mutex::default() }), lock))
+}
+
+fn open(path: &Path) -> io::Result<Arc<RealFile>> {
+    let file =
+        OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    Ok(Arc::new(RealFile(file)))
+}
+
+#[derive(Debug)]
+struct RealLock {
+    file: Arc<RealFile>,
+    /// Id of the process that has taken the lock.
+    owner: u32,
+}
+
+impl RealLock {
+    fn take(file: &Arc<RealFile>) -> Result<Self, Errno> {
+        // `flock` locks the open file description, so a second open in this process fails too.
+        flock(&file.0, FlockOperation::NonBlockingLockExclusive)?;
+        Ok(Self { file: Arc::clone(file), owner: std::process::id() })
+    }
+}
+
+impl Drop for RealLock {
+    fn drop(&mut self) {
+        // The kernel binds the lock to the open file description. A child process shares it from `fork` until
+        // `exec`, so closing the file may not release the lock. The child must not release it either.
+        if self.owner == std::process::id() {
+            // After an error, the lock ends with the last descriptor.
+            let _ = flock(&self.file.0, FlockOperation::Unlock);
+        }
+    }
+}
+
+impl LockGuard for RealLock {}
+
+/// A lock of device and inode within this process, for file systems without locks.
+#[derive(Debug)]
+struct LocalLock((u64, u64));
+
+impl LocalLock {
+    fn take(id: (u64, u64)) -> io::Result<Self> {
+        if Self::held().insert(id) { Ok(Self(id)) } else { Err(io::ErrorKind::WouldBlock.into()) }
+    }
+
+    fn held() -> MutexGuard<'static, BTreeSet<(u64, u64)>> {
+        static HELD: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
+        HELD.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for LocalLock {
+    fn drop(&mut self) {
+        Self::held().remove(&self.0);
+    }
+}
+
+impl LockGuard for LocalLock {}
+
+/// A file that makes all its I/O through the descriptor with the lock.
+#[derive(Debug)]
+struct LockedFile {
+    file: Arc<RealFile>,
+    /// Held while the descriptor has the flag `O_DIRECT`.
+    direct: Mutex<()>,
+}
+
+impl LockedFile {
+    /// Repeats a call that has failed because another thread had set `O_DIRECT`.
+    fn unaligned<T>(&self, mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        match call() {
+            Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
+                let _cached = self.direct.lock().unwrap_or_else(PoisonError::into_inner);
+                call()
+            }
+            other => other,
+        }
+    }
+}
+
+impl FileLayer for LockedFile {
+    fn inner(&self) -> &dyn VfsFile {
+        &*self.file
+    }
+
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.unaligned(|| self.file.read_at(buf, offset))
+    }
+
+    fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
+        self.unaligned(|| self.file.write_all_at(data, offset))
+    }
+
+    fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.unaligned(|| self.file.punch_hole(offset, len))
+    }
+
+    fn write_all_at_uncached(&self, data: &[u8], offset: u64) -> io::Result<()> {
+        let _direct = self.direct.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = &self.file.0;
+        let flags = fcntl_getfl(file)?;
+        // An error means that the file system does not support the flag.
+        let written = fcntl_setfl(file, flags | OFlags::DIRECT).map(|()| write_uncached(file, data, offset));
+        fcntl_setfl(file, flags)?;
+        self.file.write_cached(data, offset, written.unwrap_or(Ok(0))?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn local_lock_excludes_until_it_is_dropped() {
+        let held = LocalLock::take((u64::MAX, 1)).unwrap();
+        assert_eq!(LocalLock::take((u64::MAX, 1)).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        LocalLock::take((u64::MAX, 2)).unwrap();
+        drop(held);
+        LocalLock::take((u64::MAX, 1)).unwrap();
+    }
+
+    #[test]
+    fn unaligned_reads_succeed_beside_uncached_writes() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, _lock) = open_locked(&dir.path().join("f")).unwrap();
+        assert_eq!(lock(&dir.path().join("f")).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        file.write_all_at_uncached(b"start", 0).unwrap();
+        let buffer = vec![7; 3 * 4096];
+        let page = &buffer[buffer.as_ptr().align_offset(4096)..][..4096];
+        std::thread::scope(|scope| {
+            let writing =
+                scope.spawn(|| (1..100).for_each(|n| file.write_all_at_uncached(page, n * 4096).unwrap()));
+            while !writing.is_finished() {
+                let mut read = [0; 3];
+                file.read_exact_at(&mut read, 1).unwrap();
+                assert_eq!(&read, b"tar");
+            }
+        });
+        assert_eq!(file.len().unwrap(), 100 * 4096);
+    }
+}
