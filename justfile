@@ -21,6 +21,10 @@ test:
 compat *parts:
     compat/run {{parts}}
 
+# Send, resume, replace and delete on each file system that can be mounted, as root: `just file-systems xfs`
+file-systems *names:
+    compat/file-systems {{names}}
+
 # Simulate many more seeds: `just simulate 0..500`
 simulate seeds="0..200":
     OCTOPII_SEEDS={{seeds}} cargo test --release -p octopii-sim
