@@ -26,7 +26,7 @@ pub enum SourceError {
     #[error("there is no file {}: check the path", .0.display())]
     NotFound(PathBuf),
     /// The source of a chunk is a directory.
-    #[error("{} is a directory: send the files in it, or an archive of it", .0.display())]
+    #[error("{} is a directory: send it as a directory", .0.display())]
     Directory(PathBuf),
     /// The source of a directory transfer is not a directory.
     #[error("{} is not a directory: send it as a file", .0.display())]
@@ -39,7 +39,7 @@ pub enum SourceError {
     #[error("{} is now on another file system: mount the earlier one, or start again", .0.display())]
     OtherFileSystem(PathBuf),
     /// The source is a device, a pipe or a socket. These have no length and no end.
-    #[error("{} is not a regular file: copy its content to a file first", .0.display())]
+    #[error("{} is not a regular file: send its content as a stream, or copy it to a file first", .0.display())]
     NotAFile(PathBuf),
     /// The operating system cannot read the file.
     #[error("cannot read {}: {error}", path.display())]
@@ -61,8 +61,8 @@ pub enum TransferError {
     /// The source cannot be opened or read.
     #[error(transparent)]
     Source(#[from] SourceError),
-    /// The source changed during the transfer. The receiver has discarded the content.
-    #[error("{} changed while it was being sent: send it again when nothing writes to it", .0.display())]
+    /// The source was rewritten or truncated during the transfer. The receiver has discarded the content.
+    #[error("{} changed while it was being sent: send it again when nothing rewrites it", .0.display())]
     SourceChanged(PathBuf),
     /// The stream to send returned an error. The receiver has discarded the content.
     #[error("the stream to send could not be read: {0}")]
@@ -209,7 +209,7 @@ impl TransferError {
             Self::StorageFull(message) => Refusal::new(FailureCode::StorageFull, message.clone()),
             Self::DigestMismatch(message) => Refusal::new(FailureCode::DigestMismatch, message.clone()),
             Self::Store { doing, error, .. } => {
-                Refusal::new(FailureCode::Io, format!("{doing} failed at the receiver: {}", error.kind()))
+                Refusal::new(FailureCode::Io, failed_at_receiver(doing, error))
             }
             Self::Stalled { idle } => {
                 Refusal::new(FailureCode::Stalled, format!("nothing arrived for {idle:?}; send it again"))
@@ -228,13 +228,38 @@ impl TransferError {
     pub(crate) fn store(doing: &'static str, path: impl Into<PathBuf>, error: io::Error) -> Self {
         use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
         match error.kind() {
-            StorageFull | QuotaExceeded | FileTooLarge => Self::StorageFull(format!(
-                "{doing} failed: {}; free some space and send it again",
-                error.kind()
-            )),
+            StorageFull | QuotaExceeded => Self::StorageFull(failed_at_receiver(doing, &error)),
+            FileTooLarge => Self::unacceptable(FailureCode::TooLarge, failed_at_receiver(doing, &error)),
             _ => Self::Store { doing, path: path.into(), error: Arc::new(error) },
         }
     }
+}
+
+/// Describes an error of the receiver's disk for the sender. `doing` is the text that precedes the path in the
+/// receiver's own message. The sender gets no path.
+pub(crate) fn failed_at_receiver(doing: &str, error: &io::Error) -> String {
+    use io::ErrorKind as Kind;
+    let lacks_object = matches!(doing.rsplit(' ').next(), Some("at" | "beside" | "for" | "in" | "of" | "to"));
+    let object = if lacks_object { " the destination" } else { "" };
+    // Other messages can contain a path. Many codes of the system have no kind of their own.
+    let cause = if error.raw_os_error().is_some() { error.to_string() } else { error.kind().to_string() };
+    let remedy = match error.kind() {
+        Kind::StorageFull => "free some space there",
+        Kind::QuotaExceeded => "free some space there, or raise the quota",
+        Kind::FileTooLarge => "split the file, or receive it on another file system",
+        Kind::PermissionDenied => "give the receiver's user access",
+        Kind::ReadOnlyFilesystem => "receive it on another file system",
+        _ => "check the destination there",
+    };
+    format!("{doing}{object} failed at the receiver: {cause}; {remedy}")
+}
+
+/// Describes content that does not fit. `available` is the free space without `min_free` and without the space for
+/// other files in transfer.
+pub(crate) fn lack_of_space(needed: u64, available: u64, min_free: u64) -> String {
+    format!(
+        "the file needs {needed} more bytes, but only {available} are available, since {min_free} must stay free: free some space there"
+    )
 }
 
 /// Reason of a refused or failed transfer.

@@ -18,7 +18,7 @@ pub struct Receipt {
     /// Size of the content in bytes. For a directory, the total size of the files that were transferred.
     pub bytes: u64,
     /// Name of the file or directory at the receiver. It can differ from the offered name, see
-    /// [`Existing`](crate::Existing).
+    /// [`Existing`](crate::Existing). Print it with [`display_path`](crate::display_path).
     ///
     /// `None` for content in memory, at the level [`AckLevel::Received`], and if the receiver has restarted or
     /// runs an older version.

@@ -11,7 +11,7 @@ use crate::digest::PrefixHasher;
 /// Buffer size in bytes.
 const STEP: usize = 1 << 20;
 
-/// Returns the digest of a file with `len` bytes. Calls `advance` for each block, and fails if it returns
+/// Returns the digest of the first `len` bytes of a file. Calls `advance` for each block, and fails if it returns
 /// false.
 pub(crate) fn hash_file(
     root: &DirHandle,
@@ -21,10 +21,11 @@ pub(crate) fn hash_file(
 ) -> io::Result<Digest> {
     let file = root.open(path, OpenMode::Read)?;
     let mut hasher = PrefixHasher::default();
-    let mut buffer = vec![0; STEP.min(len as usize + 1)];
+    let mut buffer = vec![0; STEP.min(len as usize)];
     let mut at = 0;
     loop {
-        match file.read_at(&mut buffer, at)? {
+        let wanted = (len - at).min(STEP as u64) as usize;
+        match file.read_at(&mut buffer[..wanted], at)? {
             0 => return Ok(hasher.prefix()),
             n => {
                 hasher.update(&buffer[..n]);
@@ -33,10 +34,6 @@ pub(crate) fn hash_file(
                     return Err(io::Error::other("the digest is no longer needed"));
                 }
             }
-        }
-        if at > len {
-            // The file has grown. The change is detected when the file is sent.
-            return Ok(hasher.prefix());
         }
     }
 }

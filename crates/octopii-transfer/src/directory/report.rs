@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::error::failed_at_receiver;
 use crate::{Digest, EntryError, EntryOutcome, FailedEntry, FailureReason, TransferId, TreeReport};
 
 /// Converts an error of the receiver's disk for the sender. Omits the path.
@@ -16,7 +17,7 @@ pub(crate) fn failed(doing: &'static str) -> impl FnOnce(io::Error) -> EntryErro
             NotADirectory | IsADirectory => FailureReason::NameConflict,
             _ => FailureReason::Io,
         };
-        EntryError::new(reason, format!("{doing} failed at the receiver: {}", e.kind()))
+        EntryError::new(reason, failed_at_receiver(doing, &e))
     }
 }
 

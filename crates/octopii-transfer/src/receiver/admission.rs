@@ -18,7 +18,7 @@ use crate::receiver::write::destination::{OpenDestination, Opened};
 use crate::receiver::write::existing_file::ExistingFile;
 use crate::receiver::write::older_version::OlderVersion;
 use crate::receiver::write::storage::{Announced, Resources};
-use crate::{Destination, Existing, FailureCode, Offer, ReceivePolicy, Refusal, TransferError};
+use crate::{Destination, Existing, FailureCode, Offer, ReceivePolicy, Refusal, TransferError, decode_name};
 
 /// Maximum wait for an earlier transfer of the same content to release it.
 const HANDOVER: Duration = Duration::from_secs(5);
@@ -140,7 +140,8 @@ async fn prepare(
     let mut older = None;
     if let Destination::File { dir, name, existing } = &destination {
         check_destination_name(name).map_err(refuse)?;
-        let (vfs, target) = (&shared.resources.vfs, (dir.as_path(), name.as_str(), *existing));
+        let name = decode_name(name);
+        let (vfs, target) = (&shared.resources.vfs, (dir.as_path(), name.as_os_str(), *existing));
         if let Some(offered) = body.size.zip(body.extension)
             && let Some(file) =
                 ExistingFile::find(&shared.executor, vfs, target, offered, &shared.failed_syncs).await

@@ -24,7 +24,7 @@ pub struct Offer {
     /// Selects the policy. At most 64 bytes.
     pub purpose: String,
     /// Proposed name of the chunk. At most 1,024 bytes, with any characters. See
-    /// [`check_file_name`](crate::check_file_name).
+    /// [`check_file_name`](crate::check_file_name), and [`decode_name`](crate::decode_name) for names that are not UTF-8.
     pub name: Option<String>,
     /// Size in bytes, holes included, if the sender knows it.
     pub size: Option<u64>,
@@ -45,7 +45,7 @@ pub enum Destination {
         /// Directory of the file. The receiver creates it if it is missing.
         dir: PathBuf,
         /// Name of the file: a single path component that passes [`check_file_name`](crate::check_file_name).
-        /// Other names are refused.
+        /// Other names are refused. The receiver converts it with [`decode_name`](crate::decode_name).
         name: String,
         /// Treatment of an existing file with this name. [`ReceivedChunk::location`] contains the final name.
         ///

@@ -23,7 +23,7 @@ use crate::receiver::replies::{Responding, answer_and_finish, respond};
 use crate::receiver::state::ReceiverState;
 use crate::receiver::status::finished::FinishedTransfer;
 use crate::receiver::write::destination::Finished;
-use crate::{FailureCode, Location, Offer, ReceivedChunk, Refusal, TransferError, TransferId};
+use crate::{FailureCode, Location, Offer, ReceivedChunk, Refusal, TransferError, TransferId, encode_name};
 
 /// Interval of progress messages before an offer is accepted.
 const DECISION_PERIOD: Duration = Duration::from_secs(1);
@@ -195,7 +195,9 @@ impl Stored {
         let publish = move |Finished { location, digest, level, size }| {
             let name = match &location {
                 Location::File(path) if expects_name => {
-                    path.file_name().and_then(|name| name.to_str()).map(str::to_owned)
+                    // An older sender offers and accepts only UTF-8.
+                    let is_encoded = offer.name.as_ref().is_some_and(|name| name.contains('\0'));
+                    path.file_name().filter(|name| is_encoded || name.to_str().is_some()).map(encode_name)
                 }
                 _ => None,
             };

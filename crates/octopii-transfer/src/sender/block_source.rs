@@ -25,7 +25,7 @@ use crate::sender::options::SendOptions;
 use crate::sender::references::{OlderPieces, refer_all};
 use crate::sender::source::{BlockReader, DirFile, OpenSource};
 use crate::shared::{AbortOnDrop, Shared};
-use crate::{ChunkSource, Digest, TransferError};
+use crate::{ChunkSource, Digest, TransferError, encode_name};
 
 /// Blocks in the queue between the source and the network. The reader holds a similar number. It reads
 /// several blocks per call on a blocking thread, so that they share the cost of the change between threads.
@@ -66,10 +66,12 @@ pub(crate) struct StoredSource {
 }
 
 impl SendSource {
-    fn file_name(&self) -> Option<&str> {
+    fn file_name(&self) -> Option<String> {
         match self {
-            Self::Chunk(source) => source.file_name(),
-            Self::DirFile(file) => file.path.file_name()?.to_str(),
+            Self::Chunk(ChunkSource::File(path)) | Self::DirFile(DirFile { path, .. }) => {
+                path.file_name().map(encode_name)
+            }
+            Self::Chunk(ChunkSource::Memory(_)) => None,
         }
     }
 }
@@ -81,7 +83,7 @@ impl StoredSource {
         source: SendSource,
         options: &mut SendOptions,
     ) -> Result<Self, TransferError> {
-        options.name = options.name.take().or_else(|| source.file_name().map(str::to_owned));
+        options.name = options.name.take().or_else(|| source.file_name());
         options.check()?;
         let (vfs, state) = (Arc::clone(&shared.vfs), shared.options.state_dir.clone());
         let (resumes, retries) = (options.resume, options.retries);

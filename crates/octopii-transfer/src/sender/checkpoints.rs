@@ -133,13 +133,13 @@ impl Checkpoints {
 
     fn create(vfs: &dyn Vfs, dir: &Path, path: &Path, version: &FileVersion) -> io::Result<Self> {
         vfs.create_dir_all(dir)?;
+        let key = key_before_growth(vfs, path, version).unwrap_or_else(|| ResumeKey(rand::random()));
         match vfs.remove_file(path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
         // Fails if another process was faster. The caller then uses checkpoints in memory.
         let file = vfs.open(path, OpenMode::CreateNew)?;
-        let key = ResumeKey(rand::random());
         file.write_all_at(&encode_header(key, version), 0)?;
         Ok(Self { key, file: Some(file), memory: Mutex::default() })
     }
@@ -214,6 +214,24 @@ fn encode_header(key: ResumeKey, version: &FileVersion) -> Vec<u8> {
 fn decode_header(header: &[u8; HEADER], version: &FileVersion) -> Option<ResumeKey> {
     let key = ResumeKey(header[8..24].try_into().ok()?);
     (header[..] == encode_header(key, version)).then_some(key)
+}
+
+/// Returns the secret in the checkpoints at `path`, if they belong to the same file at a shorter length.
+///
+/// A receiver can then offer its partial file. The hash states are not kept, so the sender compares that content
+/// with the present file.
+fn key_before_growth(vfs: &dyn Vfs, path: &Path, now: &FileVersion) -> Option<ResumeKey> {
+    let mut header = [0; HEADER];
+    vfs.open(path, OpenMode::Read).ok()?.read_exact_at(&mut header, 0).ok()?;
+    let (len, times) = header[40..].split_first_chunk()?;
+    let (modified, changed) = times.split_first_chunk()?;
+    let before = FileVersion {
+        len: u64::from_le_bytes(*len),
+        modified_ns: i128::from_le_bytes(*modified),
+        changed_ns: i128::from_le_bytes(*changed.first_chunk()?),
+        ..*now
+    };
+    decode_header(&header, &before).filter(|_| before.len < now.len)
 }
 
 #[cfg(test)]

@@ -18,7 +18,8 @@ pub struct SendOptions {
     /// Selects the policy of the receiver. 1 to 64 bytes.
     pub purpose: String,
     /// Proposed name at the receiver. At most 1,024 bytes, or 255 for a directory. Default: the name of the
-    /// file or directory, or none for content in memory.
+    /// file or directory, or none for content in memory. [`encode_name`](crate::encode_name) converts a name
+    /// that is not UTF-8.
     pub name: Option<String>,
     /// Data for the policy of the receiver. At most 64 KiB.
     pub meta: Bytes,

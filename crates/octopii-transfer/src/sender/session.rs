@@ -29,7 +29,7 @@ use crate::sender::progress::{Meter, Phase, Progress};
 use crate::sender::session::retry::{Retry, is_busy};
 use crate::sender::session::status_query::{connect, final_status, is_outcome_uncertain};
 use crate::shared::Shared;
-use crate::{FailureCode, Receipt, TransferError, TransferId};
+use crate::{FailureCode, Receipt, Refusal, TransferError, TransferId, check_file_name, decode_name};
 
 /// Maximum number of partial files with other content that a session rejects.
 const MAX_REJECTED: u32 = 3;
@@ -128,7 +128,7 @@ impl SendSession {
             Err(error) => (Err(error), None),
             Ok((Acknowledgement { level, size: bytes, digest, name }, stream)) => {
                 let (id, resumed) = (self.id(), self.resumed.load(Ordering::Relaxed));
-                let (tree, name) = (None, name.map(PathBuf::from));
+                let (tree, name) = (None, name.map(|name| PathBuf::from(decode_name(&name))));
                 let receipt = Receipt { id, digest, bytes, name, resumed, sent_bytes, level, duration, tree };
                 (Ok(receipt), stream)
             }
@@ -257,6 +257,9 @@ impl SendSession {
                     self.is_older.store(true, Ordering::Relaxed);
                     continue;
                 }
+                Err(TransferError::Refused { peer, refusal }) if refusal.code == FailureCode::BadName => {
+                    return Err(TransferError::Refused { peer, refusal: self.explain_bad_name(refusal) });
+                }
                 Err(error) if !C::IS_RELAYED && is_busy(&error) => error,
                 outcome => {
                     let open = |(ack, send)| (ack, OpenStream { _connection: connection.clone(), send });
@@ -271,6 +274,16 @@ impl SendSession {
                 return Err(refused);
             }
         }
+    }
+
+    /// Replaces the messages with which version 0.1.0 refuses a valid name.
+    fn explain_bad_name(&self, refusal: Refusal) -> Refusal {
+        let is_valid = self.options.name.as_deref().is_some_and(|name| check_file_name(name).is_ok());
+        if !is_valid || !["NUL", "longer than 240"].iter().any(|reason| refusal.message.contains(reason)) {
+            return refusal;
+        }
+        let message = "the receiver takes only names of up to 240 bytes in UTF-8: update Octopii there, or send the file inside a directory";
+        Refusal::new(refusal.code, message)
     }
 
     /// Returns the number of bytes that the receiver has verified.

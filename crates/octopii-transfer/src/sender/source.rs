@@ -1,8 +1,10 @@
 //! Source of a chunk. It is read and hashed block by block.
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use octopii_vfs::{DirHandle, FileHandle, FileKind, FileVersion, OpenMode, Timestamp, Vfs, VfsFile};
@@ -11,16 +13,22 @@ use crate::digest::PrefixHasher;
 use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::blocks::zero_pages::zeroes;
 use crate::protocol::sample::sample;
-use crate::protocol::{CHECKPOINT, Extension, Span};
+use crate::protocol::{CHECKPOINT, Extension, MAX_BLOCK, Span};
 use crate::sender::checkpoints::Checkpoints;
 use crate::sender::encoding::Block;
 use crate::{Digest, SourceError, TransferError};
 
+/// Longest interval between two times that a file system can store. FAT has it.
+const COARSE_TIME: Duration = Duration::from_secs(2);
+
+/// A [`SecondRead`] begins in the last part of the content, which is this fraction of it.
+const LAST_PART: u64 = 64;
+
 /// Source of a chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChunkSource {
-    /// A file of any size. It is read during the transfer, and symbolic links are followed. If the file
-    /// changes, the transfer fails.
+    /// A file of any size. It is read during the transfer, and symbolic links are followed. A file that
+    /// grows meanwhile arrives up to its length at the start. After any other change, the transfer fails.
     ///
     /// Holes are not read. If the receiver stores the chunk in a file, that has holes too.
     File(PathBuf),
@@ -29,7 +37,7 @@ pub enum ChunkSource {
 }
 
 impl ChunkSource {
-    /// Returns the last component of the path, if it is UTF-8. This is the default name of the chunk.
+    /// Returns the last component of the path, if it is UTF-8.
     pub fn file_name(&self) -> Option<&str> {
         match self {
             Self::File(path) => path.file_name()?.to_str(),
@@ -49,9 +57,11 @@ pub(crate) struct DirFile {
     pub(crate) root_path: PathBuf,
     /// Path below the directory. It contains only plain names.
     pub(crate) path: PathBuf,
-    /// Length and time of modification that the file must have when it is opened.
+    /// Length and time of modification in the manifest.
     pub(crate) len: u64,
     pub(crate) modified_ns: i128,
+    /// Sample of the content that the manifest lists. Without it, a listed file must not grow.
+    pub(crate) sample: Option<Digest>,
     /// Whether the manifest of a directory contains the attributes of the file. Its offer then omits them.
     pub(crate) is_listed: bool,
 }
@@ -63,6 +73,10 @@ pub(crate) struct OpenSource {
     size: u64,
     /// Mode, time and sample for the offer. None of them for a file of a directory.
     pub(crate) extension: Extension,
+    /// Sample of the content at the start. It tells a file that has grown from a longer one that has replaced it.
+    sample: Option<Digest>,
+    /// Whether a change can leave the time of the file as it is.
+    has_coarse_time: bool,
     buffers: Arc<Buffers>,
 }
 
@@ -103,7 +117,12 @@ impl OpenSource {
     }
 
     fn new(content: SourceContent, size: u64) -> Self {
-        Self { content, size, extension: Extension::default(), buffers: Arc::default() }
+        let has_coarse_time = matches!(&content, SourceContent::File { version, .. } if {
+            let modified = Timestamp::from_nanos(version.modified_ns);
+            modified.nanoseconds == 0 && age(modified) <= COARSE_TIME
+        });
+        let extension = Extension::default();
+        Self { content, size, extension, sample: None, has_coarse_time, buffers: Arc::default() }
     }
 
     /// Adds mode, time and sample for the offer.
@@ -115,23 +134,34 @@ impl OpenSource {
             self.extension.attributes = mode.map(|mode| (mode, Timestamp::from_nanos(version.modified_ns)));
         }
         // An unreadable source fails when it is sent.
-        self.extension.sample = sample(self.size, |offset, len| self.content_at(offset, len)).ok();
+        self.sample = self.read_sample().ok();
+        self.extension.sample = self.sample;
         Ok(self)
     }
 
-    /// Opens a file, if its length and time of modification are as expected.
+    fn read_sample(&self) -> Result<Digest, TransferError> {
+        sample(self.size, |offset, len| self.content_at(offset, len))
+    }
+
+    /// Opens a file. A listed one must still have the content of the manifest, and can have more behind it.
     pub(crate) fn beneath(source: &DirFile) -> Result<Self, TransferError> {
         let path = source.root_path.join(&source.path);
         let unreadable = |error| unreadable(&path, error);
         let file = source.root.open(&source.path, OpenMode::Read).map_err(unreadable)?;
         let version = file.version().map_err(unreadable)?;
-        if (version.len, version.modified_ns) != (source.len, source.modified_ns) {
-            return Err(TransferError::SourceChanged(path));
-        }
-        let stored = stored(&*file, version.len).map_err(unreadable)?;
+        let size = if source.is_listed { source.len } else { version.len };
+        let stored = stored(&*file, size).map_err(unreadable)?;
         let content = SourceContent::File { target: path.clone(), path, file, version, stored };
-        let opened = Self::new(content, version.len);
-        if source.is_listed { Ok(opened) } else { Ok(opened.describe()?) }
+        let opened = Self { sample: source.sample, ..Self::new(content, size) };
+        if !source.is_listed {
+            return Ok(opened.describe()?);
+        }
+        let is_same = (version.len, version.modified_ns) == (source.len, source.modified_ns);
+        if is_same || version.len > size && source.sample == Some(opened.read_sample()?) {
+            Ok(opened)
+        } else {
+            Err(opened.changed())
+        }
     }
 
     pub(crate) fn size(&self) -> u64 {
@@ -154,7 +184,8 @@ impl OpenSource {
         }
     }
 
-    /// Reads a part of the content again. Returns an error if the source has changed since it was opened.
+    /// Reads a part of the content again. Returns an error if the source has changed since it was opened, unless it
+    /// has grown. The receiver checks the part with the digest of the first read.
     pub(crate) fn reread(&self, span: Span) -> Result<Bytes, TransferError> {
         if span.offset.checked_add(span.len.into()).is_none_or(|end| end > self.size) {
             return Err(TransferError::Protocol(
@@ -163,7 +194,9 @@ impl OpenSource {
         }
         let content = self.content_at(span.offset, span.len as usize)?;
         if let SourceContent::File { path, file, version, .. } = &self.content
-            && file.version().map_err(|error| unreadable(path, error))? != *version
+            && let now = file.version().map_err(|error| unreadable(path, error))?
+            && now != *version
+            && now.len <= self.size
         {
             return Err(TransferError::SourceChanged(path.clone()));
         }
@@ -220,15 +253,32 @@ impl OpenSource {
         Ok(buffer.freeze())
     }
 
-    /// Checks that the length and the time of modification have not changed. The file can have been renamed.
-    fn check_unchanged(&self) -> Result<(), TransferError> {
-        let SourceContent::File { path, file, version, .. } = &self.content else { return Ok(()) };
+    /// Returns whether only a second read can show that the content is unchanged. Fails if length and time show a
+    /// change other than growth. The file can have been renamed.
+    fn needs_second_read(&self) -> Result<bool, TransferError> {
+        let SourceContent::File { path, file, version, .. } = &self.content else { return Ok(false) };
         let now = file.version().map_err(|error| unreadable(path, error))?;
-        if (now.len, now.modified_ns) == (version.len, version.modified_ns) {
-            Ok(())
+        if now.len > self.size && self.sample.is_some() {
+            Ok(true)
+        } else if (now.len, now.modified_ns) == (self.size, version.modified_ns) {
+            Ok(self.has_coarse_time)
         } else {
-            Err(TransferError::SourceChanged(path.clone()))
+            Err(self.changed())
         }
+    }
+
+    fn hash(&self, hasher: &mut PrefixHasher, range: Range<u64>) -> Result<(), TransferError> {
+        for at in range.clone().step_by(MAX_BLOCK as usize) {
+            hasher.update(&self.content_at(at, (range.end - at).min(MAX_BLOCK.into()) as usize)?);
+        }
+        Ok(())
+    }
+
+    fn changed(&self) -> TransferError {
+        TransferError::SourceChanged(match &self.content {
+            SourceContent::File { path, .. } => path.clone(),
+            SourceContent::Memory(_) => PathBuf::new(),
+        })
     }
 }
 
@@ -239,12 +289,27 @@ pub(crate) struct BlockReader {
     checkpoints: Arc<Checkpoints>,
     offset: u64,
     hasher: PrefixHasher,
+    second_read: Option<SecondRead>,
+}
+
+/// Proof that a file had the sent content at one moment, for a file whose time cannot show that.
+///
+/// Every byte is read once before that moment, and once after it. The rest of the content is therefore hashed in
+/// advance, and the part that was sent is hashed again. That takes long for a large file, so it happens in steps
+/// between the last blocks. The receiver would end a silent transfer.
+#[derive(Debug)]
+struct SecondRead {
+    /// Part of the sent content that is not hashed again yet.
+    left: Range<u64>,
+    hasher: PrefixHasher,
+    /// Digests of the sent part and of the whole content, from the reads before the moment.
+    expected: (Digest, Digest),
 }
 
 impl BlockReader {
     /// Starts at the beginning.
     pub(crate) fn new(source: Arc<OpenSource>, checkpoints: Arc<Checkpoints>) -> Self {
-        Self { source, checkpoints, offset: 0, hasher: PrefixHasher::default() }
+        Self { source, checkpoints, offset: 0, hasher: PrefixHasher::default(), second_read: None }
     }
 
     /// Starts at `offset`. If there is no checkpoint for this offset, hashes the content before it first.
@@ -297,8 +362,9 @@ impl BlockReader {
     fn next_block(&mut self, block_size: u32) -> Result<Option<Block>, TransferError> {
         let offset = self.offset;
         let len = (self.source.size - offset).min(u64::from(block_size)) as usize;
+        self.check_source(block_size)?;
         if len == 0 {
-            return self.source.check_unchanged().map(|()| None);
+            return Ok(None);
         }
         let content = self.source.content_at(offset, len)?;
         self.hasher.update(&content);
@@ -310,13 +376,44 @@ impl BlockReader {
         }
         Ok(Some(Block::new(offset, content, self.hasher.prefix())))
     }
+
+    /// Checks that the content is not a mix of two versions. The check is complete at the end of the content.
+    fn check_source(&mut self, block_size: u32) -> Result<(), TransferError> {
+        let (source, rest) = (&*self.source, self.source.size - self.offset);
+        if rest > source.size / LAST_PART {
+            return Ok(());
+        }
+        if source.needs_second_read()? && self.second_read.is_none() {
+            let mut whole = self.hasher.clone();
+            source.hash(&mut whole, self.offset..source.size)?;
+            let expected = (self.hasher.prefix(), whole.prefix());
+            self.second_read =
+                Some(SecondRead { left: 0..self.offset, hasher: PrefixHasher::default(), expected });
+        }
+        let Some(SecondRead { left, hasher, expected }) = &mut self.second_read else { return Ok(()) };
+        let end = left.start + (left.end - left.start) / (rest.div_ceil(block_size.into()) + 1);
+        source.hash(hasher, left.start..end)?;
+        left.start = end;
+        if rest > 0 {
+            return Ok(());
+        }
+        let is_one_version = *expected == (hasher.prefix(), self.hasher.prefix());
+        let is_first_version = source.sample.is_none() || source.sample == Some(source.read_sample()?);
+        if is_one_version && is_first_version { Ok(()) } else { Err(source.changed()) }
+    }
+}
+
+/// Returns the time since a modification. It is zero for a time in the future.
+pub(crate) fn age(modified: Timestamp) -> Duration {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    now.saturating_sub(Duration::new(modified.seconds.try_into().unwrap_or(0), modified.nanoseconds))
 }
 
 /// Returns the approximate number of bytes outside holes, or `None` if the file has no holes.
 fn stored(file: &dyn VfsFile, len: u64) -> io::Result<Option<u64>> {
     let stored = file.allocated_bytes()?;
     // Some file systems compress files, so a smaller disk space does not prove that there are holes.
-    if stored >= len || file.next_data_range(0)? == Some(0..len) {
+    if stored >= len || file.next_data_range(0)?.is_some_and(|data| data.start == 0 && data.end >= len) {
         return Ok(None);
     }
     Ok(Some(stored))

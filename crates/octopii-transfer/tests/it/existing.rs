@@ -98,6 +98,19 @@ async fn existing_content_is_neither_sent_nor_copied() {
     }
 }
 
+/// A user has removed the first copies.
+#[tokio::test(flavor = "multi_thread")]
+async fn newest_of_many_copies_is_not_stored_again() {
+    let (a, b) = nodes(Existing::KeepBoth, b"first");
+    (5..=300).for_each(|n| put(&b.inbox(), &format!("f ({n}).txt"), n.to_string().as_bytes()));
+    for (new, name) in
+        [("300", "f (300).txt"), ("new", "f (301).txt"), ("new", "f (301).txt"), ("first", "f.txt")]
+    {
+        assert_eq!(send(&a, &b, new.as_bytes()).await.unwrap().name.as_deref(), path(name));
+    }
+    assert_eq!(names(&b.inbox()).len(), 298);
+}
+
 /// Two files can have the same sample. The digests of the whole files decide.
 #[tokio::test(flavor = "multi_thread")]
 async fn different_content_with_equal_sample_is_sent() {

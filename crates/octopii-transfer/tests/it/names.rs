@@ -1,6 +1,8 @@
 //! File names from senders are untrusted.
 
+use std::ffi::OsStr;
 use std::io::ErrorKind;
+use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
@@ -16,7 +18,7 @@ use crate::recording::{Op, RecordingVfs};
 async fn inbox_refuses_unsafe_names() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_inbox();
-    let long = "x".repeat(241);
+    let long = "x".repeat(256);
     let hostile = [
         "",
         ".",
@@ -25,6 +27,7 @@ async fn inbox_refuses_unsafe_names() {
         "/abs",
         "a/b",
         "a\0b",
+        "..\x002fup",
         &long,
         ".octopii-00000000000000000000000000000000.part",
     ];
@@ -53,7 +56,7 @@ async fn unusual_characters_in_names_arrive_unchanged() {
     };
     let mut unusual = ["a\\b", "C:x", "Icon\r", "a\nb", "\x1b[2J", "\u{9b}31m", "\u{202e}gpj"];
     for name in unusual {
-        send(name).await.unwrap();
+        assert_eq!(send(name).await.unwrap().name, Some(name.into()));
     }
     unusual.sort_unstable();
     assert_eq!(names(&b.inbox()), unusual);
@@ -61,6 +64,29 @@ async fn unusual_characters_in_names_arrive_unchanged() {
     vfs.fail(Op::Rename, 0, 1, ErrorKind::InvalidInput);
     let error = send("12:30.log").await.unwrap_err().to_string();
     assert!(error.contains("does not accept the character ':' in the name"), "{error}");
+}
+
+/// The content is long enough for a partial file with a journal.
+#[tokio::test(flavor = "multi_thread")]
+async fn names_of_255_bytes_in_any_encoding_arrive_and_get_numbers() {
+    let (a, b) = (Node::new(1), Node::new(2));
+    let _received = b.open_inbox();
+    for letter in [b'x', 0xe9] {
+        let name = |len: usize, end: &str| {
+            OsStr::from_bytes(&[&vec![letter; len], end.as_bytes()].concat()).to_owned()
+        };
+        let source = a.dir.path().join(name(251, ".txt"));
+        for (len, expected) in
+            [(5 * BLOCK, name(251, ".txt")), (7, name(247, " (1).txt")), (7, name(247, " (1).txt"))]
+        {
+            std::fs::write(&source, content(len)).unwrap();
+            let source = ChunkSource::File(source.clone());
+            let receipt = a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
+            assert!(read(&b.inbox().join(&expected)) == content(len));
+            assert_eq!(receipt.name, Some(expected.into()));
+        }
+    }
+    assert_eq!(std::fs::read_dir(b.inbox()).unwrap().count(), 4);
 }
 
 /// If a policy returns the name of the sender without a check, the file must still stay in its directory.

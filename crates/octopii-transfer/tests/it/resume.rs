@@ -284,6 +284,23 @@ async fn a_source_that_changed_begins_anew() {
     assert!(read(&scene.b.inbox().join("source")) == scene.data);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_that_grew_resumes_unless_its_beginning_changed() {
+    for is_rewritten in [false, true] {
+        let mut scene = scene();
+        scene.cut_at(&scene.sender(1), 17 * BLOCK).await;
+        RealVfs.open(&scene.path, OpenMode::ReadWrite).unwrap().write_all_at(b"more", SIZE as u64).unwrap();
+        scene.data.extend(b"more");
+        if is_rewritten {
+            flip(&scene.path, 10_000);
+            scene.data[10_000] ^= 1;
+        }
+        let receipt = scene.send(&scene.sender(3)).await;
+        assert_eq!(receipt.resumed == 0, is_rewritten, "{}", receipt.resumed);
+        assert!(read(&scene.b.inbox().join("source")) == scene.data);
+    }
+}
+
 /// The sender compares the digest of the receiver's content with its own.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_content_under_the_same_key_is_not_gone_on_with() {

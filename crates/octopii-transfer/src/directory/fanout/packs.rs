@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use octopii_vfs::DirHandle;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
@@ -48,9 +47,10 @@ pub(super) async fn relay(
     // Compress only if all peers accept it.
     let compress = peers.iter().map(|(_, attempt)| attempt.compress).min().flatten();
     let Some(idle) = peers.iter().map(|(_, attempt)| attempt.idle_timeout).min() else { return Vec::new() };
-    let root = Arc::clone(&peers[0].1.source.root);
+    let source = Arc::clone(&peers[0].1.source);
     let requests = files.iter().map(|shared| shared.file.clone()).collect();
-    let Chunk { bytes, parts } = shared.executor.blocking(move || pack(root, compress, requests)).await;
+    let Chunk { bytes, parts } =
+        shared.executor.blocking(move || pack(source.packer(compress), requests)).await;
     let number: u64 = rand::random();
     tracing::debug!(files = files.len(), bytes = bytes.len(), peers = peers.len(), "packs are relayed");
     let options = SendOptions {
@@ -113,8 +113,7 @@ pub(super) async fn relay(
 }
 
 /// Packs files into a chunk. Blocks.
-fn pack(root: DirHandle, compress: Option<i32>, files: Vec<FileRequest>) -> Chunk {
-    let mut packer = Packer::new(root, compress);
+fn pack(mut packer: Packer, files: Vec<FileRequest>) -> Chunk {
     let (mut bytes, mut parts, mut begin) = (BytesMut::new(), Vec::new(), 0);
     while begin < files.len() {
         let (mut together, mut size) = (Vec::new(), 0);

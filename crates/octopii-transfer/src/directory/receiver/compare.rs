@@ -353,10 +353,7 @@ impl Checker {
         let requested_bytes = self.awaited.requested_bytes.load(Ordering::Relaxed);
         let room = free.saturating_sub(self.min_free_space).saturating_sub(requested_bytes);
         if wanted.size > room {
-            let why = format!(
-                "the file needs {} bytes, but only {free} are free: free some space at the receiver",
-                wanted.size
-            );
+            let why = crate::error::lack_of_space(wanted.size, room, self.min_free_space);
             return Err(EntryError::new(FailureReason::StorageFull, why));
         }
         self.wanted_bytes = total;

@@ -1,6 +1,7 @@
 //! Sending a directory to one peer, with retries.
 
 pub(crate) mod group;
+mod growing;
 pub(crate) mod pack;
 pub(crate) mod session;
 pub(crate) mod source_dir;

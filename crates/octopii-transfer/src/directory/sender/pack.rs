@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use octopii_vfs::{DirHandle, Timestamp};
 
+use super::growing::Samples;
 use super::walk::{changed, read_small};
 use crate::directory::protocol;
 use crate::protocol::blocks::compression::Compressor;
@@ -41,13 +42,14 @@ pub(crate) struct SentFile {
 /// Creates packs. All methods block.
 pub(crate) struct Packer {
     root: DirHandle,
+    samples: Arc<Samples>,
     compressor: Option<Compressor>,
 }
 
 impl Packer {
     /// Creates a packer. It compresses if `compress` contains a level and there is enough memory.
-    pub(crate) fn new(root: DirHandle, compress: Option<i32>) -> Self {
-        Self { root, compressor: compress.and_then(Compressor::new) }
+    pub(crate) fn new(root: DirHandle, samples: Arc<Samples>, compress: Option<i32>) -> Self {
+        Self { root, samples, compressor: compress.and_then(Compressor::new) }
     }
 
     /// Reads small files into one pack message. Also returns the number of content bytes in the message,
@@ -57,7 +59,9 @@ impl Packer {
         let (mut content, mut bytes) = (Vec::new(), 0);
         for FileRequest { entry, path, size, modified, digest } in jobs {
             content.clear();
-            let read = read_small(&self.root, path, *size, *modified, &mut content);
+            let read = read_small(&self.root, path, *size, *modified, &mut content).or_else(|why| {
+                self.samples.read_grown(&self.root, path, (*size, *modified), &mut content).ok_or(why)
+            });
             match read {
                 Ok(own) if digest.is_none_or(|told| told == own) => {
                     bytes += content.len() as u64;

@@ -243,7 +243,7 @@ impl TreeSender {
 
     fn opening(&self) -> Result<Open, TransferError> {
         let name = match &self.options.send.name {
-            Some(name) => name.as_bytes().to_vec(),
+            Some(name) => crate::decode_name(name).into_vec(),
             None => match &self.source.name {
                 Some(name) => name.as_bytes().to_vec(),
                 None => {

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use octopii_vfs::{Attributes, DirHandle, Vfs};
 
-use super::pack::FileRequest;
+use super::growing::Samples;
+use super::pack::{FileRequest, Packer};
 use super::source_id::{SourceId, typed_path};
 use super::walk::{Rules, Walk, nanoseconds};
 use crate::SourceError;
@@ -24,12 +25,14 @@ pub(crate) struct SourceDir {
     /// Absolute path with its symbolic links.
     typed: PathBuf,
     vfs: Arc<dyn Vfs>,
+    /// Shared by the walks for all peers, which receive small files together.
+    samples: Arc<Samples>,
 }
 
 /// An open directory with the rules for reading it.
 #[derive(Debug)]
 pub(crate) struct Source {
-    pub(crate) root: DirHandle,
+    root: DirHandle,
     /// Name of the directory, or of the symbolic link that leads to it. `None` for the root of the file system.
     pub(crate) name: Option<OsString>,
     /// Path without symbolic links.
@@ -48,7 +51,14 @@ impl SourceDir {
         let target = vfs.canonicalize(&path).map_err(unreadable)?;
         let root = vfs.open_dir(&target).map_err(unreadable)?;
         let name = path.file_name().or(target.file_name()).map(OsStr::to_owned);
-        Ok(Self { root, name, path: target, typed: typed_path(&**vfs, &path), vfs: Arc::clone(vfs) })
+        Ok(Self {
+            root,
+            name,
+            path: target,
+            typed: typed_path(&**vfs, &path),
+            vfs: Arc::clone(vfs),
+            samples: Arc::default(),
+        })
     }
 
     /// Returns the handle of the directory.
@@ -60,7 +70,7 @@ impl SourceDir {
     /// directory meanwhile. Blocks.
     pub(crate) fn open_beneath(&self, path: &Path) -> Result<Self, SourceError> {
         if path.as_os_str().is_empty() {
-            return Ok(self.clone());
+            return Ok(Self { samples: Arc::default(), ..self.clone() });
         }
         let full = self.path.join(path);
         let unreadable = |error| unreadable(full.clone(), error);
@@ -71,7 +81,14 @@ impl SourceDir {
             return Err(SourceError::Replaced(full));
         }
         let name = path.file_name().map(OsStr::to_owned);
-        Ok(Self { root, name, path: full, typed: self.typed.join(path), vfs: Arc::clone(&self.vfs) })
+        Ok(Self {
+            root,
+            name,
+            path: full,
+            typed: self.typed.join(path),
+            vfs: Arc::clone(&self.vfs),
+            samples: Arc::default(),
+        })
     }
 
     /// Returns the file at `path` below this directory.
@@ -82,6 +99,7 @@ impl SourceDir {
             path,
             len: attributes.len,
             modified_ns: nanoseconds(attributes.modified),
+            sample: None,
             is_listed: false,
         }
     }
@@ -90,11 +108,11 @@ impl SourceDir {
 impl Source {
     /// Blocks.
     pub(crate) fn new(shared: &Shared, dir: SourceDir, request: &TreeRequest) -> Self {
-        let (SourceDir { root, name, path, typed, vfs }, options) = (dir, &request.options);
+        let (SourceDir { root, name, path, typed, vfs, samples }, options) = (dir, &request.options);
         let id = SourceId::new(shared, &*root, (&path, &typed), request);
         let TreeOptions { links, checksum, strict, delete, .. } = *options;
         let (exclude, changed) = (options.exclude.clone(), options.changed.clone());
-        let rules = Rules { links, checksum, strict, delete, exclude, changed };
+        let rules = Rules { links, checksum, strict, delete, exclude, changed, samples };
         Self { root, name, path, id, vfs, rules, device: options.device }
     }
 
@@ -106,8 +124,14 @@ impl Source {
             path: request.path.clone(),
             len: request.size,
             modified_ns: nanoseconds(request.modified),
+            sample: self.rules.samples.get(&request.path, request.size, request.modified),
             is_listed: true,
         }
+    }
+
+    /// Returns a packer for the requested small files.
+    pub(crate) fn packer(&self, compress: Option<i32>) -> Packer {
+        Packer::new(Arc::clone(&self.root), Arc::clone(&self.rules.samples), compress)
     }
 
     /// Starts to read the directory from the beginning. Blocks.

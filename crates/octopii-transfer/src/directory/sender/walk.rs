@@ -13,6 +13,7 @@ use std::vec;
 
 use octopii_vfs::{Attributes, ChangedDirs, DirHandle, EntryKind, OpenMode, Timestamp, Vfs};
 
+use super::growing::Samples;
 use crate::directory::exclude::Exclude;
 use crate::directory::hash::hash_file;
 use crate::directory::options::Links;
@@ -42,6 +43,7 @@ pub(crate) struct Rules {
     pub(crate) exclude: Exclude,
     /// Directories to read. All others have not changed since the last transfer.
     pub(crate) changed: ChangedDirs,
+    pub(crate) samples: Arc<Samples>,
 }
 
 /// A walk in progress. All methods block.
@@ -189,6 +191,7 @@ impl Walk {
         let attributes = attributes.map_err(|e| failed(&name, e))?;
         match attributes.kind {
             EntryKind::File => {
+                self.rules.samples.take(&self.root, path, &attributes);
                 let digest = match self.rules.checksum {
                     true => Some(
                         hash_file(&self.root, path, attributes.len, advance).map_err(|e| failed(&name, e))?,
@@ -317,7 +320,15 @@ mod tests {
     fn walk(at: &Path, delete: bool) -> Walk {
         let exclude = Exclude::default();
         let changed = ChangedDirs::all();
-        let rules = Rules { links: Links::Skip, checksum: false, strict: false, delete, exclude, changed };
+        let rules = Rules {
+            links: Links::Skip,
+            checksum: false,
+            strict: false,
+            delete,
+            exclude,
+            changed,
+            samples: Arc::default(),
+        };
         Walk::new(RealVfs::shared(), at.to_owned(), RealVfs.open_dir(at).unwrap(), rules).unwrap()
     }
 

@@ -177,7 +177,10 @@ pub(crate) fn encode_record(about: &JournalHeader, first: u64, entries: &[Entry]
 /// the last checkpoint. It then replaces the blocks from there on.
 pub(crate) fn decode(bytes: &[u8], about: &JournalHeader) -> Option<(Vec<Entry>, usize)> {
     let (header, mut rest) = bytes.split_at_checked(HEADER)?;
-    if header != encode_header(about) {
+    // The source can have grown since.
+    let size = Some(u64::from_le_bytes(*header[24..].first_chunk()?)).filter(|size| *size != UNKNOWN);
+    let size = size.min(about.size);
+    if header != encode_header(&JournalHeader { size, ..*about }) {
         return None;
     }
     let mut entries: Vec<Entry> = Vec::new();

@@ -4,6 +4,7 @@
 //! complete, and is removed if the transfer fails. If the transfer can be resumed, the file and its
 //! journal are kept for some time.
 
+use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use octopii_vfs::{FileHandle, FileKind, LockGuard, OpenMode, Vfs, create_dir_all
 use crate::digest::hex;
 use crate::receiver::partial::journal::{Journal, JournalHeader, ResumedContent};
 use crate::receiver::policy::file_name::{
-    MAX_NUMBER, TEMPORARY_PREFIX, check_file_name, numbered, unsupported_name,
+    TEMPORARY_PREFIX, check_file_name, numbered, taken_numbers, unsupported_name,
 };
 use crate::{Existing, FailureCode, TransferError};
 
@@ -22,6 +23,9 @@ mod sweep;
 
 use crate::receiver::partial::partial_file::sweep::release_reserved_space;
 pub(crate) use crate::receiver::partial::partial_file::sweep::{RetentionLimits, SweepResult, sweep};
+
+/// Maximum number of numbered names that other transfers can take first.
+const NAME_ATTEMPTS: u32 = 1000;
 
 const TEMPORARY_SUFFIX: &str = ".part";
 const JOURNAL_SUFFIX: &str = ".journal";
@@ -71,16 +75,13 @@ impl PartialFile {
     /// Creates a partial file, and its directory if that is missing.
     pub(crate) fn create(vfs: &Arc<dyn Vfs>, dir: &Path) -> Result<Self, TransferError> {
         create_dir_all_durable(&**vfs, dir)
-            .map_err(|e| TransferError::store("creating directory", dir, e))?;
+            .map_err(|e| TransferError::store("creating the directory", dir, e))?;
         let mut attempts = 0;
         loop {
             let path =
                 dir.join(format!("{TEMPORARY_PREFIX}{:032x}{TEMPORARY_SUFFIX}", rand::random::<u128>()));
-            // The lock creates the file. If the file were created first, a sweep could remove it before the
-            // lock. The lock would then create and hold another, empty file with the same name.
-            let opened = vfs.lock(&path).and_then(|lock| Ok((lock, vfs.open(&path, OpenMode::ReadWrite)?)));
-            match opened {
-                Ok((lock, file)) => {
+            match vfs.open_locked(&path) {
+                Ok((file, lock)) => {
                     return Ok(Self {
                         vfs: Arc::clone(vfs),
                         dir: dir.to_owned(),
@@ -117,20 +118,17 @@ impl PartialFile {
         about: JournalHeader,
     ) -> Result<Option<(Self, Journal, ResumedContent)>, TransferError> {
         create_dir_all_durable(&**vfs, dir)
-            .map_err(|e| TransferError::store("creating directory", dir, e))?;
+            .map_err(|e| TransferError::store("creating the directory", dir, e))?;
         let name = crate::Digest::of(&[&b"octopii partial"[..], &about.key.0].concat());
         let stem = format!("{TEMPORARY_PREFIX}{}", hex(&name.0[..16]));
         let path = dir.join(format!("{stem}{TEMPORARY_SUFFIX}"));
         let journal = dir.join(format!("{stem}{JOURNAL_SUFFIX}"));
         let failed = |e| TransferError::store("opening a file to resume in", dir, e);
-        let lock: Arc<dyn LockGuard> = match vfs.lock(&path) {
-            Ok(lock) => lock.into(),
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(None),
-            Err(e) => return Err(failed(e)),
-        };
-        let file = match vfs.open(&path, OpenMode::ReadWrite) {
-            // The previous owner of the lock has removed the file between the two calls.
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+        let (file, lock) = match vfs.open_locked(&path) {
+            // Another transfer has the lock, or has just removed the file.
+            Err(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::NotFound) => {
+                return Ok(None);
+            }
             other => other.map_err(failed)?,
         };
         let temporary = Self {
@@ -141,7 +139,7 @@ impl PartialFile {
             journal: Some(journal.clone()),
             named: true,
             fate: Retention::default(),
-            lock,
+            lock: lock.into(),
         };
         let journal = match vfs.open(&journal, OpenMode::ReadWrite) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => vfs.open(&journal, OpenMode::CreateNew),
@@ -201,7 +199,7 @@ impl PartialFile {
 
     /// Returns the free space on the file system, in bytes.
     pub(crate) fn free_space(&self) -> Result<u64, TransferError> {
-        let failed = |e| TransferError::store("asking the free space of", &self.dir, e);
+        let failed = |e| TransferError::store("reading the free space of", &self.dir, e);
         self.vfs.free_space(&self.dir).map_err(failed)
     }
 
@@ -210,7 +208,7 @@ impl PartialFile {
     /// With `durable`, syncs the content before the rename, and the directory after it.
     pub(crate) fn publish(
         mut self,
-        name: &str,
+        name: &OsStr,
         existing: Existing,
         durable: bool,
     ) -> Result<PathBuf, TransferError> {
@@ -219,7 +217,7 @@ impl PartialFile {
         }
         let path = match existing {
             Existing::Replace => self.replace(name)?,
-            Existing::KeepBoth => self.rename_to_free_name(name, MAX_NUMBER)?,
+            Existing::KeepBoth => self.rename_to_free_name(name, NAME_ATTEMPTS)?,
             Existing::Skip | Existing::Refuse => {
                 let renamed = self.rename_to_free_name(name, 0);
                 renamed.map_err(|error| if is_taken(&error) { existing.refusal() } else { error })?
@@ -233,7 +231,7 @@ impl PartialFile {
             if existing != Existing::Replace {
                 let _ = self.vfs.remove_file(&path);
             }
-            return Err(TransferError::store("syncing directory", &self.dir, e));
+            return Err(TransferError::store("syncing the directory", &self.dir, e));
         }
         Ok(path)
     }
@@ -246,7 +244,7 @@ impl PartialFile {
         }
     }
 
-    fn replace(&self, name: &str) -> Result<PathBuf, TransferError> {
+    fn replace(&self, name: &OsStr) -> Result<PathBuf, TransferError> {
         let path = self.dir.join(name);
         // The entry can have changed during the transfer.
         check_name_is_free(&*self.vfs, &path, Existing::Replace)?;
@@ -256,7 +254,7 @@ impl PartialFile {
 
     /// Truncates the file to `len` bytes, and releases the space that was reserved behind them.
     pub(crate) fn cut(&self, len: u64) -> Result<(), TransferError> {
-        self.file.set_len(len).map_err(|e| TransferError::store("cutting", &self.path, e))
+        self.file.set_len(len).map_err(|e| TransferError::store("truncating", &self.path, e))
     }
 
     /// Returns the disk space of the file, in bytes.
@@ -271,16 +269,18 @@ impl PartialFile {
         }
     }
 
-    /// Renames the file to the first free name of the series, up to the number `last`. Each attempt is atomic.
-    fn rename_to_free_name(&self, name: &str, last: u32) -> Result<PathBuf, TransferError> {
+    /// Renames the file. If the name exists, tries the next number up to `attempts` times. Each attempt is atomic.
+    fn rename_to_free_name(&self, name: &OsStr, mut attempts: u32) -> Result<PathBuf, TransferError> {
+        let path = |n| self.dir.join(numbered(name, n));
         let mut n = 0;
         loop {
-            let path = self.dir.join(numbered(name, n));
-            match self.vfs.rename_no_replace(&self.path, &path) {
-                Ok(()) => return Ok(path),
-                Err(e) if e.kind() == io::ErrorKind::AlreadyExists && n < last => n += 1,
-                Err(e) => return Err(rename_error(name, &path, e)),
+            match self.vfs.rename_no_replace(&self.path, &path(n)) {
+                Ok(()) => return Ok(path(n)),
+                Err(e) if e.kind() == io::ErrorKind::AlreadyExists && attempts > 0 => attempts -= 1,
+                Err(e) => return Err(rename_error(name, &path(n), e)),
             }
+            let taken = taken_numbers(|n| self.vfs.metadata(&path(n)).is_ok());
+            n = taken.last().map_or(n, |last| n.max(*last)) + 1;
         }
     }
 }
@@ -334,12 +334,12 @@ pub(crate) fn check_name_is_free(
 }
 
 /// Converts an error of renaming a file to the name from the policy.
-fn rename_error(name: &str, path: &Path, error: io::Error) -> TransferError {
+fn rename_error(name: &OsStr, path: &Path, error: io::Error) -> TransferError {
     match error.kind() {
         io::ErrorKind::InvalidInput | io::ErrorKind::InvalidFilename => {
             TransferError::unacceptable(FailureCode::BadName, unsupported_name(name))
         }
-        _ => TransferError::store("renaming to", path, error),
+        _ => TransferError::store("renaming the file to", path, error),
     }
 }
 

@@ -1,24 +1,31 @@
 //! Rules for file names that come from a sender.
 
-/// Maximum length of a name in bytes. File systems allow 255, and a number like ` (1)` must fit too.
-const MAX_NAME: usize = 240;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+
+use crate::protocol::name::decode_name;
+
+/// Maximum length of a name in bytes.
+const MAX_NAME: usize = 255;
 
 /// Prefix of partial files. Names from senders must not begin with it.
 pub(crate) const TEMPORARY_PREFIX: &str = ".octopii-";
 
-/// Checks that `name` is a single path component that is safe to create.
+/// Checks that `name` is a single path component that is safe to create. It has the form of
+/// [`encode_name`](crate::encode_name).
 ///
 /// The error describes the defect. These names are refused:
 /// - an empty name, `.` and `..`
 /// - a name with `/` or NUL
-/// - a name longer than 240 bytes
+/// - a name longer than 255 bytes
 /// - a name with the prefix of Octopii's partial files
 ///
 /// All other characters are valid, so that files keep their names. Control characters can change the state of a
 /// terminal: print names with [`display_path`](crate::display_path).
 pub fn check_file_name(name: &str) -> Result<(), &'static str> {
+    let name = decode_name(name);
     if name.len() > MAX_NAME {
-        return Err("the name is longer than 240 bytes");
+        return Err("the name is longer than 255 bytes");
     }
     check_component(name.as_bytes())
 }
@@ -45,27 +52,56 @@ pub(crate) fn check_component(name: &[u8]) -> Result<(), &'static str> {
 
 /// Describes a name that the file system does not accept. Mentions the first character that some file systems
 /// do not store.
-pub(crate) fn unsupported_name(name: &str) -> String {
-    let reason = match name.chars().find(|c| c.is_control() || "\\:*?\"<>|".contains(*c)) {
+pub(crate) fn unsupported_name(name: &OsStr) -> String {
+    let reason = match name.to_string_lossy().chars().find(|c| c.is_control() || "\\:*?\"<>|".contains(*c)) {
         Some(c) => format!("the character {c:?} in the name"),
         None => "the name".to_owned(),
     };
     format!("the file system there does not accept {reason}; send the file under another name")
 }
 
-/// Highest number in a file name. If all these names exist, the transfer fails.
-pub(crate) const MAX_NUMBER: u32 = 9999;
-
 /// Returns the `n`th candidate for a file name: the name itself, `name (1).ext`, `name (2).ext` and so on.
-pub(crate) fn numbered(name: &str, n: u32) -> String {
+pub(crate) fn numbered(name: &OsStr, n: u64) -> OsString {
+    let bytes = name.as_bytes();
+    // A leading dot marks a hidden file, not an extension. A very long extension leaves no room for the number.
+    let dot = bytes.iter().rposition(|byte| *byte == b'.').filter(|dot| *dot > 0 && bytes.len() - dot < 200);
+    number_at(name, dot.unwrap_or(bytes.len()), n)
+}
+
+/// Inserts the number `n` at a byte offset, unless it is 0. Shortens the part before it, if the name would become too
+/// long.
+pub(crate) fn number_at(name: &OsStr, at: usize, n: u64) -> OsString {
     if n == 0 {
         return name.to_owned();
     }
-    match name.rfind('.') {
-        // A leading dot marks a hidden file, not an extension.
-        Some(dot) if dot > 0 => format!("{} ({n}){}", &name[..dot], &name[dot..]),
-        _ => format!("{name} ({n})"),
+    let ((stem, extension), number) = (name.as_bytes().split_at(at), format!(" ({n})"));
+    let room = MAX_NAME.saturating_sub(number.len() + extension.len());
+    let kept = str::from_utf8(stem).map_or(room.min(stem.len()), |stem| stem.floor_char_boundary(room));
+    OsString::from_vec([&stem[..kept], number.as_bytes(), extension].concat())
+}
+
+/// Searches the highest number of a series of names. Returns the taken numbers that it has met, in ascending order.
+/// The number after the last one is free.
+///
+/// Tests the powers of two, and then the lower bits of the highest taken one: 48 names for a million copies. The
+/// first copies can be missing. After a later gap, the series continues in the gap.
+pub(crate) fn taken_numbers(mut is_taken: impl FnMut(u64) -> bool) -> Vec<u64> {
+    /// Consecutive free powers of two that end the search.
+    const PATIENCE: u32 = 8;
+    let (mut taken, mut bits) = (Vec::new(), 0);
+    for bit in 0..u64::BITS - 1 {
+        if bit >= bits + PATIENCE {
+            break;
+        }
+        if is_taken(1 << bit) {
+            taken.push(1 << bit);
+            bits = bit + 1;
+        }
     }
+    for bit in (0..bits.saturating_sub(1)).rev() {
+        taken.extend(taken.last().map(|last| last | 1 << bit).filter(|n| is_taken(*n)));
+    }
+    taken
 }
 
 #[cfg(test)]
@@ -85,7 +121,7 @@ mod tests {
             "a:b",
             "a\\b",
             "a\nb",
-            &"x".repeat(240),
+            &"x".repeat(255),
         ] {
             assert_eq!(check_file_name(name), Ok(()), "{name}");
         }
@@ -93,7 +129,7 @@ mod tests {
 
     #[test]
     fn hostile_names_do_not() {
-        let long = "x".repeat(241);
+        let long = "x".repeat(256);
         let hostile = ["", ".", "..", "/", "/etc/passwd", "../up", "a/b", "a\0b", ".octopii-0.part", &long];
         for name in hostile {
             assert!(check_file_name(name).is_err(), "{name:?} must be refused");
@@ -102,9 +138,42 @@ mod tests {
 
     #[test]
     fn numbers_go_before_the_extension() {
+        let numbered = |name: &str, n| numbered(OsStr::new(name), n).into_string().unwrap();
         assert_eq!(numbered("a.tar", 0), "a.tar");
         assert_eq!(numbered("a.tar", 2), "a (2).tar");
         assert_eq!(numbered("noext", 1), "noext (1)");
         assert_eq!(numbered(".bashrc", 1), ".bashrc (1)");
+        assert_eq!(numbered(&("日".repeat(83) + ".pdf"), 10), "日".repeat(82) + " (10).pdf");
+        assert_eq!(numbered(&format!("a.{}", "x".repeat(253)), 1), format!("a.{} (1)", "x".repeat(249)));
+    }
+
+    #[test]
+    fn the_last_number_is_found_in_few_steps() {
+        for (first, last) in [(1, 0), (1, 1), (1, 2), (1, 17), (1, 1024), (100, 2000), (1, 1_000_000)] {
+            let mut steps = 0;
+            let taken = taken_numbers(|n| {
+                steps += 1;
+                (first..=last).contains(&n)
+            });
+            assert_eq!(taken.last().copied().unwrap_or(0), last);
+            assert!(steps <= 48, "{steps} steps for {last}");
+        }
+    }
+
+    /// Otherwise, the same content would get another copy.
+    #[test]
+    fn a_new_number_is_met_by_the_next_search_despite_gaps() {
+        for seed in 1..200_u64 {
+            let mut series: std::collections::BTreeSet<_> =
+                (1..300).filter(|n| n * seed % 211 > 40).collect();
+            for _ in 0..50 {
+                let next = taken_numbers(|n| series.contains(&n)).last().map_or(1, |last| last + 1);
+                assert!(series.insert(next), "{next} is taken, with the seed {seed}");
+                assert!(
+                    taken_numbers(|n| series.contains(&n)).contains(&next),
+                    "{next}, with the seed {seed}"
+                );
+            }
+        }
     }
 }

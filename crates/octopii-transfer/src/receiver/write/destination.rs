@@ -1,6 +1,7 @@
 //! Open destination of an incoming chunk. All functions block the thread.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use octopii_vfs::{FileHandle, Timestamp};
@@ -13,7 +14,7 @@ use crate::receiver::write::storage::{
     Announced, ChunkStorage, Resources, Target, no_memory, reserve_space, too_large,
 };
 use crate::receiver::write::verifier::BlockVerifier;
-use crate::{Destination, Digest, Location, TransferError};
+use crate::{Destination, Digest, Location, TransferError, decode_name, display_path};
 
 /// An open destination. Verification and storage are separate, so that one block can be verified while
 /// another is written.
@@ -87,7 +88,7 @@ impl OpenDestination {
                 let min_free_space = (!reserved).then_some(with.min_free_space);
                 Target::File {
                     temporary: Box::new(temporary),
-                    name: name.clone(),
+                    name: decode_name(name),
                     existing: *existing,
                     attributes: announced.attributes,
                     scratch: Vec::new(),
@@ -138,13 +139,13 @@ impl OpenDestination {
                 let file = FileHandle::clone(temporary.file());
                 if let Some((mode, modified)) = attributes {
                     // After a crash, a later transfer or a sweep has to open the partial file.
-                    set_attributes(&file, mode | OWNER_ACCESS, modified);
+                    set_attributes(&file, &temporary.dir().join(&name), mode | OWNER_ACCESS, modified);
                 }
                 let path = temporary.publish(&name, existing, level == AckLevel::Durable)?;
                 if let Some((mode, modified)) = attributes
                     && mode & OWNER_ACCESS != OWNER_ACCESS
                 {
-                    set_attributes(&file, mode, modified);
+                    set_attributes(&file, &path, mode, modified);
                 }
                 Ok(Finished { location: Location::File(path), digest, level, size })
             }
@@ -211,8 +212,8 @@ impl OpenDestination {
 const OWNER_ACCESS: u16 = 0o600;
 
 /// Sets mode and time of a received file. Some file systems support neither, so an error is only logged.
-pub(crate) fn set_attributes(file: &FileHandle, mode: u16, modified: Timestamp) {
+pub(crate) fn set_attributes(file: &FileHandle, path: &Path, mode: u16, modified: Timestamp) {
     if let Err(e) = file.set_attributes(mode.into(), Some(modified)) {
-        tracing::warn!("cannot set mode and time of a received file: {e}");
+        tracing::warn!("{} has its content, but not its mode or time: {e}", display_path(path));
     }
 }

@@ -1,6 +1,7 @@
 //! Existing files with the offered content.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,7 +13,7 @@ use crate::digest::PrefixHasher;
 use crate::protocol::Extension;
 use crate::protocol::blocks::references::COVERED;
 use crate::protocol::sample::sample;
-use crate::receiver::policy::file_name::numbered;
+use crate::receiver::policy::file_name::{numbered, taken_numbers};
 use crate::receiver::write::destination::{Finished, set_attributes};
 use crate::{AckLevel, Digest, Existing, FailureCode, Location, TransferError};
 
@@ -35,8 +36,8 @@ pub(crate) struct ExistingFile {
     pub(crate) digest: Digest,
 }
 
-/// Highest number of a file that is compared. Each offer reads a sample of all these files.
-const MAX_COMPARED: u32 = 16;
+/// Number of the oldest and of the newest numbered files that are compared with an offer.
+const COMPARED: u64 = 16;
 
 /// Existing files with a failed sync, by device and inode.
 ///
@@ -69,27 +70,29 @@ impl ExistingFile {
     pub(crate) async fn find(
         executor: &Executor,
         vfs: &Arc<dyn Vfs>,
-        (dir, name, existing): (&Path, &str, Existing),
+        (dir, name, existing): (&Path, &OsStr, Existing),
         (size, offered): (u64, Extension),
         failed_syncs: &FailedSyncs,
     ) -> Option<Self> {
         let sample = offered.sample?;
         let attributes = offered.attributes.filter(|_| existing == Existing::Replace);
         let (vfs, dir, name) = (Arc::clone(vfs), dir.to_owned(), name.to_owned());
-        let last = if existing == Existing::KeepBoth { MAX_COMPARED } else { 0 };
         let searching = move || {
-            // The latest file has the highest number.
-            let mut latest = None;
-            for n in 0..=last {
-                let path = dir.join(numbered(&name, n));
-                let Ok(found) = vfs.metadata(&path) else { break };
-                if found.kind == FileKind::File
-                    && found.len == size
-                    && let Ok(Some((file, version))) = open_same(&*vfs, &path, size, sample)
-                {
-                    latest = Some((path, file, version));
-                }
+            let path = |n| dir.join(numbered(&name, n));
+            let mut numbers = BTreeSet::from([0]);
+            if existing == Existing::KeepBoth {
+                // A free name gets the file.
+                vfs.metadata(&path(0)).ok()?;
+                numbers.extend(taken_numbers(|n| vfs.metadata(&path(n)).is_ok()));
+                let last = numbers.last().copied().unwrap_or(0);
+                numbers.extend((0..last.min(COMPARED + 1)).chain(last.saturating_sub(COMPARED)..last));
             }
+            // The latest file has the highest number.
+            let latest = numbers.into_iter().rev().map(path).find_map(|path| {
+                vfs.metadata(&path).ok().filter(|found| found.kind == FileKind::File && found.len == size)?;
+                let (file, version) = open_same(&*vfs, &path, size, sample).ok()??;
+                Some((path, file, version))
+            });
             latest.map(|(path, file, version)| Self {
                 vfs,
                 path,
@@ -143,7 +146,7 @@ impl ExistingFile {
             && (self.file.mode().map_err(failed)? != Some(mode.into())
                 || Timestamp::from_nanos(self.version.modified_ns) != modified)
         {
-            set_attributes(&self.file, mode, modified);
+            set_attributes(&self.file, &self.path, mode, modified);
         }
         if level == AckLevel::Durable {
             self.sync().inspect_err(|_| failed_syncs.insert(&self.version))?;
@@ -155,7 +158,7 @@ impl ExistingFile {
     fn sync(&self) -> Result<(), TransferError> {
         self.file.sync_data().map_err(|e| TransferError::store("syncing", &self.path, e))?;
         let Some(dir) = self.path.parent() else { return Ok(()) };
-        self.vfs.sync_dir(dir).map_err(|e| TransferError::store("syncing directory", dir, e))
+        self.vfs.sync_dir(dir).map_err(|e| TransferError::store("syncing the directory", dir, e))
     }
 
     /// Returns whether the path still leads to this file.

@@ -1,12 +1,14 @@
 //! Storage for the blocks of an incoming chunk: a partial file or memory. All functions block the thread.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use octopii_vfs::{Timestamp, Vfs, VfsFile};
 
+use crate::error::lack_of_space;
 use crate::protocol::Span;
 use crate::protocol::blocks::references::Part;
 use crate::protocol::blocks::zero_pages::{Run, ZeroPageMap};
@@ -97,7 +99,7 @@ pub(crate) struct ChunkStorage {
 pub(crate) enum Target {
     File {
         temporary: Box<PartialFile>,
-        name: String,
+        name: OsString,
         existing: Existing,
         /// Permission bits and modification time, if the sender has stated them.
         attributes: Option<(u16, Timestamp)>,
@@ -298,8 +300,7 @@ pub(crate) fn reserve_space(
     if size == 0 {
         return Ok(true);
     }
-    let free = temporary.free_space()?;
-    let room = free.saturating_sub(with.min_free_space);
+    let room = temporary.free_space()?.saturating_sub(with.min_free_space);
     if stored.is_some() && size > room && size > with.max_sparse_size {
         let message = format!(
             "the file has {size} bytes including its holes, but only {room} fit here, and the limit for files with holes is {}",
@@ -312,17 +313,13 @@ pub(crate) fn reserve_space(
         Some(stored) => stored.saturating_sub(temporary.stored()?),
     };
     if missing > room {
-        let message = format!(
-            "the file has {size} bytes, but only {free} are free, and {} of them must stay free: free some space there",
-            with.min_free_space
-        );
-        return Err(TransferError::StorageFull(message));
+        return Err(TransferError::StorageFull(lack_of_space(missing, room, with.min_free_space)));
     }
     if stored.is_some() {
         return Ok(false);
     }
     let allocated = temporary.file().allocate(size);
-    allocated.map_err(|e| TransferError::store("reserving space for", temporary.dir(), e)).map(|()| true)
+    allocated.map_err(|e| TransferError::store("reserving space in", temporary.dir(), e)).map(|()| true)
 }
 
 pub(crate) fn too_large(limit: u64) -> TransferError {

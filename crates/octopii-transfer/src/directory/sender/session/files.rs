@@ -161,9 +161,9 @@ impl<'a> FileSender<'a> {
         // Waiting for the rate limit does not count as a stall.
         let working = sending.pulse.working();
         let packer = self.packer.take();
-        let (root, compress) = (Arc::clone(&sending.source.root), self.compress);
+        let (source, compress) = (Arc::clone(&sending.source), self.compress);
         let packing = move || {
-            let mut packer = packer.unwrap_or_else(|| Packer::new(root, compress));
+            let mut packer = packer.unwrap_or_else(|| source.packer(compress));
             (packer.pack(&files), packer)
         };
         let ((pack, travels), packer) = sending.shared.executor.blocking(packing).await;

@@ -70,8 +70,9 @@ pub(crate) fn sweep(
     let (mut count, mut bytes) = (0, 0);
     for (age, path, journal, was_there) in abandoned {
         // If the file no longer exists, the lock creates an empty one, which is removed below.
-        let _held = match vfs.lock(&path) {
-            Ok(lock) => lock,
+        let (file, _held) = match vfs.open_locked(&path) {
+            Ok(locked) => locked,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                 swept.left += 1;
                 continue;
@@ -82,11 +83,6 @@ pub(crate) fn sweep(
                 swept.left += 1;
                 continue;
             }
-        };
-        let file = match vfs.open(&path, OpenMode::ReadWrite) {
-            Ok(file) => file,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
-            Err(e) => return Err(e),
         };
         let len = file.len()?;
         // Holes take no disk space.

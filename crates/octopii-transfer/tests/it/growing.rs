@@ -1,0 +1,217 @@
+//! Files that grow, or change otherwise, while they are sent.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use octopii_transfer::{
+    ChunkSource, Distribution, FailureReason, SendOptions, SharedDir, Topology, TransferError, TreeOptions,
+};
+use octopii_vfs::{DirHandle, FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
+
+use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read};
+use crate::tree::{failures, put};
+
+fn append(path: &Path) {
+    File::options().append(true).open(path).unwrap().write_all(b"one more line\n").unwrap();
+}
+
+/// Changes two bytes that no sample covers: one that was read, and one that was not.
+fn rewrite(path: &Path) {
+    let file = File::options().write(true).open(path).unwrap();
+    [10_000, SIZE as u64 - 10_000].into_iter().for_each(|at| file.write_all_at(b"new", at).unwrap());
+}
+
+const SIZE: usize = 9 * BLOCK + 5;
+
+type Change = Box<dyn FnOnce() + Send>;
+
+/// Makes the last of its changes when the sender reads the second block of a file, or opens a directory.
+#[derive(Clone, Default)]
+struct Interfering(Arc<Mutex<Vec<Change>>>);
+
+impl Interfering {
+    fn change(&self) {
+        self.0.lock().unwrap().pop().into_iter().for_each(|change| change());
+    }
+}
+
+#[derive(Debug)]
+struct InterferingFile(FileHandle, Interfering);
+
+impl std::fmt::Debug for Interfering {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Interfering")
+    }
+}
+
+impl VfsLayer for Interfering {
+    fn inner(&self) -> &dyn Vfs {
+        &RealVfs
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
+        Ok(Arc::new(InterferingFile(RealVfs.open(path, mode)?, self.clone())))
+    }
+
+    fn open_dir(&self, path: &Path) -> io::Result<DirHandle> {
+        self.change();
+        RealVfs.open_dir(path)
+    }
+}
+
+impl FileLayer for InterferingFile {
+    fn inner(&self) -> &dyn VfsFile {
+        &*self.0
+    }
+
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        if offset == BLOCK as u64 {
+            self.1.change();
+        }
+        self.0.read_at(buf, offset)
+    }
+}
+
+/// Returns a sender with the file `log`, which changes during its transfer.
+fn sender(change: impl FnOnce(&Path) + Send + 'static) -> (Node, PathBuf) {
+    let vfs = Interfering::default();
+    let node = Node::with(1, Arc::new(vfs.clone()), quick());
+    let path = node.source("log", &content(SIZE));
+    let changed = path.clone();
+    vfs.0.lock().unwrap().push(Box::new(move || change(&changed)));
+    (node, path)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn growing_file_arrives_up_to_its_length_at_the_start() {
+    let rotate = |path: &Path| {
+        append(path);
+        fs::rename(path, path.with_extension("1")).unwrap();
+        fs::write(path, content(SIZE + 1)).unwrap();
+    };
+    for (change, peers) in [(append as fn(&Path), 1), (append, 2), (rotate, 1)] {
+        let (a, path) = sender(change);
+        let modified = fs::metadata(&path).unwrap().modified().unwrap();
+        let peers: Vec<_> = (2..2 + peers).map(Node::new).collect();
+        let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
+        let topology = if peers.len() > 1 { Topology::Chain } else { Topology::default() };
+        let how = Distribution { send: SendOptions::new("file"), topology, quorum: None };
+        let addrs: Vec<_> = peers.iter().map(Node::addr).collect();
+        for result in a.transfer.send_to_all(&ChunkSource::File(path.clone()), addrs, how).await {
+            result.into_result().unwrap();
+        }
+        assert!(fs::metadata(&path).unwrap().len() > SIZE as u64);
+        for copy in peers.iter().map(|peer| peer.inbox().join("log")) {
+            assert!(read(&copy) == content(SIZE));
+            assert_eq!(fs::metadata(copy).unwrap().modified().unwrap(), modified);
+        }
+    }
+}
+
+async fn assert_is_not_stored(a: &Node, path: PathBuf) {
+    let b = Node::new(2);
+    b.open_inbox();
+    let error =
+        a.transfer.send(b.addr(), &ChunkSource::File(path), SendOptions::new("file")).await.unwrap_err();
+    assert!(matches!(error, TransferError::SourceChanged(_)), "{error}");
+    eventually("removal of the partial file", || names(&b.inbox()).is_empty()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn file_that_grows_and_is_rewritten_is_not_stored() {
+    let (a, path) = sender(|path| {
+        rewrite(path);
+        append(path);
+    });
+    assert_is_not_stored(&a, path).await;
+    let (a, path) = sender(|path| fs::write(path, content(SIZE + 1)).unwrap());
+    assert_is_not_stored(&a, path).await;
+}
+
+/// FAT stores every second second. The time lies in the future, so that it stays recent on a slow machine.
+#[tokio::test(flavor = "multi_thread")]
+async fn rewrite_within_a_coarse_time_is_detected() {
+    let time = SystemTime::UNIX_EPOCH
+        + Duration::from_secs(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() + 600);
+    let set_time =
+        move |path: &Path| File::options().write(true).open(path).unwrap().set_modified(time).unwrap();
+    let (a, path) = sender(move |path| {
+        rewrite(path);
+        set_time(path);
+    });
+    set_time(&path);
+    assert_is_not_stored(&a, path).await;
+}
+
+/// Returns a sender whose directory has the files `large` and `small`. They change after the walk.
+fn tree_sender(change: fn(&Path)) -> Node {
+    let vfs = Interfering::default();
+    let node = Node::with(1, Arc::new(vfs.clone()), quick());
+    let tree = node.tree();
+    put(&tree, "large", &content(SIZE));
+    put(&tree, "small", &content(100));
+    // The first call opens the directory. The second one checks it at the end of the walk.
+    let second = move || ["large", "small"].into_iter().for_each(|name| change(&tree.join(name)));
+    vfs.0.lock().unwrap().extend([Box::new(second) as Change, Box::new(|| ())]);
+    node
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn growing_files_of_a_directory_arrive_and_the_next_transfer_sends_the_rest() {
+    for checksum in [false, true] {
+        let (a, b) = (tree_sender(append), Node::new(2));
+        let _trees = b.open_trees(|inbox| inbox);
+        let options = TreeOptions { checksum, ..TreeOptions::new("tree") };
+        let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
+        assert_eq!(report.stored, 2, "{:?}", report.failures);
+        let copy = |name| read(&b.inbox().join("tree").join(name));
+        assert!(copy("large") == content(SIZE) && copy("small") == content(100));
+        assert_eq!(a.send_tree(&b).await.unwrap().stored, 2);
+        assert!(["large", "small"].into_iter().all(|name| copy(name) == read(&a.tree().join(name))));
+    }
+}
+
+/// The beginning of the new version would be a damaged file.
+#[tokio::test(flavor = "multi_thread")]
+async fn longer_version_of_a_listed_file_is_not_cut() {
+    let a = tree_sender(|path| fs::write(path, content(read(path).len() + 20)).unwrap());
+    let b = Node::new(2);
+    let _trees = b.open_trees(|inbox| inbox);
+    let report = a.send_tree(&b).await.unwrap();
+    assert_eq!(failures(&report), ["large", "small"].map(|name| (name.to_owned(), FailureReason::Changed)));
+    assert_eq!(report.stored, 0);
+}
+
+/// A thread appends all the time, so each peer gets its own length.
+#[tokio::test(flavor = "multi_thread")]
+async fn busy_logs_reach_several_peers_and_can_be_fetched() {
+    let a = Node::new(1);
+    let (tree, peers) = (a.tree(), [Node::new(2), Node::new(3)]);
+    let _inboxes = peers.each_ref().map(|peer| (peer.open_trees(|inbox| inbox), peer.open_inbox()));
+    put(&tree, "large", &content(SIZE));
+    put(&tree, "small", &content(100));
+    let logs = [tree.join("large"), tree.join("small")];
+    let writing = tokio::spawn(async move {
+        loop {
+            logs.iter().for_each(|log| append(log));
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    });
+    let to: Vec<_> = peers.iter().map(|peer| (peer.addr(), TreeOptions::new("tree"))).collect();
+    for result in a.transfer.send_tree_to_all(&tree, to).await {
+        assert_eq!(failures(&result.unwrap()), []);
+    }
+    let shared = SharedDir::open(&RealVfs::shared(), &tree).unwrap();
+    a.transfer.send_shared(peers[0].addr(), &shared, "large", TreeOptions::new("file")).await.unwrap();
+    writing.abort();
+    for (peer, path) in
+        [(0, "large"), (0, "tree/large"), (1, "tree/large"), (0, "tree/small"), (1, "tree/small")]
+    {
+        let (copy, name) = (read(&peers[peer].inbox().join(path)), path.trim_start_matches("tree/"));
+        assert!(copy.len() >= 100 && read(&tree.join(name)).starts_with(&copy), "{path}");
+    }
+}
