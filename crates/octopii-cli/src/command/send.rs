@@ -8,13 +8,11 @@ mod stream;
 mod watch;
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
-use octopii::transfer::{TicketUse, check_file_name, display_path};
+use octopii::transfer::{TicketUse, check_file_name, display_path, encode_name};
 use octopii::{Address, OctopiiRuntime};
 use serde_json::json;
 
@@ -148,7 +146,7 @@ fn stream_item(names: &[PathBuf], producer: Producer, peers: usize) -> Result<It
     match (names, peers) {
         ([name], 0 | 1) => {
             // The peer would refuse the name only after the command has started.
-            check_file_name(&name.to_string_lossy()).map_err(|why| {
+            check_file_name(&encode_name(name)).map_err(|why| {
                 Failure::failed(format!("{}: {why}; choose another one", display_path(name)))
             })?;
             Ok(Item { path: name.clone(), kind: Kind::Stream(producer) })
@@ -198,13 +196,6 @@ fn path_items(
                 display_path(&path)
             )));
         }
-        // Offers contain names in UTF-8. Directories have no such limit.
-        if let Some(byte) = path.file_name().and_then(invalid_byte) {
-            return Err(Failure::failed(format!(
-                "{}: the byte \\x{byte:02x} in the name is not UTF-8: rename the file, or send its directory",
-                display_path(&path)
-            )));
-        }
         Ok(Item { path, kind: Kind::File })
     };
     let items = paths.iter().cloned().map(item).collect::<Result<_, _>>()?;
@@ -231,11 +222,6 @@ fn check_names_differ(paths: &[PathBuf]) -> Result<(), Failure> {
         }
     }
     Ok(())
-}
-
-/// Returns the first byte of a name that is not UTF-8.
-fn invalid_byte(name: &OsStr) -> Option<u8> {
-    name.as_bytes().utf8_chunks().find_map(|chunk| chunk.invalid().first().copied())
 }
 
 /// Prints the results of the items. There are fewer results than `items` if the user has stopped the command.

@@ -199,11 +199,26 @@ fn unusual_names_are_sent_unchanged_and_printed_escaped() {
         assert_eq!(std::fs::read_to_string(home.path().join("in").join(path)).unwrap(), path);
     }
     assert_eq!(std::fs::read(home.path().join("in/dir").join(invalid)).unwrap(), b"latin1");
+}
 
-    std::fs::write(home.path().join(invalid), "latin1").unwrap();
-    let mut command = home.command(&["send"]);
-    let output = command.arg(invalid).arg(&address).output().unwrap();
-    failed(&output, 1, "the byte \\xe9 in the name is not UTF-8");
+#[test]
+fn name_of_255_bytes_that_is_not_utf8_is_sent_and_fetched_alone() {
+    use std::os::unix::ffi::OsStrExt;
+    let home = Home::new();
+    let name = std::ffi::OsStr::from_bytes(&[0xe9; 255]);
+    let path = std::path::Path::new("dir").join(name);
+    std::fs::create_dir(home.path().join("dir")).unwrap();
+    std::fs::write(home.path().join(&path), "latin1").unwrap();
+    let addresses: Vec<_> = free_addresses(2).iter().map(ToString::to_string).collect();
+    let _receiving = home.start(&["recv", "in", "--bind", &addresses[0]]);
+    let _sharing = home.start(&["share", "dir", "--bind", &addresses[1]]);
+    succeeded(&home.command(&["send"]).arg(&path).arg(&addresses[0]).output().unwrap());
+    let mut shared = std::ffi::OsString::from(format!("{}:", addresses[1]));
+    shared.push(&path);
+    succeeded(&home.command(&["get"]).arg(shared).arg("copies/").output().unwrap());
+    for dir in ["in", "copies"] {
+        assert_eq!(std::fs::read(home.path().join(dir).join(name)).unwrap(), b"latin1");
+    }
 }
 
 /// Runs both sides on terminals with 60 columns. Stops the receiver during a second transfer.

@@ -119,7 +119,7 @@ async fn keep_in_step(
     };
     let send = &mut request.options.send;
     if send.name.is_none() {
-        send.name = path.file_name().and_then(|name| name.to_str()).map(str::to_owned);
+        send.name = path.file_name().map(octopii_transfer::encode_name);
     }
     let (executor, at) = (request.node.parts.endpoint.executor().clone(), path.clone());
     let found = executor.blocking(move || {

@@ -82,6 +82,12 @@ impl FetchError {
                 let message = "this node does not support fetching: update Octopii there".to_owned();
                 Self::Refused { peer, status: Status { message, ..status } }
             }
+            // The message quotes the path, with the escapes of `encode_name`.
+            Code::NotFound if status.message.contains(r"\0") => {
+                let hint = "version 0.1.0 sends a name that is not UTF-8 only with its directory";
+                let message = format!("{}; {hint}", status.message);
+                Self::Refused { peer, status: Status { message, ..status } }
+            }
             _ => Self::Refused { peer, status },
         }
     }
