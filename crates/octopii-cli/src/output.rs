@@ -98,7 +98,7 @@ impl Output {
     pub(crate) fn metadata(self, metadata: &Metadata) {
         for (name, value) in metadata.iter() {
             let text = std::str::from_utf8(value).ok().filter(|text| !text.contains(char::is_control));
-            let hex = || value.iter().map(|b| format!("{b:02x}")).collect::<String>();
+            let hex = || HEXLOWER.encode(value);
             let line = match (self.json, text) {
                 (true, Some(text)) => json!({ "metadata": name, "value": text }).to_string(),
                 (true, None) => json!({ "metadata": name, "value_hex": hex() }).to_string(),

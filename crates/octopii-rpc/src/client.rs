@@ -178,7 +178,7 @@ impl Client {
                 };
                 tracing::debug!(%addr, method, attempt, "call failed, next attempt in {wait:?}: {status}");
                 // The caller can run on another runtime, so the timer must belong to the endpoint's executor.
-                let _ = self.endpoint.executor().timeout(wait, std::future::pending::<()>()).await;
+                self.endpoint.executor().sleep(wait).await;
             }
         });
         self.within(prepared, method, &progress, calling).await

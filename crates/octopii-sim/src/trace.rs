@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
 
 use crate::world;
@@ -80,7 +81,7 @@ impl Trace {
 
     /// Returns the digest of all events so far, in hexadecimal.
     pub fn digest(&self) -> String {
-        hex(&self.lock().hasher.clone().finalize())
+        HEXLOWER.encode(&self.lock().hasher.clone().finalize())
     }
 
     /// Returns the last events, oldest first.
@@ -91,16 +92,12 @@ impl Trace {
     /// Returns the last events as lines, each preceded by the digest up to that event. Two runs diverge at
     /// the first line that differs.
     pub fn lines(&self) -> Vec<String> {
-        self.lock().kept.iter().map(|(event, mark)| format!("{} {event}", hex(mark))).collect()
+        self.lock().kept.iter().map(|(event, mark)| format!("{} {event}", HEXLOWER.encode(mark))).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

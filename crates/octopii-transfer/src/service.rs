@@ -12,6 +12,7 @@ use tokio::io::AsyncRead;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::directory::{self, SharedDir, TreeOptions, TreePolicy, TreeRequest, Trees};
 use crate::fanout::{self, Distribution, TransferResult};
@@ -22,7 +23,7 @@ use crate::sender::checkpoints;
 use crate::sender::options::SendOptions;
 use crate::sender::session::status_query;
 use crate::sender::{self, SendOutcome};
-use crate::shared::{AbortOnDrop, Shared, TransferOptions};
+use crate::shared::{Shared, TransferOptions};
 use crate::{
     ChunkSource, Receipt, ReceivePolicy, StartError, TransferError, TransferId, TransferStatus, TreeReport,
 };
@@ -41,10 +42,10 @@ struct Service {
     receiver: Arc<ReceiverState>,
     trees: Arc<Trees>,
     phase: watch::Sender<ServicePhase>,
-    accepting: AbortOnDrop<()>,
-    _sweeping: AbortOnDrop<()>,
+    accepting: AbortOnDropHandle<()>,
+    _sweeping: AbortOnDropHandle<()>,
     /// Tasks that continue after their caller has returned.
-    background: Mutex<Vec<AbortOnDrop<()>>>,
+    background: Mutex<Vec<AbortOnDropHandle<()>>>,
 }
 
 impl fmt::Debug for Service {
@@ -92,8 +93,8 @@ impl Transfer {
         let trees = Arc::new(Trees::new(&receiver));
         let phase = watch::Sender::new(ServicePhase::Serving);
         let streams = accept_streams(Arc::clone(&trees), phase.clone(), chunk_streams, tree_streams);
-        let accepting = AbortOnDrop(executor.spawn(streams));
-        let sweeping = AbortOnDrop(executor.spawn(Arc::clone(&receiver).keep_sweeping()));
+        let accepting = AbortOnDropHandle::new(executor.spawn(streams));
+        let sweeping = AbortOnDropHandle::new(executor.spawn(Arc::clone(&receiver).keep_sweeping()));
         let background = Mutex::default();
         let service = Service { shared, receiver, trees, phase, accepting, _sweeping: sweeping, background };
         Ok(Self { service: Arc::new(service) })
@@ -160,7 +161,7 @@ impl Transfer {
         let Distribution { send, topology, quorum } = how.into();
         let (tx, outcomes) = mpsc::channel(peers.len().max(1));
         let sending = fanout::dispatch(self.shared(), source.clone(), peers.clone(), send, topology, tx);
-        let sending = AbortOnDrop(self.executor().spawn(sending));
+        let sending = AbortOnDropHandle::new(self.executor().spawn(sending));
         let (outcomes, unfinished) = fanout::collect(outcomes, peers.len(), quorum).await;
         if unfinished {
             self.run_in_background(sending);
@@ -317,9 +318,9 @@ impl Transfer {
     }
 
     /// Keeps a task running until it ends or the service ends.
-    pub(crate) fn run_in_background(&self, task: AbortOnDrop<()>) {
+    pub(crate) fn run_in_background(&self, task: AbortOnDropHandle<()>) {
         let mut background = self.service.background.lock().unwrap_or_else(PoisonError::into_inner);
-        background.retain(|task| !task.0.is_finished());
+        background.retain(|task| !task.is_finished());
         background.push(task);
     }
 
@@ -334,7 +335,7 @@ impl Transfer {
 
     /// Returns whether the service has stopped accepting streams. It stops with its endpoint.
     pub fn is_closed(&self) -> bool {
-        self.service.accepting.0.is_finished()
+        self.service.accepting.is_finished()
     }
 }
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use octopii_transport::{Endpoint, Executor};
 use octopii_vfs::Vfs;
-use tokio::task::JoinHandle;
 
 /// Options of [`Transfer::start`](crate::Transfer::start).
 #[derive(Debug, Clone)]
@@ -89,15 +88,5 @@ pub(crate) struct Shared {
 impl fmt::Debug for Shared {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shared").field("options", &self.options).finish_non_exhaustive()
-    }
-}
-
-/// A task that is aborted when this handle is dropped.
-#[derive(Debug)]
-pub(crate) struct AbortOnDrop<T>(pub(crate) JoinHandle<T>);
-
-impl<T> Drop for AbortOnDrop<T> {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 /// Handle to the tokio runtime that runs all tasks of an endpoint and of the layers above it. Its methods can
 /// be called from any thread.
@@ -56,8 +57,7 @@ impl Executor {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        let mut task = AbortOnDrop(self.handle.spawn(future));
-        match (&mut task.0).await {
+        match AbortOnDropHandle::new(self.handle.spawn(future)).await {
             Ok(output) => Some(output),
             Err(e) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
             Err(_) => None,
@@ -103,6 +103,11 @@ impl Executor {
         }
     }
 
+    /// Waits for `time`, or until the executor's runtime shuts down. Can be called from any runtime.
+    pub async fn sleep(&self, time: Duration) {
+        self.timeout(time, std::future::pending::<()>()).await;
+    }
+
     /// Returns the current time of the executor's clock.
     pub fn now(&self) -> tokio::time::Instant {
         let _entered = self.handle.enter();
@@ -133,14 +138,6 @@ impl Executor {
 
 /// Thirty years. The clocks of some systems cannot represent much later times.
 const DISTANT: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
-
-struct AbortOnDrop<T>(JoinHandle<T>);
-
-impl<T> Drop for AbortOnDrop<T> {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
 
 /// Runs quinn's timers and tasks on this executor, even for calls from threads of another runtime.
 impl quinn::Runtime for Executor {

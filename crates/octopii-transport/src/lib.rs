@@ -17,6 +17,7 @@
 //! [`Limits`] bounds the resources that peers can use.
 
 mod address;
+mod backoff;
 mod compat;
 mod congestion;
 mod connection;
@@ -31,6 +32,7 @@ mod pool;
 mod socket;
 
 pub use address::{Address, NotAnAddress};
+pub use backoff::Backoff;
 #[doc(hidden)]
 pub use compat::*;
 pub use congestion::profile::{Congestion, Profile};

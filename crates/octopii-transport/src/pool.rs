@@ -10,12 +10,11 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use rand::Rng;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::{ConnectError, Connection, Executor, NodeId};
+use crate::{Backoff, ConnectError, Connection, Executor, NodeId};
 
 /// Opens and serves the connections of a [`Pool`].
 pub(crate) trait Dialer: Send + Sync + 'static {
@@ -27,10 +26,8 @@ pub(crate) trait Dialer: Send + Sync + 'static {
     fn serve(self: Arc<Self>, connection: Connection) -> impl Future<Output = ()> + Send;
 }
 
-/// Wait after the first failed dial. The wait doubles with each failure, up to [`BACKOFF_MAX`]. A random part
-/// of up to half is subtracted, so that peers do not redial at the same time.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// Wait after a failed dial or look-up.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
 #[derive(Debug)]
 pub(crate) struct Pool {
@@ -235,7 +232,7 @@ impl Pool {
         let link = match result {
             Ok(connection) => Link::Live(connection.clone()),
             Err(error) => {
-                let wait = backoff(failures).mul_f64(rand::rng().random_range(0.5..=1.0));
+                let wait = BACKOFF.jittered(failures);
                 Link::Failed { error: error.clone(), failures, retry_at: Instant::now() + wait }
             }
         };
@@ -291,11 +288,6 @@ fn abort_unused_dial(links: &mut BTreeMap<SocketAddr, Link>) -> bool {
 /// just before it selected the other connection.
 const SUPERSEDED_AFTER: Duration = Duration::from_secs(3);
 
-/// Returns the longest wait after this number of consecutive failures.
-pub(crate) fn backoff(failures: u32) -> Duration {
-    BACKOFF_MIN.saturating_mul(1 << failures.saturating_sub(1).min(10)).min(BACKOFF_MAX)
-}
-
 enum DialStep {
     Live(Connection),
     Wait(watch::Receiver<DialOutcome>),
@@ -310,8 +302,8 @@ mod tests {
 
     #[test]
     fn backoff_begins_at_50_ms_and_doubles_up_to_2_s() {
-        let waits: Vec<_> = (1..9).map(|failures| backoff(failures).as_millis()).collect();
+        let waits: Vec<_> = (1..9).map(|failures| BACKOFF.pause(failures).as_millis()).collect();
         assert_eq!(waits, [50, 100, 200, 400, 800, 1600, 2000, 2000]);
-        assert_eq!(backoff(u32::MAX), BACKOFF_MAX);
+        assert_eq!(BACKOFF.pause(u32::MAX), Duration::from_secs(2));
     }
 }

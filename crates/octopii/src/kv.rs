@@ -121,10 +121,6 @@ impl Kv {
         }
     }
 
-    async fn sleep(&self, time: std::time::Duration) {
-        self.executor().timeout(time, std::future::pending::<()>()).await;
-    }
-
     async fn replace(&self, command: KvCommand) -> Result<Option<Vec<u8>>, Status> {
         match self.propose(&command).await?.response {
             KvResponse::Previous(value) => Ok(value),

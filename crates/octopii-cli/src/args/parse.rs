@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU64;
 use std::time::Duration;
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use octopii::transfer::Digest;
 use octopii::{Address, NodeId};
 
@@ -71,9 +72,7 @@ pub(super) fn shared(text: &str) -> Result<(Address, String), String> {
 }
 
 pub(super) fn digest(text: &str) -> Result<Digest, String> {
-    let byte = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-    let digest: Option<Vec<u8>> = (0..text.len()).step_by(2).map(byte).collect();
-    let digest = digest.and_then(|bytes| bytes.try_into().ok());
+    let digest = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
     digest
         .map(Digest)
         .ok_or_else(|| "it should have 64 hexadecimal digits, as `sha256sum` prints them".to_owned())

@@ -234,7 +234,7 @@ fn is_wanted(record: &DumpedRecord, args: &WalDump) -> bool {
 }
 
 fn print_record(output: &Output, record: &DumpedRecord) {
-    let hex = |data: &[u8]| data.iter().map(|b| format!("{b:02x}")).collect::<String>();
+    let hex = |data: &[u8]| data_encoding::HEXLOWER.encode(data);
     let text = |data: &[u8]| {
         let text = display_name(&data[..data.len().min(MAX_SHOWN)]).replace('"', "\\\"");
         if data.len() > MAX_SHOWN { format!("\"{text}\"...") } else { format!("\"{text}\"") }

@@ -66,7 +66,7 @@ impl Consensus {
                 _ => return Ok(reply),
             }
             if from > reply.revision {
-                executor.timeout(PAUSE, std::future::pending::<()>()).await;
+                executor.sleep(PAUSE).await;
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use rand::Rng;
+use octopii_transport::Backoff;
 use tokio::time::Instant;
 
 use super::{Client, PreparedCall, RetryPolicy};
@@ -87,9 +87,7 @@ fn may_help(status: &Status) -> bool {
 }
 
 fn wait(policy: &RetryPolicy, status: &Status, attempts: u32) -> Duration {
-    let doubled = 1u32 << attempts.saturating_sub(1).min(20);
-    let backoff = policy.initial_backoff.saturating_mul(doubled).min(policy.max_backoff);
-    let jittered = backoff.mul_f64(rand::rng().random_range(0.5..=1.0));
+    let jittered = Backoff::new(policy.initial_backoff, policy.max_backoff).jittered(attempts);
     match status.advice {
         // Other callers may have received the same time, so the jitter applies here too.
         Advice::After(time) => time.saturating_add(jittered),

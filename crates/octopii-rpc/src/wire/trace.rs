@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use data_encoding::HEXLOWER;
 use rand::Rng;
 
 /// Position of a call in a distributed trace: the `traceparent` of W3C Trace Context, level 1.
@@ -96,30 +97,13 @@ impl FromStr for TraceContext {
         if !dashes || (bytes.len() > 55 && (&bytes[..2] == b"00" || bytes[55] != b'-')) {
             return Err(NotATraceparent);
         }
-        let [version] = hex(&bytes[..2])?;
-        if version == 0xff {
-            return Err(NotATraceparent);
+        // The recommendation permits only lowercase digits.
+        let digits = [&bytes[..2], &bytes[3..35], &bytes[36..52], &bytes[53..55]].concat();
+        match HEXLOWER.decode(&digits).as_deref() {
+            Ok([version, fields @ ..]) if *version != 0xff => Self::from_bytes(fields).ok_or(NotATraceparent),
+            _ => Err(NotATraceparent),
         }
-        let mut all = Vec::with_capacity(Self::LEN);
-        all.extend(hex::<16>(&bytes[3..35])?);
-        all.extend(hex::<8>(&bytes[36..52])?);
-        all.extend(hex::<1>(&bytes[53..55])?);
-        Self::from_bytes(&all).ok_or(NotATraceparent)
     }
-}
-
-/// Accepts only lowercase digits, as the recommendation requires.
-fn hex<const N: usize>(digits: &[u8]) -> Result<[u8; N], NotATraceparent> {
-    let value = |c: u8| match c {
-        b'0'..=b'9' => Ok(c - b'0'),
-        b'a'..=b'f' => Ok(c - b'a' + 10),
-        _ => Err(NotATraceparent),
-    };
-    let mut out = [0; N];
-    for (byte, pair) in out.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = (value(pair[0])? << 4) | value(pair[1])?;
-    }
-    Ok(out)
 }
 
 #[cfg(test)]

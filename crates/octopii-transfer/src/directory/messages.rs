@@ -7,11 +7,11 @@ use bytes::{Bytes, BytesMut};
 use octopii_transport::{RecvStream, SendStream, StreamError};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::protocol::{self, Header, Open, Tag};
 use crate::protocol::framing::HEADER_LEN;
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::shared::AbortOnDrop;
 use crate::{FailureCode, TransferError};
 
 /// Maximum time without a message. After it, the writer sends an alive message.
@@ -119,14 +119,14 @@ pub(crate) async fn write_messages(
 pub(crate) async fn send_last(
     queue: mpsc::Sender<Bytes>,
     last: Bytes,
-    mut writing: AbortOnDrop<Result<(), StreamError>>,
+    mut writing: AbortOnDropHandle<Result<(), StreamError>>,
     idle: Duration,
 ) {
     let ending = async {
         // After an error, the stream no longer exists, and the message cannot be sent.
         let _ = queue.send(last).await;
         drop(queue);
-        let _ = (&mut writing.0).await;
+        let _ = (&mut writing).await;
     };
     let _ = timeout(idle, ending).await;
 }

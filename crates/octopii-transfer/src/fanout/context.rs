@@ -7,6 +7,7 @@ use std::time::Duration;
 use octopii_transport::Executor;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::TransferError;
 use crate::fanout::block_digests::BlockDigests;
@@ -14,7 +15,6 @@ use crate::fanout::supplier_plan::{SupplierPlan, Upstream};
 use crate::protocol::relay::RelayKey;
 use crate::protocol::{MAX_BLOCK, ResumePoint};
 use crate::sender::block_source::StoredSource;
-use crate::shared::AbortOnDrop;
 
 /// Block size of relayed chunks. Each receiver in a chain adds a delay of one block, so blocks are smaller
 /// than usual. Chunks with more than [`MANY_BLOCKS`] of them use the largest size instead.
@@ -29,7 +29,7 @@ pub(super) struct DistributionContext {
     pub(super) block_size: u32,
     pub(super) stored: StoredSource,
     pub(super) digests: Arc<BlockDigests>,
-    hashing: Mutex<Vec<AbortOnDrop<()>>>,
+    hashing: Mutex<Vec<AbortOnDropHandle<()>>>,
     pub(super) peers: Vec<RelayPeer>,
     plan: Mutex<SupplierPlan>,
     started: Instant,
@@ -102,8 +102,8 @@ impl DistributionContext {
         let (executor, digests) = (self.executor.clone(), Arc::clone(&self.digests));
         let task = self.executor.spawn(async move { digests.hash_from(&executor, reader).await });
         let mut hashing = self.hashing.lock().unwrap_or_else(PoisonError::into_inner);
-        hashing.retain(|task| !task.0.is_finished());
-        hashing.push(AbortOnDrop(task));
+        hashing.retain(|task| !task.is_finished());
+        hashing.push(AbortOnDropHandle::new(task));
         Ok(true)
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::TransferError;
 use crate::fanout::context::DistributionContext;
@@ -15,7 +16,7 @@ use crate::sender::SendOutcome;
 use crate::sender::block_source::{SendSource, StoredSource};
 use crate::sender::options::SendOptions;
 use crate::sender::session::SendSession;
-use crate::shared::{AbortOnDrop, Shared};
+use crate::shared::Shared;
 
 /// Interval between reviews of the suppliers.
 const REVIEW: Duration = Duration::from_millis(500);
@@ -53,7 +54,7 @@ pub(crate) async fn distribute(
     let size = stored.source.size();
     let context = Arc::new(DistributionContext::new(shared.executor.clone(), stored, peers, started));
     let reviewing = Arc::clone(&context);
-    let _reviewing = AbortOnDrop(shared.executor.spawn(async move {
+    let _reviewing = AbortOnDropHandle::new(shared.executor.spawn(async move {
         let mut ticks = interval(REVIEW);
         loop {
             ticks.tick().await;

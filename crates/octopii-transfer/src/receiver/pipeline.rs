@@ -10,6 +10,7 @@ use bytes::Bytes;
 use octopii_transport::Executor;
 use octopii_vfs::FileHandle;
 use tokio::sync::{mpsc, watch};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{MAX_REPAIRS, Span};
@@ -18,7 +19,6 @@ use crate::receiver::relay::store::RelayOffer;
 use crate::receiver::write::destination::OpenDestination;
 use crate::receiver::write::earlier_content::{check_earlier, repair_earlier};
 use crate::receiver::write::storage::{IncomingBlock, ReceivedItem};
-use crate::shared::AbortOnDrop;
 use crate::{Digest, TransferError};
 
 /// Blocks per call on a blocking thread. Several blocks share the cost of the change between threads.
@@ -86,8 +86,8 @@ pub(crate) struct WritePipeline {
     synced: u64,
     /// Number of written bytes at that time.
     written: u64,
-    syncing: Option<AbortOnDrop<Result<Option<Journal>, TransferError>>>,
-    checking_earlier: Option<AbortOnDrop<Result<Vec<Span>, TransferError>>>,
+    syncing: Option<AbortOnDropHandle<Result<Option<Journal>, TransferError>>>,
+    checking_earlier: Option<AbortOnDropHandle<Result<Vec<Span>, TransferError>>>,
     /// Damaged blocks of an earlier transfer, with the number of requests for each.
     damaged_earlier: BTreeMap<u64, (Span, u32)>,
     done: Option<Digest>,
@@ -108,7 +108,13 @@ impl WritePipeline {
         let checking_earlier = earlier.map(|temporary| {
             let (on, activity) = (executor.clone(), Arc::clone(&activity));
             let (file, earlier) = (FileHandle::clone(temporary.file()), Arc::clone(&sink.earlier));
-            AbortOnDrop(executor.spawn(check_earlier(on, activity, file, earlier, sink.block_size)))
+            AbortOnDropHandle::new(executor.spawn(check_earlier(
+                on,
+                activity,
+                file,
+                earlier,
+                sink.block_size,
+            )))
         });
         Self {
             executor,
@@ -409,13 +415,14 @@ impl WritePipeline {
             });
             synced.map(|()| journal).map_err(failed)
         };
-        self.syncing = Some(AbortOnDrop(self.executor.spawn(async move { executor.blocking(sync).await })));
+        self.syncing =
+            Some(AbortOnDropHandle::new(self.executor.spawn(async move { executor.blocking(sync).await })));
         Ok(())
     }
 
     async fn finish_sync(&mut self, place: &mut Option<Box<OpenDestination>>) -> Result<(), TransferError> {
-        let Some(mut syncing) = self.syncing.take() else { return Ok(()) };
-        let journal = (&mut syncing.0).await.map_err(|_| TransferError::ShuttingDown).flatten()?;
+        let Some(syncing) = self.syncing.take() else { return Ok(()) };
+        let journal = syncing.await.map_err(|_| TransferError::ShuttingDown).flatten()?;
         if let Some(sink) = place.as_mut() {
             sink.journal = journal;
         }
@@ -429,9 +436,11 @@ fn damaged(span: Span) -> TransferError {
 }
 
 /// Waits for the result of a task. Never returns if there is no task.
-async fn finished<T>(task: &mut Option<AbortOnDrop<Result<T, TransferError>>>) -> Result<T, TransferError> {
+async fn finished<T>(
+    task: &mut Option<AbortOnDropHandle<Result<T, TransferError>>>,
+) -> Result<T, TransferError> {
     match task {
-        Some(task) => (&mut task.0).await.map_err(|_| TransferError::ShuttingDown).flatten(),
+        Some(task) => task.await.map_err(|_| TransferError::ShuttingDown).flatten(),
         None => std::future::pending().await,
     }
 }

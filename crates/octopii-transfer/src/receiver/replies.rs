@@ -6,11 +6,11 @@ use std::time::Duration;
 use octopii_transport::{Executor, SendStream, StreamError};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::protocol::relay::Need;
 use crate::protocol::{self, Acceptance, MAX_REPAIRS, Span};
 use crate::receiver::admission::Session;
-use crate::shared::AbortOnDrop;
 
 /// Maximum interval between progress messages.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
@@ -24,7 +24,7 @@ const PROGRESS_STEP: u64 = 2 << 20;
 pub(crate) const QUEUE: usize = 4;
 
 /// The task that writes to the sender.
-pub(crate) type Responding = AbortOnDrop<Result<(), StreamError>>;
+pub(crate) type Responding = AbortOnDropHandle<Result<(), StreamError>>;
 
 /// Queues of the requests to the sender.
 pub(crate) struct Requests {
@@ -78,7 +78,7 @@ pub(crate) fn respond(
             }
         }
     });
-    (AbortOnDrop(responding), Requests { needs, again, pieces }, result)
+    (AbortOnDropHandle::new(responding), Requests { needs, again, pieces }, result)
 }
 
 pub(crate) async fn answer_and_finish(send: &mut SendStream, answer: &[u8]) -> Result<(), StreamError> {

@@ -13,6 +13,7 @@ use octopii_transport::{Executor, NodeId};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::digest::PrefixHasher;
 use crate::protocol::blocks::buffer_pool::Buffers;
@@ -24,7 +25,7 @@ use crate::sender::encoding::{Block, compress_all};
 use crate::sender::options::SendOptions;
 use crate::sender::references::{OlderPieces, refer_all};
 use crate::sender::source::{BlockReader, DirFile, OpenSource};
-use crate::shared::{AbortOnDrop, Shared};
+use crate::shared::Shared;
 use crate::{ChunkSource, Digest, TransferError, encode_name};
 
 /// Blocks in the queue between the source and the network. The reader holds a similar number. It reads
@@ -247,8 +248,8 @@ impl Content for StreamContent {
 /// Queue of the blocks that are read ahead of the network.
 pub(crate) struct BlockQueue {
     blocks: mpsc::Receiver<Block>,
-    reading: AbortOnDrop<Result<Whole, TransferError>>,
-    _encoding: Vec<AbortOnDrop<()>>,
+    reading: AbortOnDropHandle<Result<Whole, TransferError>>,
+    _encoding: Vec<AbortOnDropHandle<()>>,
     older: Option<Arc<OlderPieces>>,
     verified: watch::Receiver<u64>,
     /// End of the blocks that have left the queue.
@@ -266,19 +267,19 @@ impl BlockQueue {
         verified: watch::Receiver<u64>,
     ) -> Self {
         let (tx, mut blocks) = mpsc::channel(QUEUE);
-        let reading = AbortOnDrop(executor.spawn(read(tx)));
+        let reading = AbortOnDropHandle::new(executor.spawn(read(tx)));
         let mut encoding = Vec::new();
         if let Some((older, from)) = older.clone() {
             let (shorter, referring) = mpsc::channel(QUEUE);
             let whole = std::mem::replace(&mut blocks, referring);
             let refer = refer_all(executor.clone(), older, from, whole, shorter);
-            encoding.push(AbortOnDrop(executor.spawn(refer)));
+            encoding.push(AbortOnDropHandle::new(executor.spawn(refer)));
         }
         if let Some(level) = compress {
             let (smaller, compressed) = mpsc::channel(QUEUE);
             let whole = std::mem::replace(&mut blocks, compressed);
             let compress = compress_all(executor.clone(), level, whole, smaller);
-            encoding.push(AbortOnDrop(executor.spawn(compress)));
+            encoding.push(AbortOnDropHandle::new(executor.spawn(compress)));
         }
         let older = older.map(|(older, _)| older);
         Self { blocks, reading, _encoding: encoding, older, verified, taken: 0, is_done: false }
@@ -298,7 +299,7 @@ impl Feed for BlockQueue {
             }
             None if self.is_done => pending().await,
             None => {
-                let whole = (&mut self.reading.0).await.map_err(|_| TransferError::ShuttingDown)??;
+                let whole = (&mut self.reading).await.map_err(|_| TransferError::ShuttingDown)??;
                 self.is_done = true;
                 Ok(Next::Done(whole))
             }

@@ -12,12 +12,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use data_encoding::HEXLOWER;
 use octopii_transport::NodeId;
 use octopii_vfs::{FileHandle, FileVersion, OpenMode, Vfs};
 use sha2::{Digest as _, Sha256};
 
 use crate::Digest;
-use crate::digest::{HashState, checksum, hex};
+use crate::digest::{HashState, checksum};
 use crate::protocol::{CHECKPOINT, ResumeKey};
 
 const MAGIC: &[u8; 8] = b"OCTOSND1";
@@ -65,7 +66,7 @@ impl Checkpoints {
             hasher.update((part.len() as u64).to_le_bytes());
             hasher.update(part);
         }
-        let mut file_name = hex(&hasher.finalize()[..16]);
+        let mut file_name = HEXLOWER.encode(&hasher.finalize()[..16]);
         file_name.push_str(SUFFIX);
         let path = dir.join(file_name);
         Self::open(vfs, &path, version).or_else(|_| Self::create(vfs, dir, &path, version)).unwrap_or_else(

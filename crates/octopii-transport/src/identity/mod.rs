@@ -14,6 +14,7 @@ pub(crate) mod tls;
 use std::fmt;
 use std::str::FromStr;
 
+use data_encoding::HEXLOWER;
 use rustls::pki_types::CertificateDer;
 
 pub use authority::ClusterAuthority;
@@ -131,12 +132,7 @@ impl FromStr for ClusterId {
     type Err = IdentityError;
 
     fn from_str(text: &str) -> Result<Self, IdentityError> {
-        // `from_str_radix` also accepts a sign and uppercase digits, but a cluster id has exactly one text
-        // form.
-        if text.len() != 32 || !text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')) {
-            return Err(IdentityError::InvalidNodeName);
-        }
-        u128::from_str_radix(text, 16).map(Self).map_err(|_| IdentityError::InvalidNodeName)
+        from_hex(text).map(u128::from_be_bytes).map(Self).ok_or(IdentityError::InvalidNodeName)
     }
 }
 
@@ -148,7 +144,7 @@ impl CertificateHash {
 
 impl fmt::Display for CertificateHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        HEXLOWER.encode_write(&self.0, f)
     }
 }
 
@@ -162,20 +158,13 @@ impl FromStr for CertificateHash {
     type Err = IdentityError;
 
     fn from_str(text: &str) -> Result<Self, IdentityError> {
-        let digit = |b: u8| (b as char).to_digit(16).filter(|_| !b.is_ascii_uppercase());
-        let (pairs, rest) = text.as_bytes().as_chunks::<2>();
-        let mut hash = [0; 32];
-        if pairs.len() != hash.len() || !rest.is_empty() {
-            return Err(IdentityError::NotAHash);
-        }
-        for (byte, [high, low]) in hash.iter_mut().zip(pairs) {
-            let (Some(high), Some(low)) = (digit(*high), digit(*low)) else {
-                return Err(IdentityError::NotAHash);
-            };
-            *byte = (high * 16 + low) as u8;
-        }
-        Ok(Self(hash))
+        from_hex(text).map(Self).ok_or(IdentityError::NotAHash)
     }
+}
+
+/// Accepts only lowercase digits, so that a value has exactly one text form.
+fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
+    HEXLOWER.decode(text.as_bytes()).ok()?.try_into().ok()
 }
 
 pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
-use super::base32;
+use super::base32::BASE32;
 use super::secret::{Secret, TokenVerifier};
 use crate::CertificateHash;
 use crate::identity::sha256;
@@ -108,7 +108,7 @@ impl Ticket {
             }
         }
         bytes.extend(checksum(&bytes));
-        format!("{PREFIX}{}", base32::encode(&bytes))
+        format!("{PREFIX}{}", BASE32.encode(&bytes))
     }
 
     /// Returns whether `text` is meant as a ticket, even if it contains a mistake.
@@ -153,7 +153,7 @@ impl FromStr for Ticket {
             return Err(TicketError::Mistyped);
         }
         let text = text.to_ascii_lowercase();
-        let bytes = base32::decode(&text[PREFIX.len()..]).ok_or(TicketError::Mistyped)?;
+        let bytes = BASE32.decode(&text.as_bytes()[PREFIX.len()..]).map_err(|_| TicketError::Mistyped)?;
         let (body, sum) = bytes.split_last_chunk::<CHECKSUM>().ok_or(TicketError::Mistyped)?;
         if *sum != checksum(body) {
             return Err(TicketError::Mistyped);
@@ -256,7 +256,7 @@ mod tests {
                 body.resize(HEAD + 4 * usize::from(ipv4s) + 16 * rand::random_range(0..3), 7);
             }
             body.extend(checksum(&body));
-            let text = format!("{PREFIX}{}", base32::encode(&body));
+            let text = format!("{PREFIX}{}", BASE32.encode(&body));
             if let Ok(ticket) = text.parse::<Ticket>() {
                 assert_eq!(ticket.expose(), text);
                 assert!((1..=Ticket::MAX_ADDRESSES).contains(&ticket.addresses().len()));

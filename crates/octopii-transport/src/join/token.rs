@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::base32;
+use super::base32::BASE32;
 use super::secret::{Secret, TokenVerifier};
 use crate::address::{MAX_ADDRESS, is_address};
 use crate::identity::sha256;
@@ -97,7 +97,7 @@ impl JoinToken {
             bytes.extend(address.as_bytes());
         }
         bytes.extend(checksum(&bytes));
-        format!("{PREFIX}{}", base32::encode(&bytes))
+        format!("{PREFIX}{}", BASE32.encode(&bytes))
     }
 
     /// Returns the cluster that the token is for.
@@ -140,7 +140,7 @@ impl FromStr for JoinToken {
         if text.len() > Self::MAX_TEXT {
             return Err(TokenError::NotAToken);
         }
-        let bytes = base32::decode(digits).ok_or(TokenError::Damaged)?;
+        let bytes = BASE32.decode(digits.as_bytes()).map_err(|_| TokenError::Damaged)?;
         let (body, sum) = bytes.split_last_chunk::<CHECKSUM>().ok_or(TokenError::Damaged)?;
         if *sum != checksum(body) {
             return Err(TokenError::Damaged);
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn verifier_and_debug_output_contain_no_secret() {
         let token = token(&["10.0.0.1:4701"]).unwrap();
-        let secret: String = token.secret.0.iter().map(|b| format!("{b:02x}")).collect();
+        let secret = data_encoding::HEXLOWER.encode(&token.secret.0);
         let bytes = format!("{:?}", token.secret.0);
         let kept = token.verifier().to_string();
         for shown in [format!("{token:?}"), format!("{:?}", token.verifier()), kept.clone()] {

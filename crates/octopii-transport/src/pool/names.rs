@@ -10,13 +10,12 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use rand::Rng;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::address::split;
-use crate::pool::{Dialer, Pool, backoff};
+use crate::pool::{BACKOFF, Dialer, Pool};
 use crate::socket::canonical;
 use crate::{ConnectError, Connection, Executor, NodeId};
 
@@ -362,7 +361,7 @@ impl Names {
             Err(error) => {
                 let now = Instant::now();
                 name.failures = name.failures.saturating_add(1);
-                let wait = backoff(name.failures).mul_f64(rand::rng().random_range(0.5..=1.0));
+                let wait = BACKOFF.jittered(name.failures);
                 name.answer = Answer::Failed(now + wait, error.clone());
                 // The caller receives the first failure as an error. From the second one on, the log also
                 // reports it, because callers that retry may drop their errors.

@@ -115,9 +115,9 @@ impl Client {
     /// Waits until the client should ask the next node. The current node may still answer.
     async fn wait_for_failover(&self, asked: Option<&Connection>, rule: RetryRule) {
         let Some(asked) = asked else { return std::future::pending().await };
-        let sleep = |time| self.endpoint.executor().timeout(time, std::future::pending::<()>());
+        let sleep = |time| self.endpoint.executor().sleep(time);
         match rule {
-            RetryRule::ReadOnly | RetryRule::Idempotent => drop(sleep(ASK_NEXT).await),
+            RetryRule::ReadOnly | RetryRule::Idempotent => sleep(ASK_NEXT).await,
             // Each copy of a command adds an entry to the log, so the client waits as long as the node can
             // commit it.
             RetryRule::Numbered => loop {

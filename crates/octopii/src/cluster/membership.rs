@@ -112,7 +112,7 @@ impl OctopiiNode {
     }
 
     async fn pause(&self) {
-        self.executor().timeout(PAUSE, std::future::pending::<()>()).await;
+        self.executor().sleep(PAUSE).await;
     }
 }
 

@@ -183,7 +183,7 @@ impl Kv {
                 // If the outage lasts, the lease ends.
                 Err(_) => {}
             }
-            self.sleep(PAUSE).await;
+            self.executor().sleep(PAUSE).await;
         }
     }
 }

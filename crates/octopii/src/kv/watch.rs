@@ -72,7 +72,7 @@ impl IntoFuture for WatchRequest {
                 let (page, from) = match watch.kv.changes(&watch.keys, watch.from?).await {
                     Ok((changes, next)) => (changes.into_iter().map(Ok).collect(), Some(next)),
                     Err(error @ WatchError::Interrupted(_)) => {
-                        watch.kv.sleep(PAUSE).await;
+                        watch.kv.executor().sleep(PAUSE).await;
                         (vec![Err(error)], watch.from)
                     }
                     Err(error) => (vec![Err(error)], None),

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use octopii_transfer::{FailureCode, Receipt, SourceError, TransferError, TreeReport};
-use octopii_transport::Address;
+use octopii_transport::{Address, Backoff};
 use octopii_vfs::ChangedDirs;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -29,10 +29,10 @@ use super::source::Source;
 
 /// Maximum number of events that the application has not read. Transfers wait for it.
 const EVENTS: usize = 64;
-/// Longest pause between two attempts to reach a peer.
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
-/// Longest pause between two attempts to send an entry that fails, for example an unreadable file.
-const LONGEST_ENTRY_PAUSE: Duration = Duration::from_secs(600);
+/// Pauses between attempts to reach a peer.
+const PEER_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
+/// Pauses between attempts to send an entry that fails, for example an unreadable file.
+const ENTRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(600));
 
 /// Keeps a directory in sync at several peers, until it is dropped. Returned by
 /// [`Transfer::watch`](super::Transfer::watch).
@@ -245,7 +245,7 @@ impl Follower<'_> {
         // The peer removes nothing if an entry was omitted.
         let accepted = if self.request.options.delete { 0 } else { report.omitted };
         if report.failed > accepted {
-            self.retry(sent, LONGEST_ENTRY_PAUSE);
+            self.retry(sent, ENTRY_BACKOFF);
         } else if self.remaining.is_empty() {
             self.failures = 0;
         }
@@ -266,23 +266,17 @@ impl Follower<'_> {
             (self.remaining, self.retry_at) = (ChangedDirs::all(), Instant::now());
             return None;
         }
-        self.retry(sent, LONGEST_PAUSE);
+        self.retry(sent, PEER_BACKOFF);
         let is_first = !std::mem::replace(&mut self.is_interrupted, true);
         self.reported = None;
         is_first.then(|| WatchEvent::Interrupted { peer: self.peer.clone(), error })
     }
 
-    fn retry(&mut self, sent: &ChangedDirs, longest: Duration) {
+    fn retry(&mut self, sent: &ChangedDirs, backoff: Backoff) {
         self.failures += 1;
-        let at = Instant::now() + pause(self.failures, longest);
+        let at = Instant::now() + backoff.jittered(self.failures);
         // Later failures do not postpone this attempt.
         self.retry_at = if self.remaining.is_empty() { at } else { at.min(self.retry_at) };
         self.remaining.merge(sent);
     }
-}
-
-/// Returns a random pause that grows with the number of consecutive failures.
-fn pause(failures: u32, longest: Duration) -> Duration {
-    let limit = Duration::from_millis(100).saturating_mul(1 << failures.min(16)).min(longest);
-    limit.mul_f64(rand::random_range(0.5..1.0))
 }

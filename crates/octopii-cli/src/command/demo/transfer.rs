@@ -171,7 +171,7 @@ fn digest(path: &Path) -> Result<String, Failure> {
     let (mut hash, mut block) = (Sha256::new(), vec![0; 1 << 20]);
     loop {
         match file.read(&mut block).map_err(failed)? {
-            0 => return Ok(hash.finalize().iter().map(|b| format!("{b:02x}")).collect()),
+            0 => return Ok(data_encoding::HEXLOWER.encode(&hash.finalize())),
             n => hash.update(&block[..n]),
         }
     }

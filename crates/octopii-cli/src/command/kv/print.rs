@@ -1,5 +1,6 @@
 //! Keys and values as text and as JSON.
 
+use data_encoding::HEXLOWER;
 use octopii::kv::{KvChange, KvEntry};
 use serde_json::{Value, json};
 
@@ -37,10 +38,7 @@ pub(super) fn change(output: Output, KvChange { revision, events }: &KvChange) {
 fn with(mut object: Value, name: &str, bytes: Option<&[u8]>) -> Value {
     match bytes.map(std::str::from_utf8).transpose() {
         Ok(text) => object[name] = json!(text),
-        Err(_) => {
-            let hex: String = bytes.unwrap_or_default().iter().map(|b| format!("{b:02x}")).collect();
-            object[format!("{name}_hex")] = json!(hex);
-        }
+        Err(_) => object[format!("{name}_hex")] = json!(HEXLOWER.encode(bytes.unwrap_or_default())),
     }
     object
 }

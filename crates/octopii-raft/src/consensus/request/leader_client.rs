@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_rpc::{Code, Status};
-use octopii_transport::NodeId;
+use octopii_transport::{Backoff, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, timeout_at};
 
@@ -39,10 +39,8 @@ pub(crate) enum LeaderAnswer {
     Upgraded(Upgraded),
 }
 
-/// Pause after the first attempt. Each further pause is twice as long, up to [`LONGEST_PAUSE`]. A change of
-/// the leader ends a pause.
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+/// Pauses between attempts. A change of the leader ends a pause.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(100));
 
 /// Finds the leader and repeats a request until the leader answers or the deadline has passed.
 #[derive(Clone)]
@@ -61,7 +59,7 @@ impl LeaderClient {
     ) -> Result<LeaderAnswer, ConsensusError> {
         let start = Instant::now();
         let mut leaders = LeaderWatch { metrics: self.operations.local.raft.server_metrics() };
-        let mut pause = FIRST_PAUSE;
+        let mut failures = 0_u32;
         let mut last: Option<String> = None;
         loop {
             if self.removal.is_removed() {
@@ -113,8 +111,8 @@ impl LeaderClient {
                 }
                 Attempt::NotLeader => {}
             }
-            let until = deadline.min(Instant::now() + pause);
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            failures = failures.saturating_add(1);
+            let until = deadline.min(Instant::now() + BACKOFF.pause(failures));
             if let Ok(Err(stopped)) = timeout_at(until, leaders.replaced(leader)).await {
                 return Err(ConsensusError::Stopped(stopped));
             }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::plan::SharedFile;
 use crate::directory::protocol::chunk::{PACKS, chunk_meta};
@@ -16,7 +17,7 @@ use crate::directory::sender::group::{Delivery, GroupAttempt, UnpackMessages};
 use crate::directory::sender::pack::{FileRequest, Packer, RECORD_COST};
 use crate::fanout::chain;
 use crate::sender::block_source::SendSource;
-use crate::shared::{AbortOnDrop, Shared};
+use crate::shared::Shared;
 use crate::{AckLevel, ChunkSource, SendOptions, TransferId};
 
 /// Minimum time for the other peers after the first one has a result. They get at least as long as the first
@@ -67,7 +68,7 @@ pub(super) async fn relay(
     let (tx, mut outcomes) = mpsc::channel(addrs.len());
     let source = SendSource::Chunk(ChunkSource::Memory(bytes));
     let executor = shared.executor.clone();
-    let sending = AbortOnDrop(executor.spawn(chain(shared, source, addrs, options, tx)));
+    let sending = AbortOnDropHandle::new(executor.spawn(chain(shared, source, addrs, options, tx)));
     let mut left: BTreeMap<_, _> = peers.into_iter().enumerate().collect();
     let (queued_guard, mut all_queued) = mpsc::channel(1);
     let direct = |peer, sent_bytes| {

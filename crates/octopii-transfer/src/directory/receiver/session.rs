@@ -14,6 +14,7 @@ use octopii_transport::{RecvStream, SendStream};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::commit::{self, Settled};
 use super::compare::PageResult;
@@ -27,7 +28,6 @@ use crate::directory::protocol::{self, RECORDS, Ready, Tag, Verdict, WINDOW};
 use crate::directory::report::PreviousAttempts;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::receiver::state::ReceiverState;
-use crate::shared::AbortOnDrop;
 use crate::{Digest, EntryOutcome, TransferError};
 
 /// Maximum number and total size of files that become durable together.
@@ -68,7 +68,8 @@ pub(in crate::directory) async fn receive(
     let (out, queued) = mpsc::channel(QUEUE);
     let pulse = Arc::clone(&work.checker.pulse);
     let idle = shared.options.idle_timeout;
-    let writing = AbortOnDrop(shared.executor.spawn(write_messages(send, queued, Arc::clone(&pulse))));
+    let writing =
+        AbortOnDropHandle::new(shared.executor.spawn(write_messages(send, queued, Arc::clone(&pulse))));
     let (messages, incoming) = mpsc::channel(QUEUE);
     let name = work.root.path.as_os_str().as_bytes().to_vec();
     let ready = protocol::ready(&Ready { decompresses: work.decompressor.is_some(), name });
@@ -150,7 +151,7 @@ struct TreeReceiver<'a> {
     open: BTreeSet<u64>,
     /// Numbers of the ends of directories without an outcome.
     unclosed: BTreeSet<u64>,
-    committing: Option<AbortOnDrop<Result<Vec<Settled>, TransferError>>>,
+    committing: Option<AbortOnDropHandle<Result<Vec<Settled>, TransferError>>>,
     /// Digest of the manifest, after its end has arrived.
     ended: Option<Digest>,
     /// Patterns for files that are not removed.
@@ -298,7 +299,7 @@ impl TreeReceiver<'_> {
         let locked = work.root.lock();
         let working = self.pulse.working();
         let executor = self.shared.executor.clone();
-        self.committing = Some(AbortOnDrop(self.shared.executor.spawn(async move {
+        self.committing = Some(AbortOnDropHandle::new(self.shared.executor.spawn(async move {
             let committing = executor.blocking(move || {
                 let settled = commit::commit(&base, &base_path, syncs_each, &warnings, staged, closing);
                 drop(locked);
@@ -432,10 +433,10 @@ async fn superseded(session: Option<&Registered>) {
 }
 
 async fn finished(
-    committing: &mut Option<AbortOnDrop<Result<Vec<Settled>, TransferError>>>,
+    committing: &mut Option<AbortOnDropHandle<Result<Vec<Settled>, TransferError>>>,
 ) -> Result<Vec<Settled>, TransferError> {
     match committing {
-        Some(task) => (&mut task.0).await.unwrap_or(Err(TransferError::ShuttingDown)),
+        Some(task) => task.await.unwrap_or(Err(TransferError::ShuttingDown)),
         None => Ok(Vec::new()),
     }
 }

@@ -20,6 +20,7 @@ use octopii_transport::{Connection, RecvStream, SendStream, StreamError, StreamK
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use self::files::FileSender;
 use self::pending::SenderState;
@@ -34,7 +35,7 @@ use crate::directory::report::OutcomeLog;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::sender::progress::{Meter, Phase, Progress, TreeProgress};
 use crate::sender::session::status_query::connect;
-use crate::shared::{AbortOnDrop, Shared};
+use crate::shared::Shared;
 use crate::{Digest, EntryError, EntryOutcome, FailureCode, Refusal, TransferError, TransferId};
 
 /// Capacity of the queues between the walk, the packer and the network.
@@ -199,8 +200,11 @@ impl TreeSender {
         let name = PathBuf::from(OsString::from_vec(name));
         let compress = self.options.send.compress.filter(|_| decompresses);
         let (out, queued) = mpsc::channel(QUEUE);
-        let mut writing =
-            AbortOnDrop(self.shared.executor.spawn(write_messages(send, queued, Arc::clone(&self.pulse))));
+        let mut writing = AbortOnDropHandle::new(self.shared.executor.spawn(write_messages(
+            send,
+            queued,
+            Arc::clone(&self.pulse),
+        )));
         let (messages, incoming) = mpsc::channel(QUEUE);
         let listening = self.read_answers(incoming);
         tokio::pin!(listening);
@@ -237,7 +241,7 @@ impl TreeSender {
         };
         drop(out);
         // The receiver has everything, so errors at the end of the stream do not matter.
-        let _ = timeout(Duration::from_secs(1), &mut writing.0).await;
+        let _ = timeout(Duration::from_secs(1), &mut writing).await;
         Ok((name, digest))
     }
 

@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use data_encoding::HEXLOWER;
 use octopii_vfs::{FileHandle, FileKind, LockGuard, OpenMode, Vfs, create_dir_all_durable};
 
-use crate::digest::hex;
 use crate::receiver::partial::journal::{Journal, JournalHeader, ResumedContent};
 use crate::receiver::policy::file_name::{
     TEMPORARY_PREFIX, check_file_name, numbered, taken_numbers, unsupported_name,
@@ -120,7 +120,7 @@ impl PartialFile {
         create_dir_all_durable(&**vfs, dir)
             .map_err(|e| TransferError::store("creating the directory", dir, e))?;
         let name = crate::Digest::of(&[&b"octopii partial"[..], &about.key.0].concat());
-        let stem = format!("{TEMPORARY_PREFIX}{}", hex(&name.0[..16]));
+        let stem = format!("{TEMPORARY_PREFIX}{}", HEXLOWER.encode(&name.0[..16]));
         let path = dir.join(format!("{stem}{TEMPORARY_SUFFIX}"));
         let journal = dir.join(format!("{stem}{JOURNAL_SUFFIX}"));
         let failed = |e| TransferError::store("opening a file to resume in", dir, e);

@@ -8,13 +8,14 @@ use bytes::Bytes;
 use octopii_transport::{NodeId, StreamError, StreamKind};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::protocol::relay::{self, RelayKey};
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, DATA_PREFIX, Tag};
 use crate::receiver::write::content_reader::{Body, read_offset, read_sparse};
-use crate::shared::{AbortOnDrop, Shared};
+use crate::shared::Shared;
 use crate::{FailureCode, TransferError};
 
 /// Blocks in the queue between the network and the verification.
@@ -35,7 +36,7 @@ pub(crate) struct RelayBlock {
 #[derive(Debug)]
 pub(crate) struct RelayFetch {
     blocks: mpsc::Receiver<Result<RelayBlock, FailureCode>>,
-    _fetching: AbortOnDrop<()>,
+    _fetching: AbortOnDropHandle<()>,
 }
 
 /// A relay, and the content to fetch from it.
@@ -59,7 +60,7 @@ impl RelayFetch {
                 let _ = tx.send(Err(error.to_peer().code)).await;
             }
         };
-        Self { blocks, _fetching: AbortOnDrop(shared.executor.spawn(fetching)) }
+        Self { blocks, _fetching: AbortOnDropHandle::new(shared.executor.spawn(fetching)) }
     }
 
     /// Returns the next block. Returns `None` at the end of the chunk, and a code if the relay cannot deliver

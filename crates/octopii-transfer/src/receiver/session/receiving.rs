@@ -7,6 +7,7 @@ use std::time::Duration;
 use octopii_transport::StreamError;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
@@ -21,7 +22,6 @@ use crate::receiver::write::content_reader::{Expected, read_arrivals, read_confi
 use crate::receiver::write::destination::{Finished, OpenDestination};
 use crate::receiver::write::existing_file::ExistingFile;
 use crate::receiver::write::storage::ReceivedItem;
-use crate::shared::AbortOnDrop;
 use crate::{Digest, TransferError};
 
 /// Rate at which a slow disk reads, in bytes per second.
@@ -56,7 +56,7 @@ impl Receiving<'_> {
         let _listing = sink.checker.older.clone().map(|older| {
             let list =
                 older.list(shared.executor.clone(), from, Arc::clone(verified), Arc::clone(activity), pieces);
-            AbortOnDrop(shared.executor.spawn(list))
+            AbortOnDropHandle::new(shared.executor.spawn(list))
         });
         let damage = if relay.is_some() { DamagePolicy::Stop(again) } else { DamagePolicy::Ask(again) };
         let (executor, relay_offer) = (shared.executor.clone(), session.relay_offer.clone());
@@ -130,13 +130,13 @@ impl Receiving<'_> {
         reading: impl AsyncFnOnce(mpsc::Sender<ReceivedItem>) -> Result<(), TransferError>,
     ) -> Result<Passed, TransferError> {
         let (arrivals, rx) = mpsc::channel(QUEUE);
-        let mut pipeline = AbortOnDrop(self.shared.executor.spawn(pipeline.run(sink, rx)));
+        let mut pipeline = AbortOnDropHandle::new(self.shared.executor.spawn(pipeline.run(sink, rx)));
         let idle = self.shared.options.idle_timeout;
         let read = tokio::select! {
             biased;
             // While blocks can still arrive, storing ends in three cases: the content is complete, a block is
             // damaged, or an error occurred. The sender must get that result now, not with its next block.
-            stored = &mut pipeline.0 => {
+            stored = &mut pipeline => {
                 return Ok((stored.map_err(|_| TransferError::ShuttingDown).flatten()?, Ok(())));
             }
             read = reading(arrivals) => read,
@@ -147,7 +147,7 @@ impl Receiving<'_> {
         // ends after the check of the content from an earlier transfer.
         let stored = tokio::select! {
             biased;
-            stored = &mut pipeline.0 => stored.map_err(|_| TransferError::ShuttingDown).flatten()?,
+            stored = &mut pipeline => stored.map_err(|_| TransferError::ShuttingDown).flatten()?,
             error = self.activity.inactive(idle) => return Err(error),
         };
         Ok((stored, read))

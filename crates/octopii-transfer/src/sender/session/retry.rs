@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use octopii_transport::Backoff;
+
 use crate::{FailureCode, TransferError};
 
-/// Longest pause before the first retry. It doubles with every retry.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// Counts the attempts of one transfer.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ impl Retry {
             return None;
         }
         self.failures += 1;
-        Some(jittered(self.failures))
+        Some(BACKOFF.jittered(self.failures))
     }
 }
 
@@ -65,12 +65,6 @@ fn code(error: &TransferError) -> Option<FailureCode> {
     }
 }
 
-/// Adds randomness, so that many senders do not retry at the same moment.
-fn jittered(failures: u32) -> Duration {
-    let longest = FIRST_PAUSE.saturating_mul(1 << failures.min(10).saturating_sub(1)).min(LONGEST_PAUSE);
-    longest.mul_f64(rand::random_range(0.5..1.0))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -85,7 +79,7 @@ mod tests {
             assert!((longest / 2..=longest).contains(&pause), "{n}: {pause:?}");
         }
         assert_eq!(retry.pause(&error, false), None);
-        assert!(retry.pause(&error, true).unwrap() <= FIRST_PAUSE);
+        assert!(retry.pause(&error, true).unwrap() <= Duration::from_millis(100));
         assert_eq!(retry.pause(&TransferError::Cancelled, true), None);
         assert_eq!(Retry::new(0).pause(&error, true), None);
     }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use data_encoding::HEXLOWER;
 use octopii_transport::{IssuedCertificate, JoinRefusal, NodeId, PeerRole, TokenError, TokenVerifier};
 use octopii_vfs::{Vfs, write_file_durable};
 use serde::{Deserialize, Serialize};
@@ -194,7 +195,7 @@ impl TokenStore {
         now: SystemTime,
         certify: impl FnOnce(NodeId, PeerRole) -> Result<IssuedCertificate, JoinRefusal>,
     ) -> Result<(NodeId, PeerRole, IssuedCertificate), JoinRefusal> {
-        let (verifier, key) = (verifier.to_string(), hex(public_key));
+        let (verifier, key) = (verifier.to_string(), HEXLOWER.encode(public_key));
         let found = self.content.token.iter().position(|t| t.verifier == verifier);
         let at = found.ok_or(JoinRefusal::Unknown)?;
         let token = &self.content.token[at];
@@ -272,10 +273,6 @@ impl TokenStore {
 
 fn short(verifier: &str) -> &str {
     &verifier[..16]
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
 fn seconds(time: SystemTime) -> u64 {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use octopii_rpc::Status;
 use octopii_transfer::{Digest, Existing, Progress, ProgressFn, TransferError, TreeReport};
-use octopii_transport::{Address, ConnectError};
+use octopii_transport::{Address, Backoff, ConnectError};
 
 use super::error::FetchError;
 use crate::OctopiiNode;
@@ -27,9 +27,8 @@ const SILENCE: Duration = Duration::from_secs(30);
 /// Maximum time for an accepted transfer to end after the peer has ended the call.
 const ENDING: Duration = Duration::from_secs(30);
 
-/// Pause before the first retry. It doubles with every retry without progress, up to the longest one.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+/// Pauses between retries without progress.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// A fetch of shared content. It starts when it is awaited.
 ///
@@ -177,9 +176,8 @@ impl Fetch {
                 return Err(error);
             }
             tracing::info!(peer = %address, "the fetch is tried again: {error}");
-            let pause = FIRST_PAUSE.saturating_mul(1 << failures.min(10)).min(LONGEST_PAUSE);
-            self.node.executor().timeout(pause, std::future::pending::<()>()).await;
             failures += 1;
+            self.node.executor().sleep(BACKOFF.pause(failures)).await;
         }
     }
 

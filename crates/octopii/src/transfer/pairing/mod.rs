@@ -355,7 +355,7 @@ impl Pairing {
                     if executor.now() >= end {
                         return Err(PairingError::Lost { addr: issuer, reason });
                     }
-                    executor.timeout(RECONNECT_PAUSE, std::future::pending::<()>()).await;
+                    executor.sleep(RECONNECT_PAUSE).await;
                 }
             }
         }

@@ -8,12 +8,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use octopii_transfer::Exclude;
-use octopii_transport::Executor;
+use octopii_transport::{Backoff, Executor};
 use octopii_vfs::{ChangedDirs, DirWatcher};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
-
-use super::pause;
 
 /// A transfer starts when nothing has changed for this time.
 const QUIET: Duration = Duration::from_millis(200);
@@ -23,8 +21,8 @@ const LONGEST_WAIT: Duration = Duration::from_secs(1);
 const BETWEEN_READS: Duration = Duration::from_millis(100);
 /// Time between two checks that the path still leads to the watched directory.
 const BETWEEN_CHECKS: Duration = Duration::from_secs(1);
-/// Longest pause between attempts to watch a missing directory.
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+/// Pauses between attempts to watch a missing directory.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
 
 /// Changed directories that one peer has not received.
 #[derive(Debug, Default)]
@@ -87,7 +85,7 @@ impl WatchedDir {
                     fail(error);
                 }
                 failures += 1;
-                sleep(pause(failures, LONGEST_PAUSE)).await;
+                sleep(BACKOFF.jittered(failures)).await;
             }
         }
     }
