@@ -18,20 +18,15 @@
 //! by the whole process, such as tokio's task ids and the seeds of its `select!`. Run a simulation in its own
 //! process to compare or replay it.
 
-mod disk;
 mod machine;
-mod power;
-mod rng;
 mod scenario;
 mod socket;
 mod trace;
 mod uplink;
 pub mod world;
 
-pub use disk::{Counters, Operation, SimDisk};
 pub use machine::Machine;
-pub use power::Power;
-pub use rng::Rng;
+pub use octopii_vfs::sim::{Operation, Power, Rng, SimDisk};
 pub use scenario::{Options, Outcome, Scenario, TimedOut};
 pub use socket::{PacketFaults, SimSocket};
 pub use trace::{Event, Trace};

@@ -147,7 +147,7 @@ impl Scenario {
         F: Fn(Machine) -> Fut + 'static,
         Fut: Future<Output = Outcome> + 'static,
     {
-        let disk = SimDisk::recorded(Rng::labelled(self.seed, name).next(), name, self.trace.clone());
+        let disk = self.trace.disk(name, Rng::labelled(self.seed, name).next());
         let boots = Rc::new(RefCell::new(Boots::default()));
         self.hosts.insert(name.to_owned(), Host { disk: disk.clone(), boots: Rc::clone(&boots) });
         let (seed, packet_faults, trace, name) =

@@ -8,7 +8,7 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
 
-use crate::world;
+use crate::{SimDisk, world};
 
 /// An event at one of the interfaces that the simulator replaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,6 +72,12 @@ impl Trace {
         let mut mark = [0; 8];
         mark.copy_from_slice(&inner.hasher.clone().finalize()[..8]);
         inner.kept.push_back((event, mark));
+    }
+
+    /// Creates an empty disk that records every change in this trace, under the name `host`.
+    pub fn disk(&self, host: &str, seed: u64) -> SimDisk {
+        let (trace, host) = (self.clone(), host.to_owned());
+        SimDisk::observed(seed, move |description, payload| trace.record(&host, description, payload))
     }
 
     /// Returns the number of recorded events.

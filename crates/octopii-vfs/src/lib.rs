@@ -1,8 +1,8 @@
 //! The file-system interface of Octopii.
 //!
 //! Octopii accesses all its files through [`Vfs`] and [`VfsFile`]. [`RealVfs`] implements them on the
-//! operating system's file system. The simulator provides an implementation that loses unsynced data, tears
-//! writes and fails calls.
+//! operating system's file system. With the feature `sim`, the module `sim` provides a disk for tests. It
+//! loses unsynced data, tears writes and fails calls.
 //!
 //! The traits guarantee no more than a POSIX file system does:
 //!
@@ -17,6 +17,8 @@ mod dir;
 mod durable;
 mod layer;
 mod real;
+#[cfg(feature = "sim")]
+pub mod sim;
 mod watch;
 
 use std::fmt;

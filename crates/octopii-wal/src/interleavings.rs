@@ -7,15 +7,11 @@ use std::future::Future;
 use std::io;
 use std::task::{Context, Poll, Waker};
 
+use octopii_vfs::sim::{Fault, SimDisk as Disk, Survivors};
 use shuttle::future::block_on;
 
-use self::disk::{Disk, Fault, Survivors};
 use crate::sync::thread;
 use crate::{Committer, Durability, Error, Options, Ticket, Topic, WriteAheadLog};
-
-#[allow(dead_code, reason = "the integration tests use the rest")]
-#[path = "../tests/it/disk/mod.rs"]
-mod disk;
 
 /// Runs `test` under many schedules: uniformly random ones, and ones with few context switches at unlikely
 /// points.
@@ -85,7 +81,7 @@ fn writers(log: &WriteAheadLog, writers: usize, work: impl Fn(usize, &Topic) + C
 #[test]
 fn writers_wake_when_their_entries_are_durable() {
     explore(|| {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let log = open(&disk);
         let topics: Vec<_> = (0..3).map(|i| log.topic(&format!("t{i}")).unwrap()).collect();
         thread::scope(|scope| {
@@ -106,7 +102,7 @@ fn writers_wake_when_their_entries_are_durable() {
 #[test]
 fn tickets_complete_in_call_order() {
     explore(|| {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let log = open(&disk);
         writers(&log, 2, |_, topic| {
             let first = topic.append("first").unwrap();
@@ -121,7 +117,7 @@ fn tickets_complete_in_call_order() {
 #[test]
 fn unawaited_entry_reaches_its_consumer() {
     explore(|| {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let log = open(&disk);
         let topic = log.topic("t").unwrap();
         let cursor = topic.cursor("c").unwrap();
@@ -136,7 +132,7 @@ fn unawaited_entry_reaches_its_consumer() {
 #[test]
 fn close_wakes_all_waiters() {
     explore(|| {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let log = open(&disk);
         let topics: Vec<_> = (0..2).map(|i| log.topic(&format!("t{i}")).unwrap()).collect();
         thread::scope(|scope| {
@@ -168,7 +164,7 @@ fn every_waiter_receives_a_disk_error() {
 }
 
 fn fail(call: u64) {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = open(&disk);
     let topics: Vec<_> = (0..3).map(|i| log.topic(&format!("t{i}")).unwrap()).collect();
     disk.set_fault(disk.calls() + call, Fault::Fail(io::ErrorKind::Other));
@@ -193,7 +189,7 @@ fn fail(call: u64) {
 #[test]
 fn blocked_writers_continue() {
     explore(|| {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let options = Options { max_pending_bytes: 100, ..options(&disk) };
         let log = WriteAheadLog::open("/wal", options).unwrap();
         writers(&log, 3, |_, topic| {
@@ -209,7 +205,7 @@ fn blocked_writers_continue() {
 #[test]
 fn requested_sync_runs_without_durability() {
     explore(|| {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let options = Options { durability: Durability::None, ..options(&disk) };
         let log = WriteAheadLog::open("/wal", options).unwrap();
         let topics: Vec<_> = (0..2).map(|i| log.topic(&format!("t{i}")).unwrap()).collect();
@@ -229,7 +225,7 @@ fn requested_sync_runs_without_durability() {
 #[test]
 fn consumer_wakes_for_an_entry_or_the_close() {
     explore(|| {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let log = open(&disk);
         let topic = log.topic("t").unwrap();
         let consume = |way: usize| {

@@ -107,7 +107,7 @@ fn durable_replacement_is_atomic() {
         write_file_durable(vfs.as_ref(), Path::new("/state"), &[1; 2000]).unwrap();
         // Fail a different step of the second replacement with each seed.
         let operations =
-            [Operation::Open, Operation::Write, Operation::SyncData, Operation::Rename, Operation::SyncDir];
+            [Operation::Create, Operation::Write, Operation::SyncData, Operation::Rename, Operation::SyncDir];
         disk.fail_nth(operations[seed as usize % operations.len()], 1);
         write_file_durable(vfs.as_ref(), Path::new("/state"), &[2; 1500]).unwrap_err();
         disk.crash();
@@ -148,7 +148,7 @@ fn durable_creation_is_atomic() {
     assert!(died > 100 && whole > 50 && whole < 300 - 50, "{died} interrupted, {whole} left a file");
 
     for operation in
-        [Operation::Open, Operation::Write, Operation::SyncData, Operation::Rename, Operation::SyncDir]
+        [Operation::Create, Operation::Write, Operation::SyncData, Operation::Rename, Operation::SyncDir]
     {
         let disk = SimDisk::new(1);
         disk.fail_nth(operation, 1);
@@ -166,14 +166,14 @@ fn scheduled_failures_hit_the_selected_call() {
     file.sync_data().unwrap();
     assert_eq!(file.sync_data().unwrap_err().raw_os_error(), Some(5));
     file.sync_data().unwrap();
-    assert_eq!(disk.counters().of(Operation::SyncData), 3);
+    assert_eq!(disk.calls_of(Operation::SyncData), 3);
 }
 
 #[test]
 fn crashes_are_deterministic() {
     let run = |seed| {
         let trace = Trace::new(0);
-        let disk = SimDisk::recorded(seed, "host", trace.clone());
+        let disk = trace.disk("host", seed);
         let mut fates = Vec::new();
         for round in 0..20_u8 {
             let vfs = disk.vfs();
@@ -193,7 +193,7 @@ fn crashes_are_deterministic() {
 fn corruption_is_durable() {
     let disk = SimDisk::new(1);
     write_file_durable(disk.vfs().as_ref(), Path::new("/file"), b"abc").unwrap();
-    disk.corrupt(Path::new("/file"), 1, 0x20).unwrap();
+    disk.flip(Path::new("/file"), 1, 0x20);
     disk.crash();
     assert_eq!(read_file(disk.vfs().as_ref(), Path::new("/file"), 10).unwrap(), b"aBc");
 }

@@ -131,8 +131,8 @@ fn runs(seeds: u64, ignore_syncs: bool) -> Vec<(bool, bool)> {
     let all: u64 = runtime.block_on(async {
         let disk = SimDisk::new(0);
         assert!(source.send(&disk).await.is_some());
-        assert_eq!(disk.counters().of(Operation::Allocate), 0, "holes are not reserved");
-        Operation::CHANGING.iter().map(|operation| disk.counters().of(*operation)).sum()
+        assert_eq!(disk.calls_of(Operation::Allocate), 0, "holes are not reserved");
+        disk.calls()
     });
     let run = |seed| {
         // Spread the power cuts from the first call to a little after the last one.
@@ -167,7 +167,7 @@ fn transfer_with_holes_resumes_after_a_power_cut() {
     let all: u64 = runtime.block_on(async {
         let disk = SimDisk::new(0);
         assert!(source.send(&disk).await.is_some());
-        Operation::CHANGING.iter().map(|operation| disk.counters().of(*operation)).sum()
+        disk.calls()
     });
     let mut resumed = 0;
     for seed in 0..5 {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use octopii_sim::{Operation, SimDisk};
+use octopii_sim::SimDisk;
 use octopii_transfer::{
     EntryOutcome, Transfer, TransferError, TransferOptions, TreeInbox, TreeOptions, TreeReport,
 };
@@ -121,8 +121,7 @@ async fn send_with_power_cut(
 async fn calls_of_a_whole_run(source: &Path) -> u64 {
     let disk = SimDisk::new(0);
     assert!(send(&disk, source, &Arc::default()).await.unwrap().is_complete());
-    let counters = disk.counters();
-    Operation::CHANGING.iter().map(|operation| counters.of(*operation)).sum()
+    disk.calls()
 }
 
 fn runs(seeds: u64, ignore_syncs: bool) -> (usize, usize) {

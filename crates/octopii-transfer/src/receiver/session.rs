@@ -251,7 +251,7 @@ impl Published {
 impl Answered<'_> {
     /// Waits until the sender has the result. Other receivers can fetch the chunk until it ends its stream.
     async fn close(mut self, shared: &ReceiverState, mut recv: MessageReader) {
-        let _ = timeout(shared.options.idle_timeout, &mut self.responding.0).await;
+        let _ = timeout(shared.options.idle_timeout, &mut self.responding).await;
         if self.lent.is_some() {
             let _ = timeout(RETAIN, recv.end()).await;
         }

@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 
+use octopii_vfs::sim::{Fault, Rng, SimDisk as Disk};
 use octopii_wal::{AppendFuture, Committer, Durability, Error, Options, Ticket, Topic, WriteAheadLog};
 
 use crate::crash::options;
-use crate::disk::{Disk, Fault, Rng};
 use crate::waiting::{Count, block_on};
 
 const BUDGET: usize = 1 << 20;
@@ -59,7 +59,7 @@ fn flood(topic: &Topic) -> usize {
 
 #[test]
 fn single_topic_gets_half_of_the_budget() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = stalled(&disk);
     let (flooding, quiet) = (log.topic("flood").unwrap(), log.topic("quiet").unwrap());
     let entries = flood(&flooding);
@@ -86,7 +86,7 @@ fn single_topic_gets_half_of_the_budget() {
 
 #[test]
 fn busy_topics_get_equal_shares() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = stalled(&disk);
     let topics = ["flood", "other", "third"].map(|name| log.topic(name).unwrap());
     // Two topics append alternately until both are at their limit. Then the third one starts.
@@ -101,7 +101,7 @@ fn busy_topics_get_equal_shares() {
 
 #[test]
 fn batch_uses_the_share_of_each_of_its_topics() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = stalled(&disk);
     let [flooding, quiet, third] = ["flood", "quiet", "third"].map(|name| log.topic(name).unwrap());
     flood(&flooding);
@@ -137,7 +137,7 @@ fn writers_are_admitted_in_order() {
             self.1.lock().unwrap().push(self.0);
         }
     }
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = stalled(&disk);
     let flooding = log.topic("flood").unwrap();
     flood(&flooding);
@@ -180,7 +180,7 @@ fn writers_are_admitted_in_order() {
 
 #[test]
 fn dropped_append_future_releases_its_space() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = stalled(&disk);
     let flooding = log.topic("flood").unwrap();
     let entries = flood(&flooding) as u64;
@@ -217,7 +217,7 @@ fn dropped_append_future_releases_its_space() {
 #[test]
 fn waiting_writers_fail_when_the_log_stops() {
     for is_poisoned in [true, false] {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let log = stalled(&disk);
         let flooding = log.topic("flood").unwrap();
         flood(&flooding);
@@ -248,9 +248,9 @@ fn waiting_writers_fail_when_the_log_stops() {
 #[test]
 fn full_disk_fails_waiting_writers() {
     for committer in [Committer::Thread, Committer::Caller] {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let log = open(&disk, committer, 64 << 10);
-        disk.set_capacity(Some(2 << 20));
+        disk.set_capacity(2 << 20);
         let purging = log.topic("t0").unwrap();
         thread::scope(|scope| {
             for t in 0..3 {
@@ -271,7 +271,7 @@ fn full_disk_fails_waiting_writers() {
                 });
             }
         });
-        disk.set_capacity(None);
+        disk.set_capacity(u64::MAX);
         purging.append("goes on").unwrap().wait().unwrap();
     }
 }
@@ -285,7 +285,7 @@ fn small_budget_loses_no_entries() {
             (Committer::Thread, 0),
             (Committer::Caller, 0),
         ] {
-            let disk = Disk::default();
+            let disk = Disk::with_dir("/wal");
             let options = Options { durability, ..options(&disk) };
             let options = Options { committer, max_pending_bytes: budget, segment_size: 64 << 20, ..options };
             let log = WriteAheadLog::open("/wal", options).unwrap();
@@ -295,7 +295,7 @@ fn small_budget_loses_no_entries() {
                 for seed in 0..6 {
                     let (log, topics, appended) = (&log, &topics, &appended);
                     scope.spawn(move || {
-                        let mut rng = Rng(seed);
+                        let mut rng = Rng::new(seed);
                         for _ in 0..150 {
                             let topic = &topics[rng.below(3) as usize];
                             let entry = vec![0; [10, 1000, 3000, 7000, 20_000][rng.below(5) as usize]];
@@ -337,11 +337,11 @@ fn small_budget_loses_no_entries() {
 
 #[test]
 fn append_async_validates_entries() {
-    let log = open(&Disk::default(), Committer::Thread, BUDGET);
+    let log = open(&Disk::with_dir("/wal"), Committer::Thread, BUDGET);
     let topic = log.topic("t").unwrap();
     let refused = block_on(topic.append_async(vec![0; octopii_wal::MAX_ENTRY + 1]));
     assert!(matches!(refused, Err(Error::EntryTooLarge { .. })));
-    let other = open(&Disk::default(), Committer::Thread, BUDGET);
+    let other = open(&Disk::with_dir("/wal"), Committer::Thread, BUDGET);
     let mut batch = other.batch();
     batch.append(&topic, "stray");
     assert!(matches!(block_on(other.commit_async(batch)), Err(Error::ForeignTopic { .. })));

@@ -3,10 +3,10 @@
 
 use std::path::PathBuf;
 
+use octopii_vfs::sim::SimDisk as Disk;
 use octopii_wal::{Error, OpenError, Options, WriteAheadLog};
 
 use crate::crash::options;
-use crate::disk::Disk;
 use crate::model::{self, Model, TopicModel, content};
 use crate::seeds::for_each_seed;
 use crate::session::DIR;
@@ -67,7 +67,7 @@ fn judge(disk: &Disk, allowed: &[Model], what: &str) -> Verdict {
 /// Creates a log with one segment. Returns the states in which it may be found: the last one, and after a
 /// crash also the previous one.
 fn image(close: bool) -> (Disk, Vec<Model>) {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open(DIR, small(&disk)).unwrap();
     let (a, b) = (log.topic("a").unwrap(), log.topic("b").unwrap());
     let mut batch = log.batch();
@@ -91,7 +91,7 @@ fn image(close: bool) -> (Disk, Vec<Model>) {
 
 /// Creates a closed log with several segments and topics, including purged and truncated entries.
 fn long_image() -> (Disk, Model) {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open(DIR, small(&disk)).unwrap();
     let topics = ["a", "b"].map(|name| log.topic(name).unwrap());
     for i in 0..14u64 {
@@ -256,7 +256,7 @@ fn judge_cut_tail(disk: &Disk, last: &Model, what: &str) {
 #[test]
 fn frames_of_other_logs_are_invalid() {
     let log = |seed: u64| {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let log = WriteAheadLog::open(DIR, Options { seed: Some(seed), ..small(&disk) }).unwrap();
         let topic = log.topic("a").unwrap();
         for i in 0..4 {

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use octopii_vfs::sim::{Moment, Operation, Rng, SimDisk as Disk, Survivors};
 use octopii_wal::{Committer, Durability, OpenError, Options, Topic, WriteAheadLog, inspect};
 
-use crate::disk::{Disk, Moment, Rng, Survivors};
 use crate::model::{self, Action};
 use crate::salvage;
 use crate::seeds::{Place, for_each_seed, mix};
@@ -54,7 +54,7 @@ fn append(topic: &Topic, entries: std::ops::Range<u8>) {
 /// Returns a disk on which a power cut has kept the entries 0 to 4, except entry 2. Without syncs, a crash can
 /// keep a later write and lose an earlier one.
 fn with_a_lost_write() -> Disk {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open(DIR, without_syncs(&disk)).unwrap();
     append(&log.topic("t").unwrap(), 0..6);
     let disk = disk.image();
@@ -88,7 +88,7 @@ fn later_writes_do_not_return_after_a_lost_one() {
 #[test]
 fn later_writes_do_not_return_after_a_failed_open() {
     let disk = with_a_lost_write();
-    disk.fail_next_sync();
+    disk.fail_nth(Operation::SyncData, 1);
     let failed = WriteAheadLog::open(DIR, without_syncs(&disk));
     assert!(matches!(failed, Err(OpenError::Io { operation: "sync", .. })), "{failed:?}");
     assert_eq!(after_another_entry(&disk), [0, 1, 10]);
@@ -145,8 +145,8 @@ fn aftermath(disk: &Disk, mut history: History, rng: &mut Rng) {
 }
 
 fn crash_at_every_call(seed: u64, place: &Place) {
-    let mut rng = Rng(mix(seed, 0));
-    let (mut disk, mut history) = (Disk::default(), History::new());
+    let mut rng = Rng::new(mix(seed, 0));
+    let (mut disk, mut history) = (Disk::with_dir("/wal"), History::new());
     let (script, n): (Script, _) =
         if seed.is_multiple_of(3) { (model::slow_script, 75) } else { (model::script, 50) };
     // Half of the logs start with a history of crashes.
@@ -158,7 +158,7 @@ fn crash_at_every_call(seed: u64, place: &Place) {
     }
     let moments = session(&disk, &mut history, &mut rng, script, n);
     for (i, moment) in moments.iter().enumerate() {
-        let mut rng = Rng(mix(seed, 1 + i as u64));
+        let mut rng = Rng::new(mix(seed, 1 + i as u64));
         let units = moment.units();
         place.during(moment.call);
         let kill = std::iter::once(None);
@@ -170,7 +170,11 @@ fn crash_at_every_call(seed: u64, place: &Place) {
                 Some(picks) => moment.after_crash(&units, &picks),
                 None => moment.after_kill(),
             };
-            aftermath(&disk, history.at(moment.note), &mut Rng(mix(seed, (1 + i as u64) << 20 | j as u64)));
+            aftermath(
+                &disk,
+                history.at(moment.note),
+                &mut Rng::new(mix(seed, (1 + i as u64) << 20 | j as u64)),
+            );
         }
     }
 }
@@ -182,8 +186,8 @@ fn power_cut_at_every_call() {
 
 /// Crashes one log ten times in a row.
 fn cycles(seed: u64, place: &Place) {
-    let mut rng = Rng(mix(!seed, 0));
-    let (mut disk, mut history) = (Disk::default(), History::new());
+    let mut rng = Rng::new(mix(!seed, 0));
+    let (mut disk, mut history) = (Disk::with_dir("/wal"), History::new());
     let script = if seed.is_multiple_of(3) { model::slow_script } else { model::script };
     for cycle in 0..10 {
         place.enter(cycle, 0);

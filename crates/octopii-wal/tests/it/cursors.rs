@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use octopii_vfs::sim::{Fault, Rng, SimDisk as Disk, Survivors};
 use octopii_wal::{Cursor, Durability, Error, Options, Topic, WriteAheadLog, inspect};
 
 use crate::crash::options;
-use crate::disk::{Disk, Fault, Rng, Survivors};
 
 fn open(disk: &Disk) -> WriteAheadLog {
     WriteAheadLog::open("/wal", options(disk)).unwrap()
@@ -25,7 +25,7 @@ fn fill(topic: &Topic, range: std::ops::Range<u64>) {
 
 #[test]
 fn cursor_continues_at_the_acknowledged_position() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = open(&disk);
     let topic = log.topic("t").unwrap();
     fill(&topic, 0..10);
@@ -63,7 +63,7 @@ fn cursor_continues_at_the_acknowledged_position() {
 
 #[test]
 fn cursor_returns_only_synced_entries() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = open(&disk);
     let topic = log.topic("t").unwrap();
     let mut cursor = topic.cursor("c").unwrap();
@@ -76,7 +76,7 @@ fn cursor_returns_only_synced_entries() {
     drop((cursor, topic, log));
 
     for durability in [Durability::None, Durability::Interval(std::time::Duration::from_secs(3600))] {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let log = WriteAheadLog::open("/wal", Options { durability, ..options(&disk) }).unwrap();
         let topic = log.topic("t").unwrap();
         let _ticket = topic.append("0").unwrap();
@@ -86,7 +86,7 @@ fn cursor_returns_only_synced_entries() {
 
 #[test]
 fn cursor_skips_purged_entries() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = open(&disk);
     let topic = log.topic("t").unwrap();
     fill(&topic, 0..10);
@@ -108,7 +108,7 @@ fn cursor_skips_purged_entries() {
 
 #[test]
 fn replacements_of_truncated_entries_are_returned() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = open(&disk);
     let topic = log.topic("t").unwrap();
     fill(&topic, 0..10);
@@ -130,7 +130,7 @@ fn replacements_of_truncated_entries_are_returned() {
 
 #[test]
 fn purge_acknowledged_waits_for_the_slowest_cursor() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = open(&disk);
     let topic = log.topic("t").unwrap();
     fill(&topic, 0..10);
@@ -150,7 +150,7 @@ fn purge_acknowledged_waits_for_the_slowest_cursor() {
 
 #[test]
 fn cursors_can_be_removed_and_are_limited() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = open(&disk);
     let topic = log.topic("t").unwrap();
     fill(&topic, 0..3);
@@ -186,7 +186,7 @@ fn cursors_can_be_removed_and_are_limited() {
 
 #[test]
 fn stopped_log_returns_remaining_entries_then_the_error() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = open(&disk);
     let topic = log.topic("t").unwrap();
     fill(&topic, 0..3);
@@ -200,14 +200,14 @@ fn stopped_log_returns_remaining_entries_then_the_error() {
 
 #[test]
 fn full_disk_reverts_acknowledgements() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = open(&disk);
     let topic = log.topic("t").unwrap();
     fill(&topic, 0..10);
     let mut cursor = topic.cursor("c").unwrap();
     assert_eq!(indexes(&mut cursor, 550), [0, 1, 2, 3, 4]);
     cursor.ack(2).unwrap().wait().unwrap();
-    disk.set_capacity(Some(disk.used()));
+    disk.set_capacity(disk.used());
     // This fails because it needs a new segment. The pending truncation and acknowledgement fail with it.
     let truncated = topic.truncate(3).unwrap();
     assert_eq!((cursor.position(), cursor.acknowledged()), (3, 2));
@@ -225,7 +225,7 @@ fn full_disk_reverts_acknowledgements() {
 
 #[test]
 fn entries_truncated_during_a_read_are_not_returned() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = open(&disk);
     let topic = log.topic("t").unwrap();
     fill(&topic, 0..6);
@@ -255,21 +255,21 @@ impl Model {
         self.first + self.entries.len() as u64
     }
 
-    fn observe(topic: &Topic) -> Self {
-        let entries = topic.read_range(0..u64::MAX, usize::MAX).unwrap();
+    fn observe(topic: &Topic) -> Result<Self, Error> {
+        let entries = topic.read_range(0..u64::MAX, usize::MAX)?;
         let number = |e: &[u8]| u64::from_le_bytes(e[..8].try_into().unwrap());
-        Self {
+        Ok(Self {
             first: topic.first_index(),
             entries: entries.iter().map(|(_, e)| number(e)).collect(),
             cursors: topic.cursors().into_iter().collect(),
-        }
+        })
     }
 }
 
 /// Runs a random sequence of operations that `seed` determines. Records the expected state after each call in
 /// `states`, and the index of the last state that must be durable in `durable`.
 fn drive(log: &WriteAheadLog, seed: u64, states: &mut Vec<Model>, durable: &mut usize) -> Result<(), Error> {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     let topic = log.topic("t")?;
     let mut cursors: Vec<Cursor> = Vec::new();
     for step in 0..70u64 {
@@ -348,7 +348,7 @@ fn drive(log: &WriteAheadLog, seed: u64, states: &mut Vec<Model>, durable: &mut 
             ticket.wait()?;
             *durable = called;
         }
-        assert_eq!(Model::observe(&topic), states[called]);
+        assert_eq!(Model::observe(&topic)?, states[called]);
     }
     Ok(())
 }
@@ -357,13 +357,13 @@ fn drive(log: &WriteAheadLog, seed: u64, states: &mut Vec<Model>, durable: &mut 
 fn acknowledgements_survive_crashes_with_their_batches() {
     for seed in 1..=4 {
         let total = {
-            let disk = Disk::default();
+            let disk = Disk::with_dir("/wal");
             drive(&open(&disk), seed, &mut vec![Model::default()], &mut 0).unwrap();
             disk.calls()
         };
         for crash_at in 1..=total {
-            let disk = Disk::default();
-            disk.set_fault(crash_at, Fault::Crash);
+            let disk = Disk::with_dir("/wal");
+            disk.set_fault(crash_at, Fault::Kill);
             let (mut states, mut durable) = (vec![Model::default()], 0);
             if let Ok(log) = WriteAheadLog::open("/wal", options(&disk)) {
                 let _ = drive(&log, seed, &mut states, &mut durable);
@@ -371,7 +371,7 @@ fn acknowledgements_survive_crashes_with_their_batches() {
             for survivors in [Survivors::Nothing, Survivors::Everything, Survivors::Random(crash_at)] {
                 let disk = disk.after_crash(survivors);
                 let log = open(&disk);
-                let found = Model::observe(&log.topic("t").unwrap());
+                let found = Model::observe(&log.topic("t").unwrap()).unwrap();
                 assert!(
                     states[durable..].contains(&found),
                     "seed {seed}, crash at {crash_at}, {survivors:?}: {found:?} is not among {:?}",
@@ -379,10 +379,10 @@ fn acknowledgements_survive_crashes_with_their_batches() {
                 );
                 // The state stays the same after the checkpoint of another segment.
                 log.topic("u").unwrap().append("x").unwrap().wait().unwrap();
-                disk.set_fault(disk.calls() + 1, Fault::Crash);
+                disk.set_fault(disk.calls() + 1, Fault::Kill);
                 drop(log);
                 let log = open(&disk.after_crash(Survivors::Nothing));
-                assert_eq!(Model::observe(&log.topic("t").unwrap()), found);
+                assert_eq!(Model::observe(&log.topic("t").unwrap()).unwrap(), found);
             }
         }
     }
@@ -415,9 +415,9 @@ fn consume(log: &WriteAheadLog, wait: bool) -> Result<(), Error> {
 #[test]
 fn processing_is_exactly_once_despite_crashes() {
     for wait in [false, true] {
-        for kind in [Fault::Crash, Fault::Fail(io::ErrorKind::StorageFull)] {
+        for kind in [Fault::Kill, Fault::Fail(io::ErrorKind::StorageFull)] {
             for fault_at in 1.. {
-                let disk = Disk::default();
+                let disk = Disk::with_dir("/wal");
                 let log = open(&disk);
                 let input = log.topic("input").unwrap();
                 for i in 0..INPUTS {

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use octopii_vfs::sim::{Fault, SimDisk as Disk};
 use octopii_wal::{Error, OpenError, Tail, WriteAheadLog, inspect};
 
 use crate::crash::options;
-use crate::disk::{Disk, Fault};
 use crate::model::{self, Model};
 
 fn entry(i: u64) -> Vec<u8> {
@@ -15,7 +15,7 @@ fn entry(i: u64) -> Vec<u8> {
 
 /// Creates a log with a few entries and returns its expected content.
 fn image(close: bool) -> (Disk, Model) {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
     let (a, b) = (log.topic("a").unwrap(), log.topic("b").unwrap());
     for i in 0..4 {
@@ -28,7 +28,7 @@ fn image(close: bool) -> (Disk, Model) {
     if close {
         log.close().unwrap();
     } else {
-        disk.set_fault(disk.calls() + 1, Fault::Crash);
+        disk.set_fault(disk.calls() + 1, Fault::Kill);
         drop(log);
     }
     (disk.image(), model)
@@ -106,7 +106,7 @@ fn reading_detects_a_flipped_bit() {
 
 /// Creates a closed log with several segments.
 fn long_image() -> (Disk, Model) {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
     let topic = log.topic("a").unwrap();
     for i in 0..60 {

@@ -3,10 +3,10 @@
 
 use std::io;
 
+use octopii_vfs::sim::{Fault, Operation, Rng, SimDisk as Disk, Survivors};
 use octopii_wal::{Committer, Durability, Error, OpenError, Options, WriteAheadLog};
 
 use crate::crash::{any_options, options};
-use crate::disk::{Disk, Fault, Rng, Survivors};
 use crate::model::{self, Action};
 use crate::seeds::{Place, for_each_seed, mix};
 use crate::session::{DIR, Failure, History, Session};
@@ -16,8 +16,8 @@ const KINDS: [io::ErrorKind; 3] =
 
 /// Creates a log that was used before, with its history.
 fn used(seed: u64) -> (Disk, History) {
-    let mut rng = Rng(mix(seed, 0));
-    let (disk, mut history) = (Disk::default(), History::new());
+    let mut rng = Rng::new(mix(seed, 0));
+    let (disk, mut history) = (Disk::with_dir("/wal"), History::new());
     let mut session = Session::open(&disk, any_options(&mut rng), &mut history).unwrap();
     session.run(&model::script(&mut rng, 15)).unwrap();
     session.sync().unwrap();
@@ -27,7 +27,7 @@ fn used(seed: u64) -> (Disk, History) {
 
 /// Runs a script on `disk` with a fault, and checks the result.
 fn run(seed: u64, disk: &Disk, mut history: History) {
-    let mut rng = Rng(mix(seed, 1));
+    let mut rng = Rng::new(mix(seed, 1));
     let options = any_options(&mut rng);
     let mut actions = model::script(&mut rng, 20);
     actions.push(Action::Sync);
@@ -123,13 +123,13 @@ fn fail_every_look(seed: u64, place: &Place) {
     let total = {
         let disk = disk.after_kill();
         run(seed, &disk, history.clone());
-        disk.read_calls()
+        disk.calls_of(Operation::Read)
     };
     for look in 1..=total {
         for (i, kind) in KINDS.iter().enumerate() {
             if place.enter(look as usize, i) {
                 let disk = disk.after_kill();
-                disk.set_read_fault(look, *kind);
+                disk.fail_nth_with(Operation::Read, look, Fault::Fail(*kind));
                 run(seed, &disk, history.clone());
             }
         }
@@ -148,13 +148,13 @@ fn recovered_entries_survive_after_a_failed_sync() {
     for (durability, goes_on) in
         [Durability::Synced, Durability::None].into_iter().flat_map(|d| [(d, false), (d, true)])
     {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let options = Options { durability, max_pending_bytes: 8 << 10, ..options(&disk) };
         let log = WriteAheadLog::open(DIR, options.clone()).unwrap();
         let topic = log.topic("t").unwrap();
         topic.append("safe").unwrap().wait().unwrap();
         log.sync().unwrap().wait().unwrap();
-        disk.fail_next_sync();
+        disk.fail_nth(Operation::SyncData, 1);
         let failed = (0..4).try_for_each(|_| topic.append(vec![1; 5000])?.wait());
         let failed = failed.and_then(|()| log.sync()?.wait());
         assert!(matches!(failed, Err(Error::Poisoned { operation: "sync", .. })), "{failed:?}");
@@ -177,11 +177,11 @@ fn recovered_entries_survive_after_a_failed_sync() {
 
 /// Tests a disk that is full temporarily, with a random size.
 fn fill(seed: u64, _: &Place) {
-    let mut rng = Rng(mix(seed, 0));
-    let (disk, mut history) = (Disk::default(), History::new());
+    let mut rng = Rng::new(mix(seed, 0));
+    let (disk, mut history) = (Disk::with_dir("/wal"), History::new());
     let options = Options { committer: Committer::Caller, ..any_options(&mut rng) };
     let mut session = Session::open(&disk, options, &mut history).unwrap_or_else(|e| panic!("{e}"));
-    disk.set_capacity(Some(rng.below(200 << 10) as usize));
+    disk.set_capacity(rng.below(200 << 10));
     let mut open = true;
     for action in &model::script(&mut rng, 60) {
         match session.step(action) {
@@ -198,7 +198,7 @@ fn fill(seed: u64, _: &Place) {
         }
         session.check().unwrap_or_else(|e| panic!("{e}"));
     }
-    disk.set_capacity(None);
+    disk.set_capacity(u64::MAX);
     if open {
         session.run(&model::script(&mut rng, 10)).unwrap_or_else(|e| panic!("with space again: {e}"));
         session.sync().and_then(|()| session.check()).unwrap_or_else(|e| panic!("with space again: {e}"));
@@ -215,7 +215,7 @@ fn full_disk_loses_no_acknowledged_entries() {
 
 #[test]
 fn segment_removal_waits_for_the_durable_purge() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let options = Options { durability: Durability::None, max_pending_bytes: 8 << 10, ..options(&disk) };
     let log = WriteAheadLog::open(DIR, options.clone()).unwrap();
     let topic = log.topic("t").unwrap();

@@ -9,10 +9,9 @@ use std::fmt::Write;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
+use octopii_vfs::sim::SimDisk as Disk;
 use octopii_wal::vfs::{RealVfs, read_file, write_file_durable};
 use octopii_wal::{Committer, DumpItem, DumpedChange, Options, WriteAheadLog, dump, verify};
-
-use crate::disk::Disk;
 
 const EXPECTED: &str = "expected.txt";
 
@@ -28,7 +27,7 @@ fn options(disk: &Disk) -> Options {
 
 /// Creates a closed log with every kind of record and file.
 fn make() -> Disk {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
     let [slow, fast, empty] = ["slow", "fast", "empty"].map(|name| log.topic(name).unwrap());
     slow.set_metadata("owner", "nobody").unwrap().wait().unwrap();
@@ -83,7 +82,7 @@ fn open(disk: &Disk) -> WriteAheadLog {
 fn log_of_version_1_opens_with_its_content() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/v1");
     let expected = std::fs::read_to_string(dir.join(EXPECTED)).unwrap();
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     for file in std::fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path()) {
         if file.extension().is_some_and(|extension| extension == "wal" || extension == "spare") {
             let name = PathBuf::from("/wal").join(file.file_name().unwrap());

@@ -1,17 +1,17 @@
 //! Tests of full disks and of arguments that are too large.
 
+use octopii_vfs::sim::{Rng, SimDisk as Disk, Survivors};
 use octopii_wal::{Committer, Error, MAX_ENTRY, Options, Topic, WriteAheadLog};
 
 use crate::crash::options;
-use crate::disk::{Disk, Rng, Survivors};
 
 #[test]
 fn purging_frees_a_full_disk() {
     for committer in [Committer::Caller, Committer::Thread] {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let log = WriteAheadLog::open("/wal", Options { committer, ..options(&disk) }).unwrap();
         let topic = log.topic("t").unwrap();
-        disk.set_capacity(Some(300 << 10));
+        disk.set_capacity(300 << 10);
         let mut acknowledged = 0;
         let error = loop {
             match topic.append(vec![acknowledged as u8; 5000]).and_then(|ticket| ticket.wait()) {
@@ -59,7 +59,7 @@ fn fill(log: &WriteAheadLog, topic: &Topic) -> u64 {
 
 /// Opens a log after a kill or a power cut, on a disk without free space.
 fn without_space(disk: &Disk) -> (Disk, WriteAheadLog, Topic) {
-    disk.set_capacity(Some(disk.used()));
+    disk.set_capacity(disk.used());
     let log = WriteAheadLog::open("/wal", options(disk)).unwrap();
     let topic = log.topic("t").unwrap();
     (disk.clone(), log, topic)
@@ -67,9 +67,9 @@ fn without_space(disk: &Disk) -> (Disk, WriteAheadLog, Topic) {
 
 #[test]
 fn purging_frees_a_full_disk_after_power_cuts() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
-    disk.set_capacity(Some(700 << 10));
+    disk.set_capacity(700 << 10);
     let next = fill(&log, &log.topic("t").unwrap());
     assert!(log.stats().segments >= 10);
     for disk in [disk.after_kill(), disk.after_crash(Survivors::Nothing)] {
@@ -84,11 +84,11 @@ fn purging_frees_a_full_disk_after_power_cuts() {
         topic.append("after").unwrap().wait().unwrap();
         for moment in disk.take_moments() {
             let units = moment.units();
-            let states = [units.nothing(), units.everything(), units.random(&mut Rng(7))];
+            let states = [units.nothing(), units.everything(), units.random(&mut Rng::new(7))];
             let crashed = states.map(|picks| moment.after_crash(&units, &picks));
             for disk in crashed.into_iter().chain([moment.after_kill()]) {
                 let (_disk, _log, topic) = without_space(&disk);
-                topic.purge(next).unwrap_or_else(|e| panic!("{}: {e}", moment.call)).wait().unwrap();
+                topic.purge(next).unwrap_or_else(|e| panic!("{:?}: {e}", moment.call)).wait().unwrap();
                 topic.append("again").and_then(|ticket| ticket.wait()).unwrap();
             }
         }
@@ -97,11 +97,11 @@ fn purging_frees_a_full_disk_after_power_cuts() {
 
 #[test]
 fn full_disk_is_freed_despite_a_slow_topic() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
     let [slow, fast] = ["slow", "t"].map(|name| log.topic(name).unwrap());
     slow.append("old").unwrap().wait().unwrap();
-    disk.set_capacity(Some(300 << 10));
+    disk.set_capacity(300 << 10);
     let next = fill(&log, &fast);
     // The purge alone frees nothing, because the oldest segment contains the entry of the slow topic.
     let (disk, log, fast) = without_space(&disk.after_kill());
@@ -116,12 +116,12 @@ fn full_disk_is_freed_despite_a_slow_topic() {
 
 #[test]
 fn appending_continues_when_space_is_freed() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
-    disk.set_capacity(Some(10 << 10));
+    disk.set_capacity(10 << 10);
     let topic = log.topic("t").unwrap();
     assert!(matches!(topic.append("x").unwrap().wait(), Err(Error::StorageFull { .. })));
-    disk.set_capacity(None);
+    disk.set_capacity(u64::MAX);
     assert_eq!(topic.append("y").unwrap().index(), Some(0));
     log.close().unwrap();
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
@@ -151,7 +151,7 @@ fn entries_up_to_the_limit_are_accepted() {
 
 #[test]
 fn invalid_arguments_are_refused() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
     let topic = log.topic("t").unwrap();
     assert!(matches!(log.topic(""), Err(Error::InvalidLength { .. })));
@@ -160,7 +160,7 @@ fn invalid_arguments_are_refused() {
     assert!(matches!(topic.set_metadata("k", vec![0; (64 << 10) + 1]), Err(Error::InvalidLength { .. })));
     assert!(matches!(topic.purge(u64::MAX), Err(Error::IndexTooLarge { .. })));
     topic.truncate(u64::MAX).unwrap().wait().unwrap();
-    let other = WriteAheadLog::open("/other", options(&Disk::default())).unwrap();
+    let other = WriteAheadLog::open("/other", options(&Disk::with_dir("/wal"))).unwrap();
     let mut batch = other.batch();
     batch.append(&topic, "stray");
     assert!(matches!(other.commit(batch), Err(Error::ForeignTopic { .. })));

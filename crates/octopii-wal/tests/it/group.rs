@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 
+use octopii_vfs::sim::{Fault, Operation, Rng, SimDisk as Disk};
 use octopii_wal::{Committer, Error, Options, WriteAheadLog};
 
 use crate::crash::options;
-use crate::disk::{Disk, Fault, Rng};
 
 fn threaded(disk: &Disk) -> WriteAheadLog {
     let options = Options { committer: Committer::Thread, segment_size: 16 << 20, ..options(disk) };
@@ -38,11 +38,11 @@ fn block_on<F: Future>(future: F) -> F::Output {
 
 #[test]
 fn waiting_writers_share_a_sync() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = threaded(&disk);
     let topic = log.topic("t").unwrap();
     topic.append("first").unwrap().wait().unwrap();
-    let before = disk.syncs();
+    let before = disk.calls_of(Operation::SyncData);
     disk.set_gate_closed(true);
     let waiting = AtomicUsize::new(0);
     thread::scope(|scope| {
@@ -62,19 +62,19 @@ fn waiting_writers_share_a_sync() {
         disk.set_gate_closed(false);
     });
     assert_eq!(topic.next_index(), 66);
-    assert_eq!(disk.syncs() - before, 2);
+    assert_eq!(disk.calls_of(Operation::SyncData) - before, 2);
 }
 
 #[test]
 fn tickets_complete_in_order_across_topics() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = threaded(&disk);
     let topics: Vec<_> = (0..4).map(|i| log.topic(&format!("t{i}")).unwrap()).collect();
     thread::scope(|scope| {
         for seed in 0..4 {
             let topics = &topics;
             scope.spawn(move || {
-                let mut rng = Rng(seed);
+                let mut rng = Rng::new(seed);
                 for _ in 0..50 {
                     let mut tickets: Vec<_> =
                         (0..20).map(|_| topics[rng.below(4) as usize].append("x").unwrap()).collect();
@@ -83,7 +83,7 @@ fn tickets_complete_in_order_across_topics() {
                         if ticket.is_done() {
                             assert!(tickets.iter().all(|t| t.is_done()));
                         }
-                        if rng.coin_flip() {
+                        if rng.one_in(2) {
                             ticket.wait().unwrap();
                             assert!(tickets.iter().all(|t| t.is_done()));
                         }
@@ -97,7 +97,7 @@ fn tickets_complete_in_order_across_topics() {
 
 #[test]
 fn dropped_tickets_are_still_committed() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = threaded(&disk);
     let topic = log.topic("t").unwrap();
     disk.set_gate_closed(true);
@@ -118,14 +118,14 @@ fn dropped_tickets_are_still_committed() {
         }
     }
     log.close().unwrap();
-    let log =
-        WriteAheadLog::open("/wal", options(&disk.after_crash(crate::disk::Survivors::Nothing))).unwrap();
+    let log = WriteAheadLog::open("/wal", options(&disk.after_crash(octopii_vfs::sim::Survivors::Nothing)))
+        .unwrap();
     assert_eq!(log.topic("t").unwrap().next_index(), 103);
 }
 
 #[test]
 fn failed_sync_stops_the_log() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = threaded(&disk);
     let topic = log.topic("t").unwrap();
     topic.append("safe").unwrap().wait().unwrap();
@@ -148,18 +148,18 @@ fn failed_sync_stops_the_log() {
     });
     let error = topic.append("later").map(drop).unwrap_err();
     assert!(error.to_string().contains("open the log again"), "{error}");
-    let syncs = disk.syncs();
+    let syncs = disk.calls_of(Operation::SyncData);
     assert!(log.close().is_err());
-    assert_eq!(disk.syncs(), syncs, "a failed sync is not retried");
+    assert_eq!(disk.calls_of(Operation::SyncData), syncs, "a failed sync is not retried");
     // The failed entry is missing, and the acknowledged one exists.
-    let disk = disk.after_crash(crate::disk::Survivors::Nothing);
+    let disk = disk.after_crash(octopii_vfs::sim::Survivors::Nothing);
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
     assert_eq!(log.topic("t").unwrap().read_range(0..99, 999).unwrap(), [(0, "safe".into())]);
 }
 
 #[test]
 fn appending_blocks_at_the_pending_limit() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let max_pending_bytes = 64 << 10;
     let options =
         Options { committer: Committer::Thread, segment_size: 16 << 20, max_pending_bytes, ..options(&disk) };
@@ -183,7 +183,7 @@ fn log_can_be_dropped_on_the_commit_thread() {
             self.1.fetch_add(1, Ordering::SeqCst);
         }
     }
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = threaded(&disk);
     let topic = log.topic("t").unwrap();
     let mut future = pin!(topic.append("x").unwrap().durable());

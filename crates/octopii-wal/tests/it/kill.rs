@@ -1,8 +1,8 @@
 //! Kills a writing process repeatedly.
 
+use octopii_vfs::sim::Rng;
 use octopii_wal::WriteAheadLog;
 
-use crate::disk::Rng;
 use crate::writers::{self, ExpectedEntries, Report, Task};
 
 const WRITERS: usize = 16;
@@ -12,7 +12,7 @@ const ROUNDS: u64 = 12;
 fn acknowledged_entries_survive_sigkill() {
     let dir = tempfile::tempdir().unwrap();
     let mut expected = ExpectedEntries::new(WRITERS);
-    let mut rng = Rng(u64::from(std::process::id()));
+    let mut rng = Rng::new(u64::from(std::process::id()));
     for round in 0..ROUNDS {
         let task = Task { writers: WRITERS, round, steps: None, unsynced: false };
         let mut child = task.command(dir.path(), &[]).spawn().unwrap();

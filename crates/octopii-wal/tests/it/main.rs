@@ -7,7 +7,6 @@ mod bit_flips;
 mod crash;
 mod cursors;
 mod damage;
-mod disk;
 mod faults;
 mod fixture;
 mod full;

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use octopii_vfs::sim::Rng;
 use octopii_wal::{Error, Topic, WriteAheadLog};
-
-use crate::disk::Rng;
 
 pub(crate) const TOPICS: [&str; 4] = ["a", "b", "c", "d"];
 const KEYS: [&str; 2] = ["key", "other key"];
@@ -143,7 +142,7 @@ fn script_of(step: fn(&mut Rng) -> ScriptStep, rng: &mut Rng, n: usize) -> Vec<A
         10..12 => Action::Wait(rng.below(4) as usize),
         12..14 => Action::Sync,
         14 => Action::DropTickets,
-        15 if rng.one_in(2) => Action::Reopen { close: rng.coin_flip() },
+        15 if rng.one_in(2) => Action::Reopen { close: rng.one_in(2) },
         16 => Action::Check,
         _ => Action::One(step(rng)),
     };

@@ -3,9 +3,9 @@
 //! The tests need root, `mkfs.ext4` and a kernel with loop devices. `just power-cuts` runs them in their own
 //! mount namespace, so that nothing stays mounted if a test is killed.
 
+use octopii_vfs::sim::Rng;
 use octopii_wal::{WriteAheadLog, inspect, vfs::RealVfs};
 
-use crate::disk::Rng;
 use crate::image::{Image, assert_that_cuts_forget};
 use crate::strace::{self, Fault};
 use crate::writers::{self, ExpectedEntries, Report, Task};
@@ -78,7 +78,7 @@ fn entries_are_not_acknowledged_after_a_failed_sync() {
 #[ignore = "needs root and mkfs.ext4: just power-cuts"]
 fn acknowledged_entries_survive_power_cuts_on_ext4() {
     let cuts: u64 = std::env::var("OCTOPII_CUTS").map_or(15, |n| n.parse().unwrap());
-    let mut rng = Rng(u64::from(std::process::id()));
+    let mut rng = Rng::new(u64::from(std::process::id()));
     let mut image = Image::new();
     assert_that_cuts_forget(&mut image);
     let mut expected = ExpectedEntries::new(WRITERS);

@@ -1,16 +1,16 @@
 //! Runs scripts without faults. The log must match the model with every durability and committer.
 
+use octopii_vfs::sim::{Rng, SimDisk as Disk};
 use octopii_wal::{Committer, Options};
 
 use crate::crash::any_options;
-use crate::disk::{Disk, Rng};
 use crate::model::{self, Action};
 use crate::seeds::{Place, for_each_seed, mix};
 use crate::session::{Failure, History, Session};
 
 /// Runs a script, compares the log with the model after each action, then closes and reopens the log.
 fn follows_the_model(options: &Options, actions: &[Action]) -> Result<(), Failure> {
-    let (disk, mut history) = (Disk::default(), History::new());
+    let (disk, mut history) = (Disk::with_dir("/wal"), History::new());
     let mut session = Session::open(&disk, options.clone(), &mut history)?;
     for action in actions {
         session.step(action)?;
@@ -39,7 +39,7 @@ fn shorten(mut actions: Vec<Action>, fails: impl Fn(&[Action]) -> bool) -> Vec<A
 }
 
 fn run(seed: u64, committer: Committer) {
-    let mut rng = Rng(mix(seed, 9));
+    let mut rng = Rng::new(mix(seed, 9));
     let options = Options { committer, ..any_options(&mut rng) };
     let script = if seed.is_multiple_of(3) { model::slow_script } else { model::script };
     let actions = script(&mut rng, 60);
@@ -64,7 +64,7 @@ fn thread_commits_match_the_model() {
 
 #[test]
 fn failing_scripts_are_shortened() {
-    let actions = model::script(&mut Rng(1), 200);
+    let actions = model::script(&mut Rng::new(1), 200);
     let syncs = |actions: &[Action]| actions.iter().filter(|a| matches!(a, Action::Sync)).count();
     assert!(syncs(&actions) > 3);
     let shorter = shorten(actions, |actions| syncs(actions) >= 3);

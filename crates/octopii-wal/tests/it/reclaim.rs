@@ -1,9 +1,9 @@
 //! Tests that slow topics do not keep old segments, and that their moved entries survive.
 
+use octopii_vfs::sim::{SimDisk as Disk, Survivors};
 use octopii_wal::{Committer, Durability, Error, Options, Topic, WriteAheadLog};
 
 use crate::crash::options;
-use crate::disk::{Disk, Survivors};
 
 fn entry(i: u64) -> Vec<u8> {
     let mut entry = i.to_le_bytes().to_vec();
@@ -35,7 +35,7 @@ fn entries_of_a_slow_topic_are_moved() {
         (Committer::Thread, Durability::Synced),
         (Committer::Caller, Durability::None),
     ] {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let options = Options { committer, durability, max_pending_bytes: 64 << 10, ..options(&disk) };
         let log = WriteAheadLog::open("/wal", options.clone()).unwrap();
         let [slow, slower, fast] = ["slow", "slower", "fast"].map(|name| log.topic(name).unwrap());
@@ -78,7 +78,7 @@ fn entries_of_a_slow_topic_are_moved() {
 /// Each slow topic has one of the oldest entries. The fast topic fills a segment with every second commit.
 #[test]
 fn entries_of_many_slow_topics_are_moved() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
     let slow: Vec<_> = (0..100).map(|i| log.topic(&format!("slow {i}")).unwrap()).collect();
     for (i, topic) in slow.iter().enumerate() {
@@ -103,7 +103,7 @@ fn entries_of_many_slow_topics_are_moved() {
 /// Each segment starts with all metadata. Moving entries cannot free this space.
 #[test]
 fn moving_ends_with_metadata_larger_than_a_segment() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
     let topic = log.topic("t").unwrap();
     for key in ["a", "b"] {
@@ -157,7 +157,7 @@ fn entries_removed_during_a_move_stay_removed() {
 
 #[test]
 fn damaged_entry_is_not_moved() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
     let [slow, fast] = ["slow", "fast"].map(|name| log.topic(name).unwrap());
     slow.append(entry(0xff)).unwrap().wait().unwrap();
@@ -181,7 +181,7 @@ fn damaged_entry_is_not_moved() {
 
 #[test]
 fn segment_removal_waits_for_durable_copies() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let options = Options { durability: Durability::None, max_pending_bytes: 8 << 10, ..options(&disk) };
     let log = WriteAheadLog::open("/wal", options.clone()).unwrap();
     let [slow, fast] = ["slow", "fast"].map(|name| log.topic(name).unwrap());
@@ -211,7 +211,7 @@ fn segment_removal_waits_for_durable_copies() {
 
 #[test]
 fn entry_removed_while_it_is_read_is_not_moved() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
     let [slow, fast] = ["slow", "fast"].map(|name| log.topic(name).unwrap());
     for i in 0..5 {

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use octopii_vfs::sim::{Fault, Rng, SimDisk as Disk};
 use octopii_wal::{OpenError, Salvage, SalvageError, SalvagedTopic, Topic, WriteAheadLog, salvage};
 
 use crate::crash::options;
-use crate::disk::{Disk, Fault, Rng};
 use crate::model::{self, Model};
 
 const OUT: &str = "/out";
@@ -26,7 +26,7 @@ fn segment(n: u64) -> PathBuf {
 /// All of it is in one segment of 512 KiB. The pages are the header, the checkpoint, one for both topics,
 /// then one for each entry, starting with `a`.
 fn image() -> (Disk, Model) {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", octopii_wal::Options { segment_size: 512 << 10, ..options(&disk) });
     let log = log.unwrap();
     let [a, b] = ["a", "b"].map(|name| log.topic(name).unwrap());
@@ -130,7 +130,7 @@ fn salvaged_entries_are_correct() {
     let (disk, model) = image();
     let (_, data) = disk.contents().into_iter().find(|(path, _)| *path == segment(1)).unwrap();
     let end = data.iter().rposition(|byte| *byte != 0).unwrap() / 4096 * 4096;
-    let mut rng = Rng(1);
+    let mut rng = Rng::new(1);
     let mut costly = 0;
     for page in (0..end).step_by(4096) {
         // The header of the frame, the header of its first record, and the payload.
@@ -162,7 +162,7 @@ fn salvaged_entries_are_correct() {
 
 #[test]
 fn missing_segment_loses_only_its_entries() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
     let [old, new] = ["old", "new"].map(|name| log.topic(name).unwrap());
     for i in 0..60 {
@@ -196,11 +196,11 @@ fn undamaged_log_is_salvaged_completely() {
     let (found, salvaged, _) = run(&disk);
     assert!(found.is_complete() && found.damage.is_empty() && salvaged == model);
 
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
     let topic = log.topic("a").unwrap();
     topic.append(entry(0)).unwrap().wait().unwrap();
-    disk.set_fault(disk.calls() + 1, Fault::Crash);
+    disk.set_fault(disk.calls() + 1, Fault::Kill);
     drop(topic.append(entry(1)).unwrap());
     drop((topic, log));
     let (found, salvaged, _) = run(&disk.after_kill());
@@ -219,7 +219,7 @@ fn unreadable_log_is_never_complete() {
     let (found, salvaged, _) = run(&disk);
     assert!(salvaged.is_empty() && !found.is_complete(), "{found:?}");
 
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     disk.add(&segment(1), &[0; 16 << 10]);
     assert!(matches!(salvage("/wal", OUT, options(&disk)), Err(SalvageError::NoLog { .. })));
 }
@@ -229,5 +229,7 @@ fn used_directories_are_left_unchanged() {
     let (disk, _) = image();
     disk.add(Path::new("/out/file"), b"mine");
     assert!(matches!(salvage("/wal", OUT, options(&disk)), Err(SalvageError::NotEmpty { .. })));
+    assert!(matches!(salvage("/none", "/new", options(&disk)), Err(SalvageError::Unreadable(_))));
+    disk.add(Path::new("/none/file"), b"no segment");
     assert!(matches!(salvage("/none", "/new", options(&disk)), Err(SalvageError::NoLog { .. })));
 }

@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::thread;
 
+use octopii_vfs::sim::{Operation, Rng};
+
 const SEED: &str = "OCTOPII_WAL_SEED";
 
 /// Current position of a test in the run of a seed.
@@ -19,13 +21,13 @@ const SEED: &str = "OCTOPII_WAL_SEED";
 pub(crate) struct Place {
     call: Cell<usize>,
     state: Cell<usize>,
-    during: Cell<&'static str>,
+    during: Cell<Option<Operation>>,
     only: [Option<usize>; 2],
 }
 
 impl Place {
-    /// Sets the name of the current call for messages.
-    pub(crate) fn during(&self, call: &'static str) {
+    /// Sets the current call for messages.
+    pub(crate) fn during(&self, call: Option<Operation>) {
         self.during.set(call);
     }
 
@@ -45,7 +47,7 @@ pub(crate) fn is_repeating() -> bool {
 
 /// Derives an independent number from a seed for each purpose.
 pub(crate) fn mix(seed: u64, purpose: u64) -> u64 {
-    crate::disk::Rng(seed ^ purpose.wrapping_mul(0xd6e8_feb8_6659_fd93)).next()
+    Rng::new(seed ^ purpose.wrapping_mul(0xd6e8_feb8_6659_fd93)).next()
 }
 
 /// Calls `run` for each seed. Fails if it panics for one.
@@ -88,7 +90,7 @@ pub(crate) fn for_each_seed(test: &str, seeds: Range<u64>, run: impl Fn(u64, &Pl
     });
     if let Some((seed, (call, state, during), text)) = failures.into_inner().unwrap().into_iter().min() {
         panic!(
-            "seed {seed}, call {call} {during}, state {state}: {text}\n\
+            "seed {seed}, call {call} {during:?}, state {state}: {text}\n\
              to repeat: OCTOPII_WAL_SEED={seed}:{call}:{state} cargo test -p octopii-wal --test it {test}"
         );
     }

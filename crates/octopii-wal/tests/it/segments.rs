@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
+use octopii_vfs::sim::{SimDisk as Disk, Survivors};
 use octopii_wal::{Error, OpenError, Topic, WriteAheadLog};
 
 use crate::crash::options;
-use crate::disk::{Disk, Survivors};
 
 fn entry(i: u64) -> Vec<u8> {
     let mut entry = i.to_le_bytes().to_vec();
@@ -23,7 +23,7 @@ fn append(topic: &Topic, entries: std::ops::Range<u64>) {
 
 /// Creates a closed log with several segments.
 fn image() -> Disk {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
     append(&log.topic("t").unwrap(), 0..100);
     assert!(log.stats().segments > 3);
@@ -110,7 +110,7 @@ fn a_missing_segment_in_the_middle_is_damage() {
 
 #[test]
 fn reused_files_never_return_old_entries() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let (log, topic) = open(&disk);
     let mut most = 0;
     for i in 0..40 {
@@ -130,7 +130,7 @@ fn reused_files_never_return_old_entries() {
     // The live entries are 40 kB, of 800 kB appended in total.
     assert!(most < 64 * 1024 * 6, "{most}");
     assert!(log.stats().spares > 0);
-    let files = disk.contents().len() as u64;
+    let files = disk.contents().iter().filter(|(path, _)| path.extension().is_some()).count() as u64;
     assert_eq!(files, log.stats().segments + log.stats().spares);
     let is_reused =
         |(path, data): &(PathBuf, Vec<u8>)| path.extension().is_some_and(|e| e == "wal") && data[12] == 1;
@@ -147,13 +147,13 @@ fn reused_files_never_return_old_entries() {
 
 #[test]
 fn full_disk_frees_spares() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let (log, topic) = open(&disk);
     append(&topic, 0..100);
     topic.purge(99).unwrap().wait().unwrap();
     assert!(log.stats().spares > 0);
     // This batch is larger than a spare and needs a new file.
-    disk.set_capacity(Some(disk.used() + 1000));
+    disk.set_capacity(disk.used() + 1000);
     topic.append(vec![1; 80 << 10]).unwrap().wait().unwrap();
     assert_eq!(log.stats().spares, 0);
     assert_eq!(topic.read(100).unwrap().unwrap().len(), 80 << 10);
@@ -161,7 +161,7 @@ fn full_disk_frees_spares() {
 
 #[test]
 fn file_with_a_reader_is_not_reused() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let (log, topic) = open(&disk);
     append(&topic, 0..40);
     let other = topic.clone();

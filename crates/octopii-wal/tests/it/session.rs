@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use octopii_vfs::sim::SimDisk as Disk;
 use octopii_wal::{Cursor, Durability, Error, Inspection, OpenError, Options, Ticket, Topic, WriteAheadLog};
 
-use crate::disk::Disk;
 use crate::model::{self, Action, CURSORS, Change, Model, ScriptStep, TOPICS};
 use crate::seeds;
 

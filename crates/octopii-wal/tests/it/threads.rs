@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
+use octopii_vfs::sim::{Fault, Rng, SimDisk as Disk, Survivors};
 use octopii_wal::{Committer, Options, WriteAheadLog};
 
 use crate::crash::options;
-use crate::disk::{Disk, Fault, Rng, Survivors};
 use crate::model::content;
 use crate::seeds::{Place, for_each_seed, mix};
 use crate::session::DIR;
@@ -19,10 +19,10 @@ fn entry(writer: u64, index: u64) -> bytes::Bytes {
 
 /// Each writer appends to its own topic and to a common one in one batch, until the disk fails.
 fn power_cut_under_writers(seed: u64, _: &Place) {
-    let mut rng = Rng(mix(seed, 0));
-    let disk = Disk::default();
+    let mut rng = Rng::new(mix(seed, 0));
+    let disk = Disk::with_dir("/wal");
     let options = Options { committer: Committer::Thread, segment_size: 32 << 10, ..options(&disk) };
-    disk.set_fault(10 + rng.below(120), Fault::Crash);
+    disk.set_fault(10 + rng.below(120), Fault::Kill);
     let acknowledged: Vec<_> = (0..WRITERS).map(|_| AtomicU64::new(0)).collect();
     if let Ok(log) = WriteAheadLog::open(DIR, options.clone()) {
         thread::scope(|scope| {
@@ -77,7 +77,7 @@ fn acknowledged_entries_of_many_writers_survive_a_power_cut() {
 /// No operation is acknowledged before its sync has finished.
 #[test]
 fn acknowledgement_waits_for_the_sync() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let options = Options { committer: Committer::Thread, ..options(&disk) };
     let log = WriteAheadLog::open(DIR, options).unwrap();
     let topic = log.topic("t").unwrap();

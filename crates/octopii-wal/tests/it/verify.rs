@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use octopii_vfs::sim::SimDisk as Disk;
 use octopii_wal::vfs::{OpenMode, Vfs};
 use octopii_wal::{
     Damage, DumpItem, DumpedChange, DumpedRecord, OpenError, Options, Tail, WriteAheadLog, dump, inspect,
@@ -12,7 +13,6 @@ use octopii_wal::{
 };
 
 use crate::crash::options;
-use crate::disk::Disk;
 
 fn entry(i: u64) -> Vec<u8> {
     let mut entry = i.to_le_bytes().to_vec();
@@ -22,7 +22,7 @@ fn entry(i: u64) -> Vec<u8> {
 
 /// Creates a closed log with several segments and all kinds of records.
 fn image() -> Disk {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", options(&disk)).unwrap();
     let topic = log.topic("t").unwrap();
     topic.set_metadata("key", "value").unwrap().wait().unwrap();

@@ -9,10 +9,10 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::Duration;
 
+use octopii_vfs::sim::{Fault, Operation, Rng, SimDisk as Disk};
 use octopii_wal::{CommitDelay, Committer, Cursor, Durability, Error, Options, WriteAheadLog};
 
 use crate::crash::options;
-use crate::disk::{Disk, Fault, Rng};
 
 /// Timeout that is longer than every step of these tests. A thread that waits this long was not woken.
 const NEVER: Duration = Duration::from_secs(30);
@@ -74,7 +74,7 @@ fn all(cursor: &mut Cursor) -> Vec<u64> {
 
 #[test]
 fn wait_ends_only_after_the_sync() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = threaded(&disk);
     let topic = log.topic("t").unwrap();
     topic.append("begin a segment").unwrap().wait().unwrap();
@@ -109,7 +109,7 @@ fn wait_ends_only_after_the_sync() {
 #[test]
 fn waiting_cursor_triggers_the_commit() {
     for committer in [Committer::Thread, Committer::Caller] {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let log = open(&disk, committer, Durability::Synced);
         let topic = log.topic("t").unwrap();
         let mut cursor = topic.cursor("c").unwrap();
@@ -139,7 +139,7 @@ fn waiting_cursor_triggers_the_commit() {
 #[test]
 fn only_cursors_of_changed_topics_are_woken() {
     for durability in [Durability::Synced, Durability::None] {
-        let disk = Disk::default();
+        let disk = Disk::with_dir("/wal");
         let log = open(&disk, Committer::Thread, durability);
         let (a, b) = (log.topic("a").unwrap(), log.topic("b").unwrap());
         let (of_a, of_b) = (a.cursor("c").unwrap(), b.cursor("c").unwrap());
@@ -179,7 +179,7 @@ fn wait_fails_after_the_last_entry_of_a_stopped_log() {
     let close = |_: &Disk, log: &WriteAheadLog| log.close().unwrap();
     for committer in [Committer::Thread, Committer::Caller] {
         for (stop, is_close) in [(&poison as &dyn Fn(&Disk, &WriteAheadLog), false), (&close, true)] {
-            let disk = Disk::default();
+            let disk = Disk::with_dir("/wal");
             let log = open(&disk, committer, Durability::Synced);
             let topic = log.topic("t").unwrap();
             topic.append("0").unwrap().wait().unwrap();
@@ -217,7 +217,7 @@ fn wait_fails_after_the_last_entry_of_a_stopped_log() {
 #[test]
 fn wait_timeout_ends() {
     for committer in [Committer::Thread, Committer::Caller] {
-        let log = open(&Disk::default(), committer, Durability::Synced);
+        let log = open(&Disk::with_dir("/wal"), committer, Durability::Synced);
         let topic = log.topic("t").unwrap();
         let mut cursor = topic.cursor("c").unwrap();
         assert!(!cursor.wait_timeout(Duration::from_millis(20)).unwrap());
@@ -230,7 +230,7 @@ fn wait_timeout_ends() {
 
 #[test]
 fn waiting_cursor_commits_without_a_thread() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = open(&disk, Committer::Caller, Durability::Synced);
     let topic = log.topic("t").unwrap();
     let mut cursor = topic.cursor("c").unwrap();
@@ -253,7 +253,7 @@ fn waiting_cursor_commits_without_a_thread() {
         assert_eq!(all(&mut cursor), [i]);
     }
     // A commit that fails on a full disk does not end the wait.
-    disk.set_capacity(Some(disk.used()));
+    disk.set_capacity(disk.used());
     let failing = topic.append(vec![0; 15 << 20]).unwrap();
     assert!(!cursor.wait_timeout(Duration::from_millis(1)).unwrap());
     assert!(matches!(failing.wait(), Err(Error::StorageFull { .. })));
@@ -261,14 +261,14 @@ fn waiting_cursor_commits_without_a_thread() {
 
 #[test]
 fn waiting_cursors_keep_group_commit() {
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = threaded(&disk);
     let topic = log.topic("t").unwrap();
     topic.append("first").unwrap().wait().unwrap();
     let mut cursor = topic.cursor("c").unwrap();
     log.sync().unwrap().wait().unwrap();
     assert_eq!(all(&mut cursor), [0]);
-    let before = disk.syncs();
+    let before = disk.calls_of(Operation::SyncData);
     disk.set_gate_closed(true);
     let waiting = AtomicUsize::new(0);
     thread::scope(|scope| {
@@ -294,7 +294,7 @@ fn waiting_cursors_keep_group_commit() {
         disk.set_gate_closed(false);
         waiter.join().unwrap();
     });
-    assert_eq!(disk.syncs() - before, 2);
+    assert_eq!(disk.calls_of(Operation::SyncData) - before, 2);
 }
 
 #[test]
@@ -302,13 +302,13 @@ fn no_wakeup_is_lost() {
     const ENTRIES: u64 = 1000;
     for durability in [Durability::Synced, Durability::None] {
         for committer in [Committer::Thread, Committer::Caller] {
-            let disk = Disk::default();
+            let disk = Disk::with_dir("/wal");
             let log = open(&disk, committer, durability);
             let topics: Vec<_> = (0..2).map(|i| log.topic(&format!("t{i}")).unwrap()).collect();
             thread::scope(|scope| {
                 for (t, topic) in topics.iter().enumerate() {
                     scope.spawn(move || {
-                        let mut rng = Rng(t as u64);
+                        let mut rng = Rng::new(t as u64);
                         for _ in 0..ENTRIES {
                             let ticket = topic.append("x").unwrap();
                             match rng.below(4) {
@@ -364,7 +364,7 @@ fn commit_delay_is_applied() {
             })
         })
     };
-    let disk = Disk::default();
+    let disk = Disk::with_dir("/wal");
     let log = WriteAheadLog::open("/wal", Options { commit_delay: Some(delay), ..options(&disk) }).unwrap();
     let topic = log.topic("t").unwrap();
     let opened = disk.calls();

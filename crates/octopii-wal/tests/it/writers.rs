@@ -9,9 +9,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
+use octopii_vfs::sim::Rng;
 use octopii_wal::{Durability, Error, Options, Ticket, Topic, WriteAheadLog};
-
-use crate::disk::Rng;
 
 const DIR: &str = "OCTOPII_WAL_TEST_CHILD";
 const WRITERS: &str = "OCTOPII_WAL_TEST_WRITERS";
@@ -85,7 +84,7 @@ pub(crate) struct Entry {
 impl Entry {
     fn bytes(&self) -> Vec<u8> {
         let Self { round, call, writer, index, part, parts } = self;
-        let mut rng = Rng(call ^ (index << 20) ^ ((*writer as u64) << 40) ^ (round << 50));
+        let mut rng = Rng::new(call ^ (index << 20) ^ ((*writer as u64) << 40) ^ (round << 50));
         // Frames with large entries bypass the page cache.
         let len = match rng.below(500) {
             0 => (256 << 10) + rng.below(256 << 10),
@@ -161,7 +160,7 @@ struct Child {
 
 impl Child {
     fn write(&self, writer: usize, topic: &Topic) {
-        let mut rng = Rng(self.task.round << 32 | writer as u64);
+        let mut rng = Rng::new(self.task.round << 32 | writer as u64);
         let slow = writer % 8 == 7;
         let mut step = 0;
         while self.task.steps.is_none_or(|steps| step < steps) {

@@ -4,12 +4,12 @@ use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use octopii_vfs::{Attributes, EntryKind, FileHandle, OpenMode, Timestamp, Vfs, VfsDir};
 use rustix::io::Errno;
 
 use super::SimVfs;
-use crate::disk::faults::Operation;
-use crate::disk::state::Node;
+use crate::sim::faults::Operation;
+use crate::sim::state::Node;
+use crate::{Attributes, EntryKind, FileHandle, OpenMode, Timestamp, Vfs, VfsDir};
 
 /// An open directory, identified by its path: the disk has no links that could redirect the path. Permission
 /// bits and times are not stored.
@@ -52,14 +52,14 @@ impl VfsDir for SimDir {
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let path = self.path.join(path);
         let mut state = self.vfs.state()?;
-        state.call(Operation::CreateDir)?;
+        let outcome = state.call(Operation::CreateDir)?;
         let (directory, name) = state.locate(&path)?;
         if state.lookup(directory, &name)?.is_some() {
             return Err(Errno::EXIST.into());
         }
         state.create_directory(directory, &name)?;
         state.record(format_args!("create directory {}", path.display()), &[]);
-        Ok(())
+        outcome
     }
 
     fn read_link(&self, _: &Path) -> io::Result<OsString> {
@@ -94,16 +94,15 @@ impl VfsDir for SimDir {
 
     fn sync_file_system(&self) -> io::Result<()> {
         let mut state = self.vfs.state()?;
-        if let Err(e) = state.call(Operation::SyncFileSystem) {
+        let outcome = state.call(Operation::SyncFileSystem).inspect_err(|_| {
             // If the boot ended at this call, the end of the boot has already decided which changes remain.
             if self.vfs.is_on() {
                 state.file_system_sync_failed();
                 state.record(format_args!("sync of everything failed"), &[]);
             }
-            return Err(e);
-        }
+        })?;
         state.sync_everything()?;
         state.record(format_args!("sync everything"), &[]);
-        Ok(())
+        outcome
     }
 }

@@ -7,14 +7,14 @@ use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, MutexGuard};
 
-use octopii_vfs::{DirEntry, DirHandle, FileHandle, FileKind, LockGuard, Metadata, OpenMode, Vfs, VfsFile};
 use rustix::io::Errno;
 
 use super::SimDisk;
 use super::faults::Operation;
 use super::names::{Ino, ROOT};
+use super::power::Power;
 use super::state::{Node, State};
-use crate::Power;
+use crate::{DirEntry, DirHandle, FileHandle, FileKind, LockGuard, Metadata, OpenMode, Vfs, VfsFile};
 use dir::SimDir;
 
 #[derive(Debug, Clone)]
@@ -25,18 +25,13 @@ pub(super) struct SimVfs {
 
 #[derive(Debug)]
 struct SimFile {
-    disk: SimDisk,
-    power: Power,
+    vfs: SimVfs,
     ino: Ino,
     writable: bool,
 }
 
 #[derive(Debug)]
-struct SimLock {
-    disk: SimDisk,
-    power: Power,
-    ino: Ino,
-}
+struct SimLock(SimFile);
 
 impl SimVfs {
     pub(super) fn new(disk: SimDisk, power: Power) -> Self {
@@ -49,37 +44,44 @@ impl SimVfs {
 
     /// Locks the state of the disk. Fails if the boot of this handle has ended.
     pub(super) fn state(&self) -> io::Result<MutexGuard<'_, State>> {
-        self.power.check()?;
-        Ok(self.disk.lock())
+        let state = self.disk.lock();
+        self.power.check().map(|()| state)
+    }
+
+    /// Like [`state`](Self::state), and counts a call that changes no data.
+    fn read(&self) -> io::Result<MutexGuard<'_, State>> {
+        let mut state = self.state()?;
+        state.call(Operation::Read)?.map(|()| state)
     }
 
     fn handle(&self, state: &mut State, ino: Ino, writable: bool) -> FileHandle {
         state.open_handle(ino);
-        Arc::new(SimFile { disk: self.disk.clone(), power: self.power.clone(), ino, writable })
+        Arc::new(SimFile { vfs: self.clone(), ino, writable })
     }
 
     fn rename_with(&self, from: &Path, to: &Path, replace: bool) -> io::Result<()> {
         let mut state = self.state()?;
-        state.call(Operation::Rename)?;
+        let outcome = state.call(Operation::Rename)?;
         state.rename(from, to, replace)?;
         state.record(format_args!("rename {} to {}", from.display(), to.display()), &[]);
-        Ok(())
+        outcome
     }
 }
 
 impl Vfs for SimVfs {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
         let mut state = self.state()?;
-        state.call(Operation::Open)?;
         if mode == OpenMode::CreateNew {
+            let outcome = state.call(Operation::Create)?;
             let (directory, name) = state.locate(path)?;
             if state.lookup(directory, &name)?.is_some() {
                 return Err(Errno::EXIST.into());
             }
             let ino = state.create_file(directory, &name)?;
             state.record(format_args!("create {} as {ino}", path.display()), &[]);
-            return Ok(self.handle(&mut state, ino, true));
+            return outcome.map(|()| self.handle(&mut state, ino, true));
         }
+        state.call(Operation::Read)??;
         let ino = state.resolve(path)?;
         let writable = mode == OpenMode::ReadWrite;
         if writable && matches!(state.node(ino)?, Node::Directory(_)) {
@@ -98,15 +100,15 @@ impl Vfs for SimVfs {
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state()?;
-        state.call(Operation::Remove)?;
+        let outcome = state.call(Operation::Remove)?;
         state.remove(path)?;
         state.record(format_args!("remove {}", path.display()), &[]);
-        Ok(())
+        outcome
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state()?;
-        state.call(Operation::CreateDir)?;
+        let outcome = state.call(Operation::CreateDir)?;
         let mut at = PathBuf::from("/");
         let mut here = ROOT;
         for component in path.components() {
@@ -125,7 +127,7 @@ impl Vfs for SimVfs {
             };
         }
         match state.node(here)? {
-            Node::Directory(_) => Ok(()),
+            Node::Directory(_) => outcome,
             Node::File(_) => Err(Errno::EXIST.into()),
         }
     }
@@ -135,14 +137,14 @@ impl Vfs for SimVfs {
         let ino = state.resolve(path)?;
         state.directory(ino)?;
         // A failed sync of a directory leaves its changes unsynced.
-        state.call(Operation::SyncDir)?;
+        let outcome = state.call(Operation::SyncDir)?;
         state.sync_directory(ino)?;
         state.record(format_args!("sync directory {}", path.display()), &[]);
-        Ok(())
+        outcome
     }
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
-        let state = self.state()?;
+        let state = self.read()?;
         let directory = state.directory(state.resolve(path)?)?;
         let entry = |(name, ino): (&std::ffi::OsString, &Ino)| {
             Ok(DirEntry { name: name.clone(), metadata: metadata_of(state.node(*ino)?) })
@@ -151,12 +153,12 @@ impl Vfs for SimVfs {
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
-        let state = self.state()?;
+        let state = self.read()?;
         Ok(metadata_of(state.node(state.resolve(path)?)?))
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn LockGuard>> {
-        let mut state = self.state()?;
+        let mut state = self.read()?;
         let (directory, name) = state.locate(path)?;
         let ino = match state.lookup(directory, &name)? {
             Some(ino) => ino,
@@ -169,11 +171,11 @@ impl Vfs for SimVfs {
         state.file(ino)?;
         state.try_lock(ino)?;
         state.open_handle(ino);
-        Ok(Box::new(SimLock { disk: self.disk.clone(), power: self.power.clone(), ino }))
+        Ok(Box::new(SimLock(SimFile { vfs: self.clone(), ino, writable: false })))
     }
 
     fn free_space(&self, path: &Path) -> io::Result<u64> {
-        let state = self.state()?;
+        let state = self.read()?;
         state.resolve(path)?;
         Ok(state.free_space())
     }
@@ -183,7 +185,7 @@ impl Vfs for SimVfs {
     }
 
     fn canonicalize(&self, path: &Path) -> io::Result<PathBuf> {
-        self.state()?.canonicalize(path)
+        self.read()?.canonicalize(path)
     }
 
     fn is_simulated(&self) -> bool {
@@ -192,11 +194,6 @@ impl Vfs for SimVfs {
 }
 
 impl SimFile {
-    fn state(&self) -> io::Result<MutexGuard<'_, State>> {
-        self.power.check()?;
-        Ok(self.disk.lock())
-    }
-
     fn check_writable(&self, otherwise: Errno) -> io::Result<()> {
         if self.writable { Ok(()) } else { Err(otherwise.into()) }
     }
@@ -204,86 +201,88 @@ impl SimFile {
 
 impl VfsFile for SimFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        let mut state = self.state()?;
-        state.call(Operation::Read)?;
-        Ok(state.file(self.ino)?.read(buf, offset))
+        let callback = self.vfs.state()?.faults.on_next_read.take();
+        if let Some(callback) = callback {
+            callback();
+        }
+        Ok(self.vfs.read()?.file(self.ino)?.read(buf, offset))
     }
 
     fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        let mut state = self.state()?;
+        let mut state = self.vfs.state()?;
         self.check_writable(Errno::BADF)?;
-        state.call(Operation::Write)?;
+        let outcome = state.call(Operation::Write)?;
+        let data = if outcome.is_ok() { data } else { &data[..data.len() / 2] };
         let wanted = state.file(self.ino)?.used_after_write(data.len(), offset);
         state.check_space(self.ino, wanted)?;
         state.file_mut(self.ino)?.write(data, offset);
         state.record(format_args!("write {} at {offset}", self.ino), data);
-        Ok(())
+        outcome
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.state()?.file(self.ino)?.len())
+        Ok(self.vfs.read()?.file(self.ino)?.len())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut state = self.state()?;
+        let mut state = self.vfs.state()?;
         self.check_writable(Errno::INVAL)?;
-        state.call(Operation::SetLen)?;
+        let outcome = state.call(Operation::SetLen)?;
         state.file_mut(self.ino)?.set_len(len);
         state.record(format_args!("set length of {} to {len}", self.ino), &[]);
-        Ok(())
+        outcome
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        let mut state = self.state()?;
+        let mut state = self.vfs.state()?;
         self.check_writable(Errno::BADF)?;
         if len == 0 {
             return Err(Errno::INVAL.into());
         }
-        state.call(Operation::Allocate)?;
+        let outcome = state.call(Operation::Allocate)?;
         let wanted = state.file(self.ino)?.used_after_allocate(len);
         state.check_space(self.ino, wanted)?;
         state.file_mut(self.ino)?.allocate(len);
-        Ok(())
+        outcome
     }
 
     fn allocated_bytes(&self) -> io::Result<u64> {
-        Ok(self.state()?.file(self.ino)?.used())
+        Ok(self.vfs.read()?.file(self.ino)?.used())
     }
 
     fn next_data_range(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
-        Ok(self.state()?.file(self.ino)?.next_data_range(offset))
+        Ok(self.vfs.read()?.file(self.ino)?.next_data_range(offset))
     }
 
     fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()> {
-        let mut state = self.state()?;
+        let mut state = self.vfs.state()?;
         self.check_writable(Errno::BADF)?;
-        state.call(Operation::PunchHole)?;
+        let outcome = state.call(Operation::PunchHole)?;
         state.file_mut(self.ino)?.punch_hole(offset, len);
         state.record(format_args!("punch a hole of {len} into {} at {offset}", self.ino), &[]);
-        Ok(())
+        outcome
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut state = self.state()?;
-        if let Err(e) = state.call(Operation::SyncData) {
+        self.vfs.disk.pass_gate();
+        let mut state = self.vfs.state()?;
+        let outcome = state.call(Operation::SyncData).inspect_err(|_| {
             // If the boot ended at this call, the end of the boot has already decided which changes remain.
-            if self.power.is_on() {
+            if self.vfs.is_on() {
                 state.sync_failed(self.ino);
                 state.record(format_args!("sync of {} failed", self.ino), &[]);
             }
-            return Err(e);
-        }
+        })?;
         state.sync_file(self.ino)?;
         state.record(format_args!("sync {}", self.ino), &[]);
-        Ok(())
+        outcome
     }
 }
 
 impl Drop for SimFile {
     fn drop(&mut self) {
-        let mut state = self.disk.lock();
         // The end of a boot clears the handle counts. Do not change those of the next boot.
-        if self.power.is_on() {
+        if let Ok(mut state) = self.vfs.state() {
             state.close_handle(self.ino);
         }
     }
@@ -293,10 +292,8 @@ impl LockGuard for SimLock {}
 
 impl Drop for SimLock {
     fn drop(&mut self) {
-        let mut state = self.disk.lock();
-        if self.power.is_on() {
-            state.unlock(self.ino);
-            state.close_handle(self.ino);
+        if let Ok(mut state) = self.0.vfs.state() {
+            state.unlock(self.0.ino);
         }
     }
 }

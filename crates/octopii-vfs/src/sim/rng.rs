@@ -52,6 +52,11 @@ impl Rng {
         ((self.next() >> 11) as f64 / (1_u64 << 53) as f64) < probability
     }
 
+    /// Returns a random element of `from`, which must not be empty.
+    pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {
+        from[self.below(from.len() as u64) as usize]
+    }
+
     /// Fills `out` with random bytes.
     pub fn fill(&mut self, out: &mut [u8]) {
         for chunk in out.chunks_mut(8) {

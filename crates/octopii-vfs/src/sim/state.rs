@@ -9,19 +9,22 @@ use std::path::{Component, Path, PathBuf};
 use rustix::io::Errno;
 
 use super::content::Content;
-use super::faults::{BootEnd, Faults, Operation};
+use super::crash::Units;
+use super::faults::{Fault, Faults, Operation};
 use super::names::{Directory, Ino, ROOT};
-use crate::{Power, Rng, Trace};
+use super::power::Power;
+use super::rng::Rng;
 
 const DEFAULT_CAPACITY: u64 = 1 << 40;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) enum Node {
     File(Content),
     Directory(Directory),
 }
 
-#[derive(Debug)]
+type Observer = Box<dyn Fn(fmt::Arguments<'_>, &[u8]) + Send>;
+
 pub(super) struct State {
     nodes: BTreeMap<Ino, Node>,
     next_ino: Ino,
@@ -34,12 +37,41 @@ pub(super) struct State {
     pub(super) ignores_syncs: bool,
     power: Power,
     rng: Rng,
-    host: String,
-    trace: Trace,
+    pub(super) observer: Option<Observer>,
+    /// The recorded moments, while recording is on.
+    pub(super) moments: Option<Vec<Moment>>,
+    pub(super) note: (usize, usize),
+}
+
+/// The content of a disk at a moment when the power could fail.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Moment {
+    nodes: BTreeMap<Ino, Node>,
+    next_ino: Ino,
+    next_rename_id: u64,
+    /// Value of the last [`SimDisk::note`](super::SimDisk::note).
+    pub note: (usize, usize),
+    /// The call that was about to run.
+    pub call: Option<Operation>,
+}
+
+impl Moment {
+    /// Returns the parts of the disk that a power cut can lose.
+    pub fn units(&self) -> Units {
+        let mut changes = Vec::new();
+        for (ino, node) in &self.nodes {
+            match node {
+                Node::File(content) => changes.extend(content.units().map(|unit| (*ino, unit))),
+                Node::Directory(directory) => changes.extend(directory.units().map(|unit| (*ino, unit))),
+            }
+        }
+        Units::of_changes(changes.into_iter())
+    }
 }
 
 impl State {
-    pub(super) fn new(seed: u64, host: &str, trace: Trace) -> Self {
+    pub(super) fn new(seed: u64) -> Self {
         Self {
             nodes: BTreeMap::from([(ROOT, Node::Directory(Directory::default()))]),
             next_ino: ROOT + 1,
@@ -51,9 +83,21 @@ impl State {
             ignores_syncs: false,
             power: Power::on(),
             rng: Rng::labelled(seed, "disk"),
-            host: host.to_owned(),
-            trace,
+            observer: None,
+            moments: None,
+            note: (0, 0),
         }
+    }
+
+    /// Creates a disk with the content of `moment`, without its faults, limits and handles.
+    pub(super) fn at(moment: &Moment) -> Self {
+        let Moment { nodes, next_ino, next_rename_id, .. } = moment.clone();
+        Self { nodes, next_ino, next_rename_id, ..Self::new(0) }
+    }
+
+    pub(super) fn moment(&self, call: Option<Operation>) -> Moment {
+        let Self { next_ino, next_rename_id, note, .. } = *self;
+        Moment { nodes: self.nodes.clone(), next_ino, next_rename_id, note, call }
     }
 
     pub(super) fn power(&self) -> &Power {
@@ -61,20 +105,27 @@ impl State {
     }
 
     pub(super) fn record(&self, what: fmt::Arguments<'_>, payload: &[u8]) {
-        self.trace.record(&self.host, what, payload);
+        if let Some(observer) = &self.observer {
+            observer(what, payload);
+        }
     }
 
-    /// Counts a call. Fails if a failure is scheduled for it, or if the boot ends at this call.
-    pub(super) fn call(&mut self, operation: Operation) -> io::Result<()> {
-        if let Some(end) = self.faults.take_end(operation) {
-            let power = self.power.clone();
-            match end {
-                BootEnd::PowerCut => self.crash(),
-                BootEnd::Kill => self.kill(),
-            }
-            power.check()?;
+    /// Counts a call, and applies its fault. The outer error prevents the call. The inner result is the one to
+    /// return after the call has taken effect.
+    pub(super) fn call(&mut self, operation: Operation) -> io::Result<io::Result<()>> {
+        if operation != Operation::Read && self.moments.is_some() {
+            let moment = self.moment(Some(operation));
+            self.moments.get_or_insert_default().push(moment);
         }
-        self.faults.call(operation)
+        match self.faults.call(operation) {
+            None => return Ok(Ok(())),
+            Some(Fault::FailLate(kind)) if operation != Operation::Read => return Ok(Err(kind.into())),
+            Some(Fault::Fail(kind) | Fault::FailLate(kind)) => return Err(kind.into()),
+            Some(Fault::Errno(errno)) => return Err(io::Error::from_raw_os_error(errno)),
+            Some(Fault::Crash) => self.crash(),
+            Some(Fault::Kill) => self.kill(),
+        }
+        Err(io::Error::other("the simulated machine was powered off"))
     }
 
     // --- Names ---
@@ -200,12 +251,11 @@ impl State {
         Ok(())
     }
 
-    /// Simulates a failed sync of the whole file system: part of every file's data becomes durable, and the
-    /// rest never will. Names remain unsynced.
+    /// Simulates a failed sync of the whole file system: it fails for every file. Names remain unsynced.
     pub(super) fn file_system_sync_failed(&mut self) {
         for node in self.nodes.values_mut() {
             if let Node::File(content) = node {
-                content.sync_failed(&mut self.rng);
+                content.sync_failed();
             }
         }
     }
@@ -240,7 +290,7 @@ impl State {
 
     pub(super) fn sync_failed(&mut self, ino: Ino) {
         if let Some(Node::File(content)) = self.nodes.get_mut(&ino) {
-            content.sync_failed(&mut self.rng);
+            content.sync_failed();
         }
     }
 
@@ -273,15 +323,16 @@ impl State {
     }
 
     /// Fails with `NOSPC` if the disk has no room for file `ino` to use `wanted` bytes.
-    pub(super) fn check_space(&self, ino: Ino, wanted: u64) -> io::Result<()> {
+    pub(super) fn check_space(&mut self, ino: Ino, wanted: u64) -> io::Result<()> {
         let grows = wanted > self.file(ino)?.used();
         if grows && self.used_except(Some(ino)) + wanted > self.capacity {
+            self.faults.failures += 1;
             return Err(Errno::NOSPC.into());
         }
         Ok(())
     }
 
-    fn used_except(&self, except: Option<Ino>) -> u64 {
+    pub(super) fn used_except(&self, except: Option<Ino>) -> u64 {
         let visible = self.reachable(|directory| directory.names().values().copied().collect());
         let in_use =
             |ino: &Ino| Some(*ino) != except && (visible.contains(ino) || self.handles.contains_key(ino));
@@ -296,11 +347,18 @@ impl State {
 
     pub(super) fn crash(&mut self) {
         self.end_boot();
-        let mut lost_arrivals = BTreeSet::new();
-        for node in self.nodes.values_mut() {
+        let units = self.moment(None).units();
+        let picks = units.random_per_file(&mut self.rng);
+        self.lose_unsynced(&units, &picks);
+    }
+
+    pub(super) fn lose_unsynced(&mut self, units: &Units, picks: &[usize]) {
+        let (mut survives, mut lost_arrivals) = (units.filter(picks), BTreeSet::new());
+        for (ino, node) in &mut self.nodes {
+            let survives = |unit| survives(*ino, unit);
             match node {
-                Node::File(content) => content.crash(&mut self.rng),
-                Node::Directory(directory) => lost_arrivals.extend(directory.choose_survivors(&mut self.rng)),
+                Node::File(content) => content.crash(survives),
+                Node::Directory(directory) => lost_arrivals.extend(directory.choose_survivors(survives)),
             }
         }
         for node in self.nodes.values_mut() {
@@ -331,17 +389,26 @@ impl State {
         self.locks.clear();
     }
 
-    pub(super) fn corrupt(&mut self, path: &Path, offset: u64, mask: u8) -> io::Result<()> {
-        let ino = self.resolve(path)?;
-        let content = self.file_mut(ino)?;
-        let mut byte = [0];
-        if content.read(&mut byte, offset) == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+    // --- Direct access for tests ---
+
+    pub(super) fn create_dir_durable(&mut self, path: &Path) -> Ino {
+        let (Err(_), Some(parent), Some(name)) = (self.resolve(path), path.parent(), path.file_name()) else {
+            return self.resolve(path).expect("an absolute path");
+        };
+        let parent = self.create_dir_durable(parent);
+        let ino = self.create_directory(parent, name).expect("a directory");
+        self.sync_directory(parent).expect("a directory");
+        ino
+    }
+
+    /// Returns the paths and contents of all files at or below `path`.
+    pub(super) fn contents(&self, path: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+        match self.resolve(path).and_then(|ino| self.node(ino)).expect("the path exists") {
+            Node::File(content) => vec![(path.to_owned(), content.to_vec())],
+            Node::Directory(dir) => {
+                dir.names().keys().flat_map(|name| self.contents(&path.join(name))).collect()
+            }
         }
-        content.write(&[byte[0] ^ mask], offset);
-        content.sync();
-        self.record(format_args!("corrupt {} at {offset}", path.display()), &[mask]);
-        Ok(())
     }
 
     // --- Helpers ---

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 
-use crate::Rng;
+use super::unit::Unit;
 
 /// Inode number: identifies a file or directory.
 pub(super) type Ino = u64;
@@ -21,7 +21,7 @@ struct NameChange {
     rename_id: Option<u64>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Directory {
     live: BTreeMap<OsString, Ino>,
     durable: BTreeMap<OsString, Ino>,
@@ -79,22 +79,18 @@ impl Directory {
         });
     }
 
-    /// First part of a power cut: selects the unsynced changes that survive and drops the others. Returns the
+    /// Returns the unit of each unsynced change.
+    pub(super) fn units(&self) -> impl Iterator<Item = Unit> + use<> {
+        (0..self.unsynced.len()).map(Unit::Change)
+    }
+
+    /// First part of a power cut: drops the unsynced changes that do not survive. Returns the
     /// numbers of the renames that lost their arrival in this directory.
-    pub(super) fn choose_survivors(&mut self, rng: &mut Rng) -> Vec<u64> {
-        let total = self.unsynced.len() as u64;
-        let fate = rng.below(4);
-        let prefix = rng.below(total + 1);
+    pub(super) fn choose_survivors(&mut self, mut survives: impl FnMut(Unit) -> bool) -> Vec<u64> {
+        let mut units = self.units();
         let mut lost = Vec::new();
-        let mut position = 0;
         self.unsynced.retain(|change| {
-            let keeps = match fate {
-                0 => false,
-                1 => true,
-                2 => position < prefix,
-                _ => rng.one_in(2),
-            };
-            position += 1;
+            let keeps = units.next().is_some_and(&mut survives);
             if !keeps && change.adds.is_some() {
                 lost.extend(change.rename_id);
             }

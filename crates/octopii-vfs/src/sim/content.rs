@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
-use crate::Rng;
+use super::unit::Unit;
 
 /// Sector size in bytes. The disk writes a sector completely or not at all.
 pub(super) const SECTOR: u64 = 512;
@@ -13,16 +13,14 @@ pub(super) const SECTOR: u64 = 512;
 /// write-back of a kernel.
 const UNSYNCED_LIMIT: usize = 64 * 1024;
 
-type Sector = Arc<[u8; SECTOR as usize]>;
-
-/// Shared sector for zeroes, which fill most of a preallocated file.
-static ZEROES: LazyLock<Sector> = LazyLock::new(|| Arc::new([0; SECTOR as usize]));
+/// Content of a sector. `None` is all zeroes, which fill most of a preallocated file.
+type Sector = Option<Arc<[u8; SECTOR as usize]>>;
 
 /// A version of the file. Missing sectors read as zeroes.
 #[derive(Debug, Clone, Default)]
 struct Image {
     len: u64,
-    sectors: BTreeMap<u64, Sector>,
+    sectors: Arc<BTreeMap<u64, Sector>>,
 }
 
 /// One unsynced change. Changes of data and of the file size are separate: a crash can keep one and lose the
@@ -42,26 +40,30 @@ enum ContentChange {
     Cut(u64),
 }
 
-/// Selection of the unsynced changes that a crash or a failed sync keeps.
-#[derive(Debug, Clone, Copy)]
-enum Survival {
-    Nothing,
-    Everything,
-    /// The first changes, up to this number.
-    Prefix(u64),
-    /// Each change with a probability of one half.
-    Subset,
-}
-
-#[derive(Debug, Default)]
+/// Clones share all unchanged data.
+#[derive(Debug, Clone, Default)]
 pub(super) struct Content {
     live: Image,
     durable: Image,
-    unsynced: VecDeque<ContentChange>,
+    unsynced: Arc<VecDeque<ContentChange>>,
+    /// Number of changes at the start of `unsynced` that a failed sync has covered. No later sync writes them.
+    failed: usize,
     allocated: u64,
 }
 
 impl Content {
+    pub(super) fn durable(bytes: &[u8]) -> Self {
+        let mut content = Self::default();
+        content.write(bytes, 0);
+        Self { durable: content.live.clone(), live: content.live, ..Self::default() }
+    }
+
+    pub(super) fn to_vec(&self) -> Vec<u8> {
+        let mut bytes = vec![0; self.len() as usize];
+        self.read(&mut bytes, 0);
+        bytes
+    }
+
     pub(super) fn len(&self) -> u64 {
         self.live.len
     }
@@ -69,11 +71,14 @@ impl Content {
     pub(super) fn read(&self, buf: &mut [u8], offset: u64) -> usize {
         let available = self.live.len.saturating_sub(offset);
         let want = available.min(buf.len() as u64) as usize;
-        for (at, index, within, count) in split_by_sector(offset, want) {
-            match self.live.sectors.get(&index) {
-                Some(data) => buf[at..at + count].copy_from_slice(&data[within..within + count]),
-                None => buf[at..at + count].fill(0),
-            }
+        buf[..want].fill(0);
+        let end = offset + want as u64;
+        for (index, sector) in self.live.sectors.range(offset / SECTOR..end.div_ceil(SECTOR)) {
+            let Some(data) = sector else { continue };
+            let start = index * SECTOR;
+            let (from, to) = (start.max(offset), (start + SECTOR).min(end));
+            buf[(from - offset) as usize..(to - offset) as usize]
+                .copy_from_slice(&data[(from - start) as usize..(to - start) as usize]);
         }
         want
     }
@@ -83,13 +88,19 @@ impl Content {
             return;
         }
         for (at, index, within, count) in split_by_sector(offset, data.len()) {
-            let mut sector = match self.live.sectors.get(&index) {
-                Some(old) => **old,
-                None => [0; SECTOR as usize],
-            };
-            sector[within..within + count].copy_from_slice(&data[at..at + count]);
-            let data = if sector == **ZEROES { ZEROES.clone() } else { Arc::new(sector) };
-            self.change(ContentChange::Sector { index, data });
+            let old = self.live.sectors.get(&index);
+            let mut sector = old.and_then(Option::as_deref).copied().unwrap_or([0; SECTOR as usize]);
+            let (part, new) = (&mut sector[within..within + count], &data[at..at + count]);
+            if part != new || self.failed > 0 {
+                part.copy_from_slice(new);
+                let data = (sector != [0; SECTOR as usize]).then(|| Arc::new(sector));
+                self.change(ContentChange::Sector { index, data });
+            } else if old.is_none() {
+                // Zeroes in a hole take space, but no crash can tell them from the hole.
+                for image in [&mut self.live, &mut self.durable] {
+                    Arc::make_mut(&mut image.sectors).entry(index).or_default();
+                }
+            }
         }
         let end = offset + data.len() as u64;
         if end > self.live.len {
@@ -156,49 +167,46 @@ impl Content {
     }
 
     pub(super) fn sync(&mut self) {
-        for change in self.unsynced.drain(..) {
+        let mut failed = Arc::unwrap_or_clone(std::mem::take(&mut self.unsynced));
+        for change in failed.split_off(self.failed) {
             self.durable.apply(&change);
+            failed.retain(|older| !older.overlaps(&change));
         }
+        self.durable.clear_past_end();
+        (self.failed, self.unsynced) = (failed.len(), Arc::new(failed));
     }
 
-    /// Simulates a failed sync: some changes become durable, and the kernel marks the others as clean. Reads
-    /// still return them, but no later sync writes them.
-    pub(super) fn sync_failed(&mut self, rng: &mut Rng) {
-        for change in self.survivors(rng) {
-            self.durable.apply(&change);
-        }
+    /// Fails a sync as Linux does: the pages count as clean afterwards, and may or may not be on the disk.
+    pub(super) fn sync_failed(&mut self) {
+        self.failed = self.unsynced.len();
     }
 
-    /// Simulates a power cut: `rng` selects the unsynced changes that survive.
-    pub(super) fn crash(&mut self, rng: &mut Rng) {
-        for change in self.survivors(rng) {
-            self.durable.apply(&change);
+    /// Returns the unit of each unsynced change.
+    pub(super) fn units(&self) -> impl Iterator<Item = Unit> {
+        self.unsynced.iter().enumerate().map(|(position, change)| change.unit(position))
+    }
+
+    /// Simulates a power cut. It also ends a reservation past the end of the file.
+    pub(super) fn crash(&mut self, mut survives: impl FnMut(Unit) -> bool) {
+        for (position, change) in std::mem::take(&mut self.unsynced).iter().enumerate() {
+            if survives(change.unit(position)) {
+                self.durable.apply(change);
+            }
         }
         self.durable.clear_past_end();
         self.live = self.durable.clone();
-    }
-
-    /// Takes the unsynced changes and returns those that become durable.
-    fn survivors(&mut self, rng: &mut Rng) -> Vec<ContentChange> {
-        let total = self.unsynced.len() as u64;
-        // A file system writes data and sizes separately, so each has its own selection.
-        let data = Survival::draw(rng, total);
-        let size = Survival::draw(rng, total);
-        let changes = std::mem::take(&mut self.unsynced);
-        let survives = |(position, change): &(u64, ContentChange)| match change {
-            ContentChange::Sector { .. } | ContentChange::Hole { .. } => data.keeps(*position, rng),
-            ContentChange::Grow(_) | ContentChange::Cut(_) => size.keeps(*position, rng),
-        };
-        (0..).zip(changes).filter(survives).map(|(_, change)| change).collect()
+        (self.failed, self.allocated) = (0, self.allocated.min(self.live.len));
     }
 
     fn change(&mut self, change: ContentChange) {
         self.live.apply(&change);
-        self.unsynced.push_back(change);
-        if self.unsynced.len() > UNSYNCED_LIMIT
-            && let Some(oldest) = self.unsynced.pop_front()
+        let unsynced = Arc::make_mut(&mut self.unsynced);
+        unsynced.push_back(change);
+        if unsynced.len() > UNSYNCED_LIMIT
+            && let Some(oldest) = unsynced.pop_front()
         {
             self.durable.apply(&oldest);
+            self.failed = self.failed.saturating_sub(1);
         }
     }
 }
@@ -207,11 +215,12 @@ impl Image {
     fn apply(&mut self, change: &ContentChange) {
         match change {
             ContentChange::Sector { index, data } => {
-                self.sectors.insert(*index, data.clone());
+                Arc::make_mut(&mut self.sectors).insert(*index, data.clone());
             }
             ContentChange::Hole { first, end } => {
-                let mut behind = self.sectors.split_off(first);
-                self.sectors.append(&mut behind.split_off(end));
+                let sectors = Arc::make_mut(&mut self.sectors);
+                let mut behind = sectors.split_off(first);
+                sectors.append(&mut behind.split_off(end));
             }
             ContentChange::Grow(len) => self.len = *len,
             ContentChange::Cut(len) => {
@@ -223,35 +232,38 @@ impl Image {
 
     /// Clears everything past the end, so that it reads as zeroes if the file grows again.
     fn clear_past_end(&mut self) {
-        self.sectors.split_off(&self.len.div_ceil(SECTOR));
-        let within = (self.len % SECTOR) as usize;
-        if within > 0
-            && let Some(last) = self.sectors.get_mut(&(self.len / SECTOR))
-        {
-            let mut cut = **last;
+        let end = self.len.div_ceil(SECTOR);
+        if self.sectors.last_key_value().is_some_and(|(last, _)| *last >= end) {
+            Arc::make_mut(&mut self.sectors).split_off(&end);
+        }
+        let (last, within) = (self.len / SECTOR, (self.len % SECTOR) as usize);
+        if let Some(Some(data)) = self.sectors.get(&last) {
+            let mut cut = **data;
             cut[within..].fill(0);
-            *last = Arc::new(cut);
+            Arc::make_mut(&mut self.sectors).insert(last, Some(Arc::new(cut)));
         }
     }
 }
 
-impl Survival {
-    fn draw(rng: &mut Rng, total: u64) -> Self {
-        match rng.below(4) {
-            0 => Self::Nothing,
-            1 => Self::Everything,
-            2 => Self::Prefix(rng.below(total + 1)),
-            _ => Self::Subset,
+impl ContentChange {
+    fn unit(&self, position: usize) -> Unit {
+        match self {
+            Self::Sector { index, .. } => Unit::Sector(*index),
+            Self::Hole { .. } => Unit::Change(position),
+            Self::Grow(_) | Self::Cut(_) => Unit::Length,
         }
     }
 
-    fn keeps(self, position: u64, rng: &mut Rng) -> bool {
-        match self {
-            Self::Nothing => false,
-            Self::Everything => true,
-            Self::Prefix(count) => position < count,
-            Self::Subset => rng.one_in(2),
-        }
+    /// Returns whether both changes affect the length, or the same sector.
+    fn overlaps(&self, other: &Self) -> bool {
+        let sectors = |change: &Self| match *change {
+            Self::Sector { index, .. } => index..index + 1,
+            Self::Hole { first, end } => first..end,
+            Self::Grow(_) => 0..0,
+            Self::Cut(len) => len / SECTOR..u64::MAX,
+        };
+        let (a, b) = (sectors(self), sectors(other));
+        a.start.max(b.start) < a.end.min(b.end) || [self.unit(0), other.unit(0)] == [Unit::Length; 2]
     }
 }
 
@@ -277,23 +289,24 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::sim::{Rng, Units};
 
-    fn bytes(content: &Content) -> Vec<u8> {
-        let mut out = vec![0; content.len() as usize];
-        assert_eq!(content.read(&mut out, 0), out.len());
-        out
+    fn crash(content: &mut Content, seed: u64) {
+        let units = Units::of_changes(content.units().map(|unit| (0, unit)));
+        let picks = units.random_per_file(&mut Rng::new(seed));
+        let mut survives = units.filter(&picks);
+        content.crash(|unit| survives(0, unit));
     }
 
     #[test]
     fn synced_bytes_survive_every_crash() {
         for seed in 0..200 {
-            let mut rng = Rng::new(seed);
             let mut content = Content::default();
             content.write(&[1; 3000], 0);
             content.sync();
             content.write(&[2; 3000], 3000);
-            content.crash(&mut rng);
-            let after = bytes(&content);
+            crash(&mut content, seed);
+            let after = content.to_vec();
             assert!(after.len() >= 3000 && after[..3000] == [1; 3000], "seed {seed}: {}", after.len());
         }
     }
@@ -301,11 +314,11 @@ mod tests {
     #[test]
     fn crashes_lose_nothing_all_and_parts() {
         let mut seen = BTreeSet::new();
-        for seed in 0..400 {
+        for seed in 0..2000 {
             let mut content = Content::default();
             content.write(&[1; 2048], 0);
-            content.crash(&mut Rng::new(seed));
-            let sectors: Vec<bool> = bytes(&content).chunks(512).map(|sector| sector[0] == 1).collect();
+            crash(&mut content, seed);
+            let sectors: Vec<bool> = content.to_vec().chunks(512).map(|sector| sector[0] == 1).collect();
             seen.insert((content.len(), sectors));
         }
         assert!(seen.contains(&(0, vec![])));
@@ -323,8 +336,8 @@ mod tests {
             content.sync();
             content.write(&[2; 512], 0);
             content.write(&[3; 512], 0);
-            content.crash(&mut Rng::new(seed));
-            let after = bytes(&content);
+            crash(&mut content, seed);
+            let after = content.to_vec();
             assert!(after.iter().all(|byte| *byte == after[0]), "seed {seed}");
         }
     }
@@ -335,12 +348,12 @@ mod tests {
         content.write(&[7; 1500], 0);
         content.set_len(700);
         content.set_len(1500);
-        let after = bytes(&content);
+        let after = content.to_vec();
         assert_eq!(&after[..700], [7; 700]);
         assert_eq!(&after[700..], [0; 800]);
         content.sync();
-        content.crash(&mut Rng::new(0));
-        assert_eq!(bytes(&content), after);
+        crash(&mut content, 0);
+        assert_eq!(content.to_vec(), after);
     }
 
     #[test]
@@ -355,19 +368,19 @@ mod tests {
             let mut expected = [7; 5000];
             expected[500..3500].fill(0);
             expected[4000..].fill(0);
-            assert_eq!(bytes(&content), expected);
+            assert_eq!(content.to_vec(), expected);
             assert_eq!(content.used(), 4 * SECTOR, "the first file, and three with remaining data");
             assert_eq!(content.next_data_range(0), Some(0..512));
             assert_eq!(content.next_data_range(600), Some(3072..4096));
             assert_eq!(content.next_data_range(4096), Some(4608..5000));
             if seed == 0 {
                 content.sync();
-                content.crash(&mut Rng::new(seed));
-                assert_eq!(bytes(&content), expected);
+                crash(&mut content, seed);
+                assert_eq!(content.to_vec(), expected);
                 continue;
             }
-            content.crash(&mut Rng::new(seed));
-            seen.insert(bytes(&content)[1024] == 0);
+            crash(&mut content, seed);
+            seen.insert(content.to_vec()[1024] == 0);
         }
         assert_eq!(seen.len(), 2, "unsynced data may survive a crash or not");
     }
@@ -376,15 +389,29 @@ mod tests {
     fn a_failed_sync_is_not_healed_by_a_later_one() {
         let mut lost = 0;
         for seed in 0..50 {
-            let mut rng = Rng::new(seed);
             let mut content = Content::default();
             content.write(&[1; 1024], 0);
-            content.sync_failed(&mut rng);
-            assert_eq!(bytes(&content), [1; 1024], "still in the page cache");
+            content.sync_failed();
+            assert_eq!(content.to_vec(), [1; 1024], "still in the page cache");
             content.sync();
-            content.crash(&mut rng);
-            lost += usize::from(bytes(&content) != [1; 1024]);
+            crash(&mut content, seed);
+            lost += usize::from(content.to_vec() != [1; 1024]);
         }
         assert!(lost > 10, "{lost}");
+    }
+
+    #[test]
+    fn data_of_a_failed_sync_never_replaces_synced_data() {
+        for seed in 0..200 {
+            let mut content = Content::durable(&[1; 2048]);
+            content.write(&[2; 1024], 0);
+            content.punch_hole(1024, 512);
+            content.set_len(1600);
+            content.sync_failed();
+            content.write(&[3; 2048], 0);
+            content.sync();
+            crash(&mut content, seed);
+            assert_eq!(content.to_vec(), [3; 2048], "seed {seed}");
+        }
     }
 }
