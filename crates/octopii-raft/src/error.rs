@@ -152,8 +152,12 @@ pub enum ConsensusError {
     /// The membership change is not possible now. Contains the reason. Nothing changed.
     #[error("{0}")]
     Refused(String),
-    /// The node found no leader in time. Nothing changed. Retry when a majority of the voters is running.
-    #[error("no leader for {waited:?}: check that a majority of the voters is running and reachable")]
+    /// The request did not start in time: the node found no leader, or its queue stayed full
+    /// ([`max_in_flight`](crate::RaftConfig::max_in_flight)). Nothing changed, so a retry is safe.
+    #[error(
+        "the request did not start within {waited:?}, for lack of a leader or of room in this node's queue: check that a \
+         majority of the voters is running and reachable, or make fewer requests at once"
+    )]
     NoLeader {
         /// Duration of the wait.
         waited: Duration,

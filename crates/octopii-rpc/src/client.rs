@@ -1,43 +1,40 @@
 //! Client for the methods of peers.
+//!
+//! A unary call passes these modules in order: `retry`, `attempt`, and then `lane` or `own_stream`.
 
 mod attempt;
 mod lane;
 mod options;
+mod own_stream;
+mod prepared;
 mod retry;
 mod schema;
 mod stream;
 mod typed;
 
-use std::future::Future;
-use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
-use bytes::{BufMut, Bytes};
-use octopii_transport::{
-    Address, Connection, Endpoint, Executor, RecvStream, SendStream, StreamError, StreamKind,
-};
+use bytes::Bytes;
+use octopii_transport::{Address, Connection, Endpoint, StreamKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::attempt::{Attempts, Progress};
-use self::lane::{Lane, LaneCall, Lanes};
+use self::attempt::Attempt;
+use self::lane::Lanes;
 pub use self::options::{CallOptions, ClientOptions, RetryPolicy};
+use self::prepared::Progress;
 use self::retry::RetryBudget;
 pub use self::stream::{Responses, Sender, Upload};
 use self::typed::{CallTypes, Encoded, only_bincode};
-use crate::call::context::Inherited;
 use crate::codec::{Reencode, reencode};
 use crate::reflection::explore;
-use crate::wire::body::{Format, ReaderId};
-use crate::wire::{Head, INLINE, REFUSED, RESPONSE_OVERHEAD, Response, read_response_extras};
-use crate::{Code, CodecError, Encoding, Metadata, ResponseMetadata, Shape, Status};
+use crate::wire::body::Format;
+use crate::{Code, CodecError, Encoding, Status};
 
 /// Calls methods of peers. Clones are cheap, and share retry budget and lanes. Calls can be awaited on any
 /// runtime.
 ///
-/// Methods with call options also accept a [`Duration`], which becomes the deadline. Calls made by a handler
+/// Methods with call options also accept a [`Duration`](std::time::Duration), which becomes the deadline. Calls made by a handler
 /// inherit the trace of the call that the handler answers. They also inherit its deadline, if it is earlier.
 #[derive(Debug, Clone)]
 pub struct Client {
@@ -111,14 +108,15 @@ impl Client {
         Req: Serialize + Sync + ?Sized,
         Resp: DeserializeOwned,
     {
-        let prepared = self.prepare(options.into());
+        let prepared = &self.prepare(options.into(), Progress::default());
         let encoding = prepared.options.encoding;
         let encoded = encoding.encode(request);
         let typed = Encoded { value: request, bincode: encoded.as_ref() };
         let types = CallTypes { request: Some(&typed), response: explore::<Resp> };
-        let body = self.first_body(encoding, &encoded)?;
+        let request = self.first_body(encoding, &encoded)?;
         let types = self.checks(encoding).then_some(types);
-        let response = self.call_checked(addr.into(), method, body, &prepared, types).await;
+        let response =
+            Attempt { client: self, method, request, prepared, types }.with_retries(addr.into()).await;
         let format = Format { encoding, reader: prepared.reader(), reencode: self.reencode };
         format.decode(&response.map_err(with_remedy)?).map_err(|e| malformed(&e))
     }
@@ -147,41 +145,10 @@ impl Client {
         request: Bytes,
         options: impl Into<CallOptions>,
     ) -> Result<Bytes, Status> {
-        self.call_checked(addr.into(), method, &request, &self.prepare(options.into()), None).await
-    }
-
-    /// Calls `method` with raw bytes. Compares `types` with those of the method before it sends them.
-    async fn call_checked(
-        &self,
-        addr: Address,
-        method: &str,
-        request: &Bytes,
-        prepared: &PreparedCall,
-        types: Option<CallTypes<'_>>,
-    ) -> Result<Bytes, Status> {
-        let progress = Progress::default();
-        let call = Attempts { client: self, method, request, prepared, progress: &progress, types };
-        // Pinned here, because `timeout` takes the future by value and would copy it several times.
-        let calling = pin!(async {
-            let mut attempt = 0;
-            loop {
-                let status = match call.attempt(&addr, attempt == 0).await {
-                    Ok(response) => {
-                        self.answered(prepared);
-                        return Ok(response);
-                    }
-                    Err(status) => progress.failed(status),
-                };
-                attempt += 1;
-                let Some(wait) = self.wait_before_retry(prepared, &status, attempt) else {
-                    return Err(status);
-                };
-                tracing::debug!(%addr, method, attempt, "call failed, next attempt in {wait:?}: {status}");
-                // The caller can run on another runtime, so the timer must belong to the endpoint's executor.
-                self.endpoint.executor().sleep(wait).await;
-            }
-        });
-        self.within(prepared, method, &progress, calling).await
+        let prepared = &self.prepare(options.into(), Progress::default());
+        Attempt { client: self, method, request: &request, prepared, types: None }
+            .with_retries(addr.into())
+            .await
     }
 
     /// Calls `method` on an existing connection with raw bytes, like [`call_raw`](Self::call_raw). Sends the
@@ -193,249 +160,9 @@ impl Client {
         request: Bytes,
         options: impl Into<CallOptions>,
     ) -> Result<Bytes, Status> {
-        let (prepared, progress) = (self.prepare(options.into()), Progress::on_connection());
-        let call = Attempts {
-            client: self,
-            method,
-            request: &request,
-            prepared: &prepared,
-            progress: &progress,
-            types: None,
-        };
-        self.within(&prepared, method, &progress, call.in_turn(connection, false)).await
-    }
-
-    /// Determines the end and the trace of a call.
-    fn prepare(&self, options: CallOptions) -> PreparedCall {
-        let now = self.endpoint.executor().now();
-        let mut end = Executor::after(now, options.deadline);
-        let mut trace = options.trace;
-        if let Some(inherited) = Inherited::current() {
-            end = end.min(inherited.deadline);
-            trace = trace.or_else(|| inherited.trace.map(|trace| trace.child()));
-        }
-        PreparedCall {
-            end,
-            limit: end.saturating_duration_since(now),
-            options: CallOptions { trace, ..options },
-            reader: 0.into(),
-        }
-    }
-
-    async fn within<T>(
-        &self,
-        prepared: &PreparedCall,
-        method: &str,
-        progress: &Progress,
-        call: impl Future<Output = Result<T, Status>>,
-    ) -> Result<T, Status> {
-        let late = || {
-            if progress.was_refused() {
-                let message = format!(
-                    "the peer was busy with other calls for {:?} and has not started {method:?}: allow more time, or make fewer calls at once",
-                    prepared.limit
-                );
-                return Status::new(Code::ResourceExhausted, message);
-            }
-            if progress.is_surely_unsent() && !prepared.limit.is_zero() {
-                // A connected client first requests the types of the method.
-                let missing = if progress.is_connected() { "answer" } else { "connection" };
-                let message =
-                    format!("no {missing} within {:?}, so {method:?} was not called", prepared.limit);
-                return Status::new(Code::Unavailable, message);
-            }
-            Status::new(
-                Code::DeadlineExceeded,
-                format!("no answer to {method:?} within {:?}", prepared.limit),
-            )
-        };
-        if prepared.limit.is_zero() {
-            return Err(late().nested());
-        }
-        let outcome = self.endpoint.executor().timeout(prepared.limit, call).await;
-        outcome.unwrap_or_else(|| Err(late())).map_err(Status::nested)
-    }
-
-    async fn connect(&self, addr: &Address) -> Result<Connection, Status> {
-        self.endpoint.connect(addr).await.map_err(|e| Status::new(Code::Unavailable, e.to_string()))
-    }
-
-    async fn exchange(
-        &self,
-        connection: &Connection,
-        method: &str,
-        body: &Bytes,
-        prepared: &PreparedCall,
-    ) -> Result<Bytes, Status> {
-        if self.may_share(connection, body) {
-            let lane = self.shared.lanes.on(
-                connection,
-                self.kind,
-                self.endpoint.executor(),
-                self.shared.options.max_response,
-            );
-            let left = prepared.left(self.endpoint.executor());
-            if let Some(call) = self.start_on_lane(&lane, method, body, prepared, left) {
-                return call?.answer().await.into_result();
-            }
-        }
-        let received = prepared.options.response_metadata.as_ref();
-        if let Some(received) = received {
-            received.clear();
-        }
-        let (mut send, mut recv) = self.open(connection, method, Shape::Unary, body, prepared).await?;
-        // An error means that the peer has stopped reading. It may have answered before it read everything.
-        let _ = send.finish();
-        self.read_response(&mut recv, received).await?.single()
-    }
-
-    fn may_share(&self, connection: &Connection, body: &Bytes) -> bool {
-        self.shared.options.lanes && body.len() <= INLINE && !connection.is_lossy()
-    }
-
-    /// Returns the existing lane for a small call, if any. The lane ends with its connection, so the caller
-    /// need not check that the connection is open.
-    fn lane_in_use(&self, addr: &Address, body: &Bytes) -> Option<(Connection, Arc<Lane>)> {
-        let connection = self.endpoint.cached_connection(addr)?;
-        if !self.may_share(&connection, body) {
-            return None;
-        }
-        let lane = self.shared.lanes.in_use(&connection)?;
-        Some((connection, lane))
-    }
-
-    /// Starts a call on a lane. Returns `None` if the lane accepts no calls now.
-    fn start_on_lane(
-        &self,
-        lane: &Arc<Lane>,
-        method: &str,
-        body: &Bytes,
-        prepared: &PreparedCall,
-        left: Duration,
-    ) -> Option<Result<LaneCall, Status>> {
-        let received = prepared.options.response_metadata.as_ref();
-        if let Some(received) = received {
-            received.clear();
-        }
-        lane.start(&prepared.head(method, Shape::Unary, left), body, received)
-    }
-
-    /// Opens a stream and writes the head and the body of a request.
-    async fn open(
-        &self,
-        connection: &Connection,
-        method: &str,
-        shape: Shape,
-        body: &Bytes,
-        prepared: &PreparedCall,
-    ) -> Result<(SendStream, RecvStream), Status> {
-        let left = prepared.left(self.endpoint.executor());
-        let mut first = prepared.head(method, shape, left).encode(body.len())?;
-        let rest = if body.len() <= INLINE {
-            first.put_slice(body);
-            Bytes::new()
-        } else {
-            body.clone()
-        };
-        let opened = match shape {
-            Shape::Unary => connection.open_with(self.kind, &first, Bytes::new()).await,
-            _ => connection.open_lasting(self.kind, &first).await,
-        };
-        let (mut send, recv) = opened.map_err(|e| match e {
-            StreamError::TooMany { .. } => Status::new(Code::ResourceExhausted, e.to_string()),
-            _ => Status::new(Code::Unavailable, e.to_string()),
-        })?;
-        if !rest.is_empty() {
-            // The call can succeed even if this write fails: the peer may have answered before it read
-            // everything.
-            let _ = send.write_chunk(rest).await;
-        }
-        if shape.streams_requests() {
-            send.set_bulk();
-        }
-        Ok((send, recv))
-    }
-
-    /// Reads the next response. Adds the metadata before it to `received`.
-    async fn read_response(
-        &self,
-        recv: &mut RecvStream,
-        received: Option<&ResponseMetadata>,
-    ) -> Result<Response, Status> {
-        loop {
-            match recv.read_frame(self.shared.options.max_response.saturating_add(RESPONSE_OVERHEAD)).await {
-                Ok(Some(frame)) => match Response::decode(frame) {
-                    Response::Extras(extras) => take_extras(extras, received)?,
-                    response => return Ok(response),
-                },
-                Ok(None) => {
-                    return Err(Status::new(Code::Unknown, "the peer ended the call without a response"));
-                }
-                Err(e) => return Err(unreadable(e, self.kind)),
-            }
-        }
-    }
-}
-
-/// Stores the metadata of a response if the caller has asked for it.
-fn take_extras(extras: Bytes, received: Option<&ResponseMetadata>) -> Result<(), Status> {
-    match received {
-        Some(received) if !read_response_extras(extras, |name, value| received.add(name, value)) => {
-            Err(Status::new(Code::Unknown, "malformed response"))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Converts a read error to a status. The code states whether the request may have been executed.
-fn unreadable(error: StreamError, kind: impl std::fmt::Debug) -> Status {
-    match error {
-        StreamError::Reset(REFUSED) => {
-            Status::new(Code::Unavailable, format!("the peer accepts no {kind:?} calls now"))
-        }
-        // Not `ResourceExhausted`, because that code permits a retry.
-        StreamError::FrameTooLarge { len, limit } => Status::new(
-            Code::Internal,
-            format!("the response has {len} bytes, over the limit of {limit}: request less data, or a chunk"),
-        ),
-        e => Status::new(Code::Unknown, e.to_string()),
-    }
-}
-
-/// A call in progress.
-#[derive(Debug)]
-struct PreparedCall {
-    end: tokio::time::Instant,
-    /// Maximum duration, counted from the start of the call.
-    limit: Duration,
-    options: CallOptions,
-    /// Id of the response type at the peer of the current attempt, or 0.
-    reader: AtomicU64,
-}
-
-impl PreparedCall {
-    fn set_reader(&self, reader: Option<ReaderId>) {
-        self.reader.store(reader.map_or(0, ReaderId::get), Ordering::Relaxed);
-    }
-
-    fn reader(&self) -> Option<ReaderId> {
-        ReaderId::new(self.reader.load(Ordering::Relaxed))
-    }
-
-    fn left(&self, executor: &Executor) -> Duration {
-        self.end.saturating_duration_since(executor.now())
-    }
-
-    fn head<'a>(&'a self, method: &'a str, shape: Shape, left: Duration) -> Head<&'a str, &'a Metadata> {
-        Head {
-            method,
-            shape,
-            encoding: self.options.encoding,
-            deadline: left,
-            trace: self.options.trace,
-            metadata: &self.options.metadata,
-            reader: self.reader(),
-        }
+        let prepared = &self.prepare(options.into(), Progress::on_connection());
+        let attempt = Attempt { client: self, method, request: &request, prepared, types: None };
+        prepared.within(self.endpoint.executor(), method, attempt.in_turn(connection, false)).await
     }
 }
 

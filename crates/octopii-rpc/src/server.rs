@@ -1,8 +1,8 @@
 //! Server that runs the handlers of a router.
 
 mod admission;
-mod begin;
 mod call;
+mod handler;
 mod lane;
 
 use std::sync::Arc;

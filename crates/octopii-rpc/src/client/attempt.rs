@@ -1,53 +1,64 @@
-//! One attempt of a unary call.
+//! One attempt of a unary call: connects, agrees on the types, waits for its turn and sends the request.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transport::{Address, Connection};
 
-use super::lane::Answer;
+use super::Client;
+use super::lane::{Answer, Lane, LaneCall};
+use super::prepared::PreparedCall;
 use super::typed::{Agreement, Agreements, CallTypes};
-use super::{Client, PreparedCall};
-use crate::{Advice, Code, Status};
+use crate::wire::INLINE;
+use crate::{Advice, Code, Shape, Status};
 
-/// A unary call and its progress.
+/// The inputs of an attempt. They are the same for all attempts of a call.
 #[derive(Clone, Copy)]
-pub(super) struct Attempts<'a> {
+pub(super) struct Attempt<'a> {
     pub(super) client: &'a Client,
     pub(super) method: &'a str,
     pub(super) request: &'a Bytes,
     pub(super) prepared: &'a PreparedCall,
-    pub(super) progress: &'a Progress,
     /// Rust types of request and response. `None` if they are not checked.
     pub(super) types: Option<CallTypes<'a>>,
 }
 
-impl Attempts<'_> {
+impl Attempt<'_> {
     /// Sends the request to `addr` and waits for the response. Connects first if necessary.
-    pub(super) async fn attempt(self, addr: &Address, first: bool) -> Result<Bytes, Status> {
+    pub(super) async fn run(&self, addr: &Address, first: bool) -> Result<Bytes, Status> {
         let mut waited = false;
         if first && let Some(outcome) = self.at_once(addr, &mut waited).await {
             return outcome;
         }
-        let connection = self.client.connect(addr).await?;
-        self.progress.connected();
-        let mut named = None;
-        if let Some(types) = self.types {
-            let agreement =
-                self.client.agree(&connection, self.method, types.response, self.prepared).await?;
-            named = types.named(&agreement)?;
-        }
-        Attempts { request: named.as_ref().unwrap_or(self.request), ..self }
+        let (connection, _, named) = self.connect(addr).await?;
+        Attempt { request: named.as_ref().unwrap_or(self.request), ..*self }
             .in_turn(&connection, waited)
             .await
     }
 
+    /// Connects and agrees on the types. Also returns the request with names, if the peer needs that.
+    pub(super) async fn connect(
+        &self,
+        addr: &Address,
+    ) -> Result<(Connection, Option<Arc<Agreement>>, Option<Bytes>), Status> {
+        let connected = self.client.endpoint.connect(addr).await;
+        let connection = connected.map_err(|e| Status::new(Code::Unavailable, e.to_string()))?;
+        self.prepared.progress.connected();
+        let Some(types) = self.types else { return Ok((connection, None, None)) };
+        let agreement = self.client.agree(&connection, self.method, types.response, self.prepared).await?;
+        let named = types.named(&agreement)?;
+        Ok((connection, Some(agreement), named))
+    }
+
     /// Sends a small request on an existing lane. Returns `None` if there is no lane, if the request needs
     /// another body, or if the peer has not executed the call.
-    async fn at_once(self, addr: &Address, waited: &mut bool) -> Option<Result<Bytes, Status>> {
-        let Self { client, method, request, prepared, progress, types } = self;
-        let (connection, lane) = client.lane_in_use(addr, request)?;
+    async fn at_once(&self, addr: &Address, waited: &mut bool) -> Option<Result<Bytes, Status>> {
+        let Self { client, method, prepared, types, .. } = *self;
+        let progress = &prepared.progress;
+        // A lane ends with its connection, so the connection needs no check.
+        let connection = client.endpoint.cached_connection(addr).filter(|open| self.may_share(open))?;
+        let lane = client.shared.lanes.in_use(&connection)?;
         let queue = connection.queue(client.kind);
         if !queue.is_empty() {
             return None;
@@ -65,7 +76,7 @@ impl Attempts<'_> {
         }
         let in_flight = queue.start();
         // The call has just started, so its whole time is left.
-        let call = match client.start_on_lane(&lane, method, request, prepared, prepared.limit)? {
+        let call = match self.start_on_lane(&lane, prepared.limit)? {
             Ok(call) => call,
             Err(status) => return Some(Err(status)),
         };
@@ -90,8 +101,8 @@ impl Attempts<'_> {
 
     /// Sends the request on a connection, and repeats it while the peer has no capacity. If other requests
     /// wait, waits first, unless the caller has already `waited`.
-    pub(super) async fn in_turn(self, connection: &Connection, waited: bool) -> Result<Bytes, Status> {
-        let Self { client, method, request, prepared, progress, types: _ } = self;
+    pub(super) async fn in_turn(&self, connection: &Connection, waited: bool) -> Result<Bytes, Status> {
+        let (client, progress) = (self.client, &self.prepared.progress);
         let (queue, executor) = (connection.queue(client.kind), client.endpoint.executor());
         if !waited && !queue.is_empty() {
             progress.queued();
@@ -101,7 +112,7 @@ impl Attempts<'_> {
         loop {
             progress.may_be_sent();
             let in_flight = queue.start();
-            match client.exchange(connection, method, request, prepared).await {
+            match self.exchange(connection).await {
                 Err(status) if status.advice == Advice::WhenFree => {
                     in_flight.refused();
                     let status = progress.refused(status);
@@ -113,75 +124,31 @@ impl Attempts<'_> {
             }
         }
     }
-}
 
-/// Progress of a call over all its attempts. Determines whether the peer can have executed a failed call.
-#[derive(Debug, Default)]
-pub(super) struct Progress {
-    connected: AtomicBool,
-    sent: AtomicBool,
-    /// Whether an earlier attempt has an unknown outcome.
-    unknown: AtomicBool,
-    /// Whether the peer had no capacity.
-    refused: AtomicBool,
-}
-
-impl Progress {
-    /// Progress of a call on an existing connection.
-    pub(super) fn on_connection() -> Self {
-        Self { connected: true.into(), sent: true.into(), ..Self::default() }
-    }
-
-    pub(super) fn connected(&self) {
-        self.connected.store(true, Ordering::Relaxed);
-    }
-
-    pub(super) fn is_connected(&self) -> bool {
-        self.connected.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn may_be_sent(&self) {
-        self.sent.store(true, Ordering::Relaxed);
-    }
-
-    fn not_sent(&self) {
-        self.sent.store(false, Ordering::Relaxed);
-    }
-
-    pub(super) fn is_surely_unsent(&self) -> bool {
-        !self.sent.load(Ordering::Relaxed)
-    }
-
-    /// Returns whether the call was not executed because the peer had no capacity.
-    pub(super) fn was_refused(&self) -> bool {
-        self.is_surely_unsent() && self.refused.load(Ordering::Relaxed)
-    }
-
-    /// Records that the request waits for capacity of the peer.
-    fn queued(&self) {
-        self.refused.store(true, Ordering::Relaxed);
-        if !self.unknown.load(Ordering::Relaxed) {
-            self.not_sent();
-        }
-    }
-
-    fn refused(&self, status: Status) -> Status {
-        self.queued();
-        self.failed(status)
-    }
-
-    /// Converts the status of a failed attempt to that of the call. If the outcome of an earlier attempt is
-    /// unknown, so is that of the call.
-    pub(super) fn failed(&self, mut status: Status) -> Status {
-        if status.code.is_outcome_unknown() {
-            self.unknown.store(true, Ordering::Relaxed);
-        } else if status.code.is_retryable() {
-            if self.unknown.load(Ordering::Relaxed) {
-                status.code = Code::Unknown;
-            } else {
-                self.sent.store(false, Ordering::Relaxed);
+    /// Sends the request once, on a lane if possible, and waits for the response.
+    async fn exchange(&self, connection: &Connection) -> Result<Bytes, Status> {
+        let Self { client, method, request, prepared, .. } = *self;
+        if self.may_share(connection) {
+            let (shared, executor) = (&client.shared, client.endpoint.executor());
+            let lane = shared.lanes.on(connection, client.kind, executor, shared.options.max_response);
+            if let Some(call) = self.start_on_lane(&lane, prepared.left(executor)) {
+                return call?.answer().await.into_result();
             }
         }
-        status
+        let received = prepared.fresh_metadata();
+        let (mut send, mut recv) = client.open(connection, method, Shape::Unary, request, prepared).await?;
+        // An error means that the peer has stopped reading. It may have answered before it read everything.
+        let _ = send.finish();
+        client.read_response(&mut recv, received).await?.single()
+    }
+
+    fn may_share(&self, connection: &Connection) -> bool {
+        self.client.shared.options.lanes && self.request.len() <= INLINE && !connection.is_lossy()
+    }
+
+    /// Starts the call on a lane. Returns `None` if the lane accepts no calls now.
+    fn start_on_lane(&self, lane: &Arc<Lane>, left: Duration) -> Option<Result<LaneCall, Status>> {
+        let head = self.prepared.head(self.method, Shape::Unary, left);
+        lane.start(&head, self.request, self.prepared.fresh_metadata())
     }
 }

@@ -10,7 +10,7 @@ use octopii_transport::{Connection, Executor, RecvStream, SendStream, StreamErro
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 
-use super::{take_extras, unreadable};
+use super::own_stream::{take_extras, unreadable};
 use crate::wire::{self, Head, LaneResponse, MAX_LANE_RESPONSE, OPEN_LANE, REFUSED, Response};
 use crate::{Advice, Code, Metadata, ResponseMetadata, Status};
 

@@ -1,12 +1,15 @@
 //! Retries of idempotent calls.
 
+use std::pin::pin;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use octopii_transport::Backoff;
+use bytes::Bytes;
+use octopii_transport::{Address, Backoff};
 use tokio::time::Instant;
 
-use super::{Client, PreparedCall, RetryPolicy};
+use super::RetryPolicy;
+use super::attempt::Attempt;
 use crate::{Advice, Code, Status};
 
 /// Token bucket that all calls of a client share.
@@ -55,29 +58,44 @@ impl RetryBudget {
     }
 }
 
-impl Client {
-    /// Records a successful call. Only idempotent calls fill the budget.
-    pub(super) fn answered(&self, prepared: &PreparedCall) {
-        if prepared.options.idempotent {
-            self.shared.budget.deposit();
-        }
+impl Attempt<'_> {
+    /// Repeats the attempt until it succeeds, the deadline passes, or the retry policy ends the call.
+    pub(super) async fn with_retries(self, addr: Address) -> Result<Bytes, Status> {
+        let Self { client, method, prepared, .. } = self;
+        let executor = client.endpoint.executor();
+        // Pinned here, because `timeout` takes the future by value and would copy it several times.
+        let calling = pin!(async {
+            let mut attempt = 0;
+            loop {
+                let status = match self.run(&addr, attempt == 0).await {
+                    Ok(response) => {
+                        if prepared.options.idempotent {
+                            client.shared.budget.deposit();
+                        }
+                        return Ok(response);
+                    }
+                    Err(status) => prepared.progress.failed(status),
+                };
+                attempt += 1;
+                let Some(wait) = self.wait_before_retry(&status, attempt) else { return Err(status) };
+                tracing::debug!(%addr, method, attempt, "call failed, next attempt in {wait:?}: {status}");
+                executor.sleep(wait).await;
+            }
+        });
+        prepared.within(executor, method, calling).await
     }
 
     /// Returns the wait before the next attempt, or `None` if there must be no retry.
-    pub(super) fn wait_before_retry(
-        &self,
-        prepared: &PreparedCall,
-        status: &Status,
-        attempts: u32,
-    ) -> Option<Duration> {
-        let policy = &self.shared.options.retry;
+    fn wait_before_retry(&self, status: &Status, attempts: u32) -> Option<Duration> {
+        let Self { client, prepared, .. } = self;
+        let policy = &client.shared.options.retry;
         if !prepared.options.idempotent || attempts >= policy.max_attempts || !may_help(status) {
             return None;
         }
         let wait = wait(policy, status, attempts);
-        let now = self.endpoint.executor().now();
+        let now = client.endpoint.executor().now();
         // If the wait would exceed the deadline, the call fails at once.
-        (now + wait < prepared.end && self.shared.budget.take(now)).then_some(wait)
+        (now + wait < prepared.end && client.shared.budget.take(now)).then_some(wait)
     }
 }
 

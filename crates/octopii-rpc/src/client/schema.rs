@@ -8,9 +8,10 @@ use octopii_transport::{Connection, StreamKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::attempt::{Attempts, Progress};
+use super::Client;
+use super::attempt::Attempt;
+use super::prepared::PreparedCall;
 use super::typed::{Agreement, Agreements, only_bincode};
-use super::{CallOptions, Client, PreparedCall};
 use crate::reflection::{Layout, ProbeFn, SCHEMA, TYPES};
 use crate::wire::body::{MAX_LAYOUT, ReaderId};
 use crate::{Bincode, Code, Codec, Encoding, MethodInfo, Status};
@@ -91,12 +92,8 @@ impl Exchange<'_> {
             return Ok(None);
         }
         let request = &Bytes::from(Bincode::encode(request)?);
-        let PreparedCall { end, limit, options, .. } = self.prepared;
-        // Middleware can require the metadata of the call.
-        let options = CallOptions::new(*limit).metadata(options.metadata.clone());
-        let prepared = &PreparedCall { end: *end, limit: *limit, options, reader: 0.into() };
-        let progress = &Progress::on_connection();
-        let call = Attempts { client: self.client, method, request, prepared, progress, types: None };
+        let prepared = &self.prepared.preceding();
+        let call = Attempt { client: self.client, method, request, prepared, types: None };
         let cause = match call.in_turn(self.connection, false).await {
             Ok(body) => match Bincode::decode(&body) {
                 Ok(answer) => return Ok(Some(answer)),

@@ -14,8 +14,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
+use super::attempt::Attempt;
+use super::prepared::Progress;
 use super::typed::{Agreement, CallTypes, Encoded, TypedRequest};
-use super::{CallOptions, Client, Progress, malformed, with_remedy};
+use super::{CallOptions, Client, malformed, with_remedy};
 use crate::reflection::explore;
 use crate::wire::body::{Format, named};
 use crate::wire::{INLINE, Response};
@@ -117,28 +119,18 @@ impl Client {
         options: CallOptions,
         types: Option<CallTypes<'_>>,
     ) -> Result<Opened, Status> {
-        let prepared = self.prepare(options);
-        let received = prepared.options.response_metadata.clone();
-        if let Some(received) = &received {
-            received.clear();
-        }
-        let progress = Progress::default();
+        let prepared = &self.prepare(options, Progress::default());
+        let received = prepared.fresh_metadata().cloned();
         let opening = async {
-            let connection = self.connect(&addr).await?;
-            progress.connected();
-            let (mut agreement, mut named) = (None, None);
-            if let Some(types) = types {
-                let agreed = self.agree(&connection, method, types.response, &prepared).await?;
-                named = types.named(&agreed)?;
-                agreement = Some(agreed);
-            }
+            let attempt = Attempt { client: self, method, request: first, prepared, types };
+            let (connection, agreement, named) = attempt.connect(&addr).await?;
             let first = named.as_ref().unwrap_or(first);
-            progress.may_be_sent();
-            let (send, recv) = self.open(&connection, method, shape, first, &prepared).await?;
+            prepared.progress.may_be_sent();
+            let (send, recv) = self.open(&connection, method, shape, first, prepared).await?;
             Ok((send, recv, agreement))
         };
-        let (send, recv, agreement) = self.within(&prepared, method, &progress, opening).await?;
         let executor = self.endpoint.executor();
+        let (send, recv, agreement) = prepared.within(executor, method, opening).await?;
         let sender = RawSender {
             send,
             batch: BytesMut::new(),
@@ -146,7 +138,7 @@ impl Client {
             executor: executor.clone(),
             end: prepared.end,
         };
-        let limit = prepared.end.saturating_duration_since(executor.now());
+        let limit = prepared.left(executor);
         let sleeping = executor.clone();
         let timer = async move {
             // One timer for the whole stream. It runs on the endpoint's executor, because any runtime can

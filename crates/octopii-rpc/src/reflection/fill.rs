@@ -173,7 +173,7 @@ impl<'de> Deserializer<'de> for Fill<'_> {
         let last = variants.len().saturating_sub(1);
         let number = if last == 0 { 0 } else { self.run.attempt().min(last) };
         let name = *variants.get(number).ok_or(ProbeError::Other)?;
-        visitor.visit_enum(AnyVariant { variant: (name, number as u32), fill: self.deeper()? })
+        visitor.visit_enum(Chosen { run: self.run, variant: (name, number as u32), content: self.deeper()? })
     }
 
     fn is_human_readable(&self) -> bool {
@@ -201,18 +201,19 @@ impl<'de> SeqAccess<'de> for Several<'_> {
     }
 }
 
-/// An enum with an arbitrary variant.
-struct AnyVariant<'a> {
-    variant: (&'static str, u32),
-    fill: Fill<'a>,
+/// An enum with a given variant. `content` supplies the fields.
+pub(super) struct Chosen<'a, A> {
+    pub(super) run: &'a Run<'a>,
+    pub(super) variant: (&'static str, u32),
+    pub(super) content: A,
 }
 
-impl<'de, 'a> EnumAccess<'de> for AnyVariant<'a> {
+impl<'de, A: VariantAccess<'de, Error = ProbeError>> EnumAccess<'de> for Chosen<'_, A> {
     type Error = ProbeError;
-    type Variant = Fill<'a>;
+    type Variant = A;
 
-    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Fill<'a>), ProbeError> {
-        Ok((self.fill.run.identify(seed, self.variant)?, self.fill))
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, A), ProbeError> {
+        Ok((self.run.identify(seed, self.variant)?, self.content))
     }
 }
 

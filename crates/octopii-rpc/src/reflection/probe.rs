@@ -9,12 +9,12 @@ use std::any::type_name;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use serde::de::{
-    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, MapAccess, SeqAccess,
-    VariantAccess, Visitor,
+    DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserializer, MapAccess, SeqAccess, VariantAccess,
+    Visitor,
 };
 
 use super::TypeInfo;
-use super::fill::Fill;
+use super::fill::{Chosen, Fill};
 use super::run::{Goal, Observation, ProbeError, Run, Step, expected};
 
 /// Executes a run through `T`.
@@ -200,7 +200,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         match self.step() {
             None => self.end(|| Observation::Enum { name, key: type_name::<V>(), variants }),
             Some(Step::Variant(name, number)) => {
-                visitor.visit_enum(Chosen { variant: (name, number), probe: self.next() })
+                visitor.visit_enum(Chosen { run: self.run, variant: (name, number), content: self.next() })
             }
             Some(_) => Err(ProbeError::Other),
         }
@@ -287,21 +287,6 @@ impl<'de> MapAccess<'de> for Entry<'_> {
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, ProbeError> {
         seed.deserialize(self.probe)
-    }
-}
-
-/// An enum with the variant on the path.
-struct Chosen<'a> {
-    variant: (&'static str, u32),
-    probe: Probe<'a>,
-}
-
-impl<'de, 'a> EnumAccess<'de> for Chosen<'a> {
-    type Error = ProbeError;
-    type Variant = Probe<'a>;
-
-    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Probe<'a>), ProbeError> {
-        Ok((self.probe.run.identify(seed, self.variant)?, self.probe))
     }
 }
 

@@ -1,6 +1,5 @@
 //! Calls on streams of their own.
 
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -11,7 +10,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::call::context::EndOnDrop;
 use crate::server::admission::Memory;
-use crate::server::begin::{AdmittedCall, begin, context, panicked};
+use crate::server::handler::{AdmittedCall, begin, catch_panic, context, handle, late};
 use crate::server::{ServerShared, lane};
 use crate::wire::{
     self, INLINE, REFUSED, REQUEST_OVERHEAD, failure_frame, put_response_extras, response_head,
@@ -96,11 +95,7 @@ async fn run(
     let context = context(connection, connection.remote_addr(), head, granted, &ended);
     let (inherited, cancellation) = (context.inherited(), ended.0.clone());
     let answer = async {
-        // The handler function can panic as well as its future.
-        let call =
-            AssertUnwindSafe(async { (method.handler)(Request { context, body }).await }).catch_unwind();
-        let reply = until(granted, send, call).await?.map_err(|_| panicked())?.map_err(Status::of_handler)?;
-        match reply {
+        match until(granted, send, handle(&method.handler, Request { context, body })).await?? {
             Reply::Whole(body) => respond(shared, send, body, granted, &cancellation).await,
             Reply::Stream(stream) => respond_with_stream(shared, send, stream, granted, &cancellation).await,
         }
@@ -122,9 +117,7 @@ async fn run(
 async fn until<F: Future>(deadline: Instant, send: &mut SendStream, work: F) -> Result<F::Output, Ending> {
     tokio::select! {
         biased;
-        output = timeout_at(deadline, work) => {
-            Ok(output.map_err(|_| Status::new(Code::DeadlineExceeded, "the handler exceeded the deadline"))?)
-        }
+        output = timeout_at(deadline, work) => output.map_err(|_| late().into()),
         // The caller has stopped reading, because it gave up or ran out of time.
         _ = send.stopped() => Err(Ending::Gone),
     }
@@ -137,12 +130,12 @@ async fn read_first(
 ) -> Result<(Bytes, Option<Memory>), Ending> {
     let limit = shared.options.max_request + REQUEST_OVERHEAD;
     let reading = async {
-        let Some(len) = recv.frame_len(limit).await.map_err(|e| unreadable(&e))? else {
+        let Some(len) = recv.frame_len(limit).await.map_err(unreadable)? else {
             return Err(Ending::NotBegun);
         };
         // The number of streams limits the memory for small requests.
         let memory = if len > INLINE { Some(shared.admission.reserve(peer, len)?) } else { None };
-        match recv.read_frame(limit).await.map_err(|e| unreadable(&e))? {
+        match recv.read_frame(limit).await.map_err(unreadable)? {
             Some(frame) => Ok((frame, memory)),
             None => Err(Ending::NotBegun),
         }
@@ -152,12 +145,9 @@ async fn read_first(
     })
 }
 
-fn unreadable(error: &StreamError) -> Ending {
+fn unreadable(error: StreamError) -> Ending {
     match error {
-        StreamError::FrameTooLarge { len, limit } => Ending::Failed(Status::new(
-            Code::InvalidArgument,
-            format!("a request of {len} bytes is too large, the limit is {limit}: send it as a chunk"),
-        )),
+        StreamError::FrameTooLarge { .. } => Ending::Failed(cut_off(error)),
         _ => Ending::NotBegun,
     }
 }
@@ -273,8 +263,7 @@ async fn respond_with_stream(
 ) -> Result<(), Ending> {
     let mut batch = BytesMut::new();
     loop {
-        let next = AssertUnwindSafe(stream.next()).catch_unwind();
-        let mut item = Some(until(deadline, send, next).await?.map_err(|_| panicked())?);
+        let mut item = Some(until(deadline, send, catch_panic(stream.next())).await??);
         // All responses that are ready go into the same write.
         let mut end = None;
         let mut large = None;
@@ -295,8 +284,7 @@ async fn respond_with_stream(
                 None => end = Some(Bytes::copy_from_slice(&response_head(true, 0)?)),
             }
             if end.is_none() && batch.len() < BATCH {
-                let next = AssertUnwindSafe(stream.next()).catch_unwind().now_or_never();
-                item = next.transpose().map_err(|_| panicked())?;
+                item = catch_panic(stream.next()).now_or_never().transpose()?;
             }
         }
         let last = end.is_some();

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::call::context::EndOnDrop;
 use crate::server::ServerShared;
 use crate::server::admission::{Flushing, Permit};
-use crate::server::begin::{AdmittedCall, begin, context, panicked};
+use crate::server::handler::{AdmittedCall, begin, context, handle, late};
 use crate::wire::{
     INLINE, LaneRequest, MAX_LANE_PART, MAX_LANE_REQUEST, put_lane_extras, put_lane_failure,
     put_lane_response,
@@ -172,15 +171,12 @@ impl LaneServer<'_> {
         let (handler, inherited) = (Arc::clone(&method.handler), request.context.inherited());
         let cancellation = ended.0.clone();
         let call = async move {
-            // The handler function can panic as well as its future.
-            let result = match AssertUnwindSafe(async { handler(request).await }).catch_unwind().await {
-                Ok(Ok(Reply::Whole(body))) => Ok(body),
-                Ok(Ok(Reply::Stream(_))) => {
+            let result = handle(&handler, request).await.and_then(|reply| match reply {
+                Reply::Whole(body) => Ok(body),
+                Reply::Stream(_) => {
                     Err(Status::new(Code::Internal, "the handler returned a stream for a unary call"))
                 }
-                Ok(Err(status)) => Err(status.of_handler()),
-                Err(_) => Err(panicked()),
-            };
+            });
             (result, ended.0.take_metadata())
         };
         let mut call = Box::pin(inherited.scope(call));
@@ -205,10 +201,9 @@ impl LaneServer<'_> {
                 score.record(begun.elapsed());
                 polled
             });
-            let result = timeout_at(deadline, call).await.unwrap_or_else(|_| {
-                let late = Status::new(Code::DeadlineExceeded, "the handler exceeded the deadline");
-                (Err(late), cancellation.take_metadata())
-            });
+            let result = timeout_at(deadline, call)
+                .await
+                .unwrap_or_else(|_| (Err(late()), cancellation.take_metadata()));
             out.respond(id, result, Some(permit), true);
             out.made.notify_one();
         });

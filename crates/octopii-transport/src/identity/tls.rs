@@ -38,7 +38,7 @@ pub(crate) fn client(identity: &Identity) -> Result<Arc<QuicClientConfig>, Ident
         .map_err(unusable)?;
     let builder = if identity.is_external() {
         let verifier = ExternalVerifier { identity: identity.clone(), roots: identity.root_store()? };
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
+        builder.dangerous().with_custom_certificate_verifier(Arc::new(ServerVerifier(verifier)))
     } else {
         builder.with_root_certificates(identity.root_store()?)
     };
@@ -70,13 +70,11 @@ struct ExternalVerifier {
     roots: RootCertStore,
 }
 
-impl ServerCertVerifier for ExternalVerifier {
-    fn verify_server_cert(
+impl CheckChain for ExternalVerifier {
+    fn check_chain(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let algorithms = provider().signature_verification_algorithms;
@@ -92,6 +90,33 @@ impl ServerCertVerifier for ExternalVerifier {
             Err(_) => Err(CertificateError::NotValidForName.into()),
         }
     }
+}
+
+/// The part of a server's verification that differs from the standard one.
+pub(crate) trait CheckChain: std::fmt::Debug + Send + Sync {
+    fn check_chain(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error>;
+}
+
+/// Checks the chain of a server with `C`, and the signature of its handshake like the standard verifier.
+#[derive(Debug)]
+pub(crate) struct ServerVerifier<C>(pub(crate) C);
+
+impl<C: CheckChain> ServerCertVerifier for ServerVerifier<C> {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        self.0.check_chain(end_entity, intermediates, now)
+    }
 
     fn verify_tls12_signature(
         &self,
@@ -99,7 +124,7 @@ impl ServerCertVerifier for ExternalVerifier {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        no_tls12()
+        Err(rustls::Error::General("only TLS 1.3 is supported".to_owned()))
     }
 
     fn verify_tls13_signature(
@@ -108,32 +133,17 @@ impl ServerCertVerifier for ExternalVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_signature(message, cert, dss)
+        rustls::crypto::verify_tls13_signature(
+            message,
+            cert,
+            dss,
+            &provider().signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        signature_schemes()
+        provider().signature_verification_algorithms.supported_schemes()
     }
-}
-
-/// Rejects every signature of TLS 1.2, which is never negotiated.
-pub(crate) fn no_tls12() -> Result<HandshakeSignatureValid, rustls::Error> {
-    Err(rustls::Error::General("only TLS 1.3 is supported".to_owned()))
-}
-
-/// Verifies the signature of a handshake like the standard verifier.
-pub(crate) fn verify_signature(
-    message: &[u8],
-    certificate: &CertificateDer<'_>,
-    signature: &DigitallySignedStruct,
-) -> Result<HandshakeSignatureValid, rustls::Error> {
-    let algorithms = provider().signature_verification_algorithms;
-    rustls::crypto::verify_tls13_signature(message, certificate, signature, &algorithms)
-}
-
-/// Returns the signature schemes that [`verify_signature`] supports.
-pub(crate) fn signature_schemes() -> Vec<SignatureScheme> {
-    provider().signature_verification_algorithms.supported_schemes()
 }
 
 /// Derives the key for stateless resets from a secret that survives restarts. With it, a restarted node can

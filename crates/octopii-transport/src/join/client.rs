@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::crypto::rustls::QuicClientConfig;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, RootCertStore};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::message::{MAX_RESPONSE, read_response, request, statement};
@@ -220,7 +220,7 @@ fn client_config(authority: AuthorityPin) -> Result<quinn::ClientConfig, JoinErr
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|e| unusable(e.to_string()))?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(PinnedAuthority(authority)))
+        .with_custom_certificate_verifier(Arc::new(tls::ServerVerifier(PinnedAuthority(authority))))
         .with_no_client_auth();
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.resumption = Resumption::disabled();
@@ -254,13 +254,11 @@ fn connect_error(address: &str, e: &quinn::ConnectionError) -> JoinError {
 #[derive(Debug)]
 struct PinnedAuthority(AuthorityPin);
 
-impl ServerCertVerifier for PinnedAuthority {
-    fn verify_server_cert(
+impl tls::CheckChain for PinnedAuthority {
+    fn check_chain(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let pinned = intermediates.iter().find(|shown| self.0.matches(shown));
@@ -273,33 +271,11 @@ impl ServerCertVerifier for PinnedAuthority {
         let cluster = named_cluster(pinned).map_err(|_| CertificateError::UnknownIssuer)?;
         let name =
             ServerName::try_from(cluster_name(cluster)).map_err(|_| CertificateError::UnknownIssuer)?;
-        let verified = verifier.verify_server_cert(end_entity, &[], &name, ocsp_response, now)?;
+        let verified = verifier.verify_server_cert(end_entity, &[], &name, &[], now)?;
         // Clients and operators have certificates of this authority too, but do not issue any.
         match peer_identity(end_entity) {
             Ok(peer) if peer.role == PeerRole::Member => Ok(verified),
             _ => Err(CertificateError::ApplicationVerificationFailure.into()),
         }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        tls::no_tls12()
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        tls::verify_signature(message, cert, dss)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        tls::signature_schemes()
     }
 }

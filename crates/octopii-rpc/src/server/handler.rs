@@ -1,18 +1,20 @@
-//! Start of a call, on its own stream or on a lane: decodes the request, admits the call and creates its
-//! context.
+//! Steps of every call, on its own stream or on a lane: decodes the request, admits the call and runs its
+//! handler.
 
 use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
 
 use bytes::Bytes;
+use futures_util::future::FutureExt;
 use octopii_transport::Connection;
 use tokio::time::Instant;
 
 use crate::call::context::EndOnDrop;
-use crate::router::Method;
+use crate::router::{Handler, Method};
 use crate::server::ServerShared;
 use crate::server::admission::Permit;
 use crate::wire::{self, Head};
-use crate::{Code, Context, Metadata, Shape, Status};
+use crate::{Code, Context, Metadata, Reply, Request, Shape, Status};
 
 /// An admitted call.
 pub(super) struct AdmittedCall<'a> {
@@ -64,6 +66,18 @@ pub(super) fn context(
     }
 }
 
-pub(super) fn panicked() -> Status {
-    Status::new(Code::Internal, "the handler panicked")
+/// Runs the handler of a call, and converts its failure to the status for the caller.
+pub(super) fn handle(handler: &Handler, request: Request) -> impl Future<Output = Result<Reply, Status>> {
+    // The handler function can panic as well as its future.
+    catch_panic(async move { handler(request).await }).map(|reply| reply?.map_err(Status::of_handler))
+}
+
+/// Runs code of a handler. Its panic fails only this call.
+pub(super) fn catch_panic<F: Future>(work: F) -> impl Future<Output = Result<F::Output, Status>> {
+    let caught = AssertUnwindSafe(work).catch_unwind();
+    caught.map(|output| output.map_err(|_| Status::new(Code::Internal, "the handler panicked")))
+}
+
+pub(super) fn late() -> Status {
+    Status::new(Code::DeadlineExceeded, "the handler exceeded the deadline")
 }

@@ -1,0 +1,92 @@
+//! Requests and responses on a stream that belongs to one call.
+
+use bytes::{BufMut, Bytes};
+use octopii_transport::{Connection, RecvStream, SendStream, StreamError};
+
+use super::Client;
+use super::prepared::PreparedCall;
+use crate::wire::{INLINE, REFUSED, RESPONSE_OVERHEAD, Response, read_response_extras};
+use crate::{Code, ResponseMetadata, Shape, Status};
+
+impl Client {
+    /// Opens a stream and writes the head and the body of a request.
+    pub(super) async fn open(
+        &self,
+        connection: &Connection,
+        method: &str,
+        shape: Shape,
+        body: &Bytes,
+        prepared: &PreparedCall,
+    ) -> Result<(SendStream, RecvStream), Status> {
+        let left = prepared.left(self.endpoint.executor());
+        let mut first = prepared.head(method, shape, left).encode(body.len())?;
+        let rest = if body.len() <= INLINE {
+            first.put_slice(body);
+            Bytes::new()
+        } else {
+            body.clone()
+        };
+        let opened = match shape {
+            Shape::Unary => connection.open_with(self.kind, &first, Bytes::new()).await,
+            _ => connection.open_lasting(self.kind, &first).await,
+        };
+        let (mut send, recv) = opened.map_err(|e| match e {
+            StreamError::TooMany { .. } => Status::new(Code::ResourceExhausted, e.to_string()),
+            _ => Status::new(Code::Unavailable, e.to_string()),
+        })?;
+        if !rest.is_empty() {
+            // The call can succeed even if this write fails: the peer may have answered before it read
+            // everything.
+            let _ = send.write_chunk(rest).await;
+        }
+        if shape.streams_requests() {
+            send.set_bulk();
+        }
+        Ok((send, recv))
+    }
+
+    /// Reads the next response. Adds the metadata before it to `received`.
+    pub(super) async fn read_response(
+        &self,
+        recv: &mut RecvStream,
+        received: Option<&ResponseMetadata>,
+    ) -> Result<Response, Status> {
+        loop {
+            match recv.read_frame(self.shared.options.max_response.saturating_add(RESPONSE_OVERHEAD)).await {
+                Ok(Some(frame)) => match Response::decode(frame) {
+                    Response::Extras(extras) => take_extras(extras, received)?,
+                    response => return Ok(response),
+                },
+                Ok(None) => {
+                    return Err(Status::new(Code::Unknown, "the peer ended the call without a response"));
+                }
+                Err(e) => return Err(unreadable(e, self.kind)),
+            }
+        }
+    }
+}
+
+/// Stores the metadata of a response if the caller has asked for it.
+pub(super) fn take_extras(extras: Bytes, received: Option<&ResponseMetadata>) -> Result<(), Status> {
+    match received {
+        Some(received) if !read_response_extras(extras, |name, value| received.add(name, value)) => {
+            Err(Status::new(Code::Unknown, "malformed response"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Converts a read error to a status. The code states whether the request may have been executed.
+pub(super) fn unreadable(error: StreamError, kind: impl std::fmt::Debug) -> Status {
+    match error {
+        StreamError::Reset(REFUSED) => {
+            Status::new(Code::Unavailable, format!("the peer accepts no {kind:?} calls now"))
+        }
+        // Not `ResourceExhausted`, because that code permits a retry.
+        StreamError::FrameTooLarge { len, limit } => Status::new(
+            Code::Internal,
+            format!("the response has {len} bytes, over the limit of {limit}: request less data, or a chunk"),
+        ),
+        e => Status::new(Code::Unknown, e.to_string()),
+    }
+}

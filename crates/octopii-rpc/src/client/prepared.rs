@@ -1,0 +1,183 @@
+//! State of a call over all its attempts: deadline, options and progress.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use octopii_transport::Executor;
+
+use super::{CallOptions, Client};
+use crate::call::context::Inherited;
+use crate::wire::Head;
+use crate::wire::body::ReaderId;
+use crate::{Code, Metadata, ResponseMetadata, Shape, Status};
+
+impl Client {
+    /// Determines the end and the trace of a call.
+    pub(super) fn prepare(&self, options: CallOptions, progress: Progress) -> PreparedCall {
+        let now = self.endpoint.executor().now();
+        let mut end = Executor::after(now, options.deadline);
+        let mut trace = options.trace;
+        if let Some(inherited) = Inherited::current() {
+            end = end.min(inherited.deadline);
+            trace = trace.or_else(|| inherited.trace.map(|trace| trace.child()));
+        }
+        PreparedCall {
+            end,
+            limit: end.saturating_duration_since(now),
+            options: CallOptions { trace, ..options },
+            reader: 0.into(),
+            progress,
+        }
+    }
+}
+
+/// A call in progress.
+#[derive(Debug)]
+pub(super) struct PreparedCall {
+    pub(super) end: tokio::time::Instant,
+    /// Maximum duration, counted from the start of the call.
+    pub(super) limit: Duration,
+    pub(super) options: CallOptions,
+    /// Id of the response type at the peer of the current attempt, or 0.
+    reader: AtomicU64,
+    pub(super) progress: Progress,
+}
+
+impl PreparedCall {
+    pub(super) fn set_reader(&self, reader: Option<ReaderId>) {
+        self.reader.store(reader.map_or(0, ReaderId::get), Ordering::Relaxed);
+    }
+
+    pub(super) fn reader(&self) -> Option<ReaderId> {
+        ReaderId::new(self.reader.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn left(&self, executor: &Executor) -> Duration {
+        self.end.saturating_duration_since(executor.now())
+    }
+
+    pub(super) fn head<'a>(
+        &'a self,
+        method: &'a str,
+        shape: Shape,
+        left: Duration,
+    ) -> Head<&'a str, &'a Metadata> {
+        Head {
+            method,
+            shape,
+            encoding: self.options.encoding,
+            deadline: left,
+            trace: self.options.trace,
+            metadata: &self.options.metadata,
+            reader: self.reader(),
+        }
+    }
+
+    /// Prepares a call that must precede this one on its connection. Both have the same end.
+    pub(super) fn preceding(&self) -> Self {
+        // Middleware can require the metadata of the call.
+        let options = CallOptions::new(self.limit).metadata(self.options.metadata.clone());
+        Self { options, reader: 0.into(), progress: Progress::on_connection(), ..*self }
+    }
+
+    /// Returns the place for the metadata of the response, without the entries of earlier attempts.
+    pub(super) fn fresh_metadata(&self) -> Option<&ResponseMetadata> {
+        self.options.response_metadata.as_ref().inspect(|received| received.clear())
+    }
+
+    /// Runs `call` until the deadline.
+    pub(super) async fn within<T>(
+        &self,
+        executor: &Executor,
+        method: &str,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let outcome = if self.limit.is_zero() { None } else { executor.timeout(self.limit, call).await };
+        outcome.unwrap_or_else(|| Err(self.late(method))).map_err(Status::nested)
+    }
+
+    /// Returns the status after the deadline. Its code states whether the peer can have executed the call.
+    fn late(&self, method: &str) -> Status {
+        let Self { limit, progress, .. } = self;
+        if progress.was_refused() {
+            let message = format!(
+                "the peer was busy with other calls for {limit:?} and has not started {method:?}: allow more time, or make fewer calls at once"
+            );
+            return Status::new(Code::ResourceExhausted, message);
+        }
+        if progress.is_surely_unsent() && !limit.is_zero() {
+            // A connected client first requests the types of the method.
+            let missing = if progress.connected.load(Ordering::Relaxed) { "answer" } else { "connection" };
+            let message = format!("no {missing} within {limit:?}, so {method:?} was not called");
+            return Status::new(Code::Unavailable, message);
+        }
+        Status::new(Code::DeadlineExceeded, format!("no answer to {method:?} within {limit:?}"))
+    }
+}
+
+/// Progress of a call over all its attempts. Determines whether the peer can have executed a failed call.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    connected: AtomicBool,
+    sent: AtomicBool,
+    /// Whether an earlier attempt has an unknown outcome.
+    unknown: AtomicBool,
+    /// Whether the peer had no capacity.
+    refused: AtomicBool,
+}
+
+impl Progress {
+    /// Progress of a call on an existing connection.
+    pub(super) fn on_connection() -> Self {
+        Self { connected: true.into(), sent: true.into(), ..Self::default() }
+    }
+
+    pub(super) fn connected(&self) {
+        self.connected.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn may_be_sent(&self) {
+        self.sent.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn not_sent(&self) {
+        self.sent.store(false, Ordering::Relaxed);
+    }
+
+    fn is_surely_unsent(&self) -> bool {
+        !self.sent.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the call was not executed because the peer had no capacity.
+    fn was_refused(&self) -> bool {
+        self.is_surely_unsent() && self.refused.load(Ordering::Relaxed)
+    }
+
+    /// Records that the request waits for capacity of the peer.
+    pub(super) fn queued(&self) {
+        self.refused.store(true, Ordering::Relaxed);
+        if !self.unknown.load(Ordering::Relaxed) {
+            self.not_sent();
+        }
+    }
+
+    pub(super) fn refused(&self, status: Status) -> Status {
+        self.queued();
+        self.failed(status)
+    }
+
+    /// Converts the status of a failed attempt to that of the call. If the outcome of an earlier attempt is
+    /// unknown, so is that of the call.
+    pub(super) fn failed(&self, mut status: Status) -> Status {
+        if status.code.is_outcome_unknown() {
+            self.unknown.store(true, Ordering::Relaxed);
+        } else if status.code.is_retryable() {
+            if self.unknown.load(Ordering::Relaxed) {
+                status.code = Code::Unknown;
+            } else {
+                self.sent.store(false, Ordering::Relaxed);
+            }
+        }
+        status
+    }
+}
