@@ -128,6 +128,8 @@ fn play(seed: u64, disk: &SimDisk) -> u64 {
         }
         let power = disk.power();
         let log = match WriteAheadLog::open("/wal", options(disk.vfs(), rng.next())) {
+            // The power was cut at a step that the log can do without.
+            Ok(_) if !power.is_on() => continue,
             Ok(log) => log,
             // The power was cut while the log opened. No change was acknowledged, so the same states are
             // possible.
