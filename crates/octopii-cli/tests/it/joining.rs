@@ -142,7 +142,9 @@ fn node_joins_with_token_and_rotates_its_key() {
     let hash = |n: usize| of_two[n]["certificate"].as_str().unwrap().to_owned();
     let shown = succeeded(&cluster.operator(&["cluster", "revoke", "--certificate", &hash(0)]));
     assert!(shown.starts_with("ok\n") && shown.contains(&hash(1)) && !shown.contains(&hash(0)), "{shown}");
-    assert!(shown.contains(&format!("`octopii cluster revoke {id}` revokes all of them")), "{shown}");
+    let command =
+        format!("octopii cluster revoke {id} --node {} --identity octopii-operator.pem", cluster.first);
+    assert!(shown.contains(&format!("`{command}` revokes all of them")), "{shown}");
     let revoked: Vec<_> = issued(&[&id]).iter().map(|entry| entry["revoked"] == true).collect();
     assert_eq!(revoked, [true, false]);
     succeeded(&cluster.operator(&["cluster", "revoke", &id]));
