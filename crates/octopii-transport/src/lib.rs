@@ -56,3 +56,4 @@ pub use limits::Limits;
 pub use options::EndpointOptions;
 pub use pool::names::Resolve;
 pub use socket::DatagramSocket;
+pub use socket::tunnels::Tunnels;

@@ -1,6 +1,7 @@
 //! UDP sockets of the operating system, and an interface for simulated ones.
 
 pub(crate) mod handshake_limiter;
+pub(crate) mod tunnels;
 
 use std::fmt;
 use std::io::{self, IoSliceMut};
@@ -16,7 +17,8 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::{BindError, Executor};
 
 /// Datagram socket that replaces the operating system's in
-/// [`EndpointOptions::socket`](crate::EndpointOptions::socket). Simulated networks implement it.
+/// [`EndpointOptions::socket`](crate::EndpointOptions::socket). Simulated networks and
+/// [`Tunnels`](crate::Tunnels) implement it.
 pub trait DatagramSocket: Send + Sync + fmt::Debug + 'static {
     /// Returns the address at which peers reach this socket.
     fn local_addr(&self) -> io::Result<SocketAddr>;

@@ -205,7 +205,7 @@ pub mod identity {
 pub mod network {
     pub use octopii_transport::{
         Address, BindError, Congestion, ConnectError, DatagramSocket, Executor, Health, Limits, NodeId,
-        NotAnAddress, PeerStats, Profile, Resolve,
+        NotAnAddress, PeerStats, Profile, Resolve, Tunnels,
     };
 
     pub use crate::client::client_bind_address;

@@ -11,12 +11,12 @@ pub(crate) mod profile;
 
 use std::any::Any;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig, NewRenoConfig};
 use quinn_proto::RttEstimator;
 
-use crate::Congestion;
+use crate::{Congestion, Tunnels};
 use loss::LossAllowance;
 use path::Path;
 use probe::Probe;
@@ -25,23 +25,45 @@ use probe::Probe;
 /// more, short transfers over long paths take fewer round trips.
 const INITIAL_WINDOW_DATAGRAMS: u64 = 32;
 
+/// Least round-trip time of a tunnel. Its datagrams pass other processes, which have to wait for a processor when
+/// the tunnel is busy.
+const TUNNEL_RTT: Duration = Duration::from_millis(8);
+
 /// Returns the controller for the connections of an endpoint.
 pub(crate) fn controller(algorithm: Congestion, mtu: u16) -> Arc<dyn ControllerFactory + Send + Sync> {
+    Arc::new(Factory { inner: algorithm_of(algorithm, mtu), least_rtt: Duration::ZERO, max_window: u64::MAX })
+}
+
+/// Returns the controller for connections in a tunnel. A tunnel loses nothing, so only the window keeps its queue
+/// short.
+pub(crate) fn tunnel_controller(algorithm: Congestion) -> Arc<dyn ControllerFactory + Send + Sync> {
+    let inner = algorithm_of(algorithm, Tunnels::MAX_DATAGRAM);
+    Arc::new(Factory { inner, least_rtt: TUNNEL_RTT, max_window: Tunnels::WINDOW as u64 })
+}
+
+fn algorithm_of(algorithm: Congestion, mtu: u16) -> Arc<dyn ControllerFactory + Send + Sync> {
     // The initial window must be larger than one MTU probe. Otherwise, nothing else can be sent until the
     // probe is acknowledged, not even the close of the connection.
     let window = INITIAL_WINDOW_DATAGRAMS * u64::from(mtu);
-    Arc::new(Factory(match algorithm {
+    match algorithm {
         Congestion::Cubic => Arc::new(std::mem::take(CubicConfig::default().initial_window(window))),
         Congestion::NewReno => Arc::new(std::mem::take(NewRenoConfig::default().initial_window(window))),
-    }))
+    }
 }
 
-struct Factory(Arc<dyn ControllerFactory + Send + Sync>);
+struct Factory {
+    inner: Arc<dyn ControllerFactory + Send + Sync>,
+    /// The path counts as at least this long.
+    least_rtt: Duration,
+    max_window: u64,
+}
 
 impl ControllerFactory for Factory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         Box::new(PathController {
-            inner: Arc::clone(&self.0).build(now, mtu),
+            inner: Arc::clone(&self.inner).build(now, mtu),
+            least_rtt: self.least_rtt,
+            max_window: self.max_window,
             mtu: mtu.into(),
             path: Path::new(now),
             losses: LossAllowance::new(mtu.into()),
@@ -53,6 +75,8 @@ impl ControllerFactory for Factory {
 /// Applies the rules of this module to another controller.
 struct PathController {
     inner: Box<dyn Controller>,
+    least_rtt: Duration,
+    max_window: u64,
     mtu: u64,
     path: Path,
     losses: LossAllowance,
@@ -67,7 +91,7 @@ impl Controller for PathController {
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.probe.set_rtt(rtt.get());
-        self.path.set_min_rtt(rtt.min());
+        self.path.set_min_rtt(rtt.min().max(self.least_rtt));
         self.path.acknowledged(now, sent, bytes, app_limited);
         self.losses.delivered(bytes, self.inner.window(), self.mtu);
         // A window that is not used must not grow. It would have no effect when congestion reduces it.
@@ -94,7 +118,7 @@ impl Controller for PathController {
     }
 
     fn window(&self) -> u64 {
-        let window = self.inner.window().min(self.path.limit());
+        let window = self.inner.window().min(self.path.limit()).min(self.max_window);
         self.probe.extend(window, self.mtu, || tokio::time::Instant::now().into_std())
     }
 

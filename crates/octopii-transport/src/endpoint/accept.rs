@@ -96,7 +96,11 @@ async fn accept_connection(
     connections: Arc<Semaphore>,
 ) {
     let remote = canonical(incoming.remote_address());
-    let connecting = match incoming.accept() {
+    let accepted = match shared.has_tunnel(remote) {
+        true => incoming.accept_with(Arc::clone(&shared.credentials().in_tunnel)),
+        false => incoming.accept(),
+    };
+    let connecting = match accepted {
         Ok(connecting) => connecting,
         Err(e) => return tracing::debug!(%remote, "connection attempt ended: {e}"),
     };

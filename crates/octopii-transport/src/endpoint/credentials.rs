@@ -8,13 +8,15 @@ use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig};
 use crate::connection::credit::shared_send_window;
 use crate::identity::tls;
 use crate::join::JoinServer;
-use crate::{EndpointOptions, Identity, IdentityError, congestion};
+use crate::{EndpointOptions, Identity, IdentityError, Tunnels, congestion};
 
 /// Identity of an endpoint, and the QUIC configurations made from it.
 #[derive(Debug)]
 pub(super) struct Credentials {
     pub(super) identity: Identity,
     pub(super) client: quinn::ClientConfig,
+    /// For connections that begin in a tunnel.
+    pub(super) in_tunnel: Arc<quinn::ServerConfig>,
     /// For connections of joining nodes. `None` if this node issues no certificates.
     pub(super) join: Option<Arc<quinn::ServerConfig>>,
 }
@@ -38,8 +40,23 @@ impl Credentials {
             Some(_) => Some(JoinServer::config(identity, options.limits.handshake_timeout, mtu)?),
             None => None,
         };
-        Ok((Self { identity: identity.clone(), client, join }, server))
+        let mut in_tunnel = server.clone();
+        in_tunnel.transport_config(Arc::new(tunnel_config(options)));
+        Ok((Self { identity: identity.clone(), client, in_tunnel: Arc::new(in_tunnel), join }, server))
     }
+}
+
+fn tunnel_config(options: &EndpointOptions) -> TransportConfig {
+    let mtu = Tunnels::MAX_DATAGRAM;
+    let mut config = transport_config(options, mtu);
+    config
+        .initial_mtu(mtu)
+        .min_mtu(mtu)
+        .mtu_discovery_config(None)
+        // Ten of these datagrams are most of the smallest window, so the peer acknowledges every second one.
+        .ack_frequency_config(None)
+        .congestion_controller_factory(congestion::tunnel_controller(options.congestion));
+    config
 }
 
 fn transport_config(options: &EndpointOptions, mtu: u16) -> TransportConfig {

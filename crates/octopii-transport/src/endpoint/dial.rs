@@ -20,7 +20,10 @@ impl Dialer for Shared {
         if let Some(reason) = self.quic.local_addr().ok().and_then(|local| other_family(local, addr)) {
             return Err(ConnectError::InvalidAddress { addr, reason });
         }
-        let config = self.credentials().client.clone();
+        let mut config = self.credentials().client.clone();
+        if self.has_tunnel(addr) {
+            config.transport_config(Arc::clone(&self.credentials().in_tunnel.transport));
+        }
         let connecting =
             self.quic.connect_with(config, addr, &cluster_name(self.cluster)).map_err(|e| match e {
                 quinn::ConnectError::EndpointStopping => ConnectError::EndpointClosed,

@@ -34,7 +34,7 @@ use crate::pool::names::Names;
 use crate::socket::{self, Adapted, canonical};
 use crate::{
     Address, BindError, ClusterAuthority, ClusterId, ConnectError, Connection, EndpointOptions, Executor,
-    Identity, IdentityError, NodeId, PeerStats, Revocation, RevokeError, StreamKind,
+    Identity, IdentityError, NodeId, PeerStats, Revocation, RevokeError, StreamKind, Tunnels,
 };
 
 /// A bound UDP port with the identity of a node. Accepts and dials connections, and keeps them for reuse.
@@ -66,12 +66,27 @@ impl Endpoint {
         identity: &Identity,
         options: EndpointOptions,
     ) -> Result<Self, BindError> {
+        Self::bind_with_tunnels(executor, identity, options, None)
+    }
+
+    /// Binds the port like [`bind`](Self::bind). The endpoint reaches the peers in `tunnels` through them.
+    pub fn bind_with_tunnels(
+        executor: &Executor,
+        identity: &Identity,
+        options: EndpointOptions,
+        tunnels: Option<Tunnels>,
+    ) -> Result<Self, BindError> {
         let (mtu, bind_addr) = (options.largest_payload(), options.bind);
         let socket = match &options.socket {
             Some(simulated) => Arc::new(Adapted(Arc::clone(simulated))),
             None => socket::bind(options.bind, mtu, options.profile().socket_buffer(), executor)?,
         };
-        let port = Port::new(socket).map_err(|source| BindError::Socket { addr: bind_addr, source })?;
+        let (socket, largest) = match &tunnels {
+            Some(tunnels) => (tunnels.beside(socket), mtu.max(Tunnels::MAX_DATAGRAM)),
+            None => (Ok(socket), mtu),
+        };
+        let port =
+            socket.and_then(Port::new).map_err(|source| BindError::Socket { addr: bind_addr, source })?;
         let (credentials, server) = Credentials::new(identity, &options, mtu)?;
         let mut revoked = RevocationList::new(Authorities::of(identity));
         let kept = revoked.unknown(&options.revocations).map_err(|_| BindError::Revocations)?;
@@ -86,7 +101,7 @@ impl Endpoint {
         let mut config = quinn::EndpointConfig::new(tls::reset_key(&secret));
         let cid_key = tls::connection_id_key(&secret);
         config
-            .max_udp_payload_size(mtu)
+            .max_udp_payload_size(largest)
             .expect("the size is within the limits of quinn")
             .rng_seed(options.rng_seed)
             .cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(cid_key)));
@@ -117,6 +132,7 @@ impl Endpoint {
             executor: executor.clone(),
             quic,
             port,
+            tunnels,
             closing: OnceLock::new(),
             closed: tokio::sync::OnceCell::new(),
             node_id: identity.node_id(),
@@ -173,6 +189,14 @@ impl Endpoint {
             }
         };
         self.shared.executor.run(redial).await.unwrap_or(Err(ConnectError::EndpointClosed))
+    }
+
+    /// Closes all connections to `addr`, so that their streams fail now. For a peer that is known to be gone.
+    pub fn disconnect(&self, addr: SocketAddr) {
+        let live = self.shared.connections.live();
+        for connection in live.iter().filter(|connection| connection.remote_addr() == canonical(addr)) {
+            connection.close("disconnected");
+        }
     }
 
     /// Returns the connection that [`connect`](Self::connect) would reuse, without a check that it is still

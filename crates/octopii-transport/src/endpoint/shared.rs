@@ -1,6 +1,7 @@
 //! State shared by the tasks of an endpoint.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use crate::endpoint::port::Port;
 use crate::join::JoinServer;
 use crate::pool::Pool;
 use crate::pool::names::Names;
-use crate::{ClusterId, Connection, EndpointOptions, Executor, NodeId, RevocationSubject};
+use crate::{ClusterId, Connection, EndpointOptions, Executor, NodeId, RevocationSubject, Tunnels};
 
 /// State shared by the tasks of an endpoint.
 #[derive(Debug)]
@@ -21,6 +22,7 @@ pub(crate) struct Shared {
     pub(super) executor: Executor,
     pub(super) quic: quinn::Endpoint,
     pub(super) port: Arc<Port>,
+    pub(super) tunnels: Option<Tunnels>,
     /// The connections that were open when the endpoint began to close.
     pub(super) closing: OnceLock<Vec<Connection>>,
     pub(super) closed: tokio::sync::OnceCell<()>,
@@ -85,6 +87,10 @@ impl Shared {
             tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
         }
         self.port.release();
+    }
+
+    pub(super) fn has_tunnel(&self, addr: SocketAddr) -> bool {
+        self.tunnels.as_ref().is_some_and(|tunnels| tunnels.contains(addr))
     }
 
     pub(super) fn credentials(&self) -> Arc<Credentials> {

@@ -19,6 +19,7 @@ mod revocation_store;
 mod revoking;
 mod streams;
 mod succession;
+mod tunnels;
 
 use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor};
 use tokio::runtime::Handle;

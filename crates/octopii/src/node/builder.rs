@@ -14,7 +14,7 @@ use octopii_rpc::{Client as RpcClient, Messenger, Router, Server, StreamKind};
 use octopii_transfer::{ReceivePolicy, Transfer, TreeInbox, TreePolicy};
 use octopii_transport::{
     Address, Admission, BindError, ClusterAuthority, DatagramSocket, Endpoint, EndpointOptions, NodeId,
-    PeerIdentity, PeerRole, Resolve,
+    PeerIdentity, PeerRole, Resolve, Tunnels,
 };
 use octopii_vfs::{RealVfs, Vfs};
 use octopii_wal::{Committer, Options as WalOptions, WriteAheadLog};
@@ -50,6 +50,7 @@ type InstallPolicy = Box<dyn FnOnce(&Transfer) + Send>;
 struct SystemInterfaces {
     vfs: Arc<dyn Vfs>,
     socket: Option<Arc<dyn DatagramSocket>>,
+    tunnels: Option<Tunnels>,
     rng_seed: Option<[u8; 32]>,
     resolver: Option<Arc<dyn Resolve>>,
     admission: Option<Arc<dyn Admission>>,
@@ -69,6 +70,7 @@ impl NodeBuilder {
             interfaces: SystemInterfaces {
                 vfs: RealVfs::shared(),
                 socket: None,
+                tunnels: None,
                 rng_seed: None,
                 resolver: None,
                 admission: None,
@@ -167,6 +169,13 @@ impl NodeBuilder {
         self
     }
 
+    /// Sets paths to single peers that replace UDP. They can be opened while the node runs.
+    #[must_use]
+    pub fn tunnels(mut self, tunnels: Tunnels) -> Self {
+        self.interfaces.tunnels = Some(tunnels);
+        self
+    }
+
     /// Replaces the system's resolver for host names.
     #[must_use]
     pub fn resolver(mut self, resolver: Arc<dyn Resolve>) -> Self {
@@ -196,7 +205,7 @@ impl NodeBuilder {
 async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiNode, StartError> {
     let NodeBuilder { config, settings, mut router, state_machine, policies, shared, interfaces } = builder;
     let executor = runtime.executor().clone();
-    let SystemInterfaces { vfs, socket, rng_seed, resolver, admission } = interfaces;
+    let SystemInterfaces { vfs, socket, tunnels, rng_seed, resolver, admission } = interfaces;
     // These checks come first, so that an error costs neither the token nor the data directory.
     if let Some(id) =
         config.node_id.filter(|id| !config.members.is_empty() && !config.members.contains_key(id))
@@ -240,9 +249,10 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
         admission: issuer.clone().map(|issuer| issuer as Arc<dyn Admission>).or(admission),
         ..endpoint_options
     };
-    let endpoint = match Endpoint::bind(&executor, &data_dir.identity, options.clone()) {
+    let bind = |options| Endpoint::bind_with_tunnels(&executor, &data_dir.identity, options, tunnels.clone());
+    let endpoint = match bind(options.clone()) {
         Err(BindError::AddressInUse(_)) if config.bind.port() == 0 => {
-            Endpoint::bind(&executor, &data_dir.identity, EndpointOptions { bind: config.bind, ..options })?
+            bind(EndpointOptions { bind: config.bind, ..options })?
         }
         bound => bound?,
     };

@@ -30,6 +30,18 @@ impl Peer {
         Ok(self.node.parts.endpoint.connect(self.addr).await?.peer().node_id)
     }
 
+    /// Dials the peer now, even if it has a connection, and returns its node id. Later calls and transfers use the
+    /// new connection, and those in progress continue on the old one. Dropping the future ends the dial.
+    pub async fn reconnect(&self) -> Result<NodeId, ConnectError> {
+        Ok(self.node.parts.endpoint.reconnect(self.addr).await?.peer().node_id)
+    }
+
+    /// Closes the connections to the peer. Calls and transfers in progress fail or retry at once, instead of after
+    /// a timeout. The next use connects again.
+    pub fn disconnect(&self) {
+        self.node.parts.endpoint.disconnect(self.addr);
+    }
+
     /// Sends a message of up to 1 MiB. Returns when the peer's application has taken it with
     /// [`recv`](Self::recv). Send larger data as a chunk.
     ///
