@@ -78,8 +78,13 @@ impl Transfer {
         let chunk_streams = endpoint.acceptor(StreamKind::Transfer)?;
         let tree_streams = endpoint.acceptor(StreamKind::Tree)?;
         let executor = endpoint.executor().clone();
-        let shared =
-            Arc::new(Shared { endpoint: endpoint.clone(), executor: executor.clone(), vfs, options });
+        let shared = Arc::new(Shared {
+            endpoint: endpoint.clone(),
+            executor: executor.clone(),
+            vfs,
+            options,
+            silent_relays: Default::default(),
+        });
         if let Some(dir) = shared.options.state_dir.clone() {
             let (on, vfs) = (executor.clone(), Arc::clone(&shared.vfs));
             executor.spawn(async move {

@@ -1,12 +1,15 @@
 //! Options and state that all transfers of a service share.
 
+use std::collections::BTreeMap;
 use std::fmt;
+use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii_transport::{Endpoint, Executor};
 use octopii_vfs::Vfs;
+use tokio::time::Instant;
 
 /// Options of [`Transfer::start`](crate::Transfer::start).
 #[derive(Debug, Clone)]
@@ -83,6 +86,8 @@ pub(crate) struct Shared {
     pub(crate) executor: Executor,
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) options: TransferOptions,
+    /// Relays that have not answered a dial, with the time of the failure.
+    pub(crate) silent_relays: Mutex<BTreeMap<SocketAddr, Instant>>,
 }
 
 impl fmt::Debug for Shared {

@@ -1,11 +1,11 @@
 //! Fetches content from another receiver.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_transport::{NodeId, StreamError, StreamKind};
+use octopii_transport::{ConnectError, Connection, NodeId, StreamError, StreamKind};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
@@ -23,6 +23,10 @@ const QUEUE: usize = 2;
 
 /// Time limit for connecting to a relay.
 const CONNECT: Duration = Duration::from_secs(5);
+
+/// Time for which a relay that has not answered is not dialled again, and the maximum number of such relays.
+const SILENT_FOR: Duration = Duration::from_secs(120);
+const MAX_SILENT: usize = 1024;
 
 /// An unverified block from a relay.
 #[derive(Debug)]
@@ -70,6 +74,24 @@ impl RelayFetch {
     }
 }
 
+/// Connects to a relay. Fails at once if it has recently not answered: behind a firewall, every file would wait
+/// for it.
+async fn connect(shared: &Shared, node: NodeId, addr: SocketAddr) -> Result<Connection, ConnectError> {
+    let silent = || {
+        let mut silent = shared.silent_relays.lock().unwrap_or_else(PoisonError::into_inner);
+        silent.retain(|_, since| since.elapsed() < SILENT_FOR);
+        silent
+    };
+    if silent().contains_key(&addr) && shared.endpoint.cached_connection(&addr.into()).is_none() {
+        return Err(ConnectError::Unreachable(addr));
+    }
+    let connected = shared.endpoint.connect_to(node, addr).await;
+    if matches!(connected, Err(ConnectError::Unreachable(_))) && silent().len() < MAX_SILENT {
+        silent().insert(addr, shared.executor.now());
+    }
+    connected
+}
+
 async fn fetch(
     shared: &Arc<Shared>,
     wanted: FetchRequest,
@@ -77,7 +99,7 @@ async fn fetch(
     activity: &TransferActivity,
 ) -> Result<(), TransferError> {
     let opening = async {
-        let connection = shared.endpoint.connect_to(wanted.node, wanted.addr).await?;
+        let connection = connect(shared, wanted.node, wanted.addr).await?;
         let (mut send, recv) = connection.open(StreamKind::Transfer).await?;
         let question = [&[protocol::VERSION][..], &relay::fetch(wanted.key, wanted.from)].concat();
         send.write_all(&question).await?;
