@@ -6,6 +6,7 @@ mod fetch;
 mod node;
 mod parse;
 mod patterns;
+mod ssh;
 mod transfer;
 mod usage;
 mod wal;
@@ -22,6 +23,7 @@ pub(crate) use self::cluster::{Cluster, ClusterCommand, MemberName, Token, Token
 pub(crate) use self::fetch::{Get, GetFrom, Ls, Share};
 pub(crate) use self::node::{DEFAULT_PORT, Demo, Node, Sabotage, Up};
 pub(crate) use self::patterns::PatternArg;
+pub(crate) use self::ssh::{Remote, SshArgs, names_peer};
 pub(crate) use self::transfer::{Ack, DirectoryArgs, Recv, Send, TicketArgs};
 pub(crate) use self::usage::{exit_with_usage_error, parse_or_exit};
 pub(crate) use self::wal::{Wal, WalCommand, WalDump};
@@ -46,15 +48,15 @@ pub(crate) enum Command {
     Up(Up),
     /// Run one node until Ctrl-C
     Node(Node),
-    /// Send files and directories to another machine, or to several peers
+    /// Send files and directories to other machines: over ssh, with a ticket, or to peers
     Send(Send),
     /// Receive files and directories from another machine, or from peers
     Recv(Recv),
-    /// Fetch a file or directory that a peer shares
+    /// Fetch a file or directory over ssh, or from a peer that shares it
     Get(Get),
     /// Share directories until Ctrl-C, read-only
     Share(Share),
-    /// List the files that a peer shares
+    /// List files over ssh, or those that a peer shares
     Ls(Ls),
     /// Read and write the replicated key-value store
     Kv(Kv),
@@ -66,6 +68,9 @@ pub(crate) enum Command {
     Token(Token),
     /// Inspect, verify and salvage write-ahead logs
     Wal(Wal),
+    /// The side of `send`, `get` and `ls` that ssh starts on a host
+    #[command(hide = true)]
+    Remote(Remote),
 }
 
 #[derive(Debug, Clone, ClapArgs)]

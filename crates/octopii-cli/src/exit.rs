@@ -16,6 +16,7 @@ Environment:
   OCTOPII_NODES      nodes to ask, for client commands (--node)
   OCTOPII_IDENTITY   certificate and key of client commands (--identity); nodes ignore it
   OCTOPII_TICKET     ticket for `send` and `recv`, which other users cannot read there
+  OCTOPII_SSH        command that logs in to a host (-e)
   OCTOPII_STATE_DIR  where this user's local nodes and commands share an authority
   OCTOPII_LOG        what to log to standard error, such as debug
 `octopii node --help` lists the variables that nodes read.";
@@ -29,7 +30,7 @@ Environment, where the option is not given:
   OCTOPII_PROFILE, OCTOPII_RAFT_VOTERS and so on      every other setting of the configuration file";
 
 /// Error of a command.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Failure {
     kind: Kind,
     message: String,
@@ -63,6 +64,11 @@ impl Failure {
     /// The command was interrupted before its end, for example with Ctrl-C.
     pub(crate) fn stopped(message: impl fmt::Display) -> Self {
         Self { kind: Kind::Stopped, message: one_line(message) }
+    }
+
+    /// Changes the message, and keeps the exit code.
+    pub(crate) fn reworded(self, reword: impl FnOnce(String) -> String) -> Self {
+        Self { message: one_line(reword(self.message)), ..self }
     }
 
     pub(crate) fn is_stop(&self) -> bool {

@@ -16,6 +16,7 @@ mod members;
 mod output;
 mod process;
 mod progress;
+mod ssh;
 mod ticket;
 
 use std::process::ExitCode;
@@ -91,6 +92,7 @@ async fn run(runtime: &OctopiiRuntime, output: &Output, args: Args) -> Result<()
         Command::Call(call) => Box::pin(call::run(runtime, output, call)).await,
         Command::Cluster(cluster) => Box::pin(cluster::run(runtime, output, cluster)).await,
         Command::Token(token) => Box::pin(token::run(runtime, output, token)).await,
+        Command::Remote(remote) => Box::pin(ssh::remote::run(runtime, remote)).await,
         Command::Wal(wal) => wal::run(output, &wal),
     }
 }

@@ -27,11 +27,12 @@ pub(crate) struct Output {
     json: bool,
     is_service: bool,
     is_quiet: bool,
+    is_aside: bool,
 }
 
 impl Output {
     pub(crate) fn new(json: bool) -> Self {
-        Self { json, is_service: false, is_quiet: false }
+        Self { json, is_service: false, is_quiet: false, is_aside: false }
     }
 
     /// Returns an output that omits text and progress, or one that prints them. JSON is always printed.
@@ -42,6 +43,11 @@ impl Output {
     /// Returns an output for the events of a service. Like log lines, they never wait for their reader.
     pub(crate) fn of_service(self) -> Self {
         Self { is_service: true, ..self }
+    }
+
+    /// Returns an output that prints on standard error, beside data on standard output.
+    pub(crate) fn aside(self) -> Self {
+        Self { is_aside: true, ..self }
     }
 
     /// Returns whether to show progress bars: only for text output on a terminal.
@@ -124,10 +130,12 @@ impl Output {
     }
 
     fn print(self, line: impl Display) {
-        if self.is_quiet {
-            return;
+        match self {
+            Self { is_quiet: true, .. } => {}
+            Self { is_aside: true, .. } => STDERR.line(line),
+            Self { is_service: true, .. } => STDOUT.line(line),
+            _ => write(format!("{line}\n").as_bytes()),
         }
-        if self.is_service { STDOUT.line(line) } else { write(format!("{line}\n").as_bytes()) }
     }
 }
 

@@ -5,12 +5,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
-use clap::builder::{OsStringValueParser, TypedValueParser};
 use octopii::Address;
 use octopii::transfer::{Digest, Existing, encode_name};
 
 use super::transfer::TransferArgs;
-use super::{IdentityArgs, parse};
+use super::{IdentityArgs, SshArgs, parse};
 use crate::output::CommandLine;
 
 #[derive(Debug, Args)]
@@ -28,20 +27,24 @@ pub(crate) struct Share {
 
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// Peer and shared directory, such as web1:4700:logs. Without a directory, list all that the peer shares
-    #[arg(value_name = "PEER:[PATH]", value_parser = OsStringValueParser::new().try_map(|from| parse::shared(&encode_name(from))))]
-    pub(crate) from: (Address, String),
+    /// Path on a host that ssh reaches, such as web1:/srv. Or a peer and a shared directory, such as
+    /// web1:4700:logs; without a directory, list all that the peer shares
+    #[arg(value_name = "HOST:[PATH] | PEER:[PATH]")]
+    pub(crate) from: OsString,
+    #[command(flatten)]
+    pub(crate) ssh: SshArgs,
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,
 }
 
 #[derive(Debug, Args)]
 #[command(
-    override_usage = "octopii get [OPTIONS] <PEER:PATH> [DEST]\n       octopii get [OPTIONS] --sha256 <HEX> <PEER>... [DEST]",
-    after_help = "Example: octopii get web1:4700:logs/today.log copies/"
+    override_usage = "octopii get [OPTIONS] <[USER@]HOST:PATH> [DEST]\n       octopii get [OPTIONS] <PEER:PATH> [DEST]\n       octopii get [OPTIONS] --sha256 <HEX> <PEER>... [DEST]",
+    after_help = "Example: octopii get web1:/var/log/today.log copies/"
 )]
 pub(crate) struct Get {
-    /// Shared file or directory, such as web1:4700:logs/today.log, and its destination: the new name, or a
+    /// File or directory on a host that ssh reaches, such as web1:/srv/site, or one that a peer shares, such as
+    /// web1:4700:logs/today.log. Then its destination: the new name, or a
     /// directory if it ends with a slash. Default: the current directory
     #[arg(required = true, value_name = "PEER:PATH [DEST]")]
     pub(crate) from: Vec<OsString>,
@@ -49,9 +52,11 @@ pub(crate) struct Get {
     #[arg(long, value_name = "HEX", value_parser = parse::digest)]
     pub(crate) sha256: Option<Digest>,
     /// If the name exists: keep-both gives the new file or directory a number, except that a directory from the
-    /// same source is updated. The others are replace, skip and refuse
-    #[arg(long, value_name = "POLICY", default_value_t)]
-    pub(crate) existing: Existing,
+    /// same source is updated. The others are replace, skip and refuse [default: keep-both, over ssh replace]
+    #[arg(long, value_name = "POLICY")]
+    pub(crate) existing: Option<Existing>,
+    #[command(flatten)]
+    pub(crate) ssh: SshArgs,
     #[command(flatten)]
     pub(crate) transfer: TransferArgs,
     #[command(flatten)]
@@ -67,11 +72,19 @@ pub(crate) struct GetFrom {
     pub(crate) destination: PathBuf,
 }
 
+impl Ls {
+    /// Parses the argument as a peer and a shared path.
+    pub(crate) fn shared(&self) -> Result<(Address, String), String> {
+        parse::shared(&encode_name(&self.from))
+    }
+}
+
 impl Get {
-    /// Parses the positional arguments.
-    pub(crate) fn split(&self) -> Result<GetFrom, String> {
+    /// Parses the positional arguments. With `is_host`, the first one is a host of ssh, and there are no peers.
+    pub(crate) fn split(&self, is_host: bool) -> Result<GetFrom, String> {
         let text = |typed: &OsString| typed.to_str().map(str::to_owned);
         let (peers, path) = match self.sha256 {
+            _ if is_host => (Vec::new(), String::new()),
             Some(_) => {
                 let peer = |typed: &OsString| parse::peer(&text(typed)?).ok();
                 (self.from.iter().map_while(peer).collect::<Vec<_>>(), String::new())
@@ -85,8 +98,8 @@ impl Get {
                 (vec![peer], path)
             }
         };
-        let destination = match &self.from[peers.len()..] {
-            _ if peers.is_empty() => return Err("name a peer, such as 127.0.0.1:4700".to_owned()),
+        let destination = match &self.from[peers.len() + usize::from(is_host)..] {
+            _ if peers.is_empty() && !is_host => return Err("name a peer, such as 127.0.0.1:4700".to_owned()),
             [] => PathBuf::from("."),
             [destination] => PathBuf::from(destination),
             [_, other, ..] => return Err(format!("unexpected {other:?} after the destination")),
@@ -105,7 +118,7 @@ mod tests {
     fn split(args: &[&str]) -> Result<GetFrom, String> {
         let args = Args::parse_from(["octopii", "get"].iter().chain(args));
         let Command::Get(get) = args.command else { panic!("{args:?}") };
-        get.split()
+        get.split(false)
     }
 
     #[test]

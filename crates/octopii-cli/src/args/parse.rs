@@ -46,6 +46,14 @@ pub(super) fn rate(text: &str) -> Result<NonZeroU64, String> {
     rate.ok_or_else(|| "it should be bytes per second, such as 100000, 500k, 10MB or 1.5G".to_owned())
 }
 
+/// Accepts the name of a file or directory, without a path.
+pub(super) fn name(text: &str) -> Result<String, String> {
+    match std::path::Path::new(text).file_name() == Some(text.as_ref()) {
+        true => Ok(text.to_owned()),
+        false => Err("it should be a name without a slash, such as app".to_owned()),
+    }
+}
+
 /// Accepts a pattern for files to leave out. In a `.gitignore` file, the others are comments.
 pub(super) fn pattern(text: &str) -> Result<String, String> {
     match text.starts_with('#') {

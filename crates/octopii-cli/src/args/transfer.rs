@@ -10,20 +10,26 @@ use clap::{ArgAction, Args, ValueEnum};
 use octopii::Address;
 
 use super::patterns::PatternArgs;
-use super::{Addresses, IdentityArgs, LOCAL_NODES, parse};
+use super::{Addresses, IdentityArgs, LOCAL_NODES, SshArgs, parse};
 use crate::compat::ExistingNames;
 
 #[derive(Debug, Clone, Args)]
 #[command(
-    override_usage = "octopii send [OPTIONS] <PATH>... [TICKET]\n       octopii send [OPTIONS] <PATH>... <PEER>...\n       octopii send [OPTIONS] <PATH>... --to-all\n       octopii send [OPTIONS] --exec <COMMAND> <NAME> [TICKET | PEER]"
+    override_usage = "octopii send [OPTIONS] <PATH>... <[USER@]HOST:DIR>...\n       octopii send [OPTIONS] <PATH>... [TICKET]\n       octopii send [OPTIONS] <PATH>... <PEER>...\n       octopii send [OPTIONS] <PATH>... --to-all\n       octopii send [OPTIONS] --exec <COMMAND> <NAME> [HOST:DIR | TICKET | PEER]"
 )]
 pub(crate) struct Send {
     /// Files and directories to send. With nothing after them, the command prints what to type on the other
-    /// machine. After them: the ticket that `octopii recv` prints there (- reads it from standard input), or
+    /// machine. After them: directories on hosts that ssh reaches, such as web1:/srv, or the ticket that `octopii recv` prints there (- reads it from standard input), or
     /// the addresses of peers, such as host.example.com:4700. With --stdin or --exec: the name for the received file.
     /// Write ./photo:1 for a file with a name like an address
-    #[arg(required = true, value_name = "PATH... [TICKET | PEER...]")]
+    #[arg(required = true, value_name = "PATH... [HOST:DIR... | TICKET | PEER...]")]
     pub(crate) paths_and_peers: Vec<OsString>,
+    /// One file or directory: its name at the receivers
+    #[arg(long = "as", value_name = "NAME", value_parser = parse::name, conflicts_with_all = ["stdin", "exec"])]
+    pub(crate) name: Option<String>,
+    /// Over ssh: allow --delete although the directory is empty
+    #[arg(long)]
+    pub(crate) force: bool,
     /// Send to all members of the cluster; see --node
     #[arg(long)]
     pub(crate) to_all: bool,
@@ -61,6 +67,8 @@ pub(crate) struct Send {
     pub(crate) directory: DirectoryArgs,
     #[command(flatten)]
     pub(crate) transfer: TransferArgs,
+    #[command(flatten)]
+    pub(crate) ssh: SshArgs,
     #[command(flatten)]
     pub(crate) issued: TicketArgs,
     #[command(flatten)]

@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::pin::pin;
 
-use octopii::transfer::{FailureCode, Fetch, FetchError, display_path};
+use octopii::transfer::{Existing, FailureCode, Fetch, FetchError, display_path};
 use octopii::{OctopiiRuntime, TransferError};
 use serde_json::json;
 
@@ -14,15 +14,21 @@ use crate::exit::Failure;
 use crate::identity::{require_identity, start_fetching_node};
 use crate::output::Output;
 use crate::process::signals::stop_signal;
+use crate::ssh::{self, HostPath, Plan, Session, Task};
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Get) -> Result<(), Failure> {
-    let GetFrom { peers, path, destination } = args.split().unwrap_or_else(|e| exit_with_usage_error(e));
+    let host = ssh::source(&args.from[0]).filter(|_| args.sha256.is_none());
+    let GetFrom { peers, path, destination } =
+        args.split(host.is_some()).unwrap_or_else(|e| exit_with_usage_error(e));
     // The file would get a numbered name beside the device, or be refused after connecting.
     if destination.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()) {
         return Err(Failure::failed(format!(
             "{} is a device, a pipe or a socket: name a file or a directory as the destination",
             display_path(&destination)
         )));
+    }
+    if let Some(host) = host {
+        return fetch_from_host(runtime, *output, args, host, destination).await;
     }
     let identity = args.identity.identity.as_deref();
     require_identity(&peers, identity)?;
@@ -34,6 +40,24 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Get) ->
     let outcome = fetch(delivery, &args, path, destination).await;
     node.shutdown().await;
     outcome
+}
+
+/// Fetches over ssh.
+async fn fetch_from_host(
+    runtime: &OctopiiRuntime,
+    output: Output,
+    mut args: Get,
+    host: HostPath,
+    destination: PathBuf,
+) -> Result<(), Failure> {
+    args.existing.get_or_insert(Existing::Replace);
+    let mut stop = pin!(stop_signal(false)?);
+    let plan =
+        Plan { hosts: &[host], task: Task::Share, args: &args.ssh, retries: args.transfer.retries, output };
+    let session = Session::open(runtime, plan, stop.as_mut()).await?;
+    let delivery = Delivery { node: session.node(), peers: &session.peers(), output, stop, dry_run: false };
+    let outcome = fetch(delivery, &args, session.shared().1, destination).await;
+    session.finish(outcome).await
 }
 
 /// Fetches a file or directory, and prints the result.
@@ -56,7 +80,7 @@ async fn fetch(
             .timeout()
             .into_iter()
             .fold(fetch, Fetch::timeout)
-            .existing(args.existing)
+            .existing(args.existing.unwrap_or_default())
             .on_progress(bars.callback())
             .retries(args.transfer.retries)
             .compress(args.transfer.compress)

@@ -1,28 +1,58 @@
 //! `octopii ls`.
 
-use octopii::OctopiiRuntime;
+use std::pin::pin;
+
 use octopii::transfer::{SharedFile, SharedKind, decode_name, display_path};
+use octopii::{Address, OctopiiNode, OctopiiRuntime};
 use serde_json::json;
 
-use crate::args::Ls;
+use crate::args::{Ls, exit_with_usage_error};
 use crate::exit::Failure;
 use crate::identity::{require_identity, start_temporary_node};
 use crate::output::{Output, WithName, bytes};
+use crate::process::signals::stop_signal;
+use crate::ssh::{self, HostPath, Plan, Session, Task};
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Ls) -> Result<(), Failure> {
-    let (peer, path) = args.from;
+    if let Some(host) = ssh::source(&args.from) {
+        return list_host(runtime, *output, &args, host).await;
+    }
+    let (peer, path) = args.shared().unwrap_or_else(|e| exit_with_usage_error(e));
     let identity = args.identity.identity.as_deref();
     require_identity(std::slice::from_ref(&peer), identity)?;
     let bind = octopii::network::client_bind_address(std::slice::from_ref(&peer));
     let (node, _dir) = start_temporary_node(runtime, bind, identity, |builder| builder).await?;
+    let outcome = list(&node, *output, peer, path).await;
+    node.shutdown().await;
+    outcome
+}
+
+async fn list_host(
+    runtime: &OctopiiRuntime,
+    output: Output,
+    args: &Ls,
+    host: HostPath,
+) -> Result<(), Failure> {
+    let mut stop = pin!(stop_signal(false)?);
+    let plan =
+        Plan { hosts: &[host], task: Task::Share, args: &args.ssh, retries: 0, output: output.aside() };
+    let session = Session::open(runtime, plan, stop.as_mut()).await?;
+    let (addr, path) = session.shared();
+    let outcome = tokio::select! {
+        outcome = list(session.node(), output, addr.into(), path) => outcome,
+        () = stop => Err(Failure::stopped("stopped before the end of the list")),
+    };
+    session.finish(outcome).await
+}
+
+async fn list(node: &OctopiiNode, output: Output, peer: Address, path: String) -> Result<(), Failure> {
     let mut files = node.list_shared(&peer, path).await.map_err(Failure::from)?;
     while let Some(file) = files.next().await {
-        print_file(*output, &file?);
+        print_file(output, &file?);
         if !output.is_open() {
             break;
         }
     }
-    node.shutdown().await;
     Ok(())
 }
 

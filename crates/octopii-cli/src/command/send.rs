@@ -1,5 +1,6 @@
 //! `octopii send`.
 
+mod hosts;
 mod item;
 mod list;
 mod paired;
@@ -32,7 +33,9 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Send) -> Result<(), Failure> {
     let (mut paths, peers) = args.split_peers();
-    let uses_ticket = peers.is_empty() && !args.to_all;
+    let hosts = hosts::split(&mut paths, !peers.is_empty() || args.to_all);
+    let receivers = peers.len() + hosts.len();
+    let uses_ticket = receivers == 0 && !args.to_all;
     let ticket = if uses_ticket { paths.pop_if(|last| last.as_os_str() == "-") } else { None };
     if paths.is_empty() {
         exit_with_usage_error("name the files to send first");
@@ -43,6 +46,9 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Send) -
     if args.to_all && !peers.is_empty() {
         exit_with_usage_error("use either --to-all or the addresses of peers, not both");
     }
+    if args.name.is_some() && paths.len() > 1 {
+        exit_with_usage_error("--as works for one file or directory");
+    }
     let is_address = |path: &PathBuf| path.to_str().is_some_and(|text| text.parse::<Address>().is_ok());
     if uses_ticket && paths.iter().any(|path| is_address(path) && !path.exists()) {
         exit_with_usage_error("name all files first, and then the peers");
@@ -50,8 +56,8 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Send) -
     // Detect invalid paths before connecting.
     check_standard_input(&args, ticket.is_some());
     let mut items = match Producer::of(&args)? {
-        Some(producer) => vec![stream_item(&paths, producer, peers.len())?],
-        None => path_items(paths, &Patterns::read(&args.directory)?, *output, peers.len())?,
+        Some(producer) => vec![stream_item(&paths, producer, receivers)?],
+        None => path_items(paths, &Patterns::read(&args.directory)?, *output, receivers)?,
     };
     if let Some(list) = &args.files_from {
         let [Item { path, kind: Kind::Directory(exclude) }] = &mut items[..] else {
@@ -74,7 +80,7 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Send) -
         exit_with_usage_error("--advertise is for a printed ticket: leave it out, or the peers");
     }
     if args.watch && (uses_ticket || !matches!(items[..], [Item { kind: Kind::Directory(_), .. }])) {
-        exit_with_usage_error("--watch works for one directory and the addresses of peers");
+        exit_with_usage_error("--watch works for one directory, and hosts or the addresses of peers");
     }
     if uses_ticket {
         let ticket = ticket::read(ticket.as_deref().map(Path::as_os_str), TicketUse::Send)?;
@@ -82,8 +88,12 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Send) -
     }
     let identity = args.identity.identity.as_deref();
     let peers = if args.to_all { members(runtime, &args).await? } else { peers };
-    if args.quorum.is_some_and(|quorum| quorum.get() > peers.len()) {
-        exit_with_usage_error(format_args!("the quorum is larger than the number of peers, {}", peers.len()));
+    let receivers = peers.len() + hosts.len();
+    if args.quorum.is_some_and(|quorum| quorum.get() > receivers) {
+        exit_with_usage_error(format_args!("the quorum is larger than the number of peers, {receivers}"));
+    }
+    if !hosts.is_empty() {
+        return hosts::send(runtime, *output, &args, &items, &hosts).await;
     }
     require_identity(&peers, identity)?;
     let stop = pin!(stop_signal(false)?);
@@ -179,7 +189,11 @@ fn path_items(
     }
     let item = |path: PathBuf| {
         let metadata = std::fs::metadata(&path).map_err(|e| {
-            let hint = if peers == 0 { "; the address of a peer has a port, such as web1:4700" } else { "" };
+            let hint = if peers == 0 {
+                "; a host has a colon, as in web1:, and the address of a peer has a port, such as web1:4700"
+            } else {
+                ""
+            };
             Failure::failed(format!("{}: {e}{hint}", display_path(&path)))
         })?;
         if metadata.is_dir() || metadata.is_file() {

@@ -23,6 +23,7 @@ mod released;
 mod selecting;
 mod sending;
 mod sharing;
+mod ssh;
 mod streams;
 mod syscalls;
 mod tickets;
@@ -59,6 +60,8 @@ impl Home {
     fn program(&self, program: &str, args: &[&str]) -> Command {
         let mut command = Command::new(program);
         command.current_dir(self.path()).args(args).env("OCTOPII_STATE_DIR", self.path().join("state"));
+        // No test starts the real ssh.
+        command.env("OCTOPII_SSH", "false");
         for name in [
             "OCTOPII_NODES",
             "OCTOPII_IDENTITY",

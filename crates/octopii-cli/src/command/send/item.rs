@@ -170,6 +170,10 @@ impl Item {
                     .filter(exclude.clone())
             }
         };
+        let transfer = match &args.name {
+            Some(name) => transfer.name(name),
+            None => transfer,
+        };
         Ok(args
             .transfer
             .timeout()

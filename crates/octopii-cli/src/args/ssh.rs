@@ -1,0 +1,35 @@
+//! Arguments for hosts that ssh reaches.
+
+use std::ffi::{OsStr, OsString};
+
+use clap::Args;
+use octopii::transfer::Digest;
+
+use super::parse;
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct SshArgs {
+    /// Over ssh: the command that logs in, such as 'ssh -p 2222'
+    #[arg(short = 'e', long, value_name = "COMMAND", env = "OCTOPII_SSH", default_value = "ssh")]
+    pub(crate) rsh: OsString,
+    /// Over ssh: fail if the host has no suitable Octopii, instead of uploading this one
+    #[arg(long)]
+    pub(crate) no_upload: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Remote {
+    /// Protocol of the command that has logged in
+    pub(crate) protocol: u32,
+    /// Only confirm the protocol
+    #[arg(long)]
+    pub(crate) probe: bool,
+    /// With --probe: fail unless this program has this SHA-256
+    #[arg(long, value_name = "HEX", value_parser = parse::digest, requires = "probe")]
+    pub(crate) sha256: Option<Digest>,
+}
+
+/// Returns whether an argument has the form `HOST:PORT[:PATH]`, which takes precedence over ssh.
+pub(crate) fn names_peer(typed: &OsStr) -> bool {
+    parse::shared(&typed.to_string_lossy()).is_ok()
+}

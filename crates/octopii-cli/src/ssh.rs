@@ -1,0 +1,32 @@
+//! Transfers to and from hosts that ssh reaches.
+//!
+//! The command logs in to each host and starts `octopii remote` there, after an upload if necessary. It gives that
+//! *remote side* a certificate and one task. Both sides then run an ordinary node. Their datagrams travel over UDP,
+//! or in frames on the ssh connection.
+
+mod address;
+mod bootstrap;
+mod frame;
+mod host;
+mod login;
+mod message;
+mod node;
+mod pipe;
+mod process;
+pub(crate) mod remote;
+mod session;
+
+use std::ffi::OsStr;
+
+pub(crate) use self::address::HostPath;
+pub(crate) use self::message::Task;
+pub(crate) use self::session::{Plan, Session};
+use crate::args::{exit_with_usage_error, names_peer};
+
+/// Returns the host that `get` or `ls` reads from, or `None` for a peer.
+pub(crate) fn source(typed: &OsStr) -> Option<HostPath> {
+    if names_peer(typed) {
+        return None;
+    }
+    HostPath::parse(typed).unwrap_or_else(|error| exit_with_usage_error(error))
+}

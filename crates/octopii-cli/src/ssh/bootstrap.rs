@@ -1,0 +1,156 @@
+//! The script that finds or installs Octopii on a host, and this side of the dialogue with it.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::time::Duration;
+
+use octopii::transfer::Digest;
+use sha2::{Digest as _, Sha256};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{ChildStdin, ChildStdout};
+use tokio::time::timeout;
+
+use super::message::{MARKER, PROTOCOL};
+
+/// This program, even if its file has been replaced.
+pub(super) const OWN_BINARY: &str = "/proc/self/exe";
+
+/// Maximum number of bytes that login scripts can print before a line of the script.
+const MAX_TEXT: u64 = 1 << 20;
+
+/// Time limit for each piece of an upload.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// It passes the login shell inside single quotes. For csh and fish, it must therefore contain no `'`, `!` or
+/// backslash, and become one line. It contains nothing that the user has typed.
+const SCRIPT: &str = r#"
+    fits() { [ "$("$1" remote $v --probe 2>/dev/null </dev/null)" = "$m $v" ]; };
+    for p in octopii "$HOME/.cargo/bin/octopii" "$HOME/.local/bin/octopii"; do
+        fits "$p" && exec "$p" remote $v;
+    done;
+    echo "$m: which";
+    read sha size || exit 1;
+    d=${XDG_CACHE_HOME:-$HOME/.cache}/octopii; p=$d/$sha; t=$p.$$;
+    [ -O "$d" ] && [ -O "$p" ] && fits "$p" && exec "$p" remote $v;
+    echo "$m: absent $(uname -sm)";
+    read upload || exit 1;
+    clean() { rm -f "$t"; }; trap clean EXIT; trap exit HUP TERM PIPE;
+    (umask 077; mkdir -p "$d") || exit 1;
+    [ -O "$d" ] || { echo "$d belongs to another user" >&2; exit 1; };
+    chmod 700 "$d" && head -c "$size" >"$t" && [ $(wc -c <"$t") = "$size" ] && chmod 700 "$t" &&
+        "$t" remote $v --probe --sha256 "$sha" >/dev/null </dev/null && mv -f "$t" "$p" || exit 1;
+    find "$d" -type f -name "????????????????????????????????????????????????????????????????*" -mtime +30
+        -exec rm -f {} + </dev/null;
+    exec "$p" remote $v
+"#;
+
+/// Returns the command for the login shell.
+pub(super) fn command() -> String {
+    let script: Vec<_> = SCRIPT.split_whitespace().collect();
+    format!("exec /bin/sh -c 'm={MARKER}; v={PROTOCOL}; {}'", script.join(" "))
+}
+
+/// A line of the script.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// The remote side runs. Frames follow.
+    Ready,
+    /// No suitable Octopii is installed. The script asks for the [`Binary`].
+    Which,
+    /// The binary is not in the cache either. The script waits for it on this system, as `uname -sm` prints it.
+    Absent(String),
+}
+
+/// The file of this program.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Binary {
+    pub(super) digest: Digest,
+    pub(super) size: u64,
+}
+
+/// The streams of the script.
+pub(super) struct Dialogue {
+    pub(super) stdout: BufReader<ChildStdout>,
+    pub(super) stdin: ChildStdin,
+}
+
+impl Binary {
+    /// Reads the whole file. Blocks.
+    pub(super) fn measure() -> io::Result<Self> {
+        let (mut file, mut piece) = (File::open(OWN_BINARY)?, vec![0; 256 << 10]);
+        let (mut hasher, mut size) = (Sha256::new(), 0);
+        while let len @ 1.. = file.read(&mut piece)? {
+            hasher.update(&piece[..len]);
+            size += len as u64;
+        }
+        Ok(Self { digest: Digest(hasher.finalize().into()), size })
+    }
+}
+
+/// Returns the system of this machine, as `uname -sm` prints it.
+pub(super) fn own_system() -> String {
+    let system = rustix::system::uname();
+    format!("{} {}", system.sysname().to_string_lossy(), system.machine().to_string_lossy())
+}
+
+impl Dialogue {
+    /// Returns the next line of the script. Skips the text of login scripts, whose last line may have no end.
+    pub(super) async fn next(&mut self) -> io::Result<Step> {
+        let (mut text, mut last) = ((&mut self.stdout).take(MAX_TEXT), String::new());
+        loop {
+            let mut bytes = Vec::new();
+            if text.read_until(b'\n', &mut bytes).await? == 0 {
+                return Err(match last.is_empty() {
+                    true => io::ErrorKind::UnexpectedEof.into(),
+                    // For example, the shell of an account without logins.
+                    false => {
+                        io::Error::other(format!("the host has not run the command, but printed {last:?}"))
+                    }
+                });
+            }
+            let line = String::from_utf8_lossy(&bytes);
+            match line.rsplit_once(&format!("{MARKER}: ")).map(|(_, step)| step) {
+                Some("ready\n") => return Ok(Step::Ready),
+                Some("which\n") => return Ok(Step::Which),
+                Some(step) if step.ends_with("\r\n") => {
+                    return Err(io::Error::other("the login has a terminal, which alters data: turn it off"));
+                }
+                Some(step) if step.starts_with("absent ") => {
+                    return Ok(Step::Absent(step["absent ".len()..].trim().chars().take(100).collect()));
+                }
+                _ if line.trim().is_empty() => {}
+                _ => last = line.trim().chars().take(200).collect(),
+            }
+        }
+    }
+
+    /// Answers [`Step::Which`].
+    pub(super) async fn name(&mut self, binary: Binary) -> io::Result<()> {
+        self.stdin.write_all(format!("{} {}\n", binary.digest, binary.size).as_bytes()).await
+    }
+
+    /// Answers [`Step::Absent`].
+    pub(super) async fn upload(&mut self) -> io::Result<()> {
+        // The kernel has this file in memory, because it was hashed just now.
+        let (mut content, mut piece) =
+            (Read::chain(&b"upload\n"[..], File::open(OWN_BINARY)?), vec![0; 64 << 10]);
+        while let len @ 1.. = Read::read(&mut content, &mut piece)? {
+            timeout(WRITE_TIMEOUT, self.stdin.write_all(&piece[..len])).await??;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_login_shell_passes_the_script_unchanged() {
+        let command = command();
+        let script = command.strip_prefix("exec /bin/sh -c '").unwrap().strip_suffix('\'').unwrap();
+        assert!(!script.contains(['\'', '!', '\\', '\n']), "{script}");
+        // A shell that echoes its command must not seem to be the script.
+        assert!(!script.contains(&format!("{MARKER}: ")), "{script}");
+    }
+}

@@ -1,0 +1,320 @@
+//! One host of a command: chooses between UDP and the tunnel, and logs in again after a loss.
+//!
+//! The node knows a host under one address for the whole command. If possible, that is its UDP address, even in a
+//! tunnel: the other hosts relay to that address. A host that has moved into its tunnel stays there.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::Duration;
+
+use octopii::network::Tunnels;
+use octopii::rpc::ECHO;
+use octopii::{Bytes, NodeId, OctopiiNode};
+use serde_json::json;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::address::HostPath;
+use super::login::{Login, Logins};
+use super::message::{Message, Pong, Request, Started};
+use super::node::SILENCE;
+use super::pipe::{Pipe, unexpected};
+use crate::exit::Failure;
+use crate::output::Output;
+
+/// Time by which the first UDP datagram can arrive later than a ping on the ssh connection.
+const FIRST_DATAGRAM: Duration = Duration::from_millis(80);
+
+/// Time by which an answer over UDP can arrive later than one on the ssh connection.
+const UDP_DELAY: Duration = Duration::from_secs(3);
+
+/// Number of pings that the host must answer within that time, before UDP counts as lost.
+const LOST_CHECKS: u32 = 6;
+
+/// Interval of the checks of both paths.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time without data after which the ssh connection is lost. The remote side has ended by then.
+const LOST: Duration = SILENCE.saturating_add(Duration::from_secs(5));
+
+/// First and longest pause before another login. The pause doubles until a login lasts for the longest one.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
+/// What the hosts of a command share.
+pub(super) struct Common {
+    pub(super) logins: Logins,
+    pub(super) node: OctopiiNode,
+    pub(super) tunnels: Tunnels,
+    pub(super) output: Output,
+    /// Maximum number of consecutive logins that fail after a loss.
+    pub(super) retries: u32,
+    /// Becomes true at the end of the command.
+    pub(super) is_closing: watch::Sender<bool>,
+}
+
+pub(super) struct Host {
+    pub(super) common: Arc<Common>,
+    pub(super) target: HostPath,
+    /// Position among the hosts of the command.
+    pub(super) index: usize,
+    pub(super) node_id: NodeId,
+    pub(super) request: Request,
+    pub(super) state: watch::Sender<State>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct State {
+    /// Set when the node has connected for the first time.
+    pub(super) reached: Option<Reached>,
+    /// Why the host has no ssh connection now.
+    pub(super) loss: Option<Failure>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Reached {
+    pub(super) addr: SocketAddr,
+    /// Path with which the node fetches or lists what the host shares.
+    pub(super) shared: String,
+}
+
+/// The pings of one ssh connection.
+struct Pings<'a> {
+    pipe: &'a Pipe,
+    latest: watch::Receiver<Pong>,
+    sent: u64,
+}
+
+impl Host {
+    /// Runs until the command closes, or the host is lost for good.
+    pub(super) async fn run(self) {
+        let (pipe, mut closing) = (Arc::new(Pipe::new()), self.common.is_closing.subscribe());
+        let (mut failures, mut pause) = (0, FIRST_PAUSE);
+        loop {
+            let port = self.addr().map_or(0, |addr| addr.port());
+            let login = self.common.logins.start(&self.target, Request { port, ..self.request.clone() });
+            let Some(login) = unless(&mut closing, Box::pin(login)).await else { return };
+            let (begun, was_connected) = (Instant::now(), login.is_ok());
+            let loss = match login {
+                Ok(login) => match self.serve(login, &pipe, &mut closing).await {
+                    Some(loss) => loss,
+                    None => return,
+                },
+                Err(failure) => failure,
+            };
+            self.state.send_modify(|state| state.loss = Some(loss.clone()));
+            let Some(addr) = self.addr() else { return };
+            failures = if was_connected { 0 } else { failures + 1 };
+            pause = if begun.elapsed() > LONGEST_PAUSE { FIRST_PAUSE } else { pause };
+            // Ctrl-C also ends ssh. The pause lets the command notice the signal first.
+            let Some(()) = unless(&mut closing, sleep(pause)).await else { return };
+            pause = (2 * pause).min(LONGEST_PAUSE);
+            self.common.node.peer(addr).disconnect();
+            if failures >= self.common.retries {
+                return;
+            }
+            self.common.output.result(
+                format_args!("{}  {loss}; logging in again", self.target),
+                &json!({ "event": "ssh_lost", "peer": self.target.to_string(), "error": loss.to_string() }),
+            );
+        }
+    }
+
+    fn addr(&self) -> Option<SocketAddr> {
+        self.state.borrow().reached.as_ref().map(|reached| reached.addr)
+    }
+
+    /// Uses one ssh connection. Returns why it was lost, or `None` if the command has closed it.
+    async fn serve(
+        &self,
+        login: Login,
+        pipe: &Arc<Pipe>,
+        closing: &mut watch::Receiver<bool>,
+    ) -> Option<Failure> {
+        let Login { process, channel, started } = login;
+        let (pongs, latest) = watch::channel(Pong::default());
+        let moving = pipe.connect(channel, LOST, |message| match message {
+            Message::Pong(pong) => {
+                pongs.send_replace(pong);
+                Ok(())
+            }
+            _ => Err(unexpected()),
+        });
+        let serving = async {
+            tokio::select! {
+                ended = moving => ended.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()),
+                Err(error) = self.route(&started, pipe, Pings { pipe, latest, sent: 0 }) => error,
+            }
+        };
+        let error = unless(closing, Box::pin(serving)).await;
+        let ending = process.end().await;
+        error.map(|e| Failure::failed(format!("lost the ssh connection: {}", ending.reason(&e))))
+    }
+
+    /// Connects the node to a new remote side, and then checks both paths.
+    async fn route(
+        &self,
+        started: &Started,
+        pipe: &Arc<Pipe>,
+        mut pings: Pings<'_>,
+    ) -> io::Result<Infallible> {
+        let Common { node, tunnels, .. } = &*self.common;
+        let known = self.addr();
+        let direct = match started.is_known && !known.is_some_and(|addr| tunnels.contains(addr)) {
+            true => tokio::select! {
+                biased;
+                found = self.dial(started.addr, known) => found,
+                blocked = pings.until_udp_is_blocked() => blocked.map(|()| None)?,
+            },
+            false => None,
+        };
+        let addr = known.or(direct).unwrap_or_else(|| self.tunnel_address(started));
+        match direct {
+            Some(_) => self.report("udp", format_args!("connected over UDP, to {addr}")),
+            None => self.enter_tunnel(addr, pipe, "connected through ssh, without UDP").await?,
+        }
+        let reached = Some(Reached { addr, shared: started.shared.clone() });
+        self.state.send_replace(State { reached, loss: None });
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            pings.send()?;
+            if tunnels.contains(addr) {
+                continue;
+            }
+            tokio::select! {
+                biased;
+                Ok(_) = node.rpc().call_raw(addr, ECHO, Bytes::new(), SILENCE) => continue,
+                lost = pings.until_udp_is_lost() => lost?,
+            }
+            self.enter_tunnel(addr, pipe, "UDP no longer gets through: continuing through ssh").await?;
+        }
+    }
+
+    /// Returns the first address at which the remote side answers over UDP. Behind a translating router, only
+    /// the name of the host leads there. A host with a `known` address must keep it.
+    async fn dial(&self, listens: SocketAddr, known: Option<SocketAddr>) -> Option<SocketAddr> {
+        let mut dials = JoinSet::new();
+        let dial = |dials: &mut JoinSet<_>, addr| {
+            let (peer, expected) = (self.common.node.peer(addr), self.node_id);
+            dials.spawn(async move { peer.reconnect().await.is_ok_and(|id| id == expected).then_some(addr) });
+        };
+        let (found, mut resolved) = oneshot::channel::<Vec<SocketAddr>>();
+        dial(&mut dials, known.unwrap_or(listens));
+        if known.is_none() {
+            let (program, target) = (self.common.logins.program.clone(), self.target.clone());
+            // A look-up cannot be cancelled, and the end of the command must not wait for it.
+            let resolving = std::thread::Builder::new().spawn(move || {
+                let name = program.host_name(&target.login()).unwrap_or(target.host);
+                found.send((name, listens.port()).to_socket_addrs().into_iter().flatten().take(8).collect())
+            });
+            if let Err(e) = resolving {
+                tracing::debug!("cannot look up the host: {e}");
+            }
+        } else {
+            drop(found);
+        }
+        let mut is_resolved = false;
+        loop {
+            tokio::select! {
+                others = &mut resolved, if !is_resolved => {
+                    is_resolved = true;
+                    for addr in others.into_iter().flatten().filter(|addr| *addr != listens) {
+                        dial(&mut dials, addr);
+                    }
+                }
+                Some(ended) = dials.join_next() => if let Ok(Some(addr)) = ended {
+                    return Some(addr);
+                },
+                else => return None,
+            }
+        }
+    }
+
+    /// Returns the address for a host that UDP has not reached.
+    fn tunnel_address(&self, started: &Started) -> SocketAddr {
+        let Common { node, tunnels, .. } = &*self.common;
+        let addr = started.addr;
+        let is_dialable = addr.is_ipv4() || node.local_addr().is_ipv6();
+        if is_dialable && !addr.ip().is_loopback() && !tunnels.contains(addr) {
+            return addr;
+        }
+        // Every host has the same loopback address, so each gets another one here.
+        let own = Ipv4Addr::new(127, 22, 0, 1).to_bits() + self.index as u32;
+        SocketAddr::new(Ipv4Addr::from_bits(own).into(), addr.port())
+    }
+
+    /// Moves the host into its tunnel. Transfers in progress continue there. Later ones use a new connection, with
+    /// large datagrams.
+    async fn enter_tunnel(&self, addr: SocketAddr, pipe: &Arc<Pipe>, news: &str) -> io::Result<()> {
+        self.common.tunnels.open(addr, Arc::<Pipe>::clone(pipe));
+        let peer = self.common.node.peer(addr);
+        let connecting = async {
+            loop {
+                match peer.reconnect().await {
+                    // The dial can wait behind the data of an older connection.
+                    Err(octopii::network::ConnectError::Unreachable(_)) => {}
+                    outcome => return outcome.map_err(io::Error::other),
+                }
+            }
+        };
+        timeout(SILENCE, connecting).await??;
+        self.report("ssh", format_args!("{news}"));
+        Ok(())
+    }
+
+    fn report(&self, via: &str, news: std::fmt::Arguments<'_>) {
+        let peer = self.target.to_string();
+        self.common
+            .output
+            .result(format_args!("{peer}  {news}"), &json!({ "event": "path", "peer": peer, "via": via }));
+    }
+}
+
+impl Pings<'_> {
+    fn send(&mut self) -> io::Result<()> {
+        self.sent += 1;
+        self.pipe.send(&Message::Ping(self.sent))
+    }
+
+    async fn ping(&mut self) -> io::Result<Pong> {
+        self.send()?;
+        self.latest
+            .wait_for(|pong| pong.number >= self.sent)
+            .await
+            .map(|pong| *pong)
+            .map_err(io::Error::other)
+    }
+
+    /// Waits until a dial that has begun together with this call should have succeeded. If no datagram reaches
+    /// the host, that takes two round trips, or one and [`FIRST_DATAGRAM`].
+    async fn until_udp_is_blocked(&mut self) -> io::Result<()> {
+        // The first ping waits for a busy host, which could otherwise answer before it has read its UDP socket.
+        tokio::join!(self.ping(), sleep(FIRST_DATAGRAM)).0?;
+        if self.ping().await?.has_received_udp {
+            sleep(UDP_DELAY).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until a call that has begun together with this one should have succeeded. A host that is only slow
+    /// delays the pings too.
+    async fn until_udp_is_lost(&mut self) -> io::Result<()> {
+        for _ in 0..LOST_CHECKS {
+            self.ping().await?;
+            sleep(UDP_DELAY / LOST_CHECKS).await;
+        }
+        Ok(())
+    }
+}
+
+/// Returns `None` if the command closes before `work` ends.
+async fn unless<T>(closing: &mut watch::Receiver<bool>, work: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        _ = closing.wait_for(|is_closing| *is_closing) => None,
+        outcome = work => Some(outcome),
+    }
+}

@@ -1,0 +1,210 @@
+//! Logs in to a host, and starts the remote side there.
+
+use std::io;
+use std::time::Duration;
+
+use octopii::network::Executor;
+use serde_json::json;
+use tokio::io::BufReader;
+use tokio::process::{ChildStdin, ChildStdout};
+use tokio::sync::{Mutex, OnceCell, Semaphore};
+use tokio::time::timeout;
+
+use super::address::HostPath;
+use super::bootstrap::{self, Binary, Dialogue, Step};
+use super::message::{Message, Request, Started};
+use super::pipe::{Channel, unexpected};
+use super::process::{Process, Program};
+use crate::args::SshArgs;
+use crate::exit::Failure;
+use crate::output::{Output, bytes};
+
+/// Maximum number of logins in progress. By default, the sshd of a jump host refuses more than ten.
+const MAX_LOGINS: usize = 8;
+
+/// Time limit for a login with its questions, and for the last part of an upload.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Time limit for each other answer of a host.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Time after which a terminal shows the messages of a login. They may ask the user to do something.
+const SHOW_MESSAGES: Duration = Duration::from_secs(2);
+
+/// Messages of OpenSSH that an answer of the user can avoid.
+const NEEDS_ANSWER: [&str; 3] =
+    ["Permission denied", "Host key verification failed", "authentication failures"];
+
+/// Logs in to the hosts of one command.
+pub(super) struct Logins {
+    pub(super) program: Program,
+    may_upload: bool,
+    output: Output,
+    executor: Executor,
+    in_progress: Semaphore,
+    /// Held by the login that may ask questions. `None` if logins cannot disturb each other.
+    terminal: Option<Mutex<()>>,
+    binary: OnceCell<Binary>,
+}
+
+/// A running remote side.
+pub(super) struct Login {
+    pub(super) process: Process,
+    pub(super) channel: Channel<BufReader<ChildStdout>, ChildStdin>,
+    pub(super) started: Started,
+}
+
+/// Why the dialogue after a login has failed.
+enum Obstacle {
+    Io(io::Error),
+    Upload(io::Error),
+    /// The host has no suitable Octopii, and gets none for this reason.
+    Missing(String),
+}
+
+impl From<io::Error> for Obstacle {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+}
+
+impl Logins {
+    pub(super) fn new(args: &SshArgs, hosts: usize, output: Output, executor: Executor) -> Self {
+        let program = Program(args.rsh.clone());
+        let takes_turns = hosts > 1 && program.is_openssh() && std::fs::File::open("/dev/tty").is_ok();
+        Self {
+            program,
+            may_upload: !args.no_upload,
+            output,
+            executor,
+            in_progress: Semaphore::new(MAX_LOGINS),
+            terminal: takes_turns.then(Mutex::default),
+            binary: OnceCell::new(),
+        }
+    }
+
+    /// Starts the remote side on `host` with `request`. Needs one ssh connection, or two if one of several hosts
+    /// asks a question.
+    pub(super) async fn start(&self, host: &HostPath, request: Request) -> Result<Login, Failure> {
+        let login = host.login();
+        let (process, mut dialogue, step) = self.log_in(&login).await?;
+        process.clear_messages();
+        let obstacle = match self.bootstrap(&login, &mut dialogue, step).await {
+            Err(obstacle) => {
+                drop(dialogue);
+                obstacle
+            }
+            Ok(()) => {
+                let mut channel = Channel::new(dialogue.stdout, dialogue.stdin);
+                let sent = channel.send(&Message::Start(request)).await;
+                match sent.and(channel.receive(ANSWER_TIMEOUT).await) {
+                    Ok(Message::Started(started)) => return Ok(Login { process, channel, started }),
+                    Ok(Message::Failed(reason)) => {
+                        drop(channel);
+                        process.end().await;
+                        return Err(Failure::failed(format!("{login}: {reason}")));
+                    }
+                    Ok(_) => unexpected().into(),
+                    Err(error) => error.into(),
+                }
+            }
+        };
+        let ending = process.end().await;
+        let why = match obstacle {
+            Obstacle::Io(e) => {
+                return Err(Failure::failed(format!(
+                    "Octopii did not start on {login}: {}",
+                    ending.reason(&e)
+                )));
+            }
+            Obstacle::Upload(e) => format!("the upload failed ({})", ending.reason(&e)),
+            Obstacle::Missing(why) => why,
+        };
+        Err(Failure::failed(format!(
+            "{login} has no suitable Octopii, and {why}: install Octopii {} there, in the PATH or in ~/.local/bin",
+            env!("CARGO_PKG_VERSION")
+        )))
+    }
+
+    /// Returns when the script has printed its first line.
+    async fn log_in(&self, login: &str) -> Result<(Process, Dialogue, Step), Failure> {
+        let _permit = self.in_progress.acquire().await.map_err(Failure::failed)?;
+        // Several hosts log in at once, without questions. Those that need an answer then take turns.
+        let mut outcome = self.attempt(login, self.terminal.is_none()).await;
+        if let (Err(failure), Some(terminal)) = (&outcome, &self.terminal)
+            && NEEDS_ANSWER.iter().any(|words| failure.to_string().contains(words))
+        {
+            let _turn = terminal.lock().await;
+            outcome = self.attempt(login, true).await;
+        }
+        outcome
+    }
+
+    async fn attempt(&self, login: &str, may_ask: bool) -> Result<(Process, Dialogue, Step), Failure> {
+        let spawned = self.program.spawn(login, &bootstrap::command(), may_ask);
+        let (process, stdout, stdin) =
+            spawned.map_err(|e| Failure::failed(format!("cannot run ssh: {e}")))?;
+        let mut dialogue = Dialogue { stdout: BufReader::new(stdout), stdin };
+        let showing = async {
+            tokio::time::sleep(SHOW_MESSAGES).await;
+            process.show_messages(self.output.interactive());
+            tokio::time::sleep(LOGIN_TIMEOUT).await;
+        };
+        let first = tokio::select! {
+            first = dialogue.next() => first,
+            () = showing => Err(io::Error::other(format!("no answer for {LOGIN_TIMEOUT:?}"))),
+        };
+        process.show_messages(false);
+        let error = match first {
+            Ok(step) => return Ok((process, dialogue, step)),
+            Err(error) => error,
+        };
+        drop(dialogue);
+        let ending = process.end().await;
+        let reason = ending.reason(&error);
+        Err(match ending.status.and_then(|status| status.code()) {
+            // The codes of a shell that cannot run a program.
+            Some(126 | 127) => Failure::failed(format!(
+                "cannot log in to {login}: {reason}; install ssh, or name another command with -e"
+            )),
+            _ => Failure::unreachable(format!(
+                "cannot log in to {login}: {}; check that `{} {login}` works",
+                reason.trim_end_matches('.'),
+                self.program.0.display()
+            )),
+        })
+    }
+
+    /// Answers the script until the remote side runs.
+    async fn bootstrap(&self, login: &str, dialogue: &mut Dialogue, first: Step) -> Result<(), Obstacle> {
+        if first == Step::Ready {
+            return Ok(());
+        }
+        let binary = self.binary.get_or_try_init(|| self.executor.blocking(Binary::measure)).await;
+        let binary = *binary.map_err(|e| Obstacle::Missing(format!("this program cannot be read ({e})")))?;
+        dialogue.name(binary).await?;
+        let system = match timeout(ANSWER_TIMEOUT, dialogue.next()).await.map_err(io::Error::from)?? {
+            Step::Ready => return Ok(()),
+            Step::Absent(system) => system,
+            Step::Which => return Err(unexpected().into()),
+        };
+        if system != bootstrap::own_system() {
+            return Err(Obstacle::Missing(format!("this program does not run on {system}")));
+        }
+        if !self.may_upload {
+            return Err(Obstacle::Missing("--no-upload forbids an upload".to_owned()));
+        }
+        self.output.result(
+            format_args!("{login}  has no suitable Octopii: uploading this one ({}) to its cache", bytes(binary.size)),
+            &json!({ "event": "upload", "host": login, "bytes": binary.size, "sha256": binary.digest.to_string() }),
+        );
+        let uploading = async {
+            dialogue.upload().await?;
+            match timeout(LOGIN_TIMEOUT, dialogue.next()).await?? {
+                Step::Ready => Ok(()),
+                _ => Err(unexpected()),
+            }
+        };
+        uploading.await.map_err(Obstacle::Upload)
+    }
+}

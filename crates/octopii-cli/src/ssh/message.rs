@@ -1,0 +1,67 @@
+//! Messages between the command and its remote side. `docs/formats/ssh.md` describes them.
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+
+use octopii::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// Version of everything that both sides must agree on. A host with another one gets an upload.
+pub(super) const PROTOCOL: u32 = 1;
+
+/// Begins the lines that the host prints before the first frame.
+pub(super) const MARKER: &str = "octopii-ssh";
+
+// No `Debug`: a request contains a private key.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Message {
+    Start(Request),
+    Started(Started),
+    /// The remote side cannot do the task, and ends.
+    Failed(String),
+    Ping(u64),
+    Pong(Pong),
+}
+
+/// First message of the command.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Request {
+    /// Certificate and key of the remote side, in PEM.
+    pub(super) identity: String,
+    /// Node of the command. The other certificates belong to hosts, which can only relay.
+    pub(super) client: NodeId,
+    /// UDP port of an earlier remote side that this one replaces, or 0.
+    pub(super) port: u16,
+    pub(super) path: OsString,
+    pub(super) task: Task,
+}
+
+/// Permission of a command on a host.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Task {
+    /// Stores files and directories in the path.
+    Receive { delete: bool, archive: bool, dry_run: bool },
+    /// Lets the command read the path.
+    Share,
+}
+
+/// Answer to a [`Request`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Started {
+    /// UDP address of the remote side.
+    pub(super) addr: SocketAddr,
+    /// Whether the ssh connection has arrived at this IP address. If not, it is a loopback address.
+    pub(super) is_known: bool,
+    /// Path with which the command fetches or lists what is shared.
+    pub(super) shared: String,
+}
+
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Pong {
+    /// Number of the ping.
+    pub(super) number: u64,
+    /// Whether any datagram has reached the remote side over UDP.
+    pub(super) has_received_udp: bool,
+}

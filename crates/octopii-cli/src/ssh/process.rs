@@ -1,0 +1,199 @@
+//! The ssh program, and its messages on standard error.
+
+use std::collections::VecDeque;
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::path::Path;
+use std::process::{ExitStatus, Stdio};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::pipe;
+use crate::exit::one_line;
+use crate::output::log::STDERR;
+use crate::ticket;
+
+/// Turn off the settings for interactive logins, as scp does.
+const OPENSSH_OPTIONS: [&str; 5] =
+    ["-T", "-x", "-oClearAllForwardings=yes", "-oPermitLocalCommand=no", "-oRemoteCommand=none"];
+
+/// Maximum number and length of the kept lines of standard error.
+const MAX_LINES: usize = 40;
+const MAX_LINE: u64 = 1024;
+
+/// Number of lines in an error. ssh prints the cause last.
+const LINES_IN_ERROR: usize = 3;
+
+/// Time for ssh to end after its input has ended.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time for the last lines after ssh has ended. A shared connection in the background can keep the pipe open.
+const LAST_LINES: Duration = Duration::from_secs(1);
+
+/// The command that logs in, as a line of the shell.
+#[derive(Debug, Clone)]
+pub(super) struct Program(pub(super) OsString);
+
+/// A running login. Dropping it ends the program.
+///
+/// It stays in the process group of this command, so that it can ask questions on the terminal.
+pub(super) struct Process {
+    child: Child,
+    messages: Arc<Mutex<Messages>>,
+    reading: JoinSet<()>,
+}
+
+#[derive(Default)]
+struct Messages {
+    lines: VecDeque<String>,
+    are_shown: bool,
+}
+
+/// How a login has ended.
+pub(super) struct Ending {
+    /// `None` if the program had to be stopped.
+    pub(super) status: Option<ExitStatus>,
+    /// Its last messages, on one line.
+    pub(super) messages: String,
+}
+
+impl Program {
+    /// Returns whether the program has the options of OpenSSH.
+    pub(super) fn is_openssh(&self) -> bool {
+        let line = self.0.to_string_lossy();
+        line.split_whitespace()
+            .next()
+            .is_some_and(|first| Path::new(first).file_name() == Some("ssh".as_ref()))
+    }
+
+    /// Runs `script` on a host. Without `may_ask`, OpenSSH fails instead of asking a question.
+    pub(super) fn spawn(
+        &self,
+        login: &str,
+        script: &str,
+        may_ask: bool,
+    ) -> io::Result<(Process, ChildStdout, ChildStdin)> {
+        let mut command = Command::from(self.command());
+        if self.is_openssh() {
+            command.args(OPENSSH_OPTIONS);
+            if !may_ask {
+                // The ssh for a jump host gets only the variables.
+                command
+                    .arg("-oBatchMode=yes")
+                    .env("SSH_ASKPASS_REQUIRE", "force")
+                    .env("SSH_ASKPASS", "false");
+            }
+        }
+        command.args([login, script]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn()?;
+        let streams = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let (Some(stdin), Some(stdout), Some(stderr)) = streams else {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        };
+        pipe::enlarge(&stdin);
+        pipe::enlarge(&stdout);
+        let (messages, mut reading) = (Arc::default(), JoinSet::new());
+        reading.spawn(read_messages(stderr, Arc::clone(&messages)));
+        Ok((Process { child, messages, reading }, stdout, stdin))
+    }
+
+    /// Returns the name that the configuration of OpenSSH has for a host. Connects to nothing. Blocks.
+    pub(super) fn host_name(&self, login: &str) -> Option<String> {
+        if !self.is_openssh() {
+            return None;
+        }
+        let settings = self.command().args(["-G", login]).stdin(Stdio::null()).output().ok()?.stdout;
+        String::from_utf8_lossy(&settings)
+            .lines()
+            .find_map(|line| Some(line.strip_prefix("hostname ")?.to_owned()))
+    }
+
+    fn command(&self) -> std::process::Command {
+        let line = [OsStr::new("exec "), &self.0, OsStr::new(" \"$@\"")].join(OsStr::new(""));
+        let mut command = std::process::Command::new("/bin/sh");
+        command.arg("-c").arg(line).arg("sh").env_remove(ticket::VARIABLE);
+        command
+    }
+}
+
+impl Process {
+    /// Prints the messages so far and all later ones, or stops printing them.
+    pub(super) fn show_messages(&self, are_shown: bool) {
+        let mut messages = lock(&self.messages);
+        messages.are_shown = are_shown;
+        if are_shown {
+            messages.lines.iter().for_each(|line| STDERR.line(line));
+        }
+    }
+
+    /// Drops the messages so far, such as a banner. They explain no later error.
+    pub(super) fn clear_messages(&self) {
+        lock(&self.messages).lines.clear();
+    }
+
+    /// Waits for the end of the program. The caller has closed its input.
+    pub(super) async fn end(mut self) -> Ending {
+        let status = timeout(EXIT_TIMEOUT, self.child.wait()).await.ok().and_then(Result::ok);
+        if status.is_some_and(|status| !status.success())
+            && timeout(LAST_LINES, self.reading.join_next()).await.is_err()
+        {
+            tracing::debug!("another process keeps the standard error of ssh open");
+        }
+        let lines = &lock(&self.messages).lines;
+        let last: Vec<_> = lines.iter().skip(lines.len().saturating_sub(LINES_IN_ERROR)).cloned().collect();
+        Ending { status, messages: last.join(" / ") }
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // Unlike SIGKILL, this lets ssh restore the terminal during a question.
+        if let Some(pid) = self.child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?))
+            && let Err(e) = kill_process(pid, Signal::TERM)
+        {
+            tracing::debug!("cannot end ssh: {e}");
+        }
+    }
+}
+
+impl Ending {
+    /// Returns the messages of the program. Without any, returns its exit status or else `error`.
+    pub(super) fn reason(&self, error: &io::Error) -> String {
+        let is_end = matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe);
+        match self.status {
+            Some(_) if is_end && !self.messages.is_empty() => self.messages.clone(),
+            Some(status) if is_end => format!("ssh has ended ({status})"),
+            _ if self.messages.is_empty() => error.to_string(),
+            _ => format!("{error} ({})", self.messages),
+        }
+    }
+}
+
+async fn read_messages(stderr: ChildStderr, messages: Arc<Mutex<Messages>>) {
+    let (mut stderr, mut bytes) = (BufReader::new(stderr), Vec::new());
+    while let Ok(1..) = (&mut stderr).take(MAX_LINE).read_until(b'\n', &mut bytes).await {
+        let line = one_line(String::from_utf8_lossy(&std::mem::take(&mut bytes)).trim());
+        tracing::info!("ssh: {line}");
+        let mut messages = lock(&messages);
+        if messages.are_shown {
+            STDERR.line(&line);
+        }
+        if messages.lines.len() == MAX_LINES {
+            messages.lines.pop_front();
+        }
+        let is_noise = line.is_empty() || line.starts_with("Warning: Permanently added");
+        if !is_noise && messages.lines.back() != Some(&line) {
+            messages.lines.push_back(line);
+        }
+    }
+}
+
+fn lock(messages: &Mutex<Messages>) -> MutexGuard<'_, Messages> {
+    messages.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,310 @@
+//! `octopii remote`: the side on the host. It does one task, and ends with its ssh connection.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Write};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use octopii::identity::Identity;
+use octopii::network::Tunnels;
+use octopii::transfer::{
+    Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedTree, Refusal, TreeDestination, TreeInbox,
+    TreeOffer, TreePolicy, display_path,
+};
+use octopii::{NodeBuilder, NodeId, OctopiiNode, OctopiiRuntime};
+use tempfile::TempDir;
+use tokio::net::unix::pipe::{Receiver, Sender};
+use tokio::time::Instant;
+
+use super::bootstrap::{Binary, OWN_BINARY};
+use super::message::{MARKER, Message, PROTOCOL, Pong, Request, Started, Task};
+use super::node::{self, SILENCE, not_requested};
+use super::pipe::{self, Channel, Pipe, unexpected};
+use crate::args::Remote;
+use crate::exit::Failure;
+use crate::process::signals::{hangup_signal, stop_signal};
+
+/// Time for an earlier remote side to free its port and its partial files, and interval of the checks.
+const HANDOVER: Duration = Duration::from_secs(5);
+const HANDOVER_CHECK: Duration = Duration::from_millis(50);
+
+/// Port in the address that stands for the command in its tunnel. No UDP client has this port.
+const TUNNEL_PORT: u16 = 22;
+
+pub(crate) async fn run(runtime: &OctopiiRuntime, args: Remote) -> Result<(), Failure> {
+    if args.protocol != PROTOCOL {
+        return Err(Failure::failed(format!("this Octopii has only protocol {PROTOCOL} for ssh")));
+    }
+    if args.probe {
+        return probe(&args).map_err(Failure::failed);
+    }
+    let (stop, hangup) = (stop_signal(false)?, hangup_signal()?);
+    let mut channel = open_channel().map_err(Failure::failed)?;
+    let Message::Start(request) = channel.receive(SILENCE).await.map_err(Failure::failed)? else {
+        return Err(Failure::failed(unexpected()));
+    };
+    let (pipe, tunnels) = (Arc::new(Pipe::new()), Tunnels::default());
+    let (node, _dir, started) = match start(runtime, request, &tunnels).await {
+        Ok(started) => started,
+        Err(failure) => {
+            return channel.send(&Message::Failed(failure.to_string())).await.map_err(Failure::failed);
+        }
+    };
+    let client: IpAddr =
+        if started.addr.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
+    tunnels.open(SocketAddr::new(client, TUNNEL_PORT), Arc::<Pipe>::clone(&pipe));
+    channel.send(&Message::Started(started)).await.map_err(Failure::failed)?;
+    let serving = node.executor().run(async move {
+        let answer = |message| match message {
+            Message::Ping(number) => {
+                pipe.send(&Message::Pong(Pong { number, has_received_udp: tunnels.has_received_udp() }))
+            }
+            _ => Err(unexpected()),
+        };
+        pipe.connect(channel, SILENCE, answer).await
+    });
+    let ended = tokio::select! {
+        ended = serving => ended.unwrap_or(Ok(())),
+        () = stop => Ok(()),
+        () = hangup => Ok(()),
+    };
+    // Otherwise, the shutdown would wait for transfers that cannot end. Their partial files stay.
+    node.connections().iter().for_each(|connection| node.peer(connection.remote).disconnect());
+    node.shutdown().await;
+    ended.map_err(Failure::failed)
+}
+
+/// Prints the protocol. With a digest, first checks and syncs the uploaded file.
+fn probe(args: &Remote) -> io::Result<()> {
+    if let Some(expected) = args.sha256 {
+        if Binary::measure()?.digest != expected {
+            return Err(io::Error::other("the uploaded file is damaged"));
+        }
+        File::open(OWN_BINARY)?.sync_all()?;
+    }
+    writeln!(io::stdout(), "{MARKER} {PROTOCOL}")
+}
+
+/// Announces the frames, and takes standard input and output for them. They are pipes or sockets.
+fn open_channel() -> io::Result<Channel<Receiver, Sender>> {
+    writeln!(io::stdout(), "{MARKER}: ready")?;
+    let take = |stream: &dyn AsFd| -> io::Result<OwnedFd> {
+        let stream = stream.as_fd().try_clone_to_owned()?;
+        rustix::io::ioctl_fionbio(&stream, true)?;
+        pipe::enlarge(&stream);
+        Ok(stream)
+    };
+    let reader = Receiver::from_owned_fd_unchecked(take(&io::stdin())?)?;
+    Ok(Channel::new(reader, Sender::from_owned_fd_unchecked(take(&io::stdout())?)?))
+}
+
+async fn start(
+    runtime: &OctopiiRuntime,
+    request: Request,
+    tunnels: &Tunnels,
+) -> Result<(OctopiiNode, Option<TempDir>, Started), Failure> {
+    let Request { identity, client, port, path, task } = request;
+    let identity = Identity::from_pem(&identity).map_err(Failure::failed)?;
+    let path = expand(&path)?;
+    // Listens only where sshd has accepted the login.
+    let connection = std::env::var("SSH_CONNECTION").unwrap_or_default();
+    let known = connection.split(' ').nth(2).and_then(|ip| ip.parse::<IpAddr>().ok());
+    let known = known.map(|ip| ip.to_canonical()).filter(|ip| UdpSocket::bind((*ip, 0)).is_ok());
+    let bind = reclaim(SocketAddr::new(known.unwrap_or(Ipv4Addr::LOCALHOST.into()), port)).await;
+    let shared = shared_name(&path);
+    let permit = |builder: NodeBuilder| match task {
+        Task::Receive { delete, archive, dry_run } => {
+            let stand_in = prepare_directory(&path, dry_run).map_err(Failure::failed)?;
+            let _ = archive;
+            let dir = stand_in.as_ref().map_or(path.as_path(), TempDir::path);
+            // The login is the consent to replace files.
+            let files = InboxPolicy::new(dir).existing(Existing::Replace);
+            let inbox = TreeInbox::new(dir).existing(Existing::Replace).links(true).delete(delete);
+            let files = move |offer: &Offer| match offer.peer.node_id == client {
+                true => files.accept(offer),
+                false => Err(not_requested()),
+            };
+            let trees = ClientTrees { client, dry_run, inbox, _stand_in: stand_in };
+            Ok(builder.receive(INBOX, files).receive_trees(INBOX, trees))
+        }
+        Task::Share => share(builder, client, &path),
+    };
+    let (node, dir) = node::start(runtime, identity, bind, true, tunnels, permit).await?;
+    let started = Started { addr: node.local_addr(), is_known: known.is_some(), shared };
+    Ok((node, dir, started))
+}
+
+/// Replaces `~` by the home directory. No shell sees the path.
+fn expand(typed: &OsStr) -> Result<PathBuf, Failure> {
+    let typed = Path::new(if typed.is_empty() { ".".as_ref() } else { typed });
+    match (typed.strip_prefix("~"), std::env::home_dir()) {
+        (Ok(below), Some(home)) => Ok(home.join(below)),
+        (Ok(_), None) => Err(Failure::failed("the login has no home directory: write the whole path")),
+        (Err(_), _) => Ok(typed.to_owned()),
+    }
+}
+
+/// Waits until `addr` is free. Returns it, or the address with any port if it stays in use.
+async fn reclaim(addr: SocketAddr) -> SocketAddr {
+    let end = Instant::now() + HANDOVER;
+    while addr.port() != 0 && UdpSocket::bind(addr).is_err() {
+        if Instant::now() >= end {
+            return SocketAddr::new(addr.ip(), 0);
+        }
+        tokio::time::sleep(HANDOVER_CHECK).await;
+    }
+    addr
+}
+
+/// Creates the destination durably, like `mkdir -p`. The receiver would close it to other users.
+///
+/// A dry run gets an empty directory instead of a missing one.
+fn prepare_directory(dir: &Path, dry_run: bool) -> Result<Option<TempDir>, String> {
+    let shown = display_path(dir);
+    if dir.metadata().is_ok_and(|found| !found.is_dir()) {
+        return Err(format!(
+            "{shown} is not a directory: name its directory, and add --as NAME to replace it"
+        ));
+    }
+    let create = || {
+        let dir = std::path::absolute(dir)?;
+        let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
+        std::fs::create_dir_all(&dir)?;
+        dir.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
+    };
+    let prepared = match dry_run {
+        true => (!dir.exists()).then(tempfile::tempdir).transpose(),
+        false => create().map(|()| None),
+    };
+    prepared.map_err(|e| format!("cannot create {shown}: {e}; choose another directory or user"))
+}
+
+/// Lets the command read `path`.
+fn share(builder: NodeBuilder, client: NodeId, path: &Path) -> Result<NodeBuilder, Failure> {
+    path.metadata().map_err(|e| Failure::failed(format!("{}: {e}", display_path(path))))?;
+    Ok(builder.share_with(path, move |peer| peer.node_id == client))
+}
+
+/// Returns the name under which `path` is shared.
+fn shared_name(path: &Path) -> String {
+    let real = path.canonicalize().unwrap_or_default();
+    path.file_name().or(real.file_name()).map_or("root".into(), OsStr::to_string_lossy).into_owned()
+}
+
+/// An inbox for the command alone. The other hosts have certificates too.
+struct ClientTrees {
+    client: NodeId,
+    dry_run: bool,
+    inbox: TreeInbox,
+    _stand_in: Option<TempDir>,
+}
+
+impl TreePolicy for ClientTrees {
+    fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
+        if (offer.peer.node_id, offer.dry_run) == (self.client, self.dry_run) {
+            self.inbox.accept(offer)
+        } else {
+            Err(not_requested())
+        }
+    }
+
+    fn received(&self, _: ReceivedTree) {}
+
+    fn directories(&self) -> Vec<PathBuf> {
+        if self.dry_run { Vec::new() } else { self.inbox.directories() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use octopii::identity::{ClusterAuthority, PeerRole};
+
+    use super::*;
+
+    const CLIENT: NodeId = 1;
+    const HOST: NodeId = 2;
+    const OTHER_HOST: NodeId = 3;
+
+    /// A command with its authority, and the directories `site` and `there`.
+    struct Scene {
+        runtime: OctopiiRuntime,
+        authority: ClusterAuthority,
+        dir: TempDir,
+    }
+
+    impl Scene {
+        fn new() -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            for name in ["site", "there"] {
+                std::fs::create_dir(dir.path().join(name)).unwrap();
+            }
+            std::fs::write(dir.path().join("site/page"), "page").unwrap();
+            Self { runtime: OctopiiRuntime::new(1), authority: ClusterAuthority::generate().unwrap(), dir }
+        }
+
+        fn path(&self, name: &str) -> PathBuf {
+            self.dir.path().join(name)
+        }
+
+        async fn remote(&self, task: Task) -> OctopiiNode {
+            let identity = self.authority.issue_as(HOST, PeerRole::Client).unwrap().to_pem();
+            let request =
+                Request { identity, client: CLIENT, port: 0, path: self.path("there").into(), task };
+            start(&self.runtime, request, &Tunnels::default()).await.unwrap().0
+        }
+
+        async fn node(&self, authority: &ClusterAuthority, id: NodeId) -> OctopiiNode {
+            let (identity, bind) =
+                (authority.issue_as(id, PeerRole::Client).unwrap(), ([127, 0, 0, 1], 0).into());
+            node::start(&self.runtime, identity, bind, false, &Tunnels::default(), Ok).await.unwrap().0
+        }
+
+        /// Sends a file and a directory, and checks that both fail with these words.
+        async fn is_refused(&self, from: &OctopiiNode, to: SocketAddr, words: &str) {
+            for source in ["site/page", "site"] {
+                let error = from.transfer(self.path(source), to).await.unwrap_err().to_string();
+                assert!(error.contains(words), "{source}: {error}");
+            }
+            assert!(!self.path("there/page").exists() && !self.path("there/site").exists());
+        }
+    }
+
+    #[test]
+    fn only_the_command_can_write_and_only_as_it_has_asked() {
+        let scene = Scene::new();
+        scene.runtime.block_on(Box::pin(async {
+            let remote = scene.remote(Task::Receive { delete: false, archive: false, dry_run: false }).await;
+            let addr = remote.local_addr();
+            let stranger = scene.node(&ClusterAuthority::generate().unwrap(), CLIENT).await;
+            stranger.connect(addr).await.unwrap_err();
+            scene.is_refused(&scene.node(&scene.authority, OTHER_HOST).await, addr, "has not asked").await;
+            let client = scene.node(&scene.authority, CLIENT).await;
+            client.transfer(scene.path("site"), addr).delete().await.unwrap_err();
+            client.transfer(scene.path("site"), addr).await.unwrap();
+            client.fetch(addr, "there", scene.path("copy")).await.unwrap_err();
+        }));
+    }
+
+    #[test]
+    fn only_the_command_can_read_and_nobody_can_write() {
+        let scene = Scene::new();
+        scene.runtime.block_on(Box::pin(async {
+            let remote = scene.remote(Task::Share).await;
+            let addr = remote.local_addr();
+            let other = scene.node(&scene.authority, OTHER_HOST).await;
+            other.fetch(addr, "there", scene.path("copy")).await.unwrap_err();
+            let client = scene.node(&scene.authority, CLIENT).await;
+            client.fetch(addr, "there/../site", scene.path("copy")).await.unwrap_err();
+            client.fetch(addr, "there", scene.path("copy")).await.unwrap();
+            scene.is_refused(&client, addr, "has not asked").await;
+            // The host cannot use the connection of a pull to send something else.
+            let connections = remote.connections();
+            let back = connections.iter().find(|connection| connection.peer.node_id == CLIENT).unwrap();
+            scene.is_refused(&remote, back.remote, "has not asked").await;
+        }));
+    }
+}

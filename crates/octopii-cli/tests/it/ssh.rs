@@ -1,0 +1,355 @@
+//! `send`, `get` and `ls` with hosts. A script stands for ssh; `.ci/ssh` tests the real one.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io::Write;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use crate::{Home, Running, failed, stderr, stdout, succeeded};
+
+/// Runs the command in the directory of the host, after its script `profile`. Only the host [`WITH_UDP`] has an
+/// address, so no name is looked up.
+const LOGIN: &str = r#"
+    base=$PWD; echo $$ >>"logins-$1"
+    cd "hosts/$1" 2>/dev/null || { echo "ssh: Could not resolve hostname $1" >&2; exit 255; }
+    export HOME="$PWD" PATH="$base/bin:/usr/bin:/bin"
+    unset OCTOPII_STATE_DIR XDG_STATE_HOME XDG_CACHE_HOME SSH_CONNECTION
+    case $1 in *127.0.0.1) export SSH_CONNECTION='127.0.0.1 50000 127.0.0.1 22';; esac
+    [ -e profile ] && . ./profile
+    exec sh -c "$2"
+"#;
+
+const WITH_UDP: &str = "127.0.0.1";
+
+/// A machine with the directory `site`, and hosts that have Octopii.
+struct Scene(Home);
+
+impl Scene {
+    fn new(hosts: &[&str]) -> Self {
+        let scene = Self(Home::new());
+        scene.put("login", LOGIN);
+        scene.put("site/index.html", "index");
+        scene.put("site/css/main.css", "css");
+        for dir in hosts.iter().map(|host| format!("hosts/{host}")).chain(["bin".to_owned()]) {
+            fs::create_dir_all(scene.path(dir)).unwrap();
+        }
+        symlink(env!("CARGO_BIN_EXE_octopii"), scene.path("bin/octopii")).unwrap();
+        scene
+    }
+
+    fn path(&self, path: impl AsRef<Path>) -> PathBuf {
+        self.0.path().join(path)
+    }
+
+    fn put(&self, path: impl AsRef<Path>, content: impl AsRef<[u8]>) {
+        fs::create_dir_all(self.path(&path).parent().unwrap()).unwrap();
+        fs::write(self.path(path), content).unwrap();
+    }
+
+    fn put_program(&self, path: &str, script: &str) {
+        // A child of another test could inherit a descriptor for writing, and make the file busy.
+        let install = "rm -f \"$0\"; printf '#!/bin/sh\\n%s\\n' \"$1\" >\"$0\"; chmod +x \"$0\"";
+        succeeded(&self.0.program("sh", &["-c", install, path, script]).output().unwrap());
+    }
+
+    fn text(&self, path: impl AsRef<Path>) -> String {
+        fs::read_to_string(self.path(&path)).unwrap_or_else(|e| format!("{}: {e}", path.as_ref().display()))
+    }
+
+    fn command(&self, args: &[&str]) -> Command {
+        let mut command = self.0.command(&args[..1]);
+        command.args(["-e", "sh login"]).args(&args[1..]).stdin(Stdio::null());
+        command
+    }
+
+    fn run(&self, args: &[&str]) -> Output {
+        self.command(args).output().unwrap()
+    }
+
+    /// Returns the process ids of all logins to a host. They become those of the remote sides.
+    fn logins(&self, host: &str) -> Vec<String> {
+        let logins = fs::read_to_string(self.path(format!("logins-{host}"))).unwrap_or_default();
+        logins.lines().map(str::to_owned).collect()
+    }
+
+    fn end_login(&self, host: &str) {
+        assert!(Command::new("kill").arg(self.logins(host).pop().unwrap()).status().unwrap().success());
+    }
+}
+
+fn until(what: &str, is_true: impl Fn() -> bool) {
+    let started = Instant::now();
+    while !is_true() {
+        assert!(started.elapsed() < Duration::from_secs(120), "{what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn is_running(process: &str) -> bool {
+    fs::read_to_string(format!("/proc/{process}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+/// Returns content that neither compresses nor repeats.
+fn noise(len: usize) -> Vec<u8> {
+    let states = std::iter::successors(Some(1u64), |n| {
+        Some(n.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1))
+    });
+    states.flat_map(u64::to_le_bytes).take(len).collect()
+}
+
+fn objects(output: &Output) -> Vec<Value> {
+    succeeded(output).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+#[test]
+fn a_push_creates_replaces_and_deletes_on_both_paths() {
+    for (host, path) in [(WITH_UDP, "over UDP"), ("web1", "through ssh")] {
+        let (scene, to) = (Scene::new(&[host]), format!("{host}:srv/www"));
+        let there = |path: &str| format!("hosts/{host}/srv/www/{path}");
+        scene.put("notes", "first");
+        let printed = succeeded(&scene.run(&["send", "site/", "notes", &to]));
+        assert!(printed.starts_with(&format!("{to}  connected {path}")), "{printed}");
+        assert_eq!(
+            (scene.text(there("site/css/main.css")), scene.text(there("notes"))),
+            ("css".into(), "first".into())
+        );
+        let mode = |path| fs::metadata(scene.path(path)).unwrap().permissions().mode();
+        assert_eq!(mode(there("")), mode("site".into()), "as mkdir creates it");
+        let [login] = &scene.logins(host)[..] else { panic!("more than one login") };
+        assert!(!is_running(login));
+
+        scene.put("notes", "second");
+        scene.put(there("site/stale"), "");
+        succeeded(&scene.run(&["send", "site", "notes", &to]));
+        assert_eq!(
+            (scene.text(there("notes")), scene.text(there("site/stale"))),
+            ("second".into(), String::new())
+        );
+        succeeded(&scene.run(&["send", "--delete", "site", &to]));
+        assert!(!scene.path(there("site/stale")).exists());
+    }
+}
+
+#[test]
+fn as_renames_at_hosts_and_peers() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/app/foreign", "");
+    succeeded(&scene.run(&["send", "--delete", "site", "web1:", "--as", "app"]));
+    assert_eq!(scene.text("hosts/web1/app/index.html"), "index");
+    assert!(!scene.path("hosts/web1/app/foreign").exists());
+    let address = crate::free_addresses(1)[0].to_string();
+    let _receiver = scene.0.start(&["recv", "inbox", "--bind", &address]);
+    succeeded(&scene.run(&["send", "site/index.html", &address, "--as", "start.html"]));
+    assert_eq!(scene.text("inbox/start.html"), "index");
+    for wrong in [&["site", "login", "web1:", "--as", "x"][..], &["site", "web1:", "--as", "../x"]] {
+        assert_eq!(scene.run(&[&["send"], wrong].concat()).status.code(), Some(2), "{wrong:?}");
+    }
+}
+
+#[test]
+fn an_empty_source_deletes_only_with_force() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/build/precious", "kept");
+    scene.put("build/only.tmp", "");
+    let args = ["send", "--delete", "--exclude", "*.tmp", "build", "web1:"];
+    failed(&scene.run(&args), 1, "add --force");
+    assert_eq!(scene.text("hosts/web1/build/precious"), "kept");
+    succeeded(&scene.run(&[&args[..], &["--force"]].concat()));
+    assert!(!scene.path("hosts/web1/build/precious").exists());
+}
+
+#[test]
+fn a_dry_run_creates_nothing() {
+    let scene = Scene::new(&["web1"]);
+    let printed = succeeded(&scene.run(&["send", "--dry-run", "site", "login", "web1:new/dir"]));
+    assert!(printed.contains("would send index.html") && printed.contains("would send login"), "{printed}");
+    assert!(!scene.path("hosts/web1/new").exists());
+}
+
+#[test]
+fn paths_pass_no_shell_and_login_scripts_can_print() {
+    let scene = Scene::new(&["ann@web1"]);
+    scene.put(
+        "hosts/ann@web1/profile",
+        "echo Welcome; echo 'no mail' >&2; printf 'octopii-ssh: no end \\377'",
+    );
+    for (typed, dir) in [
+        (&b"it's \"$(touch x)\" `y`; *\n\\ \xff"[..], &b"it's \"$(touch x)\" `y`; *\n\\ \xff"[..]),
+        (b"~/below", b"below"),
+        (b"./~", b"~"),
+        (b"./2024", b"2024"),
+        (b"-rf", b"-rf"),
+    ] {
+        let to = [b"ann@web1:", typed].concat();
+        let sent = scene.command(&["send", "site/index.html"]).arg(OsStr::from_bytes(&to)).output().unwrap();
+        succeeded(&sent);
+        assert!(!stderr(&sent).contains("mail") && !stdout(&sent).contains("Welcome"));
+        assert_eq!(
+            scene.text(Path::new("hosts/ann@web1").join(OsStr::from_bytes(dir)).join("index.html")),
+            "index"
+        );
+    }
+    assert!(!scene.path("hosts/ann@web1/x").exists());
+}
+
+#[test]
+fn local_files_come_first_and_wrong_addresses_start_nothing() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("web1:notes", "local");
+    succeeded(&scene.run(&["send", "site", "web1:notes", "web1:"]));
+    assert_eq!(scene.text("hosts/web1/web1:notes"), "local");
+    for (args, words) in [
+        (&["send", "site", "--", "-oProxyCommand=x:dir"][..], "begin with -"),
+        (&["get", "ann@-v:dir"], "begin with -"),
+        (&["send", "site", "ann@web1:2222"], "ssh -p PORT"),
+        (&["send", "site", "web1:", "127.0.0.1:1"], "separate commands"),
+        (&["send", "site", "127.0.0.1:1", "web1:"], "separate commands"),
+    ] {
+        let output = scene.run(args);
+        assert!(output.status.code() == Some(2) && stderr(&output).contains(words), "{args:?}: {output:?}");
+    }
+    assert_eq!(scene.logins("web1").len(), 1);
+}
+
+#[test]
+fn each_obstacle_gets_one_line() {
+    let scene = Scene::new(&["web1", "closed"]);
+    scene.put("hosts/web1/file", "");
+    scene.put("hosts/closed/profile", "echo 'This account is not available.'; exit 1");
+    failed(
+        &scene.run(&["send", "site", "web9:"]),
+        4,
+        "cannot log in to web9: ssh: Could not resolve hostname",
+    );
+    failed(&scene.run(&["send", "site", "closed:"]), 4, "This account is not available");
+    failed(&scene.run(&["send", "site", "web1:file"]), 1, "web1: file is not a directory");
+    failed(&scene.run(&["send", "site", "web1:file/below"]), 1, "web1: cannot create file/below");
+    failed(&scene.run(&["get", "web1:missing"]), 1, "web1: missing: No such file");
+    failed(&scene.0.run(&["ls", "-e", "./no-such-ssh", "web1:"]), 1, "name another command with -e");
+}
+
+#[test]
+fn a_host_without_a_suitable_octopii_gets_this_one_once() {
+    let scene = Scene::new(&["web1", "arm"]);
+    scene.put_program("bin/octopii", "echo 'octopii 9.9.9'; cat");
+    failed(&scene.run(&["send", "site", "web1:", "--no-upload"]), 1, "install Octopii");
+    assert!(!scene.path("hosts/web1/.cache").exists());
+    scene.put("hosts/arm/profile", "PATH=$HOME:$PATH");
+    scene.put_program("hosts/arm/uname", "echo Darwin arm64");
+    failed(&scene.run(&["send", "site", "arm:"]), 1, "does not run on Darwin arm64: install Octopii");
+
+    let upload = objects(&scene.run(&["send", "site", "web1:new", "--json"])).remove(0);
+    assert_eq!(upload["event"], "upload");
+    let cache = scene.path("hosts/web1/.cache/octopii");
+    let names: Vec<_> = cache.read_dir().unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert_eq!(names, [upload["sha256"].as_str().unwrap()]);
+    let mode = |path: PathBuf| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    assert_eq!((mode(cache), mode(scene.path("hosts/web1/new"))), (0o700, mode(scene.path("site"))));
+    assert!(!succeeded(&scene.run(&["send", "site", "web1:again"])).contains("upload"));
+    assert_eq!(scene.text("hosts/web1/again/site/index.html"), "index");
+}
+
+#[test]
+fn a_damaged_upload_is_not_kept() {
+    let scene = Scene::new(&["web1"]);
+    scene.put_program("bin/octopii", "exit 2");
+    // The last bytes of a program describe its sections, so it still runs.
+    scene.put_program("bin/head", "dd bs=64k count=$(($2 - 1)) iflag=count_bytes,fullblock status=none; printf x; dd bs=1 count=1 of=/dev/null status=none");
+    failed(&scene.run(&["send", "site", "web1:"]), 1, "the uploaded file is damaged");
+    assert_eq!(scene.path("hosts/web1/.cache/octopii").read_dir().unwrap().count(), 0);
+}
+
+#[test]
+fn hosts_relay_and_a_failed_one_does_not_stop_the_others() {
+    let hosts = ["a@127.0.0.1", "b@127.0.0.1", "web3"];
+    let (scene, content) = (Scene::new(&hosts), noise(9 << 20));
+    scene.put("big", &content);
+    let sent = objects(&scene.run(&["send", "big", "a@127.0.0.1:", "b@127.0.0.1:", "--json"]));
+    let uploads: Vec<_> = sent.iter().filter_map(|object| object["sent_bytes"].as_u64()).collect();
+    assert!(uploads.len() == 2 && uploads.iter().sum::<u64>() < 18 << 20, "{uploads:?}");
+
+    // No host can reach web3.
+    let sent = scene.run(&["send", "big", "site", "web3:new", "web9:", "a@127.0.0.1:new"]);
+    failed(&sent, 1, "1 of 3 hosts failed");
+    assert!(stdout(&sent).contains("web9:  failed: cannot log in"), "{}", stdout(&sent));
+    for path in ["a@127.0.0.1/big", "b@127.0.0.1/big", "a@127.0.0.1/new/big", "web3/new/big"] {
+        assert!(fs::read(scene.path("hosts").join(path)).unwrap() == content, "{path}");
+    }
+    assert_eq!(scene.text("hosts/web3/new/site/index.html"), "index");
+    succeeded(&scene.run(&["send", "login", "web9:", "web3:", "--quorum", "1"]));
+}
+
+#[test]
+fn a_watch_survives_a_lost_login_and_leaves_no_process() {
+    for host in [WITH_UDP, "web1"] {
+        let scene = Scene::new(&[host]);
+        let mut watching =
+            Running::spawn(&mut scene.command(&["send", "--watch", "site", &format!("{host}:")]));
+        while watching.line()["in_step"] != true {}
+        scene.end_login(host);
+        scene.put("site/new", "new");
+        while watching.line()["event"] != "ssh_lost" {}
+        until("the change arrives", || scene.text(format!("hosts/{host}/site/new")) == "new");
+        watching.kill();
+        until("the remote side ends", || !scene.logins(host).iter().any(|login| is_running(login)));
+    }
+}
+
+#[test]
+fn a_file_resumes_after_a_lost_login() {
+    let (scene, content) = (Scene::new(&["web1"]), noise(48 << 20));
+    scene.put("big", &content);
+    let mut sending = Running::spawn(&mut scene.command(&["send", "big", "web1:in", "--limit-rate", "10M"]));
+    assert_eq!(sending.line()["via"], "ssh");
+    let counters = format!("/proc/{}/io", scene.logins("web1")[0]);
+    let read =
+        || fs::read_to_string(&counters).ok()?.lines().next()?.strip_prefix("rchar: ")?.parse::<u64>().ok();
+    until("the part that is worth keeping arrives", || read().is_none_or(|bytes| bytes > 24 << 20));
+    scene.end_login("web1");
+    let result = std::iter::repeat_with(|| sending.line()).find(|line| line["event"].is_null()).unwrap();
+    assert!(
+        result["success"] == true && result["sent_bytes"].as_u64().unwrap() < (48 + 16) << 20,
+        "{result}"
+    );
+    assert!(fs::read(scene.path("hosts/web1/in/big")).unwrap() == content);
+}
+
+#[test]
+fn streams_arrive_only_if_they_are_complete() {
+    let scene = Scene::new(&["vault"]);
+    let mut command = scene.command(&["send", "--stdin", "at:noon.sql", "vault:dumps"]);
+    let mut sending = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    sending.stdin.take().unwrap().write_all(b"from a pipe").unwrap();
+    assert!(sending.wait().unwrap().success());
+    assert_eq!(scene.text("hosts/vault/dumps/at:noon.sql"), "from a pipe");
+    succeeded(&scene.run(&["send", "--exec", "printf good", "shop.sql", "vault:dumps"]));
+    failed(
+        &scene.run(&["send", "--exec", "printf bad; false", "shop.sql", "vault:dumps"]),
+        1,
+        "the command failed",
+    );
+    assert_eq!(scene.text("hosts/vault/dumps/shop.sql"), "good");
+}
+
+#[test]
+fn a_pull_updates_the_same_directory_and_ls_lists() {
+    for host in [WITH_UDP, "web1"] {
+        let scene = Scene::new(&[host]);
+        for content in ["first", "the second"] {
+            scene.put(format!("hosts/{host}/etc/conf"), content);
+            for (destination, copy) in [("backups/", "backups/etc/conf"), ("copy", "copy/conf")] {
+                succeeded(&scene.run(&["get", &format!("{host}:etc"), destination]));
+                assert_eq!(scene.text(copy), content);
+            }
+        }
+        let listed = objects(&scene.run(&["ls", &format!("{host}:"), "--json"]));
+        assert!(listed.iter().all(|entry| entry["name"].is_string()), "{listed:?}");
+        assert!(listed.iter().any(|entry| entry["name"] == "etc"), "{listed:?}");
+    }
+}
