@@ -25,6 +25,11 @@ compat *parts:
 file-systems *names:
     compat/file-systems {{names}}
 
+# Test with a real sshd in namespaces, as root: `just ssh jump_host`
+ssh *cases:
+    cargo build -p octopii-cli
+    bash .ci/ssh "${CARGO_TARGET_DIR:-target}/debug/octopii" {{cases}}
+
 # Simulate many more seeds: `just simulate 0..500`
 simulate seeds="0..200":
     OCTOPII_SEEDS={{seeds}} cargo test --release -p octopii-sim
@@ -72,7 +77,7 @@ bench *args:
     target/dist/octopii-bench {{args}}
 
 # Install the programs that the benchmarks compare with, as root
-bench-tools: (_needs "rsync" "rsync") (_needs "sshd" "openssh-server") (_needs "ip" "iproute2") (_needs "vde_switch" "vde-switch") (_needs "wirefilter" "vde-wirefilter")
+bench-tools: (_needs "rsync" "rsync") (_needs "sshd" "openssh-server") (_needs "ip" "iproute2") (_needs "nft" "nftables") (_needs "vde_switch" "vde-switch") (_needs "wirefilter" "vde-wirefilter")
 
 # Compare the log with other logs. This crate has its own workspace and settings
 bench-peers *args:

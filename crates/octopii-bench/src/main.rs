@@ -79,6 +79,9 @@ enum Layer {
     Large,
     /// A file of `--mib`, compared with rsync and scp; needs root; not measured by default
     FileTools,
+    /// A small file and one of `--mib` to a host of ssh, with and without UDP, compared with scp; needs root; not
+    /// measured by default
+    Ssh,
     /// A changed file of `--mib`, or `--versions`, compared with rsync; needs root; not measured by default
     Changed,
     /// A file of `--mib` over long links of `--mbit`, compared with rsync and scp; needs root; not measured by default
@@ -132,6 +135,7 @@ fn main() -> Outcome<()> {
             Layer::Failover => store::fail_over(dir, rounds, time)?,
             Layer::Propose => propose::measure(dir, rounds, time)?,
             Layer::FileTools => file_tools::whole(dir, rounds, args.mib)?,
+            Layer::Ssh => file_tools::over_ssh(dir, rounds, args.mib)?,
             Layer::Changed => file_tools::changed(dir, args.mib, &args.versions)?,
             Layer::Distant => file_tools::distant(dir, args.mib, args.mbit)?,
             Layer::Distribute => distribute::measure(dir, rounds, args.mib, args.receivers, args.mbit)?,

@@ -45,6 +45,38 @@ pub(crate) fn whole(dir: &Path, rounds: usize, mib: usize) -> Outcome<()> {
     Ok(())
 }
 
+/// Measures `octopii send FILE HOST:DIR` beside scp, with and without UDP. Both include the login.
+pub(crate) fn over_ssh(dir: &Path, rounds: usize, mib: usize) -> Outcome<()> {
+    println!(
+        "\n### One command over ssh, on one machine, durable\n\n\
+         | file | UDP | scp, seconds | octopii, seconds | seconds longer | of scp's speed | lowest to highest |\n\
+         |---|---|---|---|---|---|---|"
+    );
+    let servers = &Servers::start(dir, Link::loopback()?)?;
+    let files = [("4 KiB".to_owned(), dir.join("small.bin")), (format!("{mib} MiB"), dir.join("large.bin"))];
+    write_random(&files[0].1, 4096)?;
+    write_random(&files[1].1, mib * MIB)?;
+    for udp in ["open", "blocked"] {
+        if udp == "blocked" {
+            servers.block_udp()?;
+        }
+        for (size, file) in &files {
+            let subject =
+                |tool| -> Subject<'_, f64> { Box::new(move || Ok(servers.copy(tool, file, None)?.seconds)) };
+            let mut taken = in_turn(rounds, &mut [Tool::Scp, Tool::OctopiiSsh].map(subject))?;
+            let mut ratios = ratios(&taken[0], &taken[1]);
+            let (scp, ours, ratio) = (median(&mut taken[0]), median(&mut taken[1]), median(&mut ratios));
+            println!(
+                "| {size} | {udp} | {scp:.2} | {ours:.2} | {:.2} | {ratio:.2} | {:.2} to {:.2} |",
+                ours - scp,
+                ratios[0],
+                ratios[ratios.len() - 1]
+            );
+        }
+    }
+    Ok(())
+}
+
 /// Measures files that replace an older version: pairs of an older and a newer file, or else random content.
 pub(crate) fn changed(dir: &Path, mib: usize, versions: &[PathBuf]) -> Outcome<()> {
     println!(

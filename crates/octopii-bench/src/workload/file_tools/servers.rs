@@ -13,6 +13,8 @@ use crate::{cpu, memory};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tool {
     Octopii,
+    /// `octopii send FILE HOST:DIR`, which starts its receiver.
+    OctopiiSsh,
     RsyncDaemon,
     RsyncSsh,
     Scp,
@@ -43,6 +45,7 @@ impl Servers {
     pub(super) fn start(parent: &Path, link: Link) -> Outcome<Self> {
         let (dir, program) = (tempfile::tempdir_in(parent)?, octopii_command()?);
         let home = dir.path().display();
+        let programs = program.parent().ok_or("the command has no directory")?.display();
         let prepare = r#"mkdir -p there /run/sshd
             for key in host user; do ssh-keygen -q -t ed25519 -N '' -f $key; done
             "$0" cluster init; "$0" cluster issue --id 2 --out receiver.pem"#;
@@ -53,7 +56,7 @@ impl Servers {
         std::fs::write(dir.path().join("rsyncd.conf"), rsyncd)?;
         let sshd = format!(
             "HostKey {home}/host\nAuthorizedKeysFile {home}/user.pub\nStrictModes no\nUsePAM no\nPidFile none\n\
-             SetEnv HOME={home}\nSubsystem sftp internal-sftp\n"
+             SetEnv HOME={home} PATH={programs}:/usr/bin:/bin\nSubsystem sftp internal-sftp\n"
         );
         std::fs::write(dir.path().join("sshd.conf"), sshd)?;
         let start = |program: &Path, args: &str| {
@@ -74,6 +77,13 @@ impl Servers {
         ];
         std::thread::sleep(Duration::from_millis(700));
         Ok(Self { octopii, _others: others, link, dir })
+    }
+
+    /// Drops all UDP that arrives at the server from now on. Needs `nft`.
+    pub(super) fn block_udp(&self) -> Outcome<()> {
+        let rules = "add table inet wall; add chain inet wall in { type filter hook input priority 0; }; \
+                     add rule inet wall in meta l4proto udp drop";
+        output(self.link.server().command("nft").arg(rules)).map(drop)
     }
 
     fn inbox(&self) -> PathBuf {
@@ -106,6 +116,9 @@ impl Servers {
         let ip = self.link.server_ip;
         let line = match tool {
             Tool::Octopii => format!(r#""$0" send --identity octopii-operator.pem "$1" {ip}:4700"#),
+            Tool::OctopiiSsh => {
+                format!(r#""$0" send --no-upload -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there""#)
+            }
             Tool::RsyncDaemon => format!(r#"rsync -a "$1" rsync://{ip}/there/"#),
             Tool::RsyncSsh => format!(r#"rsync -a -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there/""#),
             Tool::Scp => format!(r#"scp -qr {SSH_OPTIONS} "$1" "{ip}:$PWD/there/""#),
