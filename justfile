@@ -59,6 +59,11 @@ kills times="20" mib="1024":
 transfer-syscalls: (_needs "strace" "strace")
     cargo test -p octopii-cli --test it -- --ignored --nocapture --test-threads 1 syscalls::
 
+# Deploy a Python environment, /usr/share/doc and a clone with `-a --delete`, and compare them with rsync
+real-trees: (_needs "rsync" "rsync") (_needs "setfacl" "acl") (_needs "setfattr" "attr") (_needs "python3" "python3-venv")
+    cargo build -p octopii-cli
+    compat/real-trees target/debug/octopii
+
 # Fuzz a target: `just fuzz rpc 60` for 60 seconds
 fuzz target="wal" seconds="600":
     fuzz/run {{target}} {{seconds}}

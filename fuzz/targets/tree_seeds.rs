@@ -18,7 +18,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let content = [&entry[..], &[0], &[7; 32], &3u32.to_le_bytes(), b"abc"].concat();
     let given_up = [&entry[..], &[1], &reason].concat();
     let open = [&[1][..], &[1; 16], &[2; 32], &[4, 4], &2u32.to_le_bytes(), b"treenameme"].concat();
-    let messages: [(u8, Vec<u8>); 15] = [
+    let attribute = [&[6][..], b"user.a", &1u32.to_le_bytes(), b"v"].concat();
+    let inode = [&[0xed, 0x09][..], &time, &[0; 8], &[1, 0], &attribute].concat();
+    let archived = |entry: &[u8], flags: u8| [entry, &[flags], &inode].concat();
+    let compared = [&archived(&file, 3)[..], &[7; 32]].concat();
+    let hard_link = [&[7, 1, b'h'][..], &entry, &[3, 0], b"d/f"].concat();
+    let device = [&[8, 1, b'n', 3][..], &[1; 8], &inode].concat();
+    let messages: [(u8, Vec<u8>); 17] = [
+        (16, page(&[&directory, &compared, &archived(&end, 3), &hard_link, &archived(&link, 1), &device])),
+        (20, [&[1, 0][..], b"f", &reason].concat()),
         (1, open),
         (2, b"\0\x04name".to_vec()),
         (3, [&[2, 0, 3, 0][..], b"why"].concat()),

@@ -75,20 +75,16 @@ pub(crate) fn check_peers<T>(
     }
 }
 
-/// Fails if entries of a directory are missing. Omitted entries are no failures, except with `strict` or `delete`.
+/// Fails if entries of a directory are missing. Omitted entries are no failures, except with `strict`.
 pub(crate) fn check_entries<'a>(
     reports: impl Iterator<Item = &'a TreeReport>,
     strict: bool,
-    delete: bool,
 ) -> Result<(), Failure> {
     let (failed, omitted) = reports.fold((0, 0), |sum, r| (sum.0 + r.failed - r.omitted, sum.1 + r.omitted));
     Err(Failure::failed(match (failed, omitted) {
         (1, _) => "1 entry of the directory failed".to_owned(),
         (2.., _) => format!("{failed} entries of the directory failed"),
         (0, 1..) if strict => format!("--strict allows no omitted entries, and there are {omitted}"),
-        (0, 1..) if delete => {
-            format!("nothing was removed at the peer, because {omitted} entries were omitted")
-        }
         _ => return Ok(()),
     }))
 }

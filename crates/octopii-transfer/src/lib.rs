@@ -38,6 +38,7 @@ mod receiver;
 mod sender;
 mod service;
 mod shared;
+mod warnings;
 
 #[doc(hidden)]
 pub use compat::*;

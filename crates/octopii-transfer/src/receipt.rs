@@ -104,8 +104,8 @@ pub struct TreeReport {
     pub removed: u64,
     /// Number of entries that failed on either side, including failed removals.
     pub failed: u64,
-    /// Part of `failed` that the sender omitted by its options: symbolic links, devices, pipes and sockets. Only
-    /// known to the sender.
+    /// Part of `failed` that the sender omitted: symbolic links, devices, pipes and sockets by its options, and
+    /// files that vanished during the transfer. Only known to the sender.
     pub omitted: u64,
     /// Failed entries, sorted by path. The list is limited by [`TreeReport::MAX_LISTED`] and
     /// [`TreeReport::MAX_LISTED_BYTES`].
@@ -166,7 +166,7 @@ impl fmt::Display for FailedEntry {
 pub enum FailureReason {
     /// The name contains control characters, or starts like Octopii's own files.
     BadName,
-    /// The receiver has something of another type with this name.
+    /// The receiver has something with this name that it cannot replace.
     NameConflict,
     /// A limit of the receiver is exceeded: depth, number of entries or bytes.
     Limit,
@@ -190,12 +190,14 @@ pub enum FailureReason {
     /// The content has arrived, but the receiver could not set an attribute. Only in
     /// [warnings](TreeReport::warnings).
     Attributes,
+    /// The file was removed from the source after the sender had listed it.
+    Vanished,
     /// A reason that this version does not know.
     Other(u16),
 }
 
 impl FailureReason {
-    const KNOWN: [Self; 12] = [
+    const KNOWN: [Self; 13] = [
         Self::BadName,
         Self::NameConflict,
         Self::Limit,
@@ -208,6 +210,7 @@ impl FailureReason {
         Self::UnsupportedType,
         Self::InRefusedDirectory,
         Self::Attributes,
+        Self::Vanished,
     ];
 
     /// Returns the code of the directory format (see `docs/formats/tree.md`).
@@ -240,6 +243,7 @@ impl fmt::Display for FailureReason {
             Self::UnsupportedType => "not a regular file",
             Self::InRefusedDirectory => "its directory was refused",
             Self::Attributes => "attribute not set",
+            Self::Vanished => "vanished",
             Self::Other(code) => return write!(f, "failure code {code}"),
         })
     }
@@ -297,7 +301,7 @@ mod tests {
             assert_eq!(failure.to_u16() as usize, i + 1, "{failure:?} must stay at its place");
             assert_eq!(FailureReason::from_u16(failure.to_u16()), failure);
         }
-        for n in [0, 13, u16::MAX] {
+        for n in [0, 14, u16::MAX] {
             assert_eq!(FailureReason::from_u16(n), FailureReason::Other(n));
             assert_eq!(FailureReason::Other(n).to_u16(), n);
         }

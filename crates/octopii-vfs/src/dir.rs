@@ -6,58 +6,12 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::{FileHandle, OpenMode};
+use crate::{
+    Attributes, EntryKind, ExtendedAttributes, FileHandle, OpenMode, SpecialFile, Status, Timestamp, VfsInode,
+};
 
 /// Shared handle to an open directory.
 pub type DirHandle = Arc<dyn VfsDir>;
-
-/// A point in time as file systems store it: whole seconds since 1970, and nanoseconds after that second.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Timestamp {
-    /// Seconds since 1970-01-01 00:00 UTC; negative before.
-    pub seconds: i64,
-    /// 0 to 999,999,999.
-    pub nanoseconds: u32,
-}
-
-impl Timestamp {
-    /// Converts nanoseconds since 1970.
-    pub fn from_nanos(nanoseconds: i128) -> Self {
-        const SECOND: i128 = 1_000_000_000;
-        Self {
-            seconds: nanoseconds.div_euclid(SECOND) as i64,
-            nanoseconds: nanoseconds.rem_euclid(SECOND) as u32,
-        }
-    }
-}
-
-/// Metadata of a file or directory, returned by [`VfsDir::attributes`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Attributes {
-    /// Kind of the entry.
-    pub kind: EntryKind,
-    /// Length in bytes; 0 unless it is a regular file.
-    pub len: u64,
-    /// Permission bits, including the set-user-id, set-group-id and sticky bits.
-    pub mode: u32,
-    /// Time of the last change of the content. The default if the file system does not record it.
-    pub modified: Timestamp,
-    /// Device and inode number. No two files or directories that exist at the same time share them.
-    pub id: (u64, u64),
-}
-
-/// Kind of a directory entry, as reported by [`VfsDir::attributes`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EntryKind {
-    /// A regular file.
-    File,
-    /// A directory.
-    Directory,
-    /// A symbolic link. No method follows it.
-    Link,
-    /// A device, a pipe or a socket.
-    Special,
-}
 
 /// An open directory and everything beneath it.
 ///
@@ -72,6 +26,26 @@ pub enum EntryKind {
 pub trait VfsDir: Send + Sync + fmt::Debug {
     /// Returns the metadata of `path`, without following a symbolic link.
     fn attributes(&self, path: &Path) -> io::Result<Attributes>;
+
+    /// Like [`attributes`](Self::attributes), with the owner and the number of links, at the same cost.
+    fn status(&self, path: &Path) -> io::Result<Status> {
+        self.attributes(path).map(Status::from)
+    }
+
+    /// Returns the extended attributes of `path` that this process can read, without following a symbolic link.
+    fn extended_attributes(&self, path: &Path) -> io::Result<ExtendedAttributes> {
+        match self.open_inode(path) {
+            Err(e) if e.kind() == io::ErrorKind::Unsupported => Ok(ExtendedAttributes::new()),
+            inode => inode?.extended_attributes(),
+        }
+    }
+
+    /// Opens an entry of any kind for changes of its metadata. File systems without owners and extended
+    /// attributes fail with `Unsupported`.
+    fn open_inode(&self, path: &Path) -> io::Result<Box<dyn VfsInode>> {
+        let _ = path;
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Returns the creation time of `path`, which no process can set. `None` if the file system does not
     /// record it.
@@ -105,6 +79,18 @@ pub trait VfsDir: Send + Sync + fmt::Debug {
 
     /// Creates a symbolic link. Does not check the target.
     fn create_link(&self, path: &Path, target: &OsStr) -> io::Result<()>;
+
+    /// Creates `path` as a further name of `existing`. Does not follow a symbolic link at `existing`.
+    fn create_hard_link(&self, path: &Path, existing: &Path) -> io::Result<()> {
+        let (_, _) = (path, existing);
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Creates a pipe, a socket or a device (mode 0600).
+    fn create_special(&self, path: &Path, kind: SpecialFile) -> io::Result<()> {
+        let (_, _) = (path, kind);
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Renames `from` to `to` atomically. If `to` exists, the call replaces it with `replace` set, and fails
     /// with `AlreadyExists` otherwise.

@@ -198,6 +198,11 @@ pub trait FileLayer: Send + Sync + fmt::Debug {
         self.inner().mode()
     }
 
+    /// See [`VfsFile::inode`].
+    fn inode(&self) -> io::Result<Box<dyn crate::VfsInode>> {
+        self.inner().inode()
+    }
+
     /// See [`VfsFile::version`].
     fn version(&self) -> io::Result<FileVersion> {
         self.inner().version()
@@ -274,6 +279,10 @@ impl<T: FileLayer> VfsFile for T {
 
     fn mode(&self) -> io::Result<Option<u32>> {
         FileLayer::mode(self)
+    }
+
+    fn inode(&self) -> io::Result<Box<dyn crate::VfsInode>> {
+        FileLayer::inode(self)
     }
 
     fn version(&self) -> io::Result<FileVersion> {

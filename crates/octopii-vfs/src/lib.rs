@@ -15,6 +15,7 @@ mod compat;
 mod content;
 mod dir;
 mod durable;
+mod inode;
 mod layer;
 mod real;
 #[cfg(feature = "sim")]
@@ -29,10 +30,11 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 pub use content::{decode_text, describe_content, read_text};
-pub use dir::{Attributes, DirHandle, EntryKind, Timestamp, VfsDir};
+pub use dir::{DirHandle, VfsDir};
 pub use durable::{
     create_dir_all_durable, create_file_durable, read_file, read_private_file, write_file_durable,
 };
+pub use inode::{Attributes, EntryKind, ExtendedAttributes, SpecialFile, Status, Timestamp, VfsInode};
 pub use layer::{FileLayer, VfsLayer};
 pub use real::RealVfs;
 pub use watch::{ChangedDirs, DirWatcher};
@@ -227,6 +229,12 @@ pub trait VfsFile: Send + Sync + fmt::Debug {
     /// file system does not record them.
     fn mode(&self) -> io::Result<Option<u32>> {
         Ok(None)
+    }
+
+    /// Opens the file for changes of its owner and extended attributes. File systems without them fail with
+    /// `Unsupported`.
+    fn inode(&self) -> io::Result<Box<dyn VfsInode>> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Returns metadata that identifies the current content without reading it.

@@ -4,6 +4,7 @@
 mod dir;
 mod fallback;
 mod file;
+mod inode;
 mod lock;
 mod syncfs;
 

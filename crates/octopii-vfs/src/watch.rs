@@ -3,10 +3,13 @@
 //! inotify watches single directories. [`DirWatcher`] therefore watches all directories below its root, and
 //! those that appear later. It reports directories, not files. The caller reads these directories again, so
 //! the order of events does not matter.
+//!
+//! An event names only one of the hard links of a file. A change beside hard links therefore affects all
+//! directories.
 
 mod changed_dirs;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fmt;
 use std::fs;
@@ -14,6 +17,7 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
@@ -41,6 +45,8 @@ struct WatchedDirs {
     root: PathBuf,
     ids: BTreeMap<PathBuf, i32>,
     paths: BTreeMap<i32, PathBuf>,
+    /// Watches of directories that have contained a file with several names.
+    linked: BTreeSet<i32>,
     ignored: Ignored,
 }
 
@@ -55,7 +61,7 @@ impl DirWatcher {
     ) -> io::Result<Self> {
         let inotify = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).map_err(limit_reached)?;
         let (ids, paths, ignored) = (BTreeMap::new(), BTreeMap::new(), Box::new(ignored));
-        let mut dirs = WatchedDirs { root: root.to_owned(), ids, paths, ignored };
+        let mut dirs = WatchedDirs { root: root.to_owned(), ids, paths, linked: BTreeSet::new(), ignored };
         dirs.add(&inotify, PathBuf::new())?;
         Ok(Self { inotify, dirs })
     }
@@ -121,27 +127,54 @@ impl WatchedDirs {
             return Ok(true);
         }
         changed.add(dir);
-        if is_directory && flags.intersects(ReadFlags::DELETE | ReadFlags::MOVED_FROM) {
+        if !is_directory {
+            self.note_file(id, &path, changed);
+            return Ok(true);
+        }
+        let mut has_links = false;
+        if flags.intersects(ReadFlags::DELETE | ReadFlags::MOVED_FROM) {
             self.remove(inotify, &path);
             // If two directories were exchanged, another one has the name now.
-            self.add(inotify, path.clone())?;
+            has_links |= self.add(inotify, path.clone())?;
             if self.ids.contains_key(&path) {
                 changed.add_all_below(&path);
+                changed.add_replaced(&path);
             }
         }
         // A directory without a watch was unreadable before its mode changed.
         let is_new = flags.intersects(ReadFlags::CREATE | ReadFlags::MOVED_TO)
             || (flags.contains(ReadFlags::ATTRIB) && !self.ids.contains_key(&path));
-        if is_directory && is_new {
+        if is_new {
             changed.add_all_below(&path);
-            self.add(inotify, path)?;
+            changed.add_replaced(&path);
+            has_links |= self.add(inotify, path)?;
+        }
+        if has_links {
+            changed.add_all_below(Path::new(""));
         }
         Ok(true)
     }
 
+    /// Records the changes of a file that a comparison of its directory would miss.
+    fn note_file(&mut self, id: i32, path: &Path, changed: &mut ChangedDirs) {
+        // After an error, the file is gone, or reading it for a transfer reports the cause.
+        if let Ok(now) = fs::symlink_metadata(self.root.join(path)) {
+            // A write sets both times. If they differ, the modification time can be that of an older version.
+            if (now.mtime(), now.mtime_nsec()) != (now.ctime(), now.ctime_nsec()) {
+                changed.add_replaced(path);
+            }
+            if now.nlink() > 1 && !now.is_dir() {
+                self.linked.insert(id);
+            }
+        }
+        if self.linked.contains(&id) {
+            changed.add_all_below(Path::new(""));
+        }
+    }
+
     /// Watches a directory and everything below it. Watches each directory before it reads the names, so that
-    /// no change is missed.
-    fn add(&mut self, inotify: &OwnedFd, path: PathBuf) -> io::Result<()> {
+    /// no change is missed. Returns whether it found hard links.
+    fn add(&mut self, inotify: &OwnedFd, path: PathBuf) -> io::Result<bool> {
         let events = WatchFlags::CREATE
             | WatchFlags::DELETE
             | WatchFlags::MOVED_FROM
@@ -152,7 +185,7 @@ impl WatchedDirs {
             | WatchFlags::CLOSE_WRITE
             | WatchFlags::ONLYDIR
             | WatchFlags::EXCL_UNLINK;
-        let mut todo = vec![path];
+        let (mut todo, mut has_links) = (vec![path], false);
         while let Some(path) = todo.pop() {
             let is_root = path.as_os_str().is_empty();
             let events = match is_root {
@@ -181,12 +214,19 @@ impl WatchedDirs {
             };
             for entry in entries {
                 let below = path.join(entry.file_name());
-                if entry.file_type().is_ok_and(|kind| kind.is_dir()) && !(self.ignored)(&below, true) {
+                let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
+                if (self.ignored)(&below, is_directory) {
+                    continue;
+                }
+                if is_directory {
                     todo.push(below);
+                } else if entry.metadata().is_ok_and(|found| found.nlink() > 1) {
+                    self.linked.insert(id);
+                    has_links = true;
                 }
             }
         }
-        Ok(())
+        Ok(has_links)
     }
 
     /// Stops to watch a directory that was moved or removed, and everything below it.
@@ -202,6 +242,7 @@ impl WatchedDirs {
 
     fn forget(&mut self, id: i32, path: &Path) {
         self.paths.remove(&id);
+        self.linked.remove(&id);
         if self.ids.get(path) == Some(&id) {
             self.ids.remove(path);
         }
@@ -294,6 +335,24 @@ mod tests {
             fs::write(home.path().join(file), "").unwrap();
         }
         assert_eq!(affected(&mut watcher, &["a", "b", "b/x"]), ["a", "b", "b/x"]);
+    }
+
+    #[test]
+    fn change_through_a_hard_link_affects_its_other_names() {
+        let home = tempfile::tempdir().unwrap();
+        let at = |path| home.path().join(path);
+        ["a", "b", "c"].iter().for_each(|dir| fs::create_dir(at(*dir)).unwrap());
+        fs::write(at("a/f"), "").unwrap();
+        fs::hard_link(at("a/f"), at("b/f")).unwrap();
+        let mut watcher = watch(home.path());
+        fs::write(at("c/f"), "").unwrap();
+        assert_eq!(affected(&mut watcher, &["a", "c"]), ["c"]);
+        // The name is gone before the watcher reads the event.
+        fs::write(at("b/f"), "changed").unwrap();
+        fs::remove_file(at("b/f")).unwrap();
+        assert_eq!(affected(&mut watcher, &["a"]), ["a"]);
+        fs::hard_link(at("a/f"), at("c/g")).unwrap();
+        assert_eq!(affected(&mut watcher, &["a"]), ["a"]);
     }
 
     #[test]

@@ -117,7 +117,7 @@ pub(crate) struct DirectoryArgs {
     /// Directories: compare files by SHA-256 instead of size and time
     #[arg(long, short)]
     pub(crate) checksum: bool,
-    /// Directories: delete files at the peer that no longer exist here, after everything else succeeded; the
+    /// Directories: delete files at the peer that no longer exist here; the
     /// peer must allow it
     #[arg(long)]
     pub(crate) delete: bool,
@@ -133,6 +133,10 @@ pub(crate) struct DirectoryArgs {
     /// Only list the files to send and to remove, in a single attempt
     #[arg(long, short = 'n')]
     pub(crate) dry_run: bool,
+    /// Also keep all links, hard links, special files, owners, special bits, extended attributes and ACLs, as far
+    /// as the peer allows; see `recv --links` and `recv --privileged`
+    #[arg(long, short)]
+    pub(crate) archive: bool,
     /// Directories: send symbolic links as links if they stay inside the directory
     #[arg(long, short)]
     pub(crate) links: bool,
@@ -215,6 +219,10 @@ pub(crate) struct Recv {
     /// Directories: create symbolic links that stay inside the directory
     #[arg(long)]
     pub(crate) links: bool,
+    /// Allow `send -a` to set owners, set-id bits and all extended attributes, and to create devices and any
+    /// symbolic link. A sender can then gain the rights of this user
+    #[arg(long)]
+    pub(crate) privileged: bool,
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,
 }

@@ -103,5 +103,5 @@ async fn fetch(
     // Only the sender counts them.
     report.omitted = report.failures.iter().filter(|entry| printer::is_omitted(entry)).count() as u64;
     printer::fetched_directory(output, &label, &fetched, &report);
-    check_entries([&*report].into_iter(), false, false)
+    check_entries([&*report].into_iter(), false)
 }

@@ -174,6 +174,7 @@ fn policies(args: &Recv, arrived: mpsc::Sender<Arrival>) -> (InboxPolicy, TreeIn
         .existing(args.existing.directories)
         .fresh(args.existing.is_fresh)
         .links(args.links)
+        .privileged(args.privileged)
         .delete(args.delete)
         .on_received(move |tree| {
             let _ = trees.blocking_send(Arrival::Tree(Box::new(tree)));

@@ -122,9 +122,12 @@ pub(crate) fn is_skipped(error: &TransferError) -> bool {
         if refusal.code == FailureCode::Skipped)
 }
 
-/// Returns whether an entry has a type that the options of the transfer leave out.
+/// Returns whether an entry has vanished, or has a type that the options of the transfer leave out.
 pub(crate) fn is_omitted(entry: &FailedEntry) -> bool {
-    matches!(entry.error.reason, FailureReason::Link | FailureReason::UnsupportedType)
+    matches!(
+        entry.error.reason,
+        FailureReason::Link | FailureReason::UnsupportedType | FailureReason::Vanished
+    )
 }
 
 /// Prints what a transfer would do with an entry.

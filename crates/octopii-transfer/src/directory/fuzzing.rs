@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::protocol::{self, Entry, Header, Packed, Tag};
+use super::protocol::{self, Entry, Format, Header, Packed, Tag};
 use crate::protocol::framing::HEADER_LEN;
 
 /// Decodes one message including its header.
@@ -24,11 +24,13 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
                 assert_eq!(&protocol::ready(&ready)[..], message);
             }
         }
-        Tag::Page => {
-            if let Ok(entries) = protocol::decode_page(body, checksum) {
+        Tag::Page | Tag::ExtendedPage => {
+            let format = if tag == Tag::Page { Format::Plain { checksum } } else { Format::Extended };
+            if let Ok(entries) = protocol::decode_page(body, format) {
                 let mut encoded = Vec::new();
-                entries.iter().for_each(|entry| protocol::put_entry(&mut encoded, entry));
-                assert_eq!(&protocol::page(entries.len(), &encoded)[..], message);
+                entries.iter().for_each(|entry| protocol::put_entry(&mut encoded, entry, format));
+                assert_eq!(&protocol::page(entries.len(), &encoded, format)[..], message);
+                assert!(entries.iter().all(|entry| entry.cost() <= 128 << 10));
                 entries.iter().for_each(check_names);
             }
         }
@@ -120,6 +122,8 @@ fn check_names(entry: &Entry) {
     | Entry::Directory { name }
     | Entry::Kept { name }
     | Entry::Link { name, .. }
+    | Entry::HardLink { name, .. }
+    | Entry::Special { name, .. }
     | Entry::LeftOut { name, .. }) = entry
     else {
         return;
@@ -133,15 +137,16 @@ fn check_names(entry: &Entry) {
         );
         assert!(components.next().is_none());
     }
-    if let Entry::Link { target, .. } = entry
-        && super::path::stays_inside(target, 3)
-    {
+    let Entry::Link { target, .. } = entry else { return };
+    let targets = [target.clone(), super::path::direct_target(target)];
+    for target in targets.iter().filter(|target| super::path::stays_inside(target, 3)) {
+        assert!(!target.starts_with(b"/"));
         // From three directories below the root, no component of the target leaves the root.
         let mut depth = 3i32;
         for part in target.split(|b| *b == b'/') {
             depth += match part {
                 b".." => -1,
-                b"." => 0,
+                b"" | b"." => 0,
                 _ => 1,
             };
             assert!(depth >= 0);

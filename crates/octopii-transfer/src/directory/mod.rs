@@ -7,8 +7,8 @@
 //! A repeated transfer sends only new and changed files. An interrupted one is therefore resumed by sending
 //! the directory again. `docs/formats/tree.md` describes the format.
 //!
-//! In names of this module, a *tree* is a directory with all its content. Owners, extended attributes and
-//! hard links are not transferred.
+//! In names of this module, a *tree* is a directory with all its content. An *archive* transfer also keeps
+//! owners, extended attributes, hard links and special files.
 
 pub(crate) mod exclude;
 pub(crate) mod fanout;

@@ -36,9 +36,9 @@ pub struct TreeOptions {
     pub checksum: bool,
     /// Removes everything from the receiver's directory that the source does not have. Default: no.
     ///
-    /// The receiver removes files last, and only if all entries succeeded. A file that vanishes while the
-    /// directory is read counts as failed. If the directory itself is removed or replaced, the transfer fails
-    /// with [`SourceError::Replaced`](crate::SourceError::Replaced).
+    /// The receiver removes files last. It keeps its version of an entry that is omitted or fails, with everything
+    /// below it. A receiver of version 0.1.0 removes nothing then. If the directory itself is removed or replaced,
+    /// the transfer fails with [`SourceError::Replaced`](crate::SourceError::Replaced).
     ///
     /// The receiver removes symbolic links without following them, and keeps mount points. It refuses the
     /// transfer if its policy does not allow removal
@@ -89,11 +89,18 @@ pub struct TreeRequest {
     /// Path that the user has named, if the caller has resolved its symbolic links. It is a part of the default
     /// [`source`](TreeOptions::source). Default: the path of the transfer.
     pub typed_path: Option<PathBuf>,
+    /// Also keeps all symbolic links, hard links, special files, numeric owners, set-id and sticky bits, extended
+    /// attributes, ACLs and the times of links. Default: no.
+    ///
+    /// Some of these need a [privileged](crate::TreePolicy::is_privileged) receiver. Links and devices that it
+    /// refuses are failed entries. Metadata that it cannot set causes [warnings](crate::TreeReport::warnings).
+    /// A receiver of version 0.1.0 refuses the transfer.
+    pub archive: bool,
 }
 
 impl From<TreeOptions> for TreeRequest {
     fn from(options: TreeOptions) -> Self {
-        Self { options, max_delete: None, is_node_id_temporary: false, typed_path: None }
+        Self { options, max_delete: None, is_node_id_temporary: false, typed_path: None, archive: false }
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) fn check_entry_name(name: &[u8]) -> Result<(), &'static str> {
 /// The target must be relative and can start with at most `depth` components `..`. After a name, `..` is not
 /// allowed, because the name could be another link.
 pub(crate) fn stays_inside(target: &[u8], depth: usize) -> bool {
-    if target.is_empty() || target.contains(&0) {
+    if target.is_empty() || target[0] == b'/' || target.contains(&0) {
         return false;
     }
     let (mut up, mut named) = (0, false);
@@ -37,13 +37,28 @@ pub(crate) fn stays_inside(target: &[u8], depth: usize) -> bool {
         match part {
             b".." if named => return false,
             b".." => up += 1,
-            b"." => {}
-            // An absolute path starts with an empty component.
-            b"" => return false,
+            b"" | b"." => {}
             _ => named = true,
         }
     }
     up <= depth
+}
+
+/// Returns the target of a link without pairs of a name and `..`. It has the same meaning if these names are
+/// directories.
+pub(crate) fn direct_target(target: &[u8]) -> Vec<u8> {
+    if target.starts_with(b"/") {
+        return target.to_owned();
+    }
+    let mut names: Vec<&[u8]> = Vec::new();
+    for name in target.split(|byte| *byte == b'/') {
+        match name {
+            b"" | b"." => {}
+            b".." if names.last().is_some_and(|last| *last != b"..") => drop(names.pop()),
+            _ => names.push(name),
+        }
+    }
+    if names.is_empty() { b".".to_vec() } else { names.join(&b'/') }
 }
 
 #[cfg(test)]
@@ -87,9 +102,15 @@ mod tests {
 
     #[test]
     fn links_stay_inside() {
-        for (target, depth) in
-            [(&b"a"[..], 0), (b"a/b", 0), (b"../a", 1), (b"../../a/b", 2), (b"./a", 0), (b"..", 1)]
-        {
+        for (target, depth) in [
+            (&b"a"[..], 0),
+            (b"a/b", 0),
+            (b"../a", 1),
+            (b"../../a/b", 2),
+            (b"./a", 0),
+            (b"..", 1),
+            (b"a//b/", 0),
+        ] {
             assert!(stays_inside(target, depth), "{target:?}");
         }
         for (target, depth) in [
@@ -101,7 +122,6 @@ mod tests {
             (b"a/..", 3),
             (b"a/../../b", 3),
             (b"../a/../..", 3),
-            (b"a//b", 0),
             (b"a\0", 0),
             (b"//", 5),
         ] {

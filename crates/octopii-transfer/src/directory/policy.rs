@@ -143,6 +143,16 @@ pub trait TreePolicy: Send + Sync + 'static {
     fn is_fresh(&self) -> bool {
         false
     }
+
+    /// Returns whether the sender of an accepted offer can choose owners, set-id bits and all extended attributes,
+    /// and can create devices and any symbolic link. Default: no.
+    ///
+    /// If this process runs as root, such a sender can gain the rights of root. The receiver still never follows a
+    /// link.
+    fn is_privileged(&self, offer: &TreeOffer) -> bool {
+        let _ = offer;
+        false
+    }
 }
 
 type OnReceived = Box<dyn Fn(ReceivedTree) + Send + Sync>;
@@ -153,13 +163,19 @@ type OnReceived = Box<dyn Fn(ReceivedTree) + Send + Sync>;
 pub struct TreeInbox {
     destination: TreeDestination,
     is_fresh: bool,
+    is_privileged: bool,
     on_received: Option<OnReceived>,
 }
 
 impl TreeInbox {
     /// Creates an inbox in `dir`. The first transfer creates this directory.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
-        Self { destination: TreeDestination::new(dir, ""), is_fresh: false, on_received: None }
+        Self {
+            destination: TreeDestination::new(dir, ""),
+            is_fresh: false,
+            is_privileged: false,
+            on_received: None,
+        }
     }
 
     /// Sets the treatment of existing files and directories.
@@ -194,6 +210,14 @@ impl TreeInbox {
     #[must_use]
     pub fn links(mut self, links: bool) -> Self {
         self.destination.links = links;
+        self
+    }
+
+    /// Sets whether senders can choose owners, set-id bits and all extended attributes, and can create devices and
+    /// any symbolic link; see [`TreePolicy::is_privileged`].
+    #[must_use]
+    pub fn privileged(mut self, privileged: bool) -> Self {
+        self.is_privileged = privileged;
         self
     }
 
@@ -238,5 +262,9 @@ impl TreePolicy for TreeInbox {
 
     fn is_fresh(&self) -> bool {
         self.is_fresh
+    }
+
+    fn is_privileged(&self, _: &TreeOffer) -> bool {
+        self.is_privileged
     }
 }

@@ -12,8 +12,8 @@ mod unpack;
 
 use bytes::Bytes;
 
-use self::entry::MAX_ENTRY;
-pub(crate) use self::entry::{Entry, MAX_TARGET, put_entry};
+pub(crate) use self::entry::{Entry, Format, MAX_TARGET, encode_special, put_entry};
+use self::entry::{MAX_ENTRY, MAX_EXTENDED_ENTRY};
 pub(crate) use self::origin::{Mark, Origin};
 use self::pack::WHOLE_LEN;
 pub(crate) use self::pack::{
@@ -27,6 +27,7 @@ use super::exclude::Exclude;
 use super::path::MAX_NAME;
 use super::report::Tally;
 use crate::protocol::framing::{self, MAX_MESSAGE, Malformed, Reader, cut, messages, put_refusal};
+pub(crate) use crate::warnings::MAX_WARNINGS;
 use crate::{Digest, EntryError, FailureReason, Refusal, TransferId};
 
 /// Version of the format: the first byte of each stream.
@@ -41,10 +42,10 @@ pub(crate) const PAGE_BYTES: usize = 128 << 10;
 pub(crate) const RECORDS: usize = 4096;
 /// Maximum number of entries from the first one without an outcome to the latest one.
 pub(crate) const WINDOW: u64 = 32 << 10;
+/// The sender starts no page while entries without an outcome have more extended attributes than this, in bytes.
+pub(crate) const ATTRIBUTE_WINDOW: usize = 4 << 20;
 /// Maximum length of the reason for a failure, in bytes.
 pub(crate) const MAX_REASON: usize = 160;
-/// Maximum number of warnings for one directory.
-pub(crate) const MAX_WARNINGS: usize = 64;
 
 const MAX_PURPOSE: usize = crate::protocol::MAX_PURPOSE;
 const MAX_META: usize = crate::protocol::MAX_META;
@@ -58,6 +59,7 @@ const FLAG_DRY_RUN: u8 = 4;
 const FLAG_COMPRESSED: u8 = 8;
 const FLAG_MAX_DELETE: u8 = 16;
 const FLAG_ORIGIN: u8 = 128;
+const FLAG_EXTENDED: u8 = 32;
 
 /// Flag of the ready message: packs can be compressed.
 const FLAG_DECOMPRESSES: u8 = 1;
@@ -80,6 +82,7 @@ messages! {
         Compressed = 13: WHOLE_LEN + 1..=WHOLE_LEN + MAX_PACK - 1,
         Unpack = 14: UNPACK_FIXED..=UNPACK_FIXED + RECORDS * 8,
         Exclude = 15: 1..=Exclude::MAX_LEN,
+        ExtendedPage = 16: 3..=2 + PAGE_BYTES + MAX_EXTENDED_ENTRY,
         Warning = 20: 5..=2 + MAX_REMOVED + MAX_NOT_DONE,
     }
 }
@@ -105,9 +108,19 @@ pub(crate) struct Open {
     pub(crate) dry_run: bool,
     /// Whether the sender can compress packs.
     pub(crate) compressed: bool,
+    /// Whether the sender uses extended pages, and accepts early removals. Receivers of version
+    /// 0.1.0 refuse its flag.
+    pub(crate) is_extended: bool,
     pub(crate) purpose: String,
     pub(crate) name: Vec<u8>,
     pub(crate) meta: Bytes,
+}
+
+impl Open {
+    /// Returns the encoding of the entries.
+    pub(crate) fn format(&self) -> Format {
+        if self.is_extended { Format::Extended } else { Format::Plain { checksum: self.checksum } }
+    }
 }
 
 /// First message of the receiver, if it accepts the directory.
@@ -152,7 +165,15 @@ pub(crate) fn opening(open: &Open) -> Bytes {
         let compressed = flag(open.compressed, FLAG_COMPRESSED);
         let max_delete = flag(open.max_delete.is_some(), FLAG_MAX_DELETE);
         let origin = flag(open.origin.is_some(), FLAG_ORIGIN);
-        out.push(checksum | delete | flag(open.dry_run, FLAG_DRY_RUN) | compressed | max_delete | origin);
+        out.push(
+            checksum
+                | delete
+                | flag(open.dry_run, FLAG_DRY_RUN)
+                | compressed
+                | max_delete
+                | origin
+                | flag(open.is_extended, FLAG_EXTENDED),
+        );
         out.extend_from_slice(&open.id.0.to_le_bytes());
         out.extend_from_slice(&open.source);
         out.push(open.purpose.len() as u8);
@@ -183,11 +204,15 @@ pub(crate) fn fail(refusal: &Refusal) -> Bytes {
 }
 
 /// Encodes a page. `entries` contains `count` entries, encoded with [`put_entry`].
-pub(crate) fn page(count: usize, entries: &[u8]) -> Bytes {
-    message(Tag::Page, |out| {
+pub(crate) fn page(count: usize, entries: &[u8], format: Format) -> Bytes {
+    message(page_tag(format), |out| {
         out.extend_from_slice(&(count as u16).to_le_bytes());
         out.extend_from_slice(entries);
     })
+}
+
+pub(crate) fn page_tag(format: Format) -> Tag {
+    if format == Format::Extended { Tag::ExtendedPage } else { Tag::Page }
 }
 
 /// Encodes the verdicts for one page. `first` is the number of its first entry.
@@ -270,7 +295,14 @@ fn put_entry_error(out: &mut Vec<u8>, why: &EntryError) {
 pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
     let mut r = Reader(body);
     let flags = r.u8()?;
-    if flags & !(FLAG_CHECKSUM | FLAG_DELETE | FLAG_DRY_RUN | FLAG_COMPRESSED | FLAG_MAX_DELETE | FLAG_ORIGIN)
+    if flags
+        & !(FLAG_CHECKSUM
+            | FLAG_DELETE
+            | FLAG_DRY_RUN
+            | FLAG_COMPRESSED
+            | FLAG_MAX_DELETE
+            | FLAG_EXTENDED
+            | FLAG_ORIGIN)
         != 0
     {
         return Err(Malformed("reserved flags are set in the open message"));
@@ -290,7 +322,21 @@ pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
     r.end()?;
     let (checksum, delete) = (flags & FLAG_CHECKSUM != 0, flags & FLAG_DELETE != 0);
     let (dry_run, compressed) = (flags & FLAG_DRY_RUN != 0, flags & FLAG_COMPRESSED != 0);
-    Ok(Open { id, source, origin, checksum, delete, max_delete, dry_run, compressed, purpose, name, meta })
+    let is_extended = flags & FLAG_EXTENDED != 0;
+    Ok(Open {
+        id,
+        source,
+        origin,
+        is_extended,
+        checksum,
+        delete,
+        max_delete,
+        dry_run,
+        compressed,
+        purpose,
+        name,
+        meta,
+    })
 }
 
 pub(crate) fn decode_ready(body: &[u8]) -> Result<Ready, Malformed> {
@@ -311,13 +357,13 @@ pub(crate) fn decode_refusal(body: &[u8]) -> Result<Refusal, Malformed> {
     Ok(refusal)
 }
 
-pub(crate) fn decode_page(body: &[u8], checksum: bool) -> Result<Vec<Entry>, Malformed> {
+pub(crate) fn decode_page(body: &[u8], format: Format) -> Result<Vec<Entry>, Malformed> {
     let mut r = Reader(body);
     let count = r.u16()? as usize;
     if count == 0 || count > PAGE_ENTRIES {
         return Err(Malformed("a page must have 1 to 1,024 entries"));
     }
-    let entries = (0..count).map(|_| r.entry(checksum)).collect::<Result<Vec<_>, _>>()?;
+    let entries = (0..count).map(|_| r.entry(format)).collect::<Result<Vec<_>, _>>()?;
     r.end()?;
     Ok(entries)
 }

@@ -10,11 +10,12 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawMode, ResolveFlags, Stat, StatxFlags};
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawMode, ResolveFlags, StatxFlags, makedev};
 use rustix::io::Errno;
 
 use super::file::{RealFile, set_attributes_of};
-use crate::{Attributes, EntryKind, FileHandle, OpenMode, Timestamp, VfsDir};
+use super::inode::{RealInode, status_of};
+use crate::{Attributes, EntryKind, FileHandle, OpenMode, SpecialFile, Status, Timestamp, VfsDir, VfsInode};
 
 /// An open directory on the operating system's file system.
 #[derive(Debug)]
@@ -159,7 +160,7 @@ impl RealDir {
                 Err(Errno::ACCESS) => {
                     let path_only = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
                     let fd = rustix::fs::openat(parent, name, path_only, Mode::empty())?;
-                    let Attributes { kind, mode, .. } = attributes_of(&rustix::fs::fstat(&fd)?);
+                    let Attributes { kind, mode, .. } = status_of(&rustix::fs::fstat(&fd)?).attributes;
                     if kind == EntryKind::Link {
                         return Err(Errno::LOOP);
                     }
@@ -184,12 +185,25 @@ impl RealDir {
 
 impl VfsDir for RealDir {
     fn attributes(&self, path: &Path) -> io::Result<Attributes> {
+        Ok(self.status(path)?.attributes)
+    }
+
+    fn status(&self, path: &Path) -> io::Result<Status> {
         if path.as_os_str().is_empty() {
-            return Ok(attributes_of(&rustix::fs::fstat(&self.fd)?));
+            return Ok(status_of(&rustix::fs::fstat(&self.fd)?));
         }
         self.with_parent(path, |dir, name| {
-            Ok(attributes_of(&rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?))
+            Ok(status_of(&rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?))
         })
+    }
+
+    fn open_inode(&self, path: &Path) -> io::Result<Box<dyn VfsInode>> {
+        if path.as_os_str().is_empty() {
+            return Ok(Box::new(RealInode(self.fd.try_clone()?)));
+        }
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let fd = self.with_parent(path, |dir, name| rustix::fs::openat(dir, name, flags, Mode::empty()))?;
+        Ok(Box::new(RealInode(fd)))
     }
 
     fn created(&self, path: &Path) -> io::Result<Option<Timestamp>> {
@@ -270,6 +284,26 @@ impl VfsDir for RealDir {
         self.with_parent(path, |dir, name| rustix::fs::symlinkat(target, dir, name))
     }
 
+    fn create_hard_link(&self, path: &Path, existing: &Path) -> io::Result<()> {
+        self.with_parent(path, |dir, name| {
+            Ok(self.with_parent(existing, |from, old| {
+                rustix::fs::linkat(from, old, dir, name, AtFlags::empty())
+            }))
+        })?
+    }
+
+    fn create_special(&self, path: &Path, kind: SpecialFile) -> io::Result<()> {
+        let (kind, device) = match kind {
+            SpecialFile::Pipe => (FileType::Fifo, 0),
+            SpecialFile::Socket => (FileType::Socket, 0),
+            SpecialFile::CharacterDevice(major, minor) => (FileType::CharacterDevice, makedev(major, minor)),
+            SpecialFile::BlockDevice(major, minor) => (FileType::BlockDevice, makedev(major, minor)),
+        };
+        self.with_parent(path, |dir, name| {
+            rustix::fs::mknodat(dir, name, kind, Mode::RUSR | Mode::WUSR, device)
+        })
+    }
+
     fn rename(&self, from: &Path, to: &Path, replace: bool) -> io::Result<()> {
         let moved = |from_dir: BorrowedFd<'_>, from: &OsStr, to_dir: BorrowedFd<'_>, to: &OsStr| {
             if replace {
@@ -331,7 +365,7 @@ impl VfsDir for RealDir {
 fn mount_of(dir: BorrowedFd<'_>, name: &OsStr, flags: AtFlags) -> Result<(u64, u64), Errno> {
     match rustix::fs::statx(dir, name, flags, StatxFlags::MNT_ID) {
         Ok(stat) => {
-            let device = rustix::fs::makedev(stat.stx_dev_major, stat.stx_dev_minor);
+            let device = makedev(stat.stx_dev_major, stat.stx_dev_minor);
             let has_id = stat.stx_mask & StatxFlags::MNT_ID.bits() != 0;
             Ok((device, if has_id { stat.stx_mnt_id } else { 0 }))
         }
@@ -353,22 +387,6 @@ fn check_plain_names(path: &Path) -> io::Result<()> {
         return Ok(());
     }
     Err(io::Error::new(io::ErrorKind::InvalidInput, "not a path of plain names"))
-}
-
-fn attributes_of(stat: &Stat) -> Attributes {
-    let kind = match FileType::from_raw_mode(stat.st_mode as RawMode) {
-        FileType::RegularFile => EntryKind::File,
-        FileType::Directory => EntryKind::Directory,
-        FileType::Symlink => EntryKind::Link,
-        _ => EntryKind::Special,
-    };
-    Attributes {
-        kind,
-        len: if kind == EntryKind::File { stat.st_size as u64 } else { 0 },
-        mode: stat.st_mode & 0o7777,
-        modified: Timestamp { seconds: stat.st_mtime, nanoseconds: stat.st_mtime_nsec as u32 },
-        id: (stat.st_dev, stat.st_ino),
-    }
 }
 
 #[cfg(test)]

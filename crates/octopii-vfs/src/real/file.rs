@@ -7,11 +7,12 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::time::SystemTime;
 
-use rustix::fs::{FallocateFlags, Mode, RawMode, SeekFrom, Timespec, Timestamps, fallocate, seek};
+use rustix::fs::{FallocateFlags, Mode, RawMode, SeekFrom, fallocate, seek};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::geteuid;
 
-use crate::{FileVersion, Timestamp, VfsFile, write_zeroes};
+use super::inode::{RealInode, timestamps};
+use crate::{FileVersion, Timestamp, VfsFile, VfsInode, write_zeroes};
 
 /// Size in bytes of the single writes that `write_all_at_uncached` makes when it must use the page cache.
 ///
@@ -87,6 +88,10 @@ impl VfsFile for RealFile {
 
     fn mode(&self) -> io::Result<Option<u32>> {
         Ok(Some(self.0.metadata()?.mode() & 0o7777))
+    }
+
+    fn inode(&self) -> io::Result<Box<dyn VfsInode>> {
+        Ok(Box::new(RealInode(self.0.try_clone()?.into())))
     }
 
     fn version(&self) -> io::Result<FileVersion> {
@@ -201,12 +206,7 @@ pub(crate) fn set_attributes_of(
     modified: Option<Timestamp>,
 ) -> io::Result<()> {
     if let Some(modified) = modified {
-        let times = Timestamps {
-            // Some FUSE file systems ignore a call that sets only one of the times.
-            last_access: Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_NOW as _ },
-            last_modification: Timespec { tv_sec: modified.seconds, tv_nsec: modified.nanoseconds as _ },
-        };
-        rustix::fs::futimens(fd, &times)?;
+        rustix::fs::futimens(fd, &timestamps(modified))?;
     }
     Ok(rustix::fs::fchmod(fd, Mode::from_raw_mode(mode as RawMode))?)
 }

@@ -1,6 +1,6 @@
 //! A set of changed directories.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
@@ -15,12 +15,14 @@ pub struct ChangedDirs {
     /// For each changed directory, whether everything below it has changed too. Directories below such a
     /// directory have no entry of their own.
     dirs: BTreeMap<PathBuf, bool>,
+    /// Files and directories that can have other content with the same size and time.
+    replaced: BTreeSet<PathBuf>,
 }
 
 impl ChangedDirs {
     /// Returns the set of all directories.
     pub fn all() -> Self {
-        Self { dirs: BTreeMap::from([(PathBuf::new(), true)]) }
+        Self { dirs: BTreeMap::from([(PathBuf::new(), true)]), replaced: BTreeSet::new() }
     }
 
     /// Returns whether nothing has changed.
@@ -53,11 +55,33 @@ impl ChangedDirs {
         }
     }
 
+    /// Records that a file, or every file below a directory, can have other content with the same size and
+    /// modification time. Beyond 4,096 paths, this applies to all files. Adds no directory to the set.
+    pub fn add_replaced(&mut self, path: &Path) {
+        if !self.is_replaced(path) {
+            self.replaced.insert(path.to_owned());
+        }
+        if self.replaced.len() > MAX_DIRS {
+            self.replaced = BTreeSet::from([PathBuf::new()]);
+        }
+    }
+
+    /// Returns whether size and time do not show all changes of this file.
+    pub fn is_replaced(&self, path: &Path) -> bool {
+        self.has_replaced() && path.ancestors().any(|path| self.replaced.contains(path))
+    }
+
+    /// Returns whether [`is_replaced`](Self::is_replaced) is true for any file.
+    pub fn has_replaced(&self) -> bool {
+        !self.replaced.is_empty()
+    }
+
     /// Adds all directories of another set with the same root.
     pub fn merge(&mut self, other: &Self) {
         for (path, has_all_below) in &other.dirs {
             if *has_all_below { self.add_all_below(path) } else { self.add(path) }
         }
+        other.replaced.iter().for_each(|path| self.add_replaced(path));
     }
 
     /// Returns whether this directory or a directory below it has changed.
@@ -77,7 +101,7 @@ impl ChangedDirs {
 
     fn limit(&mut self) {
         if self.dirs.len() > MAX_DIRS {
-            *self = Self::all();
+            self.dirs = Self::all().dirs;
         }
     }
 }

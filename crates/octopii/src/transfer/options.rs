@@ -137,8 +137,16 @@ impl<To> Transfer<To> {
     fn new(node: OctopiiNode, source: Source, to: To) -> Self {
         let options = TreeOptions::new(INBOX);
         let (topology, quorum) = (Topology::Auto, None);
-        let request =
-            Request { node, options, max_delete: None, on_entry: None, is_tree: false, topology, quorum };
+        let request = Request {
+            node,
+            options,
+            max_delete: None,
+            archive: false,
+            on_entry: None,
+            is_tree: false,
+            topology,
+            quorum,
+        };
         Self { request, source, to }
     }
 
@@ -219,7 +227,7 @@ impl<To> Transfer<To> {
     }
 
     /// Removes everything from the receiver's directory that this directory does not have. The receiver must
-    /// allow it. It removes files last, and only if all entries succeeded. Only for directories.
+    /// allow it. It keeps its version of omitted and failed entries. Only for directories.
     pub fn delete(self) -> Self {
         self.set_tree(|tree| tree.delete = true)
     }
@@ -261,6 +269,17 @@ impl<To> Transfer<To> {
     /// directories.
     pub fn links(self) -> Self {
         self.set_tree(|tree| tree.links = Links::KeepInside)
+    }
+
+    /// Also keeps all symbolic links, hard links, special files, numeric owners, set-id and sticky bits, extended
+    /// attributes and ACLs, like `rsync -aHAX`.
+    ///
+    /// Owners, set-id bits, devices, links that lead outside and attributes other than `user.*` and ACLs need a
+    /// [privileged](super::TreeInbox::privileged) receiver. Metadata that the receiver cannot set causes
+    /// [warnings](super::TreeReport::warnings). A receiver of version 0.1.0 refuses a directory.
+    pub fn archive(mut self) -> Self {
+        self.request.archive = true;
+        self
     }
 
     /// Fails at the first entry that cannot be read. Only for directories.

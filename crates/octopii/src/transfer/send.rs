@@ -24,6 +24,7 @@ pub(super) struct Request {
     pub(super) node: OctopiiNode,
     pub(super) options: TreeOptions,
     pub(super) max_delete: Option<u64>,
+    pub(super) archive: bool,
     pub(super) on_entry: Option<OnEntry>,
     /// Whether an option was set that only directories have.
     pub(super) is_tree: bool,
@@ -129,6 +130,7 @@ impl Request {
         });
         let mut request = TreeRequest::from(TreeOptions { on_entry, ..self.options.clone() });
         request.max_delete = self.max_delete;
+        request.archive = self.archive;
         request
     }
 }

@@ -89,7 +89,7 @@ impl Watch {
         let (events, received) = mpsc::channel(EVENTS);
         let handle = request.node.parts.endpoint.executor().handle().clone();
         let mut task = JoinSet::new();
-        task.spawn_on(keep_in_step(request, path, peers, events), &handle);
+        task.spawn_on(keep_in_sync(request, path, peers, events), &handle);
         Ok(Self { events: received, _task: task })
     }
 
@@ -106,7 +106,7 @@ impl fmt::Debug for Watch {
     }
 }
 
-async fn keep_in_step(
+async fn keep_in_sync(
     mut request: Request,
     path: PathBuf,
     peers: Vec<Address>,
@@ -217,7 +217,7 @@ impl Follower<'_> {
     /// Waits until something is to be sent, and returns it.
     async fn next(&mut self) -> ChangedDirs {
         let is_connected = !self.is_interrupted;
-        let due = tokio::select! {
+        let mut due = tokio::select! {
             biased;
             () = sleep_until(self.retry_at), if !self.remaining.is_empty() => std::mem::take(&mut self.remaining),
             // A restarted peer can have another directory.
@@ -225,9 +225,10 @@ impl Follower<'_> {
             () = self.unsent.settled(), if is_connected => self.unsent.take(),
         };
         if due.is_all() || !self.takes_parts {
-            self.remaining = ChangedDirs::default();
-            self.unsent.take();
-            return ChangedDirs::all();
+            // Merged, because the sets also name replaced files.
+            for dirs in [ChangedDirs::all(), std::mem::take(&mut self.remaining), self.unsent.take()] {
+                due.merge(&dirs);
+            }
         }
         due
     }
@@ -242,9 +243,7 @@ impl Follower<'_> {
     /// Records a transfer. Returns an event if it has changed anything.
     fn sent(&mut self, sent: &ChangedDirs, report: Box<TreeReport>) -> Option<WatchEvent> {
         self.is_interrupted = false;
-        // The peer removes nothing if an entry was omitted.
-        let accepted = if self.request.options.delete { 0 } else { report.omitted };
-        if report.failed > accepted {
+        if report.failed > report.omitted {
             self.retry(sent, ENTRY_BACKOFF);
         } else if self.remaining.is_empty() {
             self.failures = 0;
@@ -263,7 +262,9 @@ impl Follower<'_> {
             if let TransferError::PeerFailed { refusal, .. } = &error {
                 self.takes_parts &= refusal.code != FailureCode::Protocol;
             }
-            (self.remaining, self.retry_at) = (ChangedDirs::all(), Instant::now());
+            self.remaining.merge(sent);
+            self.remaining.merge(&ChangedDirs::all());
+            self.retry_at = Instant::now();
             return None;
         }
         self.retry(sent, PEER_BACKOFF);

@@ -99,6 +99,33 @@ fn copies_equal_the_source_after_a_build() {
     });
 }
 
+/// Reproducible builds give all versions of a file the same time.
+#[test]
+fn changes_with_equal_size_and_time_arrive() {
+    let home = tempdir().unwrap();
+    let runtime = OctopiiRuntime::new(2);
+    runtime.block_on(async {
+        let a = OctopiiNode::start(config(home.path(), "a"), &runtime).await.unwrap();
+        let b = receiver(config(home.path(), "b"), &runtime).await;
+        let write = |path: &str, content: &str| {
+            let path = home.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, content).unwrap();
+            fs::File::open(path).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        };
+        ["site/version", "site/d/version"].iter().for_each(|path| write(path, "1"));
+        ["next/version", "next/d/version"].iter().for_each(|path| write(path, "2"));
+        let (site, copy) = (home.path().join("site"), [b.inbox_dir().join("site")]);
+        let mut watch = a.transfer(&site, b.local_addr()).watch().unwrap();
+        until_equal(&mut watch, &site, &copy).await;
+        fs::rename(home.path().join("next/version"), site.join("version")).unwrap();
+        until_equal(&mut watch, &site, &copy).await;
+        fs::rename(site.join("d"), home.path().join("old")).unwrap();
+        fs::rename(home.path().join("next/d"), site.join("d")).unwrap();
+        until_equal(&mut watch, &site, &copy).await;
+    });
+}
+
 #[test]
 fn restarted_peer_receives_missed_changes() {
     let home = tempdir().unwrap();

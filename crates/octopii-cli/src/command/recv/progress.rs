@@ -151,4 +151,8 @@ impl<P: TreePolicy> TreePolicy for Watched<P> {
     fn is_fresh(&self) -> bool {
         self.policy.is_fresh()
     }
+
+    fn is_privileged(&self, offer: &TreeOffer) -> bool {
+        self.policy.is_privileged(offer)
+    }
 }

@@ -113,8 +113,8 @@ impl Item {
                 .iter()
                 .zip(&reports)
                 .for_each(|((peer, _), r)| printer.directory(peer, r.as_deref(), dry_run));
-            let (strict, delete) = (args.directory.strict, args.directory.delete);
-            let entries = || check_entries(reports.iter().flatten().map(|report| &**report), strict, delete);
+            let strict = args.directory.strict;
+            let entries = || check_entries(reports.iter().flatten().map(|report| &**report), strict);
             let outcome = check_peers("directory", &reports, None).and_then(|()| entries());
             return ItemResult { is_skipped, ..self.result(outcome) };
         }
@@ -216,6 +216,9 @@ fn directory_options(mut transfer: ToAll, path: &Path, args: &Send) -> Result<To
     }
     if let Some(entries) = args.max_delete {
         transfer = transfer.max_delete(entries);
+    }
+    if args.archive {
+        transfer = transfer.archive();
     }
     if args.links {
         transfer = transfer.links();

@@ -1,18 +1,38 @@
 //! Entries of a manifest.
 
-use octopii_vfs::Timestamp;
+use octopii_vfs::{SpecialFile, Timestamp};
 
 use super::put_name;
-use crate::directory::path::MAX_NAME;
+use crate::directory::path::{MAX_DIRECTORY_PATH, MAX_NAME};
 use crate::protocol::framing::{Malformed, Reader, put_time};
+use crate::protocol::inode::{Inode, MAX_INODE, put_inode};
 use crate::{Digest, FailureReason};
 
 /// Maximum length of the target of a symbolic link, in bytes.
 pub(crate) const MAX_TARGET: usize = 4095;
 /// Maximum length of an encoded entry, which is a link.
 pub(super) const MAX_ENTRY: usize = 1 + 1 + MAX_NAME + 12 + 2 + MAX_TARGET;
+/// Maximum length of an entry in an extended page.
+pub(super) const MAX_EXTENDED_ENTRY: usize = MAX_ENTRY + 1 + MAX_INODE;
+/// Maximum length of the path in a hard link, in bytes.
+const MAX_FIRST_PATH: usize = MAX_DIRECTORY_PATH + 1 + MAX_NAME;
 
-/// An entry of a manifest.
+/// Flag of an entry in an extended page: an inode follows.
+const FLAG_INODE: u8 = 1;
+/// Flag with a meaning for each kind of entry: the digest of a file follows, `is_incomplete` or `is_direct`.
+const FLAG_OF_KIND: u8 = 2;
+
+/// Encoding of the entries in a page.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Format {
+    /// The format of version 0.1.0. `checksum` is whether files have digests.
+    Plain {
+        checksum: bool,
+    },
+    Extended,
+}
+
+/// An entry of a manifest. Inodes, flags, hard links and special files need [`Format::Extended`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Entry {
     File {
@@ -21,41 +41,71 @@ pub(crate) enum Entry {
         mode: u16,
         modified: Timestamp,
         digest: Option<Digest>,
+        inode: Option<Inode>,
     },
     /// Start of a directory. Its content and its `End` follow.
-    Directory {
-        name: Vec<u8>,
-    },
+    Directory { name: Vec<u8> },
     /// End of the current directory. The last entry of a manifest is the end of the root.
     End {
         mode: u16,
         modified: Timestamp,
+        /// Whether the source can have unlisted entries in or below the directory.
+        is_incomplete: bool,
+        inode: Option<Inode>,
     },
     Link {
         name: Vec<u8>,
         target: Vec<u8>,
+        /// Whether the target has names before `..`, and all of them are directories at the source.
+        is_direct: bool,
+        inode: Option<Inode>,
     },
+    /// A further name of an earlier entry.
+    HardLink {
+        name: Vec<u8>,
+        /// Number of that entry.
+        first: u64,
+        /// Its path from the root.
+        first_path: Vec<u8>,
+    },
+    /// A pipe, a socket or a device.
+    Special { name: Vec<u8>, kind: SpecialFile, inode: Inode },
     /// A directory that the sender has not read, because it has not changed. The receiver keeps it with its
     /// content.
-    Kept {
-        name: Vec<u8>,
-    },
+    Kept { name: Vec<u8> },
     /// An entry that the sender omits.
-    LeftOut {
-        name: Vec<u8>,
-        why: FailureReason,
-    },
+    LeftOut { name: Vec<u8>, why: FailureReason },
+}
+
+impl Entry {
+    /// Returns the [cost](Inode::cost) of its extended attributes.
+    pub(crate) fn cost(&self) -> usize {
+        match self {
+            Self::File { inode, .. } | Self::End { inode, .. } | Self::Link { inode, .. } => {
+                inode.as_ref().map_or(0, Inode::cost)
+            }
+            Self::Special { inode, .. } => inode.cost(),
+            Self::Directory { .. } | Self::HardLink { .. } | Self::Kept { .. } | Self::LeftOut { .. } => 0,
+        }
+    }
 }
 
 /// Appends an entry to the body of a page. The caller checks the lengths of names and targets.
-pub(crate) fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
+pub(crate) fn put_entry(out: &mut Vec<u8>, entry: &Entry, format: Format) {
+    let put_extension = |out: &mut Vec<u8>, flag: bool, inode: &Option<Inode>| {
+        if format == Format::Extended {
+            out.push(if inode.is_some() { FLAG_INODE } else { 0 } | if flag { FLAG_OF_KIND } else { 0 });
+            inode.iter().for_each(|inode| put_inode(out, inode));
+        }
+    };
     match entry {
-        Entry::File { name, size, mode, modified, digest } => {
+        Entry::File { name, size, mode, modified, digest, inode } => {
             out.push(1);
             put_name(out, name);
             out.extend_from_slice(&mode.to_le_bytes());
             put_time(out, *modified);
             out.extend_from_slice(&size.to_le_bytes());
+            put_extension(out, digest.is_some(), inode);
             if let Some(digest) = digest {
                 out.extend_from_slice(&digest.0);
             }
@@ -64,16 +114,18 @@ pub(crate) fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
             out.push(2);
             put_name(out, name);
         }
-        Entry::End { mode, modified } => {
+        Entry::End { mode, modified, is_incomplete, inode } => {
             out.push(3);
             out.extend_from_slice(&mode.to_le_bytes());
             put_time(out, *modified);
+            put_extension(out, *is_incomplete, inode);
         }
-        Entry::Link { name, target } => {
+        Entry::Link { name, target, is_direct, inode } => {
             out.push(4);
             put_name(out, name);
             out.extend_from_slice(&(target.len() as u16).to_le_bytes());
             out.extend_from_slice(target);
+            put_extension(out, *is_direct, inode);
         }
         Entry::Kept { name } => {
             out.push(6);
@@ -84,11 +136,38 @@ pub(crate) fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
             put_name(out, name);
             out.extend_from_slice(&why.to_u16().to_le_bytes());
         }
+        Entry::HardLink { name, first, first_path } => {
+            out.push(7);
+            put_name(out, name);
+            out.extend_from_slice(&first.to_le_bytes());
+            out.extend_from_slice(&(first_path.len() as u16).to_le_bytes());
+            out.extend_from_slice(first_path);
+        }
+        Entry::Special { name, kind, inode } => {
+            out.push(8);
+            put_name(out, name);
+            let (code, major, minor) = encode_special(*kind).unwrap_or_default();
+            out.push(code);
+            out.extend_from_slice(&major.to_le_bytes());
+            out.extend_from_slice(&minor.to_le_bytes());
+            put_inode(out, inode);
+        }
+    }
+}
+
+/// Returns the code and the device numbers of a special file, if the format has a code for it.
+pub(crate) fn encode_special(kind: SpecialFile) -> Option<(u8, u32, u32)> {
+    match kind {
+        SpecialFile::Pipe => Some((1, 0, 0)),
+        SpecialFile::Socket => Some((2, 0, 0)),
+        SpecialFile::CharacterDevice(major, minor) => Some((3, major, minor)),
+        SpecialFile::BlockDevice(major, minor) => Some((4, major, minor)),
+        _ => None,
     }
 }
 
 impl Reader<'_> {
-    pub(super) fn entry(&mut self, checksum: bool) -> Result<Entry, Malformed> {
+    pub(super) fn entry(&mut self, format: Format) -> Result<Entry, Malformed> {
         Ok(match self.u8()? {
             1 => {
                 let (name, mode, modified) = (self.name()?, self.mode()?, self.time()?);
@@ -97,21 +176,57 @@ impl Reader<'_> {
                 if size > i64::MAX as u64 {
                     return Err(Malformed("the size of a file is out of range"));
                 }
-                let digest = if checksum { Some(Digest(self.array()?)) } else { None };
-                Entry::File { name, size, mode, modified, digest }
+                let (has_digest, inode) = self.entry_extension(format)?;
+                let has_digest = has_digest || format == Format::Plain { checksum: true };
+                let digest = if has_digest { Some(Digest(self.array()?)) } else { None };
+                Entry::File { name, size, mode, modified, digest, inode }
             }
             2 => Entry::Directory { name: self.name()? },
-            3 => Entry::End { mode: self.mode()?, modified: self.time()? },
+            3 => {
+                let (mode, modified) = (self.mode()?, self.time()?);
+                let (is_incomplete, inode) = self.entry_extension(format)?;
+                Entry::End { mode, modified, is_incomplete, inode }
+            }
             4 => {
                 let (name, len) = (self.name()?, self.u16()? as usize);
                 if len > MAX_TARGET {
                     return Err(Malformed("the target of a link is too long"));
                 }
-                Entry::Link { name, target: self.take(len)?.to_vec() }
+                let target = self.take(len)?.to_vec();
+                let (is_direct, inode) = self.entry_extension(format)?;
+                Entry::Link { name, target, is_direct, inode }
             }
             5 => Entry::LeftOut { name: self.name()?, why: FailureReason::from_u16(self.u16()?) },
             6 => Entry::Kept { name: self.name()? },
+            7 if format == Format::Extended => {
+                let (name, first, len) = (self.name()?, self.u64()?, self.u16()? as usize);
+                if len > MAX_FIRST_PATH {
+                    return Err(Malformed("the path in a hard link is too long"));
+                }
+                Entry::HardLink { name, first, first_path: self.take(len)?.to_vec() }
+            }
+            8 if format == Format::Extended => {
+                let name = self.name()?;
+                let kind = match (self.u8()?, self.u32()?, self.u32()?) {
+                    (1, 0, 0) => SpecialFile::Pipe,
+                    (2, 0, 0) => SpecialFile::Socket,
+                    (3, major, minor) => SpecialFile::CharacterDevice(major, minor),
+                    (4, major, minor) => SpecialFile::BlockDevice(major, minor),
+                    _ => return Err(Malformed("unknown kind of special file")),
+                };
+                Entry::Special { name, kind, inode: self.inode()? }
+            }
             _ => return Err(Malformed("unknown kind of entry")),
         })
+    }
+
+    /// Returns the flag of the entry's kind, and the inode.
+    fn entry_extension(&mut self, format: Format) -> Result<(bool, Option<Inode>), Malformed> {
+        let flags = if format == Format::Extended { self.u8()? } else { 0 };
+        if flags & !(FLAG_INODE | FLAG_OF_KIND) != 0 {
+            return Err(Malformed("reserved flags are set in an entry"));
+        }
+        let inode = if flags & FLAG_INODE != 0 { Some(self.inode()?) } else { None };
+        Ok((flags & FLAG_OF_KIND != 0, inode))
     }
 }

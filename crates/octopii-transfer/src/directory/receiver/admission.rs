@@ -10,7 +10,7 @@ use octopii_transport::{Connection, Incoming};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::compare::Checker;
+use super::compare::{Checker, Terms};
 use super::disk::ReceiverDisk;
 use super::incoming_files::{ReceivedPacks, Session};
 use super::owner::WriteRequest;
@@ -68,8 +68,21 @@ async fn accept(
     open: Open,
 ) -> Result<(Accepted, OwnedSemaphorePermit), Refusal> {
     let shared = &trees.receiver;
-    let Open { id, source, origin, checksum, delete, max_delete, dry_run, compressed, purpose, name, meta } =
-        open;
+    let format = open.format();
+    let Open {
+        id,
+        source,
+        origin,
+        checksum: _,
+        delete,
+        max_delete,
+        dry_run,
+        compressed,
+        is_extended,
+        purpose,
+        name,
+        meta,
+    } = open;
     let Some(policy) = trees.policy(&purpose) else {
         return Err(Refusal::new(
             FailureCode::UnknownPurpose,
@@ -85,9 +98,10 @@ async fn accept(
     let name = PathBuf::from(OsString::from_vec(name));
     let offer = TreeOffer { id, delete, dry_run, purpose, name, meta, peer, remote_addr };
     let (asked, question) = (Arc::clone(&policy), offer.clone());
-    let (to, is_fresh) = shared.executor.blocking(move || (asked.accept(&question), asked.is_fresh())).await;
-    let mut to = to?;
-    // Set-id and sticky bits are never accepted from a peer.
+    let deciding =
+        move || asked.accept(&question).map(|to| (to, asked.is_fresh(), asked.is_privileged(&question)));
+    let (mut to, is_fresh, is_privileged) = shared.executor.blocking(deciding).await?;
+    // Only archive transfers have set-id and sticky bits.
     to.mode_mask &= 0o777;
     if delete && !to.delete {
         let message = "nothing is removed here: send it without that, or have the receiver allow it";
@@ -104,9 +118,9 @@ async fn accept(
     let awaited = Arc::new(RequestedFiles::default());
     let (vfs, min_free_space) = (Arc::clone(&shared.vfs), shared.options.min_free_space);
     let asked = Arc::clone(&awaited);
-    let checking = move || {
-        Checker::new(&root, to, asked, vfs, min_free_space, (delete, dry_run)).map(|checker| (root, checker))
-    };
+    let terms = Terms { delete, dry_run, is_extended, is_privileged };
+    let checking =
+        move || Checker::new(&root, to, asked, vfs, min_free_space, terms).map(|checker| (root, checker));
     let (root, checker) = shared.executor.blocking(checking).await.map_err(|e| e.to_peer())?;
     let packs = Arc::new(ReceivedPacks::default());
     let (arrived, arrivals) = mpsc::unbounded_channel();
@@ -134,7 +148,7 @@ async fn accept(
         }
     }
     let work = ReceiverDisk::new(offer, receiving_policy, root, checker, (awaited, packs), decompressor);
-    Ok((Accepted { work, checksum, knows_warnings: origin.is_some(), max_delete, arrivals, session }, slot))
+    Ok((Accepted { work, format, knows_warnings: origin.is_some(), max_delete, arrivals, session }, slot))
 }
 
 /// Opens the root of the directory. Waits for its lock, up to `patience`.

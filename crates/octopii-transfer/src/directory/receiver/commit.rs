@@ -17,7 +17,8 @@ use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, OpenMode, Timestamp};
 
-use super::compare::Closing;
+use super::compare::{Closing, Node};
+use super::hard_link::HardLink;
 use super::requested::{RequestedFile, RequestedFiles};
 use super::target_dir::Root;
 use super::warnings::Warnings;
@@ -25,6 +26,7 @@ use crate::directory::protocol::chunk::is_small;
 use crate::directory::protocol::{EntryResult, Packed};
 use crate::directory::report::failed;
 use crate::protocol::framing::Malformed;
+use crate::receiver::write::archived::Archived;
 use crate::{Digest, EntryError, EntryOutcome, FailureReason, TransferError};
 
 /// A written and verified file or link before its rename.
@@ -38,6 +40,25 @@ pub(crate) struct Staged {
     pub(crate) bytes: u64,
     /// Mode and time, if they are not set yet.
     pub(crate) attributes: Option<(u32, Timestamp)>,
+    /// Further metadata, if it is not set yet.
+    pub(crate) archived: Option<Arc<Archived>>,
+}
+
+/// Work that waits until all earlier entries have their names.
+#[derive(Debug)]
+pub(crate) enum Deferred {
+    Close(Closing),
+    /// A hard link, and its hidden path.
+    HardLink(HardLink, PathBuf),
+}
+
+impl Deferred {
+    pub(crate) fn entry(&self) -> u64 {
+        match self {
+            Self::Close(closing) => closing.entry,
+            Self::HardLink(link, _) => link.entry,
+        }
+    }
 }
 
 /// An entry with its outcome.
@@ -96,7 +117,7 @@ pub(crate) fn stage(
         match done {
             Ok(at) => {
                 let RequestedFile { path, size, .. } = wanted;
-                staged.push(Staged { entry, at, path, bytes: size, attributes: None });
+                staged.push(Staged { entry, at, path, bytes: size, attributes: None, archived: None });
             }
             Err(why) => settled.push(Settled::failed(entry, wanted.path, why)),
         }
@@ -109,6 +130,9 @@ fn write(root: &mut Root, wanted: &RequestedFile, content: &[u8]) -> Result<Path
     let file = root.base.open(&at, OpenMode::CreateNew).map_err(failed("creating a file"))?;
     // The mode is set last. Until then, no other user can read the file.
     let written = file.write_all_at(content, 0).and_then(|()| {
+        if wanted.archived.as_ref().is_some_and(|archived| archived.apply(file.inode(), &wanted.path)) {
+            return Ok(());
+        }
         let set = |time| file.set_attributes(wanted.mode, time);
         root.warnings.set_attributes(&wanted.path, Some(wanted.modified), set)
     });
@@ -122,16 +146,23 @@ fn write(root: &mut Root, wanted: &RequestedFile, content: &[u8]) -> Result<Path
     Ok(at)
 }
 
-/// Creates a symbolic link under a hidden name. Blocks.
-pub(crate) fn stage_link(root: &mut Root, target: &[u8]) -> Result<PathBuf, EntryError> {
+/// Creates a symbolic link or a special file under a hidden name. Blocks.
+pub(crate) fn stage_node(root: &mut Root, node: &Node) -> Result<PathBuf, EntryError> {
     let at = root.next_staged();
-    let target = std::ffi::OsStr::from_bytes(target);
-    root.base.create_link(&at, target).map_err(failed("making a link"))?;
+    match node {
+        Node::Link(target) => {
+            root.base
+                .create_link(&at, std::ffi::OsStr::from_bytes(target))
+                .map_err(failed("making a link"))?;
+        }
+        Node::Special(kind) => {
+            root.base.create_special(&at, *kind).map_err(failed("making a special file"))?;
+        }
+    }
     Ok(at)
 }
 
-/// Renames the files in `staged`, and sets the modes and times of the directories in `closing`. Durable when
-/// this returns. Blocks.
+/// Renames the files in `staged`, and then does the `deferred` work. Durable when this returns. Blocks.
 ///
 /// After an error, the state of all these entries is unknown, and the caller must not write to the directory
 /// again.
@@ -141,17 +172,18 @@ pub(crate) fn commit(
     syncs_each: bool,
     warnings: &Warnings,
     staged: Vec<Staged>,
-    closing: Vec<Closing>,
+    deferred: Vec<Deferred>,
 ) -> Result<Vec<Settled>, TransferError> {
     let not_synced = |e| TransferError::store("syncing", base_path, e);
     let sync = |entries: BTreeSet<&Path>| match syncs_each {
         true => entries.iter().rev().try_for_each(|path| base.sync_entry(path)).map_err(not_synced),
         false => base.sync_file_system().map_err(not_synced),
     };
-    let mut settled = Vec::with_capacity(staged.len() + closing.len());
+    let mut settled = Vec::with_capacity(staged.len() + deferred.len());
     let mut ready = Vec::with_capacity(staged.len());
     for file in staged {
         let set = match file.attributes {
+            _ if set_archived(base, file.archived.as_deref(), &file.at, &file.path) => Ok(()),
             Some((mode, modified)) => warnings
                 .set_attributes(&file.path, Some(modified), |time| base.set_attributes(&file.at, mode, time)),
             None => Ok(()),
@@ -185,8 +217,12 @@ pub(crate) fn commit(
         }
     }
     let mut synced = BTreeSet::new();
-    for Closing { entry, path, mode, modified } in closing {
-        let set = warnings.set_attributes_at(&**base, &path, mode, modified);
+    let closing = create_hard_links(base, deferred, &mut settled);
+    for Closing { entry, path, mode, modified, archived } in closing {
+        let set = match set_archived(base, archived.as_deref(), &path, &path) {
+            true => Ok(()),
+            false => warnings.set_attributes_at(&**base, &path, mode, modified),
+        };
         // At once, because the mode of the directory above can forbid access later.
         if syncs_each && set.is_ok() {
             base.sync_entry(&path).map_err(not_synced)?;
@@ -202,6 +238,38 @@ pub(crate) fn commit(
     let above = stored.flat_map(|entry| entry.path.ancestors().skip(1));
     sync(above.filter(|dir| !synced.contains(*dir)).collect())?;
     Ok(settled)
+}
+
+/// Sets the metadata of an archive transfer at `at`. Returns false if mode and time are still missing.
+fn set_archived(base: &DirHandle, archived: Option<&Archived>, at: &Path, path: &Path) -> bool {
+    archived.is_some_and(|archived| archived.apply(base.open_inode(at), path))
+}
+
+/// Creates the hard links in `deferred`, and adds their outcomes to `settled`. Returns the directories.
+fn create_hard_links(base: &DirHandle, deferred: Vec<Deferred>, settled: &mut Vec<Settled>) -> Vec<Closing> {
+    let (mut closing, mut recorded) = (Vec::new(), 0);
+    for work in deferred {
+        let (link, at) = match work {
+            Deferred::Close(dir) => {
+                closing.push(dir);
+                continue;
+            }
+            Deferred::HardLink(link, at) => (link, at),
+        };
+        for Settled { entry, outcome, .. } in &settled[recorded..] {
+            if matches!(outcome, EntryOutcome::Failed(_)) {
+                link.originals.set_failed(*entry);
+            }
+        }
+        recorded = settled.len();
+        let renamed = link
+            .stage(base, &at)
+            .and_then(|()| base.rename(&at, &link.path, true).map_err(failed("renaming")));
+        let outcome = renamed.inspect_err(|_| discard(base, &at));
+        let outcome = outcome.map_or_else(EntryOutcome::Failed, |()| EntryOutcome::Stored { bytes: 0 });
+        settled.push(Settled { entry: link.entry, path: link.path, outcome });
+    }
+    closing
 }
 
 /// Removes a file that will not be renamed. If this fails, the next transfer to the same directory removes

@@ -1,5 +1,8 @@
 //! Checks each entry of a manifest against the rules of the policy and the disk of the receiver.
 
+mod existing;
+mod links;
+
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::iter::Peekable;
@@ -11,22 +14,27 @@ use std::vec;
 
 use octopii_vfs::{EntryKind, Timestamp, Vfs};
 
+pub(crate) use self::links::Node;
+use super::hard_link::{HardLink, Originals};
 use super::removal::UnlistedPaths;
 use super::requested::{RequestedFile, RequestedFiles};
 use super::target_dir::Root;
-use crate::directory::hash::hash_file;
 use crate::directory::path::{MAX_DEPTH, MAX_DIRECTORY_PATH};
-use crate::directory::path::{MAX_NAME, check_entry_name, stays_inside};
+use crate::directory::path::{MAX_NAME, check_entry_name};
 use crate::directory::policy::TreeDestination;
 use crate::directory::protocol::{Entry, Verdict};
 use crate::directory::report::failed;
 use crate::protocol::framing::Malformed;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::receiver::policy::file_name::TEMPORARY_PREFIX;
+use crate::receiver::write::archived::{ArchiveRules, Archived};
 use crate::{EntryError, EntryOutcome, FailureCode, FailureReason, TransferError};
 
 /// Maximum length of a path below the destination, in bytes. The limit of the kernel is 4,095.
 const MAX_PATH: usize = 3500;
+
+const ALIAS: &str =
+    "the file system treats this name as equal to an existing one, or another program has just created it";
 
 /// An open directory. Its end has not arrived yet.
 #[derive(Debug)]
@@ -37,9 +45,18 @@ struct OpenDir {
     state: DirState,
     /// Remaining names of the existing directory, in order. Only set if unlisted files are removed.
     present: Option<Peekable<vec::IntoIter<OsString>>>,
+    /// Number of paths to remove when the directory began.
+    earlier_extras: usize,
+    /// Whether a failed entry exists under a name that `present` lacks.
+    has_alias: bool,
 }
 
 impl OpenDir {
+    fn new(path: PathBuf, state: DirState, present: Option<Vec<OsString>>, extras: &UnlistedPaths) -> Self {
+        let present = present.map(|names| names.into_iter().peekable());
+        Self { path, last: Vec::new(), state, present, earlier_extras: extras.len(), has_alias: false }
+    }
+
     /// Adds all existing names before `listed` to `extras`, because the source does not have them. Without
     /// `listed`, adds all remaining names.
     ///
@@ -76,13 +93,16 @@ pub(crate) struct Closing {
     pub(crate) path: PathBuf,
     pub(crate) mode: u32,
     pub(crate) modified: Timestamp,
+    pub(crate) archived: Option<Arc<Archived>>,
 }
 
 /// Work for an entry after its verdict.
 #[derive(Debug)]
 pub(crate) enum Task {
-    /// Create a symbolic link.
-    Link { entry: u64, path: PathBuf, target: Vec<u8> },
+    /// Create a symbolic link or a special file.
+    Create { entry: u64, path: PathBuf, node: Node, archived: Option<Arc<Archived>> },
+    /// Create a hard link, when all entries before it have an outcome.
+    HardLink(HardLink),
     /// Set mode and time of a directory, when all entries before its end have an outcome.
     Close(Closing),
 }
@@ -93,10 +113,21 @@ pub(crate) struct PageResult {
     pub(crate) first: u64,
     pub(crate) verdicts: Vec<Verdict>,
     pub(crate) tasks: Vec<Task>,
-    /// Numbers of the directory ends in the page.
+    /// Numbers of the directory ends and hard links in the page.
     pub(crate) closing: Vec<u64>,
+    /// Directories with content that wanted entries replace.
+    pub(crate) in_the_way: Vec<PathBuf>,
     /// Entries that already have an outcome.
     pub(crate) settled: Vec<(PathBuf, EntryOutcome)>,
+}
+
+/// Options of the sender, and its rights.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Terms {
+    pub(crate) delete: bool,
+    pub(crate) dry_run: bool,
+    pub(crate) is_extended: bool,
+    pub(crate) is_privileged: bool,
 }
 
 /// Checks the pages of a manifest in order. All methods block.
@@ -112,6 +143,9 @@ pub(crate) struct Checker {
     delete: bool,
     /// Whether wanted entries count as stored, because nothing follows.
     dry_run: bool,
+    is_extended: bool,
+    pub(crate) rules: Arc<ArchiveRules>,
+    pub(crate) originals: Arc<Originals>,
     pub(crate) extras: UnlistedPaths,
     /// Activity of the transfer.
     pub(crate) pulse: Arc<TransferActivity>,
@@ -124,7 +158,7 @@ impl Checker {
         awaited: Arc<RequestedFiles>,
         vfs: Arc<dyn Vfs>,
         min_free_space: u64,
-        (delete, dry_run): (bool, bool),
+        Terms { delete, dry_run, is_extended, is_privileged }: Terms,
     ) -> Result<Self, TransferError> {
         let state = if root.fresh { DirState::Fresh } else { DirState::Existing };
         let present = match state {
@@ -134,9 +168,10 @@ impl Checker {
             }
             _ => None,
         };
-        let present = present.map(|names| names.into_iter().peekable());
-        let levels = vec![OpenDir { path: root.path.clone(), last: Vec::new(), state, present }];
+        let extras = UnlistedPaths::default();
+        let levels = vec![OpenDir::new(root.path.clone(), state, present, &extras)];
         Ok(Self {
+            rules: ArchiveRules::new(is_privileged, to.mode_mask, Arc::clone(&root.warnings)),
             to,
             levels,
             next: 0,
@@ -146,7 +181,9 @@ impl Checker {
             vfs,
             delete,
             dry_run,
-            extras: UnlistedPaths::default(),
+            is_extended,
+            originals: Arc::default(),
+            extras,
             pulse: Arc::default(),
         })
     }
@@ -171,6 +208,12 @@ impl Checker {
                 return Err(TransferError::Cancelled);
             }
             let verdict = self.entry(root, entry, &mut free, &mut checked)?;
+            match verdict {
+                _ if self.next >= self.to.limits.entries => {}
+                Verdict::Wanted => self.originals.set_wanted(self.next),
+                Verdict::Refused(_) => self.originals.set_failed(self.next),
+                Verdict::Noted | Verdict::Unchanged => {}
+            }
             checked.verdicts.push(verdict);
             self.next += 1;
         }
@@ -189,9 +232,14 @@ impl Checker {
             return Err(Malformed("entries follow the end of the directory").into());
         };
         let name = match &entry {
-            Entry::End { mode, modified } => {
+            Entry::End { mode, modified, is_incomplete, inode } => {
                 let mut level = self.levels.pop().ok_or(Malformed("more ends than directories"))?;
                 level.collect_unlisted(None, &mut self.extras)?;
+                // The source can have these entries.
+                if *is_incomplete || level.has_alias {
+                    let stays = |path: &Path| *is_incomplete || path.parent() == Some(&level.path);
+                    self.extras.spare(level.earlier_extras, stays);
+                }
                 if level.state == DirState::Refused {
                     return Ok(Verdict::Noted);
                 }
@@ -201,13 +249,17 @@ impl Checker {
                     return Ok(Verdict::Wanted);
                 }
                 let mode = u32::from(*mode) & self.to.mode_mask;
-                let closing = Closing { entry: number, path: level.path, mode, modified: *modified };
+                let archived = inode.clone().map(|inode| self.rules.admit(inode, &level.path));
+                let closing =
+                    Closing { entry: number, path: level.path, mode, modified: *modified, archived };
                 checked.tasks.push(Task::Close(closing));
                 return Ok(Verdict::Wanted);
             }
             Entry::File { name, .. }
             | Entry::Directory { name }
             | Entry::Link { name, .. }
+            | Entry::HardLink { name, .. }
+            | Entry::Special { name, .. }
             | Entry::Kept { name }
             | Entry::LeftOut { name, .. } => name,
         };
@@ -232,18 +284,33 @@ impl Checker {
             check_kept(root, &path)?;
         }
         let bytes = if let Entry::File { size, .. } = &entry { *size } else { 0 };
-        let outcome = self.allowed(parent, name, &path).and_then(|()| match is_listed {
-            true => Ok(()),
-            false => check_no_alias(root, &path),
+        let is_alias = !is_listed && check_entry_name(name).is_ok() && is_alias(root, &path);
+        let outcome = self.allowed(parent, name, &path).and_then(|()| match is_alias {
+            true => Err(EntryError::new(FailureReason::NameConflict, ALIAS)),
+            false => Ok(()),
         });
+        if let Some(level) = self.levels.last_mut() {
+            level.has_alias |= is_alias;
+        }
         let outcome = outcome.and_then(|()| match entry {
-            Entry::File { name: _, size, mode, modified, digest } => {
+            Entry::File { name: _, size, mode, modified, digest, inode } => {
                 let mode = u32::from(mode) & self.to.mode_mask;
-                let wanted = RequestedFile { path: path.clone(), size, mode, modified, digest };
-                self.file(root, parent, wanted, free)
+                let archived = inode.map(|inode| self.rules.admit(inode, &path));
+                let wanted = RequestedFile { path: path.clone(), size, mode, modified, digest, archived };
+                self.file(root, wanted, free, checked)
             }
             Entry::Directory { .. } => self.directory(root, &path),
-            Entry::Link { target, .. } => self.link(root, parent, &path, target, checked),
+            Entry::Link { name: _, target, is_direct, inode } => {
+                let link = self.admit_link(&path, target, is_direct)?;
+                self.node(root, &path, (link, inode.map(|inode| self.rules.admit(inode, &path))), checked)
+            }
+            Entry::Special { name: _, kind, inode } => {
+                let special = self.admit_special(kind)?;
+                self.node(root, &path, (special, Some(self.rules.admit(inode, &path))), checked)
+            }
+            Entry::HardLink { name: _, first, first_path } => {
+                self.hard_link(root, &path, (first, &first_path), checked)
+            }
             Entry::LeftOut { why, .. } => Err(EntryError::new(why, "omitted by the sender")),
             Entry::End { .. } | Entry::Kept { .. } => Ok(Verdict::Noted),
         });
@@ -258,13 +325,9 @@ impl Checker {
             }
             Ok(verdict) => Ok(verdict),
             Err(why) => {
+                checked.in_the_way.pop_if(|dir| *dir == path);
                 if is_directory {
-                    self.levels.push(OpenDir {
-                        path: path.clone(),
-                        last: Vec::new(),
-                        state: DirState::Refused,
-                        present: None,
-                    });
+                    self.levels.push(OpenDir::new(path.clone(), DirState::Refused, None, &self.extras));
                 }
                 checked.settled.push((self.shown(root, &path), EntryOutcome::Failed(why.clone())));
                 Ok(Verdict::Refused(why))
@@ -300,15 +363,16 @@ impl Checker {
                 format!("the receiver accepts at most {depth} nested directories"),
             ));
         }
-        let state = match root.base.create_dir(path) {
+        // In a dry run, a file can still have the name of the directory above.
+        let created =
+            if self.dry_run && self.is_parent_fresh() { Ok(()) } else { root.base.create_dir(path) };
+        let state = match created {
             Ok(()) => DirState::Fresh,
-            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => 'existing: {
                 let found = root.base.attributes(path).map_err(failed("looking at it"))?;
                 if found.kind != EntryKind::Directory {
-                    return Err(EntryError::new(
-                        FailureReason::NameConflict,
-                        "the name exists and is not a directory",
-                    ));
+                    self.replace_with_directory(root, path)?;
+                    break 'existing DirState::Fresh;
                 }
                 if found.mode & 0o700 != 0o700 {
                     let mode = (found.mode | 0o700) & 0o777;
@@ -319,23 +383,23 @@ impl Checker {
             Err(e) => return Err(failed("creating the directory")(e)),
         };
         let present = match state {
-            DirState::Existing if self.delete => {
-                Some(root.base.names(path).map_err(failed("listing it"))?.into_iter().peekable())
-            }
+            DirState::Existing if self.delete => Some(root.base.names(path).map_err(failed("listing it"))?),
             _ => None,
         };
-        self.levels.push(OpenDir { path: path.to_owned(), last: Vec::new(), state, present });
+        self.levels.push(OpenDir::new(path.to_owned(), state, present, &self.extras));
         Ok(Verdict::Noted)
     }
 
     fn file(
         &mut self,
         root: &Root,
-        parent: DirState,
         wanted: RequestedFile,
         free: &mut Option<u64>,
+        checked: &mut PageResult,
     ) -> Result<Verdict, EntryError> {
-        if parent == DirState::Existing && self.is_unchanged(root, &wanted)? {
+        if let Some(found) = self.existing(root, &wanted.path, checked)?
+            && self.is_unchanged(root, &wanted, &found)?
+        {
             return Ok(Verdict::Unchanged);
         }
         let total = self.wanted_bytes.checked_add(wanted.size).filter(|sum| *sum <= self.to.limits.bytes);
@@ -363,84 +427,6 @@ impl Checker {
         }
         Ok(Verdict::Wanted)
     }
-
-    /// Returns whether the receiver already has the file. If so, corrects its mode and time.
-    fn is_unchanged(&self, root: &Root, wanted: &RequestedFile) -> Result<bool, EntryError> {
-        let found = match root.base.attributes(&wanted.path) {
-            Ok(found) => found,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
-            Err(e) => return Err(failed("looking at it")(e)),
-        };
-        match found.kind {
-            EntryKind::File => {}
-            // Links are never followed. The file replaces the link.
-            EntryKind::Link => return Ok(false),
-            EntryKind::Directory => {
-                return Err(EntryError::new(
-                    FailureReason::NameConflict,
-                    "a directory with this name exists",
-                ));
-            }
-            EntryKind::Special => {
-                return Err(EntryError::new(
-                    FailureReason::NameConflict,
-                    "a device, a pipe or a socket with this name exists",
-                ));
-            }
-        }
-        let same = found.len == wanted.size
-            && match wanted.digest {
-                Some(digest) => {
-                    let own = hash_file(&root.base, &wanted.path, wanted.size, &|| self.pulse.work());
-                    own.is_ok_and(|own| own == digest)
-                }
-                None => found.modified == wanted.modified,
-            };
-        if same && (found.mode != wanted.mode || found.modified != wanted.modified) {
-            let set =
-                root.warnings.set_attributes_at(&*root.base, &wanted.path, wanted.mode, wanted.modified);
-            set.map_err(failed("setting its mode and time"))?;
-        }
-        // Another program can have written the file just now. If its sync fails, a new copy replaces it.
-        Ok(same && (!root.syncs_each || root.base.sync_entry(&wanted.path).is_ok()))
-    }
-
-    fn link(
-        &self,
-        root: &Root,
-        parent: DirState,
-        path: &Path,
-        target: Vec<u8>,
-        checked: &mut PageResult,
-    ) -> Result<Verdict, EntryError> {
-        if !self.to.links {
-            return Err(EntryError::new(FailureReason::Link, "the receiver does not accept symbolic links"));
-        }
-        if !stays_inside(&target, self.levels.len() - 1) {
-            return Err(EntryError::new(FailureReason::Link, "the link may lead out of the directory"));
-        }
-        if parent == DirState::Existing {
-            match root.base.attributes(path).map(|found| found.kind) {
-                Ok(EntryKind::Link) => {
-                    let found = root.base.read_link(path).map_err(failed("reading the link"))?;
-                    if found.as_bytes() == target {
-                        return Ok(Verdict::Unchanged);
-                    }
-                }
-                Ok(EntryKind::File) => {}
-                Ok(_) => {
-                    return Err(EntryError::new(FailureReason::NameConflict, "something else has this name"));
-                }
-                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                Err(e) => return Err(failed("looking at it")(e)),
-            }
-        }
-        if self.dry_run {
-            return Ok(Verdict::Wanted);
-        }
-        checked.tasks.push(Task::Link { entry: self.next, path: path.to_owned(), target });
-        Ok(Verdict::Wanted)
-    }
 }
 
 /// Checks that a directory exists. The sender has not read it, because an earlier transfer has sent it.
@@ -455,19 +441,13 @@ fn check_kept(root: &Root, path: &Path) -> Result<(), TransferError> {
     }
 }
 
-/// Checks that nothing exists under a name that the listing of the directory lacks.
+/// Returns whether something can exist under a name that the listing of the directory lacks.
 ///
 /// Some file systems treat different names as equal. The listing then contains the file under the other name.
 /// Removing that name would delete the new file.
-fn check_no_alias(root: &Root, path: &Path) -> Result<(), EntryError> {
-    match root.base.attributes(path) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        Ok(_) => {
-            let why = "the file system treats this name as equal to an existing one, or another program has just created it";
-            Err(EntryError::new(FailureReason::NameConflict, why))
-        }
-        Err(e) => Err(failed("looking at it")(e)),
-    }
+fn is_alias(root: &Root, path: &Path) -> bool {
+    use io::ErrorKind::{InvalidFilename, InvalidInput, NotFound};
+    !root.base.attributes(path).is_err_and(|e| matches!(e.kind(), NotFound | InvalidFilename | InvalidInput))
 }
 
 #[cfg(test)]
@@ -481,13 +461,8 @@ mod tests {
             ["a".repeat(MAX_NAME + 1), "a".repeat(MAX_NAME), "b".into(), format!("{TEMPORARY_PREFIX}x")];
         let mut present: Vec<_> = names.iter().map(OsString::from).collect();
         present.sort();
-        let mut level = OpenDir {
-            path: PathBuf::from("t"),
-            last: Vec::new(),
-            state: DirState::Existing,
-            present: Some(present.into_iter().peekable()),
-        };
         let mut extras = UnlistedPaths::default();
+        let mut level = OpenDir::new(PathBuf::from("t"), DirState::Existing, Some(present), &extras);
         level.collect_unlisted(None, &mut extras).unwrap();
         assert_eq!(extras.paths(), [PathBuf::from("t").join(&names[1]), "t/b".into()]);
     }

@@ -9,8 +9,8 @@ use octopii_vfs::OpenMode;
 
 use crate::directory::policy::{TreeOffer, TreePolicy};
 use crate::directory::protocol::{self, Entry, Header, Packed, Tag, Unpack};
-use crate::directory::receiver::commit::{self, Settled, Staged};
-use crate::directory::receiver::compare::{Checker, Closing, PageResult, Task};
+use crate::directory::receiver::commit::{self, Deferred, Settled, Staged};
+use crate::directory::receiver::compare::{Checker, PageResult, Task};
 use crate::directory::receiver::incoming_files::{Arrival, ReceivedPacks};
 use crate::directory::receiver::removal::Removal;
 use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
@@ -34,8 +34,8 @@ pub(in crate::directory) struct ReceiverDisk {
     pub(super) ledger: OutcomeLog,
     pub(super) staged: Vec<Staged>,
     pub(super) staged_bytes: u64,
-    /// Directories without mode and time, in order of their entries.
-    pub(super) closing: VecDeque<Closing>,
+    /// Hard links, and directories without mode and time, in order of their entries.
+    pub(super) closing: VecDeque<Deferred>,
 }
 
 impl ReceiverDisk {
@@ -70,13 +70,28 @@ impl ReceiverDisk {
         let mut failed = Vec::new();
         for task in std::mem::take(&mut checked.tasks) {
             match task {
-                Task::Link { entry, path, target } => match commit::stage_link(&mut self.root, &target) {
-                    Ok(at) => self.staged.push(Staged { entry, at, path, bytes: 0, attributes: None }),
-                    Err(why) => failed.push(Settled::failed(entry, path, why)),
-                },
+                Task::Create { entry, path, node, archived } => {
+                    match commit::stage_node(&mut self.root, &node) {
+                        Ok(at) => {
+                            self.staged.push(Staged {
+                                entry,
+                                at,
+                                path,
+                                bytes: 0,
+                                attributes: None,
+                                archived,
+                            });
+                        }
+                        Err(why) => failed.push(Settled::failed(entry, path, why)),
+                    }
+                }
                 Task::Close(closing) => {
                     checked.closing.push(closing.entry);
-                    self.closing.push_back(closing);
+                    self.closing.push_back(Deferred::Close(closing));
+                }
+                Task::HardLink(link) => {
+                    checked.closing.push(link.entry);
+                    self.closing.push_back(Deferred::HardLink(link, self.root.next_staged()));
                 }
             }
         }
@@ -164,7 +179,7 @@ impl ReceiverDisk {
 
     pub(super) fn arrived(&mut self, Arrival { entry, wanted, digest }: Arrival) -> Option<Settled> {
         let at = self.root.staged_large(&wanted);
-        let RequestedFile { path, size, mode, modified, digest: told } = wanted;
+        let RequestedFile { path, size, mode, modified, digest: told, archived } = wanted;
         if told.is_some_and(|told| told != digest) {
             // If this fails, the next transfer to the same directory removes the file.
             let _ = self.root.base.remove_file(&at);
@@ -172,7 +187,14 @@ impl ReceiverDisk {
             return Some(Settled::failed(entry, path, why));
         }
         self.staged_bytes += size;
-        self.staged.push(Staged { entry, at, path, bytes: size, attributes: Some((mode, modified)) });
+        self.staged.push(Staged {
+            entry,
+            at,
+            path,
+            bytes: size,
+            attributes: Some((mode, modified)),
+            archived,
+        });
         None
     }
 
@@ -203,7 +225,10 @@ impl ReceiverDisk {
 
     /// Records outcomes of entries. Converts their paths to paths inside the root.
     pub(super) fn settle(&mut self, mut settled: Vec<Settled>) -> Vec<Settled> {
-        for Settled { path, outcome, .. } in &mut settled {
+        for Settled { entry, path, outcome } in &mut settled {
+            if matches!(outcome, EntryOutcome::Failed(_)) {
+                self.checker.originals.set_failed(*entry);
+            }
             if let Ok(within) = path.strip_prefix(&self.root.path) {
                 *path = within.to_owned();
             }

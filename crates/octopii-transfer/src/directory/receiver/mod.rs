@@ -4,6 +4,7 @@ pub(crate) mod admission;
 pub(crate) mod commit;
 pub(crate) mod compare;
 pub(crate) mod disk;
+pub(crate) mod hard_link;
 pub(crate) mod incoming_files;
 pub(crate) mod owner;
 pub(crate) mod read_only_dir;
@@ -11,4 +12,5 @@ pub(crate) mod removal;
 pub(crate) mod requested;
 pub(crate) mod session;
 pub(crate) mod target_dir;
-pub(crate) mod warnings;
+
+use crate::warnings;

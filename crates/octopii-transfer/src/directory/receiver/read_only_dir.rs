@@ -5,7 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use octopii_vfs::{Attributes, DirHandle, EntryKind, FileHandle, OpenMode, Timestamp, VfsDir};
+use octopii_vfs::{
+    Attributes, DirHandle, EntryKind, ExtendedAttributes, FileHandle, OpenMode, Status, Timestamp, VfsDir,
+};
 
 use crate::{FailureCode, TransferError, display_path};
 
@@ -44,6 +46,14 @@ impl ReadOnlyDir {
 impl VfsDir for ReadOnlyDir {
     fn attributes(&self, path: &Path) -> io::Result<Attributes> {
         self.dir.attributes(path)
+    }
+
+    fn status(&self, path: &Path) -> io::Result<Status> {
+        self.dir.status(path)
+    }
+
+    fn extended_attributes(&self, path: &Path) -> io::Result<ExtendedAttributes> {
+        self.dir.extended_attributes(path)
     }
 
     fn created(&self, path: &Path) -> io::Result<Option<Timestamp>> {

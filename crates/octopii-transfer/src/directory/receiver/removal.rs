@@ -22,7 +22,7 @@ const PATH_COST: usize = 48;
 
 /// Paths in the received directory that the manifest does not contain, relative to the base. For a
 /// subdirectory, this has only its own path.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct UnlistedPaths {
     paths: Vec<PathBuf>,
     bytes: usize,
@@ -31,6 +31,16 @@ pub(crate) struct UnlistedPaths {
 impl UnlistedPaths {
     pub(crate) fn is_empty(&self) -> bool {
         self.paths.is_empty()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.paths.len()
+    }
+
+    /// Drops the paths that `stays` selects, except the first `earlier` ones.
+    pub(crate) fn spare(&mut self, earlier: usize, stays: impl Fn(&Path) -> bool) {
+        let spared = self.paths.extract_if(earlier.., |path| stays(path));
+        self.bytes -= spared.map(|path| path.as_os_str().len() + PATH_COST).sum::<usize>();
     }
 
     #[cfg(test)]
@@ -101,18 +111,24 @@ impl Removal {
         }
     }
 
-    /// Counts the entries to remove, and fails if there are more than `most`. Changes nothing. Calls `advance`
-    /// for each entry, and fails if it returns false.
-    pub(crate) fn limited(self, most: u64, advance: &dyn Fn() -> bool) -> Result<Self, TransferError> {
+    /// Counts the entries to remove, and fails if there are more than `most` with those that the transfer has
+    /// `removed` before. Changes nothing. Calls `advance` for each entry, and fails if it returns false.
+    pub(crate) fn limited(
+        self,
+        most: u64,
+        removed: u64,
+        advance: &dyn Fn() -> bool,
+    ) -> Result<Self, TransferError> {
         let view = Arc::new(ReadOnlyDir::new(Arc::clone(&self.base)));
         let base = Arc::clone(&view) as DirHandle;
         let mut counting = Self::below(base, self.root.clone(), self.todo.clone(), self.exclude.clone());
-        let mut count = 0;
+        let mut count = removed;
         while let Some((_, outcome)) = counting.next() {
             count += u64::from(outcome == EntryOutcome::Removed);
             if count > most {
+                let what = if removed == 0 { "nothing was" } else { "only replaced directories were" };
                 let message = format!(
-                    "nothing was removed, because the number of entries to remove is over the limit of {most}: \
+                    "{what} removed, because the number of entries to remove is over the limit of {most}: \
                      check the source, or raise the limit"
                 );
                 return Err(TransferError::unacceptable(FailureCode::TooLarge, message));
@@ -122,7 +138,7 @@ impl Removal {
             }
         }
         view.check()?;
-        Ok(Self { allowed: most, ..self })
+        Ok(Self { allowed: most.saturating_sub(removed), ..self })
     }
 
     /// Removes up to `most` entries and returns their outcomes. Returns nothing at the end.

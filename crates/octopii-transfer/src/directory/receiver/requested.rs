@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use octopii_vfs::Timestamp;
 
 use crate::Digest;
+use crate::receiver::write::archived::Archived;
 
 /// A requested file.
 #[derive(Debug, Clone)]
@@ -19,6 +20,8 @@ pub(crate) struct RequestedFile {
     pub(crate) mode: u32,
     pub(crate) modified: Timestamp,
     pub(crate) digest: Option<Digest>,
+    /// Further metadata, in an archive transfer.
+    pub(crate) archived: Option<Arc<Archived>>,
 }
 
 impl RequestedFile {

@@ -3,9 +3,10 @@
 //! One future reads messages and another one writes answers. A third one checks pages, writes files and makes
 //! them durable, on blocking threads. Files become durable while the receiver writes the next ones.
 
+mod removing;
+
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -20,15 +21,15 @@ use super::commit::{self, Settled};
 use super::compare::PageResult;
 use super::disk::ReceiverDisk;
 use super::incoming_files::{Arrival, Registered};
-use super::removal::{Removal, UnlistedPaths};
+use super::removal::UnlistedPaths;
 use crate::directory::exclude::Exclude;
 use crate::directory::messages::{Message, enqueue, read_messages, send_last, write_messages};
 use crate::directory::policy::ReceivedTree;
-use crate::directory::protocol::{self, RECORDS, Ready, Tag, Verdict, WINDOW};
+use crate::directory::protocol::{self, ATTRIBUTE_WINDOW, Format, RECORDS, Ready, Tag, Verdict, WINDOW};
 use crate::directory::report::PreviousAttempts;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::receiver::state::ReceiverState;
-use crate::{Digest, EntryOutcome, TransferError};
+use crate::{Digest, TransferError};
 
 /// Maximum number and total size of files that become durable together.
 const COMMIT_FILES: usize = 4096;
@@ -37,16 +38,13 @@ const COMMIT_BYTES: u64 = 64 << 20;
 /// If nothing arrives for this time, the receiver makes the written files durable.
 const COMMIT_IDLE: Duration = Duration::from_millis(100);
 
-/// Maximum number of entries that one call on a blocking thread removes.
-const REMOVED_AT_ONCE: usize = 1024;
-
 /// Capacity of the queues between the network and the disk.
 const QUEUE: usize = 2;
 
 /// An accepted directory.
 pub(in crate::directory) struct Accepted {
     pub(in crate::directory) work: ReceiverDisk,
-    pub(in crate::directory) checksum: bool,
+    pub(in crate::directory) format: Format,
     /// Whether the sender can read warnings.
     pub(in crate::directory) knows_warnings: bool,
     /// Maximum number of entries to remove.
@@ -64,7 +62,7 @@ pub(in crate::directory) async fn receive(
     send: SendStream,
     mut recv: RecvStream,
 ) {
-    let Accepted { work, checksum, knows_warnings, max_delete, arrivals, session } = accepted;
+    let Accepted { work, format, knows_warnings, max_delete, arrivals, session } = accepted;
     let (out, queued) = mpsc::channel(QUEUE);
     let pulse = Arc::clone(&work.checker.pulse);
     let idle = shared.options.idle_timeout;
@@ -80,7 +78,7 @@ pub(in crate::directory) async fn receive(
         work: Arc::clone(&work),
         out: &out,
         pulse: Arc::clone(&pulse),
-        checksum,
+        format,
         knows_warnings,
         max_delete,
         dry_run,
@@ -91,6 +89,7 @@ pub(in crate::directory) async fn receive(
         committing: None,
         ended: None,
         exclude: Exclude::default(),
+        over_limit: None,
     };
     let ending = pulse.end_on_drop();
     let outcome = tokio::select! {
@@ -141,7 +140,7 @@ struct TreeReceiver<'a> {
     work: Arc<Mutex<ReceiverDisk>>,
     out: &'a mpsc::Sender<Bytes>,
     pulse: Arc<TransferActivity>,
-    checksum: bool,
+    format: Format,
     knows_warnings: bool,
     max_delete: Option<u64>,
     dry_run: bool,
@@ -149,13 +148,15 @@ struct TreeReceiver<'a> {
     manifest: Sha256,
     /// Wanted files and links without an outcome.
     open: BTreeSet<u64>,
-    /// Numbers of the ends of directories without an outcome.
+    /// Numbers of hard links and ends of directories without an outcome.
     unclosed: BTreeSet<u64>,
     committing: Option<AbortOnDropHandle<Result<Vec<Settled>, TransferError>>>,
     /// Digest of the manifest, after its end has arrived.
     ended: Option<Digest>,
     /// Patterns for files that are not removed.
     exclude: Exclude,
+    /// Set once there are too many entries to remove. The transfer then ends with this error.
+    over_limit: Option<TransferError>,
 }
 
 impl TreeReceiver<'_> {
@@ -173,7 +174,7 @@ impl TreeReceiver<'_> {
                 && self.unclosed.is_empty()
             {
                 // Still inside this future, so that the transfer fails if the sender stops reading.
-                self.remove().await?;
+                self.remove_unlisted().await?;
                 self.tell_warnings().await?;
                 return Ok(manifest);
             }
@@ -181,7 +182,7 @@ impl TreeReceiver<'_> {
                 let work = lock(&self.work);
                 let full = work.staged.len() >= COMMIT_FILES || work.staged_bytes >= COMMIT_BYTES;
                 let earliest = self.open.first().copied().unwrap_or(u64::MAX);
-                let closable = work.closing.front().is_some_and(|first| first.entry < earliest);
+                let closable = work.closing.front().is_some_and(|first| first.entry() < earliest);
                 (full, closable || !work.staged.is_empty(), self.ended.is_some() && work.awaited.is_empty())
             };
             if self.committing.is_none() && has_work && (full || nothing_awaited) {
@@ -211,7 +212,7 @@ impl TreeReceiver<'_> {
                 self.exclude = protocol::decode_exclude(&body)?;
                 Ok(())
             }
-            Tag::Page if self.ended.is_none() => self.page(&body).await,
+            _ if tag == protocol::page_tag(self.format) && self.ended.is_none() => self.page(&body).await,
             Tag::Pack => {
                 let pack = protocol::decode_pack(&body)?;
                 let settled = self.with_disk(move |work| work.stage(pack)).await?;
@@ -250,17 +251,20 @@ impl TreeReceiver<'_> {
     }
 
     async fn page(&mut self, body: &Bytes) -> Result<(), TransferError> {
-        let entries = protocol::decode_page(body, self.checksum)?;
+        let entries = protocol::decode_page(body, self.format)?;
         // The digest covers the encoded entries, but not their division into pages.
         self.manifest.update(&body[2..]);
-        let next = lock(&self.work).checker.next();
+        let (next, cost) = {
+            let checker = &lock(&self.work).checker;
+            (checker.next(), checker.rules.cost())
+        };
         let oldest =
             self.open.first().into_iter().chain(self.unclosed.first()).min().copied().unwrap_or(next);
-        if next + entries.len() as u64 - oldest > WINDOW {
+        if next + entries.len() as u64 - oldest > WINDOW || cost > 2 * ATTRIBUTE_WINDOW {
             return Err(TransferError::Protocol("too many entries are in progress"));
         }
         let (checked, settled) = self.with_disk(move |work| work.check(entries)).await?;
-        let PageResult { first, verdicts, closing, .. } = checked;
+        let PageResult { first, verdicts, closing, in_the_way, .. } = checked;
         // In a dry run, no result follows a verdict.
         let is_open = |verdict: &Verdict| *verdict == Verdict::Wanted && !self.dry_run;
         let wanted = verdicts.iter().enumerate().filter(|(_, verdict)| is_open(verdict));
@@ -270,6 +274,7 @@ impl TreeReceiver<'_> {
             self.unclosed.insert(end);
         }
         enqueue(self.out, protocol::verdicts(first, &verdicts)).await?;
+        self.remove_replaced(in_the_way).await?;
         self.report_outcomes(settled).await
     }
 
@@ -289,7 +294,7 @@ impl TreeReceiver<'_> {
         let own: BTreeSet<u64> = staged.iter().map(|file| file.entry).collect();
         let earliest = self.open.iter().find(|entry| !own.contains(entry)).copied().unwrap_or(u64::MAX);
         let mut closing = Vec::new();
-        while let Some(first) = work.closing.pop_front_if(|first| first.entry < earliest) {
+        while let Some(first) = work.closing.pop_front_if(|first| first.entry() < earliest) {
             closing.push(first);
         }
         let (base, base_path) = (Arc::clone(&work.root.base), work.root.base_path.clone());
@@ -324,48 +329,6 @@ impl TreeReceiver<'_> {
         for some in settled.chunks(RECORDS) {
             let results: Vec<_> = some.iter().map(Settled::to_wire).collect();
             enqueue(self.out, protocol::results(&results)).await?;
-        }
-        Ok(())
-    }
-
-    /// Removes everything that the source does not have, if the sender has requested it. Reports each
-    /// removal.
-    async fn remove(&self) -> Result<(), TransferError> {
-        let (mut removal, base_path) = {
-            let mut work = lock(&self.work);
-            let extras = std::mem::take(&mut work.checker.extras);
-            // If an entry has failed, remove nothing.
-            if extras.is_empty() || work.ledger.tally.failed > 0 {
-                return Ok(());
-            }
-            let base_path = work.root.base_path.clone();
-            (Removal::new(&work.root, extras, self.exclude.clone()), base_path)
-        };
-        if let Some(most) = self.max_delete {
-            let pulse = Arc::clone(&self.pulse);
-            removal = self.with_disk(move |_| removal.limited(most, &|| pulse.work())).await?;
-        }
-        loop {
-            let step = move |work: &mut ReceiverDisk| (work.remove(&mut removal, REMOVED_AT_ONCE), removal);
-            let outcomes;
-            (outcomes, removal) = self.with_disk(step).await;
-            let outcomes = outcomes?;
-            if outcomes.is_empty() {
-                break;
-            }
-            self.tell_removed(&outcomes).await?;
-        }
-        let finish = move |work: &mut ReceiverDisk| {
-            let outcomes = removal.finish().map_err(|e| TransferError::store("syncing", base_path, e))?;
-            Ok::<_, TransferError>(work.settle_removed(outcomes))
-        };
-        let outcomes = self.with_disk(finish).await?;
-        self.tell_removed(&outcomes).await
-    }
-
-    async fn tell_removed(&self, outcomes: &[(PathBuf, EntryOutcome)]) -> Result<(), TransferError> {
-        for message in protocol::removed(outcomes) {
-            enqueue(self.out, message).await?;
         }
         Ok(())
     }

@@ -53,7 +53,8 @@ pub(crate) async fn send_opened(
     let (source, TreeRequest { options, max_delete, .. }) = identifying.await;
     let options = Arc::new(options);
     let settled = Arc::new(AtomicU64::new(0));
-    let to = Receiver { addr, group, max_delete: max_delete.filter(|_| options.delete) };
+    let max_delete = max_delete.filter(|_| options.delete);
+    let to = Receiver { addr, group, max_delete };
     let persisting = run_with_retries(&shared, to, Arc::new(source), &options, started, &settled);
     match options.send.timeout {
         None => persisting.await,

@@ -8,14 +8,14 @@ use bytes::Bytes;
 use octopii_vfs::{DirHandle, Timestamp};
 
 use super::growing::Samples;
-use super::walk::{changed, read_small};
+use super::walk::{changed, read_small, vanished};
 use crate::directory::protocol;
 use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::framing::HEADER_LEN;
 use crate::sender::block_source::SendSource;
 use crate::sender::source::DirFile;
 use crate::shared::Shared;
-use crate::{Digest, EntryError, FailureReason, SendOptions, TransferError};
+use crate::{Digest, EntryError, FailureReason, SendOptions, SourceError, TransferError};
 
 /// Estimated size of a record in a pack, without the content, in bytes.
 pub(crate) const RECORD_COST: u64 = 64;
@@ -95,6 +95,7 @@ pub(crate) async fn send_large(
             Err(EntryError::new(FailureReason::Io, refusal.to_string()))
         }
         Err(TransferError::StorageFull(why)) => Err(EntryError::new(FailureReason::StorageFull, why)),
+        Err(TransferError::Source(SourceError::NotFound(_))) => Err(vanished()),
         Err(TransferError::Source(_)) => {
             Err(EntryError::new(FailureReason::Unreadable, "can no longer be read"))
         }

@@ -26,17 +26,20 @@ use self::files::FileSender;
 use self::pending::SenderState;
 use super::group::GroupLink;
 use super::source_dir::Source;
-use super::walk::{ListedEntry, Walk};
+use super::walk::{ListedEntry, Rules, Walk};
 use crate::directory::messages::{Message, enqueue, read_message, read_messages, write_messages};
 use crate::directory::options::TreeOptions;
-use crate::directory::path::EARLIER_MAX_DEPTH;
-use crate::directory::protocol::{self, MAX_WARNINGS, Open, PAGE_BYTES, PAGE_ENTRIES, Ready, Tag, WINDOW};
+use crate::directory::protocol::{
+    self, ATTRIBUTE_WINDOW, Format, MAX_WARNINGS, Open, PAGE_BYTES, PAGE_ENTRIES, Ready, Tag, WINDOW,
+};
 use crate::directory::report::OutcomeLog;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::sender::progress::{Meter, Phase, Progress, TreeProgress};
 use crate::sender::session::status_query::connect;
 use crate::shared::Shared;
-use crate::{Digest, EntryError, EntryOutcome, FailureCode, Refusal, TransferError, TransferId};
+use crate::{
+    Digest, EntryError, EntryOutcome, FailureCode, FailureReason, Refusal, TransferError, TransferId,
+};
 
 /// Capacity of the queues between the walk, the packer and the network.
 const QUEUE: usize = 2;
@@ -161,23 +164,29 @@ impl TreeSender {
         (mut send, mut recv): (SendStream, RecvStream),
         mut walk: Walk,
     ) -> Result<(PathBuf, Digest), TransferError> {
-        let open = self.opening()?;
+        let mut open = self.opening(walk.rules())?;
         let mut answer = self.offer((&mut send, &mut recv), &open).await?;
         // A receiver of version 0.1.0 refuses flags that it does not know.
         let is_earlier_version = answer.tag == Tag::Refuse
             && protocol::decode_refusal(&answer.body)?.code == FailureCode::Protocol;
-        if is_earlier_version {
-            walk.limit_depth(EARLIER_MAX_DEPTH);
+        if is_earlier_version && !walk.rules().archive {
+            walk.use_earlier_format();
+            open = Open { origin: None, ..self.opening(walk.rules())? };
             drop((send, recv));
             (send, recv) = connection.open(StreamKind::Tree).await?;
-            answer = self.offer((&mut send, &mut recv), &Open { origin: None, ..open }).await?;
+            answer = self.offer((&mut send, &mut recv), &open).await?;
         }
+        let format = open.format();
+        self.lock().is_extended = open.is_extended;
         let Message { tag, body } = answer;
         let Ready { decompresses, name } = match tag {
             Tag::Ready => protocol::decode_ready(&body)?,
             Tag::Refuse => {
                 let mut refusal = protocol::decode_refusal(&body)?;
-                if refusal.code == FailureCode::Protocol && self.max_delete.is_some() {
+                if refusal.code == FailureCode::Protocol && walk.rules().archive {
+                    "its version cannot receive archives: update it, or send without the option `archive`"
+                        .clone_into(&mut refusal.message);
+                } else if refusal.code == FailureCode::Protocol && self.max_delete.is_some() {
                     "its version cannot limit removals: update it, or send without the limit"
                         .clone_into(&mut refusal.message);
                 }
@@ -216,7 +225,7 @@ impl TreeSender {
                 enqueue(&pages, protocol::exclude(&protected)).await?;
             }
             let serving = FileSender::start(self, packs, compress).await;
-            tokio::try_join!(self.send_manifest(walk, pages), serving.run())?;
+            tokio::try_join!(self.send_manifest(walk, format, pages), serving.run())?;
             Ok::<_, TransferError>(())
         };
         let reading = read_messages(&mut recv, messages, &self.pulse);
@@ -240,12 +249,17 @@ impl TreeSender {
             }
         };
         drop(out);
+        if self.options.delete && !open.is_extended && self.lock().ledger.tally.failed > 0 {
+            let why = "nothing was removed, because the version of the receiver needs a transfer without omitted or \
+                       failed entries: update it";
+            self.settle_unlisted(vec![(PathBuf::new(), EntryError::new(FailureReason::Limit, why))]);
+        }
         // The receiver has everything, so errors at the end of the stream do not matter.
         let _ = timeout(Duration::from_secs(1), &mut writing).await;
         Ok((name, digest))
     }
 
-    fn opening(&self) -> Result<Open, TransferError> {
+    fn opening(&self, rules: &Rules) -> Result<Open, TransferError> {
         let name = match &self.options.send.name {
             Some(name) => crate::decode_name(name).into_vec(),
             None => match &self.source.name {
@@ -261,11 +275,12 @@ impl TreeSender {
             id: self.id,
             source: self.source.id.digest,
             origin: Some(self.source.id.origin),
-            checksum: self.options.checksum,
+            checksum: rules.checksum,
             delete: self.options.delete,
             max_delete: self.max_delete,
             dry_run: self.options.dry_run,
             compressed: self.options.send.compress.is_some(),
+            is_extended: rules.is_extended,
             purpose: self.options.send.purpose.clone(),
             name,
             meta: self.options.send.meta.clone(),
@@ -273,7 +288,12 @@ impl TreeSender {
     }
 
     /// Sends the manifest.
-    async fn send_manifest(&self, mut walk: Walk, out: mpsc::Sender<Bytes>) -> Result<(), TransferError> {
+    async fn send_manifest(
+        &self,
+        mut walk: Walk,
+        format: Format,
+        out: mpsc::Sender<Bytes>,
+    ) -> Result<(), TransferError> {
         let mut manifest = Sha256::new();
         loop {
             loop {
@@ -281,7 +301,7 @@ impl TreeSender {
                 {
                     let state = self.lock();
                     let oldest = state.unsettled.first_key_value().map_or(state.next, |(oldest, _)| *oldest);
-                    if state.next + PAGE_ENTRIES as u64 - oldest <= WINDOW {
+                    if state.next + PAGE_ENTRIES as u64 - oldest <= WINDOW && state.cost <= ATTRIBUTE_WINDOW {
                         break;
                     }
                 }
@@ -291,7 +311,9 @@ impl TreeSender {
             let (rest, steps, body) = self
                 .shared
                 .executor
-                .blocking(move || next_page(&mut walk, &pulse).map(|(steps, body)| (walk, steps, body)))
+                .blocking(move || {
+                    next_page(&mut walk, format, &pulse).map(|(steps, body)| (walk, steps, body))
+                })
                 .await?;
             walk = rest;
             self.settle_unlisted(walk.take_unlisted());
@@ -299,15 +321,17 @@ impl TreeSender {
                 let manifest = Digest(manifest.finalize().into());
                 let (entries, is_complete) = {
                     let mut state = self.lock();
+                    state.ledger.warnings.extend(walk.warnings.take("".as_ref()));
                     state.manifest = Some(manifest);
                     state.progress.complete = true;
-                    (state.next, state.ledger.is_complete())
+                    // Extended pages mark each incomplete directory.
+                    (state.next, state.is_extended || state.ledger.is_complete())
                 };
                 self.changed.notify_waiters();
                 return enqueue(&out, protocol::end(entries, manifest, is_complete)).await;
             }
             manifest.update(&body);
-            let page = protocol::page(steps.len(), &body);
+            let page = protocol::page(steps.len(), &body, format);
             self.lock().add(steps);
             enqueue(&out, page).await?;
         }
@@ -329,6 +353,7 @@ impl TreeSender {
         &self,
         mut incoming: mpsc::Receiver<Message>,
     ) -> Result<Option<Digest>, TransferError> {
+        let mut warnings = 0;
         loop {
             let Some(Message { tag, body }) = incoming.recv().await else { return Ok(None) };
             let settled = match tag {
@@ -345,7 +370,8 @@ impl TreeSender {
                     self.lock().removed(&outcomes)?;
                     outcomes
                 }
-                Tag::Warning if self.lock().ledger.warnings.len() < MAX_WARNINGS => {
+                Tag::Warning if warnings < MAX_WARNINGS => {
+                    warnings += 1;
                     self.lock().ledger.warnings.push(protocol::decode_warning(&body)?);
                     continue;
                 }
@@ -406,12 +432,13 @@ impl TreeSender {
 /// Returns the entries of the next page and their encoding. Both are empty at the end. Blocks.
 fn next_page(
     walk: &mut Walk,
+    format: Format,
     pulse: &TransferActivity,
 ) -> Result<(Vec<ListedEntry>, Vec<u8>), TransferError> {
     let (mut steps, mut body) = (Vec::new(), Vec::new());
     while steps.len() < PAGE_ENTRIES && body.len() < PAGE_BYTES {
         let Some(step) = walk.next(&|| pulse.work())? else { break };
-        protocol::put_entry(&mut body, &step.entry);
+        protocol::put_entry(&mut body, &step.entry, format);
         steps.push(step);
     }
     Ok((steps, body))

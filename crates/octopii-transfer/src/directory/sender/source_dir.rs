@@ -11,7 +11,7 @@ use super::pack::{FileRequest, Packer};
 use super::source_id::{SourceId, typed_path};
 use super::walk::{Rules, Walk, nanoseconds};
 use crate::SourceError;
-use crate::directory::options::{TreeOptions, TreeRequest};
+use crate::directory::options::{Links, TreeOptions, TreeRequest};
 use crate::sender::source::DirFile;
 use crate::shared::Shared;
 
@@ -112,7 +112,10 @@ impl Source {
         let id = SourceId::new(shared, &*root, (&path, &typed), request);
         let TreeOptions { links, checksum, strict, delete, .. } = *options;
         let (exclude, changed) = (options.exclude.clone(), options.changed.clone());
-        let rules = Rules { links, checksum, strict, delete, exclude, changed, samples };
+        let archive = request.archive;
+        let is_extended = links != Links::Skip || delete || archive || changed.has_replaced();
+        let rules =
+            Rules { links, checksum, strict, delete, archive, is_extended, exclude, changed, samples };
         Self { root, name, path, id, vfs, rules, device: options.device }
     }
 

@@ -4,21 +4,27 @@
 //! The walk keeps only the names that it has not visited, in the current directory and those above. Each
 //! takes about 60 bytes and its length.
 
+mod hard_links;
+mod links;
+
 use std::ffi::OsString;
 use std::io;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::vec;
 
-use octopii_vfs::{Attributes, ChangedDirs, DirHandle, EntryKind, OpenMode, Timestamp, Vfs};
+use octopii_vfs::{Attributes, ChangedDirs, DirHandle, EntryKind, OpenMode, Status, Timestamp, Vfs};
 
+use self::hard_links::FirstNames;
 use super::growing::Samples;
 use crate::directory::exclude::Exclude;
 use crate::directory::hash::hash_file;
 use crate::directory::options::Links;
-use crate::directory::path::{MAX_DEPTH, MAX_DIRECTORY_PATH, MAX_NAME, check_entry_name, stays_inside};
-use crate::directory::protocol::{Entry, MAX_TARGET};
+use crate::directory::path::{EARLIER_MAX_DEPTH, MAX_DEPTH, MAX_DIRECTORY_PATH, MAX_NAME, check_entry_name};
+use crate::directory::protocol::Entry;
+use crate::protocol::inode::Inode;
+use crate::warnings::Warnings;
 use crate::{Digest, EntryError, FailureReason, SourceError, TransferError};
 
 /// An entry of the manifest with its path.
@@ -38,8 +44,12 @@ pub(crate) struct Rules {
     pub(crate) checksum: bool,
     /// Whether an unreadable entry ends the walk.
     pub(crate) strict: bool,
-    /// Whether the receiver removes unlisted files. Entries that vanish are then listed as omitted.
+    /// Whether the receiver removes unlisted files.
     pub(crate) delete: bool,
+    /// Whether entries contain all metadata.
+    pub(crate) archive: bool,
+    /// Whether the receiver accepts extended pages.
+    pub(crate) is_extended: bool,
     pub(crate) exclude: Exclude,
     /// Directories to read. All others have not changed since the last transfer.
     pub(crate) changed: ChangedDirs,
@@ -60,34 +70,51 @@ pub(crate) struct Walk {
     max_depth: usize,
     /// Failures without an entry in the manifest.
     unlisted: Vec<(PathBuf, EntryError)>,
+    /// Number of the next entry.
+    next: u64,
+    first_names: FirstNames,
+    pub(crate) warnings: Warnings,
 }
 
 #[derive(Debug)]
 struct Level {
     names: vec::IntoIter<OsString>,
     attributes: Attributes,
+    inode: Option<Inode>,
+    /// Whether the path of the directory has led elsewhere since it was listed.
+    is_incomplete: bool,
 }
 
 impl Walk {
     /// Starts a walk. `root` is the directory at the path `at`.
     pub(crate) fn new(vfs: Arc<dyn Vfs>, at: PathBuf, root: DirHandle, rules: Rules) -> io::Result<Self> {
-        let path = PathBuf::new();
-        let level = Level { attributes: root.attributes(&path)?, names: root.names(&path)?.into_iter() };
-        Ok(Self {
+        let mut walk = Self {
             vfs,
             at,
             root,
-            levels: vec![level],
-            path,
+            levels: Vec::new(),
+            path: PathBuf::new(),
             rules,
             max_depth: MAX_DEPTH,
             unlisted: Vec::new(),
-        })
+            next: 0,
+            first_names: FirstNames::default(),
+            warnings: Warnings::default(),
+        };
+        walk.enter(Path::new(""), &walk.root.status(Path::new(""))?)?;
+        Ok(walk)
     }
 
-    /// Omits directories that are deeper than the receiver can take.
-    pub(crate) fn limit_depth(&mut self, depth: usize) {
-        self.max_depth = depth;
+    pub(crate) fn rules(&self) -> &Rules {
+        &self.rules
+    }
+
+    /// Limits the walk to what a receiver of version 0.1.0 can take. Call it before the first entry.
+    pub(crate) fn use_earlier_format(&mut self) {
+        self.max_depth = EARLIER_MAX_DEPTH;
+        self.rules.is_extended = false;
+        // Only extended pages can have digests for some files.
+        self.rules.checksum |= self.rules.changed.has_replaced();
     }
 
     /// Returns the device of the current directory's file system.
@@ -104,40 +131,23 @@ impl Walk {
     /// Returns the next entry, or `None` after the end of the root. Calls `advance` for each step, and fails
     /// if it returns false.
     pub(crate) fn next(&mut self, advance: &dyn Fn() -> bool) -> Result<Option<ListedEntry>, TransferError> {
+        let entry = self.find_next(advance)?;
+        self.next += 1;
+        Ok(entry)
+    }
+
+    fn find_next(&mut self, advance: &dyn Fn() -> bool) -> Result<Option<ListedEntry>, TransferError> {
         loop {
             let Some(level) = self.levels.last_mut() else { return Ok(None) };
-            let Some(name) = level.names.next() else {
-                let Attributes { mode, modified, id, .. } = level.attributes;
-                if self.levels.len() == 1 {
-                    self.check_root(id)?;
-                } else if self.rules.delete
-                    && self.root.attributes(&self.path).ok().map(|now| now.id) != Some(id)
-                {
-                    let why =
-                        "was removed or replaced while it was read, so nothing is removed at the receiver";
-                    self.unlisted.push((self.path.clone(), EntryError::new(FailureReason::Changed, why)));
-                }
-                let step = ListedEntry {
-                    entry: Entry::End { mode: permissions(mode), modified },
-                    path: self.path.clone(),
-                    left_out: None,
-                };
-                self.levels.pop();
-                self.path.pop();
-                return Ok(Some(step));
-            };
+            let Some(name) = level.names.next() else { return self.leave() };
             let path = self.path.join(&name);
             if !advance() {
                 return Err(TransferError::Cancelled);
             }
             match self.entry(&path, name, advance) {
                 Ok(entry) => return Ok(Some(ListedEntry { entry, path, left_out: None })),
-                Err(WalkError::Vanished(_)) if self.rules.exclude.matches(&path, true) => {}
-                Err(WalkError::Vanished(name)) if self.rules.delete => {
-                    let why = "vanished while the directory was read, so nothing is removed at the receiver";
-                    return Ok(Some(left_out(name, path, EntryError::new(FailureReason::Changed, why))));
-                }
-                Err(WalkError::Vanished(_) | WalkError::Excluded) => {}
+                Err(WalkError::Vanished) => self.check_current(),
+                Err(WalkError::Excluded) => {}
                 Err(WalkError::Unreadable(_, error)) if self.rules.strict => {
                     let path = self.at.join(&path);
                     return Err(SourceError::Unreadable { path, error: Arc::new(error) }.into());
@@ -159,6 +169,52 @@ impl Walk {
         }
     }
 
+    /// Lists a directory, and makes it the current one.
+    fn enter(&mut self, path: &Path, status: &Status) -> io::Result<()> {
+        let (inode, names) = (self.inode(path, status)?, self.root.names(path)?.into_iter());
+        self.levels.push(Level { names, attributes: status.attributes, inode, is_incomplete: false });
+        self.path = path.to_owned();
+        Ok(())
+    }
+
+    /// Returns the end of the current directory.
+    fn leave(&mut self) -> Result<Option<ListedEntry>, TransferError> {
+        self.check_current();
+        let Some(Level { attributes, inode, is_incomplete, .. }) = self.levels.pop() else { return Ok(None) };
+        if self.levels.is_empty() {
+            self.check_root(attributes.id)?;
+        }
+        // A removed directory is no failure, but a replaced one has content that was not sent. Without extended
+        // pages, only a failure prevents removals.
+        if is_incomplete && (!self.rules.is_extended || self.root.attributes(&self.path).is_ok()) {
+            let why =
+                "was removed or replaced while it was read, so nothing in it is removed at the receiver";
+            self.unlisted.push((self.path.clone(), EntryError::new(FailureReason::Changed, why)));
+        }
+        let (mode, modified) = (permissions(attributes.mode), attributes.modified);
+        let entry = Entry::End { mode, modified, is_incomplete, inode };
+        let end = ListedEntry { entry, path: self.path.clone(), left_out: None };
+        self.path.pop();
+        Ok(Some(end))
+    }
+
+    /// Checks that the path of the current directory still refers to the listed one. If not, the source can have
+    /// names that appear to have vanished.
+    fn check_current(&mut self) {
+        if self.rules.delete
+            && let [_, .., level] = &mut self.levels[..]
+        {
+            level.is_incomplete |=
+                self.root.attributes(&self.path).ok().map(|now| now.id) != Some(level.attributes.id);
+        }
+    }
+
+    /// Returns the metadata of an entry, if this is an archive transfer.
+    fn inode(&self, path: &Path, status: &Status) -> io::Result<Option<Inode>> {
+        let describe = |attributes| Inode::new(status, attributes, |cause| self.warnings.add(path, cause));
+        self.rules.archive.then(|| self.root.extended_attributes(path).map(describe)).transpose()
+    }
+
     /// Checks that the path of the root still refers to the same directory. A removed or replaced one can
     /// appear empty.
     fn check_root(&self, id: (u64, u64)) -> Result<(), SourceError> {
@@ -174,11 +230,11 @@ impl Walk {
 
     fn entry(&mut self, path: &Path, name: OsString, advance: &dyn Fn() -> bool) -> Result<Entry, WalkError> {
         let name = name.into_vec();
-        let attributes = self.root.attributes(path);
+        let status = self.root.status(path);
         // An excluded entry is no failure, and the receiver does not get its name.
         let matches = |is_directory| self.rules.exclude.matches(path, is_directory);
-        let is_excluded = match &attributes {
-            Ok(found) => matches(found.kind == EntryKind::Directory),
+        let is_excluded = match &status {
+            Ok(found) => matches(found.attributes.kind == EntryKind::Directory),
             // The receiver would remove an included directory that the listing lacks.
             Err(_) => matches(false) && matches(true),
         };
@@ -188,11 +244,32 @@ impl Walk {
         if let Err(why) = check_entry_name(&name) {
             return Err(WalkError::LeftOut(name, EntryError::new(FailureReason::BadName, why)));
         }
-        let attributes = attributes.map_err(|e| failed(&name, e))?;
+        let status = status.map_err(|e| failed(&name, e))?;
+        let has_links =
+            self.rules.archive && status.links > 1 && status.attributes.kind != EntryKind::Directory;
+        if has_links && let Some(link) = self.hard_link(&name, &status) {
+            return Ok(link);
+        }
+        let entry = self.describe(path, name, &status, advance)?;
+        if has_links {
+            self.record_first_name(path, &status);
+        }
+        Ok(entry)
+    }
+
+    fn describe(
+        &mut self,
+        path: &Path,
+        name: Vec<u8>,
+        status: &Status,
+        advance: &dyn Fn() -> bool,
+    ) -> Result<Entry, WalkError> {
+        let attributes = status.attributes;
         match attributes.kind {
             EntryKind::File => {
                 self.rules.samples.take(&self.root, path, &attributes);
-                let digest = match self.rules.checksum {
+                let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
+                let digest = match self.rules.checksum || self.rules.changed.is_replaced(path) {
                     true => Some(
                         hash_file(&self.root, path, attributes.len, advance).map_err(|e| failed(&name, e))?,
                     ),
@@ -204,6 +281,7 @@ impl Walk {
                     mode: permissions(attributes.mode),
                     modified: attributes.modified,
                     digest,
+                    inode,
                 })
             }
             EntryKind::Directory if self.rules.exclude.is_searched_in_vain(&self.root, path, advance) => {
@@ -219,38 +297,18 @@ impl Walk {
             }
             EntryKind::Directory if !self.rules.changed.affects(path) => Ok(Entry::Kept { name }),
             EntryKind::Directory => {
-                let names = self.root.names(path).map_err(|e| failed(&name, e))?;
-                self.levels.push(Level { names: names.into_iter(), attributes });
-                self.path = path.to_owned();
+                self.enter(path, status).map_err(|e| failed(&name, e))?;
                 Ok(Entry::Directory { name })
             }
-            EntryKind::Link if self.rules.links == Links::Skip => {
-                let why = "symbolic links are sent only with the option `links`";
-                Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Link, why)))
-            }
-            EntryKind::Link => {
-                let target = self.root.read_link(path).map_err(|e| failed(&name, e))?;
-                if target.len() > MAX_TARGET {
-                    let why = format!("a symbolic link with a target of more than {MAX_TARGET} bytes");
-                    return Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Link, why)));
-                }
-                if !stays_inside(target.as_bytes(), self.levels.len() - 1) {
-                    let why = "a symbolic link that may lead out of the directory";
-                    return Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Link, why)));
-                }
-                Ok(Entry::Link { name, target: target.into_vec() })
-            }
-            EntryKind::Special => {
-                let why = "a device, a pipe or a socket";
-                Err(WalkError::LeftOut(name, EntryError::new(FailureReason::UnsupportedType, why)))
-            }
+            EntryKind::Link => self.link(path, name, status),
+            EntryKind::Special => self.special(path, name, status),
         }
     }
 }
 
 enum WalkError {
     /// Removed after its directory was listed.
-    Vanished(Vec<u8>),
+    Vanished,
     Excluded,
     Unreadable(Vec<u8>, io::Error),
     LeftOut(Vec<u8>, EntryError),
@@ -258,7 +316,7 @@ enum WalkError {
 
 fn failed(name: &[u8], error: io::Error) -> WalkError {
     match error.kind() {
-        io::ErrorKind::NotFound => WalkError::Vanished(name.to_owned()),
+        io::ErrorKind::NotFound => WalkError::Vanished,
         _ => WalkError::Unreadable(name.to_owned(), error),
     }
 }
@@ -267,7 +325,7 @@ fn left_out(name: Vec<u8>, path: PathBuf, why: EntryError) -> ListedEntry {
     ListedEntry { entry: Entry::LeftOut { name, why: why.reason }, path, left_out: Some(why) }
 }
 
-/// Returns the permission bits. Set-id and sticky bits are never sent.
+/// Returns the permission bits. Only an [`Inode`] has set-id and sticky bits.
 fn permissions(mode: u32) -> u16 {
     (mode & 0o777) as u16
 }
@@ -281,7 +339,7 @@ pub(crate) fn read_small(
     buffer: &mut Vec<u8>,
 ) -> Result<Digest, EntryError> {
     let unreadable = |e: io::Error| match e.kind() {
-        io::ErrorKind::NotFound => EntryError::new(FailureReason::Changed, "was removed before it was sent"),
+        io::ErrorKind::NotFound => vanished(),
         _ => EntryError::new(FailureReason::Unreadable, format!("cannot be read: {e}")),
     };
     let file = root.open(path, OpenMode::Read).map_err(unreadable)?;
@@ -301,6 +359,11 @@ pub(crate) fn read_small(
 /// Converts a time to the format of a file version.
 pub(crate) fn nanoseconds(time: Timestamp) -> i128 {
     i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanoseconds)
+}
+
+/// Outcome of a listed file that no longer exists.
+pub(crate) fn vanished() -> EntryError {
+    EntryError::new(FailureReason::Vanished, "was removed before it was sent")
 }
 
 /// Failure of a file that differs from the manifest.
@@ -325,9 +388,11 @@ mod tests {
             checksum: false,
             strict: false,
             delete,
+            archive: false,
+            is_extended: true,
+            samples: Arc::default(),
             exclude,
             changed,
-            samples: Arc::default(),
         };
         Walk::new(RealVfs::shared(), at.to_owned(), RealVfs.open_dir(at).unwrap(), rules).unwrap()
     }
@@ -338,16 +403,17 @@ mod tests {
         let path = step.path.display();
         match step.entry {
             Entry::Directory { .. } => format!("into {path}"),
+            Entry::End { is_incomplete: true, .. } => format!("out of incomplete {path}"),
             Entry::End { .. } => format!("out of {path}"),
             Entry::LeftOut { why, .. } => format!("{path} left out: {why}"),
-            Entry::File { .. } | Entry::Link { .. } | Entry::Kept { .. } => format!("{path}"),
+            _ => format!("{path}"),
         }
     }
 
     /// If a directory is replaced while it is read, names of the old directory are missing in the new one.
-    /// Without an entry for them, the receiver would remove them.
+    /// Without a mark, the receiver would remove them.
     #[test]
-    fn vanished_names_are_listed_with_removal() {
+    fn replaced_directory_is_incomplete() {
         for delete in [true, false] {
             let home = tempfile::tempdir().unwrap();
             let at = home.path().join("tree");
@@ -360,16 +426,26 @@ mod tests {
             fs::create_dir(at.join("d")).unwrap();
             fs::write(at.join("d/a"), "new").unwrap();
             assert_eq!(next(&mut walk), "d/a");
-            if delete {
-                assert_eq!(next(&mut walk), "d/b left out: changed meanwhile");
-                assert_eq!(next(&mut walk), "d/sub left out: changed meanwhile");
-            }
-            assert_eq!(next(&mut walk), "out of d");
+            assert_eq!(next(&mut walk), if delete { "out of incomplete d" } else { "out of d" });
             let unlisted = walk.take_unlisted().into_iter().map(|(path, why)| (path, why.reason));
             let expected = (PathBuf::from("d"), FailureReason::Changed);
             assert_eq!(unlisted.collect::<Vec<_>>(), [expected][usize::from(!delete)..]);
             assert_eq!(next(&mut walk), "out of ");
         }
+    }
+
+    #[test]
+    fn vanished_entries_are_no_failure() {
+        let home = tempfile::tempdir().unwrap();
+        let at = home.path();
+        fs::create_dir(at.join("d")).unwrap();
+        ["d/a", "e", "f"].iter().for_each(|path| fs::write(at.join(path), "").unwrap());
+        let mut walk = walk(at, true);
+        assert_eq!(next(&mut walk), "into d");
+        fs::remove_dir_all(at.join("d")).unwrap();
+        fs::remove_file(at.join("e")).unwrap();
+        assert_eq!([(); 3].map(|()| next(&mut walk)), ["out of incomplete d", "f", "out of "]);
+        assert_eq!(walk.take_unlisted(), []);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Verifies the content of a chunk, and writes it to its destination.
 
+pub(crate) mod archived;
 pub(crate) mod content_reader;
 pub(crate) mod destination;
 pub(crate) mod earlier_content;

@@ -101,9 +101,9 @@ async fn dry_run_fails_at_an_unreadable_directory() {
     assert_eq!(read_tree(&b.inbox().join("tree")), read_tree(&a.tree()));
 }
 
-/// The receiver removes nothing if an entry fails. The dry run must report the same.
+/// A failed entry does not prevent other removals. The dry run must report the same.
 #[tokio::test(flavor = "multi_thread")]
-async fn dry_run_reports_no_removal_after_a_failure() {
+async fn dry_run_reports_removals_after_a_failure() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.delete(true));
     put(&a.tree(), "f", b"");
@@ -113,6 +113,6 @@ async fn dry_run_reports_no_removal_after_a_failure() {
     for dry_run in [true, false] {
         // The link fails, because the receiver does not allow links.
         let (report, _) = send(&a, &b, dry_run).await.unwrap();
-        assert_eq!((report.removed, report.failed), (0, 1), "{dry_run}");
+        assert_eq!((report.removed, report.failed), (1, 1), "{dry_run}");
     }
 }

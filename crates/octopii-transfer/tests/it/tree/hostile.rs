@@ -261,11 +261,16 @@ async fn links_created_during_transfer_are_not_followed() {
     assert_eq!(outside.metadata().unwrap().permissions().mode() & 0o7777, 0o755);
     untouched(&b);
 
-    // The links exist before the transfer. The receiver refuses the directory and its content.
+    // The links exist before the transfer. A directory replaces the link.
     let mut hand = RawTree::open_as(&a, &b, 8, "tree").await;
     let verdicts = hand.page(&[directory(b"d"), file(b"precious", 4), end(), file(b"f", 4)]).await;
-    assert_eq!(verdicts, [(3, 2), (3, 11), (0, 0), (1, 0)]);
-    drop(hand);
+    assert_eq!(verdicts, [(0, 0), (2, 0), (2, 0), (1, 0)]);
+    hand.pack(&[content(1, b"good")]).await;
+    hand.tell(&[end()]).await;
+    hand.finish_manifest().await;
+    hand.expect_done().await;
+    assert_eq!(fs::read(tree.join("d/precious")).unwrap(), b"good");
+    untouched(&b);
 
     // Replace the root by a link.
     let mut hand = RawTree::open_as(&a, &b, 9, "other").await;
@@ -302,17 +307,15 @@ async fn links_must_be_allowed_and_stay_inside() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn entries_of_another_type_are_not_replaced() {
+async fn directory_with_content_is_not_replaced() {
     let (a, b) = nodes_with(|inbox| inbox.existing(Existing::Replace));
     put(&b.inbox(), "tree/dir/mine", b"");
-    put(&b.inbox(), "tree/file", b"mine");
     let mut hand = RawTree::open(&a, &b).await;
-    let verdicts = hand.page(&[file(b"dir", 1), directory(b"file"), file(b"x", 1), end(), end()]).await;
-    assert_eq!(verdicts, [(3, 2), (3, 2), (3, 11), (0, 0), (2, 0)]);
+    let verdicts = hand.page(&[file(b"dir", 1), end()]).await;
+    assert_eq!(verdicts, [(3, 2), (2, 0)]);
     hand.finish_manifest().await;
-    assert_eq!(hand.expect_done().await, [0, 0, 0, 1, 3]);
+    assert_eq!(hand.expect_done().await, [0, 0, 0, 1, 1]);
     assert_eq!(names(&b.inbox().join("tree/dir")), ["mine"]);
-    assert_eq!(fs::read(b.inbox().join("tree/file")).unwrap(), b"mine");
 }
 
 #[tokio::test(flavor = "multi_thread")]

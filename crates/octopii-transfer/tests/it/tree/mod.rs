@@ -1,5 +1,7 @@
 //! Tests of directory transfers.
 
+mod any_tree;
+mod archive;
 mod changed;
 mod claims;
 mod compressed;
@@ -13,12 +15,14 @@ mod hostile;
 mod limited_dir;
 mod many;
 mod max_delete;
+mod other_type;
 mod raw_tree;
 pub(crate) mod recording;
 mod removal;
 mod retry;
 mod roundtrip;
 mod single_syncs;
+mod snapshot;
 mod source;
 mod time_limits;
 mod unpacking;

@@ -90,11 +90,20 @@ impl RawTree {
 
     /// Sends one page.
     pub(crate) async fn tell(&mut self, entries: &[Vec<u8>]) {
+        self.write_page(4, entries).await;
+    }
+
+    /// Sends one extended page.
+    pub(crate) async fn extended_page(&mut self, entries: &[Vec<u8>]) {
+        self.write_page(16, entries).await;
+    }
+
+    async fn write_page(&mut self, tag: u8, entries: &[Vec<u8>]) {
         let body = entries.concat();
         self.manifest.extend_from_slice(&body);
         self.entries += entries.len() as u64;
         let count = (entries.len() as u16).to_le_bytes();
-        self.write(&message(4, &[&count[..], &body].concat())).await;
+        self.write(&message(tag, &[&count[..], &body].concat())).await;
     }
 
     /// Sends one page and returns its verdicts.
@@ -151,7 +160,7 @@ impl RawTree {
     pub(crate) async fn expect_done(&mut self) -> [u64; 5] {
         loop {
             let (tag, body) = self.read().await;
-            if tag == RESULTS {
+            if tag == RESULTS || tag == VERDICTS {
                 continue;
             }
             assert_eq!(tag, DONE, "{}", String::from_utf8_lossy(&body));

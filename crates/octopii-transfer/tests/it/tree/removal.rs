@@ -10,9 +10,10 @@ use std::sync::{Arc, Mutex};
 
 use octopii_transfer::{
     EntryOutcome, Exclude, Existing, FailureCode, FailureReason, Links, SourceError, TransferError,
-    TreeOptions, TreeReport,
+    TreeLimits, TreeOptions, TreeReport,
 };
 
+use super::raw_tree::{RawTree, directory, end};
 use super::{chmod, counts, failures, put, read_tree};
 use crate::nodes::{Node, eventually, names, operators_endpoint, quick};
 use crate::recording::{Op, RecordingVfs};
@@ -142,19 +143,51 @@ async fn other_file_system_removes_nothing() {
     assert!(b.inbox().join("tree/a").exists());
 }
 
-/// If an entry fails, files can be missing in the manifest although the source has them.
+/// The source has an omitted link in place of one directory, and the receiver refuses another one.
 #[tokio::test(flavor = "multi_thread")]
-async fn failed_entry_prevents_removal() {
+async fn failed_entry_protects_only_its_own_content() {
+    let (a, b) = nodes();
+    send(&a, &b).await.unwrap();
+    b.open_trees(|inbox| inbox.delete(true).limits(TreeLimits { depth: 1, ..TreeLimits::default() }));
+    for path in ["b", "gone/x/1", "gone/y"] {
+        fs::remove_file(a.tree().join(path)).unwrap();
+    }
+    fs::remove_dir_all(a.tree().join("d")).unwrap();
+    symlink("a", a.tree().join("d")).unwrap();
+    let (report, removed) = send(&a, &b).await.unwrap();
+    assert_eq!((report.omitted, report.failed), (1, 3));
+    assert_eq!(removed, ["b", "gone/y"].map(str::to_owned).into());
+    assert!(["d/1", "gone/x/1"].iter().all(|path| b.inbox().join("tree").join(path).exists()));
+}
+
+/// The sender marks a directory that was replaced while it was read. Senders of version 0.1.0 omit an entry.
+#[tokio::test(flavor = "multi_thread")]
+async fn incomplete_listing_removes_nothing() {
+    for is_extended in [true, false] {
+        let (a, b) = (Node::new(1), Node::new(2));
+        b.open_trees(|inbox| inbox.delete(true).existing(Existing::Replace));
+        put(&b.inbox(), "tree/d/precious", b"");
+        let (mut hand, _) =
+            RawTree::open_with(&a, &b, if is_extended { 0b10_0010 } else { 0b10 }, 7, "tree").await;
+        match is_extended {
+            true => {
+                hand.extended_page(&[directory(b"d"), [end(), vec![2]].concat(), [end(), vec![0]].concat()])
+                    .await;
+            }
+            false => hand.tell(&[directory(b"d"), end(), vec![5, 1, b'e', 7, 0], end()]).await,
+        }
+        hand.finish_manifest().await;
+        hand.expect_done().await;
+        assert!(b.inbox().join("tree/d/precious").exists());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removal_needs_both_sides() {
     let (a, b) = nodes();
     send(&a, &b).await.unwrap();
     let before = read_tree(&b.inbox().join("tree"));
     fs::remove_file(a.tree().join("b")).unwrap();
-    symlink("a", a.tree().join("link")).unwrap();
-    let (report, removed) = send(&a, &b).await.unwrap();
-    assert_eq!(failures(&report), [("link".to_owned(), FailureReason::Link)]);
-    assert!(removed.is_empty() && b.inbox().join("tree/b").exists());
-    fs::remove_file(a.tree().join("link")).unwrap();
-
     let plain = a.send_tree(&b).await.unwrap();
     assert_eq!((plain.removed, plain.failed), (0, 0));
     b.open_trees(|inbox| inbox);

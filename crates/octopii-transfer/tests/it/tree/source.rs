@@ -138,16 +138,15 @@ async fn too_long_name_is_reported() {
     assert_eq!(failures(&report), expected);
     assert_eq!(counts(&report), (1, 0, 2, 3));
     assert_eq!(*heard.lock().unwrap(), 6);
-    // With such names in the source, the receiver cannot know which files are missing there. It must remove
-    // nothing.
+    // The receiver never removes such names, so they do not prevent other removals.
     b.open_trees(|inbox| inbox.delete(true).links(true));
     put(&b.inbox(), "tree/d/theirs", b"");
     for dry_run in [true, false] {
         let options = TreeOptions { delete: true, links: Links::Skip, dry_run, ..TreeOptions::new("tree") };
         fs::remove_file(a.tree().join("l")).unwrap_or(());
         let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
-        assert_eq!((report.removed, report.failed), (0, 2), "{report:?}");
-        assert!(b.inbox().join("tree/d/theirs").exists());
+        assert_eq!((report.removed, report.failed), (1, 2), "{report:?}");
+        assert_eq!(b.inbox().join("tree/d/theirs").exists(), dry_run);
     }
     let options = TreeOptions { strict: true, ..options };
     let error = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap_err();

@@ -78,9 +78,12 @@ impl WatchedDir {
     /// Adds the changes in the directory to all `unsent`. Reports errors with `fail`, and continues when the
     /// directory can be watched again. Everything counts as changed then.
     pub(super) async fn watch(&self, unsent: &[impl AsRef<Unsent>], fail: impl Fn(io::Error)) -> Infallible {
-        let mut failures = 0;
+        let (mut failures, mut missed) = (0, ChangedDirs::all());
         loop {
-            if let Err(error) = self.watch_until_lost(unsent, &mut failures).await {
+            let watched = self.watch_until_lost(unsent, &missed, &mut failures).await;
+            // Without events, only the content shows whether a file was replaced.
+            missed.add_replaced(Path::new(""));
+            if let Err(error) = watched {
                 if failures == 0 {
                     fail(error);
                 }
@@ -90,8 +93,13 @@ impl WatchedDir {
         }
     }
 
-    /// Returns `Ok` when changes are unknown.
-    async fn watch_until_lost(&self, unsent: &[impl AsRef<Unsent>], failures: &mut u32) -> io::Result<()> {
+    /// Starts with the changes in `missed`. Returns `Ok` when changes are unknown.
+    async fn watch_until_lost(
+        &self,
+        unsent: &[impl AsRef<Unsent>],
+        missed: &ChangedDirs,
+        failures: &mut u32,
+    ) -> io::Result<()> {
         let (path, exclude) = (self.path.clone(), self.exclude.clone());
         let open = move || {
             // Read first, so that the check below detects a replacement in between.
@@ -102,7 +110,7 @@ impl WatchedDir {
         let (id, mut watcher) = self.executor.blocking(open).await?;
         let mut checked = Instant::now();
         *failures = 0;
-        unsent.iter().for_each(|unsent| unsent.as_ref().add(&ChangedDirs::all()));
+        unsent.iter().for_each(|unsent| unsent.as_ref().add(missed));
         loop {
             sleep(BETWEEN_READS).await;
             // The system reports neither a mount on the directory nor a directory above it that has moved.

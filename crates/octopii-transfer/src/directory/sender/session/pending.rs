@@ -1,6 +1,6 @@
 //! State of the entries that have no outcome yet.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 
 use octopii_vfs::Timestamp;
@@ -19,6 +19,8 @@ pub(super) struct PendingEntry {
     pub(super) path: PathBuf,
     what: PendingKind,
     stage: Stage,
+    /// Cost of its extended attributes.
+    cost: u32,
 }
 
 /// Progress of an entry.
@@ -38,6 +40,7 @@ enum PendingKind {
         modified: Timestamp,
         digest: Option<Digest>,
     },
+    /// A symbolic link, a hard link or a special file.
     Link,
     Directory,
     /// Start of a directory, or an unchanged directory. Its verdict is its outcome.
@@ -51,6 +54,10 @@ enum PendingKind {
 pub(super) struct SenderState {
     /// Whether this is a dry run. The verdict is then the outcome of an entry.
     pub(super) dry_run: bool,
+    /// Whether the receiver has accepted extended pages.
+    pub(super) is_extended: bool,
+    /// Cost of the extended attributes in `unsettled`.
+    pub(super) cost: usize,
     pub(super) unsettled: BTreeMap<u64, PendingEntry>,
     pub(super) next: u64,
     /// All entries below this number have a verdict.
@@ -67,13 +74,15 @@ pub(super) struct SenderState {
 impl SenderState {
     pub(super) fn add(&mut self, steps: Vec<ListedEntry>) {
         for ListedEntry { entry, path, left_out } in steps {
+            let cost = entry.cost() as u32;
+            self.cost += cost as usize;
             let what = match entry {
                 Entry::File { size, modified, digest, .. } => {
                     self.progress.found += 1;
                     self.progress.found_bytes += size;
                     PendingKind::File { size, modified, digest }
                 }
-                Entry::Link { .. } => PendingKind::Link,
+                Entry::Link { .. } | Entry::HardLink { .. } | Entry::Special { .. } => PendingKind::Link,
                 Entry::End { .. } => PendingKind::Directory,
                 Entry::Directory { .. } | Entry::Kept { .. } => PendingKind::Beginning,
                 Entry::LeftOut { .. } => {
@@ -83,7 +92,7 @@ impl SenderState {
                     PendingKind::LeftOut
                 }
             };
-            self.unsettled.insert(self.next, PendingEntry { path, what, stage: Stage::Told });
+            self.unsettled.insert(self.next, PendingEntry { path, what, stage: Stage::Told, cost });
             self.next += 1;
         }
     }
@@ -96,7 +105,7 @@ impl SenderState {
         let mut settled = Vec::new();
         self.judged = self.judged.max(first.saturating_add(verdicts.len() as u64));
         for (entry, verdict) in (first..).zip(verdicts) {
-            let Some(PendingEntry { what, path, stage }) = self.unsettled.get_mut(&entry) else {
+            let Some(PendingEntry { what, path, stage, .. }) = self.unsettled.get_mut(&entry) else {
                 return Err(TransferError::Protocol("the receiver sent a verdict for an unknown entry"));
             };
             // Jobs remain in memory until they are sent. With one verdict per entry, the window limits their
@@ -122,7 +131,7 @@ impl SenderState {
                 }
                 (Verdict::Wanted, PendingKind::Link | PendingKind::Directory) => {}
                 (Verdict::Noted, PendingKind::Beginning | PendingKind::Directory) => {
-                    self.unsettled.remove(&entry);
+                    self.remove(entry);
                 }
                 (Verdict::Unchanged, PendingKind::File { .. } | PendingKind::Link) => {
                     settled.extend(self.settle(entry, EntryOutcome::Unchanged));
@@ -173,14 +182,17 @@ impl SenderState {
                 (Ok(()), PendingKind::Link) => EntryOutcome::Stored { bytes: 0 },
                 (Ok(()), _) => EntryOutcome::Directory,
             };
+            if matches!(&outcome, EntryOutcome::Failed(why) if why.reason == FailureReason::Vanished) {
+                self.ledger.omitted += 1;
+            }
             settled.extend(self.settle(entry, outcome));
         }
         Ok(settled)
     }
 
-    /// Records removals. They are valid only after all other outcomes.
+    /// Records removals. They are valid only after all other outcomes, or if they make room for an entry.
     pub(super) fn removed(&mut self, outcomes: &[(PathBuf, EntryOutcome)]) -> Result<(), TransferError> {
-        if self.manifest.is_none() || !self.unsettled.is_empty() {
+        if (self.manifest.is_none() || !self.unsettled.is_empty()) && !self.makes_room(outcomes) {
             return Err(TransferError::Protocol(
                 "the receiver removed entries before all others had a result",
             ));
@@ -189,8 +201,25 @@ impl SenderState {
         Ok(())
     }
 
+    /// Returns whether all removed paths belong to directories that wanted entries replace.
+    fn makes_room(&self, outcomes: &[(PathBuf, EntryOutcome)]) -> bool {
+        let replaces = |entry: &&PendingEntry| {
+            entry.stage != Stage::Told && !matches!(entry.what, PendingKind::Directory)
+        };
+        let wanted: BTreeSet<_> =
+            self.unsettled.values().filter(replaces).map(|entry| &*entry.path).collect();
+        let mut removed = outcomes.iter().filter(|(_, outcome)| *outcome == EntryOutcome::Removed);
+        // In a dry run, wanted entries are settled at once.
+        self.is_extended
+            && (self.dry_run || removed.all(|(path, _)| path.ancestors().any(|path| wanted.contains(path))))
+    }
+
+    fn remove(&mut self, entry: u64) -> Option<PendingEntry> {
+        self.unsettled.remove(&entry).inspect(|pending| self.cost -= pending.cost as usize)
+    }
+
     fn settle(&mut self, entry: u64, outcome: EntryOutcome) -> Option<(PathBuf, EntryOutcome)> {
-        let PendingEntry { path, what, .. } = self.unsettled.remove(&entry)?;
+        let PendingEntry { path, what, .. } = self.remove(entry)?;
         if let PendingKind::File { size, .. } = what {
             self.progress.settled += 1;
             self.progress.settled_bytes += size;

@@ -7,8 +7,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use octopii_vfs::{Timestamp, VfsDir};
 
-use crate::directory::protocol::MAX_WARNINGS;
 use crate::{EntryError, FailedEntry, FailureReason};
+
+/// Maximum number of warnings for one transfer.
+pub(crate) const MAX_WARNINGS: usize = 64;
 
 /// Warnings of one transfer. Entries with the same cause share one warning.
 #[derive(Debug, Default)]

@@ -1,0 +1,133 @@
+//! Checks entries without content: symbolic links, hard links and special files.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use octopii_vfs::{EntryKind, SpecialFile, Status};
+
+use super::{Checker, PageResult, Task};
+use crate::directory::path::{check_entry_name, direct_target, stays_inside};
+use crate::directory::protocol::Verdict;
+use crate::directory::receiver::hard_link::HardLink;
+use crate::directory::receiver::target_dir::Root;
+use crate::directory::report::failed;
+use crate::receiver::write::archived::Archived;
+use crate::{EntryError, FailureReason};
+
+/// An entry that the receiver creates from the manifest alone.
+#[derive(Debug)]
+pub(crate) enum Node {
+    /// A symbolic link with its target.
+    Link(Vec<u8>),
+    Special(SpecialFile),
+}
+
+impl Checker {
+    /// Returns the link to create, if the policy allows one.
+    pub(super) fn admit_link(
+        &self,
+        path: &Path,
+        target: Vec<u8>,
+        is_direct: bool,
+    ) -> Result<Node, EntryError> {
+        let refuse = |why| Err(EntryError::new(FailureReason::Link, why));
+        let depth = self.levels.len() - 1;
+        if self.rules.is_privileged {
+            return Ok(Node::Link(target));
+        }
+        if !self.to.links {
+            return refuse("the receiver does not accept symbolic links without its option `links`");
+        }
+        if stays_inside(&target, depth) {
+            return Ok(Node::Link(target));
+        }
+        // `a/../b` could lead outside later, when `a` has become a link.
+        let direct = direct_target(&target);
+        if is_direct && stays_inside(&direct, depth) {
+            self.rules.warnings.add(path, "the receiver shortened targets of links such as a/../b to b");
+            return Ok(Node::Link(direct));
+        }
+        refuse("the link may lead out of the directory, and the receiver lacks the option `privileged`")
+    }
+
+    pub(super) fn admit_special(&self, kind: SpecialFile) -> Result<Node, EntryError> {
+        if !self.rules.is_privileged && !matches!(kind, SpecialFile::Pipe | SpecialFile::Socket) {
+            let why = "the receiver does not accept devices without its option `privileged`";
+            return Err(EntryError::new(FailureReason::UnsupportedType, why));
+        }
+        Ok(Node::Special(kind))
+    }
+
+    pub(super) fn node(
+        &mut self,
+        root: &Root,
+        path: &Path,
+        (node, archived): (Node, Option<Arc<Archived>>),
+        checked: &mut PageResult,
+    ) -> Result<Verdict, EntryError> {
+        if let Some(found) = self.existing(root, path, checked)? {
+            let is_same = match &node {
+                Node::Link(target) if found.attributes.kind == EntryKind::Link => {
+                    root.base.read_link(path).map_err(failed("reading the link"))?.as_bytes() == target
+                }
+                Node::Link(_) => false,
+                Node::Special(kind) => found.special == Some(*kind),
+            };
+            if is_same && archived.as_ref().is_none_or(|archived| self.update(root, path, &found, archived)) {
+                return Ok(Verdict::Unchanged);
+            }
+        }
+        if !self.dry_run {
+            checked.tasks.push(Task::Create { entry: self.next, path: path.to_owned(), node, archived });
+        }
+        Ok(Verdict::Wanted)
+    }
+
+    pub(super) fn hard_link(
+        &mut self,
+        root: &Root,
+        path: &Path,
+        (first, first_path): (u64, &[u8]),
+        checked: &mut PageResult,
+    ) -> Result<Verdict, EntryError> {
+        for name in first_path.split(|byte| *byte == b'/') {
+            check_entry_name(name).map_err(|why| EntryError::new(FailureReason::BadName, why))?;
+        }
+        if first >= self.next {
+            return Err(EntryError::new(FailureReason::Link, "a hard link to a later entry"));
+        }
+        self.originals.check(first)?;
+        let first_path = root.path.join(OsStr::from_bytes(first_path));
+        if let Some(found) = self.existing(root, path, checked)?
+            && !self.originals.is_wanted(first)
+            && root.base.attributes(&first_path).is_ok_and(|first| first.id == found.attributes.id)
+        {
+            return Ok(Verdict::Unchanged);
+        }
+        if !self.dry_run {
+            checked.tasks.push(Task::HardLink(HardLink {
+                entry: self.next,
+                path: path.to_owned(),
+                depth: self.levels.len() - 1,
+                first,
+                first_path,
+                originals: Arc::clone(&self.originals),
+                rules: Arc::clone(&self.rules),
+                allows_links: self.to.links,
+            }));
+        }
+        Ok(Verdict::Wanted)
+    }
+
+    /// Corrects the metadata of an entry with the right content. Returns false if a new one must replace it.
+    pub(super) fn update(&self, root: &Root, path: &Path, found: &Status, archived: &Archived) -> bool {
+        let is_current = root.base.extended_attributes(path).is_ok_and(|all| archived.matches(found, &all));
+        if found.links > 1 {
+            // A change would also apply to its other names, which can lie outside the directory.
+            return is_current && self.originals.keep(found.attributes.id);
+        }
+        is_current || self.dry_run || archived.apply(root.base.open_inode(path), path)
+    }
+}

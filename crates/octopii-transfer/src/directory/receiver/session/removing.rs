@@ -1,0 +1,90 @@
+//! Removes entries within the limit of the sender, and reports each removal.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::{TreeReceiver, lock};
+use crate::directory::messages::enqueue;
+use crate::directory::protocol::{self, Format};
+use crate::directory::receiver::disk::ReceiverDisk;
+use crate::directory::receiver::removal::{Removal, UnlistedPaths};
+use crate::{EntryOutcome, FailureCode, TransferError};
+
+/// Maximum number of entries that one call on a blocking thread removes.
+const REMOVED_AT_ONCE: usize = 1024;
+
+impl TreeReceiver<'_> {
+    /// Removes directories that entries of another type replace.
+    ///
+    /// This cannot wait for the end of the manifest, because the window of the sender waits for these entries. Over
+    /// the limit, the directories stay and the entries fail.
+    pub(super) async fn remove_replaced(&mut self, dirs: Vec<PathBuf>) -> Result<(), TransferError> {
+        if dirs.is_empty() || self.over_limit.is_some() {
+            return Ok(());
+        }
+        if self.max_delete.is_some() {
+            let mut known = lock(&self.work).checker.extras.clone();
+            dirs.iter().try_for_each(|dir| known.add(dir.clone()))?;
+            match self.prepare(known).await {
+                Err(TransferError::Unacceptable(refusal)) if refusal.code == FailureCode::TooLarge => {
+                    self.over_limit = Some(TransferError::Unacceptable(refusal));
+                    return Ok(());
+                }
+                counted => drop(counted?),
+            }
+        }
+        let mut paths = UnlistedPaths::default();
+        dirs.into_iter().try_for_each(|dir| paths.add(dir))?;
+        self.remove(paths).await
+    }
+
+    /// Removes everything that the source does not have, if the sender has requested it.
+    pub(super) async fn remove_unlisted(&mut self) -> Result<(), TransferError> {
+        self.over_limit.take().map_or(Ok(()), Err)?;
+        let (extras, has_failures) = {
+            let mut work = lock(&self.work);
+            (std::mem::take(&mut work.checker.extras), work.ledger.tally.failed > 0)
+        };
+        // Senders of version 0.1.0 promise their users that a failed entry prevents all removals.
+        if extras.is_empty() || (has_failures && self.format != Format::Extended) {
+            return Ok(());
+        }
+        self.remove(extras).await
+    }
+
+    /// Fails if the removal would exceed the limit. Changes nothing.
+    async fn prepare(&self, paths: UnlistedPaths) -> Result<Removal, TransferError> {
+        let removal = Removal::new(&lock(&self.work).root, paths, self.exclude.clone());
+        let Some(most) = self.max_delete else { return Ok(removal) };
+        let pulse = Arc::clone(&self.pulse);
+        self.with_disk(move |work| removal.limited(most, work.ledger.tally.removed, &|| pulse.work())).await
+    }
+
+    async fn remove(&self, paths: UnlistedPaths) -> Result<(), TransferError> {
+        let mut removal = self.prepare(paths).await?;
+        let base_path = lock(&self.work).root.base_path.clone();
+        loop {
+            let step = move |work: &mut ReceiverDisk| (work.remove(&mut removal, REMOVED_AT_ONCE), removal);
+            let outcomes;
+            (outcomes, removal) = self.with_disk(step).await;
+            let outcomes = outcomes?;
+            if outcomes.is_empty() {
+                break;
+            }
+            self.tell_removed(&outcomes).await?;
+        }
+        let finish = move |work: &mut ReceiverDisk| {
+            let outcomes = removal.finish().map_err(|e| TransferError::store("syncing", base_path, e))?;
+            Ok::<_, TransferError>(work.settle_removed(outcomes))
+        };
+        let outcomes = self.with_disk(finish).await?;
+        self.tell_removed(&outcomes).await
+    }
+
+    async fn tell_removed(&self, outcomes: &[(PathBuf, EntryOutcome)]) -> Result<(), TransferError> {
+        for message in protocol::removed(outcomes) {
+            enqueue(self.out, message).await?;
+        }
+        Ok(())
+    }
+}

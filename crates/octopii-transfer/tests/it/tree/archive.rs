@@ -1,0 +1,223 @@
+//! Archive transfers, and the rights that they need. Only root tests owners and devices.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, lchown, symlink};
+use std::path::Path;
+
+use octopii_transfer::{FailureReason, Links, TreeInbox, TreeReport};
+use octopii_vfs::SpecialFile;
+
+use super::raw_tree::{RawTree, directory, file, link};
+use super::snapshot::{acl, assert_same, make_special, set_attribute, set_time, snapshot};
+use super::{chmod, counts, put};
+use crate::nodes::{Node, names, quick};
+use crate::raw::message;
+use crate::recording::{Op, RecordingVfs};
+
+const ACL: &str = "system.posix_acl_access";
+
+fn errors(report: &TreeReport) -> Vec<(String, FailureReason)> {
+    report.errors().map(|entry| (entry.path.display().to_string(), entry.error.reason)).collect()
+}
+
+fn nodes(adjust: impl FnOnce(TreeInbox) -> TreeInbox) -> (Node, Node) {
+    let (a, b) = (Node::new(1), Node::new(2));
+    b.open_trees(|inbox| adjust(inbox.delete(true)));
+    (a, b)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dangerous_metadata_needs_privilege() {
+    let (a, b) = nodes(|inbox| inbox.links(true));
+    let (tree, copy) = (a.tree(), b.inbox().join("tree"));
+    put(&tree, "program", b"x");
+    let own = snapshot(&tree)[Path::new("program")].owner;
+    symlink("/etc/passwd", tree.join("absolute")).unwrap();
+    assert!(make_special(&tree.join("pipe"), SpecialFile::Pipe));
+    let has_device = make_special(&tree.join("null"), SpecialFile::CharacterDevice(1, 3));
+    put(&tree, "foreign", b"x");
+    drop(lchown(tree.join("foreign"), Some(4321), Some(4321)));
+    set_attribute(&tree.join("program"), "trusted.a", Some(b"1"));
+    set_attribute(&tree.join("program"), "security.b", Some(b"2"));
+    let has_attributes = set_attribute(&tree.join("program"), "user.c", Some(b"3"));
+    chmod(&tree.join("program"), 0o7755);
+
+    let report = a.send_archive(&b, |_| ()).await.unwrap();
+    let refused =
+        [("absolute".to_owned(), FailureReason::Link), ("null".to_owned(), FailureReason::UnsupportedType)];
+    assert_eq!(errors(&report), refused[..=usize::from(has_device)]);
+    assert!(report.warnings().any(|warning| warning.error.message.starts_with("set-id bits")), "{report:?}");
+    let seen = snapshot(&copy);
+    let program = &seen[Path::new("program")];
+    assert_eq!((program.mode & 0o7777, seen[Path::new("foreign")].owner), (0o1755, own));
+    let kept = program.attributes.iter().filter(|(name, _)| name != "security.selinux");
+    assert_eq!(kept.map(|(name, _)| name).collect::<Vec<_>>(), ["user.c"][..usize::from(has_attributes)]);
+    assert_eq!(names(&copy), ["foreign", "pipe", "program"]);
+
+    b.open_trees(|inbox| inbox.delete(true).privileged(true));
+    let report = a.send_archive(&b, |_| ()).await.unwrap();
+    assert_eq!((report.sent_bytes, &report.failures), (0, &vec![]), "only metadata has changed");
+    assert_same(&snapshot(&tree), &snapshot(&copy), "privileged");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn acl_does_not_exceed_the_mode_mask() {
+    let (a, b) = nodes(|inbox| inbox.mode_mask(0o700));
+    put(&a.tree(), "f", b"");
+    set_attribute(&a.tree().join("f"), ACL, Some(&acl(5)));
+    a.send_archive(&b, |_| ()).await.unwrap();
+    let seen = &snapshot(&b.inbox().join("tree"))[Path::new("f")];
+    assert!(seen.mode & 0o077 == 0 && seen.attributes.iter().all(|(name, _)| name != ACL), "{seen:?}");
+}
+
+/// A backup with `cp -al` shares its files with the received directory.
+#[tokio::test(flavor = "multi_thread")]
+async fn new_mode_does_not_reach_outer_hard_links() {
+    for archive in [false, true] {
+        let (a, b) = nodes(|inbox| inbox);
+        put(&a.tree(), "f", b"x");
+        chmod(&a.tree().join("f"), 0o600);
+        a.send_archive(&b, |request| request.archive = archive).await.unwrap();
+        let (copy, backup) = (b.inbox().join("tree/f"), b.dir.path().join("backup"));
+        fs::hard_link(&copy, &backup).unwrap();
+        assert_eq!(a.send_archive(&b, |request| request.archive = archive).await.unwrap().unchanged, 1);
+        chmod(&a.tree().join("f"), 0o644);
+        a.send_archive(&b, |request| request.archive = archive).await.unwrap();
+        assert_eq!([copy, backup].map(|path| fs::metadata(path).unwrap().mode() & 0o777), [0o644, 0o600]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hard_links_are_joined_and_split() {
+    let (a, b) = nodes(|inbox| inbox);
+    let (tree, copy) = (a.tree(), b.inbox().join("tree"));
+    put(&tree, "d/f", b"12345");
+    fs::hard_link(tree.join("d/f"), tree.join("g")).unwrap();
+    assert_eq!(a.send_archive(&b, |_| ()).await.unwrap().sent_bytes, 5);
+    assert_same(&snapshot(&tree), &snapshot(&copy), "joined");
+    // Only the number of links shows this change.
+    set_time(&tree.join("g"), 1000);
+    a.send_archive(&b, |_| ()).await.unwrap();
+    fs::remove_file(tree.join("g")).unwrap();
+    fs::copy(tree.join("d/f"), tree.join("g")).unwrap();
+    set_time(&tree.join("g"), 1000);
+    a.send_archive(&b, |_| ()).await.unwrap();
+    assert_same(&snapshot(&tree), &snapshot(&copy), "split");
+}
+
+/// The recording file system has neither hard links nor owners.
+#[tokio::test(flavor = "multi_thread")]
+async fn content_arrives_without_support_for_its_metadata() {
+    let vfs = RecordingVfs::default();
+    let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
+    b.open_trees(|inbox| inbox.delete(true));
+    put(&a.tree(), "f", b"old");
+    fs::hard_link(a.tree().join("f"), a.tree().join("g")).unwrap();
+    assert_eq!(counts(&a.send_archive(&b, |_| ()).await.unwrap()), (2, 0, 1, 0));
+    assert_eq!(super::read_tree(&b.inbox().join("tree")), super::read_tree(&a.tree()));
+    // A link to the old version must not count as stored.
+    put(&a.tree(), "f", b"newer");
+    vfs.fail(Op::TreeWrite, 0, 1, std::io::ErrorKind::StorageFull);
+    let report = a.send_archive(&b, |_| ()).await.unwrap();
+    assert_eq!(
+        errors(&report),
+        [("f".to_owned(), FailureReason::StorageFull), ("g".to_owned(), FailureReason::Link)]
+    );
+}
+
+/// The attributes of all files together exceed the window of the receiver.
+#[tokio::test(flavor = "multi_thread")]
+async fn many_attributes_arrive() {
+    let (a, b) = nodes(|inbox| inbox);
+    for n in 0..2500 {
+        put(&a.tree(), &n.to_string(), b"");
+        set_attribute(&a.tree().join(n.to_string()), "user.a", Some(&[7; 3500]));
+    }
+    assert_eq!(counts(&a.send_archive(&b, |_| ()).await.unwrap()), (2500, 0, 1, 0));
+    assert_same(&snapshot(&a.tree()), &snapshot(&b.inbox().join("tree")), "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn links_arrive_in_any_spelling() {
+    let (a, b) = nodes(|inbox| inbox.links(true));
+    put(&a.tree(), "d/e/f", b"");
+    let links =
+        [("1", "d/", "d/"), ("2", "./d//e", "./d//e"), ("3", "d/e/../e/f", "d/e/f"), ("d/up", "..", "..")];
+    for (name, target, _) in links {
+        symlink(target, a.tree().join(name)).unwrap();
+    }
+    // It looks like `d`, but leads to the directory above the tree.
+    symlink("d/up/..", a.tree().join("out")).unwrap();
+    for archive in [false, true] {
+        let sent = a.send_archive(&b, |request| {
+            (request.archive, request.options.links) = (archive, Links::KeepInside);
+        });
+        assert_eq!(errors(&sent.await.unwrap()), [("out".to_owned(), FailureReason::Link)]);
+        for (name, _, stored) in links {
+            assert_eq!(fs::read_link(b.inbox().join("tree").join(name)).unwrap().as_os_str(), stored);
+        }
+    }
+}
+
+fn hard_link(name: &[u8], first: u64, path: &[u8]) -> Vec<u8> {
+    [&[7, name.len() as u8], name, &first.to_le_bytes(), &(path.len() as u16).to_le_bytes(), path].concat()
+}
+
+/// Adds the flags of an extended page.
+fn plain(entry: Vec<u8>) -> Vec<u8> {
+    [entry, vec![0]].concat()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hard_links_do_not_lead_outside() {
+    let (a, b) = nodes(|inbox| inbox.links(true));
+    put(&a.tree(), "f", b"");
+    put(b.dir.path(), "outside/precious", b"");
+    let (mut hand, _) = RawTree::open_with(&a, &b, 0b10_0000, 7, "tree").await;
+    symlink("../../outside", b.inbox().join("tree/theirs")).unwrap();
+    let end = || plain(super::raw_tree::end());
+    let entries = [
+        directory(b"a"),
+        plain(link(b"up", b"..")),
+        end(),
+        hard_link(b"b", 1, b"a/up"),
+        hard_link(b"c", 1, b"../../outside/precious"),
+        hard_link(b"d", 1, b"theirs/precious"),
+        hard_link(b"e", u64::MAX, b"a/up"),
+        end(),
+    ];
+    hand.extended_page(&entries).await;
+    hand.finish_manifest().await;
+    hand.expect_done().await;
+    assert_eq!(names(&b.inbox().join("tree")), ["a", "theirs"]);
+}
+
+/// The files never arrive, so the receiver would hold all their attributes.
+#[tokio::test(flavor = "multi_thread")]
+async fn attributes_in_progress_are_limited() {
+    let (a, b) = nodes(|inbox| inbox);
+    let (mut hand, _) = RawTree::open_with(&a, &b, 0b10_0000, 7, "tree").await;
+    let attribute = [&[6][..], b"user.a", &120_000u32.to_le_bytes(), &vec![0; 120_000]].concat();
+    for n in 100..171 {
+        let entry = [&file(n.to_string().as_bytes(), 1)[..], &[1], &[0; 22], &[1, 0], &attribute].concat();
+        hand.write(&message(16, &[&[1, 0][..], &entry].concat())).await;
+    }
+    hand.expect_fail(7).await;
+}
+
+/// Version 0.1.0 refuses flags that it does not know. It must not get an archive without its metadata.
+#[tokio::test(flavor = "multi_thread")]
+async fn older_receiver_refuses_an_archive() {
+    let (a, old) = (Node::new(1), Node::new(2));
+    let old = Node { endpoint: crate::nodes::endpoint(2), ..old };
+    let mut acceptor = old.endpoint.acceptor(octopii_transport::StreamKind::Tree).unwrap();
+    let refusing = async {
+        let mut hand = RawTree::accept(&mut acceptor).await;
+        hand.read().await;
+        hand.write(&message(3, &[7, 0, 0, 0])).await;
+        hand
+    };
+    let (sent, _hand) = tokio::join!(a.send_archive(&old, |_| ()), refusing);
+    let error = sent.unwrap_err().to_string();
+    assert!(error.contains("cannot receive archives"), "{error}");
+}
