@@ -92,6 +92,13 @@ fn the_idioms_of_rsync_select_files() {
 }
 
 #[test]
+fn lines_can_end_with_a_carriage_return_alone() {
+    let scene = Scene::new();
+    assert_eq!(scene.send(&[], "--exclude-from -", "# secrets\rp*\rdocs\r"), "a.jpg a.txt");
+    assert_eq!(scene.send(&[], "--files-from -", "a.txt\rpics/c.txt\r"), "a.txt pics/c.txt");
+}
+
+#[test]
 fn removal_keeps_what_is_not_included() {
     let before = ["docs/old.jpg", "empty/", "gone/keep.txt", "gone/old.jpg", "keep.txt", "old.jpg"];
     assert_eq!(

@@ -201,6 +201,10 @@ pub(super) fn read_input(path: &Path, limit: usize) -> Result<Vec<u8>, String> {
     };
     let mut bytes = Vec::new();
     input.take(limit as u64 + 1).read_to_end(&mut bytes).map_err(|e| e.to_string())?;
+    // Some programs end lines with a carriage return alone. As one line, the patterns would leave nothing out.
+    if !bytes.contains(&b'\n') && !bytes.contains(&0) {
+        bytes.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
+    }
     Ok(bytes)
 }
 
