@@ -60,6 +60,9 @@ pub fn message(data: &[u8]) {
             }
         }
         Tag::Ack => drop(protocol::decode_ack(body).map(|ack| same(protocol::ack(&ack)))),
+        Tag::Warning => {
+            assert!(!protocol::decode_warning(body).unwrap_or_default().contains(char::is_control));
+        }
         Tag::Query => drop(protocol::decode_query(body).map(|id| same(protocol::query(id)))),
         Tag::Status => {
             if let Ok(status) = protocol::decode_status(body) {
@@ -132,7 +135,13 @@ pub fn tree_message(data: &[u8]) {
         0 => drop(tree::decode_open(body)),
         1 => drop(tree::decode_ready(body)),
         2 => drop(tree::decode_refusal(body)),
-        3 => drop((tree::decode_page(body, true), tree::decode_page(body, false))),
+        3 => {
+            let plain = |checksum| tree::Format::Plain { checksum };
+            drop(
+                [plain(true), plain(false), tree::Format::Extended]
+                    .map(|format| tree::decode_page(body, format)),
+            );
+        }
         4 => drop(tree::decode_verdicts(body)),
         5 => drop(tree::decode_pack(&Bytes::copy_from_slice(body))),
         6 => drop(tree::decode_results(body)),
@@ -219,6 +228,12 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
             attributes: Some((0o644, octopii_vfs::Timestamp { seconds: 1, nanoseconds: 2 })),
             sample: Some(digest),
             references: true,
+        }),
+        inode: Some(protocol::inode::Inode {
+            mode: 0o4755,
+            modified: octopii_vfs::Timestamp::default(),
+            owner: Some((1, 2)),
+            attributes: vec![("user.a".into(), b"value".to_vec())],
         }),
     };
     let have = protocol::ResumePoint { bytes: protocol::CHECKPOINT, prefix: digest };

@@ -163,9 +163,33 @@ impl Transfer {
         peers: Vec<SocketAddr>,
         how: impl Into<Distribution>,
     ) -> Vec<TransferResult> {
-        let Distribution { send, topology, quorum } = how.into();
+        self.distribute(SendSource::Chunk(source.clone()), peers, how.into()).await
+    }
+
+    /// Like [`send_to_all`](Self::send_to_all) for a file. Also keeps its numeric owner, set-id and sticky bits,
+    /// extended attributes and ACL.
+    ///
+    /// Some of these need a [privileged](ReceivePolicy::is_privileged) receiver. Both sides log a warning for
+    /// metadata that the receiver cannot set. A receiver of version 0.1.0 gets the file without it.
+    pub async fn send_archived(
+        &self,
+        path: impl Into<PathBuf>,
+        peers: Vec<SocketAddr>,
+        how: impl Into<Distribution>,
+    ) -> Vec<TransferResult> {
+        let file = SendSource::Chunk(ChunkSource::File(path.into()));
+        self.distribute(SendSource::Archive(Box::new(file)), peers, how.into()).await
+    }
+
+    async fn distribute(
+        &self,
+        source: SendSource,
+        peers: Vec<SocketAddr>,
+        how: Distribution,
+    ) -> Vec<TransferResult> {
+        let Distribution { send, topology, quorum } = how;
         let (tx, outcomes) = mpsc::channel(peers.len().max(1));
-        let sending = fanout::dispatch(self.shared(), source.clone(), peers.clone(), send, topology, tx);
+        let sending = fanout::dispatch(self.shared(), source, peers.clone(), send, topology, tx);
         let sending = AbortOnDropHandle::new(self.executor().spawn(sending));
         let (outcomes, unfinished) = fanout::collect(outcomes, peers.len(), quorum).await;
         if unfinished {

@@ -165,11 +165,14 @@ const LOCAL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4700)
 /// Returns policies that report every arrival to `arrived`.
 fn policies(args: &Recv, arrived: mpsc::Sender<Arrival>) -> (InboxPolicy, TreeInbox) {
     let trees = arrived.clone();
-    let files = InboxPolicy::new(&args.dir).existing(args.existing.files).on_received(move |chunk| {
-        // Runs before the sender gets its acknowledgement. The channel blocks if printing is slower than
-        // receiving.
-        let _ = arrived.blocking_send(Arrival::File(Box::new(chunk)));
-    });
+    let files = InboxPolicy::new(&args.dir)
+        .existing(args.existing.files)
+        .privileged(args.privileged)
+        .on_received(move |chunk| {
+            // Runs before the sender gets its acknowledgement. The channel blocks if printing is slower than
+            // receiving.
+            let _ = arrived.blocking_send(Arrival::File(Box::new(chunk)));
+        });
     let trees = TreeInbox::new(&args.dir)
         .existing(args.existing.directories)
         .fresh(args.existing.is_fresh)

@@ -14,10 +14,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::sender::block_source::SendSource;
-use crate::sender::source::OpenSource;
 use crate::sender::{SendOutcome, send};
 use crate::shared::Shared;
-use crate::{ChunkSource, Receipt, SendOptions, TransferError};
+use crate::{Receipt, SendOptions, TransferError};
 
 pub(crate) use distribute::distribute as chain;
 
@@ -143,7 +142,7 @@ pub(crate) async fn collect(
 
 pub(crate) async fn dispatch(
     shared: Arc<Shared>,
-    source: ChunkSource,
+    source: SendSource,
     peers: Vec<SocketAddr>,
     mut options: SendOptions,
     topology: Topology,
@@ -156,19 +155,19 @@ pub(crate) async fn dispatch(
         Topology::Auto => {
             let vfs = Arc::clone(&shared.vfs);
             let measured = source.clone();
-            let size = shared.executor.blocking(move || OpenSource::open(&measured, &vfs));
+            let size = shared.executor.blocking(move || measured.open(&vfs));
             // If the source cannot be opened, the transfer reports that.
             peers.len() > 1 && size.await.is_ok_and(|source| source.size() >= WORTH_A_CHAIN)
         }
     };
     if in_a_chain {
-        return chain(shared, SendSource::Chunk(source), peers, options, outcomes).await;
+        return chain(shared, source, peers, options, outcomes).await;
     }
     // Dropping the set ends its tasks.
     let mut tasks = JoinSet::new();
     for (at, peer) in peers.into_iter().enumerate() {
         let own = SendOptions { id: options.id.take(), ..options.clone() };
-        let sending = send(Arc::clone(&shared), peer, SendSource::Chunk(source.clone()), own);
+        let sending = send(Arc::clone(&shared), peer, source.clone(), own);
         let outcomes = outcomes.clone();
         tasks.spawn(async move {
             // An error means that the caller has dropped the receiving half.

@@ -29,8 +29,8 @@ pub(crate) use self::offer::{
 };
 pub use self::outcome::{AckLevel, Acknowledgement, TransferStatus};
 pub(crate) use self::outcome::{
-    ack, decode_ack, decode_done, decode_progress, decode_query, decode_refusal, decode_status, done, fail,
-    progress, query, refuse, status,
+    ack, decode_ack, decode_done, decode_progress, decode_query, decode_refusal, decode_status,
+    decode_warning, done, fail, progress, query, refuse, status, warning,
 };
 pub(crate) use self::tags::{
     CHECKPOINT, COUNT, DATA_PREFIX, DATA_SUFFIX, EXTENDED_VERSION, LENGTH, MAX_BLOCK, MAX_MAP, MAX_META,

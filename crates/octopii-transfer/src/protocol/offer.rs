@@ -6,6 +6,7 @@ use bytes::Bytes;
 use octopii_vfs::Timestamp;
 
 use super::framing::{Malformed, Reader, message, put_time};
+use super::inode::{Inode, put_inode};
 use super::outcome::AckLevel;
 use super::relay::RelayKey;
 use super::tags::{
@@ -34,6 +35,7 @@ const FLAG_OLDER: u8 = 8;
 const FLAG_ATTRIBUTES: u8 = 1;
 const FLAG_SAMPLE: u8 = 2;
 const FLAG_REFERENCES: u8 = 4;
+const FLAG_INODE: u8 = 8;
 
 /// First message of the sender.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,6 +58,8 @@ pub(crate) struct OfferBody {
     pub(crate) stored: Option<u64>,
     /// `None` if the sender or the receiver supports only the first version of the format.
     pub(crate) extension: Option<Extension>,
+    /// Metadata of a file in an archive transfer. It is a part of the extension.
+    pub(crate) inode: Option<Inode>,
 }
 
 /// Fields of an offer since version 2.
@@ -146,12 +150,14 @@ pub(crate) fn offer(offer: &OfferBody) -> Vec<u8> {
             let mut flags = if attributes.is_some() { FLAG_ATTRIBUTES } else { 0 };
             flags |= if sample.is_some() { FLAG_SAMPLE } else { 0 };
             flags |= if *references { FLAG_REFERENCES } else { 0 };
+            flags |= if offer.inode.is_some() { FLAG_INODE } else { 0 };
             out.push(flags);
             if let Some((mode, modified)) = attributes {
                 out.extend_from_slice(&mode.to_le_bytes());
                 put_time(out, *modified);
             }
             out.extend(sample.iter().flat_map(|sample| sample.0));
+            offer.inode.iter().for_each(|inode| put_inode(out, inode));
         }
     })
 }
@@ -207,7 +213,8 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
     if stored.is_some_and(|stored| flags & FLAG_SIZE == 0 || stored > size) {
         return Err(Malformed("a chunk with holes has no size, or more content than its size"));
     }
-    let extension = if version >= EXTENDED_VERSION { Some(decode_extension(&mut r)?) } else { None };
+    let (extension, inode) =
+        (version >= EXTENDED_VERSION).then(|| decode_extension(&mut r)).transpose()?.unzip();
     r.end()?;
     Ok(OfferBody {
         id,
@@ -222,12 +229,13 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
         compressed: flags & FLAG_COMPRESSED != 0,
         stored,
         extension,
+        inode: inode.flatten(),
     })
 }
 
-fn decode_extension(r: &mut Reader<'_>) -> Result<Extension, Malformed> {
+fn decode_extension(r: &mut Reader<'_>) -> Result<(Extension, Option<Inode>), Malformed> {
     let flags = r.u8()?;
-    if flags & !(FLAG_ATTRIBUTES | FLAG_SAMPLE | FLAG_REFERENCES) != 0 {
+    if flags & !(FLAG_ATTRIBUTES | FLAG_SAMPLE | FLAG_REFERENCES | FLAG_INODE) != 0 {
         return Err(Malformed("reserved flags are set in the extension of an offer"));
     }
     let mut extension = Extension { references: flags & FLAG_REFERENCES != 0, ..Extension::default() };
@@ -237,7 +245,7 @@ fn decode_extension(r: &mut Reader<'_>) -> Result<Extension, Malformed> {
     if flags & FLAG_SAMPLE != 0 {
         extension.sample = Some(Digest(r.array()?));
     }
-    Ok(extension)
+    Ok((extension, (flags & FLAG_INODE != 0).then(|| r.inode()).transpose()?))
 }
 
 pub(crate) fn decode_accept(body: &[u8]) -> Result<Acceptance, Malformed> {

@@ -157,6 +157,16 @@ pub(crate) fn decode_progress(body: &[u8]) -> Result<u64, Malformed> {
     Ok(out)
 }
 
+/// Encodes the cause for which a file lacks a part of its inode.
+pub(crate) fn warning(cause: &str) -> Vec<u8> {
+    message(Tag::Warning, |out| out.extend_from_slice(cause.as_bytes()))
+}
+
+pub(crate) fn decode_warning(body: &[u8]) -> Result<String, Malformed> {
+    // The text can appear on a terminal.
+    Ok(Reader(body).text(body.len())?.replace(char::is_control, " "))
+}
+
 pub(crate) fn decode_ack(body: &[u8]) -> Result<Acknowledgement, Malformed> {
     let mut r = Reader(body);
     let out = r.ack()?;

@@ -1,6 +1,7 @@
 //! Types of messages, and the lengths of their fields.
 
 use super::framing::{MAX_MESSAGE, messages};
+use super::inode::MAX_INODE;
 
 /// First byte of each transfer stream.
 pub(crate) const VERSION: u8 = 1;
@@ -26,7 +27,7 @@ pub(crate) const MAX_NAME_FIELD: usize = 1024;
 pub(crate) const MAX_META: usize = 64 << 10;
 const OFFER_FIXED: usize = 1 + 16 + 4 + 8 + 1 + 2 + 4;
 /// Relay key, resume key, the field `stored` and the extension.
-const OFFER_OPTIONAL: usize = 16 + 16 + 8 + 1 + 2 + 12 + 32;
+const OFFER_OPTIONAL: usize = 16 + 16 + 8 + 1 + 2 + 12 + 32 + MAX_INODE;
 /// Maximum length of the name in an acknowledgement.
 const MAX_FILE_NAME: usize = 255;
 
@@ -77,5 +78,6 @@ messages! {
         Pieces = 21: DATA_PREFIX..=DATA_PREFIX + PIECES_AT_ONCE * PART,
         References = 22: DATA_PREFIX + LENGTH + COUNT + PART + DATA_SUFFIX
             ..=SHORTENED + COUNT + MAX_PARTS * PART + DATA_SUFFIX,
+        Warning = 23: 1..=MAX_MESSAGE,
     }
 }

@@ -22,6 +22,7 @@ fn sample_offer() -> OfferBody {
         compressed: false,
         stored: None,
         extension: None,
+        inode: None,
     }
 }
 

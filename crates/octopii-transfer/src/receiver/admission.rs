@@ -14,10 +14,12 @@ use crate::receiver::partial::resume_claims::ResumeClaim;
 use crate::receiver::relay::store::RelayOffer;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::status::status_registry::Registration;
+use crate::receiver::write::archived::ArchiveRules;
 use crate::receiver::write::destination::{OpenDestination, Opened};
 use crate::receiver::write::existing_file::ExistingFile;
 use crate::receiver::write::older_version::OlderVersion;
 use crate::receiver::write::storage::{Announced, Resources};
+use crate::warnings::Warnings;
 use crate::{Destination, Existing, FailureCode, Offer, ReceivePolicy, Refusal, TransferError, decode_name};
 
 /// Maximum wait for an earlier transfer of the same content to release it.
@@ -45,6 +47,8 @@ pub(crate) struct Session {
     pub(crate) registration: Registration,
     /// Whether the acknowledgement can contain a name. Older senders expect none.
     pub(crate) expects_name: bool,
+    /// Parts of the offered inode that the file lacks.
+    pub(crate) warnings: Arc<Warnings>,
 }
 
 /// Content of an accepted offer.
@@ -100,10 +104,11 @@ pub(crate) async fn accept(
             "a transfer with this id is in progress or finished; query its status",
         ));
     };
-    match prepare(shared, &policy, &offer, body, about).await {
+    let warnings = Arc::default();
+    match prepare(shared, &policy, &offer, body, about, &warnings).await {
         Ok((content, acceptance, relay_offer)) => {
             let expects_name = body.extension.is_some();
-            let session = Session { offer, policy, relay_offer, claim, registration, expects_name };
+            let session = Session { offer, policy, relay_offer, claim, registration, expects_name, warnings };
             Ok(Accepted { session, content, acceptance, slot })
         }
         Err(refusal) => {
@@ -120,31 +125,42 @@ async fn prepare(
     offer: &Arc<Offer>,
     body: &OfferBody,
     about: Option<JournalHeader>,
+    warnings: &Arc<Warnings>,
 ) -> Result<(Content, Acceptance, Option<Arc<RelayOffer>>), Refusal> {
     let refuse = |e: TransferError| {
         tracing::debug!(id = %offer.id, "cannot receive: {e}");
         e.to_peer()
     };
-    let destination = {
+    let (destination, is_privileged) = {
         let (service, policy, offer) = (Arc::clone(shared), Arc::clone(policy), Arc::clone(offer));
         let deciding = move || {
             let decided = policy.accept(&offer)?;
             if let Destination::File { dir, .. } = &decided {
                 service.sweep_once(dir);
             }
-            Ok::<_, Refusal>(decided)
+            Ok::<_, Refusal>((decided, policy.is_privileged(&offer)))
         };
         shared.executor.blocking(deciding).await?
     };
     let level = level(&destination, body.ack, policy.least_ack())?;
+    let admit =
+        |inode| ArchiveRules::new(is_privileged, 0o777, Arc::clone(warnings)).admit(inode, "".as_ref());
+    let archived = body.inode.clone().map(admit);
     let mut older = None;
     if let Destination::File { dir, name, existing } = &destination {
         check_destination_name(name).map_err(refuse)?;
         let name = decode_name(name);
         let (vfs, target) = (&shared.resources.vfs, (dir.as_path(), name.as_os_str(), *existing));
         if let Some(offered) = body.size.zip(body.extension)
-            && let Some(file) =
-                ExistingFile::find(&shared.executor, vfs, target, offered, &shared.failed_syncs).await
+            && let Some(file) = ExistingFile::find(
+                &shared.executor,
+                vfs,
+                target,
+                offered,
+                archived.clone(),
+                &shared.failed_syncs,
+            )
+            .await
             && policy.required_digest(offer).is_none_or(|required| required == file.digest)
         {
             let have = ResumePoint { bytes: file.size, prefix: file.digest };
@@ -179,6 +195,7 @@ async fn prepare(
     }
     let (shares, lists_older) = (relay_offer.is_some(), older.is_some());
     sink.checker.older = older;
+    sink.archived = archived;
     let decompresses = body.compressed && shared.options.decompress && sink.checker.enable_compression();
     let acceptance = Acceptance { shares, decompresses, exists: false, lists_older, have: sink.have };
     Ok((Content::New(sink), acceptance, relay_offer))

@@ -251,7 +251,8 @@ impl WritePipeline {
             return Ok(());
         }
         let Some(sink) = place.take() else { return Err(TransferError::ShuttingDown) };
-        let OpenDestination { mut checker, mut store, journal, earlier, have, block_size, level } = *sink;
+        let OpenDestination { mut checker, mut store, journal, earlier, have, block_size, level, archived } =
+            *sink;
         let safe = checker.offset();
         let writing = async {
             if to_write.is_empty() {
@@ -279,8 +280,16 @@ impl WritePipeline {
         };
         let (store, (checker, checked)) = tokio::join!(writing, checking);
         let store = store?;
-        *place =
-            Some(Box::new(OpenDestination { checker, store, journal, earlier, have, block_size, level }));
+        *place = Some(Box::new(OpenDestination {
+            checker,
+            store,
+            journal,
+            earlier,
+            have,
+            block_size,
+            level,
+            archived,
+        }));
         let (checked, wrong) = checked?;
         self.checked = checked;
         self.advance(safe);

@@ -140,6 +140,13 @@ pub trait ReceivePolicy: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether the sender of an accepted file can choose its owner, set-id bits and all extended
+    /// attributes. If this process runs as root, such a sender can gain the rights of root. Default: no.
+    fn is_privileged(&self, offer: &Offer) -> bool {
+        let _ = offer;
+        false
+    }
+
     /// Returns the free disk space that files of this purpose must leave, in bytes. `None` applies
     /// [`TransferOptions::min_free_space`](crate::TransferOptions::min_free_space).
     fn min_free_space(&self) -> Option<u64> {

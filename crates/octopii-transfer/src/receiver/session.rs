@@ -227,12 +227,20 @@ impl Stored {
 impl Published {
     /// Records the result and sends it. The policy gets an error before the sender does.
     async fn answer<'a>(self, shared: &'a ReceiverState, recv: &mut MessageReader) -> Answered<'a> {
-        let Session { offer, policy, registration, claim, relay_offer, .. } = self.session;
+        let Session { offer, policy, registration, claim, relay_offer, warnings, .. } = self.session;
         let result = self.result.map_err(|error| (error.to_peer(), error));
         registration.end(result.clone().map_err(|(refusal, _)| refusal));
         drop(claim);
         let (message, relay_offer) = match result {
-            Ok(ack) => (protocol::ack(&ack), relay_offer.inspect(|offer| offer.complete())),
+            Ok(ack) => {
+                let mut message = Vec::new();
+                for warning in warnings.take("".as_ref()) {
+                    tracing::warn!(name = ?ack.name, "{}", warning.error.message);
+                    message.extend(protocol::warning(&warning.error.message));
+                }
+                message.extend(protocol::ack(&ack));
+                (message, relay_offer.inspect(|offer| offer.complete()))
+            }
             Err((refusal, error)) => {
                 tracing::debug!(id = %offer.id, "transfer failed: {error}");
                 recv.stop(u32::from(refusal.code.to_u16()));

@@ -49,10 +49,12 @@ const LINGER: Duration = Duration::from_millis(200);
 pub(crate) type ByteStream = Pin<Box<dyn AsyncRead + Send>>;
 
 /// Source of content that can be read again.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum SendSource {
     Chunk(ChunkSource),
     DirFile(DirFile),
+    /// A file with its owner and extended attributes.
+    Archive(Box<Self>),
 }
 
 /// An opened source with its checkpoints.
@@ -73,6 +75,16 @@ impl SendSource {
                 path.file_name().map(encode_name)
             }
             Self::Chunk(ChunkSource::Memory(_)) => None,
+            Self::Archive(file) => file.file_name(),
+        }
+    }
+
+    /// Blocks.
+    pub(crate) fn open(&self, vfs: &Arc<dyn octopii_vfs::Vfs>) -> Result<OpenSource, TransferError> {
+        match self {
+            Self::Chunk(chunk) => Ok(OpenSource::open(chunk, vfs)?),
+            Self::DirFile(file) => OpenSource::beneath(file),
+            Self::Archive(file) => Ok(file.open(vfs)?.with_inode()?),
         }
     }
 }
@@ -91,10 +103,7 @@ impl StoredSource {
         let digest = options.content;
         let (purpose, name) = (options.purpose.clone(), options.name.clone().unwrap_or_default());
         let opening = move || {
-            let source = match &source {
-                SendSource::Chunk(chunk) => OpenSource::open(chunk, &vfs)?,
-                SendSource::DirFile(file) => OpenSource::beneath(file)?,
-            };
+            let source = source.open(&vfs)?;
             // Smaller content cannot be resumed. Content in memory can be resumed only by
             // retries of the same call.
             let resumes = resumes && source.size() > CHECKPOINT && (source.file().is_some() || retries > 0);
@@ -113,6 +122,7 @@ impl StoredSource {
     pub(crate) fn describe(&self, receiver: NodeId, offer: &mut OfferBody) {
         offer.stored = self.source.stored();
         offer.extension = Some(self.source.extension);
+        offer.inode.clone_from(&self.source.inode);
         offer.resume = self.resumes.then(|| match &self.digest {
             Some(digest) => content_key(digest, receiver),
             None => self.checkpoints.key_at(receiver),

@@ -67,6 +67,9 @@ pub(crate) struct SendSession {
     connected: AtomicBool,
     /// Whether the receiver supports only the first version of the format.
     is_older: AtomicBool,
+    /// Whether the latest offer had an inode, and whether the receiver has refused one.
+    has_inode: AtomicBool,
+    omits_inode: AtomicBool,
     /// Number of times that the receiver had other content than this. After that, it is not asked to compare existing
     /// files.
     other_content: AtomicU32,
@@ -104,6 +107,8 @@ impl SendSession {
             sent_bytes: AtomicU64::new(0),
             connected: AtomicBool::new(false),
             is_older: AtomicBool::new(false),
+            has_inode: AtomicBool::new(false),
+            omits_inode: AtomicBool::new(false),
             other_content: AtomicU32::new(0),
             attempt: Mutex::default(),
             meter: Meter::default(),
@@ -251,6 +256,14 @@ impl SendSession {
             let is_older = self.is_older.load(Ordering::Relaxed);
             let opening = vec![if is_older { protocol::VERSION } else { protocol::EXTENDED_VERSION }];
             let refused = match self.converse(&connection, (send, recv), opening, content).await {
+                Err(TransferError::Refused { peer, refusal })
+                    if matches!(refusal.code, FailureCode::Protocol | FailureCode::UnsupportedVersion)
+                        && self.has_inode.load(Ordering::Relaxed) =>
+                {
+                    tracing::warn!(%peer, "the receiver cannot keep owners and extended attributes: update it");
+                    self.omits_inode.store(true, Ordering::Relaxed);
+                    continue;
+                }
                 Err(TransferError::Refused { refusal, .. })
                     if refusal.code == FailureCode::UnsupportedVersion && !is_older =>
                 {

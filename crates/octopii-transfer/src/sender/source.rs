@@ -12,6 +12,7 @@ use octopii_vfs::{DirHandle, FileHandle, FileKind, FileVersion, OpenMode, Timest
 use crate::digest::PrefixHasher;
 use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::blocks::zero_pages::zeroes;
+use crate::protocol::inode::Inode;
 use crate::protocol::sample::sample;
 use crate::protocol::{CHECKPOINT, Extension, MAX_BLOCK, Span};
 use crate::sender::checkpoints::Checkpoints;
@@ -73,6 +74,8 @@ pub(crate) struct OpenSource {
     size: u64,
     /// Mode, time and sample for the offer. None of them for a file of a directory.
     pub(crate) extension: Extension,
+    /// Metadata for the offer, in an archive transfer.
+    pub(crate) inode: Option<Inode>,
     /// Sample of the content at the start. It tells a file that has grown from a longer one that has replaced it.
     sample: Option<Digest>,
     /// Whether a change can leave the time of the file as it is.
@@ -122,7 +125,7 @@ impl OpenSource {
             modified.nanoseconds == 0 && age(modified) <= COARSE_TIME
         });
         let extension = Extension::default();
-        Self { content, size, extension, sample: None, has_coarse_time, buffers: Arc::default() }
+        Self { content, size, extension, inode: None, sample: None, has_coarse_time, buffers: Arc::default() }
     }
 
     /// Adds mode, time and sample for the offer.
@@ -136,6 +139,18 @@ impl OpenSource {
         // An unreadable source fails when it is sent.
         self.sample = self.read_sample().ok();
         self.extension.sample = self.sample;
+        Ok(self)
+    }
+
+    /// Adds the owner and the extended attributes of a file for the offer.
+    pub(crate) fn with_inode(mut self) -> Result<Self, SourceError> {
+        if let SourceContent::File { path, file, version, .. } = &self.content {
+            let read = file.inode().and_then(|inode| Ok((inode.status()?, inode.extended_attributes()?)));
+            let (status, attributes) = read.map_err(|error| unreadable(path, error))?;
+            let warn = |cause: &str| tracing::warn!("{}: {cause}", crate::display_path(path));
+            let modified = Timestamp::from_nanos(version.modified_ns);
+            self.inode = Some(Inode { modified, ..Inode::new(&status, attributes, warn) });
+        }
         Ok(self)
     }
 

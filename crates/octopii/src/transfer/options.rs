@@ -276,7 +276,8 @@ impl<To> Transfer<To> {
     ///
     /// Owners, set-id bits, devices, links that lead outside and attributes other than `user.*` and ACLs need a
     /// [privileged](super::TreeInbox::privileged) receiver. Metadata that the receiver cannot set causes
-    /// [warnings](super::TreeReport::warnings). A receiver of version 0.1.0 refuses a directory.
+    /// [warnings](super::TreeReport::warnings). For a single file, both sides log them.
+    /// A receiver of version 0.1.0 refuses a directory, and gets a file without this metadata.
     pub fn archive(mut self) -> Self {
         self.request.archive = true;
         self

@@ -101,6 +101,11 @@ impl Request {
     async fn send_opened(&self, opened: Opened, peers: &[SocketAddr]) -> Vec<Result<Receipt, TransferError>> {
         let (transfer, send) = (&self.node.parts.transfer, self.options.send.clone());
         let refused = match opened {
+            Opened::Chunk(ChunkSource::File(path)) if self.archive => {
+                let how = Distribution { send, topology: self.topology, quorum: self.quorum };
+                let results = transfer.send_archived(path, peers.to_vec(), how).await;
+                return results.into_iter().map(TransferResult::into_result).collect();
+            }
             Opened::Chunk(chunk) if peers.len() == 1 && self.quorum.is_none() => {
                 return vec![transfer.send(peers[0], &chunk, send).await];
             }

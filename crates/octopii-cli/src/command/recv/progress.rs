@@ -108,6 +108,10 @@ impl<P: ReceivePolicy> ReceivePolicy for Watched<P> {
         self.policy.least_ack()
     }
 
+    fn is_privileged(&self, offer: &Offer) -> bool {
+        self.policy.is_privileged(offer)
+    }
+
     fn min_free_space(&self) -> Option<u64> {
         self.policy.min_free_space()
     }

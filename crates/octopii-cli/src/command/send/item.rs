@@ -186,6 +186,9 @@ impl Item {
 }
 
 fn file_options(mut transfer: ToAll, args: &Send) -> ToAll {
+    if args.directory.archive {
+        transfer = transfer.archive();
+    }
     if args.no_resume {
         transfer = transfer.no_resume();
     }

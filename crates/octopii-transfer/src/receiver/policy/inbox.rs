@@ -14,6 +14,7 @@ pub struct InboxPolicy {
     existing: Existing,
     max_size: u64,
     least_ack: AckLevel,
+    is_privileged: bool,
     on_received: Option<Box<dyn Fn(ReceivedChunk) + Send + Sync>>,
 }
 
@@ -28,6 +29,7 @@ impl InboxPolicy {
             existing: Existing::default(),
             max_size: u64::MAX,
             least_ack: AckLevel::Received,
+            is_privileged: false,
             on_received: None,
         }
     }
@@ -51,6 +53,14 @@ impl InboxPolicy {
     #[must_use]
     pub fn least_ack(mut self, level: AckLevel) -> Self {
         self.least_ack = level;
+        self
+    }
+
+    /// Sets whether senders can choose owners, set-id bits and all extended attributes (see
+    /// [`ReceivePolicy::is_privileged`]).
+    #[must_use]
+    pub fn privileged(mut self, privileged: bool) -> Self {
+        self.is_privileged = privileged;
         self
     }
 
@@ -98,6 +108,10 @@ impl ReceivePolicy for InboxPolicy {
 
     fn least_ack(&self) -> AckLevel {
         self.least_ack
+    }
+
+    fn is_privileged(&self, _: &Offer) -> bool {
+        self.is_privileged
     }
 
     fn directories(&self) -> Vec<PathBuf> {

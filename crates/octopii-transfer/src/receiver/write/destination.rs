@@ -10,6 +10,7 @@ use crate::digest::PrefixHasher;
 use crate::protocol::{AckLevel, ResumePoint};
 use crate::receiver::partial::journal::{Entry, Journal, JournalHeader, ResumedContent};
 use crate::receiver::partial::partial_file::PartialFile;
+use crate::receiver::write::archived::Archived;
 use crate::receiver::write::storage::{
     Announced, ChunkStorage, Resources, Target, no_memory, reserve_space, too_large,
 };
@@ -30,6 +31,8 @@ pub(crate) struct OpenDestination {
     pub(crate) block_size: u32,
     /// Level of the acknowledgement.
     pub(crate) level: AckLevel,
+    /// Further metadata of a file, in an archive transfer.
+    pub(crate) archived: Option<Arc<Archived>>,
 }
 
 /// A verified chunk under its final name, or in memory.
@@ -112,7 +115,16 @@ impl OpenDestination {
             }
         };
         let store = ChunkStorage { target, cached: false, written: 0 };
-        Ok(Opened::Sink(Box::new(Self { checker, store, journal, earlier, have, block_size, level })))
+        Ok(Opened::Sink(Box::new(Self {
+            checker,
+            store,
+            journal,
+            earlier,
+            have,
+            block_size,
+            level,
+            archived: None,
+        })))
     }
 
     /// Returns the digest of the whole content, if it is equal to the sender's.
@@ -137,12 +149,18 @@ impl OpenDestination {
             Target::File { temporary, name, existing, attributes, .. } => {
                 let level = self.level.max(AckLevel::Verified);
                 let file = FileHandle::clone(temporary.file());
-                if let Some((mode, modified)) = attributes {
+                // An archived file stays private until it has its group and its ACL.
+                if let Some((mode, modified)) = attributes.filter(|_| self.archived.is_none()) {
                     // After a crash, a later transfer or a sweep has to open the partial file.
                     set_attributes(&file, &temporary.dir().join(&name), mode | OWNER_ACCESS, modified);
                 }
                 let path = temporary.publish(&name, existing, level == AckLevel::Durable)?;
-                if let Some((mode, modified)) = attributes
+                if let Some(archived) = &self.archived {
+                    set_archived(&file, &path, archived, attributes);
+                    if level == AckLevel::Durable {
+                        file.sync_all().map_err(|e| TransferError::store("syncing", &path, e))?;
+                    }
+                } else if let Some((mode, modified)) = attributes
                     && mode & OWNER_ACCESS != OWNER_ACCESS
                 {
                     set_attributes(&file, &path, mode, modified);
@@ -215,5 +233,19 @@ const OWNER_ACCESS: u16 = 0o600;
 pub(crate) fn set_attributes(file: &FileHandle, path: &Path, mode: u16, modified: Timestamp) {
     if let Err(e) = file.set_attributes(mode.into(), Some(modified)) {
         tracing::warn!("{} has its content, but not its mode or time: {e}", display_path(path));
+    }
+}
+
+/// Sets the metadata of an archive transfer, or at least mode and time.
+pub(crate) fn set_archived(
+    file: &FileHandle,
+    path: &Path,
+    archived: &Archived,
+    attributes: Option<(u16, Timestamp)>,
+) {
+    if !archived.apply(file.inode(), path)
+        && let Some((mode, modified)) = attributes
+    {
+        set_attributes(file, path, mode, modified);
     }
 }

@@ -14,7 +14,8 @@ use crate::protocol::Extension;
 use crate::protocol::blocks::references::COVERED;
 use crate::protocol::sample::sample;
 use crate::receiver::policy::file_name::{numbered, taken_numbers};
-use crate::receiver::write::destination::{Finished, set_attributes};
+use crate::receiver::write::archived::Archived;
+use crate::receiver::write::destination::{Finished, set_archived, set_attributes};
 use crate::{AckLevel, Digest, Existing, FailureCode, Location, TransferError};
 
 /// Bytes that are hashed per call on a blocking thread.
@@ -32,6 +33,7 @@ pub(crate) struct ExistingFile {
     version: FileVersion,
     /// Mode and time that the file gets, because the offered file replaces it.
     attributes: Option<(u16, Timestamp)>,
+    archived: Option<Arc<Archived>>,
     pub(crate) size: u64,
     pub(crate) digest: Digest,
 }
@@ -72,10 +74,12 @@ impl ExistingFile {
         vfs: &Arc<dyn Vfs>,
         (dir, name, existing): (&Path, &OsStr, Existing),
         (size, offered): (u64, Extension),
+        archived: Option<Arc<Archived>>,
         failed_syncs: &FailedSyncs,
     ) -> Option<Self> {
         let sample = offered.sample?;
         let attributes = offered.attributes.filter(|_| existing == Existing::Replace);
+        let archived = archived.filter(|_| existing == Existing::Replace);
         let (vfs, dir, name) = (Arc::clone(vfs), dir.to_owned(), name.to_owned());
         let searching = move || {
             let path = |n| dir.join(numbered(&name, n));
@@ -93,15 +97,18 @@ impl ExistingFile {
                 let (file, version) = open_same(&*vfs, &path, size, sample).ok()??;
                 Some((path, file, version))
             });
-            latest.map(|(path, file, version)| Self {
+            let found = latest.map(|(path, file, version)| Self {
                 vfs,
                 path,
                 file,
                 version,
                 attributes,
+                archived,
                 size,
                 digest: Digest::of(b""),
-            })
+            });
+            // A change would also apply to its other names. A new file replaces it instead.
+            found.filter(|found| found.has_its_metadata() || !found.has_other_names())
         };
         let mut found = executor.blocking(searching).await?;
         // A sample misses most small changes. References find them without this pass over both files.
@@ -142,11 +149,11 @@ impl ExistingFile {
             return Err(TransferError::unacceptable(FailureCode::Busy, message));
         }
         // Setting equal attributes would change the version, and so fail other transfers of the same content.
-        if let Some((mode, modified)) = self.attributes
-            && (self.file.mode().map_err(failed)? != Some(mode.into())
-                || Timestamp::from_nanos(self.version.modified_ns) != modified)
-        {
-            set_attributes(&self.file, &self.path, mode, modified);
+        match (&self.archived, self.attributes) {
+            _ if self.has_its_metadata() => {}
+            (Some(archived), _) => set_archived(&self.file, &self.path, archived, self.attributes),
+            (None, Some((mode, modified))) => set_attributes(&self.file, &self.path, mode, modified),
+            (None, None) => {}
         }
         if level == AckLevel::Durable {
             self.sync().inspect_err(|_| failed_syncs.insert(&self.version))?;
@@ -155,8 +162,26 @@ impl ExistingFile {
         Ok(Finished { location, digest: self.digest, level, size: self.size })
     }
 
+    /// Returns whether the file needs no change of its metadata.
+    fn has_its_metadata(&self) -> bool {
+        if let Some(archived) = &self.archived {
+            let read =
+                self.file.inode().and_then(|inode| Ok((inode.status()?, inode.extended_attributes()?)));
+            return read.is_ok_and(|(status, attributes)| archived.matches(&status, &attributes));
+        }
+        self.attributes.is_none_or(|(mode, modified)| {
+            self.file.mode().is_ok_and(|found| found == Some(mode.into()))
+                && Timestamp::from_nanos(self.version.modified_ns) == modified
+        })
+    }
+
+    fn has_other_names(&self) -> bool {
+        self.file.inode().and_then(|inode| inode.status()).is_ok_and(|status| status.links > 1)
+    }
+
     fn sync(&self) -> Result<(), TransferError> {
-        self.file.sync_data().map_err(|e| TransferError::store("syncing", &self.path, e))?;
+        let synced = if self.archived.is_some() { self.file.sync_all() } else { self.file.sync_data() };
+        synced.map_err(|e| TransferError::store("syncing", &self.path, e))?;
         let Some(dir) = self.path.parent() else { return Ok(()) };
         self.vfs.sync_dir(dir).map_err(|e| TransferError::store("syncing the directory", dir, e))
     }

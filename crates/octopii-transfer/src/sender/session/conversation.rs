@@ -16,6 +16,7 @@ use crate::sender::progress::Phase;
 use crate::sender::session::in_transit::InTransit;
 use crate::sender::session::rate_limit::RateLimiter;
 use crate::sender::session::status_query::read_acceptance;
+use crate::warnings::MAX_WARNINGS;
 use crate::{FailureCode, TransferError};
 
 /// Capacity of the queue for requested repairs. If it is full, the receiver waits.
@@ -37,6 +38,8 @@ impl SendSession {
         let talk = async {
             let mut offer = self.offer();
             content.describe(connection.peer().node_id, &mut offer);
+            offer.inode.take_if(|_| self.omits_inode.load(Ordering::Relaxed));
+            self.has_inode.store(offer.inode.is_some(), Ordering::Relaxed);
             offer.extension = match self.is_older.load(Ordering::Relaxed) {
                 true => None,
                 false => Some(offer.extension.unwrap_or_default()),
@@ -135,6 +138,7 @@ impl SendSession {
             compressed: self.options.compress.is_some(),
             stored: None,
             extension: None,
+            inode: None,
         }
     }
 
@@ -145,7 +149,7 @@ impl SendSession {
         content: &mut impl Content,
         repairs: mpsc::Sender<(u64, Bytes)>,
     ) -> Result<Acknowledgement, TransferError> {
-        let mut repaired = 0;
+        let (mut repaired, mut warnings) = (0, 0);
         loop {
             let header = recv.header().await?;
             let body = recv.body(header).await?;
@@ -174,6 +178,10 @@ impl SendSession {
                     tracing::warn!(peer = %self.addr, offset = span.offset, "sending a damaged block again");
                     // An error means that `send_content` has failed. Its error is the result.
                     let _ = repairs.send((span.offset, content.reread(span).await?)).await;
+                }
+                Tag::Warning if self.has_inode.load(Ordering::Relaxed) && warnings < MAX_WARNINGS => {
+                    warnings += 1;
+                    tracing::warn!(peer = %self.addr, "{}", protocol::decode_warning(&body)?);
                 }
                 Tag::Ack => return Ok(protocol::decode_ack(&body)?),
                 Tag::Fail => {

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, lchown, symlink};
 use std::path::Path;
 
-use octopii_transfer::{FailureReason, Links, TreeInbox, TreeReport};
+use octopii_transfer::{Existing, FailureReason, InboxPolicy, Links, SendOptions, TreeInbox, TreeReport};
 use octopii_vfs::SpecialFile;
 
 use super::raw_tree::{RawTree, directory, file, link};
@@ -159,6 +159,34 @@ async fn links_arrive_in_any_spelling() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn single_file_keeps_its_metadata() {
+    let (a, b) = (Node::new(1), Node::new(2));
+    let path = a.tree().join("f");
+    put(&a.tree(), "f", b"content");
+    drop(lchown(&path, Some(4321), Some(4321)));
+    set_attribute(&path, "user.a", Some(b"1"));
+    set_attribute(&path, ACL, Some(&acl(5)));
+    chmod(&path, 0o4750);
+    let send = async |privileged| {
+        b.transfer
+            .receive("file", InboxPolicy::new(b.inbox()).existing(Existing::Replace).privileged(privileged));
+        let mut sent = a.transfer.send_archived(&path, vec![b.addr()], SendOptions::new("file")).await;
+        sent.remove(0).into_result().unwrap().sent_bytes
+    };
+    let seen = |dir: &Path| snapshot(dir).remove(Path::new("f")).unwrap();
+    assert_eq!(send(false).await, 7);
+    let copy = seen(&b.inbox());
+    assert_eq!((copy.mode & 0o7777, copy.attributes), (0o750, seen(&a.tree()).attributes));
+    assert_eq!((send(true).await, seen(&b.inbox())), (0, seen(&a.tree())));
+    // Another name of the old file keeps its mode.
+    let backup = b.dir.path().join("backup");
+    fs::hard_link(b.inbox().join("f"), &backup).unwrap();
+    chmod(&path, 0o2755);
+    send(true).await;
+    assert_eq!((seen(&b.inbox()), fs::metadata(backup).unwrap().mode() & 0o7777), (seen(&a.tree()), 0o4750));
+}
+
 fn hard_link(name: &[u8], first: u64, path: &[u8]) -> Vec<u8> {
     [&[7, name.len() as u8], name, &first.to_le_bytes(), &(path.len() as u16).to_le_bytes(), path].concat()
 }
@@ -190,6 +218,19 @@ async fn hard_links_do_not_lead_outside() {
     hand.finish_manifest().await;
     hand.expect_done().await;
     assert_eq!(names(&b.inbox().join("tree")), ["a", "theirs"]);
+}
+
+/// No file can get the highest user id. The program would run with the rights of the receiver.
+#[tokio::test(flavor = "multi_thread")]
+async fn set_id_bits_need_the_owner() {
+    let (a, b) = nodes(|inbox| inbox.privileged(true));
+    let (mut hand, _) = RawTree::open_with(&a, &b, 0b10_0000, 7, "tree").await;
+    let inode = [&0o4755u16.to_le_bytes()[..], &[0; 12], &[0xff; 4], &[0; 6]].concat();
+    hand.extended_page(&[[file(b"f", 1), vec![1], inode].concat(), plain(super::raw_tree::end())]).await;
+    hand.pack(&[super::raw_tree::content(0, b"x")]).await;
+    hand.finish_manifest().await;
+    hand.expect_done().await;
+    assert_eq!(fs::metadata(b.inbox().join("tree/f")).unwrap().mode() & 0o7777, 0o755);
 }
 
 /// The files never arrive, so the receiver would hold all their attributes.
