@@ -47,7 +47,7 @@ pub use digest::Digest;
 pub use directory::decode_tree_message;
 pub use directory::{
     Depth, EntryFn, Exclude, Links, ReceivedTree, SharedDir, TreeDestination, TreeInbox, TreeLimits,
-    TreeOffer, TreeOptions, TreePolicy, TreeRequest,
+    TreeOffer, TreeOptions, TreePolicy, TreeRequest, TreeTerms,
 };
 pub use error::{FailureCode, Refusal, SourceError, StartError, TransferError};
 pub use fanout::{Distribution, Topology, TransferResult};
@@ -56,6 +56,7 @@ pub use protocol::id::TransferId;
 pub use protocol::name::{decode_name, encode_name};
 pub use protocol::{AckLevel, Acknowledgement, TransferStatus};
 pub use receipt::{EntryError, EntryOutcome, FailedEntry, FailureReason, Receipt, TreeReport};
+pub use receiver::pipe::Pipe;
 pub use receiver::policy::existing::Existing;
 pub use receiver::policy::file_name::check_file_name;
 pub use receiver::policy::inbox::InboxPolicy;

@@ -308,10 +308,20 @@ impl Transfer {
         path: impl Into<PathBuf>,
         options: impl Into<TreeOptions>,
     ) -> Result<Receipt, TransferError> {
+        self.send_shared_with(addr, dir, path.into(), options.into().into()).await
+    }
+
+    /// Like [`send_shared`](Self::send_shared), with the further settings of a [`TreeRequest`].
+    pub async fn send_shared_with(
+        &self,
+        addr: SocketAddr,
+        dir: &SharedDir,
+        path: PathBuf,
+        request: TreeRequest,
+    ) -> Result<Receipt, TransferError> {
         let shared = Arc::clone(&self.service.shared);
         let executor = shared.executor.clone();
-        let sending =
-            Box::pin(directory::send_shared(shared, addr, dir.clone(), path.into(), options.into()));
+        let sending = Box::pin(directory::send_shared(shared, addr, dir.clone(), path, request));
         executor.run(sending).await.unwrap_or(Err(TransferError::ShuttingDown))
     }
 

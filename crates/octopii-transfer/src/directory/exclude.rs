@@ -99,6 +99,11 @@ impl Exclude {
         }
     }
 
+    /// Returns the paths of [`select`](Self::select) and the directories above them, in order. `None` means all.
+    pub fn selected(&self) -> Option<impl Iterator<Item = (&Path, Depth)>> {
+        self.selection.as_ref().map(|selection| selection.iter())
+    }
+
     /// Returns the patterns for the entries that a receiver must not remove. Fails if they are too long.
     pub fn protected(&self) -> Result<Self, TransferError> {
         let Some(selection) = &self.selection else { return Ok(self.clone()) };

@@ -40,7 +40,7 @@ pub(crate) use fanout::send_to_all;
 #[cfg(feature = "fuzzing")]
 pub use fuzzing::decode_tree_message;
 pub use options::{Links, TreeOptions, TreeRequest};
-pub use policy::{ReceivedTree, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy};
+pub use policy::{ReceivedTree, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy, TreeTerms};
 pub(crate) use receiver::admission::serve;
 pub use report::EntryFn;
 pub(crate) use sender::send;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use octopii_transport::PeerIdentity;
 
 use super::path::MAX_DEPTH;
-use crate::{EntryOutcome, Existing, Refusal, TransferError, TransferId, TreeReport};
+use crate::{EntryOutcome, Exclude, Existing, Refusal, TransferError, TransferId, TreeReport};
 
 /// A directory that a peer offers to send. Only `peer` and `remote_addr` are verified. The sender chooses all
 /// other fields.
@@ -25,7 +25,8 @@ pub struct TreeOffer {
     /// Whether the sender requests the removal of everything that its source does not have. The receiver
     /// refuses this unless [`TreeDestination::delete`] allows it.
     pub delete: bool,
-    /// Whether this is a dry run. The receiver then changes nothing, and calls only `accept` of the policy.
+    /// Whether this is a dry run. The receiver then changes nothing, and calls only `accept` and `terms` of the
+    /// policy. See [`TreeTerms::reports_dry_run`].
     pub dry_run: bool,
     /// Identity of the sender, from its verified certificate.
     pub peer: PeerIdentity,
@@ -95,6 +96,27 @@ impl TreeDestination {
     }
 }
 
+/// Rules of the receiver for one directory, beyond its [`TreeDestination`]. They hold under any options of the
+/// sender, so a node that has requested the directory need not trust the sender with them.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct TreeTerms {
+    /// Entries that are neither written nor removed. Default: those that the sender excludes.
+    pub exclude: Exclude,
+    /// Maximum number of entries to remove; see [`TreeRequest::max_delete`](crate::TreeRequest::max_delete).
+    /// A later answer of the policy counts from that moment. Default: the limit of the sender.
+    pub max_delete: Option<u64>,
+    /// Whether the transfer fails instead of removing anything if the source has no entries. Default: no.
+    pub refuses_empty_source: bool,
+    /// Whether the transfer fails at anything that only an [archive](crate::TreeRequest::archive) has, such as a
+    /// hard link or an extended attribute. Default: no.
+    pub refuses_archive: bool,
+    /// Whether an empty directory with the name is used under every [`Existing`]. Default: no.
+    pub uses_empty_directory: bool,
+    /// Whether the policy also gets the entries and the result of a dry run. Default: no.
+    pub reports_dry_run: bool,
+}
+
 /// A received directory. All files and removals in its report are durable.
 #[derive(Debug, Clone)]
 pub struct ReceivedTree {
@@ -112,6 +134,12 @@ pub struct ReceivedTree {
 pub trait TreePolicy: Send + Sync + 'static {
     /// Accepts or refuses an offer. The sender receives the message of the refusal.
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal>;
+
+    /// Returns the rules for an accepted offer. The receiver asks again before it removes files.
+    fn terms(&self, offer: &TreeOffer) -> TreeTerms {
+        let _ = offer;
+        TreeTerms::default()
+    }
 
     /// Called with the outcome of each entry, in no particular order.
     ///

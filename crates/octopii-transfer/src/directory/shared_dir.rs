@@ -10,7 +10,7 @@ use std::sync::Arc;
 use octopii_vfs::{Attributes, EntryKind, Vfs};
 
 use super::hash::hash_file;
-use super::options::TreeOptions;
+use super::options::TreeRequest;
 use super::path::check_entry_name;
 use super::sender::send_opened;
 use super::sender::source_dir::SourceDir;
@@ -75,7 +75,7 @@ pub(crate) async fn send_shared(
     addr: SocketAddr,
     dir: SharedDir,
     path: PathBuf,
-    options: TreeOptions,
+    request: TreeRequest,
 ) -> Result<Receipt, TransferError> {
     let selecting = shared.executor.blocking(move || {
         let unreadable = |error: io::Error| match error.kind() {
@@ -90,9 +90,12 @@ pub(crate) async fn send_shared(
         }
     });
     match selecting.await? {
-        Selected::File(source) => sender::send(shared, addr, source, options.send).await.result,
+        Selected::File(source) => {
+            let source = if request.archive { SendSource::Archive(Box::new(source)) } else { source };
+            sender::send(shared, addr, source, request.options.send).await.result
+        }
         Selected::Directory(opened) => {
-            Box::pin(send_opened(shared, addr, opened, options.into(), None)).await.map(Receipt::from)
+            Box::pin(send_opened(shared, addr, opened, request, None)).await.map(Receipt::from)
         }
     }
 }

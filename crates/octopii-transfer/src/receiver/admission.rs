@@ -183,8 +183,13 @@ async fn prepare(
         None => Arc::clone(&shared.resources),
         Some(min_free_space) => Arc::new(Resources { min_free_space, ..(*shared.resources).clone() }),
     };
-    let mut sink =
-        open(shared, &resources, &Arc::new(destination), body, about, level).await.map_err(refuse)?;
+    let opened = match (&destination, policy.pipe(offer)) {
+        (Destination::Memory { limit }, Some(pipe)) => {
+            OpenDestination::of_pipe(pipe, *limit, (body.size, body.block_size), about)
+        }
+        _ => open(shared, &resources, &Arc::new(destination), body, about, level).await,
+    };
+    let mut sink = opened.map_err(refuse)?;
     let shelve = |key| {
         let file = Arc::clone(sink.store.file()?.file());
         shared.relay_store.put(key, file, body.block_size, sink.checker.offset())
@@ -209,7 +214,7 @@ fn level(destination: &Destination, wanted: Option<AckLevel>, least: AckLevel) -
         Destination::File { .. } => Ok(wanted.unwrap_or(AckLevel::Durable).max(least)),
         Destination::Memory { .. } if wanted == Some(AckLevel::Durable) => Err(Refusal::new(
             FailureCode::AckLevel,
-            "the receiver stores this chunk in memory, so it cannot be durable: request `verified`",
+            "the receiver keeps this chunk in memory or writes it to a pipe, so it cannot be durable: request `verified`",
         )),
         Destination::Memory { .. } => {
             Ok(wanted.unwrap_or(AckLevel::Verified).max(least).min(AckLevel::Verified))

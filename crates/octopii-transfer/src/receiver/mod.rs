@@ -3,6 +3,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod partial;
+pub(crate) mod pipe;
 pub(crate) mod pipeline;
 pub(crate) mod policy;
 pub(crate) mod relay;

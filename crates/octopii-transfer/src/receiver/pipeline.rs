@@ -5,11 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transport::Executor;
 use octopii_vfs::FileHandle;
 use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::protocol::transfer_activity::TransferActivity;
@@ -33,6 +35,9 @@ const EARLY_SYNC: u64 = 16 << 20;
 
 /// The same limit for content with holes. Holes cost only the time to hash them again.
 const EARLY_SYNC_WITH_HOLES: u64 = 256 << 20;
+
+/// Interval of the checks whether blocks can still arrive, while a pipe is full.
+const PIPE_PERIOD: Duration = Duration::from_millis(200);
 
 /// Result of storing without an error.
 #[derive(Debug)]
@@ -191,6 +196,9 @@ impl WritePipeline {
                             self.take_repairs(place, arrivals).await?;
                         }
                         self.finish_sync(place).await?;
+                        if let (PipelineEnd::Whole(digest), Some(sink)) = (&end, place.as_mut()) {
+                            self.close_pipe(sink, *digest).await?;
+                        }
                         return Ok(end);
                     }
                 }
@@ -221,8 +229,42 @@ impl WritePipeline {
                 }
             }
             self.step(place, blocks).await?;
+            self.write_pipe(place, arrivals).await?;
             self.sync_early(place).await?;
         }
+    }
+
+    /// Writes the verified blocks, if the destination is a pipe. Waits for its writer while blocks can arrive.
+    /// After that, the transfer must end soon, because the next attempt waits for the pipe.
+    async fn write_pipe(
+        &mut self,
+        place: &mut Option<Box<OpenDestination>>,
+        arrivals: &mut mpsc::Receiver<ReceivedItem>,
+    ) -> Result<(), TransferError> {
+        if place.as_mut().is_none_or(|sink| sink.store.pipe().is_none()) {
+            return Ok(());
+        }
+        self.step(place, Vec::new()).await?;
+        let Some(mut sink) = place.take() else { return Err(TransferError::ShuttingDown) };
+        let sink = place.insert(self.executor.blocking(move || sink.fill_pipe().map(|()| sink)).await?);
+        let _working = self.activity.working();
+        while let Some(pipe) = sink.store.pipe() {
+            match timeout(PIPE_PERIOD, pipe.write()).await {
+                Ok(written) => return written,
+                Err(_) if arrivals.is_closed() => break,
+                Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the rest of the content, if the destination is a pipe. `digest` is that of the sender.
+    async fn close_pipe(&mut self, sink: &mut OpenDestination, digest: Digest) -> Result<(), TransferError> {
+        let verified = sink.verify(digest);
+        let Some(pipe) = sink.store.pipe() else { return Ok(()) };
+        pipe.complete(verified?)?;
+        let _working = self.activity.working();
+        pipe.write().await
     }
 
     fn end(&self, place: &Option<Box<OpenDestination>>, open: bool) -> PipelineEnd {

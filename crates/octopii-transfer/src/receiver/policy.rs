@@ -11,7 +11,7 @@ use bytes::Bytes;
 use octopii_transport::PeerIdentity;
 use octopii_vfs::FileHandle;
 
-use crate::{AckLevel, Digest, Existing, Refusal, TransferError, TransferId};
+use crate::{AckLevel, Digest, Existing, Pipe, Refusal, TransferError, TransferId};
 
 /// Offer of a chunk.
 ///
@@ -145,6 +145,15 @@ pub trait ReceivePolicy: Send + Sync + 'static {
     fn is_privileged(&self, offer: &Offer) -> bool {
         let _ = offer;
         false
+    }
+
+    /// Returns a writer for a chunk with the destination [`Destination::Memory`]. The content then passes through
+    /// it, and [`ReceivedChunk::location`] has no bytes. Default: none.
+    ///
+    /// Like `progress`, it runs on a thread of the network and must return quickly.
+    fn pipe(&self, offer: &Offer) -> Option<Pipe> {
+        let _ = offer;
+        None
     }
 
     /// Returns the free disk space that files of this purpose must leave, in bytes. `None` applies

@@ -11,6 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::protocol::relay::Need;
 use crate::protocol::{self, Acceptance, MAX_REPAIRS, Span};
 use crate::receiver::admission::Session;
+use crate::receiver::pipe::Pipe;
 
 /// Maximum interval between progress messages.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
@@ -48,6 +49,7 @@ pub(crate) fn respond(
     let (pieces, mut listed) = mpsc::channel::<Vec<u8>>(QUEUE);
     let (policy, offer) = (Arc::clone(&session.policy), Arc::clone(&session.offer));
     let (acceptance, verified) = (protocol::accept(acceptance), Arc::clone(session.registration.verified()));
+    let pipe = policy.pipe(&offer);
     let responding = executor.spawn(async move {
         send.write_all(&acceptance).await?;
         let mut next_progress = Instant::now() + PROGRESS_PERIOD;
@@ -69,9 +71,13 @@ pub(crate) fn respond(
                 Some(need) = needed.recv() => send.write_all(&protocol::relay::need(&need)).await?,
                 Some(span) = wanted.recv() => send.write_all(&protocol::again(span)).await?,
                 _ = timeout_at(next_progress, advanced) => {
-                    reported = *verified.borrow();
+                    let before = std::mem::replace(&mut reported, *verified.borrow());
                     policy.progress(&offer, reported);
                     send.write_all(&protocol::progress(reported)).await?;
+                    if reported == before && pipe.as_ref().is_some_and(Pipe::is_writing) {
+                        // A report of 0 after a higher one tells the sender to wait without a time limit.
+                        send.write_all(&protocol::progress(0)).await?;
+                    }
                     next_progress = Instant::now() + PROGRESS_PERIOD;
                 }
                 Some(pieces) = listed.recv() => send.write_all(&pieces).await?,

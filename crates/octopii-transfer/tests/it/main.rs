@@ -18,6 +18,7 @@ mod many;
 mod names;
 mod nodes;
 mod older_versions;
+mod pipes;
 mod raw;
 mod receivers_by_hand;
 mod recording;

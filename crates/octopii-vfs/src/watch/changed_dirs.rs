@@ -84,6 +84,16 @@ impl ChangedDirs {
         other.replaced.iter().for_each(|path| self.add_replaced(path));
     }
 
+    /// Returns the directories in order, each with whether everything below it has changed too.
+    pub fn iter(&self) -> impl Iterator<Item = (&Path, bool)> {
+        self.dirs.iter().map(|(path, has_all_below)| (path.as_path(), *has_all_below))
+    }
+
+    /// Returns the paths of [`add_replaced`](Self::add_replaced), in order.
+    pub fn replaced(&self) -> impl Iterator<Item = &Path> {
+        self.replaced.iter().map(PathBuf::as_path)
+    }
+
     /// Returns whether this directory or a directory below it has changed.
     pub fn affects(&self, path: &Path) -> bool {
         self.has_all_below(path) || self.below(path).next().is_some()

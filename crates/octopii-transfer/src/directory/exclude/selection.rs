@@ -37,6 +37,10 @@ impl Selection {
         Ok(Self(listed))
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&Path, Depth)> {
+        self.0.iter().map(|(path, depth)| (path.as_path(), *depth))
+    }
+
     pub(super) fn contains(&self, path: &Path) -> bool {
         self.0.contains_key(path)
             || path.parent().and_then(|parent| self.0.get(parent)) == Some(&Depth::Children)

@@ -78,6 +78,15 @@ pub(crate) enum Entry {
 }
 
 impl Entry {
+    /// Returns whether only an archive transfer has such an entry.
+    pub(crate) fn is_archived(&self) -> bool {
+        match self {
+            Self::File { inode, .. } | Self::End { inode, .. } | Self::Link { inode, .. } => inode.is_some(),
+            Self::HardLink { .. } | Self::Special { .. } => true,
+            Self::Directory { .. } | Self::Kept { .. } | Self::LeftOut { .. } => false,
+        }
+    }
+
     /// Returns the [cost](Inode::cost) of its extended attributes.
     pub(crate) fn cost(&self) -> usize {
         match self {

@@ -98,16 +98,27 @@ async fn accept(
     let name = PathBuf::from(OsString::from_vec(name));
     let offer = TreeOffer { id, delete, dry_run, purpose, name, meta, peer, remote_addr };
     let (asked, question) = (Arc::clone(&policy), offer.clone());
-    let deciding =
-        move || asked.accept(&question).map(|to| (to, asked.is_fresh(), asked.is_privileged(&question)));
-    let (mut to, is_fresh, is_privileged) = shared.executor.blocking(deciding).await?;
+    let deciding = move || {
+        let to = asked.accept(&question)?;
+        Ok::<_, Refusal>((to, asked.is_fresh(), asked.is_privileged(&question), asked.terms(&question)))
+    };
+    let (mut to, is_fresh, is_privileged, own) = shared.executor.blocking(deciding).await?;
+    let max_delete = max_delete.into_iter().chain(own.max_delete).min();
     // Only archive transfers have set-id and sticky bits.
     to.mode_mask &= 0o777;
     if delete && !to.delete {
         let message = "nothing is removed here: send it without that, or have the receiver allow it";
         return Err(Refusal::new(FailureCode::Rejected, message));
     }
-    let claim = WriteRequest { transfer: id, source, peer, delete, dry_run, is_fresh };
+    let claim = WriteRequest {
+        transfer: id,
+        source,
+        peer,
+        delete,
+        dry_run,
+        is_fresh,
+        uses_empty: own.uses_empty_directory,
+    };
     // A sender can start again before this node has noticed the lost connection.
     let is_restarted = !dry_run && trees.sessions.supersede(peer.node_id, id);
     let patience = if is_restarted { ENDING } else { LOCKED };
@@ -121,11 +132,12 @@ async fn accept(
     let terms = Terms { delete, dry_run, is_extended, is_privileged };
     let checking =
         move || Checker::new(&root, to, asked, vfs, min_free_space, terms).map(|checker| (root, checker));
-    let (root, checker) = shared.executor.blocking(checking).await.map_err(|e| e.to_peer())?;
+    let (root, mut checker) = shared.executor.blocking(checking).await.map_err(|e| e.to_peer())?;
+    (checker.exclude, checker.refuses_archive) = (own.exclude, own.refuses_archive);
     let packs = Arc::new(ReceivedPacks::default());
     let (arrived, arrivals) = mpsc::unbounded_channel();
-    // In a dry run, the verdicts are the result. No file is requested, and the policy gets nothing.
-    let (mut receiving_policy, mut session, mut decompressor) = (None, None, None);
+    // In a dry run, the verdicts are the result. No file is requested.
+    let (mut session, mut decompressor) = (None, None);
     if !dry_run {
         let state = Session {
             awaited: Arc::clone(&awaited),
@@ -142,11 +154,11 @@ async fn accept(
             let message = "a transfer of a directory with this id is in progress";
             return Err(Refusal::new(FailureCode::DuplicateId, message));
         }
-        receiving_policy = Some(policy);
         if compressed && shared.options.decompress {
             decompressor = Decompressor::new();
         }
     }
+    let receiving_policy = (!dry_run || own.reports_dry_run).then_some(policy);
     let work = ReceiverDisk::new(offer, receiving_policy, root, checker, (awaited, packs), decompressor);
     Ok((Accepted { work, format, knows_warnings: origin.is_some(), max_delete, arrivals, session }, slot))
 }

@@ -19,6 +19,7 @@ use super::hard_link::{HardLink, Originals};
 use super::removal::UnlistedPaths;
 use super::requested::{RequestedFile, RequestedFiles};
 use super::target_dir::Root;
+use crate::directory::exclude::Exclude;
 use crate::directory::path::{MAX_DEPTH, MAX_DIRECTORY_PATH};
 use crate::directory::path::{MAX_NAME, check_entry_name};
 use crate::directory::policy::TreeDestination;
@@ -147,6 +148,9 @@ pub(crate) struct Checker {
     pub(crate) rules: Arc<ArchiveRules>,
     pub(crate) originals: Arc<Originals>,
     pub(crate) extras: UnlistedPaths,
+    /// Patterns of the receiver. A sender that lists a matching entry ignores the request.
+    pub(crate) exclude: Exclude,
+    pub(crate) refuses_archive: bool,
     /// Activity of the transfer.
     pub(crate) pulse: Arc<TransferActivity>,
 }
@@ -184,6 +188,8 @@ impl Checker {
             is_extended,
             originals: Arc::default(),
             extras,
+            exclude: Exclude::default(),
+            refuses_archive: false,
             pulse: Arc::default(),
         })
     }
@@ -227,6 +233,9 @@ impl Checker {
         free: &mut Option<u64>,
         checked: &mut PageResult,
     ) -> Result<Verdict, TransferError> {
+        if self.refuses_archive && entry.is_archived() {
+            return Err(Malformed("the sender sends an archive, which the receiver has not requested").into());
+        }
         let number = self.next;
         let Some(level) = self.levels.last_mut() else {
             return Err(Malformed("entries follow the end of the directory").into());
@@ -279,6 +288,10 @@ impl Checker {
                 || self.shown(root, &path).as_os_str().len() > MAX_DIRECTORY_PATH)
         {
             return Err(Malformed("directories are nested too deeply").into());
+        }
+        let is_written = !matches!(entry, Entry::Kept { .. } | Entry::LeftOut { .. });
+        if is_written && self.exclude.matches(path.strip_prefix(&root.path).unwrap_or(&path), is_directory) {
+            return Err(Malformed("the sender lists an entry that the receiver has excluded").into());
         }
         if matches!(entry, Entry::Kept { .. }) && parent != DirState::Refused {
             check_kept(root, &path)?;

@@ -18,12 +18,12 @@ use crate::directory::receiver::target_dir::Root;
 use crate::directory::report::OutcomeLog;
 use crate::protocol::blocks::compression::Decompressor;
 use crate::protocol::framing::{HEADER_LEN, Malformed};
-use crate::{EntryError, EntryOutcome, FailureReason, TransferError};
+use crate::{EntryError, EntryOutcome, FailureCode, FailureReason, TransferError};
 
 /// State for the disk operations. It is locked on blocking threads, or for a short time only.
 pub(in crate::directory) struct ReceiverDisk {
     pub(super) offer: TreeOffer,
-    /// `None` in a dry run, which has no result for the policy.
+    /// `None` in a dry run, unless the policy wants its result.
     pub(super) policy: Option<Arc<dyn TreePolicy>>,
     pub(super) root: Root,
     pub(super) checker: Checker,
@@ -196,6 +196,32 @@ impl ReceiverDisk {
             archived,
         });
         None
+    }
+
+    /// Fails if a removal exceeds the limit of the sender or the terms of the policy. Changes nothing.
+    pub(super) fn limit(
+        &self,
+        removal: Removal,
+        max_delete: Option<u64>,
+        advance: &dyn Fn() -> bool,
+    ) -> Result<Removal, TransferError> {
+        let terms = self.policy.as_ref().map(|policy| policy.terms(&self.offer)).unwrap_or_default();
+        // The only entry is the end of the root.
+        if terms.refuses_empty_source && self.checker.is_complete() && self.checker.next() == 1 {
+            return removal.limited(0, 0, advance).map_err(|error| match error {
+                TransferError::Unacceptable(refusal) if refusal.code == FailureCode::TooLarge => {
+                    let message =
+                        "nothing was removed, because the source is empty: check it, or add `--force`";
+                    TransferError::unacceptable(FailureCode::Rejected, message)
+                }
+                error => error,
+            });
+        }
+        let removed = self.ledger.tally.removed;
+        match max_delete.into_iter().chain(terms.max_delete.map(|more| more.saturating_add(removed))).min() {
+            Some(most) => removal.limited(most, removed, advance),
+            None => Ok(removal),
+        }
     }
 
     /// Removes up to `most` entries that the source does not have, and records the outcomes.

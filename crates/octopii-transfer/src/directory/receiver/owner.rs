@@ -46,6 +46,8 @@ pub(crate) struct WriteRequest {
     pub(crate) dry_run: bool,
     /// Whether the receiver's policy keeps a complete directory of the same source.
     pub(crate) is_fresh: bool,
+    /// Whether the receiver's policy treats an empty directory like a missing one.
+    pub(crate) uses_empty: bool,
 }
 
 impl Owner {

@@ -120,7 +120,7 @@ pub(in crate::directory) async fn receive(
                 let work = lock(&failed);
                 tracing::debug!(id = %work.offer.id, "receiving a directory failed: {error}");
                 let Some(policy) = &work.policy else { return };
-                if let Err(e) = work.root.remove_staged() {
+                if !dry_run && let Err(e) = work.root.remove_staged() {
                     tracing::warn!(dir = %work.root.base_path.display(), "cannot clean up: {e}");
                 }
                 policy.failed(&work.offer, &error);
@@ -354,13 +354,15 @@ impl TreeReceiver<'_> {
             let ReceiverDisk { root, offer, policy, ledger, .. } = work;
             let tally = ledger.tally;
             let Some(policy) = policy else { return Ok(protocol::done(&tally, manifest)) };
-            root.complete().map_err(|e| TransferError::store("remembering", &root.base_path, e))?;
-            // Removes packs that the sender has not released.
-            if let Err(e) = root.remove_staged() {
-                tracing::warn!(dir = %root.base_path.display(), "cannot clean up: {e}");
+            if !offer.dry_run {
+                root.complete().map_err(|e| TransferError::store("remembering", &root.base_path, e))?;
+                // Removes packs that the sender has not released.
+                if let Err(e) = root.remove_staged() {
+                    tracing::warn!(dir = %root.base_path.display(), "cannot clean up: {e}");
+                }
+                // Removes partial files of earlier attempts, if they are too old or too many.
+                service.sweep(&root.staging_dir());
             }
-            // Removes partial files of earlier attempts, if they are too old or too many.
-            service.sweep(&root.staging_dir());
             let report = std::mem::take(ledger).report(
                 offer.id,
                 root.path.clone(),

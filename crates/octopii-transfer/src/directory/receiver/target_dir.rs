@@ -110,7 +110,8 @@ impl Root {
         }
         let hidden = hidden(path);
         let known = present(base, &hidden).map_err(|e| store("looking beside", e))?.is_some();
-        if found.is_some() && !known {
+        let is_usable = claim.uses_empty && base.names(path).is_ok_and(|names| names.is_empty());
+        if found.is_some() && !known && !is_usable {
             match to.existing {
                 Existing::Replace => {}
                 Existing::KeepBoth => return Ok(Tried::Taken),
@@ -264,7 +265,9 @@ fn check_owner(
         (_, Some(owner)) if !owner.complete || owner.transfer == Some(claim.transfer) => true,
         // An empty directory without a record: a transfer crashed directly after it had created the root. It
         // is also safe to use if another program created it.
-        _ if known && owner.is_none() && base.names(path).is_ok_and(|names| names.is_empty()) => {
+        _ if (claim.uses_empty || known && owner.is_none())
+            && base.names(path).is_ok_and(|names| names.is_empty()) =>
+        {
             return Ok(Some(Some((claim.source, claim.peer.node_id))));
         }
         (Existing::Skip | Existing::Refuse, _) => return Err(to.existing.refusal()),

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use octopii_vfs::{FileHandle, Timestamp};
 
 use crate::digest::PrefixHasher;
 use crate::protocol::{AckLevel, ResumePoint};
 use crate::receiver::partial::journal::{Entry, Journal, JournalHeader, ResumedContent};
 use crate::receiver::partial::partial_file::PartialFile;
+use crate::receiver::pipe::{OpenPipe, Pipe};
 use crate::receiver::write::archived::Archived;
 use crate::receiver::write::storage::{
     Announced, ChunkStorage, Resources, Target, no_memory, reserve_space, too_large,
@@ -127,6 +129,35 @@ impl OpenDestination {
         })))
     }
 
+    /// Opens a pipe for at most `limit` bytes. With `resume`, continues near the end of its earlier content.
+    pub(crate) fn of_pipe(
+        pipe: Pipe,
+        limit: u64,
+        (size, block_size): (Option<u64>, u32),
+        resume: Option<JournalHeader>,
+    ) -> Result<Box<Self>, TransferError> {
+        if size.is_some_and(|size| size > limit) {
+            return Err(too_large(limit));
+        }
+        let (pipe, bytes, hasher) = OpenPipe::open(pipe, resume.map(|about| (about.key, size, block_size)))?;
+        let have = ResumePoint { bytes, prefix: hasher.prefix() };
+        let mut checker = BlockVerifier::new(hasher, bytes, block_size);
+        checker.chains = Some(BTreeMap::new());
+        let store =
+            ChunkStorage { target: Target::Pipe { pipe: Box::new(pipe), limit }, cached: false, written: 0 };
+        let (journal, earlier, level) = (None, Arc::default(), AckLevel::Verified);
+        Ok(Box::new(Self { checker, store, journal, earlier, have, block_size, level, archived: None }))
+    }
+
+    /// Passes the verified blocks to the pipe. All of them must be stored.
+    pub(crate) fn fill_pipe(&mut self) -> Result<(), TransferError> {
+        let verified = ResumePoint { bytes: self.checker.offset(), prefix: self.checker.hasher.prefix() };
+        let chains = self.checker.chains.as_mut();
+        self.store
+            .pipe()
+            .map_or(Ok(()), |pipe| pipe.take(verified, chains.map(std::mem::take).unwrap_or_default()))
+    }
+
     /// Returns the digest of the whole content, if it is equal to the sender's.
     pub(crate) fn verify(&self, expected: Digest) -> Result<Digest, TransferError> {
         let digest = self.checker.hasher.prefix();
@@ -166,6 +197,9 @@ impl OpenDestination {
                     set_attributes(&file, &path, mode, modified);
                 }
                 Ok(Finished { location: Location::File(path), digest, level, size })
+            }
+            Target::Pipe { .. } => {
+                Ok(Finished { location: Location::Memory(Bytes::new()), digest, level: self.level, size })
             }
             Target::Memory { buffer, .. } => {
                 let (location, level) = (Location::Memory(buffer.into()), AckLevel::Verified);

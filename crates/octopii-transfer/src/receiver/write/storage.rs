@@ -1,4 +1,4 @@
-//! Storage for the blocks of an incoming chunk: a partial file or memory. All functions block the thread.
+//! Storage for the blocks of an incoming chunk: a partial file, memory or a pipe. All functions block the thread.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -13,6 +13,7 @@ use crate::protocol::Span;
 use crate::protocol::blocks::references::Part;
 use crate::protocol::blocks::zero_pages::{Run, ZeroPageMap};
 use crate::receiver::partial::partial_file::PartialFile;
+use crate::receiver::pipe::OpenPipe;
 use crate::receiver::write::memory_budget::{MemoryBudget, Reservation};
 use crate::{Digest, Existing, FailureCode, Refusal, TransferError};
 
@@ -116,6 +117,10 @@ pub(crate) enum Target {
         announced: Option<u64>,
         _reservation: Reservation,
     },
+    Pipe {
+        pipe: Box<OpenPipe>,
+        limit: u64,
+    },
 }
 
 impl ChunkStorage {
@@ -123,7 +128,14 @@ impl ChunkStorage {
     pub(crate) fn file(&self) -> Option<&PartialFile> {
         match &self.target {
             Target::File { temporary, .. } => Some(temporary),
-            Target::Memory { .. } => None,
+            Target::Memory { .. } | Target::Pipe { .. } => None,
+        }
+    }
+
+    pub(crate) fn pipe(&mut self) -> Option<&mut OpenPipe> {
+        match &mut self.target {
+            Target::Pipe { pipe, .. } => Some(pipe),
+            Target::File { .. } | Target::Memory { .. } => None,
         }
     }
 
@@ -179,6 +191,10 @@ impl ChunkStorage {
                 };
                 written.map_err(|e| TransferError::store("writing", temporary.path(), e))?;
             }
+            Target::Pipe { limit, .. } if offset.saturating_add(len as u64) > *limit => {
+                return Err(too_large(*limit));
+            }
+            Target::Pipe { pipe, .. } => pipe.hold(offset, parts)?,
             Target::Memory { buffer, limit, announced, .. } => {
                 let start = usize::try_from(offset).map_err(|_| too_large(*limit))?;
                 let end = start.saturating_add(len) as u64;
@@ -219,6 +235,7 @@ impl ChunkStorage {
                     .map_err(|e| TransferError::store("reading", temporary.path(), e))?;
                 Ok(content)
             }
+            Target::Pipe { pipe, .. } => Ok(pipe.held(span)),
             Target::Memory { buffer, limit, .. } => {
                 let start = usize::try_from(span.offset).map_err(|_| too_large(*limit))?;
                 Ok(buffer.get(start..start + len).map(<[u8]>::to_vec).unwrap_or_default())

@@ -159,6 +159,11 @@ impl SendSession {
             match header.tag {
                 Tag::Progress => {
                     let verified = protocol::decode_progress(&body)?.min(self.size.unwrap_or(u64::MAX));
+                    if verified == 0 && self.verified() > 0 {
+                        // The receiver waits for the reader of its pipe, which can take any time.
+                        self.activity.advance();
+                        continue;
+                    }
                     let is_new = self.verified.send_if_modified(|before| {
                         let is_new = verified > *before;
                         *before = verified.max(*before);

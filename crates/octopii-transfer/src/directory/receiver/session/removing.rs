@@ -1,4 +1,4 @@
-//! Removes entries within the limit of the sender, and reports each removal.
+//! Removes entries within the limits of sender and policy, and reports each removal.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -54,10 +54,13 @@ impl TreeReceiver<'_> {
 
     /// Fails if the removal would exceed the limit. Changes nothing.
     async fn prepare(&self, paths: UnlistedPaths) -> Result<Removal, TransferError> {
-        let removal = Removal::new(&lock(&self.work).root, paths, self.exclude.clone());
-        let Some(most) = self.max_delete else { return Ok(removal) };
-        let pulse = Arc::clone(&self.pulse);
-        self.with_disk(move |work| removal.limited(most, work.ledger.tally.removed, &|| pulse.work())).await
+        let removal = {
+            let work = lock(&self.work);
+            let own = Some(work.checker.exclude.protected()?).filter(|own| !own.as_text().is_empty());
+            Removal::new(&work.root, paths, own.unwrap_or_else(|| self.exclude.clone()))
+        };
+        let (pulse, max_delete) = (Arc::clone(&self.pulse), self.max_delete);
+        self.with_disk(move |work| work.limit(removal, max_delete, &|| pulse.work())).await
     }
 
     async fn remove(&self, paths: UnlistedPaths) -> Result<(), TransferError> {
