@@ -97,6 +97,7 @@ mod service;
 mod sharing;
 pub mod testing;
 pub mod transfer;
+mod watched_dir;
 
 pub use bytes::Bytes;
 pub use client::Client;
@@ -116,6 +117,9 @@ pub use octopii_transport::{Address, NodeId};
 pub use octopii_wal::WriteAheadLog;
 pub use replicated::{Replica, Replicated};
 pub use runtime::{OctopiiRuntime, RuntimeOptions};
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub use sharing::fuzzing;
 
 /// Calls and messages: handlers, streams, deadlines, metadata, retries and reflection.
 ///

@@ -7,13 +7,20 @@
 //! [`crate::transfer::Fetch`] is the caller.
 
 mod arrivals;
+mod changes;
 mod digests;
+#[cfg(any(test, feature = "fuzzing"))]
+#[cfg_attr(not(feature = "fuzzing"), expect(unreachable_pub, reason = "only the feature exports it"))]
+pub mod fuzzing;
 mod message;
+mod pull;
 mod serve;
 mod shares;
 
-pub(crate) use self::arrivals::{ArrivalState, Arrivals, Arrived, Target};
+pub(crate) use self::arrivals::{ArrivalState, Arrivals, Arrived, History, Target};
 pub(crate) use self::message::{FETCH, FetchPhase, FetchProgress, FetchRequest, LIST, Requested, refusal_of};
 pub use self::message::{SharedFile, SharedKind};
+pub(crate) use self::pull::{Changes, PULL, PullEvent, PullRequest, Selected, Summary, WATCH, WatchRequest};
 pub(crate) use self::serve::register;
-pub(crate) use self::shares::{Permits, Shares};
+pub use self::shares::SharedPath;
+pub(crate) use self::shares::Shares;

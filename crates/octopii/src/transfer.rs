@@ -33,18 +33,18 @@ mod watch;
 
 pub use octopii_transfer::{
     AckLevel, ChunkSource, Depth, Destination, Digest, EntryError, EntryOutcome, Exclude, Existing,
-    FailedEntry, FailureCode, FailureReason, InboxPolicy, Location, Offer, Phase, Progress, ProgressStream,
-    Receipt, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, SourceError, Topology, TransferError,
-    TransferId, TransferOptions, TransferResult, TransferStatus, TreeDestination, TreeInbox, TreeLimits,
-    TreeOffer, TreePolicy, TreeProgress, TreeReport, check_file_name, decode_name, display_path,
-    display_text, encode_name,
+    FailedEntry, FailureCode, FailureReason, InboxPolicy, Location, Offer, Phase, Pipe, Progress,
+    ProgressStream, Receipt, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, SourceError, Topology,
+    TransferError, TransferId, TransferOptions, TransferResult, TransferStatus, TreeDestination, TreeInbox,
+    TreeLimits, TreeOffer, TreePolicy, TreeProgress, TreeReport, TreeTerms, check_file_name, decode_name,
+    display_path, display_text, encode_name,
 };
 pub use octopii_transport::{Ticket, TicketError, TicketUse};
 
-pub use self::fetch::{Fetch, FetchError, Fetched, SharedFiles};
+pub use self::fetch::{Fetch, FetchError, FetchEvent, FetchWatch, Fetched, SharedFiles};
 pub use self::options::{All, One, Transfer};
 pub use self::pairing::{Pairing, PairingError, PairingOptions};
 pub use self::source::Source;
 pub use self::watch::{Watch, WatchEvent};
 pub use crate::node::inbox::INBOX;
-pub use crate::sharing::{SharedFile, SharedKind};
+pub use crate::sharing::{SharedFile, SharedKind, SharedPath};

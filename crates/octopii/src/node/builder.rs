@@ -30,7 +30,7 @@ use crate::certificates::rotation::{IdentityLocation, Rotation};
 use crate::data_dir::DataDir;
 use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
 use crate::node::inbox::{INBOX, Inbox};
-use crate::sharing::{self, Arrivals, Permits, Shares};
+use crate::sharing::{self, Arrivals, SharedPath, Shares};
 use crate::{Config, IdentitySource, OctopiiRuntime, Settings, service};
 
 /// Builds a node with options beyond its [`Config`]: [`Settings`], RPC handlers, a state machine, receive
@@ -41,7 +41,7 @@ pub struct NodeBuilder {
     router: Router,
     state_machine: AnyStateMachine,
     policies: Vec<InstallPolicy>,
-    shared: Vec<(PathBuf, Permits)>,
+    shared: Vec<SharedPath>,
     interfaces: SystemInterfaces,
 }
 
@@ -58,8 +58,7 @@ struct SystemInterfaces {
 
 impl NodeBuilder {
     pub(super) fn new(config: Config) -> Self {
-        let shared =
-            config.share.iter().map(|path| (path.clone(), Arc::new(|_: &_| true) as Permits)).collect();
+        let shared = config.share.iter().map(SharedPath::new).collect();
         Self {
             config,
             settings: Settings::default(),
@@ -131,7 +130,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Shares a directory with all peers that have a certificate of the cluster. They can read it with
+    /// Shares a directory or a file with all peers that have a certificate of the cluster. They can read it with
     /// [`OctopiiNode::fetch`] and [`OctopiiNode::list_shared`]. By default, a node shares nothing.
     ///
     /// Peers see the directory under the last component of `path`. No path leads out of it: symbolic links in
@@ -145,11 +144,17 @@ impl NodeBuilder {
     /// true.
     #[must_use]
     pub fn share_with(
-        mut self,
+        self,
         path: impl Into<PathBuf>,
         permits: impl Fn(&PeerIdentity) -> bool + Send + Sync + 'static,
     ) -> Self {
-        self.shared.push((path.into(), Arc::new(permits)));
+        self.share_path(SharedPath::new(path).permits(permits))
+    }
+
+    /// Shares a file or directory like [`share`](Self::share), with the options of a [`SharedPath`].
+    #[must_use]
+    pub fn share_path(mut self, shared: SharedPath) -> Self {
+        self.shared.push(shared);
         self
     }
 

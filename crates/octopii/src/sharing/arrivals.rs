@@ -1,19 +1,24 @@
 //! Accepts the transfers that this node has requested, and no others.
+//!
+//! The peer is not trusted to follow the options of the request. This side enforces all that protect its files.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use octopii_transfer::{
-    Destination, Digest, Existing, Location, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
-    Transfer, TransferError, TransferId, TreeDestination, TreeOffer, TreePolicy, TreeReport, decode_name,
-    encode_name,
+    Destination, Digest, EntryFn, EntryOutcome, Existing, FailureCode, Location, Offer, Pipe, ReceivePolicy,
+    ReceivedChunk, ReceivedTree, Refusal, Transfer, TransferError, TransferId, TreeDestination, TreeOffer,
+    TreePolicy, TreeReport, TreeTerms, encode_name,
 };
 use octopii_transport::{NodeId, PeerIdentity};
 use octopii_vfs::{FileKind, Vfs};
 use tokio::sync::watch;
 
 use super::message::PURPOSE;
+use super::pull::PullOptions;
+use super::shares::Opened;
 
 /// Requested transfers of a node, by their ids.
 #[derive(Debug, Clone)]
@@ -27,21 +32,56 @@ pub(crate) struct Arrivals {
 struct Expected {
     /// Node that sends it.
     from: NodeId,
-    to: Target,
+    to: Arc<Target>,
+    history: Arc<History>,
     /// SHA-256 that the content must have.
     digest: Option<Digest>,
     state: watch::Sender<ArrivalState>,
 }
 
-/// Destination of a fetch.
-#[derive(Debug, Clone)]
+/// Destination of a fetch, and the changes that the caller allows there.
+#[derive(Clone, Default)]
 pub(crate) struct Target {
     /// Path as given. A trailing slash means a directory.
     pub(crate) path: PathBuf,
     /// Name of the content in a directory.
-    pub(crate) name: String,
+    pub(crate) name: OsString,
+    /// Whether the caller has chosen `name`. `path` is then always a directory.
+    pub(crate) is_named: bool,
+    /// Replaces the path.
+    pub(crate) pipe: Option<Pipe>,
     /// Treatment of an existing file or directory with the name.
     pub(crate) existing: Existing,
+    pub(crate) options: PullOptions,
+    pub(crate) terms: TreeTerms,
+    pub(crate) on_entry: Option<EntryFn>,
+}
+
+impl std::fmt::Debug for Target {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Target")
+            .field("path", &self.path)
+            .field("options", &self.options)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Changes by all attempts to fetch a directory.
+#[derive(Debug, Default)]
+pub(crate) struct History(Mutex<Totals>);
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Totals {
+    interruptions: u32,
+    stored: u64,
+    stored_bytes: u64,
+    removed: u64,
+}
+
+impl History {
+    fn lock(&self) -> MutexGuard<'_, Totals> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 #[derive(Debug, Clone, Default)]
@@ -85,20 +125,50 @@ impl Arrivals {
     }
 
     /// Permits one transfer from the node `from`.
-    pub(crate) fn expect(&self, from: NodeId, to: Target, digest: Option<Digest>) -> Expectation {
+    pub(crate) fn expect(
+        &self,
+        from: NodeId,
+        to: Target,
+        history: Arc<History>,
+        digest: Option<Digest>,
+    ) -> Expectation {
         let (id, state) = (TransferId::random(), watch::Sender::default());
         let expectation = Expectation { id, state: state.subscribe(), arrivals: self.clone() };
-        self.lock().insert(id, Expected { from, to, digest, state });
+        self.lock().insert(id, Expected { from, to: Arc::new(to), history, digest, state });
         expectation
+    }
+
+    /// Returns the path of a file in a dry run, and whether it already has this content. Blocks.
+    pub(crate) fn compare(&self, to: &Target, size: u64, digest: Digest) -> Result<(PathBuf, bool), Refusal> {
+        let (dir, name) = to.split(|path| self.is_directory(path));
+        let path = dir.join(name);
+        let Ok(found) = self.vfs.metadata(&path) else { return Ok((path, false)) };
+        // An unreadable file would not be kept either.
+        let hashed = || Opened::File(Path::new(".").join(&path)).hash(&self.vfs, &|| true).ok().flatten();
+        let is_equal = found.len == size && hashed() == Some((size, digest));
+        match to.existing {
+            Existing::Skip if !is_equal => Err(Refusal::new(FailureCode::Skipped, "the name exists")),
+            Existing::Refuse if !is_equal => Err(Refusal::new(FailureCode::Exists, "the name exists")),
+            _ => Ok((path, is_equal)),
+        }
     }
 
     fn find(&self, id: TransferId, peer: &PeerIdentity) -> Option<Expected> {
         self.lock().get(&id).filter(|expected| expected.from == peer.node_id).cloned()
     }
 
+    /// Starts an attempt. After a successful one, the permission is used up.
+    fn begin(&self, id: TransferId, peer: &PeerIdentity) -> Result<Expected, Refusal> {
+        let expected = self.find(id, peer).ok_or_else(not_requested)?;
+        match expected.advance(ArrivalState::Awaited) {
+            true => Ok(expected),
+            false => Err(not_requested()),
+        }
+    }
+
     fn set(&self, id: TransferId, peer: &PeerIdentity, state: ArrivalState) {
         if let Some(expected) = self.find(id, peer) {
-            expected.state.send_replace(state);
+            expected.advance(state);
         }
     }
 
@@ -112,15 +182,28 @@ impl Arrivals {
     }
 }
 
+impl Expected {
+    /// Sets the state, unless the content is stored. Returns whether it has set it.
+    fn advance(&self, next: ArrivalState) -> bool {
+        self.state.send_if_modified(|state| {
+            let is_open = !matches!(state, ArrivalState::Stored(_));
+            if is_open {
+                *state = next;
+            }
+            is_open
+        })
+    }
+}
+
 impl Target {
     /// Returns the directory and the name for the content. `is_directory` tells whether the whole path is a
     /// directory for it.
-    fn split(&self, is_directory: impl FnOnce(&Path) -> bool) -> (PathBuf, String) {
+    fn split(&self, is_directory: impl FnOnce(&Path) -> bool) -> (PathBuf, OsString) {
         let ends_with_slash = self.path.as_os_str().as_encoded_bytes().ends_with(b"/");
-        match self.path.file_name().map(encode_name) {
-            Some(name) if !ends_with_slash && !is_directory(&self.path) => {
+        match self.path.file_name() {
+            Some(name) if !self.is_named && !ends_with_slash && !is_directory(&self.path) => {
                 let parent = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
-                (parent.unwrap_or(Path::new(".")).to_owned(), name)
+                (parent.unwrap_or(Path::new(".")).to_owned(), name.to_owned())
             }
             _ => (self.path.clone(), self.name.clone()),
         }
@@ -133,10 +216,20 @@ fn not_requested() -> Refusal {
 
 impl ReceivePolicy for Arrivals {
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
-        let expected = self.find(offer.id, &offer.peer).ok_or_else(not_requested)?;
-        let (dir, name) = expected.to.split(|path| self.is_directory(path));
-        expected.state.send_replace(ArrivalState::Awaited);
-        Ok(Destination::File { dir, name, existing: expected.to.existing })
+        let Expected { to, .. } = self.begin(offer.id, &offer.peer)?;
+        if to.options.dry_run {
+            return Err(not_requested());
+        }
+        if to.pipe.is_some() {
+            return Ok(Destination::Memory { limit: u64::MAX });
+        }
+        let (dir, name) = to.split(|path| self.is_directory(path));
+        let name = encode_name(&name);
+        Ok(Destination::File { dir, name, existing: to.existing })
+    }
+
+    fn pipe(&self, offer: &Offer) -> Option<Pipe> {
+        self.find(offer.id, &offer.peer)?.to.pipe.clone()
     }
 
     fn required_digest(&self, offer: &Offer) -> Option<Digest> {
@@ -145,10 +238,11 @@ impl ReceivePolicy for Arrivals {
 
     fn received(&self, received: ReceivedChunk) {
         let ReceivedChunk { offer, location, digest, size: bytes, .. } = received;
-        if let Location::File(path) = location {
-            let arrived = Arrived { path, digest, bytes, tree: None };
-            self.set(offer.id, &offer.peer, ArrivalState::Stored(arrived));
-        }
+        let path = match location {
+            Location::File(path) => path,
+            Location::Memory(_) => PathBuf::new(),
+        };
+        self.set(offer.id, &offer.peer, ArrivalState::Stored(Arrived { path, digest, bytes, tree: None }));
     }
 
     fn failed(&self, offer: &Offer, error: &TransferError) {
@@ -158,30 +252,89 @@ impl ReceivePolicy for Arrivals {
 
 impl TreePolicy for Arrivals {
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
-        let expected = self.find(offer.id, &offer.peer).filter(|expected| expected.digest.is_none());
-        let expected = expected.ok_or_else(not_requested)?;
+        let Expected { to, digest, .. } = self.begin(offer.id, &offer.peer)?;
+        if digest.is_some() || offer.dry_run != to.options.dry_run {
+            return Err(not_requested());
+        }
+        if to.pipe.is_some() {
+            return Err(Refusal::rejected(
+                "a directory cannot be written to a pipe: fetch one of its files, or name a destination",
+            ));
+        }
         // An existing directory is the copy of an earlier fetch, which this one continues or updates.
-        let (dir, name) = expected.to.split(|_| false);
-        expected.state.send_replace(ArrivalState::Awaited);
+        let (mut dir, mut name) = to.split(|_| false);
         // The peer decides whether it sends a file or a directory. It must not replace files in a directory that
         // was named as the place for a file.
-        let is_place = expected.to.split(|_| true) != (dir.clone(), name.clone());
-        let existing = match expected.to.existing {
+        let is_place = to.split(|_| true) != (dir.clone(), name.clone());
+        let existing = match to.existing {
             Existing::Replace if is_place => Existing::KeepBoth,
             existing => existing,
         };
-        Ok(TreeDestination { existing, links: true, ..TreeDestination::new(dir, decode_name(&name)) })
+        // A dry run creates no parent. Any other missing directory has the same outcome.
+        while offer.dry_run
+            && self.vfs.metadata(&dir).is_err()
+            && let (Some(parent), Some(missing)) = (dir.parent(), dir.file_name())
+        {
+            (dir, name) = (Path::new(".").join(parent), missing.to_owned());
+        }
+        let PullOptions { no_links, delete, .. } = to.options;
+        Ok(TreeDestination { existing, links: !no_links, delete, ..TreeDestination::new(dir, name) })
+    }
+
+    fn terms(&self, offer: &TreeOffer) -> TreeTerms {
+        let expected = self.find(offer.id, &offer.peer);
+        let mut terms = expected.as_ref().map(|expected| expected.to.terms.clone()).unwrap_or_default();
+        terms.max_delete = match expected {
+            Some(expected) => {
+                terms.max_delete.map(|most| most.saturating_sub(expected.history.lock().removed))
+            }
+            // The fetch was cancelled.
+            None => Some(0),
+        };
+        terms.refuses_archive = !TreePolicy::is_privileged(self, offer);
+        (terms.reports_dry_run, terms.uses_empty_directory) = (true, true);
+        terms
+    }
+
+    fn is_privileged(&self, offer: &TreeOffer) -> bool {
+        self.find(offer.id, &offer.peer).is_some_and(|expected| expected.to.options.archive)
+    }
+
+    fn entry(&self, offer: &TreeOffer, path: &Path, outcome: &EntryOutcome) {
+        let Some(Expected { to, history, .. }) = self.find(offer.id, &offer.peer) else { return };
+        match (outcome, history.lock()) {
+            (EntryOutcome::Stored { bytes }, mut totals) => {
+                totals.stored += 1;
+                totals.stored_bytes += bytes;
+            }
+            (EntryOutcome::Removed, mut totals) => totals.removed += 1,
+            _ => {}
+        }
+        if let Some(on_entry) = &to.on_entry {
+            on_entry(path, outcome);
+        }
     }
 
     fn received(&self, received: ReceivedTree) {
-        let ReceivedTree { offer, path, report } = received;
+        let ReceivedTree { offer, mut path, mut report } = received;
+        let Some(expected) = self.find(offer.id, &offer.peer) else { return };
+        let (totals, (dir, name)) = (*expected.history.lock(), expected.to.split(|_| false));
+        if offer.dry_run && !self.is_directory(&dir) {
+            (path, report.name) = (dir.join(&name), name.into());
+        }
+        report.retries = totals.interruptions;
+        report.stored_before = totals.stored.saturating_sub(report.stored);
+        report.stored_bytes_before = totals.stored_bytes.saturating_sub(report.stored_bytes);
+        report.removed_before = totals.removed.saturating_sub(report.removed);
         let (digest, bytes) = (report.manifest, report.stored_bytes);
-        let arrived = Arrived { path, digest, bytes, tree: Some(Box::new(report)) };
-        self.set(offer.id, &offer.peer, ArrivalState::Stored(arrived));
+        expected.advance(ArrivalState::Stored(Arrived { path, digest, bytes, tree: Some(Box::new(report)) }));
     }
 
     fn failed(&self, offer: &TreeOffer, error: &TransferError) {
-        self.set(offer.id, &offer.peer, ArrivalState::Failed(error.clone()));
+        if let Some(expected) = self.find(offer.id, &offer.peer) {
+            expected.history.lock().interruptions += 1;
+            expected.advance(ArrivalState::Failed(error.clone()));
+        }
     }
 }
 
@@ -192,9 +345,9 @@ mod tests {
     #[test]
     fn content_goes_into_a_directory_or_gets_the_last_name() {
         let split = |path: &str, is_directory: bool| {
-            let to = Target { path: path.into(), name: "own".to_owned(), existing: Existing::default() };
+            let to = Target { path: path.into(), name: "own".into(), ..Target::default() };
             let (dir, name) = to.split(|_| is_directory);
-            format!("{} {name}", dir.display())
+            format!("{} {}", dir.display(), name.display())
         };
         assert_eq!(split("copies/", false), "copies/ own");
         assert_eq!(split("copies", true), "copies own");

@@ -31,6 +31,15 @@ pub(crate) enum Requested {
     Digest([u8; 32]),
 }
 
+impl std::fmt::Display for Requested {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Path(path) => path.fmt(f),
+            Self::Digest(digest) => octopii_transfer::Digest(*digest).fmt(f),
+        }
+    }
+}
+
 /// Returns the status of a fetch that the caller itself has refused, for example because its disk is full.
 pub(crate) fn refusal_status(refusal: &Refusal) -> Status {
     let code = refusal.code.to_u16().to_le_bytes();

@@ -6,24 +6,26 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::Stream;
-use futures_util::future::BoxFuture;
-use futures_util::stream::unfold;
+use futures_util::future::{BoxFuture, ready};
+use futures_util::stream::{iter, unfold};
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use octopii_rpc::{Code, Context, Router, Status};
 use octopii_transfer::{
-    Digest, FailureCode, Links, Progress, Refusal, SendOptions, SharedDir, SourceError, Transfer,
-    TransferError, TransferId, TreeOptions, encode_name,
+    ChunkSource, Digest, FailureCode, Progress, Refusal, SendOptions, SharedDir, Transfer, TransferError,
+    TransferId, TreeRequest, encode_name,
 };
 use octopii_transport::Endpoint;
-use octopii_vfs::{Attributes, EntryKind, Vfs};
+use octopii_vfs::{Attributes, EntryKind, OpenMode, Timestamp, Vfs};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::changes;
 use super::digests::Digests;
 use super::message::{
     FETCH, FetchProgress, FetchRequest, LIST, PURPOSE, Requested, SharedFile, SharedKind, refusal_status,
 };
-use super::shares::{Shares, missing, nothing_shared};
+use super::pull::{Changes, PULL, PullEvent, PullOptions, PullRequest, Summary, WATCH, WatchRequest};
+use super::shares::{Opened, Share, Shares, io_status, nothing_shared, source_status};
 use crate::service::slots::Slots;
 
 /// Maximum level of compression. The caller requests a level, but this node needs its processor for others too.
@@ -39,6 +41,9 @@ const CONNECTION_PERIOD: Duration = Duration::from_millis(20);
 /// Number of retries while the caller is busy.
 const RETRIES: u32 = 3;
 
+/// Name in the offer of a whole share.
+const NAME: &str = "shared";
+
 /// Maximum number of entries in one page of a list.
 const PAGE: usize = 256;
 
@@ -52,6 +57,7 @@ struct ShareServer {
     fetches: Slots,
     /// A list holds all names of its directory in memory.
     lists: Slots,
+    watches: Slots,
 }
 
 /// Registers the methods. Without shared directories, they say so.
@@ -70,12 +76,28 @@ pub(crate) fn register(
         digests: Digests::default(),
         fetches: Slots::new(),
         lists: Slots::new(),
+        watches: Slots::new(),
     });
-    let listing = Arc::clone(&server);
-    router.register_server_stream(FETCH, move |context: Context, request: FetchRequest| {
-        let (progress, reports) = watch::channel(FetchProgress::default());
-        let sending = Arc::clone(&server).send(context, request, progress);
-        async move { Ok(reports_until(Box::pin(sending), reports)) }
+    let [pulling, watching, listing] = [(); 3].map(|()| Arc::clone(&server));
+    router.register_server_stream(FETCH, move |context: Context, fetch: FetchRequest| {
+        let events =
+            Arc::clone(&server).pull(context, PullRequest { fetch, options: PullOptions::default() });
+        ready(Ok(events.try_filter_map(|event| match event {
+            PullEvent::Progress(progress) => ready(Ok(Some(progress))),
+            PullEvent::Sent(_) | PullEvent::WouldSend(..) => ready(Ok(None)),
+        })))
+    });
+    router.register_server_stream(PULL, move |context: Context, request: PullRequest| {
+        ready(Ok(Arc::clone(&pulling).pull(context, request)))
+    });
+    router.register_server_stream(WATCH, move |context: Context, request: WatchRequest| {
+        let server = Arc::clone(&watching);
+        async move {
+            let found = server.shares.find(&context.peer, &request.path)?;
+            let slot = server.watches.acquire(context.peer.node_id).await?;
+            let (executor, vfs) = (server.transfer.executor().clone(), Arc::clone(&server.vfs));
+            changes::watch(executor, vfs, found, request, slot).await
+        }
     });
     router.register_server_stream(LIST, move |context: Context, path: String| {
         Arc::clone(&listing).list(context, path)
@@ -89,15 +111,21 @@ pub(crate) fn register(
         )
         .describe_response::<FetchProgress>(FETCH)
         .allow_any_deadline(FETCH)
+        .describe(PULL, "(PullRequest) -> stream PullEvent", "Sends shared content, with options.", false)
+        .describe_response::<PullEvent>(PULL)
+        .allow_any_deadline(PULL)
+        .describe(WATCH, "(WatchRequest) -> stream Changes", "Reports changes in a shared directory.", true)
+        .describe_response::<Changes>(WATCH)
+        .allow_any_deadline(WATCH)
         .describe(LIST, "(path: String) -> stream Vec<SharedFile>", "Lists a shared directory.", true)
         .describe_response::<Vec<SharedFile>>(LIST);
 }
 
 /// Returns the latest report in regular intervals, until `sending` ends. Dropping the stream cancels it.
 fn reports_until(
-    sending: BoxFuture<'static, Result<(), Status>>,
+    sending: BoxFuture<'static, Result<PullEvent, Status>>,
     reports: watch::Receiver<FetchProgress>,
-) -> impl Stream<Item = Result<FetchProgress, Status>> + Send + 'static {
+) -> impl Stream<Item = Result<PullEvent, Status>> + Send + 'static {
     unfold(Some((sending, reports)), |state| async move {
         let (mut sending, reports) = state?;
         let ended = tokio::select! {
@@ -105,62 +133,116 @@ fn reports_until(
             ended = &mut sending => Some(ended),
             () = sleep(REPORT_PERIOD) => None,
         };
-        let latest = *reports.borrow();
-        match ended {
-            None => Some((Ok(latest), Some((sending, reports)))),
-            Some(ended) => Some((ended.map(|()| latest), None)),
-        }
+        let latest = Ok(PullEvent::Progress(*reports.borrow()));
+        Some(match ended {
+            None => (vec![latest], Some((sending, reports))),
+            Some(Ok(last)) => (vec![latest, Ok(last)], None),
+            Some(Err(status)) => (vec![Err(status)], None),
+        })
     })
+    .flat_map(iter)
 }
 
 impl ShareServer {
+    fn pull(
+        self: Arc<Self>,
+        context: Context,
+        request: PullRequest,
+    ) -> impl Stream<Item = Result<PullEvent, Status>> + Send + 'static {
+        let (progress, reports) = watch::channel(FetchProgress::default());
+        reports_until(Box::pin(self.send(context, request, progress)), reports)
+    }
+
     /// Sends the requested content to the caller, over the connection that the caller has opened.
     async fn send(
         self: Arc<Self>,
         context: Context,
-        request: FetchRequest,
+        PullRequest { fetch: request, options }: PullRequest,
         progress: watch::Sender<FetchProgress>,
-    ) -> Result<(), Status> {
-        let (dir, path, content) = match &request.content {
+    ) -> Result<PullEvent, Status> {
+        let (opened, content) = match &request.content {
             Requested::Path(path) => {
                 let (share, below) = self.shares.find(&context.peer, path)?;
-                let dir = self.open(share.path).await.map_err(|e| source_status(&e, path))?;
-                (dir, below, None)
+                if options.archive && !share.allows_archive {
+                    let message = format!(
+                        "{} is shared without owners and attributes: fetch it without `--archive`, or run \
+                         `octopii share --archive` there",
+                        share.name
+                    );
+                    return Err(Status::new(Code::PermissionDenied, message));
+                }
+                let vfs = Arc::clone(&self.vfs);
+                let opened = self.transfer.executor().blocking(move || share.open(&vfs, below)).await;
+                (opened.map_err(|e| source_status(&e, path))?, None)
+            }
+            Requested::Digest(_) if options.archive => {
+                let message = "a file that is found by its digest has no owner: fetch it without `--archive`";
+                return Err(Status::new(Code::InvalidArgument, message));
             }
             Requested::Digest(digest) => {
                 let digest = Digest(*digest);
                 let (dir, path) = self.find(&context, digest).await?;
-                (dir, path, Some(digest))
+                (Opened::Directory(dir, path), Some(digest))
             }
         };
         let _slot = self.fetches.acquire(context.peer.node_id).await?;
+        if options.dry_run {
+            let (vfs, opened, call) = (Arc::clone(&self.vfs), opened.clone(), context.cancellation.clone());
+            let hashing =
+                self.transfer.executor().blocking(move || opened.hash(&vfs, &|| !call.is_cancelled()));
+            if let Some((size, digest)) =
+                hashing.await.map_err(|e| io_status(&e, &request.content.to_string()))?
+            {
+                return Ok(PullEvent::WouldSend(size, digest.0));
+            }
+        }
+        let is_whole_share = !matches!(&opened, Opened::Directory(_, below) if below != Path::new(""));
         let send = SendOptions {
             id: Some(TransferId(u128::from_le_bytes(request.transfer))),
             node: Some(context.peer.node_id),
             progress: Some(Arc::new(move |now: Progress| {
                 progress.send_replace(now.into());
             })),
+            // The caller chooses the name. This one also stands for `/`, and hides the target of a link.
+            name: Some(NAME.to_owned()).filter(|_| is_whole_share),
             retries: RETRIES,
             content,
             compress: request.compress.map(|level| level.min(MAX_LEVEL)),
             rate_limit: request.rate_limit.and_then(NonZeroU64::new),
             ..SendOptions::new(PURPOSE)
         };
-        let options = TreeOptions { links: Links::KeepInside, ..send.into() };
+        let archive = options.archive;
+        let (listed, requested) = (opened.clone(), request.content.to_string());
+        let checking = self.transfer.executor().blocking(move || {
+            let options = options.apply(send)?;
+            listed.check_selected(&options.exclude, &requested).map(|()| options)
+        });
+        let options = checking.await?;
         self.await_connection(context.remote_addr).await;
-        let sent = self.transfer.send_shared(context.remote_addr, &dir, path, options).await;
-        sent.map(drop).map_err(|error| match (error, &request.content) {
-            (TransferError::Source(error), Requested::Path(path)) => source_status(&error, path),
-            (TransferError::Source(_) | TransferError::SourceChanged(_), _) => {
-                Status::new(Code::Aborted, "the file changed while it was being sent: fetch it again")
+        let sent = match opened {
+            Opened::Directory(dir, path) => {
+                let mut request = TreeRequest::from(options);
+                request.archive = archive;
+                self.transfer.send_shared_with(context.remote_addr, &dir, path, request).await
             }
-            (TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. }, _) => {
-                refusal_status(&refusal)
+            Opened::File(path) => {
+                self.transfer.send(context.remote_addr, &ChunkSource::File(path), options.send).await
             }
-            (TransferError::StorageFull(message), _) => {
-                refusal_status(&Refusal::new(FailureCode::StorageFull, message))
+        };
+        sent.map(|receipt| PullEvent::Sent(Summary::of(&receipt))).map_err(|error| {
+            match (error, &request.content) {
+                (TransferError::Source(error), Requested::Path(path)) => source_status(&error, path),
+                (TransferError::Source(_) | TransferError::SourceChanged(_), _) => {
+                    Status::new(Code::Aborted, "the file changed while it was being sent: fetch it again")
+                }
+                (TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. }, _) => {
+                    refusal_status(&refusal)
+                }
+                (TransferError::StorageFull(message), _) => {
+                    refusal_status(&Refusal::new(FailureCode::StorageFull, message))
+                }
+                (error, _) => Status::new(Code::Aborted, error.to_string()),
             }
-            (error, _) => Status::new(Code::Aborted, error.to_string()),
         })
     }
 
@@ -173,11 +255,6 @@ impl ShareServer {
             }
             sleep(CONNECTION_PERIOD).await;
         }
-    }
-
-    async fn open(&self, path: PathBuf) -> Result<SharedDir, SourceError> {
-        let vfs = Arc::clone(&self.vfs);
-        self.transfer.executor().blocking(move || SharedDir::open(&vfs, path)).await
     }
 
     /// Returns a file with this digest, if the caller can read one.
@@ -200,6 +277,21 @@ impl ShareServer {
         })
     }
 
+    /// Returns the entry for a share itself. Blocks.
+    fn describe(&self, share: &Share) -> Result<SharedFile, Status> {
+        let name = share.name.clone();
+        let described = match share.open(&self.vfs, PathBuf::new()).map_err(|e| source_status(&e, &name))? {
+            Opened::Directory(dir, below) => dir.attributes(&below).map(|found| shared_file(name, &found)),
+            Opened::File(path) => {
+                self.vfs.open(&path, OpenMode::Read).and_then(|file| file.version()).map(|found| {
+                    let modified = Timestamp::from_nanos(found.modified_ns).seconds;
+                    SharedFile { name, kind: SharedKind::File, size: found.len, modified }
+                })
+            }
+        };
+        described.map_err(|e| io_status(&e, &share.name))
+    }
+
     /// Lists a shared directory, or all of them for the empty path. A file is listed alone.
     async fn list(
         self: Arc<Self>,
@@ -214,14 +306,14 @@ impl ShareServer {
                 if shares.is_empty() {
                     return Err(nothing_shared(&context.peer));
                 }
-                let shares = shares.into_iter().filter_map(|share| {
-                    let dir = SharedDir::open(&server.vfs, &share.path).ok()?;
-                    Some(shared_file(share.name, &dir.attributes(Path::new("")).ok()?))
-                });
+                let shares = shares.iter().filter_map(|share| server.describe(share).ok());
                 return Ok(Listing::Complete(shares.collect()));
             }
             let (share, below) = server.shares.find(&context.peer, &path)?;
-            let dir = SharedDir::open(&server.vfs, share.path).map_err(|e| source_status(&e, &path))?;
+            let (dir, below) = match share.open(&server.vfs, below).map_err(|e| source_status(&e, &path))? {
+                Opened::Directory(dir, below) => (dir, below),
+                Opened::File(_) => return Ok(Listing::Complete(vec![server.describe(&share)?])),
+            };
             let unreadable = |e: std::io::Error| io_status(&e, &path);
             let found = dir.attributes(&below).map_err(unreadable)?;
             if found.kind != EntryKind::Directory {
@@ -278,32 +370,4 @@ fn shared_file(name: String, found: &Attributes) -> SharedFile {
         EntryKind::Special => SharedKind::Special,
     };
     SharedFile { name, kind, size: found.len, modified: found.modified.seconds }
-}
-
-/// Converts an error without the paths of this node.
-fn source_status(error: &SourceError, path: &str) -> Status {
-    match error {
-        SourceError::NotFound(_) | SourceError::NotADirectory(_) => missing(path),
-        SourceError::Unreadable { error, .. } => io_status(error, path),
-        SourceError::NotAFile(_) => {
-            let message = format!("{path:?} is a link or a special file: fetch its directory or its target");
-            Status::new(Code::FailedPrecondition, message)
-        }
-        _ => Status::new(
-            Code::Aborted,
-            format!("{path:?} was replaced while it was being sent: fetch it again"),
-        ),
-    }
-}
-
-fn io_status(error: &std::io::Error, path: &str) -> Status {
-    match error.kind() {
-        std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory => missing(path),
-        std::io::ErrorKind::PermissionDenied => {
-            let message =
-                format!("the sharing node is not permitted to read {path:?}: change its mode there");
-            Status::new(Code::PermissionDenied, message)
-        }
-        kind => Status::new(Code::Internal, format!("the sharing node cannot read {path:?}: {kind}")),
-    }
 }

@@ -1,70 +1,182 @@
-//! Directories that a node shares.
+//! Files and directories that a node shares.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_rpc::{Code, Status};
-use octopii_transfer::{SharedDir, decode_name, encode_name};
+use octopii_transfer::{Digest, Exclude, SharedDir, SourceError, decode_name, encode_name};
 use octopii_transport::PeerIdentity;
-use octopii_vfs::Vfs;
+use octopii_vfs::{EntryKind, FileKind, Vfs};
 
-/// Decides whether a peer can read a shared directory.
-pub(crate) type Permits = Arc<dyn Fn(&PeerIdentity) -> bool + Send + Sync>;
-
-/// A shared directory. Peers see it under the last component of its path.
+/// A file or directory for [`NodeBuilder::share_path`](crate::NodeBuilder::share_path), with its options.
+///
+/// Peers can read this path and nothing beside it. If the path itself is a symbolic link, they get its target.
+/// Links below it are never followed.
+///
+/// ```no_run
+/// # use octopii::transfer::SharedPath;
+/// # fn example(builder: octopii::NodeBuilder) -> octopii::NodeBuilder {
+/// builder.share_path(SharedPath::new("/").name("root").archive().permits(|peer| peer.node_id == 7))
+/// # }
+/// ```
 #[derive(Clone)]
-pub(crate) struct Share {
-    pub(super) name: String,
-    pub(super) path: PathBuf,
-    permits: Permits,
+#[must_use]
+pub struct SharedPath {
+    path: PathBuf,
+    name: Option<String>,
+    permits: Arc<dyn Fn(&PeerIdentity) -> bool + Send + Sync>,
+    allows_archive: bool,
 }
 
-/// All directories that a node shares.
+impl SharedPath {
+    /// Shares `path` with all peers that have a certificate of the cluster.
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        Self { path: path.into(), name: None, permits: Arc::new(|_| true), allows_archive: false }
+    }
+
+    /// Name under which peers fetch and list the path. It cannot contain a slash. Default: the last component
+    /// of the path. `/` needs a name.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
+        self
+    }
+
+    /// Shares the path only with the peers for which `permits` returns true.
+    pub fn permits(mut self, permits: impl Fn(&PeerIdentity) -> bool + Send + Sync + 'static) -> Self {
+        self.permits = Arc::new(permits);
+        self
+    }
+
+    /// Allows [`Fetch::archive`](crate::transfer::Fetch::archive). Peers can then also read owners, special
+    /// bits, extended attributes, and the targets of all links. Default: such fetches are refused.
+    pub fn archive(mut self) -> Self {
+        self.allows_archive = true;
+        self
+    }
+}
+
+impl fmt::Debug for SharedPath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SharedPath").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
+/// A shared path with its name.
+#[derive(Debug, Clone)]
+pub(super) struct Share {
+    pub(super) name: String,
+    pub(super) path: PathBuf,
+    pub(super) allows_archive: bool,
+}
+
+/// Content of a [`Share`] at the time of a request.
+#[derive(Debug, Clone)]
+pub(super) enum Opened {
+    /// A directory, and the requested path below it.
+    Directory(SharedDir, PathBuf),
+    /// A single file, without links in its path. Its directory stays closed.
+    File(PathBuf),
+}
+
+impl Opened {
+    /// Fails if a selected path does not exist in the `requested` directory. Blocks.
+    pub(super) fn check_selected(&self, exclude: &Exclude, requested: &str) -> Result<(), Status> {
+        let Self::Directory(dir, below) = self else { return Ok(()) };
+        exclude.selected().into_iter().flatten().try_for_each(|(path, _)| {
+            let shown = || Path::new(requested).join(path).to_string_lossy().into_owned();
+            dir.attributes(&below.join(path)).map(drop).map_err(|e| io_status(&e, &shown()))
+        })
+    }
+
+    /// Returns size and SHA-256 of the content, or `None` if it is not a regular file. Fails if `is_needed`
+    /// returns false. Blocks.
+    pub(super) fn hash(
+        &self,
+        vfs: &Arc<dyn Vfs>,
+        is_needed: &dyn Fn() -> bool,
+    ) -> std::io::Result<Option<(u64, Digest)>> {
+        let (dir, path) = match self {
+            Self::Directory(dir, path) => (dir.clone(), path.as_path()),
+            Self::File(path) => {
+                let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(None) };
+                (SharedDir::open(vfs, parent).map_err(std::io::Error::other)?, Path::new(name))
+            }
+        };
+        match dir.attributes(path)? {
+            found if found.kind == EntryKind::File => {
+                Ok(Some((found.len, dir.digest(path, found.len, is_needed)?)))
+            }
+            _ => Ok(None),
+        }
+    }
+}
+
+impl Share {
+    /// Opens the share for a request of the path `below`. Blocks.
+    pub(super) fn open(&self, vfs: &Arc<dyn Vfs>, below: PathBuf) -> Result<Opened, SourceError> {
+        let is_file = |path: &PathBuf| vfs.metadata(path).is_ok_and(|found| found.kind == FileKind::File);
+        match vfs.canonicalize(&self.path).ok().filter(is_file) {
+            Some(file) if below.as_os_str().is_empty() => Ok(Opened::File(file)),
+            _ => Ok(Opened::Directory(SharedDir::open(vfs, &self.path)?, below)),
+        }
+    }
+}
+
+/// Everything that a node shares.
 #[derive(Debug, Default)]
-pub(crate) struct Shares(Vec<Share>);
+pub(crate) struct Shares(Vec<(Share, SharedPath)>);
 
 impl Shares {
-    /// Checks the directories. Returns the first one that cannot be shared, with the reason. Blocks.
-    pub(crate) fn open(
-        vfs: &Arc<dyn Vfs>,
-        shared: Vec<(PathBuf, Permits)>,
-    ) -> Result<Self, (PathBuf, String)> {
+    /// Checks the paths. Returns the first one that cannot be shared, with the reason. Blocks.
+    pub(crate) fn open(vfs: &Arc<dyn Vfs>, shared: Vec<SharedPath>) -> Result<Self, (PathBuf, String)> {
         let mut shares = Self::default();
-        for (path, permits) in shared {
-            shares.add(vfs, &path, permits).map_err(|reason| (path, reason))?;
+        for shared in shared {
+            let share = shares.check(vfs, &shared).map_err(|reason| (shared.path.clone(), reason))?;
+            shares.0.push((share, shared));
         }
         Ok(shares)
     }
 
-    /// Adds a directory. Fails if it cannot be opened, or if its name is not unique. Blocks.
-    fn add(&mut self, vfs: &Arc<dyn Vfs>, path: &Path, permits: Permits) -> Result<(), String> {
-        SharedDir::open(vfs, path).map_err(|e| e.to_string())?;
-        let path = match path.file_name() {
-            Some(_) => path.to_owned(),
+    /// Fails if the path cannot be opened, or if its name is not unique. Blocks.
+    fn check(&self, vfs: &Arc<dyn Vfs>, shared: &SharedPath) -> Result<Share, String> {
+        let (path, allows_archive) = (shared.path.clone(), shared.allows_archive);
+        let mut share = Share { name: String::new(), path, allows_archive };
+        share.open(vfs, PathBuf::new()).map_err(|e| match e {
+            SourceError::NotADirectory(_) => "it is neither a regular file nor a directory".to_owned(),
+            e => e.to_string(),
+        })?;
+        if share.path.file_name().is_none() {
             // Such as `.`, whose name is in its canonical form.
-            None => vfs.canonicalize(path).map_err(|e| e.to_string())?,
-        };
-        let name = path.file_name().ok_or("it has no name: share a directory in it")?;
-        let name = encode_name(name);
-        if let Some(other) = self.0.iter().find(|other| other.name == name) {
-            return Err(format!("{} has the same name: share it through a link", other.path.display()));
+            share.path = vfs.canonicalize(&share.path).map_err(|e| e.to_string())?;
         }
-        self.0.push(Share { name, path, permits });
-        Ok(())
+        share.name = match &shared.name {
+            Some(name) if Path::new(name).file_name() == Some(name.as_ref()) => name.clone(),
+            Some(name) => return Err(format!("{name:?} cannot be its name: choose a plain file name")),
+            None => {
+                let name = share.path.file_name().ok_or("it has no name: share a directory in it")?;
+                encode_name(name)
+            }
+        };
+        match self.0.iter().find(|(other, _)| other.name == share.name) {
+            Some((other, _)) => {
+                Err(format!("{} has the same name: share it through a link", other.path.display()))
+            }
+            None => Ok(share),
+        }
     }
 
-    /// Returns the directories that a peer can read.
+    /// Returns the shares that a peer can read.
     pub(super) fn permitted(&self, peer: &PeerIdentity) -> Vec<Share> {
-        self.0.iter().filter(|share| (share.permits)(peer)).cloned().collect()
+        self.0.iter().filter(|(_, shared)| (shared.permits)(peer)).map(|(share, _)| share.clone()).collect()
     }
 
-    /// Returns the directory that `path` begins with, and the rest of the path.
+    /// Returns the share that `path` begins with, and the rest of the path.
     pub(super) fn find(&self, peer: &PeerIdentity, path: &str) -> Result<(Share, PathBuf), Status> {
         let path = path.trim_matches('/');
         let (name, rest) = path.split_once('/').unwrap_or((path, ""));
-        match self.0.iter().find(|share| share.name == name) {
-            Some(share) if (share.permits)(peer) => Ok((share.clone(), decode_name(rest).into())),
+        match self.0.iter().find(|(share, _)| share.name == name) {
+            Some((share, shared)) if (shared.permits)(peer) => Ok((share.clone(), decode_name(rest).into())),
             Some(_) => {
                 let message = format!("node {} is not permitted to read {name}", peer.node_id);
                 Err(Status::new(Code::PermissionDenied, message))
@@ -72,12 +184,6 @@ impl Shares {
             None if self.permitted(peer).is_empty() => Err(nothing_shared(peer)),
             None => Err(missing(path)),
         }
-    }
-}
-
-impl fmt::Debug for Share {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Share").field("path", &self.path).finish_non_exhaustive()
     }
 }
 
@@ -91,4 +197,32 @@ pub(super) fn nothing_shared(peer: &PeerIdentity) -> Status {
 
 pub(super) fn missing(path: &str) -> Status {
     Status::new(Code::NotFound, format!("there is no {path:?}: `octopii ls` lists the shared files"))
+}
+
+/// Converts an error without the paths of this node.
+pub(super) fn source_status(error: &SourceError, path: &str) -> Status {
+    match error {
+        SourceError::NotFound(_) | SourceError::NotADirectory(_) => missing(path),
+        SourceError::Unreadable { error, .. } => io_status(error, path),
+        SourceError::NotAFile(_) => {
+            let message = format!("{path:?} is a link or a special file: fetch its directory or its target");
+            Status::new(Code::FailedPrecondition, message)
+        }
+        _ => Status::new(
+            Code::Aborted,
+            format!("{path:?} was replaced while it was being sent: fetch it again"),
+        ),
+    }
+}
+
+pub(super) fn io_status(error: &std::io::Error, path: &str) -> Status {
+    match error.kind() {
+        std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory => missing(path),
+        std::io::ErrorKind::PermissionDenied => {
+            let message =
+                format!("the sharing node is not permitted to read {path:?}: change its mode there");
+            Status::new(Code::PermissionDenied, message)
+        }
+        kind => Status::new(Code::Internal, format!("the sharing node cannot read {path:?}: {kind}")),
+    }
 }

@@ -6,8 +6,6 @@
 //! Every error leads to a transfer of the whole directory, which sends all differences. Nothing is stored on
 //! either side, so a restart has the same effect.
 
-mod unsent;
-
 use std::fmt;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -23,9 +21,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use self::unsent::{Unsent, WatchedDir};
 use super::send::Request;
 use super::source::Source;
+use crate::watched_dir::{Unsent, WatchedDir};
 
 /// Maximum number of events that the application has not read. Transfers wait for it.
 const EVENTS: usize = 64;

@@ -16,17 +16,17 @@ use tempfile::tempdir;
 use crate::config;
 
 /// Returns content in which no two blocks of 1 MiB are equal.
-fn content(len: usize) -> Vec<u8> {
+pub(crate) fn content(len: usize) -> Vec<u8> {
     (0..len as u64).map(|n| (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u8).collect()
 }
 
-fn put(root: &Path, path: &str, content: &[u8]) {
+pub(crate) fn put(root: &Path, path: &str, content: &[u8]) {
     let path = root.join(path);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(path, content).unwrap();
 }
 
-async fn start(
+pub(crate) async fn start(
     runtime: &OctopiiRuntime,
     config: Config,
     build: impl FnOnce(NodeBuilder) -> NodeBuilder,
@@ -38,7 +38,11 @@ async fn start(
 }
 
 /// Lists names with their kinds and sizes.
-async fn list(node: &OctopiiNode, from: &OctopiiNode, path: &str) -> BTreeMap<String, (SharedKind, u64)> {
+pub(crate) async fn list(
+    node: &OctopiiNode,
+    from: &OctopiiNode,
+    path: &str,
+) -> BTreeMap<String, (SharedKind, u64)> {
     let mut files = node.list_shared(from.local_addr(), path).await.unwrap();
     let mut listed = BTreeMap::new();
     while let Some(file) = files.next().await {
@@ -48,7 +52,7 @@ async fn list(node: &OctopiiNode, from: &OctopiiNode, path: &str) -> BTreeMap<St
     listed
 }
 
-fn code(error: &FetchError) -> Option<Code> {
+pub(crate) fn code(error: &FetchError) -> Option<Code> {
     match error {
         FetchError::Refused { status, .. } => Some(status.code),
         _ => None,

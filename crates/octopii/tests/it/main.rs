@@ -21,6 +21,8 @@ mod module_cycles;
 mod nested_errors;
 mod pairing;
 mod peers;
+mod pull;
+mod pull_by_hand;
 mod released;
 mod replicated;
 mod replicated_values;

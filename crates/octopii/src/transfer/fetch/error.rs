@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use octopii_rpc::{Code, Status};
-use octopii_transfer::{FailureCode, TransferError};
+use octopii_transfer::{FailureCode, Refusal, TransferError};
 use octopii_transport::ConnectError;
 
 use crate::sharing::refusal_of;
@@ -18,7 +18,8 @@ pub enum FetchError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
     /// The peer does not share the content with this node, or could not send it. [`Status::code`] contains the
-    /// kind of the error: `NotFound`, `PermissionDenied`, or `FailedPrecondition` if the peer shares nothing.
+    /// kind of the error: `NotFound`, `PermissionDenied`, `FailedPrecondition` if the peer shares nothing, or
+    /// `Unimplemented` if its version lacks an option.
     #[error("{peer}: {}", status.message)]
     Refused {
         /// Address of the peer.
@@ -65,14 +66,25 @@ impl FetchError {
         )
     }
 
+    /// Returns the error for an option that a peer of version 0.1.0 does not have.
+    pub(super) fn unsupported(peer: SocketAddr, option: &str) -> Self {
+        let message =
+            format!("its version lacks the option `{option}`: update Octopii there, or fetch without it");
+        Self::Refused { peer, status: Status::new(Code::Unimplemented, message) }
+    }
+
+    /// Converts a refusal of this node. Its message is for a sender.
+    pub(super) fn of_refusal(mut refusal: Refusal) -> Self {
+        if matches!(refusal.code, FailureCode::Exists | FailureCode::Skipped) {
+            "the destination exists, and stays as it is: choose another one".clone_into(&mut refusal.message);
+        }
+        Self::Transfer(TransferError::Unacceptable(refusal))
+    }
+
     /// Converts the status of a call to `peer`.
     pub(super) fn of_call(peer: SocketAddr, status: Status) -> Self {
-        if let Some(mut refusal) = refusal_of(&status) {
-            if matches!(refusal.code, FailureCode::Exists | FailureCode::Skipped) {
-                "the destination exists, and stays as it is: choose another one"
-                    .clone_into(&mut refusal.message);
-            }
-            return Self::Transfer(TransferError::Unacceptable(refusal));
+        if let Some(refusal) = refusal_of(&status) {
+            return Self::of_refusal(refusal);
         }
         match status.code {
             Code::Unknown | Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => {

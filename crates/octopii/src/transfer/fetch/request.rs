@@ -1,58 +1,47 @@
-//! Fetching from peers.
+//! Options and result of a fetch.
 
+use std::ffi::OsString;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use octopii_rpc::Status;
-use octopii_transfer::{Digest, Existing, Progress, ProgressFn, TransferError, TreeReport};
-use octopii_transport::{Address, Backoff, ConnectError};
-
-use super::error::FetchError;
-use crate::OctopiiNode;
-use crate::sharing::{
-    ArrivalState, Arrived, FETCH, FetchPhase, FetchProgress, FetchRequest, Requested, Target,
+use octopii_transfer::{
+    Digest, EntryOutcome, Exclude, Existing, Pipe, Progress, ProgressFn, TreeReport, decode_name,
 };
+use octopii_transport::{Address, ConnectError};
 
-/// Maximum duration of one attempt: the latest deadline that a call can have, 49 days.
-const LONGEST: Duration = Duration::from_millis(u32::MAX as u64);
-
-/// Maximum time without a report of the peer. It reports five times a second.
-const SILENCE: Duration = Duration::from_secs(30);
-
-/// Maximum time for an accepted transfer to end after the peer has ended the call.
-const ENDING: Duration = Duration::from_secs(30);
-
-/// Pauses between retries without progress.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+use crate::OctopiiNode;
+use crate::sharing::{Requested, Selected, Target};
 
 /// A fetch of shared content. It starts when it is awaited.
 ///
 /// After `Ok`, the content is verified with SHA-256 and durable. An interrupted fetch continues when it is
 /// repeated, after a lost connection or a restart of either node. Dropping the future cancels the fetch.
+///
+/// The options are those of a [`Transfer`](crate::transfer::Transfer). Options for directories have no effect on
+/// a file. A peer of version 0.1.0 refuses the options that it lacks.
+///
+/// The peer can write only the destination. It can remove nothing there without [`delete`](Self::delete).
 #[must_use = "a fetch starts when it is awaited"]
 pub struct Fetch {
-    node: OctopiiNode,
+    pub(super) node: OctopiiNode,
     /// Peers in the order in which they are asked.
-    peers: Vec<Result<Address, ConnectError>>,
-    content: Requested,
-    destination: PathBuf,
-    existing: Existing,
-    progress: Option<ProgressFn>,
-    timeout: Option<Duration>,
-    retries: u32,
-    compress: Option<i32>,
-    rate_limit: Option<u64>,
+    pub(super) peers: Vec<Result<Address, ConnectError>>,
+    pub(super) content: Requested,
+    pub(super) to: Target,
+    pub(super) progress: Option<ProgressFn>,
+    pub(super) timeout: Option<Duration>,
+    pub(super) retries: u32,
+    pub(super) compress: Option<i32>,
+    pub(super) rate_limit: Option<u64>,
 }
 
 /// Fetched content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetched {
-    /// Path of the file or directory. It has a number if the name existed.
+    /// Path of the file or directory. It has a number if the name existed. Empty for a writer.
     pub path: PathBuf,
     /// Address of the peer that has sent the content, or its last part.
     pub peer: SocketAddr,
@@ -75,12 +64,17 @@ impl Fetch {
         content: Requested,
         destination: PathBuf,
     ) -> Self {
+        let name = match &content {
+            Requested::Path(path) => last_name(path),
+            Requested::Digest(digest) => Digest(*digest).to_string(),
+        };
+        let mut to = Target { path: destination, name: decode_name(&name), ..Target::default() };
+        to.terms.refuses_empty_source = true;
         Self {
             node,
             peers,
             content,
-            destination,
-            existing: Existing::default(),
+            to,
             progress: None,
             timeout: None,
             retries: 0,
@@ -89,10 +83,21 @@ impl Fetch {
         }
     }
 
+    pub(super) fn into_pipe(mut self, pipe: Pipe) -> Self {
+        self.to.pipe = Some(pipe);
+        self
+    }
+
+    /// Name of the new file or directory. The destination is then always the directory that contains it.
+    pub fn name(mut self, name: impl Into<OsString>) -> Self {
+        (self.to.name, self.to.is_named) = (name.into(), true);
+        self
+    }
+
     /// Treatment of an existing file or directory with the name of the new one. Default: keeps both. In any case,
     /// a file that this node already has under the name is not sent.
     pub fn existing(mut self, existing: Existing) -> Self {
-        self.existing = existing;
+        self.to.existing = existing;
         self
     }
 
@@ -127,131 +132,92 @@ impl Fetch {
         self
     }
 
-    async fn run(self) -> Result<Fetched, FetchError> {
-        let (limit, executor) = (self.timeout, self.node.executor().clone());
-        match limit {
-            None => self.ask_all().await,
-            Some(limit) => {
-                let outcome = executor.timeout(limit, self.ask_all()).await;
-                outcome.unwrap_or(Err(FetchError::Timeout(limit)))
-            }
-        }
+    /// Fetches an interrupted file from its beginning. Default: resumes it.
+    pub fn no_resume(mut self) -> Self {
+        self.to.options.no_resume = true;
+        self
     }
 
-    /// Asks the peers in order, until one of them has sent the content.
-    async fn ask_all(&self) -> Result<Fetched, FetchError> {
-        let mut errors = Vec::new();
-        for peer in &self.peers {
-            let (name, outcome) = match peer {
-                Ok(address) => (address.to_string(), self.ask(address).await),
-                Err(error) => ("invalid address".to_owned(), Err(error.clone().into())),
-            };
-            match outcome {
-                Err(error) if self.peers.len() > 1 && !error.is_local() => {
-                    tracing::info!(peer = %name, "another peer is asked: {error}");
-                    errors.push((name, error));
-                }
-                outcome => return outcome,
-            }
-        }
-        Err(FetchError::NoPeer(errors))
+    /// Removes everything from the local directory that the shared one does not have. Files are removed last.
+    ///
+    /// If the shared directory is empty, the fetch removes nothing and fails. See [`force`](Self::force).
+    pub fn delete(mut self) -> Self {
+        self.to.options.delete = true;
+        self
     }
 
-    /// Fetches from one peer, with retries.
-    async fn ask(&self, address: &Address) -> Result<Fetched, FetchError> {
-        let verified = AtomicU64::new(0);
-        let (mut best, mut failures, mut was_reached) = (0, 0, false);
-        loop {
-            let error = match self.attempt(address, &verified).await {
-                Ok(fetched) => return Ok(fetched),
-                Err(error) => error,
-            };
-            was_reached |= !matches!(error, FetchError::Connect(_));
-            let now = verified.load(Ordering::Relaxed);
-            if now > best {
-                (best, failures) = (now, 0);
-            }
-            // If the peer was never reached, report that at once.
-            if failures >= self.retries || !was_reached || !error.is_interruption() {
-                return Err(error);
-            }
-            tracing::info!(peer = %address, "the fetch is tried again: {error}");
-            failures += 1;
-            self.node.executor().sleep(BACKOFF.pause(failures)).await;
-        }
+    /// Lets [`delete`](Self::delete) remove everything if the shared directory is empty. The mount point of a
+    /// missing disk is empty too.
+    pub fn force(mut self) -> Self {
+        self.to.terms.refuses_empty_source = false;
+        self
     }
 
-    async fn attempt(&self, address: &Address, verified: &AtomicU64) -> Result<Fetched, FetchError> {
-        let (parts, executor) = (&self.node.parts, self.node.executor());
-        let started = executor.now();
-        let connection = parts.endpoint.connect(address).await?;
-        let peer = address.ip().unwrap_or_else(|| connection.remote_addr());
-        let (name, digest) = match &self.content {
-            Requested::Path(path) => (last_name(path), None),
-            Requested::Digest(digest) => (Digest(*digest).to_string(), Some(Digest(*digest))),
-        };
-        let to = Target { path: self.destination.clone(), name, existing: self.existing };
-        let mut expectation = parts.arrivals.expect(connection.peer().node_id, to, digest);
-        let request = FetchRequest {
-            transfer: expectation.id.0.to_le_bytes(),
-            content: self.content.clone(),
-            compress: self.compress,
-            rate_limit: self.rate_limit,
-        };
-        let (mut resumed, mut is_sending) = (0, false);
-        let ended = async {
-            let mut reports =
-                parts.rpc.server_stream::<_, FetchProgress>(peer, FETCH, &request, LONGEST).await?;
-            loop {
-                match executor.timeout(SILENCE, reports.next()).await {
-                    Some(None) => return Ok(()),
-                    Some(Some(report)) => {
-                        let report = report?;
-                        (resumed, is_sending) = (report.resumed, report.phase != FetchPhase::Preparing);
-                        verified.fetch_max(report.verified, Ordering::Relaxed);
-                        if let Some(callback) = &self.progress {
-                            callback(report.of_peer(peer));
-                        }
-                    }
-                    None => {
-                        let message = format!("no report for {SILENCE:?}");
-                        return Err(Status::new(octopii_rpc::Code::Unknown, message));
-                    }
-                }
-            }
-        };
-        let ended = ended.await;
-        if is_sending {
-            // The content may be complete, although the end of the call was lost.
-            let has_ended = |state: &ArrivalState| !matches!(state, ArrivalState::Awaited);
-            let _ = executor.timeout(ENDING, expectation.state.wait_for(has_ended)).await;
-        }
-        let state = expectation.state.borrow().clone();
-        let Arrived { path, digest, bytes, tree } = match state {
-            ArrivalState::Stored(arrived) => arrived,
-            // These errors only show that the peer has stopped sending. Its status contains the reason.
-            ArrivalState::Failed(error) if !is_end_of_sender(&error) => return Err(error.into()),
-            _ => {
-                return Err(match ended {
-                    Err(status) => FetchError::of_call(peer, status),
-                    Ok(()) => {
-                        TransferError::Protocol("the peer reports success, but has sent nothing").into()
-                    }
-                });
-            }
-        };
-        Ok(Fetched { path, peer, digest, bytes, resumed, duration: started.elapsed(), tree })
+    /// Maximum number of files, links and directories that [`delete`](Self::delete) removes. If there are more,
+    /// the fetch stores the new files, removes nothing, and fails. Default: no limit.
+    pub fn max_delete(mut self, entries: u64) -> Self {
+        self.to.terms.max_delete = Some(entries);
+        self
     }
-}
 
-fn is_end_of_sender(error: &TransferError) -> bool {
-    matches!(
-        error,
-        TransferError::Lost(_)
-            | TransferError::Cancelled
-            | TransferError::Superseded
-            | TransferError::Stalled { .. }
-    )
+    /// Leaves files and directories out that match these patterns, one per line, in the syntax of `.gitignore`.
+    /// They are neither written nor removed.
+    pub fn exclude(mut self, patterns: impl AsRef<str>) -> Self {
+        self.to.terms.exclude.add(patterns.as_ref());
+        self.to.terms.exclude.as_text().clone_into(&mut self.to.options.exclude);
+        self
+    }
+
+    /// Like [`exclude`](Self::exclude), but replaces all patterns. `exclude` can also contain a
+    /// [list of paths](Exclude::select), of about 60,000 at most. The fetch fails if the peer lacks one of them.
+    pub fn filter(mut self, exclude: Exclude) -> Self {
+        (self.to.options.exclude, self.to.options.selected) =
+            (exclude.as_text().into(), Selected::of(&exclude));
+        self.to.terms.exclude = exclude;
+        self
+    }
+
+    /// Compares files by their SHA-256 instead of their size and modification time.
+    pub fn checksum(mut self) -> Self {
+        self.to.options.checksum = true;
+        self
+    }
+
+    /// Reports the files that a fetch would store and remove now, but changes nothing.
+    ///
+    /// For a single file, the peer computes the digest. [`Fetched::resumed`] is its size if this node has it.
+    pub fn dry_run(mut self) -> Self {
+        self.to.options.dry_run = true;
+        self
+    }
+
+    /// Whether to create the symbolic links that cannot lead out of the directory. Default: yes.
+    pub fn links(mut self, links: bool) -> Self {
+        self.to.options.no_links = !links;
+        self
+    }
+
+    /// Keeps all links, hard links, owners, special bits and extended attributes, as far as this process may. The
+    /// peer must [allow it](crate::transfer::SharedPath::archive).
+    ///
+    /// The peer can then create set-id programs and links to any path in the destination.
+    pub fn archive(mut self) -> Self {
+        self.to.options.archive = true;
+        self
+    }
+
+    /// Fails at the first entry that the peer cannot read.
+    pub fn strict(mut self) -> Self {
+        self.to.options.strict = true;
+        self
+    }
+
+    /// Callback for the outcome of every entry of a directory. It runs on a blocking thread of Octopii, and the
+    /// fetch waits for it.
+    pub fn on_entry(mut self, callback: impl Fn(&Path, &EntryOutcome) + Send + Sync + 'static) -> Self {
+        self.to.on_entry = Some(Arc::new(callback));
+        self
+    }
 }
 
 /// Returns the last name in a path of shared files.
@@ -265,16 +231,7 @@ impl fmt::Debug for Fetch {
         f.debug_struct("Fetch")
             .field("peers", &self.peers)
             .field("content", &self.content)
-            .field("destination", &self.destination)
+            .field("destination", &self.to.path)
             .finish_non_exhaustive()
-    }
-}
-
-impl IntoFuture for Fetch {
-    type Output = Result<Fetched, FetchError>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
     }
 }

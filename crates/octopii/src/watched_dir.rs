@@ -26,7 +26,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from
 
 /// Changed directories that one peer has not received.
 #[derive(Debug, Default)]
-pub(super) struct Unsent {
+pub(crate) struct Unsent {
     dirs: Mutex<ChangedDirs>,
     added: Notify,
 }
@@ -39,23 +39,23 @@ impl Unsent {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.lock().is_empty()
     }
 
-    pub(super) fn take(&self) -> ChangedDirs {
+    pub(crate) fn take(&self) -> ChangedDirs {
         std::mem::take(&mut self.lock())
     }
 
     /// Waits for a change. Cancel-safe.
-    pub(super) async fn changed(&self) {
+    pub(crate) async fn changed(&self) {
         while self.is_empty() {
             self.added.notified().await;
         }
     }
 
     /// Waits for a change, and then until the changes pause. Cancel-safe.
-    pub(super) async fn settled(&self) {
+    pub(crate) async fn settled(&self) {
         self.changed().await;
         let started = Instant::now();
         while started.elapsed() < LONGEST_WAIT && timeout(QUIET, self.added.notified()).await.is_ok() {}
@@ -67,17 +67,17 @@ impl Unsent {
 }
 
 /// A local directory that is watched.
-pub(super) struct WatchedDir {
+pub(crate) struct WatchedDir {
     /// Path without symbolic links.
-    pub(super) path: PathBuf,
-    pub(super) exclude: Exclude,
-    pub(super) executor: Executor,
+    pub(crate) path: PathBuf,
+    pub(crate) exclude: Exclude,
+    pub(crate) executor: Executor,
 }
 
 impl WatchedDir {
     /// Adds the changes in the directory to all `unsent`. Reports errors with `fail`, and continues when the
     /// directory can be watched again. Everything counts as changed then.
-    pub(super) async fn watch(&self, unsent: &[impl AsRef<Unsent>], fail: impl Fn(io::Error)) -> Infallible {
+    pub(crate) async fn watch(&self, unsent: &[impl AsRef<Unsent>], fail: impl Fn(io::Error)) -> Infallible {
         let (mut failures, mut missed) = (0, ChangedDirs::all());
         loop {
             let watched = self.watch_until_lost(unsent, &missed, &mut failures).await;

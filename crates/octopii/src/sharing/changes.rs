@@ -1,0 +1,118 @@
+//! Reports changes in a shared directory. The caller fetches them with calls of its own.
+
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::Stream;
+use futures_util::stream::unfold;
+use octopii_rpc::{Code, Status};
+use octopii_transfer::SharedDir;
+use octopii_transport::Executor;
+use octopii_vfs::{ChangedDirs, EntryKind, Vfs};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::pull::{Changes, WatchRequest, parse_patterns};
+use super::shares::{Opened, Share, io_status, source_status};
+use crate::service::slots::Slot;
+use crate::watched_dir::{Unsent, WatchedDir};
+
+/// Maximum time between two responses. They also show that this node is alive.
+const HEARTBEAT: Duration = Duration::from_secs(1);
+
+/// A directory below a share.
+struct Watched {
+    vfs: Arc<dyn Vfs>,
+    share: Share,
+    below: PathBuf,
+    /// Path as requested, for messages.
+    requested: String,
+}
+
+/// Returns the changes in the directory `below` a share. The first change is that of all directories. The stream
+/// fails when the path leads to another directory.
+pub(super) async fn watch(
+    executor: Executor,
+    vfs: Arc<dyn Vfs>,
+    (share, below): (Share, PathBuf),
+    request: WatchRequest,
+    slot: Slot,
+) -> Result<impl Stream<Item = Result<Changes, Status>> + Send + 'static, Status> {
+    let exclude = parse_patterns(&request.exclude)?;
+    let watched = Arc::new(Watched { vfs, share, below, requested: request.path });
+    let opening = Arc::clone(&watched);
+    let (path, id) = executor.blocking(move || opening.locate()).await?;
+    let (dir, unsent) = (WatchedDir { path, exclude, executor: executor.clone() }, Arc::<Unsent>::default());
+    let (collected, requested) = ([Arc::clone(&unsent)], watched.requested.clone());
+    let watching: Pin<Box<dyn Future<Output = Status> + Send>> = Box::pin(async move {
+        let (_slot, (fail, mut failed)) = (slot, mpsc::channel(1));
+        // The first error ends the stream, so a full queue loses nothing.
+        let fail = |error| drop(fail.try_send(error));
+        tokio::select! {
+            never = dir.watch(&collected, fail) => match never {},
+            Some(error) = failed.recv() => io_status(&error, &requested),
+        }
+    });
+    Ok(unfold(Some(watching), move |watching| {
+        let (executor, watched, unsent) = (executor.clone(), Arc::clone(&watched), Arc::clone(&unsent));
+        async move {
+            let mut watching = watching?;
+            let settled = async {
+                if timeout(HEARTBEAT, unsent.changed()).await.is_ok() {
+                    unsent.settled().await;
+                }
+                unsent.take()
+            };
+            let changes = tokio::select! {
+                status = &mut watching => Err(status),
+                changed = settled => executor.blocking(move || watched.visible(id, &changed)).await,
+            };
+            let watching = changes.is_ok().then_some(watching);
+            Some((changes, watching))
+        }
+    }))
+}
+
+impl Watched {
+    /// Returns the open share, and the device and inode of the directory. Blocks.
+    fn open(&self) -> Result<(SharedDir, (u64, u64)), Status> {
+        let opened = self.share.open(&self.vfs, self.below.clone());
+        if let Opened::Directory(dir, below) = opened.map_err(|e| source_status(&e, &self.requested))? {
+            let found = dir.attributes(&below).map_err(|e| io_status(&e, &self.requested))?;
+            if found.kind == EntryKind::Directory {
+                return Ok((dir, found.id));
+            }
+        }
+        let message =
+            format!("{:?} is not a directory: watch the directory that contains it", self.requested);
+        Err(Status::new(Code::FailedPrecondition, message))
+    }
+
+    /// Returns the path of the directory, with its device and inode. Blocks.
+    fn locate(&self) -> Result<(PathBuf, (u64, u64)), Status> {
+        let (_, id) = self.open()?;
+        let root = self.vfs.canonicalize(&self.share.path).map_err(|e| io_status(&e, &self.requested))?;
+        Ok((root.join(&self.below), id))
+    }
+
+    /// Replaces each directory that the caller cannot list by one above it. The system watches by path, so a new
+    /// link could make it report names outside the share. Blocks.
+    fn visible(&self, id: (u64, u64), changed: &ChangedDirs) -> Result<Changes, Status> {
+        let (dir, now) = self.open()?;
+        if now != id {
+            return Err(Status::new(Code::Unavailable, format!("{:?} was replaced", self.requested)));
+        }
+        let exists = |path: &&Path| dir.attributes(&self.below.join(path)).is_ok();
+        let mut visible = ChangedDirs::default();
+        for (path, has_all_below) in changed.iter() {
+            match path.ancestors().find(exists).unwrap_or(Path::new("")) {
+                found if found == path && has_all_below => visible.add_all_below(found),
+                found => visible.add(found),
+            }
+        }
+        changed.replaced().filter(exists).for_each(|path| visible.add_replaced(path));
+        Ok(Changes::of(&visible))
+    }
+}

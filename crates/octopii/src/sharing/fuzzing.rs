@@ -1,0 +1,115 @@
+//! Entry point for fuzzing the messages of a fetch. Not a part of the API.
+
+use octopii_rpc::{Bincode, Codec};
+use octopii_transfer::{Digest, EntryError, FailedEntry, FailureReason, SendOptions, TransferId, TreeReport};
+
+use super::message::{FetchRequest, Requested};
+use super::pull::{
+    Changes, PullEvent, PullOptions, PullRequest, Selected, Summary, WatchRequest, parse_patterns,
+};
+
+/// Decodes the bytes as each message, and converts it as its receiver does. Returns whether one was valid.
+///
+/// # Panics
+///
+/// If a result exceeds its limits.
+pub fn decode_fetch_message(bytes: &[u8]) -> bool {
+    let pull = Bincode::decode(bytes).is_ok_and(|request: PullRequest| {
+        let options = request.options.apply(SendOptions::new("fuzz"));
+        options.map(|options| options.exclude.matches("a/b.c".as_ref(), true)).is_ok()
+    });
+    let watch =
+        Bincode::decode(bytes).is_ok_and(|request: WatchRequest| parse_patterns(&request.exclude).is_ok());
+    let changes = Bincode::decode(bytes).ok().and_then(|changes: Changes| changes.to_dirs().ok());
+    if let Some(dirs) = &changes {
+        let again = Changes::of(dirs).to_dirs();
+        assert!(again.is_ok_and(|again| dirs.iter().all(|(path, _)| again.affects(path))));
+    }
+    let Ok(PullEvent::Sent(summary)) = Bincode::decode(bytes) else {
+        return pull || watch || changes.is_some();
+    };
+    let mut report = report();
+    Summary::complete(Some(summary), &mut report);
+    assert!(report.failed >= report.omitted.max(1) && report.failures.len() as u64 <= report.failed);
+    assert!(report.failures.iter().all(|entry| !entry.error.message.contains(char::is_control)));
+    true
+}
+
+/// Returns a valid message of each kind.
+pub fn fetch_messages() -> Vec<Vec<u8>> {
+    let mut dirs = octopii_vfs::ChangedDirs::default();
+    dirs.add("a/b".as_ref());
+    dirs.add_all_below("c".as_ref());
+    let (path, exclude) = ("logs/old".to_owned(), "*.tmp\n!/a/**/[b-d]\n".to_owned());
+    let content = Requested::Path(path.clone());
+    let fetch = FetchRequest { transfer: [7; 16], content, compress: Some(3), rate_limit: Some(1000) };
+    let mut listed = octopii_transfer::Exclude::default();
+    listed.select([("a/b".into(), octopii_transfer::Depth::All)]);
+    let changed = Some(Changes::of(&dirs));
+    let options = PullOptions {
+        delete: true,
+        exclude: exclude.clone(),
+        selected: Selected::of(&listed),
+        changed,
+        ..PullOptions::default()
+    };
+    let messages = [
+        Bincode::encode(&PullRequest { fetch, options }),
+        Bincode::encode(&WatchRequest { path, exclude }),
+        Bincode::encode(&Changes::of(&dirs)),
+        Bincode::encode(&PullEvent::Sent(Summary::of(&report().into()))),
+    ];
+    messages.into_iter().flatten().collect()
+}
+
+fn report() -> TreeReport {
+    let error = EntryError::new(FailureReason::Unreadable, "cannot be read");
+    TreeReport {
+        id: TransferId(1),
+        name: "logs".into(),
+        stored: 1,
+        stored_bytes: 1,
+        resumed_bytes: 0,
+        sent_bytes: 1,
+        unchanged: 0,
+        retries: 0,
+        stored_before: 0,
+        stored_bytes_before: 0,
+        removed_before: 0,
+        directories: 1,
+        removed: 0,
+        failed: 1,
+        omitted: 0,
+        failures: vec![FailedEntry { path: "a".into(), error }],
+        manifest: Digest([0; 32]),
+        duration: std::time::Duration::ZERO,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_with_any_changed_byte_stay_within_their_limits() {
+        assert_eq!(fetch_messages().len(), 4);
+        for message in fetch_messages() {
+            assert!(decode_fetch_message(&message));
+            for (at, byte) in (0..message.len()).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
+                let mut changed = message.clone();
+                changed[at] = byte;
+                decode_fetch_message(&changed);
+            }
+        }
+    }
+
+    #[test]
+    fn oversized_lists_are_refused() {
+        for (count, len, is_valid) in [(1, 4096, true), (1, 4097, false), (3000, 8, true), (5000, 0, false)] {
+            let dirs = vec![(serde_bytes::ByteBuf::from(vec![b'a'; len]), 0_u8); count];
+            let changes: Changes = Bincode::decode(&Bincode::encode(&dirs).unwrap()).unwrap();
+            assert_eq!(changes.to_dirs().is_ok(), is_valid, "{count} of {len}");
+        }
+        parse_patterns(&"#".repeat(9000)).unwrap_err();
+    }
+}

@@ -1,0 +1,281 @@
+//! Options of a fetch, single shared paths, and fetches into a writer.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use octopii::rpc::Code;
+use octopii::transfer::{Digest, EntryOutcome, FetchEvent, FetchWatch, SharedKind, SharedPath};
+use octopii::{Config, OctopiiNode, OctopiiRuntime};
+use tempfile::tempdir;
+use tokio::io::{AsyncReadExt, duplex};
+use tokio::time::timeout;
+
+use crate::config;
+use crate::fetch::{code, content, list, put, start};
+
+/// Returns the paths of all files and links below `root`, without Octopii's own.
+pub(crate) fn files(root: &Path) -> String {
+    let (mut found, mut todo) = (BTreeSet::new(), vec![root.to_owned()]);
+    while let Some(dir) = todo.pop() {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            if entry.file_name().as_bytes().starts_with(b".octopii") {
+            } else if entry.file_type().unwrap().is_dir() {
+                todo.push(entry.path());
+            } else {
+                found.insert(entry.path().strip_prefix(root).unwrap().display().to_string());
+            }
+        }
+    }
+    Vec::from_iter(found).join(" ")
+}
+
+/// Runs a test with a home directory, a node that shares `site` in it, and a node that fetches.
+fn with_site(test: impl AsyncFnOnce(&Path, OctopiiNode, OctopiiNode)) {
+    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+    for path in ["site/a", "site/b", "site/sub/c"] {
+        put(home.path(), path, b"1");
+    }
+    runtime.block_on(async {
+        let holder = start(&runtime, config(home.path(), "a"), |n| n.share(home.path().join("site"))).await;
+        let node = start(&runtime, config(home.path(), "b"), |node| node).await;
+        test(home.path(), holder, node).await;
+    });
+}
+
+#[test]
+fn delete_mirrors_the_directory_within_its_limits() {
+    with_site(async |home, holder, node| {
+        let fetch = || node.fetch(holder.local_addr(), "site", home.join("backups/"));
+        let copy = home.join("backups/site");
+        assert_eq!(fetch().delete().await.unwrap().path, copy);
+        for extra in ["x", "old/y", "mine.key"] {
+            put(&copy, extra, b"");
+        }
+        put(home, "site/theirs.key", b"");
+        let mirror = || fetch().delete().exclude("*.key");
+        fetch().exclude("*.key").await.unwrap();
+        let error = mirror().max_delete(2).await.unwrap_err();
+        assert!(error.to_string().contains("limit of 2"), "{error}");
+        assert_eq!(files(&copy), "a b mine.key old/y sub/c x");
+        assert_eq!(mirror().max_delete(3).await.unwrap().tree.unwrap().removed, 3);
+        assert_eq!(files(&copy), "a b mine.key sub/c");
+    });
+}
+
+#[test]
+fn empty_source_removes_nothing_without_force() {
+    with_site(async |home, holder, node| {
+        let fetch = || node.fetch(holder.local_addr(), "site/sub", home.join("copy")).delete();
+        fetch().await.unwrap();
+        fs::remove_file(home.join("site/sub/c")).unwrap();
+        let error = fetch().await.unwrap_err();
+        assert!(error.to_string().contains("the source is empty"), "{error}");
+        assert_eq!(files(&home.join("copy")), "c");
+        fetch().force().await.unwrap();
+        assert_eq!(files(&home.join("copy")), "");
+        // Now there is nothing to lose.
+        fetch().await.unwrap();
+    });
+}
+
+#[test]
+fn empty_destination_is_used_and_then_updated() {
+    with_site(async |home, holder, node| {
+        let copy = home.join("copies/new");
+        fs::create_dir_all(&copy).unwrap();
+        for _ in 0..2 {
+            let fetch = node.fetch(holder.local_addr(), "site", home.join("copies")).name("new");
+            assert_eq!(fetch.await.unwrap().path, copy);
+        }
+        assert_eq!(files(&home.join("copies")), "new/a new/b new/sub/c");
+    });
+}
+
+#[test]
+fn dry_run_lists_the_changes_and_makes_none() {
+    with_site(async |home, holder, node| {
+        let fetch = || node.fetch(holder.local_addr(), "site", home.join("deep/down/")).delete();
+        let copy = home.join("deep/down/site");
+        let planned = async || {
+            let seen = Arc::new(Mutex::new(BTreeSet::new()));
+            let entries = Arc::clone(&seen);
+            let fetch = fetch().dry_run().on_entry(move |path, outcome| {
+                let sign = match outcome {
+                    EntryOutcome::Stored { .. } => '+',
+                    EntryOutcome::Removed => '-',
+                    _ => return,
+                };
+                entries.lock().unwrap().insert(format!("{sign}{}", path.display()));
+            });
+            assert_eq!(fetch.await.unwrap().path, copy);
+            Vec::from_iter(seen.lock().unwrap().clone()).join(" ")
+        };
+        assert_eq!(planned().await, "+a +b +sub/c");
+        assert!(!home.join("deep").exists());
+        fetch().await.unwrap();
+        put(home, "site/new", b"");
+        put(&copy, "old", b"");
+        assert_eq!(planned().await, "+new -old");
+        put(home, "site/b", b"2");
+        for (path, resumed) in [("site/a", 1), ("site/b", 0), ("site/sub/c", 0)] {
+            let file = node.fetch(holder.local_addr(), path, &copy).dry_run().await.unwrap();
+            assert_eq!((file.bytes, file.resumed), (1, resumed), "{path}");
+        }
+        assert_eq!(files(&copy), "a b old sub/c");
+    });
+}
+
+#[test]
+fn checksum_and_links_reach_the_sharing_node() {
+    with_site(async |home, holder, node| {
+        let fetch = || node.fetch(holder.local_addr(), "site", home.join("copy"));
+        symlink("a", home.join("site/link")).unwrap();
+        let report = fetch().links(false).await.unwrap().tree.unwrap();
+        assert_eq!((report.stored, report.failed, report.omitted, report.sent_bytes), (3, 1, 1, 3));
+        assert_eq!(files(&home.join("copy")), "a b sub/c");
+        let modified = fs::metadata(home.join("site/a")).unwrap().modified().unwrap();
+        put(home, "site/a", b"2");
+        fs::File::open(home.join("site/a")).unwrap().set_modified(modified).unwrap();
+        for (fetch, expected) in [(fetch(), b"1"), (fetch().checksum(), b"2")] {
+            fetch.await.unwrap();
+            assert_eq!(fs::read(home.join("copy/link")).unwrap(), expected);
+        }
+    });
+}
+
+#[test]
+fn archive_needs_the_permission_of_the_share() {
+    with_site(async |home, holder, node| {
+        let error = node.fetch(holder.local_addr(), "site", home.join("copy")).archive().await.unwrap_err();
+        assert_eq!(code(&error), Some(Code::PermissionDenied), "{error}");
+        assert!(!home.join("copy").exists());
+    });
+}
+
+#[test]
+fn one_path_is_shared_without_its_siblings() {
+    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+    let (home, odd) = (home.path(), OsStr::from_bytes(b"caf\xe9"));
+    put(home, "etc/secret", b"secret");
+    put(&home.join("etc").join(odd), "menu", b"menu");
+    put(home, "etc/target", b"target");
+    symlink("target", home.join("etc/link")).unwrap();
+    runtime.block_on(async {
+        let holder = start(&runtime, config(home, "a"), |node| {
+            node.share(home.join("etc/link"))
+                .share_path(SharedPath::new(home.join("etc").join(odd)).name("odd"))
+                .share_path(SharedPath::new("/").name("root"))
+        })
+        .await;
+        let node = start(&runtime, config(home, "b"), |node| node).await;
+        let fetch = |path: &str| node.fetch(holder.local_addr(), path, home.join("copies/"));
+        assert_eq!(list(&node, &holder, "").await.keys().collect::<Vec<_>>(), ["link", "odd", "root"]);
+        assert_eq!(list(&node, &holder, "link").await, [("link".to_owned(), (SharedKind::File, 6))].into());
+        assert_eq!(fs::read(fetch("link").await.unwrap().path).unwrap(), b"target");
+        fetch("odd").name(odd).await.unwrap();
+        assert_eq!(fs::read(home.join("copies").join(odd).join("menu")).unwrap(), b"menu");
+        for path in ["secret", "target", "link/secret", "link/../secret", "odd/../secret"] {
+            assert_eq!(code(&fetch(path).await.unwrap_err()), Some(Code::NotFound), "{path}");
+        }
+        // Only the test's own directory is included.
+        let home = home.canonicalize().unwrap();
+        let mut patterns = String::new();
+        for dir in home.join("etc").ancestors().collect::<Vec<_>>().into_iter().rev().skip(1) {
+            let above = dir.parent().unwrap().join("*");
+            patterns += &format!("{}\n!{}\n", above.display(), dir.display());
+        }
+        let root = fetch("root").exclude(patterns).await.unwrap().path;
+        assert!(root.join(home.strip_prefix("/").unwrap()).join("etc/secret").exists());
+    });
+}
+
+/// Reads events until the copy has these files.
+async fn until_synced(watch: &mut FetchWatch, copy: &Path, expected: &str) {
+    loop {
+        let event = timeout(Duration::from_secs(60), watch.next()).await.expect(expected).unwrap().unwrap();
+        if matches!(event, FetchEvent::Fetched { in_sync: true, .. }) && files(copy) == expected {
+            return;
+        }
+    }
+}
+
+#[test]
+fn watch_follows_changes_and_a_restart_of_the_sharing_node() {
+    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+    let (site, copy) = (home.path().join("site"), home.path().join("copy"));
+    put(&site, "sub/a", b"");
+    put(&site, "other/b", b"");
+    runtime.block_on(async {
+        let at_port = |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
+        let holder = start(&runtime, at_port(0), |node| node.share(&site)).await;
+        let node = start(&runtime, config(home.path(), "b"), |node| node).await;
+        let peer = holder.local_addr();
+        for (path, expected) in [("site/sub/a", Code::FailedPrecondition), ("site/none", Code::NotFound)] {
+            let mut watch = node.fetch(peer, path, &copy).watch().unwrap();
+            assert_eq!(code(&watch.next().await.unwrap().unwrap_err()), Some(expected));
+            assert!(watch.next().await.is_none());
+        }
+        let mut watch = node.fetch(peer, "site", &copy).delete().exclude("*.tmp").watch().unwrap();
+        until_synced(&mut watch, &copy, "other/b sub/a").await;
+        put(&site, "sub/new/c", b"");
+        put(&site, "sub/x.tmp", b"");
+        fs::remove_file(site.join("sub/a")).unwrap();
+        until_synced(&mut watch, &copy, "other/b sub/new/c").await;
+        // Only the event shows this change.
+        for content in [b"1", b"2"] {
+            let next = home.path().join("next");
+            fs::write(&next, content).unwrap();
+            fs::File::open(&next).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+            fs::rename(&next, site.join("other/b")).unwrap();
+            while fs::read(copy.join("other/b")).unwrap() != content {
+                until_synced(&mut watch, &copy, "other/b sub/new/c").await;
+            }
+        }
+        // A fetch of the changed directories alone cannot repair this.
+        fs::remove_dir_all(copy.join("other")).unwrap();
+        put(&site, "sub/d", b"");
+        until_synced(&mut watch, &copy, "other/b sub/d sub/new/c").await;
+        holder.shutdown().await;
+        fs::remove_dir_all(site.join("sub")).unwrap();
+        let _holder = start(&runtime, at_port(peer.port()), |node| node.share(&site)).await;
+        until_synced(&mut watch, &copy, "other/b").await;
+    });
+}
+
+#[test]
+fn writer_gets_each_byte_once_across_a_restart_of_the_sharing_node() {
+    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+    let (dumps, data) = (home.path().join("dumps"), content(40 << 20));
+    put(&dumps, "big", &data);
+    runtime.block_on(async {
+        let at_port = |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
+        let holder = start(&runtime, at_port(0), |node| node.share(&dumps)).await;
+        let node = start(&runtime, config(home.path(), "b"), |node| node).await;
+        let (peer, (writer, mut reader)) = (holder.local_addr(), duplex(1 << 20));
+        let fetching = node.fetch_into(peer, "dumps/big", writer).retries(100).into_future();
+        let reading = async {
+            let mut read = vec![0; 6 << 20];
+            reader.read_exact(&mut read).await.unwrap();
+            holder.shutdown().await;
+            let holder = start(&runtime, at_port(peer.port()), |node| node.share(&dumps)).await;
+            reader.read_to_end(&mut read).await.unwrap();
+            (read, holder)
+        };
+        let (fetched, (read, _holder)) = tokio::join!(fetching, reading);
+        let fetched = fetched.unwrap();
+        assert!(read == data && fetched.digest == Digest::of(&data));
+        assert!(fetched.resumed >= 4 << 20, "{}", fetched.resumed);
+
+        let error = node.fetch_into(peer, "dumps", tokio::io::sink()).await.unwrap_err();
+        assert!(error.to_string().contains("a directory cannot be written to a pipe"), "{error}");
+        let (closed, _) = duplex(1);
+        let error = node.fetch_into(peer, "dumps/big", closed).retries(5).await.unwrap_err();
+        assert!(error.to_string().contains("has closed it"), "{error}");
+    });
+}
