@@ -1,6 +1,8 @@
 //! The steps that every transfer of `send` and `get` takes: resolve the peers, show progress until the end or
 //! Ctrl-C, print the results, and decide the exit code.
 
+pub(crate) mod list;
+pub(crate) mod patterns;
 pub(crate) mod printer;
 mod resolve;
 

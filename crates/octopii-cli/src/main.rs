@@ -54,6 +54,11 @@ fn main() -> ExitCode {
         Command::Node(_) | Command::Up(_) | Command::Share(_) => Output::new(args.json).of_service(),
         _ => Output::new(args.json).quiet(args.command.is_quiet()),
     };
+    let output = match &args.command {
+        Command::Get(get) if get.is_piped() => output.aside(),
+        Command::Recv(recv) if recv.stdout => output.aside(),
+        _ => output,
+    };
     let threads = threads(&args.command);
     let start = || OctopiiRuntime::try_new(threads);
     let outcome = hidden

@@ -8,16 +8,19 @@ use clap::Args;
 use octopii::Address;
 use octopii::transfer::{Digest, Existing, encode_name};
 
-use super::transfer::TransferArgs;
+use super::transfer::{DirectoryArgs, TransferArgs};
 use super::{IdentityArgs, SshArgs, parse};
 use crate::output::CommandLine;
 
 #[derive(Debug, Args)]
 pub(crate) struct Share {
-    /// Directories to share. Peers can read everything in them, and change nothing. Each one appears under its own
+    /// Directories or files to share. Peers can read everything in them, and change nothing. Each one appears under its own
     /// name
     #[arg(required = true, value_name = "DIR")]
     pub(crate) dirs: Vec<PathBuf>,
+    /// Allow `get --archive`, which also reads owners, extended attributes and the targets of all links
+    #[arg(long, short)]
+    pub(crate) archive: bool,
     /// UDP address to listen on
     #[arg(long, value_name = "ADDR", value_parser = parse::address, default_value = "127.0.0.1:4700")]
     pub(crate) bind: SocketAddr,
@@ -45,7 +48,7 @@ pub(crate) struct Ls {
 pub(crate) struct Get {
     /// File or directory on a host that ssh reaches, such as web1:/srv/site, or one that a peer shares, such as
     /// web1:4700:logs/today.log. Then its destination: the new name, or a
-    /// directory if it ends with a slash. Default: the current directory
+    /// directory if it ends with a slash, or - for standard output. Default: the current directory
     #[arg(required = true, value_name = "PEER:PATH [DEST]")]
     pub(crate) from: Vec<OsString>,
     /// Fetch the file with this SHA-256 from the first of the peers that has it
@@ -59,6 +62,30 @@ pub(crate) struct Get {
     pub(crate) ssh: SshArgs,
     #[command(flatten)]
     pub(crate) transfer: TransferArgs,
+    /// Name of the new file or directory. DEST is then the directory that contains it
+    #[arg(long = "as", value_name = "NAME")]
+    pub(crate) name: Option<OsString>,
+    /// Files: fetch everything again, even if there is a partial file
+    #[arg(long, overrides_with = "resume")]
+    pub(crate) no_resume: bool,
+    /// Files: continue with a partial file (default)
+    #[arg(long, overrides_with = "no_resume")]
+    pub(crate) resume: bool,
+    /// Directories: fetch it, then fetch every change in it until Ctrl-C
+    #[arg(long, conflicts_with_all = ["sha256", "dry_run"])]
+    pub(crate) watch: bool,
+    /// Directories: fetch only the paths in this file (- for standard input), which begin below the directory. One
+    /// per line, or between NUL characters
+    #[arg(long, value_name = "FILE")]
+    pub(crate) files_from: Option<PathBuf>,
+    /// With --delete: also delete everything if the source is empty
+    #[arg(long, requires = "delete")]
+    pub(crate) force: bool,
+    /// Directories: create no symbolic links. By default, those that stay inside the directory are created
+    #[arg(long, conflicts_with_all = ["links", "archive"])]
+    pub(crate) no_links: bool,
+    #[command(flatten)]
+    pub(crate) directory: DirectoryArgs,
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,
 }
@@ -80,6 +107,11 @@ impl Ls {
 }
 
 impl Get {
+    /// Returns whether the destination is standard output.
+    pub(crate) fn is_piped(&self) -> bool {
+        matches!(&self.from[..], [_, .., last] if last == "-")
+    }
+
     /// Parses the positional arguments. With `is_host`, the first one is a host of ssh, and there are no peers.
     pub(crate) fn split(&self, is_host: bool) -> Result<GetFrom, String> {
         let text = |typed: &OsString| typed.to_str().map(str::to_owned);

@@ -53,13 +53,14 @@ pub(crate) struct Send {
     /// Files: continue with the partial file of a peer (default)
     #[arg(long, overrides_with = "no_resume")]
     pub(crate) resume: bool,
-    /// Files: acknowledgement to wait for at each peer (directories are always durable)
-    #[arg(long, value_enum, value_name = "LEVEL", default_value_t = Ack::Durable)]
-    pub(crate) ack: Ack,
     /// One directory: send only the paths in this file (- for standard input), which begin below the directory. One
     /// per line, or between NUL characters
     #[arg(long, value_name = "FILE")]
     pub(crate) files_from: Option<PathBuf>,
+    /// Files: acknowledgement to wait for at each peer (directories are always durable) [default: durable, or
+    /// verified if the peer stores no file]
+    #[arg(long, value_enum, value_name = "LEVEL")]
+    pub(crate) ack: Option<Ack>,
     /// One directory: send it, then send every change in it until Ctrl-C
     #[arg(long, conflicts_with_all = ["stdin", "dry_run", "quorum"])]
     pub(crate) watch: bool,
@@ -117,7 +118,7 @@ pub(crate) struct DirectoryArgs {
     /// Directories: compare files by SHA-256 instead of size and time
     #[arg(long, short)]
     pub(crate) checksum: bool,
-    /// Directories: delete files at the peer that no longer exist here; the
+    /// Directories: delete files in the copy that the source no longer has; a receiving
     /// peer must allow it
     #[arg(long)]
     pub(crate) delete: bool,
@@ -134,7 +135,7 @@ pub(crate) struct DirectoryArgs {
     #[arg(long, short = 'n')]
     pub(crate) dry_run: bool,
     /// Also keep all links, hard links, special files, owners, special bits, extended attributes and ACLs, as far
-    /// as the peer allows; see `recv --links` and `recv --privileged`
+    /// as the peer allows; see `recv --links`, `recv --privileged` and `share --archive`
     #[arg(long, short)]
     pub(crate) archive: bool,
     /// Directories: send symbolic links as links if they stay inside the directory
@@ -200,6 +201,9 @@ pub(crate) struct Recv {
     /// UDP address to listen on for peers; prints no ticket [default: 127.0.0.1:4700]
     #[arg(long, value_name = "ADDR", value_parser = parse::address)]
     pub(crate) bind: Option<SocketAddr>,
+    /// Write one file to standard output, and everything else to standard error. Fails if its end is missing
+    #[arg(long, conflicts_with_all = ["count", "keep", "existing", "delete", "links", "privileged"])]
+    pub(crate) stdout: bool,
     /// Stop after N files or directories
     #[arg(long, value_name = "N")]
     pub(crate) count: Option<u64>,

@@ -1,7 +1,9 @@
 //! `octopii get`.
 
+mod watch;
+
 use std::num::NonZeroU64;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 
 use octopii::transfer::{Existing, FailureCode, Fetch, FetchError, display_path};
@@ -9,7 +11,8 @@ use octopii::{OctopiiRuntime, TransferError};
 use serde_json::json;
 
 use crate::args::{Get, GetFrom, exit_with_usage_error};
-use crate::delivery::{Delivery, LabelledPeer, check_entries, printer};
+use crate::delivery::patterns::{Patterns, check_standard_input};
+use crate::delivery::{Delivery, LabelledPeer, check_entries, list, printer};
 use crate::exit::Failure;
 use crate::identity::{require_identity, start_fetching_node};
 use crate::output::Output;
@@ -20,10 +23,15 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Get) ->
     let host = ssh::source(&args.from[0]).filter(|_| args.sha256.is_none());
     let GetFrom { peers, path, destination } =
         args.split(host.is_some()).unwrap_or_else(|e| exit_with_usage_error(e));
+    if args.is_piped()
+        && (args.watch || args.name.is_some() || args.directory.dry_run || args.directory.delete)
+    {
+        exit_with_usage_error("--as, --delete, --dry-run and --watch need a destination on disk, not -");
+    }
     // The file would get a numbered name beside the device, or be refused after connecting.
-    if destination.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()) {
+    if !args.is_piped() && destination.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()) {
         return Err(Failure::failed(format!(
-            "{} is a device, a pipe or a socket: name a file or a directory as the destination",
+            "{} is a device, a pipe or a socket: name a file or a directory as the destination, or - for standard output",
             display_path(&destination)
         )));
     }
@@ -68,23 +76,34 @@ async fn fetch(
     destination: PathBuf,
 ) -> Result<(), Failure> {
     let Delivery { node, output, .. } = delivery;
-    let advice = "stopped; the received part stays for a day, so repeat the command to continue";
+    let options = options(output, &delivery.peers[0].label, args, &path)?;
+    if args.watch {
+        let fetch = options(node.fetch(&delivery.peers[0].address, path, destination));
+        return watch::watch(&mut delivery, fetch).await;
+    }
+    let advice = match args.is_piped() {
+        true => "stopped; standard output is incomplete",
+        false if args.no_resume || args.directory.dry_run => "stopped before the end",
+        false => "stopped; the received part stays for a day, so repeat the command to continue",
+    };
+    delivery.dry_run = args.directory.dry_run;
     let fetched = delivery.run(advice, async |peers, bars| {
+        let stdout = tokio::io::stdout();
         let fetch = match (args.sha256, peers.addresses().next(), peers.missing.last()) {
             (_, None, Some((_, error))) => return Err(error.clone().into()),
+            (Some(digest), ..) if args.is_piped() => {
+                node.fetch_digest_into(digest, peers.addresses(), stdout)
+            }
             (Some(digest), ..) => node.fetch_digest(digest, peers.addresses(), destination),
+            (None, ..) if args.is_piped() => node.fetch_into(peers.found[0].1, path, stdout),
             (None, ..) => node.fetch(peers.found[0].1, path, destination),
         };
-        let fetch = args
-            .transfer
-            .timeout()
-            .into_iter()
-            .fold(fetch, Fetch::timeout)
-            .existing(args.existing.unwrap_or_default())
-            .on_progress(bars.callback())
-            .retries(args.transfer.retries)
-            .compress(args.transfer.compress)
-            .rate_limit(args.transfer.limit_rate.map_or(0, NonZeroU64::get));
+        let mut fetch = options(fetch);
+        match args.transfer.verbose {
+            0 => fetch = fetch.on_progress(bars.callback()),
+            // The lines would tear the bars.
+            _ => bars.clear(),
+        }
         fetch.await.map(|fetched| (peers.label(fetched.peer), fetched))
     });
     let (label, mut fetched) = match fetched.await? {
@@ -94,14 +113,68 @@ async fn fetch(
             output.result(format_args!("skipped: {refusal}"), &json!({ "skipped": refusal.message }));
             return Ok(());
         }
+        // Its message would promise that another fetch continues the file.
+        Err(FetchError::Interrupted { peer, reason }) if args.is_piped() => {
+            return Err(Failure::failed(format!(
+                "standard output is incomplete: {peer} stopped sending ({reason}); discard it, and start again"
+            )));
+        }
         fetched => fetched?,
     };
-    let Some(mut report) = fetched.tree.take() else {
-        printer::fetched_file(output, &label, &fetched);
+    let dry_run = args.directory.dry_run;
+    if args.is_piped() {
+        fetched.path = "-".into();
+    }
+    let Some(report) = &fetched.tree else {
+        printer::fetched_file(output, &label, &fetched, dry_run);
         return Ok(());
     };
-    // Only the sender counts them.
-    report.omitted = report.failures.iter().filter(|entry| printer::is_omitted(entry)).count() as u64;
-    printer::fetched_directory(output, &label, &fetched, &report);
-    check_entries([&*report].into_iter(), false)
+    printer::fetched_directory(output, &label, &fetched, report, dry_run);
+    check_entries([&**report].into_iter(), args.directory.strict)
+}
+
+/// Reads the patterns, and returns a function that gives a fetch of `path` the options of the command.
+fn options<'a>(
+    output: Output,
+    label: &str,
+    args: &'a Get,
+    path: &str,
+) -> Result<impl FnOnce(Fetch) -> Fetch + use<'a>, Failure> {
+    let (directory, label) = (&args.directory, label.to_owned());
+    check_standard_input(directory, &args.files_from, 0);
+    let mut exclude = Patterns::read(directory)?.inside(Path::new(path), true)?;
+    if let Some(list) = &args.files_from {
+        exclude.select(list::read_for_peer(list, directory.recursive)?);
+    }
+    Ok(move |fetch: Fetch| {
+        let mut fetch = fetch
+            .existing(args.existing.unwrap_or_default())
+            .retries(args.transfer.retries)
+            .compress(args.transfer.compress)
+            .rate_limit(args.transfer.limit_rate.map_or(0, NonZeroU64::get))
+            .links(!args.no_links)
+            .filter(exclude);
+        let flags = [
+            (args.no_resume, Fetch::no_resume as fn(_) -> _),
+            (args.force, Fetch::force),
+            (directory.archive, Fetch::archive),
+            (directory.checksum, Fetch::checksum),
+            (directory.delete, Fetch::delete),
+            (directory.strict, Fetch::strict),
+        ];
+        fetch = flags.into_iter().fold(fetch, |fetch, (is_set, set)| if is_set { set(fetch) } else { fetch });
+        fetch = directory.max_delete.into_iter().fold(fetch, Fetch::max_delete);
+        fetch = args.transfer.timeout().into_iter().fold(fetch, Fetch::timeout);
+        fetch = args.name.iter().fold(fetch, Fetch::name);
+        if directory.dry_run {
+            // A second attempt would print all entries again.
+            fetch = fetch.retries(0).dry_run().on_entry(move |path, outcome| {
+                printer::dry_run_entry(output, &label, path, outcome);
+            });
+        } else if args.transfer.verbose > 0 {
+            fetch =
+                fetch.on_entry(move |path, outcome| printer::changed_entry(output, &label, path, outcome));
+        }
+        fetch
+    })
 }

@@ -1,23 +1,23 @@
 //! `octopii recv`.
 
+mod arrival;
 mod progress;
+mod stdout;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::pin::pin;
 
-use octopii::transfer::{
-    INBOX, InboxPolicy, Pairing, PairingError, ReceivedChunk, ReceivedTree, TicketUse, TreeInbox,
-    display_path,
-};
+use octopii::transfer::{INBOX, InboxPolicy, Pairing, PairingError, TicketUse, TreeInbox, display_path};
 use octopii::{OctopiiNode, OctopiiRuntime};
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 
 use crate::args::{Recv, exit_with_usage_error};
+use crate::command::recv::arrival::Arrival;
 use crate::command::recv::progress::ReceiveBars;
-use crate::delivery::printer;
+use crate::command::recv::stdout::Stdout;
 use crate::exit::Failure;
 use crate::identity::{check_bind, start_temporary_node};
 use crate::output::{CommandLine, Output, counted};
@@ -41,14 +41,21 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, mut args: Rec
         let identity = args.identity.identity.as_deref();
         check_bind("recv", &[&args.dir], args.bind.unwrap_or(LOCAL), identity)?;
     }
-    prepare_directory(&args.dir)?;
+    match args.stdout {
+        true if args.dir != Path::new(".") => {
+            exit_with_usage_error("use either a directory or --stdout, not both")
+        }
+        true => {}
+        false => prepare_directory(&args.dir)?,
+    }
     let mut stop = pin!(stop_signal(false)?);
     let (arrived, mut arrivals) = mpsc::channel(1024);
+    let stdout = args.stdout.then(|| Stdout::new(arrived.clone()));
     let bars = ReceiveBars::new(*output);
     let holds_ticket = ticket.is_some();
     let node = match holds_ticket {
         true => None,
-        false => match listen(runtime, *output, &args, &bars, arrived.clone()).await {
+        false => match listen(runtime, *output, &args, &bars, arrived.clone(), stdout.as_ref()).await {
             Err(e) if !for_peers => {
                 tracing::warn!("local nodes cannot send to this command: {e}");
                 None
@@ -63,12 +70,15 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, mut args: Rec
             let pairing =
                 ticket::pair(runtime, *output, ticket, TicketUse::Send, other, &args.issued).await?;
             let (files, trees) = policies(&args, arrived);
-            pairing.accept(bars.watch(files), bars.watch(trees));
+            match &stdout {
+                Some(stdout) => pairing.accept(bars.watch(stdout.clone()), stdout.clone()),
+                None => pairing.accept(bars.watch(files), bars.watch(trees)),
+            }
             Some(pairing)
         }
     };
     let mut remaining = args.count.unwrap_or(u64::MAX);
-    let outcome = {
+    let mut outcome = {
         let serves_many = args.issued.keep && !holds_ticket;
         let mut receiving = pin!(receive_all(pairing.as_ref(), serves_many, node.is_some()));
         loop {
@@ -78,7 +88,7 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, mut args: Rec
             tokio::select! {
                 () = &mut stop => {
                     let count = bars.count();
-                    if count > 0 {
+                    if count > 0 && stdout.is_none() {
                         bars.suspend(|| output.line(format_args!(
                             "unfinished transfers: {count}. Their parts stay for a day: start this command again to continue"
                         )));
@@ -89,6 +99,7 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, mut args: Rec
                     };
                 }
                 arrival = arrivals.recv() => match arrival {
+                    Some(Arrival::End(outcome)) => break outcome,
                     Some(arrival) => bars.suspend(|| arrival.print(*output)),
                     None => break Ok(()),
                 },
@@ -106,8 +117,12 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, mut args: Rec
     // Report files that were acknowledged during the shutdown.
     while let Ok(arrival) = arrivals.try_recv() {
         arrival.print(*output);
+        // It has the cause, while the other machine reports only that a transfer has failed.
+        if let Arrival::End(Err(failure)) = arrival {
+            outcome = Err(failure);
+        }
     }
-    outcome
+    outcome.and_then(|()| stdout.as_ref().map_or(Ok(()), Stdout::check))
 }
 
 /// Waits until the other side of the ticket has sent everything. With `serves_many`, waits for further
@@ -144,16 +159,22 @@ async fn listen(
     args: &Recv,
     bars: &ReceiveBars,
     arrived: mpsc::Sender<Arrival>,
+    stdout: Option<&Stdout>,
 ) -> Result<(OctopiiNode, TempDir), Failure> {
     let (files, trees) = policies(args, arrived);
     let (files, trees) = (bars.watch(files), bars.watch(trees));
     let identity = args.identity.identity.as_deref();
-    let (node, dir) = start_temporary_node(runtime, args.bind.unwrap_or(LOCAL), identity, |builder| {
-        builder.receive(INBOX, files).receive_trees(INBOX, trees)
-    })
-    .await?;
+    let (node, dir) =
+        start_temporary_node(runtime, args.bind.unwrap_or(LOCAL), identity, |builder| match stdout {
+            Some(stdout) => {
+                builder.receive(INBOX, bars.watch(stdout.ending())).receive_trees(INBOX, stdout.clone())
+            }
+            None => builder.receive(INBOX, files).receive_trees(INBOX, trees),
+        })
+        .await?;
+    let into = if args.stdout { Path::new("standard output") } else { &args.dir };
     output.result(
-        format_args!("receiving into {} on {}", display_path(&args.dir), node.local_addr()),
+        format_args!("receiving into {} on {}", display_path(into), node.local_addr()),
         &json!({ "event": "listening", "addr": node.local_addr() }),
     );
     Ok((node, dir))
@@ -200,18 +221,4 @@ fn prepare_directory(dir: &Path) -> Result<(), Failure> {
     tempfile::tempfile_in(dir)
         .map_err(|e| Failure::failed(format!("cannot write into {}: {e}", dir.display())))?;
     Ok(())
-}
-
-enum Arrival {
-    File(Box<ReceivedChunk>),
-    Tree(Box<ReceivedTree>),
-}
-
-impl Arrival {
-    fn print(&self, output: Output) {
-        match self {
-            Self::File(chunk) => printer::received_file(output, chunk),
-            Self::Tree(tree) => printer::received_directory(output, tree),
-        }
-    }
 }

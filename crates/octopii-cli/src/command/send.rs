@@ -2,9 +2,7 @@
 
 mod hosts;
 mod item;
-mod list;
 mod paired;
-mod patterns;
 mod stream;
 mod watch;
 
@@ -17,10 +15,11 @@ use octopii::transfer::{TicketUse, check_file_name, display_path, encode_name};
 use octopii::{Address, OctopiiRuntime};
 use serde_json::json;
 
-use crate::args::{PatternArg, Send, Target, exit_with_usage_error};
+use crate::args::{Send, Target, exit_with_usage_error};
 use crate::command::send::item::{Item, ItemResult, Kind};
-use crate::command::send::patterns::Patterns;
 use crate::command::send::stream::Producer;
+use crate::delivery::list;
+use crate::delivery::patterns::{Patterns, check_standard_input};
 use crate::delivery::{Delivery, LabelledPeer};
 use crate::exit::Failure;
 use crate::identity::{require_identity, start_temporary_node};
@@ -54,7 +53,11 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Send) -
         exit_with_usage_error("name all files first, and then the peers");
     }
     // Detect invalid paths before connecting.
-    check_standard_input(&args, ticket.is_some());
+    check_standard_input(
+        &args.directory,
+        &args.files_from,
+        usize::from(ticket.is_some()) + usize::from(args.stdin),
+    );
     let mut items = match Producer::of(&args)? {
         Some(producer) => vec![stream_item(&paths, producer, receivers)?],
         None => path_items(paths, &Patterns::read(&args.directory)?, *output, receivers)?,
@@ -105,20 +108,6 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Send) -
     let outcome = send_all(delivery, &items, &args).await;
     node.shutdown().await;
     outcome
-}
-
-/// Exits if two inputs would share standard input. The second one would be empty.
-fn check_standard_input(args: &Send, has_ticket: bool) {
-    let patterns = args.directory.patterns.0.iter().filter_map(|arg| match arg {
-        PatternArg::ExcludeFrom(file) | PatternArg::IncludeFrom(file) => Some(file),
-        PatternArg::Exclude(_) | PatternArg::Include(_) => None,
-    });
-    let files = patterns.chain(&args.files_from).filter(|file| *file == "-" || *file == "/dev/stdin");
-    if files.count() + usize::from(has_ticket) + usize::from(args.stdin) > 1 {
-        exit_with_usage_error(
-            "standard input can be read only once: use a file, or OCTOPII_TICKET for a ticket",
-        );
-    }
 }
 
 /// Sends the items one after the other, and prints the results.

@@ -1,6 +1,7 @@
 //! `octopii share`.
 
-use octopii::OctopiiRuntime;
+use octopii::transfer::SharedPath;
+use octopii::{NodeBuilder, OctopiiRuntime};
 use serde_json::json;
 
 use crate::args::Share;
@@ -14,7 +15,10 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Share) 
     check_bind("share", &args.dirs, args.bind, identity)?;
     let stop = stop_signal(false)?;
     let (node, _dir) = start_temporary_node(runtime, args.bind, identity, |builder| {
-        args.dirs.iter().fold(builder, |builder, dir| builder.share(dir))
+        let shared = args.dirs.iter().map(SharedPath::new);
+        shared
+            .map(|dir| if args.archive { dir.archive() } else { dir })
+            .fold(builder, NodeBuilder::share_path)
     })
     .await?;
     let addr = node.local_addr();

@@ -75,8 +75,9 @@ impl Printer<'_> {
         match result {
             Ok(report) => {
                 failed_entries(self.output, peer, report);
-                self.output
-                    .result(directory_line(peer, report, dry_run), &directory_object(peer, report, dry_run));
+                let subject = format!("{peer}  {}", display_path(&report.name));
+                let line = directory_line(&subject, "sent", report, dry_run);
+                self.output.result(line, &directory_object(peer, report, dry_run));
             }
             Err(error) => self.error(peer, error, json!({ "peer": peer, "success": false })),
         }
@@ -153,9 +154,18 @@ pub(crate) fn changed_entry(output: Output, peer: &str, path: &Path, outcome: &E
 }
 
 /// Prints one transfer of `send --watch`.
-pub(crate) fn sent_changes(
+pub(crate) fn sent_changes(output: Output, peer: &str, report: &TreeReport, state: (bool, bool)) {
+    changes(output, (peer, "sent"), report, state);
+}
+
+/// Prints one fetch of `get --watch`.
+pub(crate) fn fetched_changes(output: Output, peer: &str, fetched: &Fetched, state: (bool, bool)) {
+    fetched.tree.iter().for_each(|report| changes(output, (peer, "fetched"), report, state));
+}
+
+fn changes(
     output: Output,
-    peer: &str,
+    (peer, verb): (&str, &str),
     report: &TreeReport,
     (in_step, is_back): (bool, bool),
 ) {
@@ -172,19 +182,30 @@ pub(crate) fn sent_changes(
     let state = if in_step { "in sync" } else { "more to send" };
     let (stored, size, duration) = (report.stored, bytes(report.stored_bytes), report.duration);
     let mut value = directory_object(peer, report, false);
-    value["event"] = json!("sent");
+    value["event"] = json!(verb);
     value["in_step"] = json!(in_step);
     output.result(
         format_args!(
-            "{peer}  {back}{} sent ({size}){removed}{failed} in {duration:.2?}: {state}",
+            "{peer}  {back}{} {verb} ({size}){removed}{failed} in {duration:.2?}: {state}",
             counted(stored, "file")
         ),
         &value,
     );
 }
 
-pub(crate) fn fetched_file(output: Output, label: &str, fetched: &Fetched) {
+pub(crate) fn fetched_file(output: Output, label: &str, fetched: &Fetched, dry_run: bool) {
     let Fetched { path, peer, digest, bytes: size, resumed, duration, .. } = fetched;
+    if dry_run {
+        let is_unchanged = resumed == size && path.metadata().is_ok_and(|found| found.len() == *size);
+        let shown = display_path(path);
+        let (action, size, line) = match is_unchanged {
+            true => ("keep", 0, format!("{shown} is unchanged")),
+            false => ("send", *size, format!("would send {shown} ({})", bytes(*size))),
+        };
+        let object =
+            json!({ "peer": peer, "would": action, "bytes": size, "dry_run": true }).with_name("path", path);
+        return output.result(format_args!("{label}  {line}"), &object);
+    }
     let notes = if *resumed > 0 { format!(" ({} already here)", bytes(*resumed)) } else { String::new() };
     output.result(
         format_args!(
@@ -203,27 +224,18 @@ pub(crate) fn fetched_file(output: Output, label: &str, fetched: &Fetched) {
     );
 }
 
-pub(crate) fn fetched_directory(output: Output, label: &str, fetched: &Fetched, report: &TreeReport) {
-    let Fetched { path, peer, duration, .. } = fetched;
-    let (omitted, failed) = (report.omitted, report.failed - report.omitted);
+pub(crate) fn fetched_directory(
+    output: Output,
+    label: &str,
+    fetched: &Fetched,
+    report: &TreeReport,
+    dry_run: bool,
+) {
     failed_entries(output, label, report);
-    output.result(
-        format_args!(
-            "{}  {}, {omitted} omitted, {failed} failed in {duration:.2?} from {label}",
-            display_path(path),
-            arrived(report),
-        ),
-        &counts(
-            report,
-            json!({
-                "peer": peer,
-                "omitted": omitted,
-                "failed": failed,
-                "seconds": duration.as_secs_f64(),
-            })
-            .with_name("path", path),
-        ),
-    );
+    let object =
+        directory_object(&fetched.peer.to_string(), report, dry_run).with_name("path", &fetched.path);
+    let subject = format!("{label}  {}", display_path(&fetched.path));
+    output.result(directory_line(&subject, "fetched", report, dry_run), &object);
 }
 
 pub(crate) fn received_directory(output: Output, ReceivedTree { path, report, offer, .. }: &ReceivedTree) {
@@ -291,8 +303,7 @@ fn counts(report: &TreeReport, mut object: Value) -> Value {
     object
 }
 
-fn directory_line(peer: &str, report: &TreeReport, dry_run: bool) -> String {
-    let name = display_path(&report.name);
+fn directory_line(subject: &str, verb: &str, report: &TreeReport, dry_run: bool) -> String {
     let (stored, size) = (report.stored, bytes(report.stored_bytes));
     let TreeReport { unchanged, directories, omitted, duration, .. } = report;
     let failed = report.failed - omitted;
@@ -302,7 +313,7 @@ fn directory_line(peer: &str, report: &TreeReport, dry_run: bool) -> String {
         format!("{directories} {}", if *directories == 1 { "directory" } else { "directories" });
     if dry_run {
         return format!(
-            "{peer}  {name}: would send {stored} ({size}) and remove {}; {unchanged} are unchanged, {failed} would fail",
+            "{subject}: would send {stored} ({size}) and remove {}; {unchanged} are unchanged, {failed} would fail",
             report.removed
         );
     }
@@ -323,7 +334,7 @@ fn directory_line(peer: &str, report: &TreeReport, dry_run: bool) -> String {
         }
     };
     format!(
-        "{peer}  {name}: {stored} sent ({size}), {unchanged} unchanged{before}, {failed} failed, \
+        "{subject}: {stored} {verb} ({size}), {unchanged} unchanged{before}, {failed} failed, \
          {directories}{removed}, in {duration:.2?}, durable"
     )
 }

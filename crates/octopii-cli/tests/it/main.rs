@@ -18,6 +18,7 @@ mod locks;
 mod logs;
 mod members;
 mod printing;
+mod pulling;
 mod readme;
 mod released;
 mod selecting;

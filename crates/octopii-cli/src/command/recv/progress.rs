@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use octopii::NodeId;
 use octopii::transfer::{
-    AckLevel, Destination, EntryOutcome, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
+    AckLevel, Destination, EntryOutcome, Offer, Pipe, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
     TransferError, TransferId, TreeDestination, TreeOffer, TreePolicy, decode_name, display_path,
 };
 
@@ -102,6 +102,10 @@ impl<P: ReceivePolicy> ReceivePolicy for Watched<P> {
     fn failed(&self, offer: &Offer, error: &TransferError) {
         self.bars.remove((offer.peer.node_id, offer.id));
         self.policy.failed(offer, error);
+    }
+
+    fn pipe(&self, offer: &Offer) -> Option<Pipe> {
+        self.policy.pipe(offer)
     }
 
     fn least_ack(&self) -> AckLevel {

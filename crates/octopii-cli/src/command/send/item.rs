@@ -195,7 +195,8 @@ fn file_options(mut transfer: ToAll, args: &Send) -> ToAll {
     if let Some(quorum) = args.quorum {
         transfer = transfer.quorum(quorum.get());
     }
-    transfer.ack(match args.ack {
+    let Some(ack) = args.ack else { return transfer };
+    transfer.ack(match ack {
         Ack::Received => AckLevel::Received,
         Ack::Verified => AckLevel::Verified,
         Ack::Durable => AckLevel::Durable,

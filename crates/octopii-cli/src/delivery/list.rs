@@ -16,32 +16,21 @@ const MAX_LIST: usize = 64 << 20;
 
 /// Reads a list, and checks that `dir` contains all its paths. As in rsync, a listed directory includes its content
 /// only if `is_recursive`, and its direct content if it ends with a slash.
-pub(super) fn read(list: &Path, dir: &Path, is_recursive: bool) -> Result<Vec<(PathBuf, Depth)>, Failure> {
-    let failed = |why: String| Failure::failed(format!("--files-from {}: {why}", display_path(list)));
-    let bytes = read_input(list, MAX_LIST).map_err(&failed)?;
-    if bytes.len() > MAX_LIST {
-        return Err(failed("it has more than 64 MiB: split it, or use patterns".to_owned()));
-    }
+pub(crate) fn read(list: &Path, dir: &Path, is_recursive: bool) -> Result<Vec<(PathBuf, Depth)>, Failure> {
+    let failed = |why| failure(list, why);
+    let bytes = read_bounded(list)?;
     let real = dir.canonicalize().map_err(|e| Failure::failed(format!("{}: {e}", display_path(dir))))?;
-    let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
-    let separator = if text.contains(&0) { 0 } else { b'\n' };
     let mut paths = Vec::new();
-    for (line, number) in text.split(|byte| *byte == separator).zip(1..) {
+    for (line, number) in lines(&bytes).zip(1..) {
         let trimmed = line.trim_ascii();
         let path = match find(line, dir, &real) {
             Ok(path) => path,
             Err(_) if matches!(trimmed, [] | [b'#' | b';', ..]) => continue,
             // The message must not quote a key.
             Err(why) => {
-                return Err(failed(match describe_content(text) {
-                    Some(found) if !found.ends_with("text") && !found.ends_with("UTF-8") => {
-                        format!("it seems to be {found}: name a text file in UTF-8 with one path per line")
-                    }
-                    _ => format!(
-                        "line {number}, {}: {why}",
-                        display_path(as_path(&line[..line.len().min(300)]))
-                    ),
-                }));
+                check_is_text(list, &bytes)?;
+                let line = display_path(as_path(&line[..line.len().min(300)]));
+                return Err(failed(format!("line {number}, {line}: {why}")));
             }
         };
         let depth = match std::fs::symlink_metadata(real.join(&path)).is_ok_and(|found| found.is_dir()) {
@@ -52,6 +41,53 @@ pub(super) fn read(list: &Path, dir: &Path, is_recursive: bool) -> Result<Vec<(P
         paths.push((path, depth));
     }
     Ok(paths)
+}
+
+/// Reads a list of paths in the directory of a peer, which checks them. Each line is the exact path.
+pub(crate) fn read_for_peer(list: &Path, is_recursive: bool) -> Result<Vec<(PathBuf, Depth)>, Failure> {
+    let bytes = read_bounded(list)?;
+    // The peer must not get the lines of a key.
+    if !bytes.is_empty() && !bytes.contains(&0) {
+        check_is_text(list, &bytes)?;
+    }
+    let lines = lines(&bytes).map(|line| line.strip_suffix(b"\r").unwrap_or(line));
+    let paths = lines.filter(|line| !matches!(line.trim_ascii(), [] | [b'#' | b';', ..])).map(|line| {
+        let depth = match line.ends_with(b"/") {
+            _ if is_recursive => Depth::All,
+            true => Depth::Children,
+            false => Depth::Entry,
+        };
+        (relative(as_path(line)), depth)
+    });
+    Ok(paths.collect())
+}
+
+fn failure(list: &Path, why: String) -> Failure {
+    Failure::failed(format!("--files-from {}: {why}", display_path(list)))
+}
+
+fn read_bounded(list: &Path) -> Result<Vec<u8>, Failure> {
+    let bytes = read_input(list, MAX_LIST).map_err(|why| failure(list, why))?;
+    if bytes.len() > MAX_LIST {
+        return Err(failure(list, "it has more than 64 MiB: split it, or use patterns".to_owned()));
+    }
+    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).map(<[u8]>::to_vec).unwrap_or(bytes))
+}
+
+fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let separator = if text.contains(&0) { 0 } else { b'\n' };
+    text.split(move |byte| *byte == separator)
+}
+
+/// Fails if the content seems to be something other than a list.
+fn check_is_text(list: &Path, text: &[u8]) -> Result<(), Failure> {
+    match describe_content(text) {
+        Some(found) if !found.ends_with("text") && !found.ends_with("UTF-8") => Err(failure(
+            list,
+            format!("it seems to be {found}: name a text file in UTF-8 with one path per line"),
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Returns the path below `dir` that a line names. A name can contain spaces and quotes, so the exact line comes

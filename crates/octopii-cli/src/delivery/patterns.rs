@@ -28,7 +28,7 @@ const OTHERS: [&str; 2] = ["/*", "*.*"];
 
 /// All patterns of the command: those in the order of git, and those for the rest that no `--include` matches.
 #[derive(Debug, Default)]
-pub(super) struct Patterns(Exclude, Vec<String>);
+pub(crate) struct Patterns(Exclude, Vec<String>);
 
 /// A pattern with its place on the command line.
 struct Line {
@@ -40,7 +40,7 @@ struct Line {
 
 impl Patterns {
     /// Reads and checks the patterns. Those of `--exclude` override those of files.
-    pub(super) fn read(args: &DirectoryArgs) -> Result<Self, Failure> {
+    pub(crate) fn read(args: &DirectoryArgs) -> Result<Self, Failure> {
         let mut lines = Vec::new();
         for arg in &args.patterns.0 {
             lines.extend(lines_of(arg)?);
@@ -94,7 +94,7 @@ impl Patterns {
 
     /// Returns whether a path of the command line is left out. If it is the only one and ends with a slash, the
     /// patterns apply only to its content.
-    pub(super) fn excludes(&self, path: &Path, is_alone: bool) -> bool {
+    pub(crate) fn excludes(&self, path: &Path, is_alone: bool) -> bool {
         let typed = path.as_os_str().as_bytes();
         if is_alone && (typed.ends_with(b"/") || typed.ends_with(b"/.")) {
             return false;
@@ -108,7 +108,7 @@ impl Patterns {
     /// Returns the patterns for the content of a directory. For `conf`, the pattern `conf/key` also yields `/key`.
     ///
     /// If the directory is not alone on the command line, its name can match wildcards, as in `*/key`.
-    pub(super) fn inside(&self, dir: &Path, is_alone: bool) -> Result<Exclude, Failure> {
+    pub(crate) fn inside(&self, dir: &Path, is_alone: bool) -> Result<Exclude, Failure> {
         let spellings = spellings(dir);
         let names_dir = |head: &str| {
             let name = Path::new(head.trim_start_matches("**/"));
@@ -183,6 +183,21 @@ fn lines_of(arg: &PatternArg) -> Result<Vec<Line>, Failure> {
     Ok(lines)
 }
 
+/// Exits if two inputs would share standard input. The second one would be empty. `others` counts those beside
+/// patterns and list.
+pub(crate) fn check_standard_input(args: &DirectoryArgs, list: &Option<PathBuf>, others: usize) {
+    let patterns = args.patterns.0.iter().filter_map(|arg| match arg {
+        PatternArg::ExcludeFrom(file) | PatternArg::IncludeFrom(file) => Some(file),
+        PatternArg::Exclude(_) | PatternArg::Include(_) => None,
+    });
+    let files = patterns.chain(list).filter(|file| *file == "-" || *file == "/dev/stdin");
+    if files.count() + others > 1 {
+        crate::args::exit_with_usage_error(
+            "standard input can be read only once: use a file, or OCTOPII_TICKET for a ticket",
+        );
+    }
+}
+
 fn split_negation(line: &str) -> (&str, &str) {
     line.split_at(usize::from(line.starts_with('!')))
 }
@@ -194,7 +209,7 @@ fn spellings(path: &Path) -> Vec<PathBuf> {
 }
 
 /// Reads a file, a pipe or standard input (`-`). Stops one byte after `limit`.
-pub(super) fn read_input(path: &Path, limit: usize) -> Result<Vec<u8>, String> {
+pub(crate) fn read_input(path: &Path, limit: usize) -> Result<Vec<u8>, String> {
     let input: Box<dyn Read> = match path == "-" {
         true => Box::new(std::io::stdin()),
         false => Box::new(File::open(path).map_err(|e| e.to_string())?),

@@ -1,0 +1,24 @@
+//! Events that the policies of `octopii recv` pass to the command.
+
+use octopii::transfer::{ReceivedChunk, ReceivedTree};
+
+use crate::delivery::printer;
+use crate::exit::Failure;
+use crate::output::Output;
+
+pub(super) enum Arrival {
+    File(Box<ReceivedChunk>),
+    Tree(Box<ReceivedTree>),
+    /// Nothing more can arrive.
+    End(Result<(), Failure>),
+}
+
+impl Arrival {
+    pub(super) fn print(&self, output: Output) {
+        match self {
+            Self::File(chunk) => printer::received_file(output, chunk),
+            Self::Tree(tree) => printer::received_directory(output, tree),
+            Self::End(_) => {}
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! `octopii recv --stdout`: one file, written to standard output.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use octopii::transfer::{
+    Destination, Location, Offer, Pipe, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, TransferError,
+    TreeDestination, TreeOffer, TreePolicy,
+};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use super::arrival::Arrival;
+use crate::exit::Failure;
+
+/// Time in which the sender of a file can continue after an interruption. Its retries are up to 5 s apart.
+const RESUME: Duration = Duration::from_secs(15);
+
+/// A policy that writes the first file to standard output, and refuses everything else.
+#[derive(Clone)]
+pub(super) struct Stdout {
+    pipe: Pipe,
+    arrived: mpsc::Sender<Arrival>,
+    is_complete: Arc<AtomicBool>,
+    failures: Arc<AtomicU64>,
+    runtime: Handle,
+    /// Whether the command ends with the file. The holder of a ticket ends it on its own.
+    ends: bool,
+}
+
+impl Stdout {
+    pub(super) fn new(arrived: mpsc::Sender<Arrival>) -> Self {
+        let (pipe, runtime) = (Pipe::new(tokio::io::stdout()), Handle::current());
+        Self { pipe, arrived, is_complete: Arc::default(), failures: Arc::default(), runtime, ends: false }
+    }
+
+    /// Returns the same policy for a node, which would otherwise wait for further peers.
+    pub(super) fn ending(&self) -> Self {
+        Self { ends: true, ..self.clone() }
+    }
+
+    /// Fails unless the whole file was written.
+    pub(super) fn check(&self) -> Result<(), Failure> {
+        match self.is_complete.load(Ordering::Relaxed) {
+            true => Ok(()),
+            false => Err(incomplete("the command has ended before the end of a file")),
+        }
+    }
+}
+
+fn incomplete(reason: impl std::fmt::Display) -> Failure {
+    Failure::failed(format!("standard output is incomplete: {reason}"))
+}
+
+// A failed send means that the command has ended.
+impl ReceivePolicy for Stdout {
+    fn accept(&self, _: &Offer) -> Result<Destination, Refusal> {
+        match self.is_complete.load(Ordering::Relaxed) {
+            true => {
+                Err(Refusal::rejected("`recv --stdout` takes only one file: start it again for the next"))
+            }
+            false => Ok(Destination::Memory { limit: u64::MAX }),
+        }
+    }
+
+    fn pipe(&self, _: &Offer) -> Option<Pipe> {
+        Some(self.pipe.clone())
+    }
+
+    fn received(&self, mut chunk: ReceivedChunk) {
+        chunk.location = Location::File("-".into());
+        self.is_complete.store(true, Ordering::Relaxed);
+        let _ = self.arrived.blocking_send(Arrival::File(Box::new(chunk)));
+        if self.ends {
+            let _ = self.arrived.blocking_send(Arrival::End(Ok(())));
+        }
+    }
+
+    fn failed(&self, offer: &Offer, error: &TransferError) {
+        let is_interrupted = matches!(
+            error,
+            TransferError::Lost(_) | TransferError::Stalled { .. } | TransferError::Superseded
+        );
+        let (this, failure) = (self.clone(), incomplete(error));
+        let failures = self.failures.fetch_add(1, Ordering::Relaxed) + 1;
+        // A stream cannot be sent again.
+        let can_continue = is_interrupted && offer.size.is_some();
+        self.runtime.spawn(async move {
+            if can_continue {
+                sleep(RESUME).await;
+                let is_in_use = timeout(Duration::from_secs(1), this.pipe.released()).await.is_err();
+                // The new attempt reports its own result, shortly after it has released the pipe.
+                sleep(Duration::from_secs(1)).await;
+                if is_in_use || this.check().is_ok() || this.failures.load(Ordering::Relaxed) != failures {
+                    return;
+                }
+            }
+            let _ = this.arrived.send(Arrival::End(Err(failure))).await;
+        });
+    }
+}
+
+impl TreePolicy for Stdout {
+    fn accept(&self, _: &TreeOffer) -> Result<TreeDestination, Refusal> {
+        Err(Refusal::rejected(
+            "`recv --stdout` takes no directory: send an archive, as in `send --exec 'tar -c DIR' dir.tar`",
+        ))
+    }
+
+    fn received(&self, _: ReceivedTree) {}
+}
