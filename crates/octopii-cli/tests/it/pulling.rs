@@ -113,6 +113,14 @@ fn get_keeps_links_and_special_bits_if_both_sides_ask_for_an_archive() {
         let program = copy.join("program").metadata().unwrap();
         assert_eq!((names(&copy), program.mode() & 0o7777, program.nlink()), expected);
     }
+    let (_single, single) = share(&home, "etc/second", &["-a"]);
+    for from in [format!("{whole}/program"), single.replace("etc/", "")] {
+        for (options, expected) in [(&[][..], 0o755), (&["-a"], 0o4755)] {
+            succeeded(&home.run(&[&["get", &from, "alone"], options].concat()));
+            assert_eq!(home.path().join("alone").metadata().unwrap().mode() & 0o7777, expected, "{from}");
+            fs::remove_file(home.path().join("alone")).unwrap();
+        }
+    }
 }
 
 #[test]

@@ -232,6 +232,10 @@ impl ReceivePolicy for Arrivals {
         self.find(offer.id, &offer.peer)?.to.pipe.clone()
     }
 
+    fn is_privileged(&self, offer: &Offer) -> bool {
+        self.find(offer.id, &offer.peer).is_some_and(|expected| expected.to.options.archive)
+    }
+
     fn required_digest(&self, offer: &Offer) -> Option<Digest> {
         self.find(offer.id, &offer.peer)?.digest
     }

@@ -225,6 +225,11 @@ impl ShareServer {
                 request.archive = archive;
                 self.transfer.send_shared_with(context.remote_addr, &dir, path, request).await
             }
+            Opened::File(path) if archive => {
+                let mut sent =
+                    self.transfer.send_archived(path, vec![context.remote_addr], options.send).await;
+                sent.pop().map_or(Err(TransferError::ShuttingDown), |sent| sent.into_result())
+            }
             Opened::File(path) => {
                 self.transfer.send(context.remote_addr, &ChunkSource::File(path), options.send).await
             }
