@@ -56,12 +56,25 @@ async fn fetch_from_host(
     output: Output,
     mut args: Get,
     host: HostPath,
-    destination: PathBuf,
+    mut destination: PathBuf,
 ) -> Result<(), Failure> {
     args.existing.get_or_insert(Existing::Replace);
+    // An existing directory can be meant as the place for a file, so a fetch replaces nothing in it. With a slash
+    // after the source, the user has asked for a directory.
+    let ends_with_slash = |path: &Path| path.as_os_str().as_encoded_bytes().ends_with(b"/");
+    if ends_with_slash(&host.path)
+        && !ends_with_slash(&destination)
+        && args.name.is_none()
+        && !args.is_piped()
+        && let (Some(parent), Some(name)) = (destination.parent(), destination.file_name())
+    {
+        args.name = Some(name.to_owned());
+        destination = Path::new(".").join(parent);
+    }
+    let task = Task::Share { archive: args.directory.archive };
+    let retries = if args.watch { u32::MAX } else { args.transfer.retries };
     let mut stop = pin!(stop_signal(false)?);
-    let plan =
-        Plan { hosts: &[host], task: Task::Share, args: &args.ssh, retries: args.transfer.retries, output };
+    let plan = Plan { hosts: &[host], task, args: &args.ssh, retries, output };
     let session = Session::open(runtime, plan, stop.as_mut()).await?;
     let delivery = Delivery { node: session.node(), peers: &session.peers(), output, stop, dry_run: false };
     let outcome = fetch(delivery, &args, session.shared().1, destination).await;

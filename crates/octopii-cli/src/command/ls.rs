@@ -34,8 +34,13 @@ async fn list_host(
     host: HostPath,
 ) -> Result<(), Failure> {
     let mut stop = pin!(stop_signal(false)?);
-    let plan =
-        Plan { hosts: &[host], task: Task::Share, args: &args.ssh, retries: 0, output: output.aside() };
+    let plan = Plan {
+        hosts: &[host],
+        task: Task::Share { archive: false },
+        args: &args.ssh,
+        retries: 0,
+        output: output.aside(),
+    };
     let session = Session::open(runtime, plan, stop.as_mut()).await?;
     let (addr, path) = session.shared();
     let outcome = tokio::select! {

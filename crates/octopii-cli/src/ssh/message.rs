@@ -42,9 +42,9 @@ pub(super) struct Request {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Task {
     /// Stores files and directories in the path.
-    Receive { delete: bool, archive: bool, dry_run: bool },
+    Receive { delete: bool, force: bool, archive: bool, dry_run: bool },
     /// Lets the command read the path.
-    Share,
+    Share { archive: bool },
 }
 
 /// Answer to a [`Request`].

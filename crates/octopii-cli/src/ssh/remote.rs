@@ -12,8 +12,8 @@ use std::time::Duration;
 use octopii::identity::Identity;
 use octopii::network::Tunnels;
 use octopii::transfer::{
-    Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedTree, Refusal, TreeDestination, TreeInbox,
-    TreeOffer, TreePolicy, display_path,
+    Destination, Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
+    SharedPath, TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeTerms, display_path, encode_name,
 };
 use octopii::{NodeBuilder, NodeId, OctopiiNode, OctopiiRuntime};
 use tempfile::TempDir;
@@ -117,21 +117,25 @@ async fn start(
     let bind = reclaim(SocketAddr::new(known.unwrap_or(Ipv4Addr::LOCALHOST.into()), port)).await;
     let shared = shared_name(&path);
     let permit = |builder: NodeBuilder| match task {
-        Task::Receive { delete, archive, dry_run } => {
+        Task::Receive { delete, force, archive, dry_run } => {
             let stand_in = prepare_directory(&path, dry_run).map_err(Failure::failed)?;
-            let _ = archive;
             let dir = stand_in.as_ref().map_or(path.as_path(), TempDir::path);
             // The login is the consent to replace files.
-            let files = InboxPolicy::new(dir).existing(Existing::Replace);
-            let inbox = TreeInbox::new(dir).existing(Existing::Replace).links(true).delete(delete);
-            let files = move |offer: &Offer| match offer.peer.node_id == client {
-                true => files.accept(offer),
-                false => Err(not_requested()),
-            };
-            let trees = ClientTrees { client, dry_run, inbox, _stand_in: stand_in };
+            let inbox = InboxPolicy::new(dir).existing(Existing::Replace).privileged(archive);
+            let files = ClientFiles { client, inbox };
+            let inbox = TreeInbox::new(dir)
+                .existing(Existing::Replace)
+                .links(true)
+                .delete(delete)
+                .privileged(archive);
+            let trees = ClientTrees { client, force, dry_run, inbox, _stand_in: stand_in };
             Ok(builder.receive(INBOX, files).receive_trees(INBOX, trees))
         }
-        Task::Share => share(builder, client, &path),
+        Task::Share { archive } => {
+            path.metadata().map_err(|e| Failure::failed(format!("{}: {e}", display_path(&path))))?;
+            let share = SharedPath::new(path).name(&shared).permits(move |peer| peer.node_id == client);
+            Ok(builder.share_path(if archive { share.archive() } else { share }))
+        }
     };
     let (node, dir) = node::start(runtime, identity, bind, true, tunnels, permit).await?;
     let started = Started { addr: node.local_addr(), is_known: known.is_some(), shared };
@@ -183,21 +187,34 @@ fn prepare_directory(dir: &Path, dry_run: bool) -> Result<Option<TempDir>, Strin
     prepared.map_err(|e| format!("cannot create {shown}: {e}; choose another directory or user"))
 }
 
-/// Lets the command read `path`.
-fn share(builder: NodeBuilder, client: NodeId, path: &Path) -> Result<NodeBuilder, Failure> {
-    path.metadata().map_err(|e| Failure::failed(format!("{}: {e}", display_path(path))))?;
-    Ok(builder.share_with(path, move |peer| peer.node_id == client))
-}
-
 /// Returns the name under which `path` is shared.
 fn shared_name(path: &Path) -> String {
     let real = path.canonicalize().unwrap_or_default();
-    path.file_name().or(real.file_name()).map_or("root".into(), OsStr::to_string_lossy).into_owned()
+    path.file_name().or(real.file_name()).map_or("root".into(), encode_name)
 }
 
-/// An inbox for the command alone. The other hosts have certificates too.
+/// An inbox for the files of the command alone. The other hosts have certificates too.
+struct ClientFiles {
+    client: NodeId,
+    inbox: InboxPolicy,
+}
+
+impl ReceivePolicy for ClientFiles {
+    fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
+        if offer.peer.node_id == self.client { self.inbox.accept(offer) } else { Err(not_requested()) }
+    }
+
+    fn received(&self, _: ReceivedChunk) {}
+
+    fn is_privileged(&self, offer: &Offer) -> bool {
+        self.inbox.is_privileged(offer)
+    }
+}
+
+/// The same for directories.
 struct ClientTrees {
     client: NodeId,
+    force: bool,
     dry_run: bool,
     inbox: TreeInbox,
     _stand_in: Option<TempDir>,
@@ -213,6 +230,17 @@ impl TreePolicy for ClientTrees {
     }
 
     fn received(&self, _: ReceivedTree) {}
+
+    fn is_privileged(&self, offer: &TreeOffer) -> bool {
+        self.inbox.is_privileged(offer)
+    }
+
+    fn terms(&self, _: &TreeOffer) -> TreeTerms {
+        let mut terms = TreeTerms::default();
+        // An empty source is often a missing mount or a failed build.
+        terms.refuses_empty_source = !self.force;
+        terms
+    }
 
     fn directories(&self) -> Vec<PathBuf> {
         if self.dry_run { Vec::new() } else { self.inbox.directories() }
@@ -277,7 +305,9 @@ mod tests {
     fn only_the_command_can_write_and_only_as_it_has_asked() {
         let scene = Scene::new();
         scene.runtime.block_on(Box::pin(async {
-            let remote = scene.remote(Task::Receive { delete: false, archive: false, dry_run: false }).await;
+            let remote = scene
+                .remote(Task::Receive { delete: false, force: false, archive: false, dry_run: false })
+                .await;
             let addr = remote.local_addr();
             let stranger = scene.node(&ClusterAuthority::generate().unwrap(), CLIENT).await;
             stranger.connect(addr).await.unwrap_err();
@@ -293,7 +323,7 @@ mod tests {
     fn only_the_command_can_read_and_nobody_can_write() {
         let scene = Scene::new();
         scene.runtime.block_on(Box::pin(async {
-            let remote = scene.remote(Task::Share).await;
+            let remote = scene.remote(Task::Share { archive: false }).await;
             let addr = remote.local_addr();
             let other = scene.node(&scene.authority, OTHER_HOST).await;
             other.fetch(addr, "there", scene.path("copy")).await.unwrap_err();

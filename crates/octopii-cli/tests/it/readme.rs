@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::{Home, Running, free_addresses, succeeded};
+use crate::{Home, Running, free_addresses, ssh, succeeded};
 
 /// Returns the commands in the code of the section "Copy files", without the name of the program.
 fn commands() -> Vec<&'static str> {
@@ -20,6 +20,7 @@ fn commands_for_copying_files_work() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, file).unwrap();
     }
+    ssh::add_hosts(&home, &["web1", "web2", "web3"]);
     let (mut running, mut address) = (Vec::new(), String::new());
     for command in commands() {
         let is_server = command.starts_with("recv ") || command.starts_with("share ");
@@ -27,7 +28,12 @@ fn commands_for_copying_files_work() {
             address = free_addresses(1)[0].to_string();
         }
         let command = command.replace("127.0.0.1:4700", &address).replace("10.0.0.2:4700", &address);
+        // The hosts are directories of this test, so their paths must be relative.
+        let command = command.replace(":/", ":");
         let mut args: Vec<&str> = command.split(' ').collect();
+        if args.iter().any(|arg| arg.starts_with("web")) {
+            args.extend(["-e", "sh login"]);
+        }
         if is_server {
             if !args.contains(&"--bind") {
                 args.extend(["--bind", &address]);

@@ -30,16 +30,21 @@ const WITH_UDP: &str = "127.0.0.1";
 /// A machine with the directory `site`, and hosts that have Octopii.
 struct Scene(Home);
 
+/// Creates hosts that have Octopii, for commands in `home` with `-e 'sh login'`.
+pub(crate) fn add_hosts(home: &Home, hosts: &[&str]) {
+    fs::write(home.path().join("login"), LOGIN).unwrap();
+    for dir in hosts.iter().map(|host| format!("hosts/{host}")).chain(["bin".to_owned()]) {
+        fs::create_dir_all(home.path().join(dir)).unwrap();
+    }
+    symlink(env!("CARGO_BIN_EXE_octopii"), home.path().join("bin/octopii")).unwrap();
+}
+
 impl Scene {
     fn new(hosts: &[&str]) -> Self {
         let scene = Self(Home::new());
-        scene.put("login", LOGIN);
+        add_hosts(&scene.0, hosts);
         scene.put("site/index.html", "index");
         scene.put("site/css/main.css", "css");
-        for dir in hosts.iter().map(|host| format!("hosts/{host}")).chain(["bin".to_owned()]) {
-            fs::create_dir_all(scene.path(dir)).unwrap();
-        }
-        symlink(env!("CARGO_BIN_EXE_octopii"), scene.path("bin/octopii")).unwrap();
         scene
     }
 
@@ -158,7 +163,7 @@ fn an_empty_source_deletes_only_with_force() {
     scene.put("hosts/web1/build/precious", "kept");
     scene.put("build/only.tmp", "");
     let args = ["send", "--delete", "--exclude", "*.tmp", "build", "web1:"];
-    failed(&scene.run(&args), 1, "add --force");
+    failed(&scene.run(&args), 1, "--force");
     assert_eq!(scene.text("hosts/web1/build/precious"), "kept");
     succeeded(&scene.run(&[&args[..], &["--force"]].concat()));
     assert!(!scene.path("hosts/web1/build/precious").exists());
@@ -352,4 +357,64 @@ fn a_pull_updates_the_same_directory_and_ls_lists() {
         assert!(listed.iter().all(|entry| entry["name"].is_string()), "{listed:?}");
         assert!(listed.iter().any(|entry| entry["name"] == "etc"), "{listed:?}");
     }
+}
+
+#[test]
+fn a_pulled_file_replaces_its_copy_or_goes_to_a_pipe() {
+    let scene = Scene::new(&["vault"]);
+    let name = OsStr::from_bytes(b"it's $(x) \\xff \xff");
+    let from = [b"vault:~/dumps/", name.as_bytes()].concat();
+    for content in ["first", "the second"] {
+        scene.put(Path::new("hosts/vault/dumps").join(name), content);
+        succeeded(&scene.command(&["get"]).arg(OsStr::from_bytes(&from)).output().unwrap());
+        assert_eq!(scene.text(name), content);
+        let piped = scene.command(&["get"]).arg(OsStr::from_bytes(&from)).arg("-").output().unwrap();
+        assert_eq!(succeeded(&piped), content);
+    }
+}
+
+#[test]
+fn a_pull_changes_an_existing_directory_only_if_it_asks_for_a_directory() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/notes/index.html", "from the host");
+    // The user may expect a file, and `site` as its place.
+    succeeded(&scene.run(&["get", "web1:notes", "site"]));
+    assert_eq!(scene.text("site/index.html"), "index");
+    succeeded(&scene.run(&["get", "web1:notes/", "site"]));
+    assert_eq!(
+        (scene.text("site/index.html"), scene.text("site/css/main.css")),
+        ("from the host".into(), "css".into())
+    );
+    succeeded(&scene.run(&["get", "--delete", "web1:notes/", "site"]));
+    assert!(!scene.path("site/css").exists());
+}
+
+#[test]
+fn archives_need_no_consent_at_the_host() {
+    let scene = Scene::new(&["web1"]);
+    symlink("/outside", scene.path("site/link")).unwrap();
+    fs::set_permissions(scene.path("site/index.html"), fs::Permissions::from_mode(0o4755)).unwrap();
+    succeeded(&scene.run(&["send", "-a", "site", "web1:"]));
+    succeeded(&scene.run(&["get", "-a", "web1:site", "back/"]));
+    succeeded(&scene.run(&["send", "-a", "site/index.html", "web1:"]));
+    succeeded(&scene.run(&["get", "-a", "web1:index.html", "back/"]));
+    for copy in ["hosts/web1/index.html", "back/index.html"].map(|copy| scene.path(copy)) {
+        assert_eq!(copy.metadata().unwrap().permissions().mode() & 0o7777, 0o4755);
+    }
+    for copy in ["hosts/web1/site", "back/site"].map(|copy| scene.path(copy)) {
+        assert_eq!(copy.join("link").read_link().unwrap(), Path::new("/outside"));
+        assert_eq!(copy.join("index.html").metadata().unwrap().permissions().mode() & 0o7777, 0o4755);
+    }
+}
+
+#[test]
+fn a_watching_pull_survives_a_lost_login() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/logs/today", "first");
+    let _watching = Running::spawn(&mut scene.command(&["get", "--watch", "--retries", "0", "web1:logs"]));
+    until("the directory arrives", || scene.text("logs/today") == "first");
+    scene.end_login("web1");
+    until("the next login", || scene.logins("web1").len() > 1);
+    scene.put("hosts/web1/logs/today", "the second");
+    until("the change arrives", || scene.text("logs/today") == "the second");
 }

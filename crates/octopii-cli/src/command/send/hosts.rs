@@ -1,15 +1,14 @@
 //! `octopii send` to hosts that ssh reaches.
 
 use std::collections::HashSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::pin::pin;
 
-use octopii::transfer::{Exclude, display_path};
 use octopii::{Address, OctopiiRuntime};
 
-use super::item::{Item, Kind};
+use super::item::Item;
 use super::send_all;
-use crate::args::{Send, exit_with_usage_error};
+use crate::args::{DirectoryArgs, Send, exit_with_usage_error};
 use crate::delivery::Delivery;
 use crate::exit::Failure;
 use crate::output::Output;
@@ -48,12 +47,9 @@ pub(super) async fn send(
     items: &[Item],
     hosts: &[HostPath],
 ) -> Result<(), Failure> {
-    let (delete, dry_run) = (args.directory.delete, args.directory.dry_run);
-    if delete && !dry_run && !args.force {
-        items.iter().try_for_each(check_not_empty)?;
-    }
+    let DirectoryArgs { delete, archive, dry_run, .. } = args.directory;
     let mut stop = pin!(stop_signal(false)?);
-    let task = Task::Receive { delete, archive: false, dry_run };
+    let task = Task::Receive { delete, force: args.force, archive, dry_run };
     let retries = if args.watch { u32::MAX } else { args.transfer.retries };
     let plan = Plan { hosts, task, args: &args.ssh, retries, output };
     let session = Session::open(runtime, plan, stop.as_mut()).await?;
@@ -72,26 +68,4 @@ pub(super) async fn send(
         })
     };
     session.finish(outcome).await
-}
-
-/// Fails for a directory without anything to send. It is often a missing mount or a failed build.
-fn check_not_empty(item: &Item) -> Result<(), Failure> {
-    let Kind::Directory(exclude) = &item.kind else { return Ok(()) };
-    let shown = display_path(&item.path);
-    match has_entries(&item.path, exclude).map_err(|e| Failure::failed(format!("{shown}: {e}")))? {
-        true => Ok(()),
-        false => Err(Failure::failed(format!(
-            "{shown} has nothing to send, so --delete would empty its copy: add --force to do that"
-        ))),
-    }
-}
-
-fn has_entries(dir: &Path, exclude: &Exclude) -> std::io::Result<bool> {
-    for entry in dir.read_dir()? {
-        let entry = entry?;
-        if !exclude.matches(entry.file_name().as_ref(), entry.file_type()?.is_dir()) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
