@@ -138,7 +138,7 @@ async fn start_as(
         },
         ..Config::new(dir.path())
     };
-    let builder = configure(OctopiiNode::builder(config));
+    let builder = configure(OctopiiNode::builder(config).temporary_data_dir());
     let node = builder.start(runtime).await.map_err(Failure::failed)?;
     Ok((node, dir))
 }

@@ -156,7 +156,8 @@ pub struct FailedEntry {
 
 impl fmt::Display for FailedEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", display_path(&self.path), self.error)
+        let path = if self.path.as_os_str().is_empty() { ".".as_ref() } else { self.path.as_path() };
+        write!(f, "{}: {}", display_path(path), self.error)
     }
 }
 

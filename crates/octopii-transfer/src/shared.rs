@@ -52,6 +52,9 @@ pub struct TransferOptions {
     pub decompress: bool,
     /// Directory for the state that lets another process resume interrupted transfers. Default: none, so that
     /// only this process can resume them.
+    ///
+    /// It also records the source of each received directory. Without it, the record is an extended attribute of
+    /// the directory. Without those, it is in `.octopii-trees` beside the directory.
     pub state_dir: Option<PathBuf>,
     /// Time for which partial files are kept for resuming. Default: 24 h.
     pub partial_file_ttl: Duration,

@@ -7,8 +7,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::{
-    Attributes, EntryKind, ExtendedAttributes, FileHandle, OpenMode, SpecialFile, Status, Timestamp, VfsInode,
+    Attributes, EntryKind, ExtendedAttributes, FileHandle, LockGuard, Names, OpenMode, SpecialFile, Status,
+    Timestamp, VfsInode,
 };
+
+/// Extended attribute with the [note](VfsDir::note) of a directory.
+pub const NOTE: &str = "user.octopii.owner";
 
 /// Shared handle to an open directory.
 pub type DirHandle = Arc<dyn VfsDir>;
@@ -59,6 +63,41 @@ pub trait VfsDir: Send + Sync + fmt::Debug {
     fn crosses_mount(&self, path: &Path) -> io::Result<bool> {
         let _ = path;
         Ok(false)
+    }
+
+    /// Treats the mount of the directory at `path` as a part of the open directory. Returns whether it is
+    /// another mount than all known ones.
+    ///
+    /// [`crosses_mount`](Self::crosses_mount) and removals then accept this mount. After the first call, the
+    /// methods that sync file systems refer to the entered mounts, and only to these.
+    fn enter_mount(&self, path: &Path) -> io::Result<bool> {
+        let _ = path;
+        Ok(false)
+    }
+
+    /// Takes an exclusive lock on the directory at `path`, as [`Vfs::lock`](crate::Vfs::lock) does on a file.
+    /// Creates nothing. Returns `None` if the file system has no locks.
+    fn lock_dir(&self, path: &Path) -> io::Result<Option<Box<dyn LockGuard>>> {
+        let _ = path;
+        Ok(None)
+    }
+
+    /// Returns the note of the directory at `path`, or `None` if it has none.
+    fn note(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
+        let _ = path;
+        Ok(None)
+    }
+
+    /// Attaches a note of at most 1 KiB to the directory at `path`, or removes it. The note is the extended
+    /// attribute [`NOTE`]. Durable after [`sync_entry`](Self::sync_entry).
+    fn set_note(&self, path: &Path, note: Option<&[u8]>) -> io::Result<()> {
+        let (_, _) = (path, note);
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Returns the same names as [`names`](Self::names), in a fraction of the memory.
+    fn list(&self, path: &Path) -> io::Result<Names> {
+        Ok(self.names(path)?.into_iter().collect())
     }
 
     /// Returns the names in a directory, sorted by their bytes, without `.` and `..`.

@@ -17,9 +17,11 @@ mod dir;
 mod durable;
 mod inode;
 mod layer;
+mod names;
 mod real;
 #[cfg(feature = "sim")]
 pub mod sim;
+mod staging;
 mod watch;
 
 use std::fmt;
@@ -30,13 +32,15 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 pub use content::{decode_text, describe_content, read_text};
-pub use dir::{DirHandle, VfsDir};
+pub use dir::{DirHandle, NOTE, VfsDir};
 pub use durable::{
     create_dir_all_durable, create_file_durable, read_file, read_private_file, write_file_durable,
 };
 pub use inode::{Attributes, EntryKind, ExtendedAttributes, SpecialFile, Status, Timestamp, VfsInode};
 pub use layer::{FileLayer, VfsLayer};
+pub use names::Names;
 pub use real::RealVfs;
+pub use staging::{STAGING_PREFIX, staging_name};
 pub use watch::{ChangedDirs, DirWatcher};
 
 /// Shared handle to an open file.

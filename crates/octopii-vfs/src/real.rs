@@ -6,6 +6,7 @@ mod fallback;
 mod file;
 mod inode;
 mod lock;
+mod no_links;
 mod syncfs;
 
 use std::fs::{self, File, OpenOptions};
@@ -14,12 +15,14 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{CWD, statvfs};
+use rustix::fs::{CWD, OFlags, statvfs};
 use rustix::io::Errno;
 
+use crate::staging::is_staged;
 use crate::{DirEntry, DirHandle, FileHandle, FileKind, LockGuard, Metadata, OpenMode, Vfs};
 use dir::RealDir;
 use file::RealFile;
+use no_links::open_without_links;
 
 /// The operating system's file system. Creates files with mode 0600 and directories with mode 0700, so that
 /// only the node's own user can read them.
@@ -35,6 +38,14 @@ impl RealVfs {
 
 impl Vfs for RealVfs {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
+        if is_staged(path) {
+            let flags = match mode {
+                OpenMode::Read => OFlags::RDONLY,
+                OpenMode::ReadWrite => OFlags::RDWR,
+                OpenMode::CreateNew => OFlags::RDWR | OFlags::CREATE | OFlags::EXCL,
+            };
+            return Ok(Arc::new(RealFile(open_without_links(path, flags)?)));
+        }
         let mut options = OpenOptions::new();
         options.read(true).mode(0o600);
         match mode {

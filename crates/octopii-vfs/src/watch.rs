@@ -15,18 +15,22 @@ use std::fmt;
 use std::fs;
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
+use rustix::fs::{Mode, OFlags};
 use rustix::io::{Errno, ioctl_fionread};
 
 pub use self::changed_dirs::ChangedDirs;
 
 /// Maximum number of events in one call. The queue of the kernel is shorter by default.
 const MAX_EVENTS: usize = 1 << 20;
+
+/// Maximum length of a path in one system call, in bytes.
+const MAX_PATH: usize = 4095;
 
 /// Returns whether a path is ignored. The second argument is whether it is a directory.
 type Ignored = Box<dyn Fn(&Path, bool) -> bool + Send + Sync>;
@@ -192,7 +196,12 @@ impl WatchedDirs {
                 true => events | WatchFlags::MOVE_SELF | WatchFlags::DELETE_SELF,
                 false => events | WatchFlags::DONT_FOLLOW,
             };
-            let at = if is_root { self.root.clone() } else { self.root.join(&path) };
+            // The handle keeps a short path valid.
+            let (at, _parent) = match self.reachable_path(&path) {
+                Ok(found) => found,
+                Err(e) if is_missing(&e) => continue,
+                Err(e) => return Err(e),
+            };
             let id = match inotify::add_watch(inotify, &at, events) {
                 Ok(id) => id,
                 Err(e @ (Errno::NOSPC | Errno::NOMEM)) => return Err(limit_reached(e)),
@@ -205,14 +214,17 @@ impl WatchedDirs {
                 self.ids.remove(&earlier);
             }
             self.ids.insert(path.clone(), id);
-            let entries = match fs::read_dir(&at).and_then(|entries| entries.collect::<io::Result<Vec<_>>>())
-            {
+            let entries = match fs::read_dir(&at) {
                 Ok(entries) => entries,
                 // Removed or replaced since, or unreadable, as above.
                 Err(e) if !is_root && is_missing(&e) => continue,
                 Err(e) => return Err(e),
             };
             for entry in entries {
+                let entry = match entry {
+                    Err(e) if !is_root && is_missing(&e) => break,
+                    entry => entry?,
+                };
                 let below = path.join(entry.file_name());
                 let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
                 if (self.ignored)(&below, is_directory) {
@@ -227,6 +239,24 @@ impl WatchedDirs {
             }
         }
         Ok(has_links)
+    }
+
+    /// Returns a path to the directory that the kernel takes. Below the root, a path can have the maximum length.
+    /// With the root, it is then too long, and leads through a handle of its parent instead.
+    fn reachable_path(&self, path: &Path) -> io::Result<(PathBuf, Option<OwnedFd>)> {
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+            return Ok((self.root.clone(), None));
+        };
+        let whole = self.root.join(path);
+        if whole.as_os_str().len() <= MAX_PATH || path.as_os_str().len() > MAX_PATH {
+            return Ok((whole, None));
+        }
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let mut dir = rustix::fs::open(&self.root, flags, Mode::empty())?;
+        if !parent.as_os_str().is_empty() {
+            dir = rustix::fs::openat(&dir, parent, flags, Mode::empty())?;
+        }
+        Ok((Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(name), Some(dir)))
     }
 
     /// Stops to watch a directory that was moved or removed, and everything below it.
@@ -320,6 +350,20 @@ mod tests {
         fs::remove_dir_all(root.join("a")).unwrap();
         assert_eq!(affected(&mut watcher, &["c"]), [""; 0]);
         assert_eq!(watcher.dirs.ids.len(), 2);
+    }
+
+    #[test]
+    fn deepest_directory_is_watched() {
+        use crate::{OpenMode, RealVfs, Vfs};
+        let home = tempfile::tempdir().unwrap();
+        let (root, mut path) = (RealVfs.open_dir(home.path()).unwrap(), PathBuf::new());
+        for _ in 0..16 {
+            path.push("d".repeat(255));
+            root.create_dir(&path).unwrap();
+        }
+        let mut watcher = watch(home.path());
+        root.open(&path.join("f"), OpenMode::CreateNew).unwrap();
+        assert!(path.as_os_str().len() == MAX_PATH && watcher.changes().unwrap().unwrap().affects(&path));
     }
 
     #[test]

@@ -144,6 +144,10 @@ pub(crate) struct DirectoryArgs {
     /// Directories: fail at the first unreadable entry, and if symbolic links or special files were omitted
     #[arg(long)]
     pub(crate) strict: bool,
+    /// Directories: let every sender with this identity and NAME update the same directory at the peer, such as
+    /// changing build machines [default: only this machine and path]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) source_id: Option<String>,
 }
 
 /// Options for the ticket that a command prints.

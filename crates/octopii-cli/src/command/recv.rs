@@ -218,7 +218,17 @@ fn prepare_directory(dir: &Path) -> Result<(), Failure> {
     std::fs::create_dir_all(dir)
         .and_then(|()| new.iter().try_for_each(sync_name))
         .map_err(|e| Failure::failed(format!("cannot create {}: {e}", dir.display())))?;
-    tempfile::tempfile_in(dir)
-        .map_err(|e| Failure::failed(format!("cannot write into {}: {e}", dir.display())))?;
+    let Err(e) = tempfile::tempfile_in(dir) else { return Ok(()) };
+    let problem = format!("cannot write into {}: {e}", dir.display());
+    // An existing directory in it can be updated all the same, also if its name cannot be listed.
+    let is_writable = |path: &Path| tempfile::tempfile_in(path).is_ok();
+    let can_update = match std::fs::read_dir(dir) {
+        Ok(entries) => entries.flatten().any(|entry| is_writable(&entry.path())),
+        Err(_) => dir.join(".").is_dir(),
+    };
+    if !can_update {
+        return Err(Failure::failed(problem));
+    }
+    tracing::warn!("{problem}; only the directories in it can be updated");
     Ok(())
 }

@@ -21,7 +21,7 @@ fn create_source(root: &Path) -> Files {
         let path = PathBuf::from(format!("d{}/{}/{n}", n % 2, n % 3));
         files.insert(path, vec![n as u8 + 1; n * 137]);
     }
-    files.insert("large".into(), vec![99; (1 << 20) + 777]);
+    files.insert("d1/large".into(), vec![99; (1 << 20) + 777]);
     for (path, content) in &files {
         let path = root.join(path);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -30,13 +30,15 @@ fn create_source(root: &Path) -> Files {
     files
 }
 
-/// Returns every file that the receiver has stored under its final name.
-fn arrived(dir: &dyn VfsDir, vfs: &dyn Vfs) -> Files {
+/// Returns every file that the receiver has stored under its final name, and the hidden ones if asked.
+fn arrived(dir: &dyn VfsDir, vfs: &dyn Vfs, with_hidden: bool) -> Files {
     let mut files = Files::new();
     let mut todo = vec![PathBuf::from("tree")];
     while let Some(path) = todo.pop() {
         match dir.attributes(&path) {
+            _ if path.to_string_lossy().contains(".octopii-") && !with_hidden => {}
             Ok(seen) if seen.kind == EntryKind::Directory => {
+                assert!(!path.to_string_lossy().contains(".octopii-"), "{path:?} is left");
                 todo.extend(dir.names(&path).unwrap().iter().map(|name| path.join(name)));
             }
             Ok(_) => {
@@ -61,6 +63,7 @@ async fn send(
     let (a, b) = (bind(1), bind(2));
     let options = TransferOptions { min_free_space: 0, ..TransferOptions::default() };
     let sender = Transfer::start(&a, RealVfs::shared(), options.clone()).unwrap();
+    let options = TransferOptions { state_dir: Some("/state".into()), ..options };
     let receiver = Transfer::start(&b, disk.vfs(), options).unwrap();
     receiver.receive_trees("tree", TreeInbox::new(INBOX));
     let told = Arc::clone(acknowledged);
@@ -96,7 +99,7 @@ async fn send_with_power_cut(
     let vfs = disk.vfs();
     let acknowledged = acknowledged.lock().unwrap().clone();
     let there = match vfs.open_dir(Path::new(INBOX)) {
-        Ok(dir) => arrived(&*dir, &*vfs),
+        Ok(dir) => arrived(&*dir, &*vfs, false),
         Err(_) => Files::new(),
     };
     let lost = acknowledged.iter().filter(|path| there.get(*path) != files.get(*path)).count();
@@ -108,12 +111,8 @@ async fn send_with_power_cut(
         let again = send(&disk, source, &Arc::default()).await.unwrap();
         assert!(again.is_complete() && again.name == Path::new("tree"), "seed {seed}: {again:?}");
         let dir = vfs.open_dir(Path::new(INBOX)).unwrap();
-        assert!(arrived(&*dir, &*vfs) == *files, "seed {seed}");
-        assert_eq!(dir.names(Path::new("")).unwrap(), [".octopii-trees", "tree"], "seed {seed}");
-        let hidden = Path::new(".octopii-trees");
-        for tree in dir.names(hidden).unwrap() {
-            assert_eq!(dir.names(&hidden.join(tree)).unwrap(), ["lock", "owner"], "seed {seed}");
-        }
+        assert!(arrived(&*dir, &*vfs, true) == *files, "seed {seed}");
+        assert_eq!(dir.names(Path::new("")).unwrap(), ["tree"], "seed {seed}");
     }
     (lost, sent.is_err())
 }

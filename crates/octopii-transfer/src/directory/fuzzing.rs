@@ -9,6 +9,11 @@ use crate::protocol::framing::HEADER_LEN;
 ///
 /// Panics if a decoded value exceeds a limit, or if encoding it again gives another result.
 pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
+    // The record of an owner has no header.
+    if let Ok(owner) = super::receiver::place::owner::Owner::decode(bytes) {
+        let again = super::receiver::place::owner::Owner::decode(&owner.encode());
+        assert_eq!(again.map(|again| again.encode()), Ok(owner.encode()));
+    }
     let Some((header, body)) = bytes.split_first_chunk::<HEADER_LEN>() else { return };
     let Ok(Header { tag, len }) = Header::decode(*header) else { return };
     let Some(body) = body.get(..len) else { return };

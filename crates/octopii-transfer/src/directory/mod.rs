@@ -89,7 +89,7 @@ impl Trees {
     /// Removes the temporary files of crashed transfers in `dir`. Blocks the thread.
     pub(crate) fn sweep(&self, dir: &Path) {
         let partial_files = |dir: &Path| self.receiver.sweep(dir);
-        match receiver::target_dir::sweep(&self.receiver.vfs, dir, &self.opening, &partial_files) {
+        match receiver::place::sweep::sweep(&*self.receiver.vfs, dir, &self.opening, &partial_files) {
             Ok(()) => {}
             // Without directory handles, the file system cannot receive directories. There is nothing to remove.
             Err(e) if e.kind() == std::io::ErrorKind::Unsupported => {}

@@ -1,6 +1,6 @@
 //! Validation of names in a received directory.
 
-use crate::receiver::policy::file_name::check_component;
+use crate::receiver::policy::file_name::{TEMPORARY_PREFIX, check_component};
 
 /// Maximum length of a name in bytes, as in most file systems.
 pub(crate) const MAX_NAME: usize = 255;
@@ -13,6 +13,11 @@ pub(crate) const EARLIER_MAX_DEPTH: usize = 128;
 
 /// Maximum length of the path of a directory from the root, in bytes. It is the limit of the kernel.
 pub(crate) const MAX_DIRECTORY_PATH: usize = 4095;
+
+/// Returns whether this is the name of one of Octopii's own files. They are neither sent nor removed.
+pub(crate) fn is_own_name(name: &[u8]) -> bool {
+    name.starts_with(TEMPORARY_PREFIX.as_bytes())
+}
 
 /// Checks the name of an entry. It must be a single path component, and must not start like Octopii's own
 /// files. All other bytes are valid, so that directories arrive unchanged.

@@ -55,12 +55,12 @@ impl Default for TreeLimits {
 /// Destination of an accepted directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TreeDestination {
-    /// Parent of the received directory. Octopii creates it if it does not exist, and keeps incomplete files
-    /// in its subdirectory `.octopii-trees`.
+    /// Parent of the received directory. Octopii creates it if it does not exist. It need not be writable if the
+    /// received directory exists.
     ///
     /// No other user may be able to rename files in it.
     pub dir: PathBuf,
-    /// Name of the received directory: one plain path component of at most 240 bytes. The receiver refuses
+    /// Name of the received directory: one plain path component of at most 255 bytes. The receiver refuses
     /// other names.
     pub name: PathBuf,
     /// Treatment of an existing file or directory with this name.
@@ -75,9 +75,8 @@ pub struct TreeDestination {
     pub links: bool,
     /// Whether the sender can have files removed that its source does not have. Default: no.
     ///
-    /// The sender must also be allowed to update the directory ([`Existing`]). Except with
-    /// [`Existing::Replace`], removal requires a file system that records creation times. Without them,
-    /// the receiver could mistake a new directory for the one that was sent.
+    /// The sender must also be allowed to update the directory ([`Existing`]). Otherwise the transfer fails, and
+    /// creates no numbered copy.
     pub delete: bool,
 }
 

@@ -61,7 +61,8 @@ fn cost((name, value): &(std::ffi::OsString, Vec<u8>)) -> usize {
 
 /// Returns whether an extended attribute has a meaning on another file system.
 pub(crate) fn is_portable(name: &OsStr) -> bool {
-    !name.as_bytes().starts_with(b"system.") || ACLS.iter().any(|acl| name == *acl)
+    let is_local = name.as_bytes().starts_with(b"system.") || name == octopii_vfs::NOTE;
+    !is_local || ACLS.iter().any(|acl| name == *acl)
 }
 
 pub(crate) fn put_inode(out: &mut Vec<u8>, inode: &Inode) {

@@ -280,6 +280,21 @@ impl RecordingVfs {
 }
 
 impl RecordingVfs {
+    /// Counts an attempt to lock.
+    pub(crate) fn count_lock(&self, lock: io::Result<Box<dyn LockGuard>>) -> io::Result<Box<dyn LockGuard>> {
+        let mut state = self.0.lock().unwrap();
+        match lock {
+            Ok(lock) => {
+                state.held += 1;
+                Ok(Box::new(RecordingLock(Some(lock), self.clone())))
+            }
+            Err(e) => {
+                state.locked_out += 1;
+                Err(e)
+            }
+        }
+    }
+
     /// Applies the simulated errors and delays to the result of a read.
     pub(crate) fn read(&self, read: &mut [u8], offset: u64) {
         let mut state = self.0.lock().unwrap();
@@ -328,18 +343,7 @@ impl VfsLayer for RecordingVfs {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn LockGuard>> {
-        let lock = RealVfs.lock(path);
-        let mut state = self.0.lock().unwrap();
-        match lock {
-            Ok(lock) => {
-                state.held += 1;
-                Ok(Box::new(RecordingLock(Some(lock), self.clone())))
-            }
-            Err(e) => {
-                state.locked_out += 1;
-                Err(e)
-            }
-        }
+        self.count_lock(RealVfs.lock(path))
     }
 
     fn free_space(&self, path: &Path) -> io::Result<u64> {

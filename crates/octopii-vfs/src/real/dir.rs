@@ -1,6 +1,8 @@
 //! Open directories on the operating system's file system. The kernel resolves all paths relative to the open
 //! handle.
 
+mod mounts;
+
 use std::ffi::{CStr, OsStr, OsString};
 use std::fs::File;
 use std::io;
@@ -13,9 +15,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawMode, ResolveFlags, StatxFlags, makedev};
 use rustix::io::Errno;
 
+use self::mounts::{MountId, Mounts, mount_of, mount_of_open};
 use super::file::{RealFile, set_attributes_of};
 use super::inode::{RealInode, status_of};
-use crate::{Attributes, EntryKind, FileHandle, OpenMode, SpecialFile, Status, Timestamp, VfsDir, VfsInode};
+use crate::{
+    Attributes, EntryKind, FileHandle, LockGuard, NOTE, Names, OpenMode, SpecialFile, Status, Timestamp,
+    VfsDir, VfsInode,
+};
 
 /// An open directory on the operating system's file system.
 #[derive(Debug)]
@@ -27,6 +33,7 @@ pub(crate) struct RealDir {
     /// Cache of the two parent directories used last. Thousands of consecutive calls typically concern names
     /// in one or two directories.
     cache: Mutex<[Option<CachedDir>; 2]>,
+    mounts: Mounts,
 }
 
 /// A cached handle of a parent directory.
@@ -50,20 +57,54 @@ const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags
 /// these, the lookup opens every component by itself.
 const MAX_ATTEMPTS: usize = 16;
 
+/// Maximum length of a path in one system call, in bytes.
+const MAX_PATH: usize = 4095;
+
 impl RealDir {
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        let fd = rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-        Ok(Self { fd, lacks_openat2: AtomicBool::new(false), cache: Mutex::default() })
+        let open = |flags| rustix::fs::open(path, flags | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+        let fd = match open(OFlags::RDONLY) {
+            // The directories in it can be accessible all the same.
+            Err(Errno::ACCESS) => open(OFlags::PATH)?,
+            other => other?,
+        };
+        Ok(Self {
+            fd,
+            lacks_openat2: AtomicBool::new(false),
+            cache: Mutex::default(),
+            mounts: Mounts::default(),
+        })
     }
 
     /// Opens the directory at `path`, which must not be empty.
     fn descend(&self, path: &Path, flags: OFlags, also: ResolveFlags) -> io::Result<OwnedFd> {
+        let (mut at, mut rest) = (None::<OwnedFd>, path.as_os_str().as_bytes());
+        loop {
+            let from = at.as_ref().map_or(self.fd.as_fd(), AsFd::as_fd);
+            let part = |bytes| Path::new(OsStr::from_bytes(bytes));
+            // A longer path than the kernel takes is resolved in parts.
+            let Some(head) = rest.get(..=MAX_PATH) else {
+                return self.descend_from(from, part(rest), flags, also);
+            };
+            let slash = head.iter().rposition(|byte| *byte == b'/').ok_or(Errno::NAMETOOLONG)?;
+            at = Some(self.descend_from(from, part(&rest[..slash]), OFlags::PATH, also)?);
+            rest = &rest[slash + 1..];
+        }
+    }
+
+    fn descend_from(
+        &self,
+        from: BorrowedFd<'_>,
+        path: &Path,
+        flags: OFlags,
+        also: ResolveFlags,
+    ) -> io::Result<OwnedFd> {
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS | also;
         for _ in 0..MAX_ATTEMPTS {
             if self.lacks_openat2.load(Ordering::Relaxed) {
                 break;
             }
-            match rustix::fs::openat2(&self.fd, path, DIRECTORY | flags, Mode::empty(), resolve) {
+            match rustix::fs::openat2(from, path, DIRECTORY | flags, Mode::empty(), resolve) {
                 Ok(fd) => return Ok(fd),
                 Err(Errno::AGAIN | Errno::INTR) => {}
                 Err(Errno::LOOP) => return Err(Errno::NOTDIR.into()),
@@ -71,15 +112,15 @@ impl RealDir {
                 Err(e) => return Err(e.into()),
             }
         }
-        self.descend_by_component(path, flags)
+        Self::descend_by_component(from, path, flags)
     }
 
     /// Opens every component of `path` by itself. No component can lead out of the directory: `path` has
     /// plain names only, and `O_NOFOLLOW` rejects links.
-    fn descend_by_component(&self, path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
+    fn descend_by_component(from: BorrowedFd<'_>, path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
         let mut at: Option<OwnedFd> = None;
         for name in path.iter() {
-            let from = at.as_ref().map_or(self.fd.as_fd(), AsFd::as_fd);
+            let from = at.as_ref().map_or(from, AsFd::as_fd);
             at = Some(rustix::fs::openat(from, name, DIRECTORY | OFlags::PATH, Mode::empty())?);
         }
         let at = at.ok_or(io::ErrorKind::InvalidInput)?;
@@ -111,7 +152,7 @@ impl RealDir {
     }
 
     /// Like [`with_parent`](Self::with_parent), for operations that cannot be undone. Always looks up the parent directory
-    /// anew, and fails with `XDEV` if a file system is mounted on the way.
+    /// anew, and fails with `XDEV` if it lies on a mount that was not entered.
     fn with_parent_uncached(
         &self,
         path: &Path,
@@ -123,14 +164,49 @@ impl RealDir {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
             _ => return Ok(work(self.fd.as_fd(), name)?),
         };
-        let fd = self.descend(parent, OFlags::PATH, ResolveFlags::NO_XDEV)?;
-        // Only `openat2` checks for mounts by itself.
-        if self.lacks_openat2.load(Ordering::Relaxed)
-            && mount_of_open(fd.as_fd())? != mount_of_open(self.fd.as_fd())?
-        {
+        let (fd, has_crossed) = match self.descend(parent, OFlags::PATH, ResolveFlags::NO_XDEV) {
+            Err(e) if e.kind() == io::ErrorKind::CrossesDevices => {
+                (self.descend(parent, OFlags::PATH, ResolveFlags::empty())?, true)
+            }
+            // Only `openat2` checks for mounts by itself.
+            other => (other?, self.lacks_openat2.load(Ordering::Relaxed)),
+        };
+        if has_crossed && self.is_foreign(mount_of_open(fd.as_fd())?)? {
             return Err(Errno::XDEV.into());
         }
         Ok(work(fd.as_fd(), name)?)
+    }
+
+    /// Returns whether this is neither the mount of the open directory nor an entered one.
+    fn is_foreign(&self, mount: MountId) -> io::Result<bool> {
+        Ok(!self.mounts.contains(mount) && mount != mount_of_open(self.fd.as_fd())?)
+    }
+
+    fn mount_at(&self, path: &Path) -> io::Result<MountId> {
+        if path.as_os_str().is_empty() {
+            return Ok(mount_of_open(self.fd.as_fd())?);
+        }
+        self.with_parent(path, |dir, name| mount_of(dir, name, AtFlags::SYMLINK_NOFOLLOW))
+    }
+
+    /// Calls `work` for each file system to sync.
+    fn each_file_system<E>(&self, work: impl Fn(BorrowedFd<'_>) -> Result<(), E>) -> Result<(), E> {
+        match &self.mounts.handles()[..] {
+            [] => work(self.fd.as_fd()),
+            entered => entered.iter().try_for_each(|fd| work(fd.as_fd())),
+        }
+    }
+
+    /// Opens a file or directory for reading, whatever its mode is. The mode stays.
+    fn open_any_mode(&self, path: &Path) -> io::Result<OwnedFd> {
+        if path.as_os_str().is_empty() {
+            return self.readable(path);
+        }
+        let (fd, changed_mode) = self.open_as_owner(path)?;
+        if let Some(mode) = changed_mode {
+            set_attributes_of(fd.as_fd(), mode, None)?;
+        }
+        Ok(fd)
     }
 
     fn cached(&self, path: &Path) -> Option<Arc<OwnedFd>> {
@@ -226,29 +302,59 @@ impl VfsDir for RealDir {
     }
 
     fn crosses_mount(&self, path: &Path) -> io::Result<bool> {
-        if path.as_os_str().is_empty() {
+        self.is_foreign(self.mount_at(path)?)
+    }
+
+    fn enter_mount(&self, path: &Path) -> io::Result<bool> {
+        let mount = self.mount_at(path)?;
+        if self.mounts.contains(mount) {
             return Ok(false);
         }
-        let there = self.with_parent(path, |dir, name| mount_of(dir, name, AtFlags::SYMLINK_NOFOLLOW))?;
-        Ok(there != mount_of_open(self.fd.as_fd())?)
+        let is_other = self.is_foreign(mount)?;
+        self.mounts.add(mount, || self.open_any_mode(path))?;
+        Ok(is_other)
+    }
+
+    fn lock_dir(&self, path: &Path) -> io::Result<Option<Box<dyn LockGuard>>> {
+        super::lock::lock_dir(RealFile(self.open_any_mode(path)?.into())).map(Some)
+    }
+
+    fn note(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
+        let mut note = [0; 1024];
+        match rustix::fs::fgetxattr(self.readable(path)?, NOTE, &mut note[..]) {
+            Ok(len) => Ok(Some(note[..len].to_vec())),
+            Err(Errno::NODATA | Errno::NOTSUP) => Ok(None),
+            Err(e) => Err(e.into()),
+        }
+    }
+
+    fn set_note(&self, path: &Path, note: Option<&[u8]>) -> io::Result<()> {
+        let fd = self.readable(path)?;
+        match note {
+            Some(note) => Ok(rustix::fs::fsetxattr(fd, NOTE, note, rustix::fs::XattrFlags::empty())?),
+            None => Ok(rustix::fs::fremovexattr(fd, NOTE)?),
+        }
     }
 
     fn names(&self, path: &Path) -> io::Result<Vec<OsString>> {
-        let mut names = Vec::new();
+        Ok(self.list(path)?.collect())
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Names> {
+        let mut names = Names::default();
         let mut dir = Dir::new(self.readable(path)?)?;
         for entry in dir.by_ref() {
             let entry = entry?;
             let name: &CStr = entry.file_name();
             if !matches!(name.to_bytes(), b"." | b"..") {
-                names.push(OsString::from_vec(name.to_bytes().to_vec()));
+                names.push(name.to_bytes());
             }
         }
         // A removed directory that is still open can be listed, and appears to be empty.
         if dir.stat()?.st_nlink == 0 {
             return Err(Errno::NOENT.into());
         }
-        names.sort_unstable();
-        Ok(names)
+        Ok(names.sorted())
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
@@ -336,18 +442,20 @@ impl VfsDir for RealDir {
     }
 
     fn sync_entry(&self, path: &Path) -> io::Result<()> {
-        if path.as_os_str().is_empty() {
-            return self.sync_dir(path);
+        let fd = self.open_any_mode(path)?;
+        match rustix::fs::fsync(&fd) {
+            // As in `sync_dir`: some file systems have no such call for directories.
+            Err(Errno::INVAL)
+                if status_of(&rustix::fs::fstat(&fd)?).attributes.kind == EntryKind::Directory =>
+            {
+                Ok(())
+            }
+            synced => Ok(synced?),
         }
-        let (fd, changed_mode) = self.open_as_owner(path)?;
-        if let Some(mode) = changed_mode {
-            set_attributes_of(fd.as_fd(), mode, None)?;
-        }
-        Ok(rustix::fs::fsync(fd)?)
     }
 
     fn is_file_system_sync_reliable(&self) -> bool {
-        super::syncfs::is_reliable(self.fd.as_fd())
+        self.each_file_system(|fd| super::syncfs::is_reliable(fd).then_some(()).ok_or(())).is_ok()
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
@@ -355,28 +463,8 @@ impl VfsDir for RealDir {
     }
 
     fn sync_file_system(&self) -> io::Result<()> {
-        Ok(rustix::fs::syncfs(&self.fd)?)
+        Ok(self.each_file_system(|fd| rustix::fs::syncfs(fd))?)
     }
-}
-
-/// Returns the device and the mount id of a file, with 0 for an id that the kernel does not report.
-///
-/// The device alone does not identify a mount: a bind mount has the device of its source.
-fn mount_of(dir: BorrowedFd<'_>, name: &OsStr, flags: AtFlags) -> Result<(u64, u64), Errno> {
-    match rustix::fs::statx(dir, name, flags, StatxFlags::MNT_ID) {
-        Ok(stat) => {
-            let device = makedev(stat.stx_dev_major, stat.stx_dev_minor);
-            let has_id = stat.stx_mask & StatxFlags::MNT_ID.bits() != 0;
-            Ok((device, if has_id { stat.stx_mnt_id } else { 0 }))
-        }
-        // Old kernels and some sandboxes lack the call.
-        Err(Errno::NOSYS | Errno::PERM) => Ok((rustix::fs::statat(dir, name, flags)?.st_dev, 0)),
-        Err(e) => Err(e),
-    }
-}
-
-fn mount_of_open(dir: BorrowedFd<'_>) -> Result<(u64, u64), Errno> {
-    mount_of(dir, OsStr::new(""), AtFlags::EMPTY_PATH)
 }
 
 /// Checks that `path` consists of plain names. Every lookup in this file depends on it.

@@ -11,6 +11,8 @@ use rustix::fs::{FlockOperation, OFlags, fcntl_getfl, fcntl_setfl, flock};
 use rustix::io::Errno;
 
 use super::file::{RealFile, write_uncached};
+use super::no_links::open_without_links;
+use crate::staging::is_staged;
 use crate::{FileHandle, FileLayer, LockGuard, VfsFile};
 
 /// Implements [`Vfs::lock`](crate::Vfs::lock).
@@ -33,7 +35,23 @@ pub(super) fn open_locked(path: &Path) -> io::Result<(FileHandle, Box<dyn LockGu
     Ok((Arc::new(LockedFile { file, direct: Mutex::default() }), lock))
 }
 
+/// Implements [`VfsDir::lock_dir`](crate::VfsDir::lock_dir).
+pub(super) fn lock_dir(dir: RealFile) -> io::Result<Box<dyn LockGuard>> {
+    let dir = Arc::new(dir);
+    match RealLock::take(&dir) {
+        // Some network file systems lock only what is open for writing, or nothing.
+        Err(Errno::BADF | Errno::NOLCK | Errno::NOSYS | Errno::OPNOTSUPP) => {
+            let found = dir.0.metadata()?;
+            Ok(Box::new(LocalLock::take((found.dev(), found.ino()))?))
+        }
+        other => Ok(Box::new(other?)),
+    }
+}
+
 fn open(path: &Path) -> io::Result<Arc<RealFile>> {
+    if is_staged(path) {
+        return Ok(Arc::new(RealFile(open_without_links(path, OFlags::RDWR | OFlags::CREATE)?)));
+    }
     let file =
         OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
     Ok(Arc::new(RealFile(file)))

@@ -179,6 +179,17 @@ impl State {
         Ok(())
     }
 
+    pub(super) fn remove_directory(&mut self, path: &Path) -> io::Result<()> {
+        let (directory, name) = self.locate(path)?;
+        let ino = self.lookup(directory, &name)?.ok_or(Errno::NOENT)?;
+        if !self.directory(ino)?.names().is_empty() {
+            return Err(Errno::NOTEMPTY.into());
+        }
+        self.directory_mut(directory)?.remove(&name, None);
+        self.remove_unreferenced();
+        Ok(())
+    }
+
     pub(super) fn rename(&mut self, from: &Path, to: &Path, replace: bool) -> io::Result<()> {
         let (from_dir, from_name) = self.locate(from)?;
         let (to_dir, to_name) = self.locate(to)?;

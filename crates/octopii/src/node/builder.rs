@@ -43,6 +43,7 @@ pub struct NodeBuilder {
     policies: Vec<InstallPolicy>,
     shared: Vec<SharedPath>,
     interfaces: SystemInterfaces,
+    is_temporary: bool,
 }
 
 type InstallPolicy = Box<dyn FnOnce(&Transfer) + Send>;
@@ -66,6 +67,7 @@ impl NodeBuilder {
             state_machine: AnyStateMachine::on_disk(KvStore),
             policies: Vec::new(),
             shared,
+            is_temporary: false,
             interfaces: SystemInterfaces {
                 vfs: RealVfs::shared(),
                 socket: None,
@@ -81,6 +83,14 @@ impl NodeBuilder {
     #[must_use]
     pub fn settings(mut self, settings: Settings) -> Self {
         self.settings = settings;
+        self
+    }
+
+    /// States that the data directory ends with the node. Transfers then keep no state in it; see
+    /// [`TransferOptions::state_dir`](crate::transfer::TransferOptions::state_dir).
+    #[must_use]
+    pub fn temporary_data_dir(mut self) -> Self {
+        self.is_temporary = true;
         self
     }
 
@@ -208,7 +218,16 @@ impl NodeBuilder {
 }
 
 async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiNode, StartError> {
-    let NodeBuilder { config, settings, mut router, state_machine, policies, shared, interfaces } = builder;
+    let NodeBuilder {
+        config,
+        settings,
+        mut router,
+        state_machine,
+        policies,
+        shared,
+        interfaces,
+        is_temporary,
+    } = builder;
     let executor = runtime.executor().clone();
     let SystemInterfaces { vfs, socket, tunnels, rng_seed, resolver, admission } = interfaces;
     // These checks come first, so that an error costs neither the token nor the data directory.
@@ -266,7 +285,9 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
     }
     const FRESH: &str = "the endpoint is new";
     let mut transfers = config.transfer.clone();
-    transfers.state_dir.get_or_insert_with(|| data_dir.path.join("transfers"));
+    if !is_temporary {
+        transfers.state_dir.get_or_insert_with(|| data_dir.path.join("transfers"));
+    }
     let transfer = Transfer::start(&endpoint, Arc::clone(&vfs), transfers).expect(FRESH);
     let inbox = Arc::new(Inbox::new(config.chunk_queue));
     let inbox_dir = data_dir.path.join("inbox");

@@ -142,6 +142,8 @@ impl<To> Transfer<To> {
             options,
             max_delete: None,
             archive: false,
+            is_node_id_temporary: false,
+            typed_path: None,
             on_entry: None,
             is_tree: false,
             topology,
@@ -289,9 +291,16 @@ impl<To> Transfer<To> {
     }
 
     /// Identifies this directory at the receiver, which updates a directory only from the same source.
-    /// Default: the id of this node and the path. Only for directories.
+    /// Default: this machine and the path. Only for directories.
     pub fn source_id(self, id: impl Into<String>) -> Self {
         self.set_tree(|tree| tree.source = Some(id.into()))
+    }
+
+    /// States that this node has another id in each run, so that its id is no part of the default
+    /// [source](Self::source_id). Only for directories.
+    pub fn temporary_node_id(mut self) -> Self {
+        self.request.is_node_id_temporary = true;
+        self.set_tree(|_| ())
     }
 
     /// Callback for the outcome of every entry, with the address of the receiver. It runs on Octopii's

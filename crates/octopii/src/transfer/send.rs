@@ -25,6 +25,9 @@ pub(super) struct Request {
     pub(super) options: TreeOptions,
     pub(super) max_delete: Option<u64>,
     pub(super) archive: bool,
+    pub(super) is_node_id_temporary: bool,
+    /// Path that the caller has named, if the source is that path without its links.
+    pub(super) typed_path: Option<PathBuf>,
     pub(super) on_entry: Option<OnEntry>,
     /// Whether an option was set that only directories have.
     pub(super) is_tree: bool,
@@ -136,6 +139,8 @@ impl Request {
         let mut request = TreeRequest::from(TreeOptions { on_entry, ..self.options.clone() });
         request.max_delete = self.max_delete;
         request.archive = self.archive;
+        request.is_node_id_temporary = self.is_node_id_temporary;
+        request.typed_path.clone_from(&self.typed_path);
         request
     }
 }

@@ -83,7 +83,7 @@ impl Watch {
             let message = "only a directory can be watched, without a quorum or a dry run";
             return Err(TransferError::InvalidOptions(message));
         };
-        let request = Request { is_tree: true, ..request };
+        let request = Request { is_tree: true, typed_path: Some(path.clone()), ..request };
         let (events, received) = mpsc::channel(EVENTS);
         let handle = request.node.parts.endpoint.executor().handle().clone();
         let mut task = JoinSet::new();

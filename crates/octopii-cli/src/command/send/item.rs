@@ -1,7 +1,7 @@
 //! Transfer of one file, stream or directory of `octopii send` to all peers.
 
 use std::num::NonZeroU64;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use octopii::transfer::{
@@ -166,8 +166,7 @@ impl Item {
                 file_options(transfer.name(encode_name(&self.path)), args)
             }
             Kind::Directory(exclude) => {
-                directory_options(node.transfer_to_all(&self.path, peers), &self.path, args)?
-                    .filter(exclude.clone())
+                directory_options(node.transfer_to_all(&self.path, peers), args).filter(exclude.clone())
             }
         };
         let transfer = match &args.name {
@@ -203,13 +202,13 @@ fn file_options(mut transfer: ToAll, args: &Send) -> ToAll {
     })
 }
 
-fn directory_options(mut transfer: ToAll, path: &Path, args: &Send) -> Result<ToAll, Failure> {
+fn directory_options(mut transfer: ToAll, args: &Send) -> ToAll {
     if args.identity.identity.is_none() {
-        // Without an identity file, the command has a new node id each time, but always runs on this machine.
-        // The path therefore identifies the source.
-        let source =
-            path.canonicalize().map_err(|e| Failure::failed(format!("{}: {e}", display_path(path))))?;
-        transfer = transfer.source_id(format!("this machine's {}", source.display()));
+        // Without an identity file, the command has a new node id each time.
+        transfer = transfer.temporary_node_id();
+    }
+    if let Some(id) = &args.directory.source_id {
+        transfer = transfer.source_id(id);
     }
     let args = &args.directory;
     if args.checksum {
@@ -230,5 +229,5 @@ fn directory_options(mut transfer: ToAll, path: &Path, args: &Send) -> Result<To
     if args.strict {
         transfer = transfer.strict();
     }
-    Ok(transfer)
+    transfer
 }

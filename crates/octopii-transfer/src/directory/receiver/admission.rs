@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::compare::{Checker, Terms};
 use super::disk::ReceiverDisk;
 use super::incoming_files::{ReceivedPacks, Session};
-use super::owner::WriteRequest;
+use super::place::owner::WriteRequest;
 use super::requested::RequestedFiles;
 use super::session::{Accepted, receive};
 use super::target_dir::Root;
@@ -113,6 +113,7 @@ async fn accept(
     let claim = WriteRequest {
         transfer: id,
         source,
+        origin: origin.unwrap_or_default(),
         peer,
         delete,
         dry_run,
@@ -142,7 +143,7 @@ async fn accept(
         let state = Session {
             awaited: Arc::clone(&awaited),
             base: Arc::clone(&root.base),
-            dir: root.staging_dir(),
+            staging: Arc::clone(&root.staging),
             arrived,
             superseded: Notify::new(),
             places: Arc::new(Semaphore::new(LARGE_AT_ONCE)),
@@ -175,7 +176,7 @@ async fn open_root(
         let (service, to) = (Arc::clone(trees), to.clone());
         let opening = trees.receiver.executor.blocking(move || {
             let _held = service.opening.lock().unwrap_or_else(PoisonError::into_inner);
-            Root::open(&service.receiver.vfs, &to, &claim)
+            Root::open(&service.receiver, &to, &claim)
         });
         match opening.await {
             Err(TransferError::Unacceptable(refusal))

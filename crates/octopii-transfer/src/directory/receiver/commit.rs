@@ -19,14 +19,15 @@ use octopii_vfs::{DirHandle, OpenMode, Timestamp};
 
 use super::compare::{Closing, Node};
 use super::hard_link::HardLink;
+use super::place::staging::Staging;
 use super::requested::{RequestedFile, RequestedFiles};
 use super::target_dir::Root;
-use super::warnings::Warnings;
 use crate::directory::protocol::chunk::is_small;
 use crate::directory::protocol::{EntryResult, Packed};
 use crate::directory::report::failed;
 use crate::protocol::framing::Malformed;
 use crate::receiver::write::archived::Archived;
+use crate::warnings::Warnings;
 use crate::{Digest, EntryError, EntryOutcome, FailureReason, TransferError};
 
 /// A written and verified file or link before its rename.
@@ -40,6 +41,8 @@ pub(crate) struct Staged {
     pub(crate) bytes: u64,
     /// Mode and time, if they are not set yet.
     pub(crate) attributes: Option<(u32, Timestamp)>,
+    /// Whether it is a link or a special file, which cannot be synced itself.
+    pub(crate) is_link: bool,
     /// Further metadata, if it is not set yet.
     pub(crate) archived: Option<Arc<Archived>>,
 }
@@ -87,7 +90,7 @@ impl Settled {
 /// Verifies the files of a pack and writes them under hidden names. `told` is the number of entries so far.
 /// Blocks.
 pub(crate) fn stage(
-    root: &mut Root,
+    root: &Root,
     awaited: &RequestedFiles,
     entry_count: u64,
     pack: Vec<Packed>,
@@ -117,7 +120,15 @@ pub(crate) fn stage(
         match done {
             Ok(at) => {
                 let RequestedFile { path, size, .. } = wanted;
-                staged.push(Staged { entry, at, path, bytes: size, attributes: None, archived: None });
+                staged.push(Staged {
+                    entry,
+                    at,
+                    path,
+                    bytes: size,
+                    attributes: None,
+                    is_link: false,
+                    archived: None,
+                });
             }
             Err(why) => settled.push(Settled::failed(entry, wanted.path, why)),
         }
@@ -125,8 +136,8 @@ pub(crate) fn stage(
     Ok(settled)
 }
 
-fn write(root: &mut Root, wanted: &RequestedFile, content: &[u8]) -> Result<PathBuf, EntryError> {
-    let at = root.next_staged();
+fn write(root: &Root, wanted: &RequestedFile, content: &[u8]) -> Result<PathBuf, EntryError> {
+    let at = root.staging.beside(&wanted.path);
     let file = root.base.open(&at, OpenMode::CreateNew).map_err(failed("creating a file"))?;
     // The mode is set last. Until then, no other user can read the file.
     let written = file.write_all_at(content, 0).and_then(|()| {
@@ -137,7 +148,7 @@ fn write(root: &mut Root, wanted: &RequestedFile, content: &[u8]) -> Result<Path
         root.warnings.set_attributes(&wanted.path, Some(wanted.modified), set)
     });
     // Through this handle, because some file systems report a failed write to no other one.
-    let written = written.and_then(|()| if root.syncs_each { file.sync_all() } else { Ok(()) });
+    let written = written.and_then(|()| if root.syncs_each() { file.sync_all() } else { Ok(()) });
     drop(file);
     if let Err(e) = written {
         discard(&root.base, &at);
@@ -147,8 +158,8 @@ fn write(root: &mut Root, wanted: &RequestedFile, content: &[u8]) -> Result<Path
 }
 
 /// Creates a symbolic link or a special file under a hidden name. Blocks.
-pub(crate) fn stage_node(root: &mut Root, node: &Node) -> Result<PathBuf, EntryError> {
-    let at = root.next_staged();
+pub(crate) fn stage_node(root: &Root, path: &Path, node: &Node) -> Result<PathBuf, EntryError> {
+    let at = root.staging.beside(path);
     match node {
         Node::Link(target) => {
             root.base
@@ -170,7 +181,7 @@ pub(crate) fn commit(
     base: &Arc<dyn octopii_vfs::VfsDir>,
     base_path: &Path,
     syncs_each: bool,
-    warnings: &Warnings,
+    (staging, warnings): (&Staging, &Warnings),
     staged: Vec<Staged>,
     deferred: Vec<Deferred>,
 ) -> Result<Vec<Settled>, TransferError> {
@@ -199,7 +210,7 @@ pub(crate) fn commit(
     // Small files are already synced. A link cannot be opened, so the sync of its directory covers it.
     let unsynced = ready.iter().filter_map(|file| match file.attributes {
         Some(_) => Some(file.at.as_path()),
-        None => file.at.parent(),
+        None => file.at.parent().filter(|_| file.is_link),
     });
     if !ready.is_empty()
         && let Err(error) = sync(unsynced.collect())
@@ -219,6 +230,7 @@ pub(crate) fn commit(
     let mut synced = BTreeSet::new();
     let closing = create_hard_links(base, deferred, &mut settled);
     for Closing { entry, path, mode, modified, archived } in closing {
+        staging.release(&path);
         let set = match set_archived(base, archived.as_deref(), &path, &path) {
             true => Ok(()),
             false => warnings.set_attributes_at(&**base, &path, mode, modified),
@@ -235,8 +247,14 @@ pub(crate) fn commit(
     }
     // All directories above an entry can be new.
     let stored = settled.iter().filter(|entry| !matches!(entry.outcome, EntryOutcome::Failed(_)));
-    let above = stored.flat_map(|entry| entry.path.ancestors().skip(1));
-    sync(above.filter(|dir| !synced.contains(*dir)).collect())?;
+    let mut above = BTreeSet::new();
+    for entry in stored.filter(|_| syncs_each) {
+        // The name of the root is durable already.
+        let mut dirs = entry.path.ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty());
+        while dirs.next().is_some_and(|dir| above.insert(dir)) {}
+    }
+    above.retain(|dir| !synced.contains(*dir));
+    sync(above)?;
     Ok(settled)
 }
 
@@ -274,7 +292,7 @@ fn create_hard_links(base: &DirHandle, deferred: Vec<Deferred>, settled: &mut Ve
 
 /// Removes a file that will not be renamed. If this fails, the next transfer to the same directory removes
 /// it.
-fn discard(base: &DirHandle, at: &Path) {
+pub(crate) fn discard(base: &DirHandle, at: &Path) {
     if let Err(e) = base.remove_file(at) {
         tracing::debug!(path = %at.display(), "cannot remove a temporary file: {e}");
     }

@@ -3,22 +3,22 @@
 mod existing;
 mod links;
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::io;
 use std::iter::Peekable;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::vec;
 
-use octopii_vfs::{EntryKind, Timestamp, Vfs};
+use octopii_vfs::{EntryKind, Names, Timestamp, Vfs};
 
 pub(crate) use self::links::Node;
 use super::hard_link::{HardLink, Originals};
-use super::removal::UnlistedPaths;
+use super::place::probe::UpperCaseNames;
 use super::requested::{RequestedFile, RequestedFiles};
 use super::target_dir::Root;
+use super::unlisted::UnlistedPaths;
 use crate::directory::exclude::Exclude;
 use crate::directory::path::{MAX_DEPTH, MAX_DIRECTORY_PATH};
 use crate::directory::path::{MAX_NAME, check_entry_name};
@@ -31,9 +31,11 @@ use crate::receiver::policy::file_name::TEMPORARY_PREFIX;
 use crate::receiver::write::archived::{ArchiveRules, Archived};
 use crate::{EntryError, EntryOutcome, FailureCode, FailureReason, TransferError};
 
-/// Maximum length of a path below the destination, in bytes. The limit of the kernel is 4,095.
-const MAX_PATH: usize = 3500;
+const SET_GROUP_ID: u32 = 0o2000;
+const STICKY: u32 = 0o1000;
 
+const FOLDED: &str =
+    "the receiver's file system treats this name as equal to an earlier one: rename one of them";
 const ALIAS: &str =
     "the file system treats this name as equal to an existing one, or another program has just created it";
 
@@ -45,17 +47,30 @@ struct OpenDir {
     last: Vec<u8>,
     state: DirState,
     /// Remaining names of the existing directory, in order. Only set if unlisted files are removed.
-    present: Option<Peekable<vec::IntoIter<OsString>>>,
-    /// Number of paths to remove when the directory began.
+    present: Option<Peekable<Names>>,
+    /// Number of groups of paths to remove when the directory began.
     earlier_extras: usize,
     /// Whether a failed entry exists under a name that `present` lacks.
     has_alias: bool,
+    /// Its set-group-id and sticky bits. They stay, unless the manifest has such bits too.
+    special: u32,
+    upper_case: UpperCaseNames,
 }
 
 impl OpenDir {
-    fn new(path: PathBuf, state: DirState, present: Option<Vec<OsString>>, extras: &UnlistedPaths) -> Self {
-        let present = present.map(|names| names.into_iter().peekable());
-        Self { path, last: Vec::new(), state, present, earlier_extras: extras.len(), has_alias: false }
+    fn new(path: PathBuf, state: DirState, present: Option<Names>, extras: &UnlistedPaths) -> Self {
+        let present = present.map(Iterator::peekable);
+        let (earlier_extras, upper_case) = (extras.groups(), UpperCaseNames::default());
+        Self {
+            path,
+            last: Vec::new(),
+            state,
+            present,
+            earlier_extras,
+            has_alias: false,
+            special: 0,
+            upper_case,
+        }
     }
 
     /// Adds all existing names before `listed` to `extras`, because the source does not have them. Without
@@ -72,7 +87,7 @@ impl OpenDir {
             // The manifest cannot contain names of this length, so the source may have the file.
             let untold = name.len() > MAX_NAME;
             if !untold && !name.as_bytes().starts_with(TEMPORARY_PREFIX.as_bytes()) {
-                extras.add(self.path.join(name))?;
+                extras.add(&self.path.join(name))?;
             }
         }
         Ok(listed.is_some_and(|listed| present.next_if(|name| name.as_bytes() == listed).is_some()))
@@ -167,13 +182,16 @@ impl Checker {
         let state = if root.fresh { DirState::Fresh } else { DirState::Existing };
         let present = match state {
             DirState::Existing if delete => {
-                let names = root.base.names(&root.path);
+                let names = root.base.list(&root.path);
                 Some(names.map_err(|e| TransferError::store("listing", &root.base_path, e))?)
             }
             _ => None,
         };
+        // In a dry run, a new root does not exist.
+        let special =
+            root.base.attributes(&root.path).map_or(0, |found| found.mode & (SET_GROUP_ID | STICKY));
         let extras = UnlistedPaths::default();
-        let levels = vec![OpenDir::new(root.path.clone(), state, present, &extras)];
+        let levels = vec![OpenDir { special, ..OpenDir::new(root.path.clone(), state, present, &extras) }];
         Ok(Self {
             rules: ArchiveRules::new(is_privileged, to.mode_mask, Arc::clone(&root.warnings)),
             to,
@@ -230,7 +248,7 @@ impl Checker {
         &mut self,
         root: &Root,
         entry: Entry,
-        free: &mut Option<u64>,
+        free: &mut Option<(Option<PathBuf>, u64)>,
         checked: &mut PageResult,
     ) -> Result<Verdict, TransferError> {
         if self.refuses_archive && entry.is_archived() {
@@ -246,7 +264,7 @@ impl Checker {
                 level.collect_unlisted(None, &mut self.extras)?;
                 // The source can have these entries.
                 if *is_incomplete || level.has_alias {
-                    let stays = |path: &Path| *is_incomplete || path.parent() == Some(&level.path);
+                    let stays = |dir: &Path| *is_incomplete || dir == level.path;
                     self.extras.spare(level.earlier_extras, stays);
                 }
                 if level.state == DirState::Refused {
@@ -257,7 +275,7 @@ impl Checker {
                     checked.settled.push((path, EntryOutcome::Directory));
                     return Ok(Verdict::Wanted);
                 }
-                let mode = u32::from(*mode) & self.to.mode_mask;
+                let mode = (u32::from(*mode) & self.to.mode_mask) | level.special;
                 let archived = inode.clone().map(|inode| self.rules.admit(inode, &level.path));
                 let closing =
                     Closing { entry: number, path: level.path, mode, modified: *modified, archived };
@@ -280,6 +298,7 @@ impl Checker {
         level.last.clone_from(name);
         let is_listed = level.collect_unlisted(Some(name), &mut self.extras)?;
         let path = level.path.join(OsStr::from_bytes(&name.clone()));
+        let is_folded = level.upper_case.add(name) && root.probe.folds_case(&path);
         let (parent, is_directory) = (level.state, matches!(entry, Entry::Directory { .. }));
         // A correct sender omits such a directory. The limit also applies to refused directories, because
         // they take memory too.
@@ -298,7 +317,8 @@ impl Checker {
         }
         let bytes = if let Entry::File { size, .. } = &entry { *size } else { 0 };
         let is_alias = !is_listed && check_entry_name(name).is_ok() && is_alias(root, &path);
-        let outcome = self.allowed(parent, name, &path).and_then(|()| match is_alias {
+        let outcome = self.allowed(parent, name).and_then(|()| match is_alias {
+            _ if is_folded => Err(EntryError::new(FailureReason::NameConflict, FOLDED)),
             true => Err(EntryError::new(FailureReason::NameConflict, ALIAS)),
             false => Ok(()),
         });
@@ -353,7 +373,7 @@ impl Checker {
         path.strip_prefix(&root.path).unwrap_or(path).to_owned()
     }
 
-    fn allowed(&self, parent: DirState, name: &[u8], path: &Path) -> Result<(), EntryError> {
+    fn allowed(&self, parent: DirState, name: &[u8]) -> Result<(), EntryError> {
         check_entry_name(name).map_err(|why| EntryError::new(FailureReason::BadName, why))?;
         if parent == DirState::Refused {
             return Err(EntryError::new(FailureReason::InRefusedDirectory, "its directory was refused"));
@@ -361,9 +381,6 @@ impl Checker {
         if self.next >= self.to.limits.entries {
             let why = format!("the receiver accepts at most {} entries", self.to.limits.entries);
             return Err(EntryError::new(FailureReason::Limit, why));
-        }
-        if path.as_os_str().len() > MAX_PATH {
-            return Err(EntryError::new(FailureReason::Limit, "the path is too long"));
         }
         Ok(())
     }
@@ -376,6 +393,8 @@ impl Checker {
                 format!("the receiver accepts at most {depth} nested directories"),
             ));
         }
+        // A new directory inherits this bit.
+        let mut special = self.levels.last().map_or(0, |parent| parent.special & SET_GROUP_ID);
         // In a dry run, a file can still have the name of the directory above.
         let created =
             if self.dry_run && self.is_parent_fresh() { Ok(()) } else { root.base.create_dir(path) };
@@ -387,19 +406,17 @@ impl Checker {
                     self.replace_with_directory(root, path)?;
                     break 'existing DirState::Fresh;
                 }
-                if found.mode & 0o700 != 0o700 {
-                    let mode = (found.mode | 0o700) & 0o777;
-                    root.base.set_attributes(path, mode, None).map_err(failed("changing its mode"))?;
-                }
+                root.enter(path, &found).map_err(failed("opening it"))?;
+                special = found.mode & (SET_GROUP_ID | STICKY);
                 DirState::Existing
             }
             Err(e) => return Err(failed("creating the directory")(e)),
         };
         let present = match state {
-            DirState::Existing if self.delete => Some(root.base.names(path).map_err(failed("listing it"))?),
+            DirState::Existing if self.delete => Some(root.base.list(path).map_err(failed("listing it"))?),
             _ => None,
         };
-        self.levels.push(OpenDir::new(path.to_owned(), state, present, &self.extras));
+        self.levels.push(OpenDir { special, ..OpenDir::new(path.to_owned(), state, present, &self.extras) });
         Ok(Verdict::Noted)
     }
 
@@ -407,7 +424,7 @@ impl Checker {
         &mut self,
         root: &Root,
         wanted: RequestedFile,
-        free: &mut Option<u64>,
+        free: &mut Option<(Option<PathBuf>, u64)>,
         checked: &mut PageResult,
     ) -> Result<Verdict, EntryError> {
         if let Some(found) = self.existing(root, &wanted.path, checked)?
@@ -420,14 +437,17 @@ impl Checker {
             let why = format!("the receiver accepts at most {} bytes", self.to.limits.bytes);
             return Err(EntryError::new(FailureReason::Limit, why));
         };
-        let free = match *free {
-            Some(free) => free,
-            None => {
-                let now = self.vfs.free_space(&root.base_path).map_err(failed("asking the free space"))?;
-                *free.insert(now)
+        let mount = root.staging.mount_of(&wanted.path);
+        let free = match free {
+            Some((asked, free)) if *asked == mount => *free,
+            _ => {
+                let dir = root.base_path.join(mount.as_deref().unwrap_or(Path::new("")));
+                free.insert((mount, self.vfs.free_space(&dir).map_err(failed("asking the free space"))?)).1
             }
         };
+        // With several file systems, the requested files can be for another one.
         let requested_bytes = self.awaited.requested_bytes.load(Ordering::Relaxed);
+        let requested_bytes = if root.staging.has_inner_mounts() { 0 } else { requested_bytes };
         let room = free.saturating_sub(self.min_free_space).saturating_sub(requested_bytes);
         if wanted.size > room {
             let why = crate::error::lack_of_space(wanted.size, room, self.min_free_space);
@@ -472,11 +492,10 @@ mod tests {
     fn names_over_the_limit_are_not_removed() {
         let names =
             ["a".repeat(MAX_NAME + 1), "a".repeat(MAX_NAME), "b".into(), format!("{TEMPORARY_PREFIX}x")];
-        let mut present: Vec<_> = names.iter().map(OsString::from).collect();
-        present.sort();
+        let present: Names = names.iter().map(Into::into).collect();
         let mut extras = UnlistedPaths::default();
         let mut level = OpenDir::new(PathBuf::from("t"), DirState::Existing, Some(present), &extras);
         level.collect_unlisted(None, &mut extras).unwrap();
-        assert_eq!(extras.paths(), [PathBuf::from("t").join(&names[1]), "t/b".into()]);
+        assert_eq!(extras.collect::<Vec<_>>(), [PathBuf::from("t").join(&names[1]), "t/b".into()]);
     }
 }

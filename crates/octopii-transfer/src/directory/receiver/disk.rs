@@ -71,7 +71,7 @@ impl ReceiverDisk {
         for task in std::mem::take(&mut checked.tasks) {
             match task {
                 Task::Create { entry, path, node, archived } => {
-                    match commit::stage_node(&mut self.root, &node) {
+                    match commit::stage_node(&self.root, &path, &node) {
                         Ok(at) => {
                             self.staged.push(Staged {
                                 entry,
@@ -79,6 +79,7 @@ impl ReceiverDisk {
                                 path,
                                 bytes: 0,
                                 attributes: None,
+                                is_link: true,
                                 archived,
                             });
                         }
@@ -91,7 +92,8 @@ impl ReceiverDisk {
                 }
                 Task::HardLink(link) => {
                     checked.closing.push(link.entry);
-                    self.closing.push_back(Deferred::HardLink(link, self.root.next_staged()));
+                    let at = self.root.staging.beside(&link.path);
+                    self.closing.push_back(Deferred::HardLink(link, at));
                 }
             }
         }
@@ -101,7 +103,7 @@ impl ReceiverDisk {
     pub(super) fn stage(&mut self, pack: Vec<Packed>) -> Result<Vec<Settled>, TransferError> {
         let before = self.staged.len();
         let told = self.checker.next();
-        let settled = commit::stage(&mut self.root, &self.awaited, told, pack, &mut self.staged)?;
+        let settled = commit::stage(&self.root, &self.awaited, told, pack, &mut self.staged)?;
         self.staged_bytes += self.staged[before..].iter().map(|file| file.bytes).sum::<u64>();
         Ok(settled)
     }
@@ -130,7 +132,7 @@ impl ReceiverDisk {
         let Some(len) = self.packs.get(chunk) else {
             return Err(TransferError::Protocol("an unpack message names an unknown chunk"));
         };
-        let at = self.root.staged_packs(chunk);
+        let at = self.root.staging.packs(chunk);
         let mut settled = Vec::new();
         if !entries.is_empty() {
             let pack = self.read_pack(&at, len, offset)?;
@@ -178,7 +180,7 @@ impl ReceiverDisk {
     }
 
     pub(super) fn arrived(&mut self, Arrival { entry, wanted, digest }: Arrival) -> Option<Settled> {
-        let at = self.root.staged_large(&wanted);
+        let at = self.root.staging.large(&wanted);
         let RequestedFile { path, size, mode, modified, digest: told, archived } = wanted;
         if told.is_some_and(|told| told != digest) {
             // If this fails, the next transfer to the same directory removes the file.
@@ -194,6 +196,7 @@ impl ReceiverDisk {
             bytes: size,
             attributes: Some((mode, modified)),
             archived,
+            is_link: false,
         });
         None
     }
@@ -221,6 +224,14 @@ impl ReceiverDisk {
         match max_delete.into_iter().chain(terms.max_delete.map(|more| more.saturating_add(removed))).min() {
             Some(most) => removal.limited(most, removed, advance),
             None => Ok(removal),
+        }
+    }
+
+    /// Removes the hidden files of a failed transfer, except partial files.
+    pub(super) fn abandon(&mut self) {
+        self.staged.drain(..).for_each(|file| commit::discard(&self.root.base, &file.at));
+        if let Err(e) = self.root.abandon() {
+            tracing::warn!(dir = %self.root.base_path.display(), "cannot clean up: {e}");
         }
     }
 

@@ -1,19 +1,19 @@
 //! Receives the chunks that belong to directories: large files, and packs for several receivers.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::path::PathBuf;
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use octopii_transport::NodeId;
 use octopii_vfs::{DirHandle, FileHandle, OpenMode};
 use tokio::sync::{Notify, Semaphore, mpsc};
 
+use super::place::staging::{Staging, packs_name};
 use super::requested::{RequestedFile, RequestedFiles};
-use super::target_dir::packs_name;
 use crate::directory::protocol::chunk::{MAX_PACKS, PACKS, PACKS_AT_ONCE, is_small, parse_chunk_meta};
 use crate::{
     Destination, Digest, Existing, FailureCode, Location, Offer, ReceivePolicy, ReceivedChunk, Refusal,
-    TransferId,
+    TransferError, TransferId,
 };
 
 /// Maximum number of accepted chunks of packs that have not arrived. Higher than the number in transfer,
@@ -26,8 +26,7 @@ pub(crate) struct Session {
     pub(crate) awaited: Arc<RequestedFiles>,
     /// Directory that contains the received one.
     pub(crate) base: DirHandle,
-    /// Directory for partial files.
-    pub(crate) dir: PathBuf,
+    pub(crate) staging: Arc<Staging>,
     /// Receives each large file that has arrived.
     pub(crate) arrived: mpsc::UnboundedSender<Arrival>,
     /// Signals that the sender has started the transfer again.
@@ -175,6 +174,10 @@ pub(crate) fn not_asked_for() -> Refusal {
     Refusal::new(FailureCode::Rejected, "this file was not requested")
 }
 
+fn not_staged(error: io::Error) -> Refusal {
+    TransferError::store("creating a directory", "", error).to_peer()
+}
+
 /// Receives the requested large files of incoming directories.
 #[derive(Debug)]
 pub(crate) struct LargeFiles(pub(crate) Arc<Sessions>);
@@ -187,7 +190,7 @@ impl ReceivePolicy for LargeFiles {
             return Err(Refusal::new(FailureCode::SizeMismatch, "the file has another size than announced"));
         }
         Ok(Destination::File {
-            dir: session.dir.clone(),
+            dir: session.staging.prepare_large(&wanted).map_err(not_staged)?,
             name: wanted.hidden_name(),
             existing: Existing::Replace,
         })
@@ -203,7 +206,7 @@ impl ReceivePolicy for LargeFiles {
         // An earlier, interrupted attempt may have accepted this chunk. Use the file if the current attempt
         // needs the same version. Otherwise, the sender would send it again.
         let is_wanted = |wanted: RequestedFile| {
-            received.location == Location::File(session.dir.join(wanted.hidden_name()))
+            received.location == Location::File(session.staging.absolute(&session.staging.large(&wanted)))
         };
         if !session.awaited.get(entry).is_some_and(is_wanted) {
             return;
@@ -228,19 +231,16 @@ impl ReceivePolicy for SharedPacks {
         if offer.size.is_none_or(|size| size > MAX_PACKS) {
             return Err(Refusal::new(FailureCode::TooLarge, "this chunk of packs is too large"));
         }
+        let dir = session.staging.prepare_packs().map_err(not_staged)?;
         if !session.packs.expect(number) {
             return Err(Refusal::new(FailureCode::Busy, "earlier packs have not been unpacked yet"));
         }
-        Ok(Destination::File {
-            dir: session.dir.clone(),
-            name: packs_name(number),
-            existing: Existing::KeepBoth,
-        })
+        Ok(Destination::File { dir, name: packs_name(number), existing: Existing::KeepBoth })
     }
 
     fn received(&self, received: ReceivedChunk) {
         let Some((session, number)) = self.0.find(&received.offer) else { return };
-        if received.location == Location::File(session.dir.join(packs_name(number))) {
+        if received.location == Location::File(session.staging.absolute(&session.staging.packs(number))) {
             session.packs.arrived(number, received.size);
         }
     }

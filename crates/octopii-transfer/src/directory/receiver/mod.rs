@@ -6,11 +6,10 @@ pub(crate) mod compare;
 pub(crate) mod disk;
 pub(crate) mod hard_link;
 pub(crate) mod incoming_files;
-pub(crate) mod owner;
+pub(crate) mod place;
 pub(crate) mod read_only_dir;
 pub(crate) mod removal;
 pub(crate) mod requested;
 pub(crate) mod session;
 pub(crate) mod target_dir;
-
-use crate::warnings;
+pub(crate) mod unlisted;

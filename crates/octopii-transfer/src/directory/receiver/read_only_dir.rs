@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use octopii_vfs::{
-    Attributes, DirHandle, EntryKind, ExtendedAttributes, FileHandle, OpenMode, Status, Timestamp, VfsDir,
+    Attributes, DirHandle, EntryKind, ExtendedAttributes, FileHandle, Names, OpenMode, Status, Timestamp,
+    VfsDir,
 };
 
 use crate::{FailureCode, TransferError, display_path};
@@ -39,7 +40,7 @@ impl ReadOnlyDir {
     fn is_unreadable(&self, dir: &Path) -> bool {
         let is_denied = |error: io::Error| error.kind() == io::ErrorKind::PermissionDenied;
         // If the directory cannot be searched, `attributes` fails for any name in it, even a missing one.
-        self.dir.names(dir).is_err_and(is_denied) || self.dir.attributes(&dir.join("x")).is_err_and(is_denied)
+        self.dir.list(dir).is_err_and(is_denied) || self.dir.attributes(&dir.join("x")).is_err_and(is_denied)
     }
 }
 
@@ -62,6 +63,19 @@ impl VfsDir for ReadOnlyDir {
 
     fn crosses_mount(&self, path: &Path) -> io::Result<bool> {
         self.dir.crosses_mount(path)
+    }
+
+    fn enter_mount(&self, path: &Path) -> io::Result<bool> {
+        // Opening it would change its mode for a moment.
+        Ok(self.unreadable.get().is_none() && self.dir.enter_mount(path)?)
+    }
+
+    fn note(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
+        self.dir.note(path)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Names> {
+        self.dir.list(path)
     }
 
     fn names(&self, path: &Path) -> io::Result<Vec<OsString>> {

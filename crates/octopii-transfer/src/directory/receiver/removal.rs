@@ -1,63 +1,19 @@
 //! Removes files at the receiver that the source does not have.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::vec;
 
-use octopii_vfs::{Attributes, DirHandle, EntryKind};
+use octopii_vfs::{Attributes, DirHandle, EntryKind, Names};
 
 use super::read_only_dir::ReadOnlyDir;
 use super::target_dir::Root;
+use super::unlisted::UnlistedPaths;
 use crate::directory::exclude::Exclude;
 use crate::directory::report::failed;
+use crate::warnings::Warnings;
 use crate::{EntryError, EntryOutcome, FailureCode, FailureReason, TransferError};
-
-/// Maximum memory for the paths to remove, in bytes.
-const MAX_BYTES: usize = 64 << 20;
-/// Estimated memory for a path beyond its length, in bytes.
-const PATH_COST: usize = 48;
-
-/// Paths in the received directory that the manifest does not contain, relative to the base. For a
-/// subdirectory, this has only its own path.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct UnlistedPaths {
-    paths: Vec<PathBuf>,
-    bytes: usize,
-}
-
-impl UnlistedPaths {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.paths.is_empty()
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.paths.len()
-    }
-
-    /// Drops the paths that `stays` selects, except the first `earlier` ones.
-    pub(crate) fn spare(&mut self, earlier: usize, stays: impl Fn(&Path) -> bool) {
-        let spared = self.paths.extract_if(earlier.., |path| stays(path));
-        self.bytes -= spared.map(|path| path.as_os_str().len() + PATH_COST).sum::<usize>();
-    }
-
-    #[cfg(test)]
-    pub(crate) fn paths(&self) -> &[PathBuf] {
-        &self.paths
-    }
-
-    pub(crate) fn add(&mut self, path: PathBuf) -> Result<(), TransferError> {
-        self.bytes += path.as_os_str().len() + PATH_COST;
-        if self.bytes > MAX_BYTES {
-            let message = "there are too many entries to remove; remove some of them at the receiver";
-            return Err(TransferError::unacceptable(FailureCode::TooLarge, message));
-        }
-        self.paths.push(path);
-        Ok(())
-    }
-}
 
 /// A removal in progress. It resolves all paths below the base and never follows links. All methods block.
 ///
@@ -68,7 +24,7 @@ pub(crate) struct Removal {
     /// Path of the received directory, below the base.
     root: PathBuf,
     exclude: Exclude,
-    todo: vec::IntoIter<PathBuf>,
+    todo: UnlistedPaths,
     emptying: Vec<EmptiedDir>,
     /// Original attributes of the directories from which something was removed.
     parents: BTreeMap<PathBuf, Attributes>,
@@ -87,17 +43,17 @@ struct EmptiedDir {
     /// Original attributes.
     before: Attributes,
     /// Names that still exist.
-    names: vec::IntoIter<OsString>,
+    names: Names,
     /// Whether it contains excluded files, and therefore stays.
     stays: bool,
 }
 
 impl Removal {
     pub(crate) fn new(root: &Root, extras: UnlistedPaths, exclude: Exclude) -> Self {
-        Self::below(Arc::clone(&root.base), root.path.clone(), extras.paths.into_iter(), exclude)
+        Self::below(Arc::clone(&root.base), root.path.clone(), extras, exclude)
     }
 
-    fn below(base: DirHandle, root: PathBuf, todo: vec::IntoIter<PathBuf>, exclude: Exclude) -> Self {
+    fn below(base: DirHandle, root: PathBuf, todo: UnlistedPaths, exclude: Exclude) -> Self {
         Self {
             syncs_each: !base.is_file_system_sync_reliable(),
             base,
@@ -210,8 +166,8 @@ impl Removal {
             return Err(io::ErrorKind::CrossesDevices.into());
         }
         self.make_writable(path, &found)?;
-        let names = self.base.names(path).inspect_err(|_| self.restore_attributes(path, &found))?;
-        let (stays, path, names) = (self.exclude.is_searched(below), path.to_owned(), names.into_iter());
+        let names = self.base.list(path).inspect_err(|_| self.restore_attributes(path, &found))?;
+        let (stays, path) = (self.exclude.is_searched(below), path.to_owned());
         self.emptying.push(EmptiedDir { path, before: found, names, stays });
         Ok(false)
     }
@@ -261,16 +217,16 @@ impl Removal {
     fn make_writable(&self, dir: &Path, found: &Attributes) -> io::Result<()> {
         match found.mode & 0o700 {
             0o700 => Ok(()),
-            _ => self.base.set_attributes(dir, (found.mode | 0o700) & 0o777, None),
+            _ => self.base.set_attributes(dir, found.mode | 0o700, None),
         }
     }
 
     /// Restores modes and times of directories, and makes all removals durable. Returns the directories that
     /// could not be restored.
-    pub(crate) fn finish(mut self) -> io::Result<Vec<(PathBuf, EntryOutcome)>> {
+    pub(crate) fn finish(mut self, warnings: &Warnings) -> io::Result<Vec<(PathBuf, EntryOutcome)>> {
         let mut outcomes = Vec::new();
         for (path, found) in std::mem::take(&mut self.parents).into_iter().rev() {
-            let restored = self.base.set_attributes(&path, found.mode, Some(found.modified));
+            let restored = warnings.set_attributes_at(&*self.base, &path, found.mode, found.modified);
             self.sync_remaining(&path);
             if let Err(e) = restored {
                 let why = failed("setting mode and time")(e);
@@ -298,22 +254,5 @@ fn not_removed(error: io::Error) -> EntryError {
             "another file system is mounted there: unmount it, or keep it elsewhere",
         ),
         _ => failed("removing what the source no longer has")(error),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_to_be_removed_is_remembered_within_bounds() {
-        let mut extras = UnlistedPaths::default();
-        let path = PathBuf::from("x".repeat(4000));
-        let fit = MAX_BYTES / (4000 + PATH_COST);
-        (0..fit).for_each(|_| extras.add(path.clone()).unwrap());
-        let error = extras.add(path).unwrap_err();
-        let is_refused =
-            matches!(&error, TransferError::Unacceptable(why) if why.code == FailureCode::TooLarge);
-        assert!(is_refused && extras.paths().len() == fit, "{error}");
     }
 }

@@ -21,7 +21,7 @@ use super::commit::{self, Settled};
 use super::compare::PageResult;
 use super::disk::ReceiverDisk;
 use super::incoming_files::{Arrival, Registered};
-use super::removal::UnlistedPaths;
+use super::unlisted::UnlistedPaths;
 use crate::directory::exclude::Exclude;
 use crate::directory::messages::{Message, enqueue, read_messages, send_last, write_messages};
 use crate::directory::policy::ReceivedTree;
@@ -117,11 +117,11 @@ pub(in crate::directory) async fn receive(
             let _ = timeout(idle, finished(&mut receiving.committing)).await;
             let failed = Arc::clone(&work);
             let ending = shared.executor.blocking(move || {
-                let work = lock(&failed);
+                let mut work = lock(&failed);
                 tracing::debug!(id = %work.offer.id, "receiving a directory failed: {error}");
-                let Some(policy) = &work.policy else { return };
-                if !dry_run && let Err(e) = work.root.remove_staged() {
-                    tracing::warn!(dir = %work.root.base_path.display(), "cannot clean up: {e}");
+                let Some(policy) = work.policy.clone() else { return };
+                if !dry_run {
+                    work.abandon();
                 }
                 policy.failed(&work.offer, &error);
             });
@@ -298,7 +298,8 @@ impl TreeReceiver<'_> {
             closing.push(first);
         }
         let (base, base_path) = (Arc::clone(&work.root.base), work.root.base_path.clone());
-        let (syncs_each, warnings) = (work.root.syncs_each, Arc::clone(&work.root.warnings));
+        let syncs_each = work.root.syncs_each();
+        let (staging, warnings) = (Arc::clone(&work.root.staging), Arc::clone(&work.root.warnings));
         // A slow disk can continue after the transfer has failed. The lock protects the files that it then
         // renames.
         let locked = work.root.lock();
@@ -306,7 +307,8 @@ impl TreeReceiver<'_> {
         let executor = self.shared.executor.clone();
         self.committing = Some(AbortOnDropHandle::new(self.shared.executor.spawn(async move {
             let committing = executor.blocking(move || {
-                let settled = commit::commit(&base, &base_path, syncs_each, &warnings, staged, closing);
+                let settled =
+                    commit::commit(&base, &base_path, syncs_each, (&staging, &warnings), staged, closing);
                 drop(locked);
                 settled
             });
@@ -349,19 +351,12 @@ impl TreeReceiver<'_> {
     /// Completes the transfer: records it, informs the policy, and returns the last message.
     async fn complete(&self, manifest: Digest) -> Result<Bytes, TransferError> {
         let duration = self.started.elapsed();
-        let service = Arc::clone(self.shared);
         self.with_disk(move |work| {
             let ReceiverDisk { root, offer, policy, ledger, .. } = work;
             let tally = ledger.tally;
             let Some(policy) = policy else { return Ok(protocol::done(&tally, manifest)) };
             if !offer.dry_run {
                 root.complete().map_err(|e| TransferError::store("remembering", &root.base_path, e))?;
-                // Removes packs that the sender has not released.
-                if let Err(e) = root.remove_staged() {
-                    tracing::warn!(dir = %root.base_path.display(), "cannot clean up: {e}");
-                }
-                // Removes partial files of earlier attempts, if they are too old or too many.
-                service.sweep(&root.staging_dir());
             }
             let report = std::mem::take(ledger).report(
                 offer.id,

@@ -1,37 +1,32 @@
 //! Root of a received directory: the directory itself, without its content.
 //!
-//! This module selects the name of the root, locks it and records its owner.
+//! This module selects the name of the root, locks it and records its owner. Only a new root needs a right to its
+//! parent.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use octopii_vfs::{Attributes, DirHandle, EntryKind, LockGuard, Timestamp, Vfs, create_dir_all_durable};
+use octopii_vfs::{Attributes, DirHandle, EntryKind, LockGuard, create_dir_all_durable};
 
-use octopii_transport::NodeId;
-
-use super::owner::{Owner, WriteRequest};
+use super::place::owner::{Owner, WriteRequest};
+use super::place::probe::Probe;
+use super::place::record::Record;
+use super::place::staging::Staging;
 use super::read_only_dir::ReadOnlyDir;
-use super::requested::RequestedFile;
-use super::warnings::Warnings;
-use crate::directory::path::check_entry_name;
+use crate::directory::path::{MAX_NAME, check_entry_name, is_own_name};
 use crate::directory::policy::TreeDestination;
-use crate::{Digest, Existing, FailureCode, TransferError};
+use crate::shared::Shared;
+use crate::warnings::{Warnings, is_refusal};
+use crate::{Existing, FailureCode, TransferError, display_path};
 
-/// Directory for incomplete files and records, in the destination directory. It has a subdirectory for each
-/// name of a received directory.
-const HIDDEN: &str = ".octopii-trees";
-/// Lock file in each of these subdirectories. The receiver holds its lock during a transfer.
-const LOCK: &str = "lock";
-
-/// Maximum length of the root's name in bytes. It leaves room for a suffix such as ` (1)`.
-const MAX_ROOT_NAME: usize = 240;
-/// Highest number in a suffix.
+/// Highest number in a suffix such as ` (1)`.
 const MAX_NUMBER: u32 = 999;
 
-/// An open root. Its lock excludes other transfers to the same directory, also those of other processes.
+/// An open root. Its lock excludes other transfers to the same directory, also those of other users.
 #[derive(Debug)]
 pub(crate) struct Root {
     pub(crate) base: DirHandle,
@@ -41,36 +36,52 @@ pub(crate) struct Root {
     pub(crate) path: PathBuf,
     /// Whether this transfer has created the root.
     pub(crate) fresh: bool,
-    /// Whether each file and directory needs a sync of its own.
-    pub(crate) syncs_each: bool,
+    pub(crate) staging: Arc<Staging>,
+    pub(crate) probe: Probe,
     pub(crate) warnings: Arc<Warnings>,
-    vfs: Arc<dyn Vfs>,
-    hidden: PathBuf,
+    syncs_each: AtomicBool,
+    record: Record,
     /// `None` if another program has created the root, and in a dry run.
     owner: Option<Owner>,
-    staged: u64,
-    /// `None` in a dry run.
-    lock: Option<Arc<dyn LockGuard>>,
+    /// Empty in a dry run.
+    locks: Arc<Vec<Box<dyn LockGuard>>>,
     /// The same directory as `base` in a dry run.
     read_only: Option<Arc<ReadOnlyDir>>,
 }
+
+/// The search for a name that the sender may write to.
+struct Opening<'a> {
+    shared: &'a Shared,
+    to: &'a TreeDestination,
+    claim: &'a WriteRequest,
+    base: DirHandle,
+    /// Path of `base`, without symbolic links.
+    real_path: PathBuf,
+}
+
+/// The root of the transfer, or the reason why the name belongs to something else.
+type Tried<T> = Result<Result<T, &'static str>, TransferError>;
 
 impl Root {
     /// Selects the name of the root, creates the root if necessary, and locks it. Blocks.
     ///
     /// In a dry run, this changes and locks nothing.
     pub(crate) fn open(
-        vfs: &Arc<dyn Vfs>,
+        shared: &Shared,
         to: &TreeDestination,
         claim: &WriteRequest,
     ) -> Result<Self, TransferError> {
-        let wanted = to.name.as_os_str();
-        check_name(wanted)?;
+        let (vfs, wanted) = (&*shared.vfs, to.name.as_os_str());
+        if let Err(why) = check_entry_name(wanted.as_bytes()) {
+            let message = format!("the directory's name cannot be used: {why}; send it under another name");
+            return Err(TransferError::unacceptable(FailureCode::BadName, message));
+        }
         let store = |doing, e| TransferError::store(doing, &to.dir, e);
         if !claim.dry_run {
-            create_dir_all_durable(&**vfs, &to.dir).map_err(|e| store("creating directory", e))?;
+            create_dir_all_durable(vfs, &to.dir).map_err(|e| store("creating directory", e))?;
         }
-        let mut base = vfs.open_dir(&to.dir).map_err(|e| match e.kind() {
+        let opened = vfs.canonicalize(&to.dir).and_then(|path| Ok((vfs.open_dir(&path)?, path)));
+        let (base, real_path) = opened.map_err(|e| match e.kind() {
             io::ErrorKind::NotFound => {
                 let message =
                     "the receiver has no directory for received directories yet: everything would be sent";
@@ -79,131 +90,46 @@ impl Root {
             _ => store("opening directory", e),
         })?;
         let read_only = claim.dry_run.then(|| Arc::new(ReadOnlyDir::new(Arc::clone(&base))));
-        if let Some(read_only) = &read_only {
-            base = Arc::clone(read_only) as DirHandle;
-        }
-        make_dir(&base, Path::new(HIDDEN)).map_err(|e| store("creating a directory in", e))?;
+        let base = read_only.clone().map_or(base, |dir| dir as DirHandle);
+        let opening = Opening { shared, to, claim, base, real_path };
+        let mut mismatch = None;
         for n in 0..=MAX_NUMBER {
-            let name = numbered(wanted, n);
-            match Self::try_name(vfs, &base, to, Path::new(&name), claim)? {
-                Tried::Taken => {}
-                Tried::Ours(root) => return Ok(Self { read_only, ..*root }),
+            // The user expects a mirror under the name. A copy beside it would leave the old content in use.
+            let refusal = mismatch.filter(|_| claim.delete && !claim.is_fresh);
+            match opening.try_name(Path::new(&numbered(wanted, n)), refusal)? {
+                Ok(root) => return Ok(Self { read_only, ..root }),
+                Err(why) => mismatch = mismatch.or(Some(why)),
             }
         }
         let message = "all numbered names of the directory exist; send it under another name";
         Err(TransferError::unacceptable(FailureCode::Rejected, message))
     }
 
-    fn try_name(
-        vfs: &Arc<dyn Vfs>,
-        base: &DirHandle,
-        to: &TreeDestination,
-        path: &Path,
-        claim: &WriteRequest,
-    ) -> Result<Tried, TransferError> {
-        let store = |doing, e| TransferError::store(doing, to.dir.join(path), e);
-        let found = present(base, path).map_err(|e| store("looking at", e))?;
-        match found.map(|attributes| attributes.kind) {
-            None | Some(EntryKind::Directory) => {}
-            Some(_) if to.existing != Existing::KeepBoth => return Err(to.existing.refusal()),
-            Some(_) => return Ok(Tried::Taken),
-        }
-        let hidden = hidden(path);
-        let known = present(base, &hidden).map_err(|e| store("looking beside", e))?.is_some();
-        let is_usable = claim.uses_empty && base.names(path).is_ok_and(|names| names.is_empty());
-        if found.is_some() && !known && !is_usable {
-            match to.existing {
-                Existing::Replace => {}
-                Existing::KeepBoth => return Ok(Tried::Taken),
-                Existing::Skip | Existing::Refuse => return Err(to.existing.refusal()),
-            }
-        }
-        make_dir(base, &hidden).map_err(|e| store("creating a directory beside", e))?;
-        let locked = match claim.dry_run {
-            true => Ok(None),
-            false => vfs.lock(&to.dir.join(hidden.join(LOCK))).map(|lock| Some(lock.into())),
-        };
-        let lock = match locked {
-            Ok(lock) => lock,
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                // The owner can be read without the lock.
-                let theirs =
-                    Owner::read(&**vfs, &to.dir.join(&hidden)).is_some_and(|owner| !owner.may_write(claim));
-                if theirs && to.existing == Existing::KeepBoth {
-                    return Ok(Tried::Taken);
-                }
-                let message = "this directory is being received by another transfer; try again later";
-                return Err(TransferError::unacceptable(FailureCode::Busy, message));
-            }
-            Err(e) => return Err(store("locking", e)),
-        };
-        // The directory can have changed before this transfer got the lock.
-        let found = present(base, path).map_err(|e| store("looking at", e))?;
-        let owner = Owner::read(&**vfs, &to.dir.join(&hidden));
-        let maker = match found {
-            None => Some((claim.source, claim.peer.node_id)),
-            Some(found) => match check_owner(base, to, path, (found, known), owner, claim)? {
-                Some(maker) => maker,
-                None => return Ok(Tried::Taken),
-            },
-        };
-        let fresh = found.is_none();
-        if fresh {
-            // Sync the hidden directory before the root exists. After a crash, it shows that Octopii has
-            // created the root.
-            for path in [Path::new(HIDDEN), Path::new("")] {
-                base.sync_dir(path).map_err(|e| store("syncing the directory of", e))?;
-            }
-            base.create_dir(path).map_err(|e| store("creating", e))?;
-        }
-        let owner = match maker {
-            Some((source, node)) if !claim.dry_run => {
-                let inode = base.attributes(path).map_err(|e| store("looking at", e))?.id.1;
-                let created = created(base, path).map_err(|e| store("looking at", e))?;
-                let transfer = Some(claim.transfer);
-                Some(Owner { inode, created, source, node, complete: false, transfer })
-            }
-            _ => None,
-        };
-        let root = Self {
-            base: Arc::clone(base),
-            base_path: to.dir.clone(),
-            path: path.to_owned(),
-            fresh,
-            syncs_each: !base.is_file_system_sync_reliable(),
-            warnings: Arc::default(),
-            vfs: Arc::clone(vfs),
-            hidden,
-            owner,
-            staged: 0,
-            lock,
-            read_only: None,
-        };
-        // After this, a crash cannot leave the root without a record of its owner.
-        root.write_owner().map_err(|e| store("storing the owner of", e))?;
-        root.remove_staged().map_err(|e| store("cleaning up beside", e))?;
-        Ok(Tried::Ours(Box::new(root)))
+    /// Returns whether each file and directory needs a sync of its own.
+    pub(crate) fn syncs_each(&self) -> bool {
+        self.syncs_each.load(Ordering::Relaxed)
     }
 
-    /// Returns a path for the next small file or link, below `base`.
-    pub(crate) fn next_staged(&mut self) -> PathBuf {
-        self.staged += 1;
-        self.hidden.join(format!("s{}", self.staged))
-    }
-
-    /// Returns the path of a received large file before its rename, below `base`.
-    pub(crate) fn staged_large(&self, file: &RequestedFile) -> PathBuf {
-        self.hidden.join(file.hidden_name())
-    }
-
-    /// Returns the path of the chunk of packs with this number, below `base`.
-    pub(crate) fn staged_packs(&self, number: u64) -> PathBuf {
-        self.hidden.join(packs_name(number))
+    /// Prepares an existing directory for its entries: makes it writable, and enters its mount. Blocks.
+    pub(crate) fn enter(&self, dir: &Path, found: &Attributes) -> io::Result<()> {
+        if found.mode & 0o700 != 0o700 {
+            match self.base.set_attributes(dir, found.mode | 0o700, None) {
+                // The directory of another user can be writable all the same.
+                Err(e) if !is_refusal(&e) => return Err(e),
+                _ => {}
+            }
+        }
+        if self.staging.enter(dir)? && !self.base.is_file_system_sync_reliable() && !self.syncs_each() {
+            // The files so far rely on this sync.
+            self.base.sync_file_system()?;
+            self.syncs_each.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Returns a handle to the lock, for work that can continue after the transfer has ended.
-    pub(crate) fn lock(&self) -> Option<Arc<dyn LockGuard>> {
-        self.lock.clone()
+    pub(crate) fn lock(&self) -> impl Send + use<> {
+        Arc::clone(&self.locks)
     }
 
     /// Fails if this is a dry run and its outcome cannot be predicted.
@@ -211,180 +137,218 @@ impl Root {
         self.read_only.as_ref().map_or(Ok(()), |dir| dir.check())
     }
 
-    /// Returns the directory for partial files.
-    pub(crate) fn staging_dir(&self) -> PathBuf {
-        self.base_path.join(&self.hidden)
-    }
-
-    /// Records that the transfer is complete. Durable when this returns.
+    /// Records that the transfer is complete, and removes all hidden files. Durable when this returns. Blocks.
     pub(crate) fn complete(&mut self) -> io::Result<()> {
         if let Some(owner) = &mut self.owner {
             owner.complete = true;
         }
-        self.write_owner()
-    }
-
-    fn write_owner(&self) -> io::Result<()> {
-        let Some(owner) = &self.owner else { return Ok(()) };
-        owner.write(&*self.vfs, &self.staging_dir())?;
-        // Sync the directories above, which can be new. This costs little if they are already synced.
-        for path in [Path::new(HIDDEN), Path::new("")] {
-            self.base.sync_dir(path)?;
-        }
+        Arc::clone(&self.staging).finish(|| self.write_owner())?;
+        self.remove_beside();
         Ok(())
     }
 
-    /// Removes files of earlier transfers to this directory, except partial files that can be resumed.
-    pub(crate) fn remove_staged(&self) -> io::Result<()> {
-        remove_staged(&self.base, &self.hidden)
+    /// Removes the hidden files of a failed transfer, except partial files. Blocks.
+    pub(crate) fn abandon(&self) -> io::Result<()> {
+        self.staging.abandon(self.needs_staging_dir())
     }
-}
 
-/// Source and node that created a directory. `None`: it was another program.
-type Maker = Option<([u8; 32], NodeId)>;
+    /// Without a creation time, only the staging directory shows after an interruption that this is still the same
+    /// directory.
+    fn needs_staging_dir(&self) -> bool {
+        self.owner.is_some_and(|owner| !owner.has_creation_time())
+    }
 
-/// Returns the maker of the existing root, if the sender may update it. `known` is whether the hidden
-/// directory existed before.
-fn check_owner(
-    base: &DirHandle,
-    to: &TreeDestination,
-    path: &Path,
-    (found, known): (Attributes, bool),
-    owner: Option<Owner>,
-    claim: &WriteRequest,
-) -> Result<Option<Maker>, TransferError> {
-    let created =
-        created(base, path).map_err(|e| TransferError::store("looking at", to.dir.join(path), e))?;
-    let same = owner.filter(|owner| owner.inode == found.id.1 && owner.created == created);
-    let ours = same.filter(|owner| owner.may_write(claim));
-    let may_update = match (to.existing, ours) {
-        (Existing::Replace, _) => true,
-        (Existing::KeepBoth, Some(_)) if !claim.is_fresh => true,
-        // The sender continues an incomplete transfer. Or it repeats a complete one, because it has lost the
-        // acknowledgement.
-        (_, Some(owner)) if !owner.complete || owner.transfer == Some(claim.transfer) => true,
-        // An empty directory without a record: a transfer crashed directly after it had created the root. It
-        // is also safe to use if another program created it.
-        _ if (claim.uses_empty || known && owner.is_none())
-            && base.names(path).is_ok_and(|names| names.is_empty()) =>
-        {
-            return Ok(Some(Some((claim.source, claim.peer.node_id))));
+    fn remove_beside(&mut self) {
+        // An open lock file would keep its directory on a network file system.
+        if let Some(locks) = Arc::get_mut(&mut self.locks) {
+            locks.truncate(1);
         }
-        (Existing::Skip | Existing::Refuse, _) => return Err(to.existing.refusal()),
-        _ => false,
-    };
-    if let Some(owner) = ours.filter(|_| claim.delete && to.existing != Existing::Replace) {
-        owner.check_removal()?;
-    }
-    Ok(may_update.then(|| same.map(|owner| (owner.source, owner.node))))
-}
-
-enum Tried {
-    Taken,
-    Ours(Box<Root>),
-}
-
-/// Removes files of crashed transfers in `dir`, but keeps the records of owners. Calls `large` for each
-/// directory that can contain partial files. Blocks.
-pub(crate) fn sweep(
-    vfs: &Arc<dyn Vfs>,
-    dir: &Path,
-    opening: &Mutex<()>,
-    large: &dyn Fn(&Path),
-) -> io::Result<()> {
-    let base = match vfs.open_dir(dir) {
-        Ok(base) => base,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(e) => return Err(e),
-    };
-    let names = match base.names(Path::new(HIDDEN)) {
-        Ok(names) => names,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(e) => return Err(e),
-    };
-    for name in names {
-        let hidden = Path::new(HIDDEN).join(name);
-        // Without this, a new transfer could fail because this function holds the lock of its directory.
-        let _held = opening.lock().unwrap_or_else(PoisonError::into_inner);
-        let at = dir.join(&hidden);
-        let swept = vfs.lock(&at.join(LOCK)).and_then(|lock| {
-            remove_staged(&base, &hidden)?;
-            large(&at);
-            drop(lock);
-            Ok(())
-        });
-        match swept {
-            Ok(()) => {}
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
-            // Continue with the other directories.
-            Err(e) => tracing::warn!(dir = %at.display(), "cannot clean up after an earlier transfer: {e}"),
+        if let Err(e) = self.record.remove_beside() {
+            tracing::warn!(dir = %self.base_path.display(), "cannot remove hidden files: {e}");
         }
     }
-    Ok(())
+
+    fn write_owner(&mut self) -> io::Result<()> {
+        let Some(owner) = &mut self.owner else { return Ok(()) };
+        owner.observe(&*self.base, &self.path)?;
+        self.record.write(owner)
+    }
 }
 
-/// Removes staged files, but not the lock, the record of the owner, and partial files.
-fn remove_staged(base: &DirHandle, hidden: &Path) -> io::Result<()> {
-    let names = match base.names(hidden) {
-        // A dry run does not create the directory.
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
-        names => names?,
-    };
-    for name in names {
-        if name != LOCK && matches!(name.as_bytes().first(), Some(b's' | b'l' | b'p')) {
-            base.remove_file(&hidden.join(name))?;
+impl Opening<'_> {
+    /// `refusal` is set if the root must not be created.
+    fn try_name(&self, path: &Path, refusal: Option<&'static str>) -> Tried<Root> {
+        let Self { shared, to, claim, base, real_path } = self;
+        let store = |doing, e| TransferError::store(doing, to.dir.join(path), e);
+        let mut record =
+            Record::new(&shared.vfs, shared.options.state_dir.as_deref(), (base, real_path), path);
+        let mut is_created = false;
+        match (base.attributes(path).map(|found| found.kind), refusal) {
+            // The directory of another sender is not even locked.
+            (Ok(EntryKind::Directory), _) => {
+                if let Err(why) = self.check_owner(path, &mut record)? {
+                    return Ok(Err(why));
+                }
+            }
+            (Ok(_), _) if to.existing != Existing::KeepBoth => return Err(to.existing.refusal()),
+            (Ok(_), _) => return Ok(Err("it is not a directory")),
+            (Err(e), _) if e.kind() != io::ErrorKind::NotFound => return Err(store("looking at", e)),
+            (Err(_), Some(why)) => return Err(not_mirrored(&to.name, why)),
+            (Err(_), None) if claim.dry_run => {
+                return Ok(Ok(self.root(path, true, record, None, Vec::new())));
+            }
+            (Err(_), None) => {
+                record.announce();
+                match base.create_dir(path) {
+                    Err(e) if e.kind() == io::ErrorKind::AlreadyExists => return Err(busy()),
+                    created => created.map_err(|e| store("creating", e))?,
+                }
+                is_created = true;
+            }
+        }
+        let locks = match self.lock(path, &record) {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Err(busy()),
+            locks => locks.map_err(|e| store("locking", e))?,
+        };
+        // Another transfer can have come before the lock.
+        let fresh = is_created && is_empty(base, path);
+        let owner = match fresh {
+            true => Some(Owner::new(claim)),
+            false => match self.check_owner(path, &mut record)? {
+                Ok(owner) => owner,
+                Err(why) => return Ok(Err(why)),
+            },
+        };
+        let mut root = self.root(path, fresh, record, owner, locks);
+        let is_mount = root.staging.enter(path).map_err(|e| store("opening", e))?;
+        *root.syncs_each.get_mut() = !base.is_file_system_sync_reliable();
+        let found = base.attributes(path).map_err(|e| store("looking at", e))?;
+        root.enter(path, &found).map_err(|e| store("opening", e))?;
+        if claim.dry_run {
+            return Ok(Ok(root));
+        }
+        root.write_owner().map_err(|e| store("storing the owner of", e))?;
+        if !root.staging.continues_earlier() {
+            root.remove_beside();
+        }
+        match base.sync_dir(Path::new("")) {
+            // The parent has no news for a mount point. Without the right to read it, it cannot be synced.
+            Err(e) if !is_mount && e.kind() != io::ErrorKind::PermissionDenied => {
+                return Err(store("syncing the directory of", e));
+            }
+            _ => {}
+        }
+        if root.needs_staging_dir() {
+            root.staging.begin();
+        }
+        Ok(Ok(root))
+    }
+
+    fn root(
+        &self,
+        path: &Path,
+        fresh: bool,
+        record: Record,
+        owner: Option<Owner>,
+        locks: Vec<Box<dyn LockGuard>>,
+    ) -> Root {
+        let Self { base, claim, .. } = self;
+        let has_partial_files = |dir: &PathBuf| {
+            base.list(dir).is_ok_and(|mut names| names.any(|name| is_own_name(name.as_bytes())))
+        };
+        let earlier = Some(record.beside()).filter(has_partial_files);
+        let is_incomplete = !fresh && owner.is_some_and(|owner| !owner.complete);
+        let started = |owner| Owner { complete: false, transfer: Some(claim.transfer), ..owner };
+        let staging = Arc::new(Staging::new((base, &self.real_path), path, is_incomplete, earlier));
+        Root {
+            base: Arc::clone(base),
+            base_path: self.to.dir.clone(),
+            path: path.to_owned(),
+            fresh,
+            probe: Probe::new(base, &staging, claim.dry_run),
+            staging,
+            warnings: Arc::default(),
+            syncs_each: AtomicBool::new(false),
+            record,
+            owner: owner.filter(|_| !claim.dry_run).map(started),
+            locks: Arc::new(locks),
+            read_only: None,
         }
     }
-    Ok(())
-}
 
-fn hidden(path: &Path) -> PathBuf {
-    let digest = Digest::of(path.as_os_str().as_bytes()).to_string();
-    Path::new(HIDDEN).join(&digest[..32])
-}
-
-/// Returns the hidden name of a chunk of packs.
-pub(crate) fn packs_name(number: u64) -> String {
-    format!("p{number:016x}")
-}
-
-fn numbered(name: &std::ffi::OsStr, n: u32) -> OsString {
-    let mut name = name.to_owned();
-    if n > 0 {
-        name.push(format!(" ({n})"));
+    /// Locks the directory. Also takes the lock of version 0.1.0, if that has received the directory.
+    fn lock(&self, path: &Path, record: &Record) -> io::Result<Vec<Box<dyn LockGuard>>> {
+        if self.claim.dry_run {
+            return Ok(Vec::new());
+        }
+        let mut locks = Vec::from_iter(self.base.lock_dir(path)?);
+        let earlier = record.beside().join("lock");
+        if self.base.attributes(&earlier).is_ok() {
+            match self.shared.vfs.lock(&self.real_path.join(earlier)) {
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Err(e),
+                // Without a right to the parent, the lock of the directory has to do.
+                lock => locks.extend(lock),
+            }
+        }
+        Ok(locks)
     }
+
+    /// Checks that the sender may update the existing directory. Returns its record, if Octopii has created it.
+    fn check_owner(&self, path: &Path, record: &mut Record) -> Tried<Option<Owner>> {
+        let Self { to, claim, base, .. } = self;
+        let found = record.find().map_err(|e| TransferError::store("looking at", to.dir.join(path), e))?;
+        let ours = found.ok_or("the receiver has no record that it received it");
+        let ours = ours.and_then(|owner| owner.check_sender(claim).map(|()| owner));
+        let owner = match (to.existing, ours) {
+            (Existing::Replace, Ok(owner)) => owner,
+            (Existing::KeepBoth, Ok(owner)) if !claim.is_fresh => owner,
+            // The sender continues an incomplete transfer. Or it repeats a complete one, because it has lost the
+            // acknowledgement.
+            (_, Ok(owner)) if !owner.complete || owner.transfer == Some(claim.transfer) => owner,
+            // A transfer crashed directly after it had created the root. An empty directory is also safe to use
+            // if another program created it.
+            _ if (claim.uses_empty || found.is_none() && record.is_announced()) && is_empty(base, path) => {
+                Owner::new(claim)
+            }
+            (Existing::Replace, Err(_)) => return Ok(Ok(found)),
+            (Existing::Skip | Existing::Refuse, _) => return Err(to.existing.refusal()),
+            (Existing::KeepBoth, ours) => return Ok(Err(ours.err().unwrap_or("it is complete"))),
+        };
+        if owner.is_doubtful && claim.delete && to.existing != Existing::Replace {
+            let message = "the receiver's file system has no creation times, and the directory has changed, so it may \
+                be a new one: nothing is removed from it, unless the receiver uses the policy `replace`";
+            return Err(TransferError::unacceptable(FailureCode::Rejected, message));
+        }
+        let origin = if claim.origin.is_known() { claim.origin } else { owner.origin };
+        Ok(Ok(Some(Owner { source: claim.source, origin, ..owner })))
+    }
+}
+
+fn busy() -> TransferError {
+    let message = "this directory is being received by another transfer; try again later";
+    TransferError::unacceptable(FailureCode::Busy, message)
+}
+
+fn not_mirrored(name: &Path, why: &str) -> TransferError {
+    let message = format!(
+        "{} exists at the receiver, but {why}, so nothing was changed: send it under another name, or have the \
+         receiver use the policy `replace`",
+        display_path(name)
+    );
+    TransferError::unacceptable(FailureCode::Exists, message)
+}
+
+fn is_empty(base: &DirHandle, dir: &Path) -> bool {
+    base.list(dir).is_ok_and(|mut names| names.next().is_none())
+}
+
+/// Appends the number. Shortens the name if necessary, and not inside a character.
+fn numbered(name: &OsStr, n: u32) -> OsString {
+    let suffix = if n > 0 { format!(" ({n})") } else { String::new() };
+    let room = name.len().min(MAX_NAME - suffix.len());
+    let end =
+        name.to_str().and_then(|text| (0..=room).rfind(|at| text.is_char_boundary(*at))).unwrap_or(room);
+    let mut name = OsStr::from_bytes(&name.as_bytes()[..end]).to_owned();
+    name.push(suffix);
     name
-}
-
-fn present(base: &DirHandle, path: &Path) -> io::Result<Option<Attributes>> {
-    match base.attributes(path) {
-        Ok(attributes) => Ok(Some(attributes)),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(e),
-    }
-}
-
-fn created(base: &DirHandle, path: &Path) -> io::Result<Timestamp> {
-    Ok(base.created(path)?.unwrap_or_default())
-}
-
-fn make_dir(base: &DirHandle, path: &Path) -> io::Result<()> {
-    match base.create_dir(path) {
-        Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        other => other,
-    }
-}
-
-fn check_name(wanted: &std::ffi::OsStr) -> Result<(), TransferError> {
-    if let Err(why) = check_entry_name(wanted.as_bytes()) {
-        let message = format!("the directory's name cannot be used: {why}; send it under another name");
-        return Err(TransferError::unacceptable(FailureCode::BadName, message));
-    }
-    if wanted.len() > MAX_ROOT_NAME {
-        return Err(TransferError::unacceptable(
-            FailureCode::BadName,
-            "the directory's name is longer than 240 bytes",
-        ));
-    }
-    Ok(())
 }

@@ -2,7 +2,7 @@
 //! subdirectory follows its name.
 //!
 //! The walk keeps only the names that it has not visited, in the current directory and those above. Each
-//! takes about 60 bytes and its length.
+//! takes 9 bytes and its length.
 
 mod hard_links;
 mod links;
@@ -12,16 +12,17 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::vec;
 
-use octopii_vfs::{Attributes, ChangedDirs, DirHandle, EntryKind, OpenMode, Status, Timestamp, Vfs};
+use octopii_vfs::{Attributes, ChangedDirs, DirHandle, EntryKind, Names, OpenMode, Status, Timestamp, Vfs};
 
 use self::hard_links::FirstNames;
 use super::growing::Samples;
 use crate::directory::exclude::Exclude;
 use crate::directory::hash::hash_file;
 use crate::directory::options::Links;
-use crate::directory::path::{EARLIER_MAX_DEPTH, MAX_DEPTH, MAX_DIRECTORY_PATH, MAX_NAME, check_entry_name};
+use crate::directory::path::{
+    EARLIER_MAX_DEPTH, MAX_DEPTH, MAX_DIRECTORY_PATH, MAX_NAME, check_entry_name, is_own_name,
+};
 use crate::directory::protocol::Entry;
 use crate::protocol::inode::Inode;
 use crate::warnings::Warnings;
@@ -78,7 +79,7 @@ pub(crate) struct Walk {
 
 #[derive(Debug)]
 struct Level {
-    names: vec::IntoIter<OsString>,
+    names: Names,
     attributes: Attributes,
     inode: Option<Inode>,
     /// Whether the path of the directory has led elsewhere since it was listed.
@@ -171,7 +172,7 @@ impl Walk {
 
     /// Lists a directory, and makes it the current one.
     fn enter(&mut self, path: &Path, status: &Status) -> io::Result<()> {
-        let (inode, names) = (self.inode(path, status)?, self.root.names(path)?.into_iter());
+        let (inode, names) = (self.inode(path, status)?, self.root.list(path)?);
         self.levels.push(Level { names, attributes: status.attributes, inode, is_incomplete: false });
         self.path = path.to_owned();
         Ok(())
@@ -230,6 +231,9 @@ impl Walk {
 
     fn entry(&mut self, path: &Path, name: OsString, advance: &dyn Fn() -> bool) -> Result<Entry, WalkError> {
         let name = name.into_vec();
+        if is_own_name(&name) {
+            return Err(WalkError::Excluded);
+        }
         let status = self.root.status(path);
         // An excluded entry is no failure, and the receiver does not get its name.
         let matches = |is_directory| self.rules.exclude.matches(path, is_directory);

@@ -71,7 +71,7 @@ impl ArchiveRules {
         match ACLS.iter().any(|acl| name == *acl) {
             // An ACL could grant permissions that the mask forbids.
             true => self.mode_mask == 0o777,
-            false => name.as_bytes().starts_with(b"user.") || (self.is_privileged && is_portable(name)),
+            false => is_portable(name) && (self.is_privileged || name.as_bytes().starts_with(b"user.")),
         }
     }
 }

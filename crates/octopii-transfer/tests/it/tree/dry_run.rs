@@ -68,7 +68,8 @@ async fn dry_run_predicts_the_transfer_and_changes_nothing() {
     // For another source, the dry run selects a new directory.
     let c = Node::new(3);
     put(&c.tree(), "f", b"");
-    let (foretold, _) = send(&c, &b, true).await.unwrap();
+    let options = TreeOptions { dry_run: true, ..TreeOptions::new("tree") };
+    let foretold = c.transfer.send_tree(b.addr(), c.tree(), options).await.unwrap();
     assert_eq!(foretold.name.to_str(), Some("tree (1)"));
 }
 

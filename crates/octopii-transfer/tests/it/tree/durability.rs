@@ -13,7 +13,7 @@ use octopii_transfer::{
 };
 
 use super::raw_tree::{READY, RawTree, content, directory, end, file, opening};
-use super::{counts, failures, put, read_tree};
+use super::{counts, failures, put, read_tree, read_tree_entry};
 use crate::nodes::{Node, content as bytes, endpoint, eventually, impatient, names, quick};
 use crate::raw::message;
 use crate::recording::{Op, RecordingVfs};
@@ -66,10 +66,10 @@ async fn ack_follows_the_sync() {
         };
         a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
         let record = vfs.record();
-        // The record of the owner is written before the files and after them.
-        let owner = [Op::Write, Op::SyncData, Op::Rename, Op::SyncDir];
-        let files =
-            record.strip_prefix(&owner).unwrap_or_else(|| panic!("the owner comes first: {record:?}"));
+        // The record of the owner is announced, and becomes a note, before the files.
+        let files = record
+            .strip_prefix(&[Op::SyncDir, Op::TreeRemove])
+            .unwrap_or_else(|| panic!("the owner comes first: {record:?}"));
         let committing = [Op::TreeSync, Op::TreeRename, Op::TreeSync, Op::Received];
         let expected = [writing, &committing].concat();
         assert_eq!(files[..expected.len()], expected, "{record:?}");
@@ -95,8 +95,7 @@ async fn a_file_that_cannot_be_written_is_reported_and_the_others_arrive() {
         let report = a.send_tree(&b).await.unwrap();
         assert_eq!(failures(&report), [("2".to_owned(), failure)], "{op:?} {kind}");
         assert_eq!(counts(&report), (2, 0, 1, 1));
-        let hidden = fs::read_dir(b.inbox().join(".octopii-trees")).unwrap().next().unwrap().unwrap().path();
-        assert_eq!(names(&hidden), ["lock", "owner"], "{op:?} {kind}");
+        assert_eq!(b.hidden(true), [""; 0], "{op:?} {kind}");
         let again = a.send_tree(&b).await.unwrap();
         assert_eq!(counts(&again), (1, 2, 1, 0));
         assert_eq!(read_tree(&b.inbox().join("tree")), read_tree(&a.tree()));
@@ -126,8 +125,7 @@ async fn receiver_waits_briefly_for_the_lock() {
     b.open_trees(|inbox| inbox);
     put(&a.tree(), "f", b"x");
     a.send_tree(&b).await.unwrap();
-    let hidden = fs::read_dir(b.inbox().join(".octopii-trees")).unwrap().next().unwrap().unwrap().path();
-    let lock = || octopii_vfs::Vfs::lock(&octopii_vfs::RealVfs, &hidden.join("lock")).unwrap();
+    let lock = || b.lock_tree().unwrap();
 
     let held = lock();
     let before = vfs.locked_out();
@@ -212,8 +210,7 @@ async fn complete_directory_does_not_fail() {
     // No event shows that the receiver has noticed the end. On a slow machine, the test is less strict.
     tokio::time::sleep(Duration::from_millis(200)).await;
     leave.send(()).unwrap();
-    let hidden = fs::read_dir(b.inbox().join(".octopii-trees")).unwrap().next().unwrap().unwrap().path();
-    let free = || octopii_vfs::Vfs::lock(&octopii_vfs::RealVfs, &hidden.join("lock")).is_ok();
+    let free = || b.lock_tree().is_some();
     eventually("the end of the session", free).await;
     assert_eq!(told(), None);
 }
@@ -341,7 +338,7 @@ async fn failed_sync_ends_the_directory_transfer() {
         assert!(!error.to_string().contains("inbox"), "the receiver's paths are its own: {error}");
         assert!(told.lock().unwrap().is_empty());
         if after == 0 {
-            assert_eq!(names(&b.inbox().join("tree")), [""; 0]);
+            assert_eq!((b.inbox().join("tree/f").exists(), b.hidden(false)), (false, vec![]));
         }
         let again = a.send_tree(&b).await.unwrap();
         assert!(again.is_complete(), "{again:?}");
@@ -377,11 +374,10 @@ async fn interrupted_directory_resumes() {
     assert_eq!(hand.results().await, [(1, (0, 0))]);
     hand.pack(&[content(2, b"two")]).await;
     drop(hand);
-    let hidden = fs::read_dir(b.inbox().join(".octopii-trees")).unwrap().next().unwrap().unwrap().path();
     // The lock is released when the first session has cleaned up.
-    let free = || octopii_vfs::Vfs::lock(&octopii_vfs::RealVfs, &hidden.join("lock")).is_ok();
+    let free = || b.lock_tree().is_some();
     eventually("the end of the first session", free).await;
-    assert_eq!(names(&hidden), ["lock", "owner"]);
+    assert_eq!(b.hidden(false), [""; 0]);
 
     let mut hand = RawTree::open(&a, &b).await;
     let verdicts = hand.page(&entries).await;
@@ -417,49 +413,46 @@ async fn cancelled_directory_keeps_complete_files_only() {
         ended = a.transfer.send_tree(b.addr(), a.tree(), options) => drop(ended),
         () = begun.notified() => {}
     }
-    let hidden = fs::read_dir(b.inbox().join(".octopii-trees")).unwrap().next().unwrap().unwrap().path();
-    let free = || octopii_vfs::Vfs::lock(&octopii_vfs::RealVfs, &hidden.join("lock")).is_ok();
+    let free = || b.lock_tree().is_some();
     eventually("the end of the session", free).await;
     let complete = read_tree(&a.tree());
-    for (path, seen) in read_tree(&b.inbox().join("tree")) {
-        if seen.0 == 'f' {
-            assert_eq!(seen, complete[&path], "{path:?}");
-        }
+    for name in names(&b.inbox().join("tree")).iter().filter(|name| **name != octopii_vfs::staging_name()) {
+        let seen = read_tree_entry(&b.inbox().join("tree").join(name));
+        assert_eq!(seen, complete[Path::new(name)], "{name}");
     }
     let report = a.send_tree(&b).await.unwrap();
     assert_eq!((report.stored + report.unchanged, report.failed), (201, 0));
     assert_eq!(read_tree(&b.inbox().join("tree")), complete);
 }
 
-/// Installing a policy removes the temporary files of a crashed process, but no other files.
-#[tokio::test(flavor = "multi_thread")]
-async fn files_of_a_crash_are_removed_at_the_next_start() {
-    let (a, b) = (Node::new(1), Node::new(2));
-    b.open_trees(|inbox| inbox);
-    put(&a.tree(), "f", b"x");
-    a.send_tree(&b).await.unwrap();
-    let hidden = fs::read_dir(b.inbox().join(".octopii-trees")).unwrap().next().unwrap().unwrap().path();
-    for left in ["s1", "s77", "l0123456789abcdef0123456789abcdef"] {
-        fs::write(hidden.join(left), "half").unwrap();
-    }
-    b.open_trees(|inbox| inbox);
-    eventually("the cleaning", || names(&hidden) == ["lock", "owner"]).await;
-    assert_eq!(names(&b.inbox().join("tree")), ["f"]);
-}
-
 /// Another process of the sender can resume the large file of an interrupted transfer.
 #[tokio::test(flavor = "multi_thread")]
 async fn large_file_of_a_directory_resumes() {
+    resume_large_file(|_| {}).await;
+}
+
+/// Version 0.1.0 has the partial files beside the directory.
+#[tokio::test(flavor = "multi_thread")]
+async fn large_file_of_the_earlier_version_resumes() {
+    resume_large_file(|b| {
+        let beside = super::owners::beside(b);
+        fs::create_dir_all(beside.parent().unwrap()).unwrap();
+        fs::rename(b.staging(), &beside).unwrap();
+        fs::write(beside.join("lock"), "").unwrap();
+    })
+    .await;
+}
+
+async fn resume_large_file(meanwhile: impl FnOnce(&Node)) {
     let (state, slow, b) = (tempfile::tempdir().unwrap(), RecordingVfs::default(), Node::new(2));
     let options = || TransferOptions { state_dir: Some(state.path().join("state")), ..quick() };
     let a = Node::with(1, slow.shared(), options());
     b.open_trees(|inbox| inbox);
     put(&a.tree(), "large", &bytes(48 << 20));
     slow.set_read_delay(Duration::from_millis(10));
-    let hidden = || Some(fs::read_dir(b.inbox().join(".octopii-trees")).ok()?.next()?.ok()?.path());
     // The journal grows after each sync.
     let journal = || {
-        let hidden = hidden()?;
+        let hidden = b.staging();
         let name = names(&hidden).into_iter().find(|name| name.ends_with(".journal"))?;
         Some(fs::metadata(hidden.join(name)).ok()?.len())
     };
@@ -469,15 +462,15 @@ async fn large_file_of_a_directory_resumes() {
     };
     let (cut, ()) = tokio::join!(a.send_tree(&b), cutting);
     assert!(cut.is_err(), "{cut:?}");
-    let hidden = hidden().unwrap();
-    let free = || octopii_vfs::Vfs::lock(&octopii_vfs::RealVfs, &hidden.join("lock")).is_ok();
+    let free = || b.lock_tree().is_some();
     eventually("the end of the session", free).await;
-    assert_eq!(names(&b.inbox().join("tree")), [""; 0], "nothing half under its name");
+    assert_eq!(names(&b.inbox().join("tree")), [octopii_vfs::staging_name()], "nothing half under its name");
 
+    meanwhile(&b);
     let again = Node::with(1, octopii_vfs::RealVfs::shared(), options());
     let report = again.transfer.send_tree(b.addr(), a.tree(), TreeOptions::new("tree")).await.unwrap();
     assert!(report.is_complete() && report.stored == 1, "{report:?}");
     assert!(report.resumed_bytes >= 16 << 20, "{report:?}");
     assert_eq!(read_tree(&b.inbox().join("tree")), read_tree(&a.tree()));
-    assert_eq!(names(&hidden), ["lock", "owner"]);
+    assert_eq!(b.hidden(true), [""; 0]);
 }

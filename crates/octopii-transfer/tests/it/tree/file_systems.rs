@@ -3,10 +3,14 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use octopii_transfer::{FailureReason, TreeOptions};
 
 use super::limited_dir::Limited;
-use super::{counts, put};
+use super::{counts, failures, put};
 use crate::nodes::{Node, content, quick};
+use crate::recording::RecordingVfs;
 
 fn nodes(vfs: &Limited) -> (Node, Node) {
     let (a, b) = (Node::new(1), Node::with(2, Arc::new(vfs.clone()), quick()));
@@ -37,4 +41,51 @@ async fn other_errors_of_attributes_are_failures() {
     let (a, b) = nodes(&Limited { refuses: Some(ErrorKind::StorageFull), ..Limited::default() });
     let report = a.send_tree(&b).await.unwrap();
     assert_eq!((counts(&report), report.warnings().count()), ((0, 0, 0, 4), 0));
+}
+
+fn set_time(a: &Node, path: &str, milliseconds: u64) {
+    let file = fs::File::open(a.tree().join(path)).unwrap();
+    file.set_modified(UNIX_EPOCH + Duration::from_millis(milliseconds)).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn coarse_times_send_only_changes() {
+    let (a, b) = nodes(&Limited { is_coarse: true, ..Limited::default() });
+    put(&a.tree(), "from 1970", b"");
+    set_time(&a, "from 1970", 1000);
+    set_time(&a, "d/small", 1_700_000_001_500);
+    a.send_tree(&b).await.unwrap();
+    let dry_run = TreeOptions { dry_run: true, ..TreeOptions::new("tree") };
+    assert_eq!(counts(&a.transfer.send_tree(b.addr(), a.tree(), dry_run).await.unwrap()), (0, 3, 2, 0));
+    assert_eq!(counts(&a.send_tree(&b).await.unwrap()), (0, 3, 2, 0));
+    set_time(&a, "d/small", 1_700_000_002_000);
+    assert_eq!(counts(&a.send_tree(&b).await.unwrap()), (1, 2, 2, 0));
+}
+
+/// The first version has a whole second, as after unpacking an archive.
+#[tokio::test(flavor = "multi_thread")]
+async fn fine_times_are_compared_exactly() {
+    let (a, b) = nodes(&Limited::default());
+    set_time(&a, "d/small", 1_700_000_000_000);
+    a.send_tree(&b).await.unwrap();
+    put(&a.tree(), "d/small", b"other");
+    set_time(&a, "d/small", 1_700_000_000_001);
+    assert_eq!(counts(&a.send_tree(&b).await.unwrap()), (1, 1, 2, 0));
+    assert_eq!(fs::read(b.inbox().join("tree/d/small")).unwrap(), b"other");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn name_in_another_case_does_not_overwrite() {
+    let (a, vfs) = (Node::new(1), RecordingVfs::default());
+    vfs.set_folding();
+    let (folding, exact) = (Node::with(2, vfs.shared(), quick()), Node::new(3));
+    ["README", "Readme", "other", "readme"].iter().for_each(|name| put(&a.tree(), name, name.as_bytes()));
+    folding.open_trees(|inbox| inbox);
+    for _ in 0..2 {
+        let expected = ["Readme", "readme"].map(|name| (name.to_owned(), FailureReason::NameConflict));
+        assert_eq!(failures(&a.send_tree(&folding).await.unwrap()), expected);
+        assert_eq!(fs::read(folding.inbox().join("tree/README")).unwrap(), b"README");
+    }
+    exact.open_trees(|inbox| inbox);
+    assert_eq!((counts(&a.send_tree(&exact).await.unwrap()), exact.hidden(true)), ((4, 0, 1, 0), vec![]));
 }

@@ -35,14 +35,6 @@ fn untouched(b: &Node) {
     assert_eq!(names(b.dir.path()), ["inbox", "outside"]);
 }
 
-/// Returns the names of all hidden files in the inbox.
-fn hidden(b: &Node) -> Vec<String> {
-    let dir = b.inbox().join(".octopii-trees");
-    let mut all: Vec<_> = names(&dir).iter().flat_map(|tree| names(&dir.join(tree))).collect();
-    all.dedup();
-    all
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn unsafe_names_are_refused() {
     let (a, b) = nodes();
@@ -75,7 +67,7 @@ async fn unsafe_names_are_refused() {
     assert_eq!(hand.expect_done().await, [1, 0, 0, 1, 2 * 9]);
     assert_eq!(names(&b.inbox().join("second")), ["\u{e9}"]);
     untouched(&b);
-    for name in [&b".."[..], b".", b"", b"a/b", b"/tmp", b".octopii-trees", &[b'x'; 241]] {
+    for name in [&b".."[..], b".", b"", b"a/b", b"/tmp", b".octopii-trees"] {
         let mut hand = RawTree::silent(&a.endpoint, &b).await;
         hand.write(&opening(9, name)).await;
         hand.expect_fail(3).await;
@@ -145,7 +137,7 @@ async fn format_violations_end_the_transfer() {
     hand.page(&[end()]).await;
     hand.write(&message(8, &[&1u64.to_le_bytes()[..], &[0; 33]].concat())).await;
     hand.expect_fail(10).await;
-    assert_eq!(hidden(&b), ["lock", "owner"].repeat(hidden(&b).len() / 2));
+    assert_eq!(b.hidden(false), [""; 0]);
     untouched(&b);
 }
 
@@ -178,7 +170,7 @@ async fn wrong_content_fails_only_that_file() {
     hand.finish_manifest().await;
     assert_eq!(hand.expect_done().await, [1, 3, 0, 1, 5]);
     assert_eq!(names(&b.inbox().join("tree")), ["d"]);
-    assert_eq!(hidden(&b), ["lock", "owner"]);
+    assert_eq!(b.hidden(false), [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -219,7 +211,7 @@ async fn refused_directories_have_a_depth_limit() {
     assert_eq!(hand.page(&[directory(&[b'd'; 241]), file(&[b'f'; 255], 0)]).await, [(3, 11); 2]);
     hand.tell(&[directory(&[b'd'; 255])]).await;
     hand.expect_fail(7).await;
-    assert_eq!(hidden(&b), ["lock", "owner"].repeat(2));
+    assert_eq!(b.hidden(false), [""; 0]);
     untouched(&b);
 }
 
@@ -345,7 +337,7 @@ async fn unrequested_large_files_are_refused() {
     hand.finish_manifest().await;
     assert_eq!(hand.expect_done().await, [2, size + 5, 0, 1, 0]);
     assert_eq!(fs::read(b.inbox().join("tree/large")).unwrap(), vec![1; size as usize]);
-    assert_eq!(hidden(&b), ["lock", "owner"]);
+    assert_eq!(b.hidden(false), [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -14,7 +14,7 @@ use octopii_vfs::RealVfs;
 use super::raw_tree::{READY, RawTree, verdicts};
 use super::{counts, put, read_tree};
 use crate::compressed::text;
-use crate::nodes::{Node, content, endpoint, names, quick};
+use crate::nodes::{Node, content, endpoint, quick};
 use crate::raw::{ACCEPT, Raw, accept_body, message, read_offer};
 
 const MIB: usize = 1 << 20;
@@ -65,7 +65,7 @@ async fn directory_is_uploaded_about_once() {
     let sent = uploaded(&a, &addrs).await - before;
     for peer in &peers {
         assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree()));
-        assert_eq!(hidden(peer), ["lock", "owner"]);
+        assert_eq!(peer.hidden(true), [""; 0]);
     }
     assert!(sent * 10 <= bytes * 11, "{bytes} bytes, {sent} were sent");
     assert!(sent_bytes >= bytes && sent_bytes * 100 <= bytes * 103, "{bytes} bytes, {sent_bytes} sent");
@@ -133,7 +133,7 @@ async fn lose_one() -> (u64, u64) {
         }
         assert_eq!(counts(&result.unwrap()), (files, 0, 10, 0));
         assert_eq!(read_tree(&peers[n].inbox().join("tree")), read_tree(&a.tree()));
-        assert_eq!(hidden(&peers[n]), ["lock", "owner"]);
+        assert_eq!(peers[n].hidden(true), [""; 0]);
     }
     (bytes, sent())
 }
@@ -240,12 +240,6 @@ async fn unsuitable_peers_get_files_directly() {
             assert!(sent_bytes.iter().sum::<u64>() < 11_000_000, "{sent_bytes:?}");
         }
     }
-}
-
-/// Returns the names of all hidden files in the inbox.
-fn hidden(node: &Node) -> Vec<String> {
-    let dir = node.inbox().join(".octopii-trees");
-    names(&dir).iter().flat_map(|tree| names(&dir.join(tree))).collect()
 }
 
 /// One peer is unreachable, one refuses the directory, and one address occurs twice. The other transfers must

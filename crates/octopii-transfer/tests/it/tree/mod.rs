@@ -10,12 +10,12 @@ mod dry_run;
 mod durability;
 mod excluding;
 mod file_systems;
-mod hidden_files;
 mod hostile;
 mod limited_dir;
 mod many;
 mod max_delete;
 mod other_type;
+mod owners;
 mod raw_tree;
 pub(crate) mod recording;
 mod removal;
@@ -24,6 +24,7 @@ mod roundtrip;
 mod single_syncs;
 mod snapshot;
 mod source;
+mod staging;
 mod time_limits;
 mod unpacking;
 
@@ -34,6 +35,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 
 use octopii_transfer::{ReceivedTree, TransferError, TreeInbox, TreeOptions, TreeReport};
+use octopii_vfs::{LockGuard, RealVfs, Vfs, staging_name};
 
 use crate::nodes::Node;
 
@@ -46,20 +48,26 @@ pub(crate) fn read_tree(root: &Path) -> TreeContent {
     let mut todo = vec![PathBuf::new()];
     while let Some(path) = todo.pop() {
         let at = root.join(&path);
-        let m = fs::symlink_metadata(&at).unwrap();
-        let time = (m.mtime(), m.mtime_nsec());
-        let mode = m.permissions().mode() & 0o7777;
-        let seen = if m.is_dir() {
+        let seen = read_tree_entry(&at);
+        if seen.0 == 'd' {
             todo.extend(fs::read_dir(&at).unwrap().map(|e| path.join(e.unwrap().file_name())));
-            ('d', mode, time, Vec::new())
-        } else if m.is_symlink() {
-            ('l', 0, (0, 0), fs::read_link(&at).unwrap().into_os_string().into_encoded_bytes())
-        } else {
-            ('f', mode, time, fs::read(&at).unwrap())
-        };
+        }
         out.insert(path, seen);
     }
     out
+}
+
+pub(crate) fn read_tree_entry(at: &Path) -> (char, u32, (i64, i64), Vec<u8>) {
+    let m = fs::symlink_metadata(at).unwrap();
+    let time = (m.mtime(), m.mtime_nsec());
+    let mode = m.permissions().mode() & 0o7777;
+    if m.is_dir() {
+        ('d', mode, time, Vec::new())
+    } else if m.is_symlink() {
+        ('l', 0, (0, 0), fs::read_link(at).unwrap().into_os_string().into_encoded_bytes())
+    } else {
+        ('f', mode, time, fs::read(at).unwrap())
+    }
 }
 
 /// Writes a file and creates its parent directories.
@@ -83,6 +91,34 @@ impl Node {
         });
         self.transfer.receive_trees("tree", inbox);
         rx
+    }
+
+    /// Returns the staging directory in the root of the received directory.
+    pub(crate) fn staging(&self) -> PathBuf {
+        self.inbox().join("tree").join(staging_name())
+    }
+
+    /// Takes the lock of the received directory, unless a transfer has it.
+    pub(crate) fn lock_tree(&self) -> Option<Box<dyn LockGuard>> {
+        RealVfs.open_dir(&self.inbox()).unwrap().lock_dir(Path::new("tree")).ok()?
+    }
+
+    /// Returns the names of Octopii's own files and directories in the inbox, at any depth. Omits the staging
+    /// directories themselves unless `with_dirs` is set.
+    pub(crate) fn hidden(&self, with_dirs: bool) -> Vec<String> {
+        let (mut todo, mut found) = (vec![(self.inbox(), false)], Vec::new());
+        while let Some((dir, is_inside)) = todo.pop() {
+            for entry in RealVfs.read_dir(&dir).unwrap_or_default() {
+                let name = entry.name.to_string_lossy().into_owned();
+                let is_own = is_inside || name.starts_with(".octopii-");
+                if entry.metadata.kind == octopii_vfs::FileKind::Directory {
+                    todo.push((dir.join(&entry.name), is_own));
+                }
+                found.extend(Some(name).filter(|name| is_own && (with_dirs || *name != staging_name())));
+            }
+        }
+        found.sort();
+        found
     }
 
     pub(crate) fn tree(&self) -> PathBuf {

@@ -5,7 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{Attributes, DirHandle, FileHandle, FileLayer, OpenMode, Timestamp, VfsDir, VfsFile};
+use octopii_vfs::{
+    Attributes, DirHandle, FileHandle, FileLayer, LockGuard, OpenMode, Timestamp, VfsDir, VfsFile,
+};
 
 use crate::recording::{Op, RecordingVfs};
 
@@ -52,6 +54,18 @@ impl VfsDir for RecordingDir {
 
     fn crosses_mount(&self, path: &Path) -> io::Result<bool> {
         Ok(self.1.is_mounted(path) || self.0.crosses_mount(path)?)
+    }
+
+    fn lock_dir(&self, path: &Path) -> io::Result<Option<Box<dyn LockGuard>>> {
+        self.1.count_lock(self.0.lock_dir(path).map(Option::unwrap)).map(Some)
+    }
+
+    fn note(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
+        self.0.note(path)
+    }
+
+    fn set_note(&self, path: &Path, note: Option<&[u8]>) -> io::Result<()> {
+        self.0.set_note(path, note)
     }
 
     fn created(&self, path: &Path) -> io::Result<Option<Timestamp>> {

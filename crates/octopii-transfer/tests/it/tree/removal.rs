@@ -82,7 +82,7 @@ async fn removal_is_limited_to_unlisted_files() {
     assert_eq!(removed, expected);
     // The comparison includes times and modes of directories.
     assert_eq!(read_tree(&tree), read_tree(&a.tree()));
-    assert_eq!(names(&b.inbox()), [".octopii-trees", "another", "tree"]);
+    assert_eq!(names(&b.inbox()), ["another", "tree"]);
     assert_eq!(fs::read(b.dir.path().join("outside/precious")).unwrap(), b"precious");
     let (report, _) = send(&a, &b).await.unwrap();
     assert_eq!((counts(&report), report.removed), ((0, 4, 3, 0), 0));
@@ -289,7 +289,13 @@ async fn only_creator_and_operators_update_directory() {
     put(&liar.tree(), "5", b"5");
     put(&liar.tree(), "1", b"a lie");
     let mut options = claimed(TreeOptions::new("tree"));
-    for (delete, dry_run) in [(true, true), (true, false), (false, true), (false, false)] {
+    for dry_run in [true, false] {
+        (options.delete, options.dry_run) = (true, dry_run);
+        let error = liar.transfer.send_tree(b.addr(), liar.tree(), options.clone()).await.unwrap_err();
+        assert!(error.to_string().contains("it came from another node"), "{error}");
+        assert_eq!(names(&b.inbox()), ["tree"]);
+    }
+    for (delete, dry_run) in [(false, true), (false, false), (true, true), (true, false)] {
         (options.delete, options.dry_run) = (delete, dry_run);
         let report = liar.transfer.send_tree(b.addr(), liar.tree(), options.clone()).await.unwrap();
         assert_eq!((report.name.to_str(), report.removed), (Some("tree (1)"), 0), "{delete} {dry_run}");
@@ -320,14 +326,15 @@ async fn update_does_not_change_the_owner() {
     b.open_trees(|inbox| inbox.existing(Existing::Replace));
     assert_eq!(a.send_tree(&b).await.unwrap().name.to_str(), Some("tree"));
     b.open_trees(|inbox| inbox.delete(true));
-    let (report, removed) = send(&a, &b).await.unwrap();
-    assert_eq!((report.name.to_str(), removed.len()), (Some("tree (1)"), 0));
+    let error = send(&a, &b).await.unwrap_err();
+    assert!(error.to_string().contains("has no record"), "{error}");
+    assert_eq!(names(&b.inbox()), ["tree"]);
     assert_eq!(names(&b.inbox().join("tree")), ["f", "precious"]);
 }
 
-/// Without creation times, a new directory with the same inode cannot be detected.
+/// Without creation times, a directory with the same inode and nothing else in common can be a new one.
 #[tokio::test(flavor = "multi_thread")]
-async fn removal_requires_creation_times() {
+async fn removal_requires_more_than_the_inode() {
     let vfs = RecordingVfs::default();
     vfs.set_ageless();
     let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
@@ -335,8 +342,12 @@ async fn removal_requires_creation_times() {
     put(&a.tree(), "1", b"1");
     send(&a, &b).await.unwrap();
     put(&b.inbox(), "tree/2", b"2");
+    assert_eq!(send(&a, &b).await.unwrap().0.removed, 1);
+    put(&b.inbox(), "tree/1", b"another");
+    put(&b.inbox(), "tree/2", b"2");
     assert!(is_refused(send(&a, &b).await));
-    assert_eq!(counts(&a.send_tree(&b).await.unwrap()), (0, 1, 1, 0));
+    assert_eq!(counts(&a.send_tree(&b).await.unwrap()), (1, 0, 1, 0));
+    assert!(is_refused(send(&a, &b).await), "an update proves nothing");
     assert_eq!(names(&b.inbox().join("tree")), ["1", "2"]);
     b.open_trees(|inbox| inbox.delete(true).existing(Existing::Replace));
     send(&a, &b).await.unwrap();
@@ -354,7 +365,7 @@ async fn unrestored_directory_time_is_reported() {
     put(&b.inbox(), "tree/gone", b"");
     // Modes and times of the root are set first when it is complete, and again after the removal. The second
     // call fails.
-    vfs.fail(Op::TreeAttributes, 1, 1, ErrorKind::PermissionDenied);
+    vfs.fail(Op::TreeAttributes, 1, 1, ErrorKind::Other);
     let (report, removed) = send(&a, &b).await.unwrap();
     assert_eq!(failures(&report), [(String::new(), FailureReason::Io)]);
     assert_eq!(removed, ["gone".to_owned()].into());

@@ -65,7 +65,7 @@ async fn directory_transfer_resumes_after_lost_connection() {
     assert!(report.stored_before >= 1 && report.unchanged >= report.stored_before, "{report:?}");
     assert!(report.stored_bytes_before >= 1000 * report.stored_before, "{report:?}");
     assert_eq!(read_tree(&b.inbox().join("second")), read_tree(&a.tree()));
-    assert_eq!(names(&b.inbox()), [".octopii-trees", "second", "tree"], "a second directory was created");
+    assert_eq!(names(&b.inbox()), ["second", "tree"], "a second directory was created");
 }
 
 /// An open handle to a removed directory lists no names. With this listing, the next attempt would remove all
@@ -194,7 +194,7 @@ async fn retry_after_lost_ack_updates_same_directory() {
         let options = SendOptions { retries: 5, ..SendOptions::new("tree") };
         let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
         assert!(report.retries >= 1 && report.is_complete(), "{existing:?}: {report:?}");
-        assert_eq!(names(&b.inbox()), [".octopii-trees", "tree"], "{existing:?}");
+        assert_eq!(names(&b.inbox()), ["tree"], "{existing:?}");
         let other = a.send_tree(&b).await;
         assert!(matches!(other, Err(TransferError::Refused { .. })), "{existing}: {other:?}");
     }

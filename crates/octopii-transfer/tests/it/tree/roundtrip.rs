@@ -77,7 +77,7 @@ async fn directory_arrives_unchanged_and_is_sent_once() {
     let mut wanted = read_tree(&a.tree());
     wanted.values_mut().for_each(|(_, mode, ..)| *mode &= 0o777);
     assert_eq!(read_tree(&b.inbox().join("tree")), wanted);
-    assert_eq!(names(&b.inbox()), [".octopii-trees", "tree"]);
+    assert_eq!(names(&b.inbox()), ["tree"]);
 }
 
 /// The files need several pages and packs.
@@ -130,27 +130,24 @@ async fn what_is_not_sent_is_reported() {
 
     let report = a.send_tree(&b).await.unwrap();
     let link = |name: &str| (name.to_owned(), FailureReason::Link);
-    let always = [
-        (".octopii-0.part".to_owned(), FailureReason::BadName),
-        ("absolute".to_owned(), FailureReason::Link),
-    ];
+    let always = [link("absolute")];
     let special = ("socket".to_owned(), FailureReason::UnsupportedType);
     let links = [link("dir/inside"), link("dir/outside"), link("dir/up")];
     let expected = [&always[..], &links, std::slice::from_ref(&special)].concat();
     assert_eq!(failures(&report), expected);
-    assert_eq!((counts(&report), report.is_complete()), ((2, 0, 2, 6), false));
+    assert_eq!((counts(&report), report.is_complete()), ((2, 0, 2, 5), false));
     let theirs = received.recv().unwrap().report;
     assert_eq!(failures(&theirs), expected, "the receiver knows what it did not get");
 
     let options = TreeOptions { links: Links::KeepInside, ..TreeOptions::new("tree") };
     let report = a.transfer.send_tree(b.addr(), &tree, options.clone()).await.unwrap();
     assert_eq!(failures(&report), [&always[..], &[link("dir/outside"), special]].concat());
-    assert_eq!(counts(&report), (2, 2, 2, 4));
+    assert_eq!(counts(&report), (2, 2, 2, 3));
     assert_eq!(report.omitted, 3, "two links and the socket");
     let inside = b.inbox().join("tree/dir/inside");
     assert_eq!(fs::read_link(inside).unwrap(), std::path::Path::new("file"));
     let again = a.transfer.send_tree(b.addr(), &tree, options).await.unwrap();
-    assert_eq!(counts(&again), (0, 4, 2, 4));
+    assert_eq!(counts(&again), (0, 4, 2, 3));
 }
 
 /// Does nothing for the root user, who can read every directory.

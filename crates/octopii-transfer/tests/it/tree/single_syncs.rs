@@ -23,7 +23,7 @@ fn nodes() -> (Node, Node, RecordingVfs) {
 
 /// Returns the unsynced paths, except the receiver's hidden files.
 fn unsynced(vfs: &RecordingVfs) -> Vec<PathBuf> {
-    vfs.unsynced().unwrap().into_iter().filter(|path| !path.starts_with(".octopii-trees")).collect()
+    vfs.unsynced().unwrap().into_iter().filter(|path| !path.to_string_lossy().contains(".octopii-")).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -94,9 +94,12 @@ async fn failed_syncs_are_not_acknowledged() {
     hand.page(&[file(b"f", 1)]).await;
     hand.pack(&[content(0, b"x")]).await;
     assert_eq!(hand.results().await, [(0, (1, 5))]);
-    assert_eq!(names(&b.inbox().join("tree")), [""; 0]);
-    // The syncs of the file, of its hidden directory, and then of its final one.
-    vfs.fail(Op::TreeSyncEntry, 2, 1, ErrorKind::Other);
+    assert_eq!(
+        (names(&b.inbox().join("tree")), b.hidden(false)),
+        (vec![octopii_vfs::staging_name()], vec![])
+    );
+    // The syncs of the file, and then of its directory.
+    vfs.fail(Op::TreeSyncEntry, 1, 1, ErrorKind::Other);
     hand.page(&[file(b"g", 1)]).await;
     hand.pack(&[content(1, b"x")]).await;
     hand.expect_fail(12).await;

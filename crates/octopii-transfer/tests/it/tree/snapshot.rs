@@ -39,13 +39,16 @@ pub(crate) fn snapshot(root: &Path) -> BTreeMap<PathBuf, Seen> {
         } else if m.is_file() {
             content = fs::read(&at).unwrap();
         }
+        // A receiver without a state directory keeps its record there.
+        let mut attributes = dir.extended_attributes(&path).unwrap();
+        attributes.retain(|(name, _)| name != octopii_vfs::NOTE);
         let seen = Seen {
             mode: m.mode(),
             owner: (m.uid(), m.gid()),
             modified: (m.mtime(), m.mtime_nsec()),
             device: m.rdev(),
             content: Digest::of(&content),
-            attributes: dir.extended_attributes(&path).unwrap(),
+            attributes,
             first: firsts.entry(m.ino()).or_insert(path.clone()).clone(),
         };
         all.insert(path, seen);

@@ -34,12 +34,9 @@ fn refused(result: Result<Receipt, TransferError>) -> FailureCode {
     }
 }
 
-/// Returns the names of hidden files in the inbox, except locks and owners.
+/// Returns the names of hidden files in the inbox.
 fn beside(b: &Node) -> Vec<String> {
-    let dir = b.inbox().join(".octopii-trees");
-    let mut all: Vec<_> = names(&dir).iter().flat_map(|tree| names(&dir.join(tree))).collect();
-    all.retain(|name| name != "lock" && name != "owner");
-    all
+    b.hidden(false)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 
-use super::SimVfs;
+use super::{SimFile, SimLock, SimVfs};
 use crate::sim::faults::Operation;
 use crate::sim::state::Node;
-use crate::{Attributes, EntryKind, FileHandle, OpenMode, Timestamp, Vfs, VfsDir};
+use crate::{Attributes, EntryKind, FileHandle, LockGuard, OpenMode, Timestamp, Vfs, VfsDir};
 
 /// An open directory, identified by its path: the disk has no links that could redirect the path. Permission
 /// bits and times are not stored.
@@ -77,6 +77,23 @@ impl VfsDir for SimDir {
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         self.vfs.remove_file(&self.path.join(path))
+    }
+
+    fn remove_dir(&self, path: &Path) -> io::Result<()> {
+        let path = self.path.join(path);
+        let mut state = self.vfs.state()?;
+        let outcome = state.call(Operation::Remove)?;
+        state.remove_directory(&path)?;
+        state.record(format_args!("remove directory {}", path.display()), &[]);
+        outcome
+    }
+
+    fn lock_dir(&self, path: &Path) -> io::Result<Option<Box<dyn LockGuard>>> {
+        let mut state = self.vfs.state()?;
+        let ino = state.resolve(&self.path.join(path))?;
+        state.try_lock(ino)?;
+        state.open_handle(ino);
+        Ok(Some(Box::new(SimLock(SimFile { vfs: self.vfs.clone(), ino, writable: false }))))
     }
 
     fn set_attributes(&self, path: &Path, _: u32, _: Option<Timestamp>) -> io::Result<()> {

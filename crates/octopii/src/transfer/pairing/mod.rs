@@ -468,7 +468,10 @@ async fn start(
         transfer,
         ..Config::new(dir.path())
     };
-    let builder = OctopiiNode::builder(config).receive(INBOX, RefuseAll).receive_trees(INBOX, RefuseAll);
+    let builder = OctopiiNode::builder(config)
+        .temporary_data_dir()
+        .receive(INBOX, RefuseAll)
+        .receive_trees(INBOX, RefuseAll);
     Ok((with(builder).start(runtime).await?, dir))
 }
 

@@ -32,7 +32,7 @@ impl Checker {
         if found.attributes.kind != EntryKind::Directory {
             return Ok(Some(found));
         }
-        if root.base.names(path).is_ok_and(|names| names.is_empty()) {
+        if root.base.list(path).is_ok_and(|mut names| names.next().is_none()) {
             root.base.remove_dir(path).map_err(failed("removing the directory with this name"))?;
         } else if self.delete && self.is_extended {
             checked.in_the_way.push(path.to_owned());
@@ -72,6 +72,7 @@ impl Checker {
         status: &Status,
     ) -> Result<bool, EntryError> {
         let found = status.attributes;
+        let has_time = || root.probe.is_same_time(&wanted.path, found.modified, wanted.modified);
         let mut same = found.kind == EntryKind::File
             && found.len == wanted.size
             && match wanted.digest {
@@ -79,11 +80,11 @@ impl Checker {
                     let own = hash_file(&root.base, &wanted.path, wanted.size, &|| self.pulse.work());
                     own.is_ok_and(|own| own == digest)
                 }
-                None => found.modified == wanted.modified,
+                None => has_time(),
             };
         if let Some(archived) = &wanted.archived {
             same = same && self.update(root, &wanted.path, status, archived);
-        } else if same && (found.mode != wanted.mode || found.modified != wanted.modified) {
+        } else if same && (found.mode != wanted.mode || !has_time()) {
             // A change would also apply to its other names, which can lie outside the directory.
             if status.links > 1 {
                 return Ok(false);
@@ -93,6 +94,6 @@ impl Checker {
             set.map_err(failed("setting its mode and time"))?;
         }
         // Another program can have written the file just now. If its sync fails, a new copy replaces it.
-        Ok(same && (!root.syncs_each || root.base.sync_entry(&wanted.path).is_ok()))
+        Ok(same && (!root.syncs_each() || root.base.sync_entry(&wanted.path).is_ok()))
     }
 }

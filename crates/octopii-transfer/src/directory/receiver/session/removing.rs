@@ -7,7 +7,8 @@ use super::{TreeReceiver, lock};
 use crate::directory::messages::enqueue;
 use crate::directory::protocol::{self, Format};
 use crate::directory::receiver::disk::ReceiverDisk;
-use crate::directory::receiver::removal::{Removal, UnlistedPaths};
+use crate::directory::receiver::removal::Removal;
+use crate::directory::receiver::unlisted::UnlistedPaths;
 use crate::{EntryOutcome, FailureCode, TransferError};
 
 /// Maximum number of entries that one call on a blocking thread removes.
@@ -24,7 +25,7 @@ impl TreeReceiver<'_> {
         }
         if self.max_delete.is_some() {
             let mut known = lock(&self.work).checker.extras.clone();
-            dirs.iter().try_for_each(|dir| known.add(dir.clone()))?;
+            dirs.iter().try_for_each(|dir| known.add(dir))?;
             match self.prepare(known).await {
                 Err(TransferError::Unacceptable(refusal)) if refusal.code == FailureCode::TooLarge => {
                     self.over_limit = Some(TransferError::Unacceptable(refusal));
@@ -34,7 +35,7 @@ impl TreeReceiver<'_> {
             }
         }
         let mut paths = UnlistedPaths::default();
-        dirs.into_iter().try_for_each(|dir| paths.add(dir))?;
+        dirs.iter().try_for_each(|dir| paths.add(dir))?;
         self.remove(paths).await
     }
 
@@ -77,7 +78,9 @@ impl TreeReceiver<'_> {
             self.tell_removed(&outcomes).await?;
         }
         let finish = move |work: &mut ReceiverDisk| {
-            let outcomes = removal.finish().map_err(|e| TransferError::store("syncing", base_path, e))?;
+            let outcomes = removal
+                .finish(&work.root.warnings)
+                .map_err(|e| TransferError::store("syncing", base_path, e))?;
             Ok::<_, TransferError>(work.settle_removed(outcomes))
         };
         let outcomes = self.with_disk(finish).await?;

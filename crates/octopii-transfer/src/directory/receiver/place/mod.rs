@@ -1,0 +1,8 @@
+//! Place of a received directory: its owner, its file systems, and its files before their rename.
+
+pub(crate) mod leftovers;
+pub(crate) mod owner;
+pub(crate) mod probe;
+pub(crate) mod record;
+pub(crate) mod staging;
+pub(crate) mod sweep;

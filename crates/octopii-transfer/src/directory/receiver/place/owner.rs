@@ -1,0 +1,177 @@
+//! Owner of a received directory: the source and the node that created it.
+
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use octopii_transport::{NodeId, PeerIdentity, PeerRole};
+use octopii_vfs::{Timestamp, VfsDir, staging_name};
+
+use crate::directory::path::is_own_name;
+use crate::directory::protocol::Origin;
+use crate::protocol::framing::{Malformed, Reader, put_time};
+use crate::{Digest, TransferId};
+
+const VERSION: u8 = 3;
+const FLAG_COMPLETE: u8 = 1;
+const FLAG_DOUBTFUL: u8 = 2;
+
+/// Number of samples in a record.
+const SAMPLES: usize = 8;
+/// Number of entries in which a sample is searched. Others can have appeared before it.
+const SEARCHED: usize = 64;
+
+/// Record of a received directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Owner {
+    /// Inode of the directory. Some file systems change it with each mount, and many use it again.
+    pub(crate) inode: u64,
+    /// Creation time of the directory. The default if the file system does not record it.
+    pub(crate) created: Timestamp,
+    /// Without a creation time: hashes of name, size and time of the directory and its first entries, after the
+    /// last complete transfer. Unused ones are 0.
+    pub(crate) samples: [u64; SAMPLES],
+    /// Whether only the inode has shown once that this is the recorded directory. Nothing is removed from it.
+    pub(crate) is_doubtful: bool,
+    pub(crate) source: [u8; 32],
+    pub(crate) origin: Origin,
+    /// Node that created the directory. Unlike the source, its identity is verified.
+    pub(crate) node: NodeId,
+    pub(crate) complete: bool,
+    /// Id of the latest transfer. If the sender loses the last acknowledgement, it repeats the transfer with
+    /// this id.
+    pub(crate) transfer: Option<TransferId>,
+}
+
+/// Request of a sender to write to a directory.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WriteRequest {
+    /// Id of the transfer, the same for each attempt.
+    pub(crate) transfer: TransferId,
+    /// Source of the directory, chosen by the sender.
+    pub(crate) source: [u8; 32],
+    /// Origin of the directory, also chosen by the sender.
+    pub(crate) origin: Origin,
+    /// Identity of the sender, from its verified certificate.
+    pub(crate) peer: PeerIdentity,
+    /// Whether the receiver removes files that the source does not have.
+    pub(crate) delete: bool,
+    /// Whether the receiver only reports what it would write.
+    pub(crate) dry_run: bool,
+    /// Whether the receiver's policy keeps a complete directory of the same source.
+    pub(crate) is_fresh: bool,
+    /// Whether the receiver's policy treats an empty directory like a missing one.
+    pub(crate) uses_empty: bool,
+}
+
+impl Owner {
+    /// Creates the record for a new directory. [`observe`](Self::observe) completes it.
+    pub(crate) fn new(claim: &WriteRequest) -> Self {
+        Self {
+            inode: 0,
+            created: Timestamp::default(),
+            samples: [0; SAMPLES],
+            is_doubtful: false,
+            source: claim.source,
+            origin: claim.origin,
+            node: claim.peer.node_id,
+            complete: false,
+            transfer: None,
+        }
+    }
+
+    pub(crate) fn has_creation_time(&self) -> bool {
+        self.created != Timestamp::default()
+    }
+
+    /// Notes how to recognize the directory at `path` later. Blocks.
+    pub(crate) fn observe(&mut self, base: &dyn VfsDir, path: &Path) -> io::Result<()> {
+        self.inode = base.attributes(path)?.id.1;
+        self.created = base.created(path)?.unwrap_or_default();
+        if self.complete && !self.has_creation_time() {
+            let found = samples(base, path, SAMPLES);
+            self.samples = std::array::from_fn(|at| found.get(at).copied().unwrap_or(0));
+        }
+        Ok(())
+    }
+
+    /// Returns the record if it describes the directory at `path`, and not an earlier one with its name. Blocks.
+    pub(crate) fn confirm(self, base: &dyn VfsDir, path: &Path) -> io::Result<Option<Self>> {
+        if let Some(created) = base.created(path)?.filter(|at| *at != Timestamp::default())
+            && self.has_creation_time()
+        {
+            return Ok((created == self.created).then_some(self));
+        }
+        let is_in_progress = !self.complete && base.attributes(&path.join(staging_name())).is_ok();
+        if is_in_progress || samples(base, path, SEARCHED).iter().any(|found| self.samples.contains(found)) {
+            return Ok(Some(self));
+        }
+        Ok((base.attributes(path)?.id.1 == self.inode).then_some(Self { is_doubtful: true, ..self }))
+    }
+
+    /// Checks that the sender may update the directory. The source must be the same, and the sender must be the
+    /// node that created the directory, or an operator. The error says what differs.
+    pub(crate) fn check_sender(&self, claim: &WriteRequest) -> Result<(), &'static str> {
+        let is_trusted = self.node == claim.peer.node_id || claim.peer.role == PeerRole::Operator;
+        if !is_trusted {
+            return Err("it came from another node");
+        }
+        let has_origins = self.origin.is_known() && claim.origin.is_known();
+        if has_origins && !self.origin.is_same_machine(&claim.origin) {
+            return Err("it came from another machine");
+        }
+        match self.source == claim.source || (has_origins && self.origin.path == claim.origin.path) {
+            true => Ok(()),
+            false => Err("it came from another source"),
+        }
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let flag = |set, flag| if set { flag } else { 0 };
+        let mut out =
+            vec![VERSION, flag(self.complete, FLAG_COMPLETE) | flag(self.is_doubtful, FLAG_DOUBTFUL)];
+        out.extend_from_slice(&self.inode.to_le_bytes());
+        put_time(&mut out, self.created);
+        out.extend_from_slice(&self.source);
+        out.extend_from_slice(&self.node.to_le_bytes());
+        out.extend_from_slice(&self.transfer.map_or(0, |transfer| transfer.0).to_le_bytes());
+        self.origin.put(&mut out);
+        out.extend(self.samples.iter().flat_map(|sample| sample.to_le_bytes()));
+        out
+    }
+
+    /// Decodes a record of any version.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
+        let mut r = Reader(bytes);
+        let (version, flags) = (r.u8()?, r.u8()?);
+        if !(1..=VERSION).contains(&version) || flags & !(FLAG_COMPLETE | FLAG_DOUBTFUL) != 0 {
+            return Err(Malformed("the record has an unknown version"));
+        }
+        let (inode, created, source, node) = (r.u64()?, r.time()?, r.array()?, r.u64()?);
+        let transfer = if version >= 2 { Some(TransferId(u128::from_le_bytes(r.array()?))) } else { None };
+        let (mut origin, mut samples) = (Origin::default(), [0; SAMPLES]);
+        if version >= 3 {
+            origin = Origin::read(&mut r)?;
+            for sample in &mut samples {
+                *sample = r.u64()?;
+            }
+        }
+        r.end()?;
+        let (complete, is_doubtful) = (flags & FLAG_COMPLETE != 0, flags & FLAG_DOUBTFUL != 0);
+        Ok(Self { inode, created, samples, is_doubtful, source, origin, node, complete, transfer })
+    }
+}
+
+/// Returns up to `count` samples of a directory and its first entries. What cannot be read is no evidence, and
+/// has no sample.
+fn samples(base: &dyn VfsDir, dir: &Path, count: usize) -> Vec<u64> {
+    let names = base.list(dir).unwrap_or_default().filter(|name| !is_own_name(name.as_bytes()));
+    let sample = |path: &Path| {
+        let found = base.attributes(path).ok().filter(|found| found.modified != Timestamp::default())?;
+        let mut bytes = [path.as_os_str().as_bytes(), &found.len.to_le_bytes()].concat();
+        put_time(&mut bytes, found.modified);
+        Digest::of(&bytes).0.first_chunk().copied().map(u64::from_le_bytes)
+    };
+    let paths = std::iter::once(dir.to_owned()).chain(names.map(|name| dir.join(name)));
+    paths.take(count).filter_map(|path| sample(&path)).collect()
+}

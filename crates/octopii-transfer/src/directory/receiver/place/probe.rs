@@ -1,0 +1,122 @@
+//! Finds out how a file system stores times and names. It does so with a hidden file, and only when the answer
+//! matters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use octopii_vfs::{DirHandle, OpenMode, Timestamp};
+
+use super::staging::Staging;
+use crate::warnings::is_refusal;
+
+const SECOND: i128 = 1_000_000_000;
+/// Resolutions of times in nanoseconds, from FAT to NTFS.
+const STEPS: [i128; 6] = [2 * SECOND, SECOND, 10_000_000, 1_000_000, 1000, 100];
+/// FAT and exFAT begin in 1980, in the local time zone. This is two days later.
+const LATEST_START: i128 = 315_705_600 * SECOND;
+
+/// Properties of the file systems of one transfer. Paths are below the base. All methods block.
+#[derive(Debug)]
+pub(crate) struct Probe {
+    base: DirHandle,
+    staging: Arc<Staging>,
+    is_dry_run: bool,
+    /// By the directory that begins the file system. `None` if the hidden file could not be written.
+    known: Mutex<BTreeMap<Option<PathBuf>, Option<Properties>>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Properties {
+    /// Resolution of times, in nanoseconds.
+    step: i128,
+    /// Time that is stored in place of earlier ones.
+    start: Option<i128>,
+    folds_case: bool,
+}
+
+impl Probe {
+    pub(crate) fn new(base: &DirHandle, staging: &Arc<Staging>, is_dry_run: bool) -> Self {
+        Self { base: Arc::clone(base), staging: Arc::clone(staging), is_dry_run, known: Mutex::default() }
+    }
+
+    /// Returns whether `found` is what the file system makes of the time `wanted`, for the file at `path`.
+    pub(crate) fn is_same_time(&self, path: &Path, found: Timestamp, wanted: Timestamp) -> bool {
+        let (found, wanted) = (nanoseconds(found), nanoseconds(wanted));
+        let matches = |step: i128, start: Option<i128>| {
+            found % step == 0 && (found - wanted.max(start.unwrap_or(wanted))).abs() < step
+        };
+        if found == wanted || !matches(step_of(found), Some(found).filter(|found| *found <= LATEST_START)) {
+            return found == wanted;
+        }
+        match self.properties(path) {
+            Some(Properties { step, start, .. }) => matches(step, start),
+            // A dry run cannot write. A file system with fine times shows them in the creation time.
+            None => {
+                self.is_dry_run
+                    && self.base.created(path).is_ok_and(|at| at.is_none_or(|at| at.nanoseconds % 100 == 0))
+            }
+        }
+    }
+
+    /// Returns whether the file system of `path` treats upper and lower case as equal.
+    pub(crate) fn folds_case(&self, path: &Path) -> bool {
+        self.properties(path).is_some_and(|properties| properties.folds_case)
+    }
+
+    fn properties(&self, path: &Path) -> Option<Properties> {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        *known.entry(self.staging.mount_of(path)).or_insert_with(|| {
+            self.measure(path).inspect_err(|e| tracing::debug!("cannot probe the file system: {e}")).ok()
+        })
+    }
+
+    fn measure(&self, beside: &Path) -> io::Result<Properties> {
+        let at = self.staging.beside(beside);
+        drop(self.base.open(&at, OpenMode::CreateNew)?);
+        let stored =
+            |time: i128| match self.base.set_attributes(&at, 0o600, Some(Timestamp::from_nanos(time))) {
+                Err(e) if !is_refusal(&e) => Err(e),
+                // The file system can have refused only the mode.
+                _ => Ok(nanoseconds(self.base.attributes(&at)?.modified)),
+            };
+        let fine = 1_000_000_001 * SECOND + 123_456_789;
+        let times = stored(fine).and_then(|fine| Ok((fine, stored(0)?)));
+        let upper = at.with_file_name(at.file_name().unwrap_or_default().to_ascii_uppercase());
+        let folds_case = self.base.attributes(&upper).is_ok();
+        self.base.remove_file(&at)?;
+        let (rounded, earliest) = times?;
+        let step = Some(step_of(rounded)).filter(|step| (rounded - fine).abs() < *step).unwrap_or(1);
+        Ok(Properties { step, start: (1..=LATEST_START).contains(&earliest).then_some(earliest), folds_case })
+    }
+}
+
+/// The names of one directory that a later name can equal, if case does not count.
+#[derive(Debug, Default)]
+pub(crate) struct UpperCaseNames(BTreeSet<u64>);
+
+impl UpperCaseNames {
+    /// Adds the next name. Returns whether an earlier one differs only in case. Upper case sorts first, so a name in
+    /// lower case need not be kept.
+    pub(crate) fn add(&mut self, name: &[u8]) -> bool {
+        let Ok(name) = std::str::from_utf8(name) else { return false };
+        let has_upper_case = name.chars().any(char::is_uppercase);
+        if !has_upper_case && self.0.is_empty() {
+            return false;
+        }
+        let mut hasher = DefaultHasher::new();
+        name.to_lowercase().hash(&mut hasher);
+        if has_upper_case { !self.0.insert(hasher.finish()) } else { self.0.contains(&hasher.finish()) }
+    }
+}
+
+/// Returns the coarsest resolution that can have produced this time.
+fn step_of(time: i128) -> i128 {
+    STEPS.into_iter().find(|step| time % step == 0).unwrap_or(1)
+}
+
+fn nanoseconds(time: Timestamp) -> i128 {
+    i128::from(time.seconds) * SECOND + i128::from(time.nanoseconds)
+}

@@ -1,0 +1,157 @@
+//! Storage for the record of a directory's owner.
+//!
+//! The record is in the receiver's state directory. Without a usable one, it is a note on the directory itself.
+//! Without notes too, it is beside the directory, where version 0.1.0 keeps all records.
+
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use octopii_vfs::{DirHandle, Vfs, create_dir_all_durable, read_file, write_file_durable};
+
+use super::leftovers::{remove_hidden_dir, with_write_access};
+use super::owner::Owner;
+use crate::Digest;
+
+/// Directory beside the received ones, with a subdirectory for each of their names.
+pub(crate) const BESIDE: &str = ".octopii-trees";
+/// Directory in the state directory. It has a subdirectory for each name, and in it one for each parent.
+const IN_STATE: &str = "directories";
+const FILE: &str = "owner";
+
+/// The places for the record of one directory. All methods block.
+#[derive(Debug)]
+pub(crate) struct Record {
+    vfs: Arc<dyn Vfs>,
+    base: DirHandle,
+    /// Path of `base`, without symbolic links.
+    base_path: PathBuf,
+    name: PathBuf,
+    in_state: Option<PathBuf>,
+    /// Whether the directory has a note.
+    has_note: bool,
+    /// Whether the place beside the directory is the only one with the record.
+    is_beside: bool,
+}
+
+impl Record {
+    pub(crate) fn new(
+        vfs: &Arc<dyn Vfs>,
+        state_dir: Option<&Path>,
+        (base, base_path): (&DirHandle, &Path),
+        name: &Path,
+    ) -> Self {
+        Self {
+            vfs: Arc::clone(vfs),
+            base: Arc::clone(base),
+            base_path: base_path.to_owned(),
+            name: name.to_owned(),
+            in_state: state_dir.map(|dir| dir.join(IN_STATE).join(hashed(name)).join(hashed(base_path))),
+            has_note: false,
+            is_beside: false,
+        }
+    }
+
+    /// Returns the place beside the directory, below the base.
+    pub(crate) fn beside(&self) -> PathBuf {
+        Path::new(BESIDE).join(hashed(&self.name))
+    }
+
+    /// Returns the record that describes the existing directory.
+    pub(crate) fn find(&mut self) -> io::Result<Option<Owner>> {
+        // A note that cannot be read is as good as none: the directory then stays untouched.
+        let note = self.base.note(&self.name).ok().flatten().and_then(|note| Owner::decode(&note).ok());
+        self.has_note = note.is_some();
+        let in_state = self.in_state.as_ref().and_then(|dir| self.read(dir));
+        for owner in [in_state, note, self.read(&self.base_path.join(self.beside()))].into_iter().flatten() {
+            if let Some(owner) = owner.confirm(&*self.base, &self.name)? {
+                return Ok(Some(owner));
+            }
+        }
+        // The parent can have moved. Only inode and creation time together prove that.
+        let Some(same_name) = self.in_state.as_ref().and_then(|dir| dir.parent()) else { return Ok(None) };
+        let found = (self.base.attributes(&self.name)?.id.1, self.base.created(&self.name)?);
+        let others = self.vfs.read_dir(same_name).unwrap_or_default();
+        let mut others = others.iter().filter_map(|entry| self.read(&same_name.join(&entry.name)));
+        Ok(others.find(|owner| owner.has_creation_time() && (owner.inode, Some(owner.created)) == found))
+    }
+
+    fn read(&self, dir: &Path) -> Option<Owner> {
+        Owner::decode(&read_file(&*self.vfs, &dir.join(FILE), 1024).ok()?).ok()
+    }
+
+    fn dirs(&self) -> impl Iterator<Item = PathBuf> {
+        self.in_state.clone().into_iter().chain([self.base_path.join(self.beside())])
+    }
+
+    /// Creates an empty place before the directory exists. After a crash, it shows that this receiver has created
+    /// the directory. Errors only lose this evidence; [`write`](Self::write) reports them.
+    pub(crate) fn announce(&self) {
+        let prepare = |dir: &Path| {
+            create_dir_all_durable(&*self.vfs, dir)?;
+            match self.vfs.remove_file(&dir.join(FILE)) {
+                Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+                removed => removed.and_then(|()| self.vfs.sync_dir(dir)),
+            }
+        };
+        if !self.dirs().any(|dir| prepare(&dir).is_ok()) {
+            tracing::debug!(name = %self.name.display(), "cannot announce a new directory");
+        }
+    }
+
+    /// Returns whether a place is announced, but has no record.
+    pub(crate) fn is_announced(&self) -> bool {
+        self.dirs().any(|dir| self.vfs.metadata(&dir).is_ok() && self.read(&dir).is_none())
+    }
+
+    /// Stores the record in the first place that takes it. Durable when this returns.
+    pub(crate) fn write(&mut self, owner: &Owner) -> io::Result<()> {
+        let bytes = owner.encode();
+        let write = |dir: &Path| {
+            create_dir_all_durable(&*self.vfs, dir)?;
+            write_file_durable(&*self.vfs, &dir.join(FILE), &bytes)
+        };
+        let set_note =
+            |note| with_write_access(&*self.base, &self.name, || self.base.set_note(&self.name, note));
+        self.is_beside = false;
+        if let Some(dir) = &self.in_state {
+            match write(dir) {
+                Ok(()) if std::mem::take(&mut self.has_note) => return set_note(None),
+                Ok(()) => return Ok(()),
+                Err(e) => {
+                    tracing::warn!(dir = %dir.display(), "cannot record the source of a directory: {e}");
+                }
+            }
+        }
+        if set_note(Some(&bytes)).is_ok() {
+            self.has_note = true;
+            return Ok(());
+        }
+        self.is_beside = true;
+        write(&self.base_path.join(self.beside()))
+    }
+
+    /// Removes the place beside the directory with all its files, unless the record needs it.
+    pub(crate) fn remove_beside(&self) -> io::Result<()> {
+        let beside = self.beside();
+        if self.base.attributes(&beside).is_err() {
+            return Ok(());
+        }
+        if self.is_beside {
+            let mut unneeded = self.base.list(&beside)?.filter(|name| name != FILE);
+            return unneeded.try_for_each(|name| self.base.remove_file(&beside.join(name)));
+        }
+        remove_hidden_dir(&*self.base, &beside)?;
+        match self.base.remove_dir(Path::new(BESIDE)) {
+            Err(e) if matches!(e.kind(), io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::NotFound) => {
+                Ok(())
+            }
+            other => other,
+        }
+    }
+}
+
+fn hashed(path: &Path) -> String {
+    Digest::of(path.as_os_str().as_bytes()).to_string()[..32].to_owned()
+}

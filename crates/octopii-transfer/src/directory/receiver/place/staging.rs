@@ -1,0 +1,253 @@
+//! Places for files before their rename.
+//!
+//! A file is written in its own directory. It thus is on the right file system, and inherits group and default
+//! ACL as any new file does. A small file has a hidden name. A large one is in a hidden *staging directory*,
+//! with the journal that lets it resume.
+//!
+//! The staging directory of the root exists from the first write until the transfer is complete. It also shows
+//! a later transfer that hidden files can be left.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use octopii_vfs::{DirHandle, staging_name};
+
+use super::leftovers::{
+    TEMPORARY_SUFFIX, if_present, remove_complete_files, remove_hidden_dir, search, with_write_access,
+};
+use crate::directory::path::MAX_DIRECTORY_PATH;
+use crate::directory::receiver::requested::RequestedFile;
+use crate::receiver::policy::file_name::TEMPORARY_PREFIX;
+
+/// Room in a path for a staging directory and the name of a partial file, in bytes.
+const STAGED_PATH: usize = 96;
+
+/// The hidden files of one transfer. Paths are below the base. All methods block.
+#[derive(Debug)]
+pub(crate) struct Staging {
+    base: DirHandle,
+    /// Path of `base`, without symbolic links.
+    base_path: PathBuf,
+    root: PathBuf,
+    /// Name of the staging directories.
+    name: String,
+    /// Keeps the names apart from those of other machines, which a lock does not reach.
+    random: u32,
+    /// Whether an earlier transfer can have left files.
+    was_interrupted: bool,
+    /// Directory of version 0.1.0 with partial files. The large files continue there.
+    earlier: Option<PathBuf>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Number of small files so far.
+    count: u64,
+    /// Directories that have a staging directory.
+    dirs: BTreeSet<PathBuf>,
+    /// Directories that begin another file system.
+    mounts: BTreeSet<PathBuf>,
+    has_ended: bool,
+}
+
+impl Staging {
+    /// `is_incomplete` is whether the record shows an interrupted transfer.
+    pub(crate) fn new(
+        (base, base_path): (&DirHandle, &Path),
+        root: &Path,
+        is_incomplete: bool,
+        earlier: Option<PathBuf>,
+    ) -> Self {
+        let name = staging_name();
+        Self {
+            was_interrupted: is_incomplete || base.attributes(&root.join(&name)).is_ok(),
+            base: Arc::clone(base),
+            base_path: base_path.to_owned(),
+            root: root.to_owned(),
+            name,
+            random: rand::random(),
+            earlier,
+            state: Mutex::default(),
+        }
+    }
+
+    /// Enters the mount of an existing directory. Returns whether it begins another file system.
+    pub(crate) fn enter(&self, dir: &Path) -> io::Result<bool> {
+        Ok(self.base.enter_mount(dir)? && self.lock().mounts.insert(dir.to_owned()))
+    }
+
+    /// Returns the directory that begins the file system of `path`, if that is not the one of the base.
+    pub(crate) fn mount_of(&self, path: &Path) -> Option<PathBuf> {
+        let state = self.lock();
+        if state.mounts.is_empty() {
+            return None;
+        }
+        path.ancestors().find(|dir| state.mounts.contains(*dir)).map(Path::to_owned)
+    }
+
+    /// Returns whether the directory spans several file systems.
+    pub(crate) fn has_inner_mounts(&self) -> bool {
+        self.lock().mounts.last().is_some_and(|dir| *dir != self.root)
+    }
+
+    /// Creates the staging directory of the root. If the root is not writable, its subdirectories can still be.
+    pub(crate) fn begin(&self) {
+        if let Err(e) = self.create(&self.root) {
+            tracing::debug!(dir = %self.root.display(), "cannot create a staging directory: {e}");
+        }
+    }
+
+    /// Returns a new hidden name for the small file or link at `path`.
+    pub(crate) fn beside(&self, path: &Path) -> PathBuf {
+        let count = {
+            let mut state = self.lock();
+            state.count += 1;
+            state.count
+        };
+        if count == 1 {
+            self.begin();
+        }
+        path.with_file_name(format!("{TEMPORARY_PREFIX}{:x}-{count:x}{TEMPORARY_SUFFIX}", self.random))
+    }
+
+    /// Returns the path of a large file that has arrived.
+    pub(crate) fn large(&self, file: &RequestedFile) -> PathBuf {
+        let dir = self.dir_for(&file.path).map(|dir| dir.join(&self.name));
+        dir.or_else(|| self.earlier.clone()).unwrap_or_default().join(file.hidden_name())
+    }
+
+    /// Creates the staging directory for a large file. Returns its absolute path.
+    pub(crate) fn prepare_large(&self, file: &RequestedFile) -> io::Result<PathBuf> {
+        self.begin();
+        if let Some(dir) = self.dir_for(&file.path) {
+            self.create(dir)?;
+        }
+        let mut at = self.absolute(&self.large(file));
+        at.pop();
+        Ok(at)
+    }
+
+    /// Returns the directory that gets the staging directory for a large file. `None` for that of version 0.1.0.
+    fn dir_for<'a>(&self, file: &'a Path) -> Option<&'a Path> {
+        if self.earlier.is_some() && self.mount_of(file).is_none() {
+            return None;
+        }
+        // The receiver of chunks needs an absolute path.
+        let room = MAX_DIRECTORY_PATH.saturating_sub(self.base_path.as_os_str().len() + STAGED_PATH);
+        let fits = |dir: &&Path| dir.as_os_str().as_bytes().len() <= room || *dir == self.root;
+        file.ancestors().skip(1).find(fits)
+    }
+
+    /// Returns the path of the chunk of packs with this number.
+    pub(crate) fn packs(&self, number: u64) -> PathBuf {
+        self.root.join(&self.name).join(packs_name(number))
+    }
+
+    /// Creates the staging directory for chunks of packs. Returns its absolute path.
+    pub(crate) fn prepare_packs(&self) -> io::Result<PathBuf> {
+        self.create(&self.root).map(|()| self.absolute(&self.root.join(&self.name)))
+    }
+
+    pub(crate) fn absolute(&self, path: &Path) -> PathBuf {
+        self.base_path.join(path)
+    }
+
+    fn create(&self, dir: &Path) -> io::Result<()> {
+        let mut state = self.lock();
+        if state.has_ended {
+            return Err(io::ErrorKind::Interrupted.into());
+        }
+        if !state.dirs.contains(dir) {
+            match self.base.create_dir(&dir.join(&self.name)) {
+                Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
+                _ => state.dirs.insert(dir.to_owned()),
+            };
+        }
+        Ok(())
+    }
+
+    /// Removes the staging directory in `dir`, after all its entries have an outcome.
+    pub(crate) fn release(&self, dir: &Path) {
+        let mut state = self.lock();
+        // After an error, `finish` tries again and reports it.
+        if dir != self.root
+            && state.dirs.contains(dir)
+            && remove_hidden_dir(&*self.base, &dir.join(&self.name)).is_ok()
+        {
+            state.dirs.remove(dir);
+        }
+    }
+
+    /// Ends a failed transfer. Keeps only the partial files. With them, and with `keeps_root`, the staging
+    /// directory of the root stays too.
+    pub(crate) fn abandon(&self, keeps_root: bool) -> io::Result<()> {
+        let (base, dirs) = (&*self.base, self.end());
+        self.earlier.iter().try_for_each(|dir| remove_complete_files(base, dir))?;
+        let mut has_files = false;
+        // The root comes last.
+        for dir in dirs.iter().rev() {
+            let staging = dir.join(&self.name);
+            remove_complete_files(base, &staging)?;
+            if *dir != self.root || !(has_files || keeps_root || self.was_interrupted) {
+                has_files |= with_write_access(base, dir, || base.remove_dir(&staging)).is_err();
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether partial files of version 0.1.0 are in use.
+    pub(crate) fn continues_earlier(&self) -> bool {
+        self.earlier.is_some()
+    }
+
+    /// Removes all hidden files, also those of earlier transfers. Calls `record` before the staging directory of
+    /// the root goes. Returns only the error of `record`, because the files of the transfer are durable.
+    pub(crate) fn finish(&self, record: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let (base, own) = (&*self.base, self.root.join(&self.name));
+        let remove = |dir: &Path, files: &[PathBuf], dirs: &[PathBuf]| {
+            let removed = with_write_access(base, dir, || {
+                files.iter().try_for_each(|file| if_present(base.remove_file(file)))?;
+                dirs.iter().try_for_each(|dir| remove_hidden_dir(base, dir))
+            });
+            if let Err(e) = if_present(removed) {
+                tracing::warn!(dir = %self.absolute(dir).display(), "cannot remove hidden files: {e}");
+            }
+        };
+        let mut dirs = self.end();
+        let has_own = dirs.remove(&self.root) || self.was_interrupted;
+        dirs.iter().for_each(|dir| remove(dir, &[], &[dir.join(&self.name)]));
+        if self.was_interrupted {
+            let searched = search(base, &self.root, |dir, mut found| {
+                found.dirs.retain(|dir| *dir != own);
+                remove(dir, &found.files, &found.dirs);
+                Ok(())
+            });
+            searched.unwrap_or_else(|e| tracing::warn!("cannot search for hidden files: {e}"));
+        }
+        record()?;
+        if has_own {
+            remove(&self.root, &[], std::slice::from_ref(&own));
+        }
+        Ok(())
+    }
+
+    /// Refuses further staging directories, and returns the directories that have one.
+    fn end(&self) -> BTreeSet<PathBuf> {
+        let mut state = self.lock();
+        state.has_ended = true;
+        std::mem::take(&mut state.dirs)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the name of a chunk of packs.
+pub(crate) fn packs_name(number: u64) -> String {
+    format!("p{number:016x}")
+}

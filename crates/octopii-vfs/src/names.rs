@@ -1,0 +1,58 @@
+//! The names of a large directory, in little memory.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+
+/// Iterator over the names in a directory, sorted by their bytes. A name takes 9 bytes and its length.
+#[derive(Debug, Clone, Default)]
+pub struct Names {
+    /// All names, each with a NUL at its end.
+    bytes: Vec<u8>,
+    /// Starts of the remaining names, the next one last.
+    starts: Vec<usize>,
+}
+
+impl Names {
+    /// Adds a name. [`sorted`](Self::sorted) must follow.
+    pub(crate) fn push(&mut self, name: &[u8]) {
+        self.starts.push(self.bytes.len());
+        self.bytes.extend_from_slice(name);
+        self.bytes.push(0);
+    }
+
+    pub(crate) fn sorted(mut self) -> Self {
+        // NUL is the lowest byte, so the bytes behind a name decide nothing.
+        self.starts.sort_unstable_by(|a, b| self.bytes[*b..].cmp(&self.bytes[*a..]));
+        self
+    }
+}
+
+impl FromIterator<OsString> for Names {
+    fn from_iter<I: IntoIterator<Item = OsString>>(names: I) -> Self {
+        let mut all = Self::default();
+        names.into_iter().for_each(|name| all.push(name.as_bytes()));
+        all.sorted()
+    }
+}
+
+impl Iterator for Names {
+    type Item = OsString;
+
+    fn next(&mut self) -> Option<OsString> {
+        let name = self.bytes[self.starts.pop()?..].split(|byte| *byte == 0).next()?;
+        Some(OsStr::from_bytes(name).to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn order_is_that_of_the_bytes() {
+        let mut names = ["a", "zz", "a\u{1}", "ab", "B", "\u{e9}", "a.b", "z"].map(OsString::from);
+        let listed: Vec<_> = names.iter().cloned().collect::<Names>().collect();
+        names.sort();
+        assert_eq!(listed, names);
+    }
+}
