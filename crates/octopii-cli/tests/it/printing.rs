@@ -166,6 +166,18 @@ fn printed_ticket_command_receives_links() {
 }
 
 #[test]
+fn no_printed_command_grants_privileges() {
+    let home = Home::new();
+    fs::create_dir(home.path().join("site")).unwrap();
+    let ticket = Running::spawn(&mut home.command(&["send", "-a", "site", "--listen", "127.0.0.1:0"])).line();
+    assert_eq!(ticket["command"], format!("octopii recv --links {}", ticket["ticket"].as_str().unwrap()));
+    let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let refused =
+        home.run(&["recv", "in", "--privileged", "--bind", &taken.local_addr().unwrap().to_string()]);
+    failed(&refused, 1, "`octopii recv in --bind 127.0.0.1:0`");
+}
+
+#[test]
 fn usage_errors_follow_json() {
     let home = Home::new();
     for (args, cause) in [

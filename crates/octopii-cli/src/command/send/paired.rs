@@ -28,7 +28,7 @@ pub(super) async fn send(
     let mut stop = pin!(stop_signal(false)?);
     // The receiver must allow these options.
     let mut other = CommandLine::new("recv");
-    if args.directory.links {
+    if args.directory.links || args.directory.archive {
         other = other.words("--links");
     }
     if args.directory.delete {
