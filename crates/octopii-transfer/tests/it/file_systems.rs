@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind};
 use std::num::NonZeroU64;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use octopii_transfer::{
     ChunkSource, Existing, FailureCode, InboxPolicy, SendOptions, TransferError, TransferOptions,
@@ -75,6 +76,31 @@ async fn share_with_mandatory_locks_resumes_and_replaces() {
     b.source("f", b"short");
     a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
     assert_eq!((names(&b.inbox()), read(&b.inbox().join("f"))), (vec!["f".to_owned()], b"short".to_vec()));
+}
+
+/// Another program takes the space after the receiver has accepted the offer.
+#[tokio::test(flavor = "multi_thread")]
+async fn file_without_a_reservation_leaves_the_free_space() {
+    #[derive(Debug)]
+    struct Filling(AtomicU64);
+    impl VfsLayer for Filling {
+        fn inner(&self) -> &dyn Vfs {
+            &Share
+        }
+
+        fn free_space(&self, _: &Path) -> io::Result<u64> {
+            Ok(self.0.swap(0, Ordering::Relaxed))
+        }
+
+        fn open_locked(&self, path: &Path) -> io::Result<(FileHandle, Box<dyn LockGuard>)> {
+            Vfs::open_locked(&Share, path)
+        }
+    }
+    let (a, b) = (Node::new(1), Node::with(2, Arc::new(Filling(u64::MAX.into())), quick()));
+    b.open_inbox();
+    let source = ChunkSource::Memory(content(BLOCK).into());
+    let error = a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap_err();
+    assert!(matches!(error, TransferError::StorageFull(_)), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

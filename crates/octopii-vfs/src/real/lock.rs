@@ -7,7 +7,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use rustix::fs::{FlockOperation, OFlags, fcntl_getfl, fcntl_setfl, flock};
+use rustix::fs::{FlockOperation, OFlags, fcntl_getfl, fcntl_setfl, flock, fstatfs};
 use rustix::io::Errno;
 
 use super::file::{RealFile, write_uncached};
@@ -140,6 +140,16 @@ impl FileLayer for LockedFile {
 
     fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
         self.unaligned(|| self.file.write_all_at(data, offset))
+    }
+
+    /// Reserves nothing on btrfs. It frees an extent only as a whole, so a partial file could not release the rest.
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        const BTRFS: u32 = 0x9123_683e;
+        if fstatfs(&self.file.0).is_ok_and(|stat| stat.f_type as u32 == BTRFS) {
+            Ok(())
+        } else {
+            self.file.allocate(len)
+        }
     }
 
     fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()> {

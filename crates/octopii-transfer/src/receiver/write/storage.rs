@@ -336,7 +336,8 @@ pub(crate) fn reserve_space(
         return Ok(false);
     }
     let allocated = temporary.file().allocate(size);
-    allocated.map_err(|e| TransferError::store("reserving space in", temporary.dir(), e)).map(|()| true)
+    allocated.map_err(|e| TransferError::store("reserving space in", temporary.dir(), e))?;
+    Ok(temporary.stored()? >= size)
 }
 
 pub(crate) fn too_large(limit: u64) -> TransferError {
