@@ -3,7 +3,6 @@
 //! This module selects the name of the root, locks it and records its owner. Only a new root needs a right to its
 //! parent.
 
-use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -12,19 +11,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use octopii_vfs::{Attributes, DirHandle, EntryKind, LockGuard, create_dir_all_durable};
 
+use super::place::numbers::Numbers;
 use super::place::owner::{Owner, WriteRequest};
 use super::place::probe::Probe;
 use super::place::record::Record;
 use super::place::staging::Staging;
 use super::read_only_dir::ReadOnlyDir;
-use crate::directory::path::{MAX_NAME, check_entry_name, is_own_name};
+use crate::directory::path::{check_entry_name, is_own_name};
 use crate::directory::policy::TreeDestination;
+use crate::receiver::policy::file_name::number_at;
 use crate::shared::Shared;
 use crate::warnings::{Warnings, is_refusal};
 use crate::{Existing, FailureCode, TransferError, display_path};
-
-/// Highest number in a suffix such as ` (1)`.
-const MAX_NUMBER: u32 = 999;
 
 /// An open root. Its lock excludes other transfers to the same directory, also those of other users.
 #[derive(Debug)]
@@ -91,13 +89,17 @@ impl Root {
         })?;
         let read_only = claim.dry_run.then(|| Arc::new(ReadOnlyDir::new(Arc::clone(&base))));
         let base = read_only.clone().map_or(base, |dir| dir as DirHandle);
+        let numbers = Numbers::new(vfs, shared.options.state_dir.as_deref(), &real_path.join(wanted));
         let opening = Opening { shared, to, claim, base, real_path };
         let mut mismatch = None;
-        for n in 0..=MAX_NUMBER {
+        for n in numbers.candidates(claim) {
             // The user expects a mirror under the name. A copy beside it would leave the old content in use.
             let refusal = mismatch.filter(|_| claim.delete && !claim.is_fresh);
-            match opening.try_name(Path::new(&numbered(wanted, n)), refusal)? {
-                Ok(root) => return Ok(Self { read_only, ..root }),
+            match opening.try_name(Path::new(&number_at(wanted, wanted.len(), n)), refusal)? {
+                Ok(root) => {
+                    root.owner.iter().for_each(|owner| numbers.note(n, owner));
+                    return Ok(Self { read_only, ..root });
+                }
                 Err(why) => mismatch = mismatch.or(Some(why)),
             }
         }
@@ -340,15 +342,4 @@ fn not_mirrored(name: &Path, why: &str) -> TransferError {
 
 fn is_empty(base: &DirHandle, dir: &Path) -> bool {
     base.list(dir).is_ok_and(|mut names| names.next().is_none())
-}
-
-/// Appends the number. Shortens the name if necessary, and not inside a character.
-fn numbered(name: &OsStr, n: u32) -> OsString {
-    let suffix = if n > 0 { format!(" ({n})") } else { String::new() };
-    let room = name.len().min(MAX_NAME - suffix.len());
-    let end =
-        name.to_str().and_then(|text| (0..=room).rfind(|at| text.is_char_boundary(*at))).unwrap_or(room);
-    let mut name = OsStr::from_bytes(&name.as_bytes()[..end]).to_owned();
-    name.push(suffix);
-    name
 }

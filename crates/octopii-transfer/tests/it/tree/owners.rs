@@ -221,3 +221,43 @@ async fn longest_name_gets_a_number_too() {
         assert_eq!(report.name, Path::new(&expected));
     }
 }
+
+/// Counts the records of owners that a receiver opens.
+#[derive(Debug, Default)]
+struct Counting(std::sync::atomic::AtomicUsize);
+
+impl VfsLayer for Counting {
+    fn inner(&self) -> &dyn Vfs {
+        &RealVfs
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> std::io::Result<FileHandle> {
+        self.0.fetch_add(usize::from(path.ends_with("owner")), std::sync::atomic::Ordering::Relaxed);
+        RealVfs.open(path, mode)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn numbered_directories_of_other_sources_are_not_examined() {
+    let (a, state, vfs) = (Node::new(1), tempfile::tempdir().unwrap(), Arc::new(Counting::default()));
+    let b = with_state(2, Arc::clone(&vfs) as Arc<dyn Vfs>, state.path());
+    let _trees = b.open_trees(|inbox| inbox);
+    let send = async |n: usize| {
+        let source = a.dir.path().join(format!("{n}/conf"));
+        put(&source, "f", n.to_string().as_bytes());
+        let report = a.transfer.send_tree(b.addr(), source, TreeOptions::new("tree")).await.unwrap();
+        assert_eq!(
+            report.name,
+            PathBuf::from(if n == 0 { "conf".to_owned() } else { format!("conf ({n})") })
+        );
+        vfs.0.swap(0, std::sync::atomic::Ordering::Relaxed)
+    };
+    let mut opened = Vec::new();
+    for n in (0..20).chain([2, 19]) {
+        opened.push(send(n).await);
+    }
+    assert_eq!((opened[2], opened[20]), (opened[19], opened[21]), "{opened:?}");
+    // Without the index, a source still finds its copy.
+    fs::remove_dir_all(state.path().join("numbers")).unwrap();
+    send(10).await;
+}

@@ -1,6 +1,7 @@
 //! Place of a received directory: its owner, its file systems, and its files before their rename.
 
 pub(crate) mod leftovers;
+pub(crate) mod numbers;
 pub(crate) mod owner;
 pub(crate) mod probe;
 pub(crate) mod record;

@@ -1,0 +1,83 @@
+//! Index of the numbered copies of one directory. With it, a transfer need not look at the copies of other sources.
+//!
+//! The index is a file in the state directory, with the owner of number n in slot n. It only saves time, and is not
+//! synced: the receiver looks at every copy without a valid slot.
+
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use octopii_vfs::{OpenMode, Vfs};
+
+use super::owner::{Owner, WriteRequest};
+use crate::Digest;
+use crate::digest::checksum;
+
+const DIR: &str = "numbers";
+
+/// Length of a slot in bytes: a checksum, the length of the owner's record, and that record.
+const SLOT: usize = 256;
+/// Slots per read.
+const PAGE: u64 = 1024;
+
+/// Number of the latest copies in which a fresh transfer can continue an interrupted one.
+const CONTINUED: u64 = 16;
+
+/// The index of one name. All methods block.
+pub(crate) struct Numbers<'a> {
+    vfs: &'a dyn Vfs,
+    /// `None` without a state directory.
+    path: Option<PathBuf>,
+}
+
+impl<'a> Numbers<'a> {
+    /// Returns the index for the directory at `unnumbered`, a path without symbolic links.
+    pub(crate) fn new(vfs: &'a dyn Vfs, state_dir: Option<&Path>, unnumbered: &Path) -> Self {
+        let name = Digest::of(unnumbered.as_os_str().as_bytes()).to_string();
+        Self { vfs, path: state_dir.map(|dir| dir.join(DIR).join(&name[..32])) }
+    }
+
+    /// Returns all numbers from 0 on, except those of copies that the sender cannot update.
+    pub(crate) fn candidates(&self, claim: &WriteRequest) -> impl Iterator<Item = u64> {
+        let file = self.path.as_ref().and_then(|path| self.vfs.open(path, OpenMode::Read).ok());
+        let slots = file.as_ref().and_then(|file| file.len().ok()).unwrap_or(0) / SLOT as u64;
+        let mut page = Vec::new();
+        (0..=u64::from(u32::MAX)).filter(move |&n| {
+            let Some(file) = file.as_ref().filter(|_| n < slots) else { return true };
+            if n % PAGE == 0 {
+                page.resize((slots - n).min(PAGE) as usize * SLOT, 0);
+                if file.read_exact_at(&mut page, n * SLOT as u64).is_err() {
+                    page.fill(0);
+                }
+            }
+            let is_continued = !claim.is_fresh || n + CONTINUED >= slots;
+            let owner = decode(&page[(n % PAGE) as usize * SLOT..][..SLOT]);
+            owner.is_none_or(|owner| is_continued && owner.check_sender(claim).is_ok())
+        })
+    }
+
+    /// Records the owner of a numbered copy. The name without a number has no slot: every transfer looks at it.
+    pub(crate) fn note(&self, n: u64, owner: &Owner) {
+        let Some(path) = self.path.as_ref().filter(|_| n > 0) else { return };
+        let record = owner.encode();
+        let mut slot = [&checksum(&[&record])[..], &[record.len() as u8], &record].concat();
+        slot.resize(SLOT, 0);
+        let file = match self.vfs.open(path, OpenMode::ReadWrite) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+                let dir = path.parent().map_or(Ok(()), |dir| self.vfs.create_dir_all(dir));
+                dir.and_then(|()| self.vfs.open(path, OpenMode::CreateNew))
+            }
+            other => other,
+        };
+        if let Err(e) = file.and_then(|file| file.write_all_at(&slot, n * SLOT as u64)) {
+            tracing::debug!(path = %path.display(), "cannot add a numbered directory to its index: {e}");
+        }
+    }
+}
+
+fn decode(slot: &[u8]) -> Option<Owner> {
+    let (expected, rest) = slot.split_first_chunk()?;
+    let (len, rest) = rest.split_first()?;
+    let record = rest.get(..usize::from(*len)).filter(|record| checksum(&[record]) == *expected)?;
+    Owner::decode(record).ok()
+}
