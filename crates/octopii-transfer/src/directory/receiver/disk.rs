@@ -83,7 +83,11 @@ impl ReceiverDisk {
                                 archived,
                             });
                         }
-                        Err(why) => failed.push(Settled::failed(entry, path, why)),
+                        Err(why) => {
+                            // A failed entry replaces nothing.
+                            checked.in_the_way.retain(|dir| *dir != path);
+                            failed.push(Settled::failed(entry, path, why));
+                        }
                     }
                 }
                 Task::Close(closing) => {
