@@ -68,9 +68,17 @@ impl Probe {
 
     fn properties(&self, path: &Path) -> Option<Properties> {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        *known.entry(self.staging.mount_of(path)).or_insert_with(|| {
-            self.measure(path).inspect_err(|e| tracing::debug!("cannot probe the file system: {e}")).ok()
-        })
+        let mount = self.staging.mount_of(path);
+        if let Some(found) = known.get(&mount) {
+            return *found;
+        }
+        let found =
+            self.measure(path).inspect_err(|e| tracing::debug!("cannot probe the file system: {e}")).ok();
+        // The probe can have failed only in this directory. In a dry run, it always fails.
+        if found.is_some() || self.is_dry_run {
+            known.insert(mount, found);
+        }
+        found
     }
 
     fn measure(&self, beside: &Path) -> io::Result<Properties> {
