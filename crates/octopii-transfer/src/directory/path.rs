@@ -1,6 +1,6 @@
 //! Validation of names in a received directory.
 
-use crate::receiver::policy::file_name::{TEMPORARY_PREFIX, check_component};
+use crate::protocol::name::{TEMPORARY_PREFIX, check_component};
 
 /// Maximum length of a name in bytes, as in most file systems.
 pub(crate) const MAX_NAME: usize = 255;

@@ -26,8 +26,8 @@ use crate::directory::policy::TreeDestination;
 use crate::directory::protocol::{Entry, Verdict};
 use crate::directory::report::failed;
 use crate::protocol::framing::Malformed;
+use crate::protocol::name::TEMPORARY_PREFIX;
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::receiver::policy::file_name::TEMPORARY_PREFIX;
 use crate::receiver::write::archived::{ArchiveRules, Archived};
 use crate::{EntryError, EntryOutcome, FailureCode, FailureReason, TransferError};
 

@@ -13,10 +13,9 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use data_encoding::HEXLOWER;
 use octopii_vfs::{FileHandle, FileKind, LockGuard, OpenMode, Vfs, create_dir_all_durable};
 
+use crate::protocol::name::{TEMPORARY_PREFIX, check_file_name};
 use crate::receiver::partial::journal::{Journal, JournalHeader, ResumedContent};
-use crate::receiver::policy::file_name::{
-    TEMPORARY_PREFIX, check_file_name, numbered, taken_numbers, unsupported_name,
-};
+use crate::receiver::policy::file_name::{numbered, taken_numbers, unsupported_name};
 use crate::{Existing, FailureCode, TransferError};
 
 mod sweep;

@@ -3,52 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
-use crate::protocol::name::decode_name;
-
-/// Maximum length of a name in bytes.
-const MAX_NAME: usize = 255;
-
-/// Prefix of partial files. Names from senders must not begin with it.
-pub(crate) const TEMPORARY_PREFIX: &str = ".octopii-";
-
-/// Checks that `name` is a single path component that is safe to create. It has the form of
-/// [`encode_name`](crate::encode_name).
-///
-/// The error describes the defect. These names are refused:
-/// - an empty name, `.` and `..`
-/// - a name with `/` or NUL
-/// - a name longer than 255 bytes
-/// - a name with the prefix of Octopii's partial files
-///
-/// All other characters are valid, so that files keep their names. Control characters can change the state of a
-/// terminal: print names with [`display_path`](crate::display_path).
-pub fn check_file_name(name: &str) -> Result<(), &'static str> {
-    let name = decode_name(name);
-    if name.len() > MAX_NAME {
-        return Err("the name is longer than 255 bytes");
-    }
-    check_component(name.as_bytes())
-}
-
-/// Checks a name of a file or directory, except its length.
-pub(crate) fn check_component(name: &[u8]) -> Result<(), &'static str> {
-    if name.is_empty() {
-        return Err("the name is empty");
-    }
-    if name == b"." || name == b".." {
-        return Err("the name stands for a directory");
-    }
-    if name.contains(&b'/') {
-        return Err("the name contains a slash");
-    }
-    if name.contains(&0) {
-        return Err("the name contains a NUL character");
-    }
-    if name.starts_with(TEMPORARY_PREFIX.as_bytes()) {
-        return Err("the name begins like Octopii's own files");
-    }
-    Ok(())
-}
+use crate::protocol::name::MAX_NAME;
 
 /// Describes a name that the file system does not accept. Mentions the first character that some file systems
 /// do not store.
@@ -107,6 +62,7 @@ pub(crate) fn taken_numbers(mut is_taken: impl FnMut(u64) -> bool) -> Vec<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::check_file_name;
 
     #[test]
     fn plain_names_pass() {

@@ -20,7 +20,7 @@ use super::leftovers::{
 };
 use crate::directory::path::MAX_DIRECTORY_PATH;
 use crate::directory::receiver::requested::RequestedFile;
-use crate::receiver::policy::file_name::TEMPORARY_PREFIX;
+use crate::protocol::name::TEMPORARY_PREFIX;
 
 /// Room in a path for a staging directory and the name of a partial file, in bytes.
 const STAGED_PATH: usize = 96;
