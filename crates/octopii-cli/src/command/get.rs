@@ -6,7 +6,7 @@ use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 
-use octopii::transfer::{Existing, FailureCode, Fetch, FetchError, display_path};
+use octopii::transfer::{Existing, FailureCode, Fetch, FetchError, display_path, encode_name};
 use octopii::{OctopiiRuntime, TransferError};
 use serde_json::json;
 
@@ -71,13 +71,27 @@ async fn fetch_from_host(
         args.name = Some(name.to_owned());
         destination = Path::new(".").join(parent);
     }
+    // The host must not choose what is replaced here.
+    let requested = host.path.file_name().filter(|_| host.path != Path::new("~")).map(encode_name);
+    let has_own_name =
+        args.name.is_some() || args.is_piped() || !(ends_with_slash(&destination) || destination.is_dir());
+    if requested.is_none() && !has_own_name {
+        return Err(Failure::failed(
+            "the path on the host has no name: add --as NAME, or write the whole path",
+        ));
+    }
     let task = Task::Share { archive: args.directory.archive };
     let retries = if args.watch { u32::MAX } else { args.transfer.retries };
     let mut stop = pin!(stop_signal(false)?);
     let plan = Plan { hosts: &[host], task, args: &args.ssh, retries, output };
     let session = Session::open(runtime, plan, stop.as_mut()).await?;
     let delivery = Delivery { node: session.node(), peers: &session.peers(), output, stop, dry_run: false };
-    let outcome = fetch(delivery, &args, session.shared().1, destination).await;
+    let outcome = match session.shared().1 {
+        shared if requested.is_some_and(|name| name != shared) => Err(Failure::failed(
+            "the host offers another name than the requested one, so nothing was written",
+        )),
+        shared => fetch(delivery, &args, shared, destination).await,
+    };
     session.finish(outcome).await
 }
 

@@ -418,3 +418,16 @@ fn a_watching_pull_survives_a_lost_login() {
     scene.put("hosts/web1/logs/today", "the second");
     until("the change arrives", || scene.text("logs/today") == "the second");
 }
+
+/// The home directory of a host can have any name, such as `site`.
+#[test]
+fn a_host_does_not_choose_the_name_of_a_pull() {
+    let scene = Scene::new(&["site"]);
+    scene.put("hosts/site/index.html", "from the host");
+    for source in ["site:", "site:~", "site:."] {
+        failed(&scene.run(&["get", "--delete", source]), 1, "--as");
+    }
+    succeeded(&scene.run(&["get", "site:", "--as", "copy"]));
+    assert_eq!(scene.text("copy/index.html"), "from the host");
+    assert_eq!(scene.text("site/index.html"), "index");
+}
