@@ -232,7 +232,7 @@ impl VfsLayer for Counting {
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> std::io::Result<FileHandle> {
-        self.0.fetch_add(usize::from(path.ends_with("owner")), std::sync::atomic::Ordering::Relaxed);
+        self.0.fetch_add(usize::from(path.ends_with("owner")), Ordering::Relaxed);
         RealVfs.open(path, mode)
     }
 }
@@ -250,7 +250,7 @@ async fn numbered_directories_of_other_sources_are_not_examined() {
             report.name,
             PathBuf::from(if n == 0 { "conf".to_owned() } else { format!("conf ({n})") })
         );
-        vfs.0.swap(0, std::sync::atomic::Ordering::Relaxed)
+        vfs.0.swap(0, Ordering::Relaxed)
     };
     let mut opened = Vec::new();
     for n in (0..20).chain([2, 19]) {
