@@ -188,13 +188,13 @@ pub enum FailureReason {
     UnsupportedType,
     /// The receiver has refused the directory of this entry.
     InRefusedDirectory,
+    /// A reason that this version does not know.
+    Other(u16),
     /// The content has arrived, but the receiver could not set an attribute. Only in
     /// [warnings](TreeReport::warnings).
     Attributes,
     /// The file was removed from the source after the sender had listed it.
     Vanished,
-    /// A reason that this version does not know.
-    Other(u16),
 }
 
 impl FailureReason {
