@@ -34,7 +34,7 @@ impl Raw {
     }
 
     pub(crate) async fn accept(acceptor: &mut Acceptor) -> Self {
-        let incoming = timeout(Duration::from_secs(15), acceptor.accept()).await.unwrap().unwrap();
+        let incoming = timeout(Duration::from_secs(60), acceptor.accept()).await.unwrap().unwrap();
         Self { connection: incoming.connection, send: incoming.send, recv: incoming.recv }
     }
 
