@@ -3,6 +3,7 @@
 mod client;
 mod cluster;
 mod fetch;
+mod http;
 mod node;
 mod parse;
 mod patterns;

@@ -13,6 +13,7 @@ use octopii::{Client, NodeId};
 use tokio::time::{Instant, sleep};
 
 use crate::exit::Failure;
+use crate::http::ANNOUNCEMENT;
 use crate::output::CommandLine;
 
 /// A node in its own process, started from this executable. Dropping the handle kills it. It also stops if
@@ -33,6 +34,8 @@ pub(crate) struct LocalCluster {
     pub(crate) members: BTreeMap<NodeId, SocketAddr>,
     /// Directory with the authority of these nodes. `None` uses the authority of the user.
     pub(crate) authority_dir: Option<PathBuf>,
+    /// Addresses of the HTTP ports.
+    pub(crate) http: BTreeMap<NodeId, SocketAddr>,
 }
 
 /// Time limit for the first answer of a started node.
@@ -45,7 +48,11 @@ impl LocalCluster {
 
     /// Returns the shell command that starts a node again. The data directory contains the other options.
     pub(crate) fn command_line(&self, id: NodeId) -> CommandLine {
-        CommandLine::new("node --data-dir").path(&self.data_dir(id))
+        let line = CommandLine::new("node --data-dir").path(&self.data_dir(id));
+        match self.http.get(&id) {
+            Some(addr) => line.words("--http").arg(addr),
+            None => line,
+        }
     }
 
     /// Starts the process of a member. Use [`NodeProcess::wait_until_ready`] to wait for it.
@@ -61,6 +68,9 @@ impl LocalCluster {
         command.arg("--data-dir").arg(self.data_dir(id));
         if let Some(dir) = &self.authority_dir {
             command.arg("--authority-dir").arg(dir);
+        }
+        if let Some(addr) = self.http.get(&id) {
+            command.arg("--http").arg(addr.to_string());
         }
         for (id, addr) in &self.members {
             command.arg("--member").arg(format!("{id}={addr}"));
@@ -116,6 +126,19 @@ impl NodeProcess {
                 Err(_) => sleep(Duration::from_millis(50)).await,
             }
         }
+    }
+
+    /// Returns the address of the HTTP port, as soon as the node has printed it.
+    pub(crate) async fn http_addr(&self) -> Result<SocketAddr, Failure> {
+        let end = Instant::now() + START_TIMEOUT;
+        let parse = |line: &str| line.strip_prefix(ANNOUNCEMENT)?.strip_prefix("http://")?.parse().ok();
+        while Instant::now() < end {
+            if let Some(addr) = self.output().lines().find_map(parse) {
+                return Ok(addr);
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+        Err(Failure::failed(format!("node {} has no HTTP port: see {}", self.id, self.log.display())))
     }
 
     /// Returns the output of the process so far.

@@ -10,6 +10,7 @@ mod command;
 mod compat;
 mod delivery;
 mod exit;
+mod http;
 mod identity;
 mod local_cluster;
 mod members;

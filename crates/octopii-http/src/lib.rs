@@ -1,1 +1,26 @@
-//! The HTTP port of an Octopii node.
+//! The HTTP port of an Octopii node: a JSON gateway to the store, the methods and the files of the node.
+//!
+//! ```no_run
+//! use octopii::{HttpSettings, OctopiiNode};
+//! use octopii_http::HttpServer;
+//!
+//! # async fn example(node: OctopiiNode) -> Result<(), Box<dyn std::error::Error>> {
+//! let mut settings = HttpSettings::default();
+//! settings.bind = Some("127.0.0.1:4780".parse()?);
+//! let server = HttpServer::start(&node, &settings).await?;
+//! println!("{}", server.url());
+//! server.shutdown().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The server has a thread of its own, so its clients cannot delay the heartbeats of consensus.
+
+mod access;
+mod app;
+mod error;
+mod routes;
+mod server;
+
+pub use error::HttpError;
+pub use server::HttpServer;

@@ -104,7 +104,8 @@ pub use client::Client;
 #[doc(hidden)]
 pub use compat::*;
 pub use config::{
-    Config, ConfigError, IdentitySource, Settings, expand_home, parse_duration, parse_list, parse_size,
+    Config, ConfigError, HttpSettings, IdentitySource, Settings, expand_home, parse_duration, parse_list,
+    parse_size,
 };
 pub use error::{DataDirError, StartError};
 pub use kv::Kv;
@@ -218,7 +219,9 @@ pub mod network {
 
 /// The file system that a node uses, which a test can replace.
 pub mod vfs {
-    pub use octopii_vfs::{RealVfs, Vfs, create_file_durable, decode_text, describe_content};
+    pub use octopii_vfs::{
+        RealVfs, Vfs, create_file_durable, decode_text, describe_content, read_file, read_private_file,
+    };
 }
 
 /// The write-ahead log, for use without a node.

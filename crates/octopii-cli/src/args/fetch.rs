@@ -8,6 +8,7 @@ use clap::Args;
 use octopii::Address;
 use octopii::transfer::{Digest, Existing, encode_name};
 
+use super::http::HttpArgs;
 use super::transfer::{DirectoryArgs, TransferArgs};
 use super::{IdentityArgs, SshArgs, parse};
 use crate::output::CommandLine;
@@ -26,6 +27,8 @@ pub(crate) struct Share {
     pub(crate) bind: SocketAddr,
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,
+    #[command(flatten)]
+    pub(crate) http: HttpArgs,
 }
 
 #[derive(Debug, Args)]

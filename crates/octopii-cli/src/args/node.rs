@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use octopii::{Address, NodeId};
 
+use super::http::HttpArgs;
 use super::parse;
 
 #[derive(Debug, Args)]
@@ -94,4 +95,6 @@ pub(crate) struct Node {
     /// Stop at the end of standard input, so that the node ends with the program that started it
     #[arg(long, hide = true)]
     pub(crate) until_eof: bool,
+    #[command(flatten)]
+    pub(crate) http: HttpArgs,
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::{ArgAction, Args, ValueEnum};
 use octopii::Address;
 
+use super::http::HttpArgs;
 use super::patterns::PatternArgs;
 use super::{Addresses, IdentityArgs, LOCAL_NODES, SshArgs, parse};
 use crate::compat::ExistingNames;
@@ -233,6 +234,8 @@ pub(crate) struct Recv {
     pub(crate) privileged: bool,
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,
+    #[command(flatten)]
+    pub(crate) http: HttpArgs,
 }
 
 impl Recv {

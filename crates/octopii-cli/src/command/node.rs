@@ -14,6 +14,7 @@ use crate::args::Node;
 use crate::command::node::join_token::read_join_token;
 use crate::delivery::printer;
 use crate::exit::Failure;
+use crate::http::HttpPort;
 use crate::output::{CommandLine, Output};
 use crate::process::signals::{reload_signal, stop_signal};
 
@@ -40,12 +41,14 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
     let stop = stop_signal(until_eof)?;
     tokio::pin!(stop);
     let mut reload = reload_signal()?;
+    let http = settings.http.clone();
     let builder = OctopiiNode::builder(config).settings(settings);
     let starting = builder.receive(octopii::transfer::INBOX, policy).start(runtime);
     let node = tokio::select! {
         node = starting => node.map_err(Failure::failed)?,
         () = &mut stop => return Ok(()),
     };
+    let http = HttpPort::open(&node, &http).await?;
     output.result(
         format_args!(
             "node {} listens on {}, data in {}",
@@ -55,6 +58,7 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
         ),
         &json!({ "event": "listening", "node": node.node_id(), "addr": node.local_addr() }),
     );
+    http.announce(*output);
     let (joined, added) = (node.joined(), node.join_cluster(&members, replace));
     tokio::pin!(joined, added);
     let (mut joining, mut adding) = (true, false);
@@ -69,13 +73,16 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
     let outcome = loop {
         tokio::select! {
             () = &mut stop => break Ok(()),
-            () = reload.requested() => match node.reload_identity().await {
-                Ok(changed) => output.result(
-                    if changed { "a new identity is in use" } else { "the identity has not changed" },
-                    &json!({ "event": "reloaded", "changed": changed }),
-                ),
-                Err(e) => tracing::error!("cannot reload the identity, so the current one stays in use: {e}"),
-            },
+            () = reload.requested() => {
+                http.reload_certificate().await;
+                match node.reload_identity().await {
+                    Ok(changed) => output.result(
+                        if changed { "a new identity is in use" } else { "the identity has not changed" },
+                        &json!({ "event": "reloaded", "changed": changed }),
+                    ),
+                    Err(e) => tracing::error!("cannot reload the identity, so the current one stays in use: {e}"),
+                }
+            }
             outcome = &mut joined, if joining => {
                 joining = false;
                 match outcome {
@@ -112,6 +119,7 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
             Some(chunk) = arrivals.recv() => printer::received_file(*output, &chunk),
         }
     };
+    http.close().await;
     node.shutdown().await;
     // Report files that were acknowledged during the shutdown.
     while let Ok(chunk) = arrivals.try_recv() {
@@ -143,6 +151,7 @@ fn config(args: Node) -> Result<(Config, Settings), Failure> {
         Config::load_with_settings(args.config.as_deref()).map_err(Failure::failed)?;
     settings.advertise = args.advertise.or(settings.advertise);
     settings.no_form |= args.no_form;
+    settings.http = args.http.apply(settings.http);
     if let Some(dir) = args.data_dir {
         config.data_dir = dir;
     }

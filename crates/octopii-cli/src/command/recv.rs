@@ -9,7 +9,7 @@ use std::path::Path;
 use std::pin::pin;
 
 use octopii::transfer::{INBOX, InboxPolicy, Pairing, PairingError, TicketUse, TreeInbox, display_path};
-use octopii::{OctopiiNode, OctopiiRuntime};
+use octopii::{HttpSettings, OctopiiNode, OctopiiRuntime};
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -19,6 +19,7 @@ use crate::command::recv::arrival::Arrival;
 use crate::command::recv::progress::ReceiveBars;
 use crate::command::recv::stdout::Stdout;
 use crate::exit::Failure;
+use crate::http::HttpPort;
 use crate::identity::{check_bind, start_temporary_node};
 use crate::output::{CommandLine, Output, counted};
 use crate::process::signals::stop_signal;
@@ -31,7 +32,11 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, mut args: Rec
     if args.bind.is_some() && ticket.is_some() {
         exit_with_usage_error("use either a ticket or --bind, not both");
     }
-    let for_peers = ticket.is_none() && (args.bind.is_some() || args.identity.identity.is_some());
+    let has_http = args.http.http.is_some();
+    if has_http && (ticket.is_some() || args.stdout) {
+        exit_with_usage_error("--http works neither with a ticket nor with --stdout");
+    }
+    let for_peers = ticket.is_none() && (args.bind.is_some() || args.identity.identity.is_some() || has_http);
     if for_peers && args.issued.advertise.is_some() {
         exit_with_usage_error(
             "--advertise is for a printed ticket: use --listen instead of --bind and --identity",
@@ -111,7 +116,8 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, mut args: Rec
     if let Some(pairing) = pairing {
         pairing.close().await;
     }
-    if let Some((node, _dir)) = node {
+    if let Some((node, http, _dir)) = node {
+        http.close().await;
         node.shutdown().await;
     }
     // Report files that were acknowledged during the shutdown.
@@ -160,7 +166,7 @@ async fn listen(
     bars: &ReceiveBars,
     arrived: mpsc::Sender<Arrival>,
     stdout: Option<&Stdout>,
-) -> Result<(OctopiiNode, TempDir), Failure> {
+) -> Result<(OctopiiNode, HttpPort, TempDir), Failure> {
     let (files, trees) = policies(args, arrived);
     let (files, trees) = (bars.watch(files), bars.watch(trees));
     let identity = args.identity.identity.as_deref();
@@ -172,12 +178,14 @@ async fn listen(
             None => builder.receive(INBOX, files).receive_trees(INBOX, trees),
         })
         .await?;
+    let http = HttpPort::open(&node, &args.http.apply(HttpSettings::default())).await?;
     let into = if args.stdout { Path::new("standard output") } else { &args.dir };
     output.result(
         format_args!("receiving into {} on {}", display_path(into), node.local_addr()),
         &json!({ "event": "listening", "addr": node.local_addr() }),
     );
-    Ok((node, dir))
+    http.announce(output);
+    Ok((node, http, dir))
 }
 
 /// Address for local nodes.

@@ -1,11 +1,12 @@
 //! `octopii share`.
 
 use octopii::transfer::SharedPath;
-use octopii::{NodeBuilder, OctopiiRuntime};
+use octopii::{HttpSettings, NodeBuilder, OctopiiRuntime};
 use serde_json::json;
 
 use crate::args::Share;
 use crate::exit::Failure;
+use crate::http::HttpPort;
 use crate::identity::{check_bind, start_temporary_node};
 use crate::output::{CommandLine, Output};
 use crate::process::signals::stop_signal;
@@ -21,6 +22,7 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Share) 
             .fold(builder, NodeBuilder::share_path)
     })
     .await?;
+    let http = HttpPort::open(&node, &args.http.apply(HttpSettings::default())).await?;
     let addr = node.local_addr();
     // No peer can dial the unspecified address.
     let host = if addr.ip().is_unspecified() { format!("HOST:{}", addr.port()) } else { addr.to_string() };
@@ -29,7 +31,9 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Share) 
         format_args!("sharing on {addr}; list the files with `{ls}`"),
         &json!({ "event": "listening", "addr": addr }),
     );
+    http.announce(*output);
     stop.await;
+    http.close().await;
     node.shutdown().await;
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! `octopii up`.
 
+use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use octopii::raft::KvCommand;
@@ -24,7 +25,8 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Up) -> 
     std::fs::create_dir_all(&args.dir)
         .map_err(|e| Failure::failed(format!("{}: {e}", args.dir.display())))?;
     let members = (1u16..=3).map(|n| (n.into(), ([127, 0, 0, 1], args.base_port + n - 1).into())).collect();
-    let cluster = LocalCluster { dir: args.dir, members, authority_dir: None };
+    let http = (1u16..=3).map(|n| (n.into(), http_addr(args.base_port, n))).collect();
+    let mut cluster = LocalCluster { dir: args.dir, members, authority_dir: None, http };
     let nodes = cluster.members.values().copied();
     let client = Client::new(runtime, &identity::load(None, None)?, nodes, Duration::from_secs(5))
         .map_err(Failure::failed)?;
@@ -34,7 +36,7 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Up) -> 
     }
     let outcome = tokio::select! {
         () = &mut stop => Ok(()),
-        outcome = ready(&mut processes, &client) => outcome,
+        outcome = ready(&mut cluster, &mut processes, &client) => outcome,
     };
     if outcome.is_ok() {
         describe(*output, &cluster, &processes);
@@ -49,10 +51,22 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Up) -> 
     outcome
 }
 
+/// Returns the usual HTTP address of the node `n`, or any free port if another cluster may need that one.
+fn http_addr(base_port: u16, n: u16) -> SocketAddr {
+    let usual = SocketAddr::from(([127, 0, 0, 1], 4779 + n));
+    let is_free = base_port == crate::args::DEFAULT_PORT && TcpListener::bind(usual).is_ok();
+    if is_free { usual } else { SocketAddr::new(usual.ip(), 0) }
+}
+
 /// Waits until every node answers and the cluster accepts writes.
-async fn ready(processes: &mut [NodeProcess], client: &Client) -> Result<(), Failure> {
+async fn ready(
+    cluster: &mut LocalCluster,
+    processes: &mut [NodeProcess],
+    client: &Client,
+) -> Result<(), Failure> {
     for process in processes {
         process.wait_until_ready(client).await?;
+        cluster.http.insert(process.id, process.http_addr().await?);
     }
     // Replaces a value with the same value. This goes through the log like every write, but changes nothing.
     let value = Some(Vec::new());
@@ -72,15 +86,16 @@ async fn ready(processes: &mut [NodeProcess], client: &Client) -> Result<(), Fai
 
 fn describe(output: Output, cluster: &LocalCluster, processes: &[NodeProcess]) {
     for process in processes {
+        let url = format!("http://{}", cluster.http[&process.id]);
         output.result(
             format_args!(
-                "node {}  {}  process {}  {}",
+                "node {}  {}  {url}  process {}  {}",
                 process.id,
                 process.addr,
                 process.pid(),
                 display_path(&process.data_dir)
             ),
-            &json!({ "node": process.id, "addr": process.addr, "pid": process.pid() })
+            &json!({ "node": process.id, "addr": process.addr, "url": url, "pid": process.pid() })
                 .with_name("data_dir", &process.data_dir),
         );
     }

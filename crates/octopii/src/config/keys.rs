@@ -103,6 +103,13 @@ keys! { |draft, value|
     settings.advertise = Some(value.parse()?);
     settings.no_form = value.flag()?;
 
+    settings.http.bind = Some(value.parse().map_err(|_| "expected an IP address and a port, such as 127.0.0.1:4780")?);
+    settings.http.certificate = Some(value.path()?);
+    settings.http.key = Some(value.path()?);
+    settings.http.token_file = Some(value.path()?);
+    settings.http.hosts = value.list();
+    settings.http.connections = value.number(COUNT)?;
+
     config.limits.handshakes = value.number(COUNT)?;
     config.limits.handshake_timeout = value.time(LEAST_TIMEOUT..)?;
     config.limits.incoming_buffer = value.size(LEAST_BUFFER..)?;

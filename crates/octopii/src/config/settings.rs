@@ -1,5 +1,7 @@
 //! Settings beyond [`Config`](crate::Config), from code or from the same file.
 
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use octopii_rpc::ClientOptions;
@@ -40,6 +42,40 @@ pub struct Settings {
     pub endpoint: EndpointSettings,
     /// Sizes of the write-ahead log.
     pub wal: WalSettings,
+    /// The HTTP port. The node does not open it: give these settings to the crate `octopii-http`.
+    pub http: HttpSettings,
+}
+
+/// Settings of the HTTP port, for the crate `octopii-http`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HttpSettings {
+    /// TCP address to listen on. Any address but loopback needs a certificate and a key. Default: none.
+    pub bind: Option<SocketAddr>,
+    /// PEM file with the certificate chain for TLS. Default: none.
+    pub certificate: Option<PathBuf>,
+    /// PEM file with the private key for TLS. Default: none.
+    pub key: Option<PathBuf>,
+    /// File with a bearer token for this node alone, which cannot use the store. The server creates a missing file.
+    /// Default: none, or `http-token` in the data directory of a node without consensus.
+    pub token_file: Option<PathBuf>,
+    /// Further names in the header `Host`, such as that of a proxy. Default: none.
+    pub hosts: Vec<String>,
+    /// Maximum number of connections. Each takes a file descriptor, which the log and the store need too. Default: 512.
+    pub connections: usize,
+}
+
+impl Default for HttpSettings {
+    fn default() -> Self {
+        Self {
+            bind: None,
+            certificate: None,
+            key: None,
+            token_file: None,
+            hosts: Vec::new(),
+            connections: 512,
+        }
+    }
 }
 
 /// Settings of connections. `None`, the default of each field, keeps the value of the

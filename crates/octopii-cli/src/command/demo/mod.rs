@@ -74,7 +74,12 @@ impl<'a> DemoCluster<'a> {
         let started = Instant::now();
         let authority_dir = dir.join("authority");
         let members = (1..).zip(free_addresses(NODES)?).collect();
-        let cluster = LocalCluster { dir, members, authority_dir: Some(authority_dir.clone()) };
+        let cluster = LocalCluster {
+            dir,
+            members,
+            authority_dir: Some(authority_dir.clone()),
+            http: Default::default(),
+        };
         let identity = identity::load(None, Some(&authority_dir))?;
         let nodes = cluster.members.values().copied();
         let client =

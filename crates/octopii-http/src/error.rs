@@ -1,0 +1,106 @@
+//! Errors of the server and of its requests.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use axum::Json;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use octopii::{Code, Status};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// Error of [`HttpServer::start`](crate::HttpServer::start).
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum HttpError {
+    /// The settings contain no address.
+    #[error("the HTTP port has no address: set http.bind, such as 127.0.0.1:4780")]
+    NoAddress,
+    /// The address is not on loopback, and the settings contain no certificate.
+    #[error(
+        "other machines can reach {0}, so HTTP needs TLS there: add --http-certificate FILE and --http-key FILE \
+         (http.certificate and http.key), or use 127.0.0.1"
+    )]
+    NeedsTls(SocketAddr),
+    /// The settings contain only one of certificate and key.
+    #[error("TLS needs both http.certificate and http.key")]
+    IncompleteTls,
+    /// A certificate, key or token file is not usable.
+    #[error("{}: {reason}", path.display())]
+    File {
+        /// Path of the file.
+        path: PathBuf,
+        /// Cause and remedy.
+        reason: String,
+    },
+    /// The server cannot listen on the address.
+    #[error("cannot listen for HTTP on {addr}: {source}; port 0 selects a free port")]
+    Listen {
+        /// The address.
+        addr: SocketAddr,
+        /// Cause of the error.
+        source: io::Error,
+    },
+}
+
+/// Failure of a request.
+#[derive(Debug, Clone, Serialize, ToSchema)]
+#[schema(as = Error)]
+pub(crate) struct ApiError {
+    #[serde(skip)]
+    pub(crate) status: StatusCode,
+    /// Kind of the failure, for programs.
+    pub(crate) code: &'static str,
+    /// Cause and remedy, for people.
+    pub(crate) message: String,
+}
+
+impl ApiError {
+    pub(crate) fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
+        Self { status, code, message: message.into() }
+    }
+
+    pub(crate) fn of(code: Code, message: impl Into<String>) -> Self {
+        let (status, code) = match code {
+            Code::InvalidArgument => (StatusCode::BAD_REQUEST, "invalid_argument"),
+            Code::PermissionDenied => (StatusCode::FORBIDDEN, "permission_denied"),
+            Code::NotFound | Code::Unimplemented => (StatusCode::NOT_FOUND, "not_found"),
+            Code::AlreadyExists => (StatusCode::CONFLICT, "already_exists"),
+            Code::FailedPrecondition => (StatusCode::CONFLICT, "failed_precondition"),
+            Code::Aborted => (StatusCode::CONFLICT, "aborted"),
+            Code::ResourceExhausted => (StatusCode::TOO_MANY_REQUESTS, "resource_exhausted"),
+            Code::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
+            Code::Unknown | Code::DeadlineExceeded | Code::Cancelled => {
+                (StatusCode::GATEWAY_TIMEOUT, "outcome_unknown")
+            }
+            _ => (StatusCode::INTERNAL_SERVER_ERROR, "internal"),
+        };
+        Self::new(status, code, message)
+    }
+
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self::of(Code::InvalidArgument, message)
+    }
+
+    pub(crate) fn unauthenticated(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, "unauthenticated", message)
+    }
+}
+
+impl From<Status> for ApiError {
+    fn from(status: Status) -> Self {
+        Self::of(status.code, status.message)
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let mut response = (self.status, Json(&self)).into_response();
+        if self.status == StatusCode::UNAUTHORIZED {
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        response
+    }
+}

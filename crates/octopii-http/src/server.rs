@@ -1,0 +1,151 @@
+//! The listener and its lifetime.
+
+mod connection;
+mod guard;
+mod stall;
+mod tls;
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use octopii::{HttpSettings, OctopiiNode, OctopiiRuntime, RuntimeOptions};
+use tokio::net::{TcpListener, TcpSocket};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use self::connection::{Connections, Shared};
+use self::tls::Tls;
+use crate::access::read_token_file;
+use crate::app::App;
+use crate::error::HttpError;
+use crate::routes::router;
+
+/// Time for requests in progress to end at a shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Pause after a failure to accept a connection, such as a lack of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// The running HTTP port of a node. Dropping it closes all connections.
+pub struct HttpServer {
+    addr: SocketAddr,
+    token_file: Option<PathBuf>,
+    shared: Arc<Shared>,
+    accepting: AbortOnDropHandle<()>,
+    _runtime: OctopiiRuntime,
+}
+
+impl HttpServer {
+    /// Listens on [`HttpSettings::bind`]. Any address but loopback needs a certificate and a key.
+    ///
+    /// The server keeps a handle to the node. Shut the server down before the node.
+    pub async fn start(node: &OctopiiNode, settings: &HttpSettings) -> Result<Self, HttpError> {
+        let addr = settings.bind.ok_or(HttpError::NoAddress)?;
+        let files = match (&settings.certificate, &settings.key) {
+            (Some(certificate), Some(key)) => Some((certificate.clone(), key.clone())),
+            (None, None) if addr.ip().to_canonical().is_loopback() => None,
+            (None, None) => return Err(HttpError::NeedsTls(addr)),
+            _ => return Err(HttpError::IncompleteTls),
+        };
+        // Without a cluster, there are no other tokens.
+        let own_file = || node.consensus_status().is_none().then(|| node.data_dir().join("http-token"));
+        let token_file = settings.token_file.clone().or_else(own_file);
+        let path = token_file.clone();
+        let reading = node.executor().blocking(move || {
+            let tls = files.map(|(certificate, key)| Tls::load(certificate, key)).transpose()?;
+            Ok::<_, HttpError>((tls, path.as_deref().map(read_token_file).transpose()?))
+        });
+        let (tls, file_token) = reading.await?;
+
+        let failed = |source| HttpError::Listen { addr, source };
+        let mut options = RuntimeOptions::default();
+        (options.threads, options.name) = (1, "octopii-http".to_owned());
+        let runtime = OctopiiRuntime::with_options(options).map_err(failed)?;
+        let listener = runtime.block_on(async { listen(addr) }).map_err(failed)?;
+        let addr = listener.local_addr().map_err(failed)?;
+        let stopping = CancellationToken::new();
+        let app = Arc::new(App { node: node.clone(), file_token, stopping });
+        let shared =
+            Arc::new(Shared { router: router(Arc::clone(&app)), app, tls, hosts: settings.hosts.clone() });
+        let connections = Connections::new(Arc::clone(&shared), settings.connections);
+        let accepting =
+            AbortOnDropHandle::new(runtime.spawn(accept(listener, Arc::clone(&shared), connections)));
+        Ok(Self { addr, token_file, shared, accepting, _runtime: runtime })
+    }
+
+    /// Returns the address that the server listens on.
+    pub fn local_addr(&self) -> SocketAddr {
+        self.addr
+    }
+
+    /// Returns the URL of the server, without a slash at the end.
+    pub fn url(&self) -> String {
+        format!("{}://{}", if self.shared.tls.is_some() { "https" } else { "http" }, self.addr)
+    }
+
+    /// Returns the file with the token of this server. A node without consensus always has one.
+    pub fn token_file(&self) -> Option<&Path> {
+        self.token_file.as_deref()
+    }
+
+    /// Reads certificate and key again, and uses them for new connections. After an error, the current ones stay in use.
+    pub async fn reload_certificate(&self) -> Result<(), HttpError> {
+        let shared = Arc::clone(&self.shared);
+        self.shared
+            .app
+            .node
+            .executor()
+            .blocking(move || shared.tls.as_ref().map_or(Ok(()), Tls::reload))
+            .await
+    }
+
+    /// Closes the port and ends all watches. Other requests in progress have 2 s to end.
+    pub async fn shutdown(mut self) {
+        self.shared.app.stopping.cancel();
+        if let Err(e) = (&mut self.accepting).await {
+            tracing::error!("the HTTP server has failed: {e}");
+        }
+    }
+}
+
+impl std::fmt::Debug for HttpServer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("HttpServer").field("addr", &self.addr).finish_non_exhaustive()
+    }
+}
+
+/// Returns a listener that belongs to the current runtime.
+fn listen(addr: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // A restarted node must not wait for the closed connections of its predecessor.
+    socket.set_reuseaddr(true)?;
+    socket.bind(addr)?;
+    socket.listen(1024)
+}
+
+async fn accept(listener: TcpListener, shared: Arc<Shared>, mut connections: Connections) {
+    let mut has_warned = false;
+    loop {
+        tokio::select! {
+            biased;
+            () = shared.app.stopping.cancelled() => break,
+            Some(()) = connections.next_closed() => {}
+            accepted = listener.accept() => match accepted {
+                Ok((stream, _)) => {
+                    has_warned = false;
+                    connections.serve(stream).await;
+                }
+                Err(e) => {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        tracing::warn!("cannot accept HTTP connections: {e}");
+                    }
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+            },
+        }
+    }
+    drop(listener);
+    connections.close(DRAIN_TIMEOUT).await;
+}

@@ -1,0 +1,167 @@
+//! The open connections, with their limits.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::{HeaderValue, Request, header};
+use axum::response::{IntoResponse, Response};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use octopii::Code;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::timeout;
+
+use super::guard;
+use super::stall::StallLimit;
+use super::tls::Tls;
+use crate::access::Trust;
+use crate::app::App;
+use crate::error::ApiError;
+
+/// Time for the handshake of TLS, and for the head of each request. It also ends idle connections.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Size of the buffers of a connection in bytes. It limits the head of a request.
+const BUFFER: usize = 64 << 10;
+
+/// Number of connections above the limit that can wait for their refusal.
+const REFUSALS: usize = 16;
+
+/// Time for which a closed connection discards input.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// State that all connections share.
+pub(super) struct Shared {
+    pub(super) app: Arc<App>,
+    pub(super) router: Router,
+    pub(super) tls: Option<Tls>,
+    pub(super) hosts: Vec<String>,
+}
+
+pub(super) struct Connections {
+    shared: Arc<Shared>,
+    limit: usize,
+    tasks: JoinSet<()>,
+    /// The connections that had shown no token when they were last checked, oldest first.
+    anonymous: VecDeque<(Trust, AbortHandle)>,
+}
+
+impl Connections {
+    pub(super) fn new(shared: Arc<Shared>, limit: usize) -> Self {
+        Self { shared, limit, tasks: JoinSet::new(), anonymous: VecDeque::new() }
+    }
+
+    /// Serves a new connection. At the limit, it replaces the oldest one without a token, so that strangers cannot keep
+    /// the clients out.
+    pub(super) async fn serve(&mut self, stream: TcpStream) {
+        self.anonymous.retain(|(trust, task)| !trust.is_trusted() && !task.is_finished());
+        let is_full = self.tasks.len() - self.anonymous.len() >= self.limit;
+        if self.tasks.len() >= self.limit + if is_full { REFUSALS } else { 0 } {
+            let Some((_, oldest)) = self.anonymous.pop_front() else { return };
+            oldest.abort();
+            self.next_closed().await;
+        }
+        let trust = Trust::default();
+        let serving = handshake(stream, Arc::clone(&self.shared), trust.clone(), is_full);
+        self.anonymous.push_back((trust, self.tasks.spawn_on(serving, &Handle::current())));
+    }
+
+    /// Waits for the end of a connection. Returns `None` if there is none. Cancel-safe.
+    pub(super) async fn next_closed(&mut self) -> Option<()> {
+        // The panic of a handler is in the log, and ends only its connection.
+        self.tasks.join_next().await.map(drop)
+    }
+
+    /// Waits up to `limit` for the connections to end, and closes the rest.
+    pub(super) async fn close(mut self, limit: Duration) {
+        let _ = timeout(limit, async { while self.next_closed().await.is_some() {} }).await;
+        self.tasks.shutdown().await;
+    }
+}
+
+async fn handshake(stream: TcpStream, shared: Arc<Shared>, trust: Trust, is_full: bool) {
+    // An error means that the client is gone, which the first read shows too.
+    let _ = stream.set_nodelay(true);
+    let stream = StallLimit::new(stream);
+    match shared.tls.as_ref().map(Tls::acceptor) {
+        None => serve(stream, shared, trust, is_full).await,
+        Some(acceptor) => match timeout(HEAD_TIMEOUT, acceptor.accept(stream)).await {
+            Ok(Ok(stream)) => serve(stream, shared, trust, is_full).await,
+            Ok(Err(e)) => tracing::debug!("a TLS handshake of HTTP has failed: {e}"),
+            Err(_) => {}
+        },
+    }
+}
+
+async fn serve<S>(stream: S, shared: Arc<Shared>, trust: Trust, is_full: bool)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let stopping = shared.app.stopping.clone();
+    let router = TowerToHyperService::new(shared.router.clone());
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        let checked = match is_full {
+            true => Err(ApiError::of(
+                Code::Unavailable,
+                "this node has too many HTTP connections: use another node, or raise http.connections",
+            )),
+            false => guard::check(&request, &shared.hosts, shared.tls.as_ref()),
+        };
+        request.extensions_mut().insert(trust.clone());
+        let responding = checked.map(|()| router.call(request));
+        async move {
+            Ok::<_, Infallible>(protect(match responding {
+                Ok(responding) => responding.await?,
+                Err(refusal) => refusal.into_response(),
+            }))
+        }
+    });
+    let mut stream = TokioIo::new(stream);
+    {
+        let mut builder = http1::Builder::new();
+        builder
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEAD_TIMEOUT)
+            .max_buf_size(BUFFER)
+            .keep_alive(!is_full);
+        let mut connection = pin!(builder.serve_connection(&mut stream, service));
+        let served = tokio::select! {
+            biased;
+            served = &mut connection => served,
+            () = stopping.cancelled() => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
+        };
+        if let Err(e) = served {
+            tracing::debug!("an HTTP connection has ended: {e}");
+        }
+    }
+    if !stopping.is_cancelled() {
+        // Closing with unread input resets the connection, and the client would lose the refusal of its request.
+        let mut stream = stream.into_inner();
+        let lingering = async {
+            stream.shutdown().await?;
+            tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+        };
+        let _ = timeout(LINGER, lingering).await;
+    }
+}
+
+/// Keeps browsers from storing a response, and from running it as a page.
+fn protect(mut response: Response) -> Response {
+    let headers = response.headers_mut();
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+    response
+}

@@ -1,0 +1,41 @@
+//! Checks of every request, before its route.
+
+use std::net::IpAddr;
+
+use axum::http::uri::Authority;
+use axum::http::{Request, StatusCode, header};
+
+use super::tls::Tls;
+use crate::error::ApiError;
+
+/// Refuses requests that a foreign web page can make a browser send, and paths that lead upwards.
+pub(super) fn check<B>(request: &Request<B>, hosts: &[String], tls: Option<&Tls>) -> Result<(), ApiError> {
+    let headers = request.headers();
+    let host = headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let host = host.ok_or_else(|| ApiError::invalid("the request needs a valid header Host"))?;
+    if !is_own(host.host(), hosts, tls) {
+        let message = "the header Host names another server: if this name is right, add it to http.hosts";
+        return Err(ApiError::new(StatusCode::MISDIRECTED_REQUEST, "foreign_host", message));
+    }
+    if let Some(origin) = headers.get(header::ORIGIN) {
+        // A proxy can end TLS, so the scheme can differ from that of this server.
+        let authority = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
+        if authority.is_none_or(|(_, authority)| host != *authority) {
+            let message = "pages of another origin cannot use this server";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, "foreign_origin", message));
+        }
+    }
+    if request.uri().path().split('/').any(|segment| segment == "..") {
+        return Err(ApiError::invalid("a path cannot contain `..`: in a key, write its slashes as %2F"));
+    }
+    Ok(())
+}
+
+/// A foreign page can point its own name at this server, but it cannot have an IP address of this server as its name.
+fn is_own(host: &str, hosts: &[String], tls: Option<&Tls>) -> bool {
+    let is_known = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(ip) => tls.is_some() || ip.to_canonical().is_loopback(),
+        Err(_) => host.eq_ignore_ascii_case("localhost") || tls.is_some_and(|tls| tls.has_name(host)),
+    };
+    is_known || hosts.iter().any(|own| own.eq_ignore_ascii_case(host))
+}

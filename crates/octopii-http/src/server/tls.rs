@@ -1,0 +1,74 @@
+//! The certificate of the HTTP port.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use octopii::vfs::{RealVfs, read_file};
+use rustls::ServerConfig;
+use rustls::client::verify_server_name;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::ParsedCertificate;
+use tokio_rustls::TlsAcceptor;
+
+use crate::error::HttpError;
+
+pub(super) struct Tls {
+    certificate: PathBuf,
+    key: PathBuf,
+    current: Mutex<Loaded>,
+}
+
+struct Loaded {
+    acceptor: TlsAcceptor,
+    leaf: CertificateDer<'static>,
+}
+
+impl Tls {
+    /// Reads two PEM files. Blocks.
+    pub(super) fn load(certificate: PathBuf, key: PathBuf) -> Result<Self, HttpError> {
+        Ok(Self { current: Mutex::new(read(&certificate, &key)?), certificate, key })
+    }
+
+    /// Reads the files again. Blocks.
+    pub(super) fn reload(&self) -> Result<(), HttpError> {
+        let loaded = read(&self.certificate, &self.key)?;
+        *self.current() = loaded;
+        Ok(())
+    }
+
+    pub(super) fn acceptor(&self) -> TlsAcceptor {
+        self.current().acceptor.clone()
+    }
+
+    /// Returns whether the certificate is valid for a host name.
+    pub(super) fn has_name(&self, host: &str) -> bool {
+        match (ParsedCertificate::try_from(&self.current().leaf), ServerName::try_from(host)) {
+            (Ok(leaf), Ok(name)) => verify_server_name(&leaf, &name).is_ok(),
+            _ => false,
+        }
+    }
+
+    fn current(&self) -> MutexGuard<'_, Loaded> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn read(certificate: &Path, key: &Path) -> Result<Loaded, HttpError> {
+    let failed =
+        |path: &Path, reason: &str| HttpError::File { path: path.to_owned(), reason: reason.to_owned() };
+    let content = |path| read_file(&RealVfs, path, 1 << 20).map_err(|e| failed(path, &e.to_string()));
+    // The errors of the parser can quote the key.
+    let chain: Vec<_> =
+        CertificateDer::pem_slice_iter(&content(certificate)?).collect::<Result<_, _>>().unwrap_or_default();
+    let leaf =
+        chain.first().cloned().ok_or_else(|| failed(certificate, "it contains no certificate in PEM"))?;
+    let secret = PrivateKeyDer::from_pem_slice(&content(key)?)
+        .map_err(|_| failed(key, "it contains no private key in PEM without a password"))?;
+    let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, secret))
+        .map_err(|e| failed(key, &format!("it is not usable with {}: {e}", certificate.display())))?;
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(Loaded { acceptor: Arc::new(config).into(), leaf })
+}
