@@ -42,6 +42,7 @@ use crate::network::removal::Removal;
 use crate::protocol::proposal::{Command, OpenProposal, ProposalId, Proposer};
 use crate::snapshot::stream::to_stream;
 use crate::state_machine::Rejected;
+use crate::stats::{self, Stats};
 use crate::store::disk_machine::AnyStateMachine;
 
 /// Resources and settings for [`Consensus::start`].
@@ -189,6 +190,7 @@ impl Consensus {
     async fn submit(&self, command: Command, open: Option<OpenProposal>) -> Result<Bytes, ConsensusError> {
         let (size, limit) = (command.payload.len(), self.inner.config.max_command);
         if size > limit {
+            self.inner.leader.network.endpoint.monitor().hit(stats::COMMAND_SIZE);
             return Err(ConsensusError::TooLarge { size, limit });
         }
         if let Some(machine) = &self.inner.machine.disk_machine {
@@ -289,6 +291,23 @@ impl Consensus {
         match self.inner.leader.operations.local.second_cluster() {
             Some(error) => Status { role: Role::Stopped, stopped: Some(error.to_string()), ..status },
             None => status,
+        }
+    }
+
+    /// Returns counters, latencies and the size of the store. Sends no requests.
+    pub fn stats(&self) -> Stats {
+        let Inner { leader, machine, removal, config, log, .. } = &*self.inner;
+        let counters = &leader.network.counters;
+        let revision = machine.applied().borrow().revision;
+        Stats {
+            has_quorum: background::events::has_quorum(&leader.operations.local, removal, config),
+            leader_changes: counters.leader_changes.load(std::sync::atomic::Ordering::Relaxed),
+            revision,
+            proposals: counters.proposals.stats(),
+            queries: counters.queries.stats(),
+            syncs: log.syncs(),
+            store_bytes: machine.is_on_disk.then(|| machine.stored_bytes()),
+            store_room: machine.is_on_disk.then(|| machine.room.own().max(0).unsigned_abs()),
         }
     }
 
@@ -431,11 +450,13 @@ impl Inner {
         let deadline = self.executor.deadline(waited);
         let permit = match Arc::clone(&queue.permits).try_acquire_owned() {
             Ok(permit) => Some(permit),
-            Err(_) => self
-                .executor
-                .timeout(waited, Arc::clone(&queue.permits).acquire_owned())
-                .await
-                .and_then(Result::ok),
+            Err(_) => {
+                self.leader.network.endpoint.monitor().hit(stats::IN_FLIGHT);
+                self.executor
+                    .timeout(waited, Arc::clone(&queue.permits).acquire_owned())
+                    .await
+                    .and_then(Result::ok)
+            }
         };
         let (reply, answer) = oneshot::channel();
         // After a shutdown, this drops `reply`.

@@ -30,6 +30,7 @@ mod network;
 mod protocol;
 mod snapshot;
 mod state_machine;
+mod stats;
 mod store;
 pub mod testing;
 mod version;
@@ -52,6 +53,7 @@ pub use snapshot::stream::BackupVerifier;
 #[doc(hidden)]
 pub use state_machine::typed::TypedMachine;
 pub use state_machine::{Rejected, SnapshotSource, StateMachine};
+pub use stats::{RequestStats, Stats};
 pub use store::Entries;
 pub use store::disk_machine::{AnyStateMachine, DiskStateMachine, MachineError};
 pub use store::state::{StateView, StateWriter};

@@ -13,6 +13,7 @@ use tokio::task::AbortHandle;
 
 use crate::Router;
 use crate::server::admission::Admission;
+pub use crate::server::admission::ServerStats;
 
 /// Limits of a [`Server`].
 #[derive(Debug, Clone)]
@@ -109,7 +110,7 @@ impl Server {
         options: ServerOptions,
     ) -> Result<Self, AcceptorTaken> {
         let acceptor = endpoint.acceptor(kind)?;
-        let admission = Arc::new(Admission::new(&options));
+        let admission = Arc::new(Admission::new(&options, Arc::clone(endpoint.monitor())));
         let executor = endpoint.executor().clone();
         let shared = Arc::new(ServerShared { executor, router, options, admission: Arc::clone(&admission) });
         let accepting = endpoint.executor().spawn(accept(acceptor, shared)).abort_handle();
@@ -119,6 +120,16 @@ impl Server {
     /// Returns the number of calls in progress.
     pub fn active_calls(&self) -> usize {
         self.admission.active_calls()
+    }
+
+    /// Returns the number and the latency of the calls so far.
+    pub fn stats(&self) -> ServerStats {
+        self.admission.stats()
+    }
+
+    /// Returns whether the server refuses new calls, after [`drain`](Self::drain).
+    pub fn is_draining(&self) -> bool {
+        self.admission.is_stopped()
     }
 
     /// Stops new calls, and waits at most `limit` for those in progress. Returns the number of calls that are

@@ -38,6 +38,7 @@ mod receiver;
 mod sender;
 mod service;
 mod shared;
+mod tracker;
 mod warnings;
 
 #[doc(hidden)]
@@ -66,3 +67,4 @@ pub use sender::progress::{Phase, Progress, ProgressFn, ProgressStream, TreeProg
 pub use sender::source::ChunkSource;
 pub use service::Transfer;
 pub use shared::TransferOptions;
+pub use tracker::{RunningTransfer, TransferStats, TransferTotals};

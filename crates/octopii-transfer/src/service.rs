@@ -24,6 +24,7 @@ use crate::sender::options::SendOptions;
 use crate::sender::session::status_query;
 use crate::sender::{self, SendOutcome};
 use crate::shared::{Shared, TransferOptions};
+use crate::tracker::{self, TransferStats};
 use crate::{
     ChunkSource, Receipt, ReceivePolicy, StartError, TransferError, TransferId, TransferStatus, TreeReport,
 };
@@ -78,11 +79,13 @@ impl Transfer {
         let chunk_streams = endpoint.acceptor(StreamKind::Transfer)?;
         let tree_streams = endpoint.acceptor(StreamKind::Tree)?;
         let executor = endpoint.executor().clone();
+        endpoint.monitor().declare_limits(&tracker::LIMITS);
         let shared = Arc::new(Shared {
             endpoint: endpoint.clone(),
             executor: executor.clone(),
             vfs,
             options,
+            tracker: Default::default(),
             silent_relays: Default::default(),
         });
         if let Some(dir) = shared.options.state_dir.clone() {
@@ -365,6 +368,16 @@ impl Transfer {
 
     pub(crate) fn shared(&self) -> Arc<Shared> {
         Arc::clone(&self.service.shared)
+    }
+
+    /// Returns the running transfers, and totals since the start.
+    pub fn stats(&self) -> TransferStats {
+        self.service.shared.tracker.stats(self.executor().now())
+    }
+
+    /// Returns the [directories](ReceivePolicy::directories) of the policies for chunks. A policy can block the thread.
+    pub fn directories(&self) -> Vec<PathBuf> {
+        self.service.receiver.policies().iter().flat_map(|policy| policy.directories()).collect()
     }
 
     /// Returns the executor that runs the tasks of the service.

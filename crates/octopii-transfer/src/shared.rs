@@ -11,6 +11,8 @@ use octopii_transport::{Endpoint, Executor};
 use octopii_vfs::Vfs;
 use tokio::time::Instant;
 
+use crate::tracker::Tracker;
+
 /// Options of [`Transfer::start`](crate::Transfer::start).
 #[derive(Debug, Clone)]
 pub struct TransferOptions {
@@ -89,6 +91,7 @@ pub(crate) struct Shared {
     pub(crate) executor: Executor,
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) options: TransferOptions,
+    pub(crate) tracker: Tracker,
     /// Relays that have not answered a dial, with the time of the failure.
     pub(crate) silent_relays: Mutex<BTreeMap<SocketAddr, Instant>>,
 }

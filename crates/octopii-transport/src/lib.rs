@@ -14,7 +14,8 @@
 //! This crate defines no request formats, retries no requests and accesses no files. Its API contains no
 //! types of quinn or rustls.
 //!
-//! [`Limits`] bounds the resources that peers can use.
+//! [`Limits`] bounds the resources that peers can use. The [`Monitor`] of an endpoint counts how often a node reaches a
+//! limit, and keeps its latest events.
 
 mod address;
 mod backoff;
@@ -27,6 +28,7 @@ mod executor;
 mod identity;
 mod join;
 mod limits;
+mod monitor;
 mod options;
 mod pool;
 mod socket;
@@ -53,6 +55,8 @@ pub use join::{
     TokenVerifier, join, join_with_ticket,
 };
 pub use limits::Limits;
+pub use monitor::latency::{Histogram, Sample, Sampler};
+pub use monitor::{Event, EventKind, Monitor};
 pub use options::EndpointOptions;
 pub use pool::names::Resolve;
 pub use socket::DatagramSocket;

@@ -13,6 +13,7 @@
 //! | replicate state of your own | [`Replicated`] | [`raft`] |
 //! | keep a durable log | [`WriteAheadLog`] | [`wal`] |
 //! | connect several machines | [`Config`] | [`identity`], [`network`] |
+//! | monitor a node | [`OctopiiNode::metrics`], [`OctopiiNode::check_ready`] | [`metrics`] |
 //! | write a test with a whole cluster | [`testing::cluster`] | [`testing`] |
 //!
 //! The directory `examples/` contains a program for each task.
@@ -90,6 +91,7 @@ mod error;
 pub mod kv;
 #[cfg(doctest)]
 mod manual;
+pub mod metrics;
 mod node;
 mod replicated;
 mod runtime;

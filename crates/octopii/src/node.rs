@@ -46,9 +46,12 @@ pub struct OctopiiNode {
 pub(crate) struct Parts {
     pub(crate) config: Config,
     pub(crate) advertised: Option<Address>,
+    pub(crate) started: std::time::SystemTime,
+    pub(crate) vfs: Arc<dyn octopii_vfs::Vfs>,
+    pub(crate) measuring_disk: Arc<tokio::sync::Mutex<()>>,
     joining: AbortHandle,
     joined: watch::Receiver<Option<Result<(), BootstrapError>>>,
-    server: Server,
+    pub(crate) server: Server,
     consensus: Option<Consensus>,
     pub(crate) messenger: Messenger,
     pub(crate) rpc: RpcClient,

@@ -11,7 +11,7 @@ use octopii::transfer::display_text;
 use tracing_subscriber::EnvFilter;
 
 /// Permanent errors of a node also end its command, which prints them. Their log messages are off.
-const DEFAULT_FILTER: &str = "warn,quinn=error,openraft=off,octopii::node=off";
+const DEFAULT_FILTER: &str = "warn,quinn=error,openraft=off,octopii::node=off,octopii::events=info";
 
 /// Bytes that can wait for the reader of a stream.
 const MAX_WAITING: usize = 1 << 20;

@@ -21,7 +21,7 @@ use super::{ConsensusOptions, Inner, Queue, stored_types};
 use crate::apply::adapter::RaftMachine;
 use crate::apply::state::{OpenMachine, SharedMachine};
 use crate::consensus::background::round_trip::monitor_round_trips;
-use crate::consensus::background::{compaction, heartbeat, silent_members, space, timers};
+use crate::consensus::background::{compaction, events, heartbeat, silent_members, space, timers};
 use crate::consensus::request::leader_client::LeaderClient;
 use crate::consensus::request::leader_operations::LeaderOperations;
 use crate::consensus::request::proposals::propose_all;
@@ -45,6 +45,7 @@ use crate::protocol::proposal::Proposer;
 use crate::protocol::types::TypeConfig;
 use crate::snapshot::checkpoint::record_path;
 use crate::snapshot::received::{ReceivedSnapshots, SNAPSHOT_PURPOSE, SnapshotReceivePolicy};
+use crate::stats;
 use crate::store::disk_machine::AnyStateMachine;
 
 /// Maximum wait for a dropped node in this process to close its store.
@@ -93,6 +94,7 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         transfer,
         config,
         machine: Arc::clone(&machine),
+        counters: Arc::default(),
         sequences: Arc::default(),
         flush_notices: Arc::default(),
         metrics: Arc::default(),
@@ -180,6 +182,7 @@ async fn purge_old_log(raft: &Raft, network: &Network, last: u64) -> Result<(), 
 fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, StartError> {
     let Network { node_id, endpoint, config, machine, .. } = network.clone();
     let (executor, raft) = (endpoint.executor().clone(), local.raft.clone());
+    endpoint.monitor().declare_limits(&[stats::COMMAND_SIZE, stats::IN_FLIGHT, stats::STORE_SPACE]);
     let is_member = {
         let (local, log) = (local.clone(), log.clone());
         // The leader can have joined while this node was away. Only its snapshot then contains the new membership.
@@ -230,6 +233,7 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
     tasks.spawn_on(answer_all(leader.clone(), Arc::clone(&machine), asked), on);
     tasks.spawn_on(heartbeat::run(operations.clone(), Arc::clone(&removal)), on);
     tasks.spawn_on(silent_members::run(local.clone(), network.clone(), Arc::clone(&removal)), on);
+    tasks.spawn_on(events::run(local.clone(), network.clone(), Arc::clone(&removal)), on);
     tasks.spawn_on(stop_second_cluster(local.clone(), log.clone()), on);
     tasks.spawn_on(compaction::run(raft.clone(), network.clone()), on);
     tasks.spawn_on(Arc::clone(&removal).watch(), on);

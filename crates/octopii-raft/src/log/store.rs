@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use futures_util::{FutureExt, Stream, TryStreamExt, stream};
-use octopii_transport::{Executor, NodeId};
+use octopii_transport::{Executor, Histogram, NodeId};
 use octopii_wal::{Batch, Ticket, Topic, WriteAheadLog};
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::{LogState, OptionalSend};
@@ -60,6 +60,8 @@ struct LogContent {
     committed_unsaved: bool,
     purged: Option<LogId>,
     cache: EntryCache,
+    /// The log has no clock, so the durations of its syncs are measured here.
+    syncs: Histogram,
 }
 
 impl LogStore {
@@ -90,6 +92,10 @@ impl LogStore {
         batch.set_metadata(&self.shared.topic, EARLIER_MEMBER, wire::encode(&Some(member)));
         let ticket = self.shared.wal.commit_async(batch).await.map_err(io::Error::other)?;
         ticket.durable().await.map_err(io::Error::other)
+    }
+
+    pub(crate) fn syncs(&self) -> Histogram {
+        self.shared.state().syncs.clone()
     }
 
     /// Returns the latest durable vote.
@@ -340,8 +346,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 state.cache.push(entry, len);
             }
         }
+        let (begun, log) = (tokio::time::Instant::now(), Arc::downgrade(shared));
         let mut flushing = Box::pin(async move {
             callback.io_completed(ticket.durable().await.map_err(io::Error::other));
+            if let Some(log) = log.upgrade() {
+                log.state().syncs.record(begun.elapsed(), 1);
+            }
         });
         // The first poll starts the write. It must not wait behind other tasks.
         if flushing.as_mut().now_or_never().is_none() {

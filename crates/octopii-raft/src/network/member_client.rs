@@ -51,6 +51,7 @@ pub(crate) struct Network {
     pub(crate) transfer: Transfer,
     pub(crate) config: Arc<RaftConfig>,
     pub(crate) machine: Arc<SharedMachine>,
+    pub(crate) counters: Arc<crate::stats::Counters>,
     /// Number of append sequences and snapshots so far; see [`AppendPosition`].
     pub(crate) sequences: Arc<AtomicU64>,
     /// Sends the delayed commit notices at once.

@@ -76,10 +76,11 @@ impl Removal {
         };
         if was_removed && self.removed.send_if_modified(|removed| !std::mem::replace(removed, true)) {
             let node = self.local.node_id;
-            tracing::warn!(
+            let message = format!(
                 "node {node} has been removed from the cluster and refuses requests. To use this machine again, start a node with \
                  an empty data directory and a new id, and add it to the cluster"
             );
+            self.network.endpoint.monitor().record(octopii_transport::EventKind::Removed, message);
         }
         self.is_removed()
     }

@@ -5,11 +5,28 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use octopii_transport::NodeId;
+use octopii_transport::{Histogram, Monitor, NodeId, Sample, Sampler, StreamError};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::{Advice, Code, ServerOptions, Status};
+
+/// Calls of a [`Server`](crate::Server) since its start.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ServerStats {
+    /// Calls that the server has admitted.
+    pub total: u64,
+    /// The calls among them that have ended with an error status.
+    pub failed: u64,
+    /// Calls in progress.
+    pub active: usize,
+    /// The calls in progress that have a stream.
+    pub streams: usize,
+    /// Time from the admission of a unary call until its response is written. Beyond 1,000 calls per second, the server
+    /// measures a sample of them.
+    pub latency: Histogram,
+}
 
 /// Counts calls and request bytes by peer. A peer is a node id, so more connections do not raise its limits.
 #[derive(Debug)]
@@ -20,6 +37,7 @@ pub(crate) struct Admission {
     stopped: Notify,
     calls: ShareLimit,
     bytes: ShareLimit,
+    monitor: Arc<Monitor>,
 }
 
 #[derive(Debug, Default)]
@@ -32,6 +50,9 @@ struct Usages {
     draining: bool,
     /// Number of streams with responses that may not have arrived yet.
     flushing: usize,
+    /// These are under the lock that every call takes anyway.
+    stats: ServerStats,
+    sampler: Sampler,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -103,6 +124,8 @@ pub(crate) struct Permit {
     admission: Arc<Admission>,
     peer: NodeId,
     has_stream: bool,
+    has_failed: bool,
+    sample: Option<Sample>,
 }
 
 /// Memory for a request of a peer. Dropping it frees the memory.
@@ -118,8 +141,10 @@ pub(crate) struct Memory {
 pub(crate) struct Flushing(Arc<Admission>);
 
 impl Admission {
-    pub(crate) fn new(options: &ServerOptions) -> Self {
+    pub(crate) fn new(options: &ServerOptions, monitor: Arc<Monitor>) -> Self {
+        monitor.declare_limits(&["calls", "stream_calls", "request_memory", "request_size"]);
         Self {
+            monitor,
             state: Mutex::default(),
             idle: Notify::new(),
             freed: Notify::new(),
@@ -152,6 +177,7 @@ impl Admission {
         let own = state.peers.get(&peer).copied().unwrap_or_default();
         let peers = state.active + usize::from(own.is_none());
         if !self.calls.allows(own.calls, state.total.calls, 1, peers) {
+            self.monitor.hit("calls");
             return Err(Status::new(
                 Code::ResourceExhausted,
                 format!("too many active calls, {} of them from this peer: try again later", own.calls),
@@ -164,15 +190,18 @@ impl Admission {
                  concurrent_calls and concurrent_calls_per_peer",
                 own.streams
             );
+            self.monitor.hit("stream_calls");
             return Err(Status::new(Code::ResourceExhausted, message));
         }
         state.take(peer, Usage::call(has_stream));
-        Ok(Permit { admission: Arc::clone(self), peer, has_stream })
+        state.stats.total += 1;
+        let sample = if has_stream { None } else { state.sampler.begin() };
+        Ok(Permit { admission: Arc::clone(self), peer, has_stream, has_failed: false, sample })
     }
 
     /// Reserves memory for a request that `peer` has announced. Fails if a limit is reached.
     pub(crate) fn reserve(self: &Arc<Self>, peer: NodeId, bytes: usize) -> Result<Memory, Status> {
-        self.reserve_of(self.bytes, peer, bytes)
+        self.reserve_of(self.bytes, peer, bytes).inspect_err(|_| self.monitor.hit("request_memory"))
     }
 
     fn reserve_of(self: &Arc<Self>, share: ShareLimit, peer: NodeId, bytes: usize) -> Result<Memory, Status> {
@@ -221,6 +250,7 @@ impl Admission {
         // Not `ResourceExhausted`, because that code means that nothing was executed, and this call is
         // already in progress.
         timeout(limit, waiting).await.map_err(|_| {
+            self.monitor.hit("request_memory");
             Status::new(Code::Aborted, "there was no memory for a message of the stream for too long")
         })
     }
@@ -251,6 +281,22 @@ impl Admission {
         self.state().total.calls
     }
 
+    pub(crate) fn stats(&self) -> ServerStats {
+        let state = self.state();
+        ServerStats { active: state.total.calls, streams: state.total.streams, ..state.stats.clone() }
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.state().draining
+    }
+
+    /// Counts an error of the stream if the request is too large.
+    pub(crate) fn count_oversized(&self, error: &StreamError) {
+        if matches!(error, StreamError::FrameTooLarge { .. }) {
+            self.monitor.hit("request_size");
+        }
+    }
+
     /// Waits until no call is in progress and all responses have arrived. Cancel-safe.
     pub(crate) async fn idle(&self) {
         loop {
@@ -263,8 +309,7 @@ impl Admission {
         }
     }
 
-    fn give_back(&self, peer: NodeId, usage: Usage) {
-        let mut state = self.state();
+    fn give_back(&self, mut state: MutexGuard<'_, Usages>, peer: NodeId, usage: Usage) {
         state.total.subtract(usage);
         if let Some(own) = state.peers.get_mut(&peer) {
             own.subtract(usage);
@@ -299,9 +344,21 @@ impl Usages {
     }
 }
 
+impl Permit {
+    /// Counts the call as failed.
+    pub(crate) fn fail(&mut self) {
+        self.has_failed = true;
+    }
+}
+
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.admission.give_back(self.peer, Usage::call(self.has_stream));
+        let mut state = self.admission.state();
+        state.stats.failed += u64::from(self.has_failed);
+        if let Some(sample) = self.sample {
+            sample.end(&mut state.stats.latency);
+        }
+        self.admission.give_back(state, self.peer, Usage::call(self.has_stream));
     }
 }
 
@@ -318,7 +375,7 @@ impl Drop for Flushing {
 
 impl Drop for Memory {
     fn drop(&mut self) {
-        self.admission.give_back(self.peer, Usage::memory(self.bytes));
+        self.admission.give_back(self.admission.state(), self.peer, Usage::memory(self.bytes));
     }
 }
 
@@ -327,13 +384,14 @@ mod tests {
     use super::*;
 
     fn admission(calls: usize, each: usize) -> Arc<Admission> {
-        Arc::new(Admission::new(&ServerOptions {
+        let options = ServerOptions {
             concurrent_calls: calls,
             concurrent_calls_per_peer: each,
             request_memory: 100,
             request_memory_per_peer: 60,
             ..ServerOptions::default()
-        }))
+        };
+        Arc::new(Admission::new(&options, Arc::new(Monitor::new(1))))
     }
 
     #[test]

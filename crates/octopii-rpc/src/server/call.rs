@@ -72,7 +72,7 @@ async fn run(
     frame: Bytes,
     deadline: &mut Instant,
 ) -> Result<(), Ending> {
-    let AdmittedCall { method, head, body, permit: _permit, deadline: granted } =
+    let AdmittedCall { method, head, body, mut permit, deadline: granted } =
         begin(shared, connection, frame, Instant::now())?;
     *deadline = granted;
     if head.shape != Shape::Unary {
@@ -97,10 +97,22 @@ async fn run(
     let answer = async {
         match until(granted, send, handle(&method.handler, Request { context, body })).await?? {
             Reply::Whole(body) => respond(shared, send, body, granted, &cancellation).await,
-            Reply::Stream(stream) => respond_with_stream(shared, send, stream, granted, &cancellation).await,
+            Reply::Stream(stream) => {
+                let stream = stream
+                    .inspect(|item| {
+                        if item.is_err() {
+                            permit.fail();
+                        }
+                    })
+                    .boxed();
+                respond_with_stream(shared, send, stream, granted, &cancellation).await
+            }
         }
     };
     let outcome = inherited.scope(answer).await;
+    if matches!(outcome, Err(Ending::Failed(_))) {
+        permit.fail();
+    }
     if matches!(outcome, Err(Ending::Failed(_)))
         && let Some(extras) = cancellation.take_metadata()
     {
@@ -130,7 +142,8 @@ async fn read_first(
 ) -> Result<(Bytes, Option<Memory>), Ending> {
     let limit = shared.options.max_request + REQUEST_OVERHEAD;
     let reading = async {
-        let Some(len) = recv.frame_len(limit).await.map_err(unreadable)? else {
+        let len = recv.frame_len(limit).await.inspect_err(|e| shared.admission.count_oversized(e));
+        let Some(len) = len.map_err(unreadable)? else {
             return Err(Ending::NotBegun);
         };
         // The number of streams limits the memory for small requests.
@@ -191,7 +204,9 @@ async fn next_request(
             Status::new(Code::DeadlineExceeded, "the stream of requests was idle for too long")
         })?
     };
-    let Some(len) = len.map_err(cut_off)? else { return Ok(None) };
+    let Some(len) = len.inspect_err(|e| shared.admission.count_oversized(e)).map_err(cut_off)? else {
+        return Ok(None);
+    };
     let memory = if len > INLINE {
         Some(shared.admission.reserve_within(peer, len, options.request_timeout).await?)
     } else {
@@ -257,7 +272,7 @@ const BATCH: usize = 32 << 10;
 async fn respond_with_stream(
     shared: &ServerShared,
     send: &mut SendStream,
-    mut stream: BoxStream<'static, Result<Bytes, Status>>,
+    mut stream: BoxStream<'_, Result<Bytes, Status>>,
     deadline: Instant,
     cancellation: &Cancellation,
 ) -> Result<(), Ending> {

@@ -269,7 +269,7 @@ impl Out {
         state.small.len() < BATCH && state.permits.len() < BATCH_CALLS
     }
 
-    fn respond(&self, id: u32, (result, extras): MadeResponse, permit: Option<Permit>, task: bool) {
+    fn respond(&self, id: u32, (result, extras): MadeResponse, mut permit: Option<Permit>, task: bool) {
         let mut state = self.state();
         if let Some(extras) = extras {
             put_lane_extras(id, &extras, &mut state.small);
@@ -286,7 +286,10 @@ impl Out {
                 put_lane_response(id, true, body.len(), &mut state.small);
                 state.small.extend_from_slice(&body);
             }
-            Err(status) => put_lane_failure(id, &status, &mut state.small),
+            Err(status) => {
+                permit.iter_mut().for_each(Permit::fail);
+                put_lane_failure(id, &status, &mut state.small);
+            }
         }
         state.permits.extend(permit);
     }

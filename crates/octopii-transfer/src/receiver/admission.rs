@@ -19,6 +19,7 @@ use crate::receiver::write::destination::{OpenDestination, Opened};
 use crate::receiver::write::existing_file::ExistingFile;
 use crate::receiver::write::older_version::OlderVersion;
 use crate::receiver::write::storage::{Announced, Resources};
+use crate::tracker::{Subject, Tracked};
 use crate::warnings::Warnings;
 use crate::{Destination, Existing, FailureCode, Offer, ReceivePolicy, Refusal, TransferError, decode_name};
 
@@ -49,6 +50,7 @@ pub(crate) struct Session {
     pub(crate) expects_name: bool,
     /// Parts of the offered inode that the file lacks.
     pub(crate) warnings: Arc<Warnings>,
+    pub(crate) tracked: Arc<Tracked>,
 }
 
 /// Content of an accepted offer.
@@ -108,7 +110,10 @@ pub(crate) async fn accept(
     match prepare(shared, &policy, &offer, body, about, &warnings).await {
         Ok((content, acceptance, relay_offer)) => {
             let expects_name = body.extension.is_some();
-            let session = Session { offer, policy, relay_offer, claim, registration, expects_name, warnings };
+            let tracked = Arc::new(track(shared, &offer));
+            tracked.advance(acceptance.have.bytes, acceptance.have.bytes);
+            let session =
+                Session { offer, policy, relay_offer, claim, registration, expects_name, warnings, tracked };
             Ok(Accepted { session, content, acceptance, slot })
         }
         Err(refusal) => {
@@ -116,6 +121,13 @@ pub(crate) async fn accept(
             Err(refusal)
         }
     }
+}
+
+fn track(shared: &ReceiverState, offer: &Offer) -> Tracked {
+    let name = offer.name.as_deref().map(decode_name);
+    let name = name.as_deref().map(std::path::Path::new);
+    let subject = Subject { is_incoming: true, peer: offer.remote_addr, purpose: &offer.purpose, name };
+    shared.tracker.begin_chunk(&subject, offer.size, &offer.meta)
 }
 
 /// Asks the policy for the destination, and opens it.

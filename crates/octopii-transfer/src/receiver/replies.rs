@@ -49,7 +49,7 @@ pub(crate) fn respond(
     let (pieces, mut listed) = mpsc::channel::<Vec<u8>>(QUEUE);
     let (policy, offer) = (Arc::clone(&session.policy), Arc::clone(&session.offer));
     let (acceptance, verified) = (protocol::accept(acceptance), Arc::clone(session.registration.verified()));
-    let pipe = policy.pipe(&offer);
+    let (pipe, tracked) = (policy.pipe(&offer), Arc::clone(&session.tracked));
     let responding = executor.spawn(async move {
         send.write_all(&acceptance).await?;
         let mut next_progress = Instant::now() + PROGRESS_PERIOD;
@@ -73,6 +73,7 @@ pub(crate) fn respond(
                 _ = timeout_at(next_progress, advanced) => {
                     let before = std::mem::replace(&mut reported, *verified.borrow());
                     policy.progress(&offer, reported);
+                    tracked.advance(reported, 0);
                     send.write_all(&protocol::progress(reported)).await?;
                     if reported == before && pipe.as_ref().is_some_and(Pipe::is_writing) {
                         // A report of 0 after a higher one tells the sender to wait without a time limit.

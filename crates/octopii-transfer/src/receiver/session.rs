@@ -23,6 +23,7 @@ use crate::receiver::replies::{Responding, answer_and_finish, respond};
 use crate::receiver::state::ReceiverState;
 use crate::receiver::status::finished::FinishedTransfer;
 use crate::receiver::write::destination::Finished;
+use crate::tracker::count_refusal;
 use crate::{FailureCode, Location, Offer, ReceivedChunk, Refusal, TransferError, TransferId, encode_name};
 
 /// Interval of progress messages before an offer is accepted.
@@ -60,7 +61,10 @@ pub(crate) async fn serve(shared: Arc<ReceiverState>, incoming: Incoming) {
                 let answered = published.answer(&shared, &mut recv).await;
                 return answered.close(&shared, recv).await;
             }
-            Err(refusal) => protocol::refuse(&refusal),
+            Err(refusal) => {
+                count_refusal(shared.endpoint.monitor(), &refusal);
+                protocol::refuse(&refusal)
+            }
         },
         Err(e) => protocol::refuse(&e.to_peer()),
     };
@@ -227,7 +231,9 @@ impl Stored {
 impl Published {
     /// Records the result and sends it. The policy gets an error before the sender does.
     async fn answer<'a>(self, shared: &'a ReceiverState, recv: &mut MessageReader) -> Answered<'a> {
-        let Session { offer, policy, registration, claim, relay_offer, warnings, .. } = self.session;
+        let Session { offer, policy, registration, claim, relay_offer, warnings, tracked, .. } = self.session;
+        tracked.advance(self.result.as_ref().map_or(0, |ack| ack.size), 0);
+        tracked.end(self.result.is_ok());
         let result = self.result.map_err(|error| (error.to_peer(), error));
         registration.end(result.clone().map_err(|(refusal, _)| refusal));
         drop(claim);
@@ -243,6 +249,7 @@ impl Published {
             }
             Err((refusal, error)) => {
                 tracing::debug!(id = %offer.id, "transfer failed: {error}");
+                count_refusal(shared.endpoint.monitor(), &refusal);
                 recv.stop(u32::from(refusal.code.to_u16()));
                 shared.executor.blocking(move || policy.failed(&offer, &error)).await;
                 drop(relay_offer);

@@ -118,6 +118,11 @@ impl ReceiverState {
         policies.get(purpose).map(|installed| Arc::clone(&installed.policy))
     }
 
+    pub(crate) fn policies(&self) -> Vec<Arc<dyn ReceivePolicy>> {
+        let policies = self.policies.read().unwrap_or_else(PoisonError::into_inner);
+        policies.values().map(|installed| Arc::clone(&installed.policy)).collect()
+    }
+
     /// Returns the slots for a chunk.
     pub(crate) fn slots(&self, offer: &Offer) -> Result<Arc<Semaphore>, Refusal> {
         let policies = self.policies.read().unwrap_or_else(PoisonError::into_inner);

@@ -28,7 +28,9 @@ pub(crate) async fn would_send(
     let stored = StoredSource::open(&shared, source, &mut options).await?;
     let size = Some(stored.source.size());
     let mut question = Question { executor: shared.executor.clone(), stored, is_needed: None };
-    let (outcome, _) = SendSession::new(shared, addr, options, size, Instant::now()).run(&mut question).await;
+    let session = SendSession::new(shared, addr, options, size, Instant::now());
+    session.tracked.discard();
+    let (outcome, _) = session.run(&mut question).await;
     question.is_needed.ok_or_else(|| outcome.result.err().unwrap_or(TransferError::Cancelled))
 }
 

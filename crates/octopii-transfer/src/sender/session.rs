@@ -29,6 +29,7 @@ use crate::sender::progress::{Meter, Phase, Progress};
 use crate::sender::session::retry::{Retry, is_busy};
 use crate::sender::session::status_query::{connect, final_status, is_outcome_uncertain};
 use crate::shared::Shared;
+use crate::tracker::{Subject, Tracked};
 use crate::{FailureCode, Receipt, Refusal, TransferError, TransferId, check_file_name, decode_name};
 
 /// Maximum number of partial files with other content that a session rejects.
@@ -75,6 +76,7 @@ pub(crate) struct SendSession {
     other_content: AtomicU32,
     attempt: Mutex<Attempt>,
     meter: Meter,
+    pub(crate) tracked: Tracked,
 }
 
 /// State of the latest attempt.
@@ -94,7 +96,11 @@ impl SendSession {
         size: Option<u64>,
         started: Instant,
     ) -> Self {
+        let name = options.name.as_deref().map(decode_name);
+        let name = name.as_deref().map(std::path::Path::new);
+        let subject = Subject { is_incoming: false, peer: addr, purpose: &options.purpose, name };
         Self {
+            tracked: shared.tracker.begin_chunk(&subject, size, &options.meta),
             shared,
             addr,
             options,
@@ -128,6 +134,12 @@ impl SendSession {
                 })
             }
         };
+        match &result {
+            Err(TransferError::Refused { refusal, .. }) if refusal.code == FailureCode::Skipped => {
+                self.tracked.discard();
+            }
+            result => self.tracked.end(result.is_ok()),
+        }
         let (sent_bytes, duration) = (self.sent_bytes.load(Ordering::Relaxed), self.started.elapsed());
         let (result, stream) = match result {
             Err(error) => (Err(error), None),
@@ -335,6 +347,7 @@ impl SendSession {
     }
 
     fn report(&self, phase: Phase) {
+        self.tracked.advance(self.sent.load(Ordering::Relaxed), self.resumed.load(Ordering::Relaxed));
         if let Some(progress) = &self.options.progress {
             let sent = self.sent.load(Ordering::Relaxed);
             progress(Progress {

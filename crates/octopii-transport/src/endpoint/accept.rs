@@ -26,6 +26,10 @@ const REFUSED: u32 = 1;
 /// Error code for connections beyond a limit.
 const TOO_MANY_CONNECTIONS: u32 = 2;
 
+/// The limits that the endpoint counts.
+pub(super) const LIMITS: [&str; 5] =
+    ["handshakes", "joins", "connections", "connections_per_peer", "accept_queue"];
+
 /// Accepts connections until the endpoint is closed.
 pub(super) async fn accept_connections(shared: Arc<Shared>) {
     let handshakes = HandshakeLimiter::new(shared.options.limits.handshakes);
@@ -45,6 +49,7 @@ pub(super) async fn accept_connections(shared: Arc<Shared>) {
         }
         let Some(permit) = handshakes.try_acquire(is_proven.then(|| incoming.remote_address())) else {
             incoming.refuse();
+            shared.monitor.hit("handshakes");
             continue;
         };
         shared.executor.spawn(accept_connection(
@@ -79,7 +84,10 @@ fn accept_join_request(shared: &Arc<Shared>, incoming: quinn::Incoming) {
         let _ = incoming.retry();
         return;
     }
-    let Some(permit) = server.permit(incoming.remote_address()) else { return incoming.refuse() };
+    let Some(permit) = server.permit(incoming.remote_address()) else {
+        shared.monitor.hit("joins");
+        return incoming.refuse();
+    };
     let shared = Arc::clone(shared);
     let executor = shared.executor.clone();
     executor.spawn(async move {
@@ -119,6 +127,7 @@ async fn accept_connection(
         }
     };
     let Ok(_held) = connections.try_acquire() else {
+        shared.monitor.hit("connections");
         return quic.close(TOO_MANY_CONNECTIONS.into(), b"too many connections");
     };
     match shared.connections.enter(&connection) {
@@ -127,6 +136,7 @@ async fn accept_connection(
             return quic.close(REVOKED.into(), b"revoked by the cluster's authority");
         }
         Err(PeerRejection::TooMany) => {
+            shared.monitor.hit("connections_per_peer");
             return quic.close(TOO_MANY_CONNECTIONS.into(), b"too many connections from this node");
         }
     }
@@ -193,6 +203,9 @@ async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
     }
     incoming.send.set_kind(&mut incoming.recv, kind);
     if let Err(e) = queue.send_timeout(incoming, shared.options.limits.stream_header_timeout).await {
+        if matches!(e, mpsc::error::SendTimeoutError::Timeout(_)) {
+            shared.monitor.hit("accept_queue");
+        }
         let (mpsc::error::SendTimeoutError::Timeout(mut unwanted)
         | mpsc::error::SendTimeoutError::Closed(mut unwanted)) = e;
         unwanted.send.reset(REFUSED);

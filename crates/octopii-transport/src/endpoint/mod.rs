@@ -34,7 +34,7 @@ use crate::pool::names::Names;
 use crate::socket::{self, Adapted, canonical};
 use crate::{
     Address, BindError, ClusterAuthority, ClusterId, ConnectError, Connection, EndpointOptions, Executor,
-    Identity, IdentityError, NodeId, PeerStats, Revocation, RevokeError, StreamKind, Tunnels,
+    Identity, IdentityError, Monitor, NodeId, PeerStats, Revocation, RevokeError, StreamKind, Tunnels,
 };
 
 /// A bound UDP port with the identity of a node. Accepts and dials connections, and keeps them for reuse.
@@ -133,6 +133,7 @@ impl Endpoint {
             quic,
             port,
             tunnels,
+            monitor: Arc::new(Monitor::new(identity.node_id())),
             closing: OnceLock::new(),
             closed: tokio::sync::OnceCell::new(),
             node_id: identity.node_id(),
@@ -149,6 +150,7 @@ impl Endpoint {
             mtu,
             pool,
         });
+        shared.monitor.declare_limits(&accept::LIMITS);
         executor.spawn(accept_connections(Arc::clone(&shared)));
         Ok(Self { _open: Arc::new(CloseOnDrop(Arc::clone(&shared))), shared })
     }
@@ -378,6 +380,11 @@ impl Endpoint {
         live.iter()
             .map(|connection| stats::describe(connection, now, self.shared.options.keep_alive))
             .collect()
+    }
+
+    /// Returns the monitor of this node.
+    pub fn monitor(&self) -> &Arc<Monitor> {
+        &self.shared.monitor
     }
 
     /// Closes all connections without waiting. The port is free within 100 ms. Idempotent.

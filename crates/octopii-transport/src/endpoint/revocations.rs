@@ -102,7 +102,14 @@ pub(super) async fn apply(
     for subject in &added.new {
         // Without stored revocations, the endpoint receives all of them again at each start.
         if shared.options.revocation_store.is_some() {
-            tracing::warn!(?subject, "revoked by the cluster's authority");
+            let subject = match subject {
+                RevocationSubject::Node(id) => format!("node {id}"),
+                RevocationSubject::Certificate(hash) => format!("the certificate {hash}"),
+            };
+            shared.monitor.record(
+                crate::EventKind::Revoked,
+                format!("{subject} was revoked by the cluster's authority"),
+            );
         } else {
             tracing::debug!(?subject, "revoked by the cluster's authority");
         }

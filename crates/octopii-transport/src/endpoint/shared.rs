@@ -14,7 +14,7 @@ use crate::endpoint::port::Port;
 use crate::join::JoinServer;
 use crate::pool::Pool;
 use crate::pool::names::Names;
-use crate::{ClusterId, Connection, EndpointOptions, Executor, NodeId, RevocationSubject, Tunnels};
+use crate::{ClusterId, Connection, EndpointOptions, Executor, Monitor, NodeId, RevocationSubject, Tunnels};
 
 /// State shared by the tasks of an endpoint.
 #[derive(Debug)]
@@ -37,6 +37,7 @@ pub(crate) struct Shared {
     /// Subjects of the stored revocations.
     pub(super) stored_subjects: Mutex<BTreeSet<RevocationSubject>>,
     pub(super) credentials: Mutex<Arc<Credentials>>,
+    pub(super) monitor: Arc<Monitor>,
     pub(super) options: EndpointOptions,
     pub(super) mtu: u16,
     pub(super) dispatch: Dispatch,

@@ -360,7 +360,8 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
     service::register(&mut router, &endpoint, consensus.as_ref());
     revocation::register(&mut router, &endpoint, issuer.as_ref());
     issuing::register(&mut router, &endpoint, consensus.as_ref(), issuer.as_ref());
-    let rotation = Rotation::new(endpoint.clone(), rpc.clone(), vfs, (location, data_dir.lease()), issuer);
+    let rotation =
+        Rotation::new(endpoint.clone(), rpc.clone(), Arc::clone(&vfs), (location, data_dir.lease()), issuer);
     rotation.register(&mut router);
     router.with_reflection();
     let server = Server::spawn(&endpoint, StreamKind::Rpc, router, config.rpc.clone()).expect(FRESH);
@@ -391,6 +392,9 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
     let parts = Parts {
         config,
         advertised,
+        started: SystemTime::now(),
+        vfs,
+        measuring_disk: Arc::default(),
         joining: joining.abort_handle(),
         joined,
         server,

@@ -17,6 +17,7 @@ mod isolation;
 mod joining;
 mod kv;
 mod manual;
+mod metrics;
 mod module_cycles;
 mod nested_errors;
 mod pairing;

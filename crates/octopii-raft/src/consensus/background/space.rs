@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii_transport::EventKind;
 use octopii_wal::WriteAheadLog;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -31,6 +32,7 @@ const MAX_ROUNDS: usize = 16;
 /// Measures the room, and reports a shortage to the leader. Runs until it is cancelled.
 pub(crate) async fn watch(local: LocalNode, network: Network) {
     let (machine, mut was_full) = (&network.machine, false);
+    let (monitor, mut was_low) = (network.endpoint.monitor(), false);
     let mut applied = machine.applied();
     loop {
         let was_short = machine.room.is_short();
@@ -39,10 +41,16 @@ pub(crate) async fn watch(local: LocalNode, network: Network) {
         }
         let room = machine.room.own();
         if room < 0 && !was_full {
-            tracing::warn!(
-                "the disk is almost full, so the store refuses to grow: delete keys, or free some disk space"
-            );
+            let message =
+                "the disk is almost full, so the store refuses to grow: delete keys, or free some disk space";
+            monitor.record(EventKind::DiskLow, message);
+        } else if room < SHORT && !was_low {
+            let message = format!("the disk has room for only {} MiB more: free some disk space", room >> 20);
+            monitor.record(EventKind::DiskLow, message);
+        } else if room >= 2 * SHORT && was_low {
+            monitor.record(EventKind::DiskRecovered, "the disk has enough free space again");
         }
+        was_low = room < SHORT || (was_low && room < 2 * SHORT);
         was_full = room < 0 || (was_full && room < SHORT);
         let leader = local.leader().filter(|(id, _)| *id != local.node_id && (was_short || room < SHORT));
         if let Some((id, member)) = leader {

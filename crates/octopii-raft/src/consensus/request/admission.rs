@@ -45,7 +45,10 @@ impl LeaderOperations {
         let (machine, mut admitted) = (&self.network.machine, Vec::new());
         let mut check = |command: &Command| {
             if disk_machine.needs_space(&command.payload) {
-                admitted.push(machine.room.admit(self.local.node_id, command.encoded_len() as u64)?);
+                let room = machine.room.admit(self.local.node_id, command.encoded_len() as u64);
+                admitted.push(
+                    room.inspect_err(|_| self.network.endpoint.monitor().hit(crate::stats::STORE_SPACE))?,
+                );
             }
             Ok(command.clone())
         };

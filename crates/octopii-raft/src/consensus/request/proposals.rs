@@ -69,7 +69,9 @@ async fn propose(leader: &LeaderClient, mut batch: Vec<Proposal>) {
     let mut is_applied = false;
     while let Some(deadline) = batch.iter().map(|proposal| proposal.deadline).min() {
         let request = LeaderRequest::Propose(batch.iter().map(|proposal| proposal.command.clone()).collect());
-        let replies = match leader.ask(&request, deadline).await {
+        let answer = leader.ask(&request, deadline).await;
+        let has_failed = answer.is_err();
+        let replies: Vec<_> = match answer {
             Ok(LeaderAnswer::Outcomes(outcomes)) => outcomes.into_iter().map(to_reply).collect(),
             Ok(other) => {
                 vec![
@@ -80,6 +82,12 @@ async fn propose(leader: &LeaderClient, mut batch: Vec<Proposal>) {
             Err(_) if is_applied => vec![Err(ConsensusError::ReplyLost); batch.len()],
             Err(error) => vec![Err(error); batch.len()],
         };
+        let deadlines = batch.iter().take(replies.len()).map(|proposal| proposal.deadline);
+        leader.network.counters.proposals.record(
+            deadlines,
+            leader.network.config.request_timeout,
+            has_failed,
+        );
         for (proposal, reply) in batch.drain(..replies.len().min(batch.len())).zip(replies) {
             // An error means that the proposer no longer waits.
             let _ = proposal.reply.send(reply);

@@ -34,20 +34,29 @@ pub(crate) async fn answer_all(
     mut queue: mpsc::UnboundedReceiver<Query>,
 ) {
     let (mut batch, mut answering) = (Vec::new(), JoinSet::new());
+    let (counters, timeout) = (&leader.network.counters, leader.network.config.request_timeout);
     while !batch.is_empty() || queue.recv_many(&mut batch, usize::MAX).await > 0 {
         let deadline = batch[0].deadline;
         match wait_until_current(&leader, &machine, deadline).await {
             Ok(()) => {
                 let (shared, batch) = (Arc::clone(&machine), std::mem::take(&mut batch));
+                let (counters, deadlines) =
+                    (Arc::clone(counters), Vec::from_iter(batch.iter().map(|query| query.deadline)));
                 answering.spawn_on(
-                    async move { shared.run(|shared| answer(shared, batch)).await },
+                    async move {
+                        let has_failed = shared.run(|shared| answer(shared, batch)).await;
+                        counters.queries.record(deadlines.into_iter(), timeout, has_failed);
+                    },
                     machine.executor.handle(),
                 );
             }
             Err(error) => {
                 // After a timeout, later queries keep the rest of their time.
                 let now = Instant::now();
-                fail(batch.extract_if(.., |query| now < deadline || query.deadline <= now), &error);
+                let failed: Vec<_> =
+                    batch.extract_if(.., |query| now < deadline || query.deadline <= now).collect();
+                counters.queries.record(failed.iter().map(|query| query.deadline), timeout, true);
+                fail(failed.into_iter(), &error);
             }
         }
         if answering.len() >= MAX_BATCHES {
@@ -76,15 +85,20 @@ async fn wait_until_current(
     }
 }
 
-fn answer(machine: &SharedMachine, batch: Vec<Query>) {
+/// Returns whether the whole batch has failed.
+fn answer(machine: &SharedMachine, batch: Vec<Query>) -> bool {
     let mut answers = match machine.query(batch.iter().filter_map(|query| query.query.as_deref())) {
         Ok(answers) => answers.into_iter(),
-        Err(error) => return fail(batch.into_iter(), &ConsensusError::stopped(error)),
+        Err(error) => {
+            fail(batch.into_iter(), &ConsensusError::stopped(error));
+            return true;
+        }
     };
     for Query { query, reply, .. } in batch {
         // An error means that the query was cancelled.
         let _ = reply.send(query.and_then(|_| answers.next()).unwrap_or(Ok(Bytes::new())));
     }
+    false
 }
 
 fn fail(queries: impl Iterator<Item = Query>, error: &ConsensusError) {

@@ -23,6 +23,7 @@ use crate::directory::policy::{TreeDestination, TreeOffer};
 use crate::directory::protocol::chunk::{LARGE_AT_ONCE, PACKS_AT_ONCE};
 use crate::directory::protocol::{self, Open};
 use crate::protocol::blocks::compression::Decompressor;
+use crate::tracker::count_refusal;
 use crate::{FailureCode, Refusal, TransferError};
 
 /// Time to wait for the lock of a directory.
@@ -49,6 +50,7 @@ pub(crate) async fn serve(trees: Arc<Trees>, incoming: Incoming) {
     match accepted {
         Ok((accepted, slot)) => receive(shared, accepted, slot, send, recv).await,
         Err(refusal) => {
+            count_refusal(shared.endpoint.monitor(), &refusal);
             // The timeout for a peer that does not read the answer is the same as for a peer without an
             // offer.
             let answering = async {

@@ -29,6 +29,7 @@ use crate::directory::protocol::{self, ATTRIBUTE_WINDOW, Format, RECORDS, Ready,
 use crate::directory::report::PreviousAttempts;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::receiver::state::ReceiverState;
+use crate::tracker::{Subject, Tracked, count_refusal};
 use crate::{Digest, TransferError};
 
 /// Maximum number and total size of files that become durable together.
@@ -72,6 +73,12 @@ pub(in crate::directory) async fn receive(
     let name = work.root.path.as_os_str().as_bytes().to_vec();
     let ready = protocol::ready(&Ready { decompresses: work.decompressor.is_some(), name });
     let dry_run = work.offer.dry_run;
+    let (peer, purpose, name) = (work.offer.remote_addr, &work.offer.purpose, Some(&*work.offer.name));
+    let tracked =
+        shared.tracker.begin_directory(&Subject { is_incoming: true, peer, purpose, name }, work.offer.id);
+    if dry_run {
+        tracked.discard();
+    }
     let work = Arc::new(Mutex::new(work));
     let mut receiving = TreeReceiver {
         shared,
@@ -90,6 +97,7 @@ pub(in crate::directory) async fn receive(
         ended: None,
         exclude: Exclude::default(),
         over_limit: None,
+        tracked: &tracked,
     };
     let ending = pulse.end_on_drop();
     let outcome = tokio::select! {
@@ -108,10 +116,12 @@ pub(in crate::directory) async fn receive(
         Ok(manifest) => receiving.complete(manifest).await,
         Err(error) => Err(error),
     };
+    tracked.end(outcome.is_ok());
     let last = match outcome {
         Ok(done) => done,
         Err(error) => {
             let refusal = error.to_peer();
+            count_refusal(shared.endpoint.monitor(), &refusal);
             recv.stop(u32::from(refusal.code.to_u16()));
             // Wait for files that are being renamed, before another transfer can open the directory.
             let _ = timeout(idle, finished(&mut receiving.committing)).await;
@@ -157,6 +167,7 @@ struct TreeReceiver<'a> {
     exclude: Exclude,
     /// Set once there are too many entries to remove. The transfer then ends with this error.
     over_limit: Option<TransferError>,
+    tracked: &'a Tracked,
 }
 
 impl TreeReceiver<'_> {
@@ -324,6 +335,7 @@ impl TreeReceiver<'_> {
             return Ok(());
         }
         let settled = self.with_disk(move |work| work.settle(settled)).await;
+        self.tracked.advance(lock(&self.work).ledger.tally.stored_bytes, 0);
         for entry in &settled {
             self.open.remove(&entry.entry);
             self.unclosed.remove(&entry.entry);

@@ -22,6 +22,7 @@ use super::options::{TreeOptions, TreeRequest};
 use super::report::PreviousAttempts;
 use crate::sender::session::retry::{Retry, is_busy};
 use crate::shared::Shared;
+use crate::tracker::Subject;
 use crate::{TransferError, TransferId, TreeReport};
 
 /// Sends the directory at `path` to `addr`, and waits until all entries have an outcome. Runs on the executor
@@ -79,16 +80,31 @@ async fn run_with_retries(
     // noticed its end.
     let id = options.send.id.unwrap_or_else(TransferId::random);
     let mut retry = Retry::new(options.send.retries);
+    let name =
+        options.send.name.as_deref().map(std::path::Path::new).or(source.name.as_deref().map(AsRef::as_ref));
+    let subject = Subject { is_incoming: false, peer: to.addr, purpose: &options.send.purpose, name };
+    let tracked = Arc::new(shared.tracker.begin_directory(&subject, id));
+    if options.dry_run {
+        tracked.discard();
+    }
     let (mut earlier, mut connected) = (PreviousAttempts::default(), false);
     loop {
         let walking = Arc::clone(&source);
         let walk = shared.executor.blocking(move || walking.walk()).await?;
         let (source, settled) = (Arc::clone(&source), Arc::clone(settled));
-        let sending =
-            TreeSender::new(Arc::clone(shared), to.clone(), id, source, Arc::clone(options), settled);
+        let sending = TreeSender::new(
+            Arc::clone(shared),
+            to.clone(),
+            id,
+            source,
+            Arc::clone(options),
+            settled,
+            Arc::clone(&tracked),
+        );
         let error = match sending.run(walk).await {
             Ok((name, manifest)) => {
                 sending.report_progress();
+                tracked.end(true);
                 return Ok(sending.take_ledger().report(id, name, manifest, started.elapsed(), earlier));
             }
             Err(error) => error,

@@ -37,6 +37,7 @@ use crate::protocol::transfer_activity::TransferActivity;
 use crate::sender::progress::{Meter, Phase, Progress, TreeProgress};
 use crate::sender::session::status_query::connect;
 use crate::shared::Shared;
+use crate::tracker::Tracked;
 use crate::{
     Digest, EntryError, EntryOutcome, FailureCode, FailureReason, Refusal, TransferError, TransferId,
 };
@@ -73,6 +74,7 @@ pub(in crate::directory) struct TreeSender {
     meter: Meter,
     /// Bytes of all files with an outcome. The caller needs them if the attempt is cancelled.
     settled: Arc<AtomicU64>,
+    tracked: Arc<Tracked>,
 }
 
 impl TreeSender {
@@ -83,6 +85,7 @@ impl TreeSender {
         source: Arc<Source>,
         options: Arc<TreeOptions>,
         settled: Arc<AtomicU64>,
+        tracked: Arc<Tracked>,
     ) -> Self {
         let state = SenderState { dry_run: options.dry_run, ..SenderState::default() };
         Self {
@@ -100,6 +103,7 @@ impl TreeSender {
             verified: Arc::default(),
             meter: Meter::default(),
             settled,
+            tracked,
         }
     }
 
@@ -404,7 +408,13 @@ impl TreeSender {
     }
 
     pub(in crate::directory) fn report_progress(&self) {
-        let now = self.lock().progress;
+        let (now, stored) = {
+            let state = self.lock();
+            (state.progress, state.ledger.tally.stored_bytes)
+        };
+        self.tracked.advance(stored, 0);
+        self.tracked
+            .set_total(now.complete.then(|| now.found_bytes.saturating_sub(now.settled_bytes) + stored));
         self.settled.store(now.settled_bytes, Ordering::Relaxed);
         if let Some(progress) = &self.options.send.progress {
             progress(Progress {

@@ -1,0 +1,232 @@
+//! Turns changes of the leader, the quorum and the members into events. It sends no requests.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use octopii_transport::{EventKind, NodeId};
+use openraft::Instant as _;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{Instant, timeout};
+
+use crate::config::RaftConfig;
+use crate::network::local_node::LocalNode;
+use crate::network::member_client::Network;
+use crate::network::removal::Removal;
+use crate::protocol::types::{StoredMembership, TypeConfig};
+
+type Metrics = openraft::RaftMetrics<TypeConfig>;
+
+/// Interval of the checks for silence and progress. Other changes wake the task at once.
+const TICK: Duration = Duration::from_secs(1);
+
+/// A member has caught up when it lacks at most this many entries. Under load it always lacks some.
+const CAUGHT_UP: u64 = 100;
+
+/// Runs until consensus stops.
+pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal>) {
+    let mut changes = local.raft.server_metrics();
+    let mut observer = Observer {
+        network: &network,
+        was_member: local.member(local.node_id).is_some(),
+        leader: None,
+        leader_since: Instant::now(),
+        last_contact: Instant::now(),
+        has_lost_quorum: false,
+        membership: None,
+        lagging: BTreeSet::new(),
+    };
+    loop {
+        let metrics = local.raft.metrics().borrow_watched().clone();
+        if metrics.running_state.is_err() {
+            return;
+        }
+        if !removal.is_removed() {
+            observer.observe(&metrics, silence(&metrics, &removal));
+        }
+        let is_alone = metrics.state.is_leader() && metrics.membership_config.nodes().count() == 1;
+        let is_settled = is_alone && observer.membership.as_ref() == Some(&metrics.membership_config);
+        let changed = match is_settled {
+            true => Ok(changes.changed().await),
+            false => timeout(TICK, changes.changed()).await,
+        };
+        if let Ok(Err(_)) = changed {
+            return;
+        }
+    }
+}
+
+/// Returns whether a majority has answered this leader recently, or a leader has called this follower.
+pub(crate) fn has_quorum(local: &LocalNode, removal: &Removal, config: &RaftConfig) -> bool {
+    let metrics = local.raft.metrics().borrow_watched().clone();
+    metrics.running_state.is_ok()
+        && silence(&metrics, removal).is_some_and(|silence| silence < patience(config))
+}
+
+/// Returns the time since the last sign of a quorum, if there was one.
+fn silence(metrics: &Metrics, removal: &Removal) -> Option<Duration> {
+    match metrics.state.is_leader() {
+        true if metrics.membership_config.voter_ids().eq([metrics.id]) => Some(Duration::ZERO),
+        true => metrics.last_quorum_acked.map(|at| at.elapsed()),
+        false => removal.last_leader_request().map(|at| at.elapsed()),
+    }
+}
+
+/// Returns the silence that counts as a failure. An ordinary election is shorter.
+fn patience(config: &RaftConfig) -> Duration {
+    config.election_timeout_max.saturating_mul(5).max(Duration::from_secs(2))
+}
+
+/// The state that the events so far describe.
+struct Observer<'a> {
+    network: &'a Network,
+    /// Whether this node was a member at its start.
+    was_member: bool,
+    /// The latest leader and its term.
+    leader: Option<(NodeId, u64)>,
+    leader_since: Instant,
+    last_contact: Instant,
+    has_lost_quorum: bool,
+    /// `None` until this node has caught up. The memberships before that are history.
+    membership: Option<Arc<StoredMembership>>,
+    /// On the leader: members that are new or were silent, until they have caught up.
+    lagging: BTreeSet<NodeId>,
+}
+
+impl Observer<'_> {
+    fn observe(&mut self, metrics: &Metrics, silence: Option<Duration>) {
+        // After a restart, the stored vote names a leader that may be gone.
+        if silence.is_some() || metrics.state.is_leader() {
+            self.observe_leader(metrics);
+        }
+        self.observe_quorum(metrics, silence);
+        self.observe_membership(metrics);
+        self.observe_members(metrics);
+    }
+
+    fn observe_leader(&mut self, metrics: &Metrics) {
+        let Some(id) = metrics.current_leader else { return };
+        let term = metrics.current_term;
+        if self.leader.replace((id, term)) != Some((id, term)) {
+            self.leader_since = Instant::now();
+            self.lagging.clear();
+            self.network.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
+            self.record(EventKind::Elected, format!("node {id} is the leader in term {term}"));
+        }
+    }
+
+    fn observe_quorum(&mut self, metrics: &Metrics, silence: Option<Duration>) {
+        let (now, patience) = (Instant::now(), patience(&self.network.config));
+        let is_member = metrics.membership_config.get_node(&metrics.id).is_some();
+        let contact =
+            if is_member { silence.and_then(|silence| now.checked_sub(silence)) } else { Some(now) };
+        self.last_contact = self.last_contact.max(contact.unwrap_or(self.last_contact));
+        let is_lost = now.duration_since(self.last_contact) >= patience;
+        match (std::mem::replace(&mut self.has_lost_quorum, is_lost), is_lost) {
+            (false, true) => {
+                let voters = metrics.membership_config.voter_ids().count();
+                let silent = if metrics.state.is_leader() { "majority" } else { "leader" };
+                let message = format!(
+                    "no quorum: no {silent} has answered for {patience:?}. Reads and writes need {} of {voters} voters: see \
+                     `octopii cluster status`",
+                    voters / 2 + 1
+                );
+                self.record(EventKind::QuorumLost, message);
+            }
+            (true, false) => {
+                self.record(EventKind::QuorumRestored, "this node reaches a quorum again".to_owned());
+            }
+            _ => {}
+        }
+    }
+
+    fn observe_membership(&mut self, metrics: &Metrics) {
+        let now = &metrics.committed_membership_config;
+        let Some(before) = self.membership.clone() else { return self.observe_start(metrics) };
+        if now.log_id() <= before.log_id() {
+            return;
+        }
+        self.membership = Some(Arc::clone(now));
+        let (before, after) = (votes(&before), votes(now));
+        for (id, member) in now.nodes().filter(|(id, _)| before.get(id) != after.get(id)) {
+            let (addr, role) = (&member.addr, role(after[id]));
+            if before.contains_key(id) {
+                self.record(EventKind::Joined, format!("node {id} is now a {role}"));
+            } else {
+                self.lagging.extend(metrics.state.is_leader().then_some(*id));
+                self.record(
+                    EventKind::Joined,
+                    format!("node {id} at {addr} has joined the cluster as a {role}"),
+                );
+            }
+        }
+        // `Removal` reports the removal of this node.
+        for id in before.keys().filter(|id| !after.contains_key(id) && **id != metrics.id) {
+            self.lagging.remove(id);
+            self.record(EventKind::Removed, format!("node {id} has been removed from the cluster"));
+        }
+    }
+
+    /// Reports that this node has caught up after its start.
+    fn observe_start(&mut self, metrics: &Metrics) {
+        let (id, membership) = (metrics.id, &metrics.committed_membership_config);
+        // The commit position of an earlier term can be far behind.
+        let committed =
+            metrics.cluster_committed.filter(|entry| entry.leader_id.term == metrics.current_term);
+        let (Some(committed), Some(applied)) = (committed, metrics.last_applied) else { return };
+        let Some(&is_voter) = votes(membership).get(&id) else { return };
+        if self.leader.is_none() || applied.index + CAUGHT_UP < committed.index {
+            return;
+        }
+        self.membership = Some(Arc::clone(membership));
+        if !self.was_member {
+            self.record(
+                EventKind::Joined,
+                format!("node {id} has joined the cluster as a {}", role(is_voter)),
+            );
+        } else if !metrics.state.is_leader() {
+            self.record(EventKind::CaughtUp, format!("node {id} has caught up, at entry {}", applied.index));
+        }
+    }
+
+    /// Reports on the leader that members fall silent and catch up.
+    fn observe_members(&mut self, metrics: &Metrics) {
+        let (Some(answers), Some(matches)) = (&metrics.heartbeat, &metrics.replication) else { return };
+        let (patience, last) = (patience(&self.network.config), metrics.last_log_index.unwrap_or(0));
+        for (&id, member) in metrics.membership_config.nodes().filter(|(id, _)| **id != metrics.id) {
+            let silence = answers.get(&id).copied().flatten().map(|at| at.elapsed());
+            let matched = matches.get(&id).copied().flatten().filter(|entry| entry.index + CAUGHT_UP >= last);
+            // A new member has not answered yet.
+            let is_known = self.membership.as_ref().is_none_or(|known| known.get_node(&id).is_some());
+            if silence.unwrap_or(self.leader_since.elapsed()) >= patience {
+                if is_known && self.lagging.insert(id) {
+                    self.record(
+                        EventKind::Unreachable,
+                        format!("node {id} at {} does not answer", member.addr),
+                    );
+                }
+            } else if let (Some(_), Some(entry)) = (silence, matched)
+                && self.lagging.remove(&id)
+            {
+                self.record(
+                    EventKind::CaughtUp,
+                    format!("node {id} has caught up, at entry {}", entry.index),
+                );
+            }
+        }
+    }
+
+    fn record(&self, kind: EventKind, message: String) {
+        self.network.endpoint.monitor().record(kind, message);
+    }
+}
+
+/// Returns for each member whether it is a voter.
+fn votes(membership: &StoredMembership) -> BTreeMap<NodeId, bool> {
+    membership.nodes().map(|(id, _)| (*id, membership.voter_ids().any(|voter| voter == *id))).collect()
+}
+
+fn role(is_voter: bool) -> &'static str {
+    if is_voter { "voter" } else { "learner" }
+}

@@ -1,0 +1,80 @@
+//! Counters and latencies of consensus on one node.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use octopii_transport::Histogram;
+use tokio::time::Instant;
+
+/// Figures of consensus on one node, since its start. Returned by [`Consensus::stats`](crate::Consensus::stats).
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Stats {
+    /// On a leader: whether a majority has answered within the last 2 s. On other nodes: whether a leader has. With longer
+    /// election timeouts, the time is five times the longest one.
+    pub has_quorum: bool,
+    /// Number of leaders that this node has seen, including the first one.
+    pub leader_changes: u64,
+    /// Revision of the state machine.
+    pub revision: u64,
+    /// Commands that were proposed through this node.
+    pub proposals: RequestStats,
+    /// Linearizable reads through this node.
+    pub queries: RequestStats,
+    /// Time from an append to the log until its sync has ended.
+    pub syncs: Histogram,
+    /// Disk space of the store in bytes, as of its last checkpoint. `None` for a state machine in memory.
+    pub store_bytes: Option<u64>,
+    /// Free disk space beyond the reserve of the store, in bytes. At 0, the store refuses to grow. `None` for a state machine
+    /// in memory.
+    pub store_room: Option<u64>,
+}
+
+/// Requests that have ended.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RequestStats {
+    /// Durations of all requests.
+    pub latency: Histogram,
+    /// Requests that have failed, for example without a quorum. Rejections by the state machine do not count.
+    pub failed: u64,
+}
+
+/// Limits that consensus counts.
+pub(crate) const COMMAND_SIZE: &str = "command_size";
+pub(crate) const IN_FLIGHT: &str = "requests_in_flight";
+pub(crate) const STORE_SPACE: &str = "store_space";
+
+#[derive(Debug, Default)]
+pub(crate) struct Counters {
+    pub(crate) leader_changes: AtomicU64,
+    pub(crate) proposals: Requests,
+    pub(crate) queries: Requests,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Requests(Mutex<RequestStats>);
+
+impl Requests {
+    /// Records a batch that ends now, with one lock and one reading of the clock. Each request began `timeout` before its
+    /// deadline.
+    pub(crate) fn record(
+        &self,
+        deadlines: impl Iterator<Item = Instant>,
+        timeout: Duration,
+        has_failed: bool,
+    ) {
+        let (now, mut stats) = (Instant::now(), self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        // A deadline saturates in the same way.
+        let end = octopii_transport::Executor::after(now, timeout);
+        for deadline in deadlines {
+            stats.latency.record(end.duration_since(deadline), 1);
+            stats.failed += u64::from(has_failed);
+        }
+    }
+
+    pub(crate) fn stats(&self) -> RequestStats {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}

@@ -1,0 +1,178 @@
+//! Events of a node, and the limits that it has reached.
+
+pub(crate) mod latency;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use tokio::time::Instant;
+
+use crate::NodeId;
+
+/// Number of events that a node keeps.
+const MAX_EVENTS: usize = 100;
+
+/// Minimum time between two events of a kind that peers can cause.
+const REPEAT: Duration = Duration::from_secs(60);
+
+/// Records the events of one node, and counts how often it reaches its limits. All layers share the monitor of their
+/// [`Endpoint`](crate::Endpoint).
+#[derive(Debug)]
+pub struct Monitor {
+    node: NodeId,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    events: VecDeque<Event>,
+    limits: BTreeMap<&'static str, u64>,
+    last_repeated: BTreeMap<EventKind, Instant>,
+}
+
+/// A change that matters to an operator. Each one is also a line of the log, with the target `octopii::events`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Event {
+    /// Number of the event. It starts at 1 when the node starts.
+    pub number: u64,
+    /// Time of the event.
+    pub time: SystemTime,
+    /// Kind of the event.
+    pub kind: EventKind,
+    /// Description for people.
+    pub message: String,
+}
+
+/// Kind of an [`Event`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum EventKind {
+    /// A node has become the leader.
+    Elected,
+    /// This node reaches neither a leader nor a majority.
+    QuorumLost,
+    /// This node reaches a leader or a majority again.
+    QuorumRestored,
+    /// A node has become a learner or a voter.
+    Joined,
+    /// A node is no longer a member.
+    Removed,
+    /// A member does not answer the leader.
+    Unreachable,
+    /// A member has received the entries that it lacked.
+    CaughtUp,
+    /// The authority has revoked a node or a certificate.
+    Revoked,
+    /// A disk has little free space.
+    DiskLow,
+    /// The disk has enough free space again.
+    DiskRecovered,
+}
+
+impl EventKind {
+    /// Returns the name in the log and in JSON, such as `quorum_lost`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Elected => "elected",
+            Self::QuorumLost => "quorum_lost",
+            Self::QuorumRestored => "quorum_restored",
+            Self::Joined => "joined",
+            Self::Removed => "removed",
+            Self::Unreachable => "unreachable",
+            Self::CaughtUp => "caught_up",
+            Self::Revoked => "revoked",
+            Self::DiskLow => "disk_low",
+            Self::DiskRecovered => "disk_recovered",
+        }
+    }
+
+    /// Returns whether events of this kind are logged as warnings.
+    pub fn is_warning(self) -> bool {
+        matches!(self, Self::QuorumLost | Self::Removed | Self::Unreachable | Self::Revoked | Self::DiskLow)
+    }
+}
+
+impl Monitor {
+    /// Creates a monitor without events and limits.
+    pub fn new(node: NodeId) -> Self {
+        Self { node, state: Mutex::default() }
+    }
+
+    /// Stores an event and logs it.
+    pub fn record(&self, kind: EventKind, message: impl Into<String>) {
+        let (message, mut state) = (message.into(), self.state());
+        let number = state.events.back().map_or(1, |last| last.number + 1);
+        if state.events.len() == MAX_EVENTS {
+            state.events.pop_front();
+        }
+        state.events.push_back(Event { number, time: SystemTime::now(), kind, message: message.clone() });
+        // The subscriber of the application can block or panic.
+        drop(state);
+        let (node, event) = (self.node, kind.name());
+        if kind.is_warning() {
+            tracing::warn!(target: "octopii::events", node, %event, "{message}");
+        } else {
+            tracing::info!(target: "octopii::events", node, %event, "{message}");
+        }
+    }
+
+    /// Like [`record`](Self::record), for events that peers can repeat. Records one of each kind per minute.
+    pub fn record_repeated(&self, kind: EventKind, message: impl Into<String>) {
+        let (now, mut state) = (Instant::now(), self.state());
+        if state.last_repeated.get(&kind).is_none_or(|last| now.duration_since(*last) >= REPEAT) {
+            state.last_repeated.insert(kind, now);
+            drop(state);
+            self.record(kind, message);
+        }
+    }
+
+    /// Returns the latest 100 events, the oldest first.
+    pub fn events(&self) -> Vec<Event> {
+        self.state().events.iter().cloned().collect()
+    }
+
+    /// Adds limits with a count of 0. A monitoring system can then detect their first hit as an increase.
+    pub fn declare_limits(&self, names: &[&'static str]) {
+        let mut state = self.state();
+        for name in names {
+            state.limits.entry(name).or_default();
+        }
+    }
+
+    /// Counts a request that a limit has refused or delayed.
+    pub fn hit(&self, limit: &'static str) {
+        *self.state().limits.entry(limit).or_default() += 1;
+    }
+
+    /// Returns the number of hits for each limit.
+    pub fn limit_hits(&self) -> BTreeMap<&'static str, u64> {
+        self.state().limits.clone()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_latest_events_stay() {
+        let monitor = Monitor::new(1);
+        (1..=250).for_each(|n| monitor.record(EventKind::Joined, n.to_string()));
+        let events = monitor.events();
+        assert!(events.iter().map(|event| event.number).eq(151..=250));
+        assert_eq!(events[0].message, "151");
+    }
+
+    #[test]
+    fn peers_cannot_flood_the_log() {
+        let monitor = Monitor::new(1);
+        (0..1000).for_each(|_| monitor.record_repeated(EventKind::DiskLow, "full"));
+        assert_eq!(monitor.events().len(), 1);
+    }
+}

@@ -1,0 +1,203 @@
+//! Figures, events and readiness of a node.
+//!
+//! The crate `octopii-http` serves them to Prometheus and to a status page. `docs/MONITORING.md` describes both.
+//!
+//! ```no_run
+//! # async fn example(node: octopii::OctopiiNode) {
+//! let metrics = node.metrics().await;
+//! println!("{} calls, {} bytes received", metrics.calls.total, metrics.transfers.received.bytes);
+//! if let Err(reason) = node.check_ready().await {
+//!     println!("not ready: {reason}");
+//! }
+//! # }
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+pub use octopii_raft::{RequestStats, Stats as ConsensusStats};
+pub use octopii_rpc::ServerStats;
+pub use octopii_transfer::{RunningTransfer, TransferStats, TransferTotals};
+pub use octopii_transport::{Event, EventKind, Histogram, Monitor};
+
+use octopii_raft::{PeerProgress, Role, Status as ConsensusStatus};
+use octopii_transport::{Address, ClusterId, NodeId, PeerStats};
+use octopii_wal::Stats as LogStats;
+
+use crate::OctopiiNode;
+
+/// Time for which [`OctopiiNode::metrics`] waits for the disk.
+const DISK_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Figures of one node. Counters start at 0 when the node starts.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Metrics {
+    /// Id of the node.
+    pub node_id: NodeId,
+    /// Id of its cluster.
+    pub cluster: ClusterId,
+    /// Time at which the node started.
+    pub started: SystemTime,
+    /// Open connections.
+    pub connections: Vec<PeerStats>,
+    /// Calls that the node has served, without those of consensus.
+    pub calls: ServerStats,
+    /// Transfers in both directions.
+    pub transfers: TransferStats,
+    /// `None` without consensus.
+    pub consensus: Option<ConsensusMetrics>,
+    /// `None` if the disk has not answered within 500 ms.
+    pub disk: Option<DiskMetrics>,
+    /// Number of revocations in force.
+    pub revocations: usize,
+    /// Number of requests that each limit has refused or delayed.
+    pub limit_hits: BTreeMap<&'static str, u64>,
+}
+
+/// Figures of consensus.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct ConsensusMetrics {
+    /// Role, term, log positions and members.
+    pub status: ConsensusStatus,
+    /// Lag of every member. Empty unless this node is the leader.
+    pub progress: Vec<PeerProgress>,
+    /// Quorum, latencies and size of the store.
+    pub stats: ConsensusStats,
+}
+
+/// Figures that need the disk.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct DiskMetrics {
+    /// Free bytes on the file system of the data directory. `None` if the system does not report them.
+    pub data_free: Option<u64>,
+    /// Free bytes on the fullest file system that receives files. `None` if no directory of a policy exists.
+    pub inbox_free: Option<u64>,
+    /// Counters of the write-ahead log. `None` without consensus.
+    pub log: Option<LogStats>,
+}
+
+/// Reason why a node cannot serve requests.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum NotReady {
+    /// The node is shutting down, or has shut down.
+    #[error("this node is shutting down: use another node")]
+    ShuttingDown,
+    /// Consensus has stopped. Contains the cause.
+    #[error("consensus on this node has stopped: {0} (fix the cause, then start the node again)")]
+    Stopped(String),
+    /// The node has been removed from its cluster.
+    #[error("this node has been removed from the cluster: use another node")]
+    Removed,
+    /// The node does not belong to a cluster yet.
+    #[error(
+        "this node belongs to no cluster yet: start all initial members, or add it with `octopii cluster add`"
+    )]
+    NoMember,
+    /// The node listens on another address than the members dial.
+    #[error("the members expect this node at {0}, but it listens elsewhere: start it with that address")]
+    Unreachable(Address),
+    /// The node has had no contact with a leader or a majority for some seconds.
+    #[error(
+        "no quorum: this node reaches neither a leader nor a majority of the voters; see `octopii cluster status`"
+    )]
+    NoQuorum,
+    /// The node has contact with other members, but could not complete a read.
+    #[error("this node cannot complete a read: {0}")]
+    ReadFailed(String),
+}
+
+impl OctopiiNode {
+    /// Returns the figures of this node. Sends no requests, and waits at most 500 ms for the disk. Cancel-safe.
+    pub async fn metrics(&self) -> Metrics {
+        let (parts, disk) = (&self.parts, self.disk_metrics().await);
+        let consensus = self.consensus().ok().map(|consensus| ConsensusMetrics {
+            status: consensus.status(),
+            progress: consensus.peer_progress(),
+            stats: consensus.stats(),
+        });
+        Metrics {
+            node_id: self.node_id(),
+            cluster: parts.endpoint.cluster(),
+            started: parts.started,
+            connections: self.connections(),
+            calls: parts.server.stats(),
+            transfers: parts.transfer.stats(),
+            consensus,
+            disk,
+            revocations: self.revocations().len(),
+            limit_hits: self.monitor().limit_hits(),
+        }
+    }
+
+    /// Returns the monitor, which has the latest [events](Monitor::events). The application can count its own limits there.
+    pub fn monitor(&self) -> &Arc<Monitor> {
+        self.parts.endpoint.monitor()
+    }
+
+    /// Checks that this node can serve requests now. With consensus, the check is a linearizable read, which takes at most
+    /// `limit`. Cancel-safe.
+    ///
+    /// A node with a full disk is ready, because it still serves reads and deletions.
+    pub async fn check_ready(&self, limit: Duration) -> Result<(), NotReady> {
+        if self.parts.server.is_draining() {
+            return Err(NotReady::ShuttingDown);
+        }
+        let Ok(consensus) = self.consensus() else { return Ok(()) };
+        let status = consensus.status();
+        match status.role {
+            Role::Stopped => return Err(status.stopped.map_or(NotReady::ShuttingDown, NotReady::Stopped)),
+            Role::Removed => return Err(NotReady::Removed),
+            _ if status.members.iter().all(|member| member.id != status.node_id) => {
+                return Err(NotReady::NoMember);
+            }
+            _ => {}
+        }
+        if let Some(listed) = self.unreachable_member_address() {
+            return Err(NotReady::Unreachable(listed));
+        }
+        // Without a quorum, the reads of repeated checks would only fill the queue.
+        if !consensus.stats().has_quorum {
+            return Err(NotReady::NoQuorum);
+        }
+        if let Some(read) = self.executor().timeout(limit, consensus.current_revision()).await {
+            return read.map(drop).map_err(|error| NotReady::ReadFailed(error.to_string()));
+        }
+        let status = consensus.status();
+        Err(NotReady::ReadFailed(
+            match status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0)) {
+                0 => format!(
+                    "no majority has confirmed the leader within {limit:?}; see `octopii cluster status`"
+                ),
+                lag => format!("it is catching up, and has {lag} entries to apply"),
+            },
+        ))
+    }
+
+    async fn disk_metrics(&self) -> Option<DiskMetrics> {
+        let (vfs, dir, wal) = (Arc::clone(&self.parts.vfs), self.data_dir().to_owned(), self.wal().cloned());
+        let (turn, executor) = (Arc::clone(&self.parts.measuring_disk), self.executor().clone());
+        let transfer = self.parts.transfer.clone();
+        let measuring = async move {
+            // A disk that hangs occupies one thread, not one for each call.
+            let turn = turn.lock_owned().await;
+            executor
+                .blocking(move || {
+                    let _turn = turn;
+                    let inboxes = transfer.directories();
+                    drop(transfer);
+                    DiskMetrics {
+                        log: wal.map(|wal| wal.stats()),
+                        data_free: vfs.free_space(&dir).ok(),
+                        inbox_free: inboxes.iter().filter_map(|dir| vfs.free_space(dir).ok()).min(),
+                    }
+                })
+                .await
+        };
+        self.executor().timeout(DISK_TIMEOUT, measuring).await
+    }
+}
