@@ -1,5 +1,6 @@
 //! UDP sockets of the operating system, and an interface for simulated ones.
 
+pub(crate) mod batch;
 pub(crate) mod handshake_limiter;
 pub(crate) mod tunnels;
 

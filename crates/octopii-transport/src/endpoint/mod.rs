@@ -31,6 +31,7 @@ use crate::identity::tls;
 use crate::join::JoinServer;
 use crate::pool::Pool;
 use crate::pool::names::Names;
+use crate::socket::batch::Batching;
 use crate::socket::{self, Adapted, canonical};
 use crate::{
     Address, BindError, ClusterAuthority, ClusterId, ConnectError, Connection, EndpointOptions, Executor,
@@ -111,7 +112,7 @@ impl Endpoint {
             config,
             Some(server),
             Arc::<Port>::clone(&port),
-            Arc::new(executor.clone()),
+            Arc::new(Batching { executor: executor.clone(), socket: port.clone() }),
         )
         .map_err(|source| BindError::Socket { addr: bind_addr, source })?;
         drop(entered);

@@ -9,6 +9,8 @@ use std::task::{Context, Poll};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
+use crate::socket::batch;
+
 /// UDP socket of an endpoint, in the form that quinn requires.
 ///
 /// Each connection keeps a reference until its last handle is dropped. Only [`release`](Self::release)
@@ -46,7 +48,7 @@ impl AsyncUdpSocket for Port {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        self.with(Ok(()), |socket| socket.try_send(transmit))
+        self.with(Ok(()), |socket| batch::send(&**socket, transmit))
     }
 
     fn poll_recv(
