@@ -1,20 +1,25 @@
 //! Reader for the messages on a stream.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 use octopii_transport::{RecvStream, StreamError};
 
 use crate::TransferError;
-use crate::protocol::Header;
+use crate::protocol::blocks::buffer_pool::{ALIGNMENT, Buffers};
 use crate::protocol::framing::{HEADER_LEN, Malformed};
 use crate::protocol::transfer_activity::TransferActivity;
+use crate::protocol::{Header, MAX_BLOCK};
 
 /// Maximum number of parts per read. A part is the content of one packet.
 const AT_ONCE: usize = 32;
 
 /// Smaller parts are copied into one buffer. Otherwise, a few bytes would keep the memory of a whole packet.
 const SMALL_PART: usize = 512;
+
+/// Content of this length is read into a buffer of the pool.
+const LARGE_CONTENT: usize = MAX_BLOCK as usize / 2;
 
 /// The receiving half of a stream, with a buffer. Reading many parts at once costs
 /// little more than reading one.
@@ -23,11 +28,13 @@ pub(crate) struct MessageReader {
     recv: RecvStream,
     // Contains no empty parts.
     ahead: VecDeque<Bytes>,
+    buffers: Arc<Buffers>,
+    has_read_large: bool,
 }
 
 impl MessageReader {
     pub(crate) fn new(recv: RecvStream) -> Self {
-        Self { recv, ahead: VecDeque::new() }
+        Self { recv, ahead: VecDeque::new(), buffers: Arc::default(), has_read_large: false }
     }
 
     /// Reads the header of the next message. Not cancel-safe.
@@ -58,21 +65,21 @@ impl MessageReader {
         Ok(())
     }
 
-    /// Reads the next `len` bytes, and returns them as they arrived. Not cancel-safe.
+    /// Reads the next `len` bytes. Not cancel-safe.
     pub(crate) async fn parts(
         &mut self,
         len: usize,
         activity: &TransferActivity,
     ) -> Result<Vec<Bytes>, StreamError> {
+        // A peer gets a buffer for a whole block only after it has sent as much.
+        if len >= LARGE_CONTENT && std::mem::replace(&mut self.has_read_large, true) {
+            return Ok(vec![self.contiguous(len, activity).await?]);
+        }
         let mut parts: Vec<Bytes> = Vec::new();
         let mut small = BytesMut::new();
         let mut missing = len;
         while missing > 0 {
-            if self.ahead.is_empty() {
-                self.fill().await?;
-                activity.advance();
-            }
-            let part = self.next(missing).await?;
+            let part = self.next_active(missing, activity).await?;
             missing -= part.len();
             if part.len() < SMALL_PART {
                 small.extend_from_slice(&part);
@@ -89,6 +96,22 @@ impl MessageReader {
         Ok(parts)
     }
 
+    /// Reads the next `len` bytes into one aligned buffer.
+    ///
+    /// A packet is copied while it is in the processor's cache, and the next packet reuses its memory.
+    async fn contiguous(&mut self, len: usize, activity: &TransferActivity) -> Result<Bytes, StreamError> {
+        let mut buffer = self.buffers.take(len + ALIGNMENT);
+        let start = buffer.as_ref().as_ptr().align_offset(ALIGNMENT).min(ALIGNMENT);
+        let mut rest = &mut buffer.as_mut_slice()[start..start + len];
+        while !rest.is_empty() {
+            let part = self.next_active(rest.len(), activity).await?;
+            let (now, later) = rest.split_at_mut(part.len());
+            now.copy_from_slice(&part);
+            rest = later;
+        }
+        Ok(buffer.freeze().slice(start..start + len))
+    }
+
     /// Discards all data until the stream ends or fails.
     pub(crate) async fn end(&mut self) {
         self.ahead.clear();
@@ -98,6 +121,15 @@ impl MessageReader {
     /// Asks the peer to stop sending.
     pub(crate) fn stop(&mut self, code: u32) {
         self.recv.stop(code);
+    }
+
+    /// Like [`next`](Self::next), and records that the transfer makes progress.
+    async fn next_active(&mut self, max: usize, activity: &TransferActivity) -> Result<Bytes, StreamError> {
+        if self.ahead.is_empty() {
+            self.fill().await?;
+            activity.advance();
+        }
+        self.next(max).await
     }
 
     /// Returns the next 1 to `max` bytes.

@@ -4,6 +4,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
+/// Alignment in memory of data that is written without the page cache.
+pub(crate) const ALIGNMENT: usize = 4096;
+
 /// The free buffers.
 #[derive(Debug, Default)]
 pub(crate) struct Buffers {

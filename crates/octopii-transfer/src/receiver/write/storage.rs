@@ -10,6 +10,7 @@ use octopii_vfs::{Timestamp, Vfs, VfsFile};
 
 use crate::error::lack_of_space;
 use crate::protocol::Span;
+use crate::protocol::blocks::buffer_pool::ALIGNMENT;
 use crate::protocol::blocks::references::Part;
 use crate::protocol::blocks::zero_pages::{Run, ZeroPageMap};
 use crate::receiver::partial::partial_file::PartialFile;
@@ -24,9 +25,6 @@ const MAX_MEMORY_STEP: usize = 64 << 20;
 
 /// Bytes per write into the page cache.
 const PIECE: usize = 64 << 10;
-
-/// Alignment in memory of data that is written without the page cache.
-const ALIGNMENT: usize = 4096;
 
 /// A block from the network.
 #[derive(Debug)]
@@ -163,6 +161,7 @@ impl ChunkStorage {
                 let content = match parts {
                     // Avoids a large buffer for a small file.
                     [only] if only.len() < ALIGNMENT => &only[..],
+                    [only] if only.as_ptr().addr().is_multiple_of(ALIGNMENT) => &only[..],
                     parts => gather(scratch, parts, len),
                 };
                 let pages = sparse_len.and_then(|_| ZeroPageMap::of(content));
