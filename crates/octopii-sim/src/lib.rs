@@ -19,6 +19,7 @@
 //! process to compare or replay it.
 
 mod machine;
+mod rival;
 mod scenario;
 mod socket;
 mod trace;

@@ -23,6 +23,10 @@ struct Link {
     uplink: Uplink,
     congestion: Congestion,
     bytes: u64,
+    /// Time between the start of the machines and the transfer.
+    delay: Duration,
+    /// Round-trip time from the third second on.
+    detour: Option<Duration>,
 }
 
 /// Durations of the transfer and of the calls beside it.
@@ -37,10 +41,20 @@ impl Link {
         Self {
             round_trip: Duration::from_millis(round_trip),
             loss,
-            uplink: Uplink { rate, queue: MIB },
+            uplink: Uplink { rate, queue: MIB, rival: None },
             congestion: Congestion::default(),
             bytes,
+            delay: Duration::ZERO,
+            detour: None,
         }
+    }
+
+    /// A link of 100 Mbit/s and 50 ms with a TCP flow, and a queue of this number of round trips.
+    fn busy(queue: f64, delay: u64, bytes: u64) -> Self {
+        let link = Self::new(50, 0.0, 12_500_000, bytes);
+        let uplink =
+            Uplink { queue: (queue * 625_000.0) as u64, rival: Some(link.round_trip), ..link.uplink };
+        Self { uplink, delay: Duration::from_secs(delay), ..link }
     }
 
     fn measure(self) -> Durations {
@@ -55,6 +69,10 @@ impl Link {
             let measured = Arc::clone(&durations);
             scenario.host("receiver", move |machine| self.receive(machine, one.clone()));
             scenario.host("sender", move |machine| self.send(machine, two.clone(), Arc::clone(&measured)));
+            if let Some(detour) = self.detour {
+                scenario.run_for(Duration::from_secs(2));
+                scenario.set_latency("sender", "receiver", detour / 2);
+            }
             let is_over = || durations.lock().unwrap().transfer > Duration::ZERO;
             scenario.run_until(Duration::from_secs(3600), is_over).unwrap();
             std::mem::take(&mut *durations.lock().unwrap())
@@ -96,6 +114,7 @@ impl Link {
     async fn send(self, machine: Machine, identity: Identity, durations: Arc<Mutex<Durations>>) -> Outcome {
         let (endpoint, transfer) = self.start(&machine, &identity).await?;
         let receiver = machine.lookup("receiver", PORT);
+        sleep(self.delay).await;
         let connection = endpoint.connect_to(1, receiver).await?;
         let measured = Arc::clone(&durations);
         endpoint.executor().spawn(async move {
@@ -158,6 +177,35 @@ fn calls_do_not_wait_behind_a_transfer() {
     // A call that waits for the end of the transfer is not counted above.
     let least = durations.transfer.as_millis() / (6 * link.round_trip).as_millis();
     assert!(durations.calls.len() as u128 >= least, "{} calls", durations.calls.len());
+}
+
+/// TCP fills the queue of a link. A sender that keeps its own queue short gets little of that link, and one that
+/// ignores the losses there takes nearly all of it.
+#[test]
+fn transfer_shares_a_link_with_tcp() {
+    for queue in [0.5, 2.0] {
+        let link = Link::busy(queue, 0, 96 * MIB);
+        let share = link.share(&link.measure());
+        assert!((0.35..0.65).contains(&share), "{share:.2} of the link, with a queue of {queue} round trips");
+    }
+}
+
+#[test]
+fn transfer_follows_a_longer_route() {
+    let link = Link { detour: Some(Duration::from_millis(80)), ..Link::new(20, 0.0, 12_500_000, 64 * MIB) };
+    let share = link.share(&link.measure());
+    assert!(share > 0.6, "{share:.2} of the link");
+}
+
+/// Prints the shares of a busy link for docs/BENCHMARKS.md.
+#[test]
+#[ignore = "a benchmark"]
+fn busy_links() {
+    for queue in [0.5, 1.0, 2.0, 4.0] {
+        let links = [0, 10].map(|delay| Link::busy(queue, delay, 256 * MIB));
+        let [first, second] = links.map(|link| link.share(&link.measure()));
+        println!("| {queue} | {first:.2} | {second:.2} |");
+    }
 }
 
 /// Prints the table of docs/BENCHMARKS.md.

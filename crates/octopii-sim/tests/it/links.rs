@@ -87,7 +87,7 @@ fn member_is_reached_soon_after_a_partition() {
 #[test]
 fn member_catches_up_over_a_slow_link() {
     let mut options = apart(2);
-    options.packet_faults.uplink = Some(octopii_sim::Uplink { rate: 300_000, queue: 10_000 });
+    options.packet_faults.uplink = Some(octopii_sim::Uplink { rate: 300_000, queue: 10_000, rival: None });
     assert!(catch_up_time(15, options) > RaftConfig::default().append_timeout);
 }
 

@@ -2,12 +2,14 @@
 //!
 //! - [`path`] limits the bytes in flight, so that bulk data delays other streams little.
 //! - [`loss`] tolerates random loss, which makes the algorithms of quinn slow on long paths.
+//! - [`rivals`] detects other flows on the path. Beside them, the limit is higher and each loss counts.
 //! - [`probe`] detects the end of an interruption.
 
 mod loss;
 mod path;
 mod probe;
 pub(crate) mod profile;
+mod rivals;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -20,10 +22,14 @@ use crate::{Congestion, Tunnels};
 use loss::LossAllowance;
 use path::Path;
 use probe::Probe;
+use rivals::{Rivals, Step};
 
 /// Initial congestion window, in datagrams of the largest size. Ten are usual (RFC 9002, section 7.2). With
 /// more, short transfers over long paths take fewer round trips.
 const INITIAL_WINDOW_DATAGRAMS: u64 = 32;
+
+/// Smallest window during a test for rivals. With fewer packets, the peer would delay its acknowledgements.
+const MIN_WINDOW_DATAGRAMS: u64 = 16;
 
 /// Least round-trip time of a tunnel. Its datagrams pass other processes, which have to wait for a processor when
 /// the tunnel is busy.
@@ -53,7 +59,7 @@ fn algorithm_of(algorithm: Congestion, mtu: u16) -> Arc<dyn ControllerFactory + 
 
 struct Factory {
     inner: Arc<dyn ControllerFactory + Send + Sync>,
-    /// The path counts as at least this long.
+    /// The path counts as at least this long. If it is set, another protocol shares the path with rivals.
     least_rtt: Duration,
     max_window: u64,
 }
@@ -62,12 +68,12 @@ impl ControllerFactory for Factory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         Box::new(PathController {
             inner: Arc::clone(&self.inner).build(now, mtu),
-            least_rtt: self.least_rtt,
-            max_window: self.max_window,
             mtu: mtu.into(),
             path: Path::new(now),
             losses: LossAllowance::new(mtu.into()),
             probe: Probe::new(now),
+            rivals: Rivals::new(now),
+            factory: self,
         })
     }
 }
@@ -75,12 +81,25 @@ impl ControllerFactory for Factory {
 /// Applies the rules of this module to another controller.
 struct PathController {
     inner: Box<dyn Controller>,
-    least_rtt: Duration,
-    max_window: u64,
+    factory: Arc<Factory>,
     mtu: u64,
     path: Path,
     losses: LossAllowance,
     probe: Probe,
+    rivals: Rivals,
+}
+
+impl PathController {
+    /// Returns the maximum number of bytes in flight, apart from the window of the algorithm.
+    fn limit(&self) -> u64 {
+        let least = MIN_WINDOW_DATAGRAMS * self.mtu;
+        match self.rivals.step() {
+            Some(Step::Drain) => self.path.draining_limit().max(least),
+            Some(Step::Pause) => least,
+            None if self.rivals.are_present() => self.path.competing_limit(),
+            None => self.path.limit(),
+        }
+    }
 }
 
 impl Controller for PathController {
@@ -91,11 +110,17 @@ impl Controller for PathController {
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.probe.set_rtt(rtt.get());
-        self.path.set_min_rtt(rtt.min().max(self.least_rtt));
-        self.path.acknowledged(now, sent, bytes, app_limited);
+        let (least_rtt, had_rivals) = (self.factory.least_rtt, self.rivals.are_present());
+        self.rivals.acknowledged(now, sent, !app_limited && self.path.is_steady() && least_rtt.is_zero());
+        if self.rivals.are_present() && !had_rivals {
+            // A new slow start finds the fair share in seconds. CUBIC would take minutes with a long queue.
+            self.inner = Arc::clone(&self.factory.inner).build(now, self.mtu as u16);
+        }
+        self.path.set_min_rtt(self.rivals.base_rtt().max(least_rtt));
+        self.path.acknowledged(now, sent, bytes, app_limited || self.rivals.step().is_some());
         self.losses.delivered(bytes, self.inner.window(), self.mtu);
         // A window that is not used must not grow. It would have no effect when congestion reduces it.
-        let is_limited = app_limited || self.inner.window() > self.path.limit();
+        let is_limited = app_limited || self.inner.window() > self.limit();
         self.inner.on_ack(now, sent, bytes, is_limited, rtt);
     }
 
@@ -106,7 +131,7 @@ impl Controller for PathController {
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
         self.probe.lost(lost_bytes);
-        if is_persistent || !self.losses.covers(lost_bytes) {
+        if is_persistent || self.rivals.explain_loss() || !self.losses.covers(lost_bytes) {
             self.path.congested();
             self.inner.on_congestion_event(now, sent, is_persistent, lost_bytes);
         }
@@ -118,7 +143,7 @@ impl Controller for PathController {
     }
 
     fn window(&self) -> u64 {
-        let window = self.inner.window().min(self.path.limit()).min(self.max_window);
+        let window = self.inner.window().min(self.limit()).min(self.factory.max_window);
         self.probe.extend(window, self.mtu, || tokio::time::Instant::now().into_std())
     }
 
@@ -127,7 +152,7 @@ impl Controller for PathController {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Self { inner: self.inner.clone_box(), ..*self })
+        Box::new(Self { inner: self.inner.clone_box(), factory: Arc::clone(&self.factory), ..*self })
     }
 
     fn initial_window(&self) -> u64 {

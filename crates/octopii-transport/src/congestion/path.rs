@@ -15,10 +15,17 @@ const MIN_LIMIT: u64 = 256 << 10;
 const STARTUP_GAIN: f64 = 3.0;
 
 /// The same factor afterwards. The surplus detects additional bandwidth.
-const GAIN: f64 = 1.5;
+const GAIN: f64 = 1.25;
+
+/// The same factor for emptying the queue.
+const DRAINING_GAIN: f64 = 0.9;
+
+/// The same factor beside other flows. The round trip then includes their queue, so this factor limits the share
+/// of a link with a long queue to two thirds.
+const COMPETING_GAIN: f64 = 3.0;
 
 /// A rate that is higher by this factor shows that the path can carry more.
-const GROWTH: f64 = 1.25;
+const GROWTH: f64 = 1.15;
 
 /// Round trips without growth after which the bandwidth is known.
 const STEADY_AFTER: u32 = 3;
@@ -83,8 +90,26 @@ impl Path {
 
     /// Returns the maximum number of bytes in flight.
     pub(super) fn limit(&self) -> u64 {
-        let gain = if self.steady < STEADY_AFTER { STARTUP_GAIN } else { GAIN };
-        MIN_LIMIT.max((gain * self.rate() * self.min_rtt.as_secs_f64()) as u64)
+        MIN_LIMIT.max(self.content(if self.is_steady() { GAIN } else { STARTUP_GAIN }))
+    }
+
+    /// Returns the same limit beside other flows.
+    pub(super) fn competing_limit(&self) -> u64 {
+        MIN_LIMIT.max(self.content(COMPETING_GAIN))
+    }
+
+    /// Returns a number of bytes in flight that causes no queue.
+    pub(super) fn draining_limit(&self) -> u64 {
+        self.content(DRAINING_GAIN)
+    }
+
+    /// Returns whether the bandwidth is known.
+    pub(super) fn is_steady(&self) -> bool {
+        self.steady >= STEADY_AFTER
+    }
+
+    fn content(&self, gain: f64) -> u64 {
+        (gain * self.rate() * self.min_rtt.as_secs_f64()) as u64
     }
 
     fn rate(&self) -> f64 {
@@ -131,13 +156,13 @@ mod tests {
         assert_eq!(path.limit(), MIN_LIMIT);
         path.set_min_rtt(RTT);
         assert_eq!(limit_after(&mut path, 1, 10_000_000, false), 30_000_000, "the rate can still grow");
-        assert_eq!(limit_after(&mut path, 3, 10_000_000, false), 15_000_000);
+        assert_eq!(limit_after(&mut path, 3, 10_000_000, false), 12_500_000);
         // Pauses of the application do not change it.
-        assert_eq!(limit_after(&mut path, 100, 10_000, true), 15_000_000);
-        assert_eq!(limit_after(&mut path, 2 * VALID, 2_000_000, false), 3_000_000, "others use the path too");
+        assert_eq!(limit_after(&mut path, 100, 10_000, true), 12_500_000);
+        assert_eq!(limit_after(&mut path, 2 * VALID, 2_000_000, false), 2_500_000, "others use the path too");
         assert_eq!(limit_after(&mut path, 1, 4_000_000, false), 12_000_000, "they have ended");
         path.congested();
-        assert_eq!(path.limit(), 6_000_000);
+        assert_eq!(path.limit(), 5_000_000);
         // On a short path, the limit does not fall with the delays of the machines.
         path.set_min_rtt(Duration::from_micros(50));
         assert_eq!(path.limit(), MIN_LIMIT);
