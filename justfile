@@ -82,7 +82,8 @@ bench *args:
     target/dist/octopii-bench {{args}}
 
 # Install the programs that the benchmarks compare with, as root
-bench-tools: (_needs "rsync" "rsync") (_needs "sshd" "openssh-server") (_needs "ip" "iproute2") (_needs "nft" "nftables") (_needs "vde_switch" "vde-switch") (_needs "wirefilter" "vde-wirefilter")
+bench-tools: (_needs "rsync" "rsync") (_needs "sshd" "openssh-server") (_needs "ip" "iproute2") (_needs "nft" "nftables") (_needs "vde_switch" "vde-switch") (_needs "wirefilter" "vde-wirefilter") (_needs "sqlite3" "sqlite3")
+    command -v syq >/dev/null || cargo install --locked syq --version 0.7.1
 
 # Compare the log with other logs. This crate has its own workspace and settings
 bench-peers *args:
@@ -92,10 +93,16 @@ bench-peers *args:
 bench-rpc-peers *args:
     cd crates/octopii-bench-peers && cargo run --release --locked --no-default-features --features rpc --bin rpc-peers -- {{args}}
 
-# Draw the README's picture from a run of the demo
+# The same with an MTU of 1,500 bytes, as root
+bench-rpc-ethernet *args:
+    cd crates/octopii-bench-peers && cargo build --release --locked --no-default-features --features rpc --bin rpc-peers
+    unshare --net sh -c 'ip link set lo mtu 1500 up && crates/octopii-bench-peers/target/release/rpc-peers --ethernet {{args}}'
+
+# Draw the README's pictures, from a run of the demo and from docs/BENCHMARKS.md
 picture:
     cargo build --release
     docs/images/draw-demo target/release/octopii
+    docs/images/draw-speed
 
 # Check licences, sources and the direction of dependencies (needs cargo-deny)
 deny:

@@ -54,6 +54,10 @@ enum Task {
     Sample(Sample),
 }
 
+/// The same as in the `octopii` command.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> Outcome<()> {
     let args = Args::parse();
     if let Some(Task::Sample(sample)) = args.task {

@@ -97,6 +97,15 @@ impl Link {
         Ok(Self { _emulators: Vec::new(), hosts: vec![Host::new("both")?], server_ip: "127.0.0.1" })
     }
 
+    /// Connects two hosts with a cable that has an MTU of 1,500 bytes, and perhaps a rate in Mbit/s.
+    pub(crate) fn two_hosts(mbit: Option<u32>) -> Outcome<Self> {
+        let (client, server) = (Host::new("client")?, Host::new("server")?);
+        client.connect(&server, "eth0", "10.77.0.1")?;
+        server.run("ip address add 10.77.0.2/16 dev eth0")?;
+        mbit.map_or(Ok(()), |mbit| client.limit("eth0", mbit))?;
+        Ok(Self { _emulators: Vec::new(), hosts: vec![client, server], server_ip: "10.77.0.2" })
+    }
+
     /// Emulates a long link that loses `loss` percent of the packets in each direction. Needs `vde_switch` and
     /// `wirefilter`.
     pub(crate) fn distant(dir: &Path, mbit: u32, round_trip: Duration, loss: f64) -> Outcome<Self> {
@@ -128,9 +137,11 @@ impl Link {
         &self.hosts[self.hosts.len() - 1]
     }
 
-    /// Returns the bytes that the host of the client has sent, with their packet headers.
+    /// Returns the bytes that client and server have sent, with their packet headers.
     pub(crate) fn sent_bytes(&self) -> Outcome<u64> {
-        let counters = self.client().run("cat /sys/class/net/*/statistics/tx_bytes")?;
+        let read = |host: &Host| host.run("cat /sys/class/net/*/statistics/tx_bytes");
+        let counters =
+            read(self.client())? + &if self.hosts.len() > 1 { read(self.server())? } else { String::new() };
         Ok(counters.lines().map(str::parse::<u64>).sum::<Result<_, _>>()?)
     }
 }

@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use clap::{Parser, ValueEnum};
 use octopii_bench::Outcome;
 
+use crate::workload::file_tools::network;
 use crate::workload::{
     beside, distribute, file_tools, large, limited, propose, rpc, store, transfer, trees, wal,
 };
@@ -54,6 +55,12 @@ struct Args {
     /// Two versions of a file for `changed`, on the file system of `--dir`; repeatable
     #[arg(long, num_args = 2, value_names = ["OLDER", "NEWER"])]
     versions: Vec<PathBuf>,
+    /// Jobs of `file-tools`
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "file,tree,slow-tree,database")]
+    jobs: Vec<network::Job>,
+    /// Directory with real files for `file-tools`; it uses the first 18,000
+    #[arg(long, default_value = "/usr/share")]
+    tree: PathBuf,
     /// Directory for all files
     #[arg(long, default_value = "target")]
     dir: PathBuf,
@@ -77,7 +84,7 @@ enum Layer {
     Limited,
     /// A file of `--gib` between two processes; not measured by default
     Large,
-    /// A file of `--mib`, compared with rsync and scp; needs root; not measured by default
+    /// The `--jobs` between two hosts, compared with syq, rsync and scp; needs root; not measured by default
     FileTools,
     /// A small file and one of `--mib` to a host of ssh, with and without UDP, compared with scp; needs root; not
     /// measured by default
@@ -134,7 +141,7 @@ fn main() -> Outcome<()> {
             Layer::Overwrite => store::overwrite(dir, args.millions)?,
             Layer::Failover => store::fail_over(dir, rounds, time)?,
             Layer::Propose => propose::measure(dir, rounds, time)?,
-            Layer::FileTools => file_tools::whole(dir, rounds, args.mib)?,
+            Layer::FileTools => network::measure(dir, rounds, args.mib, &args.tree, &args.jobs)?,
             Layer::Ssh => file_tools::over_ssh(dir, rounds, args.mib)?,
             Layer::Changed => file_tools::changed(dir, args.mib, &args.versions)?,
             Layer::Distant => file_tools::distant(dir, args.mib, args.mbit)?,

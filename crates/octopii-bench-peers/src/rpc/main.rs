@@ -26,6 +26,9 @@ struct Args {
     /// Seconds per sample
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
+    /// Use the datagrams of a real network. For TCP, the loopback device needs an MTU of 1,500 bytes
+    #[arg(long)]
+    ethernet: bool,
 }
 
 /// A library and configuration to measure.
@@ -67,12 +70,18 @@ struct Load {
     size: usize,
     in_flight: usize,
     time: Duration,
+    ethernet: bool,
 }
+
+/// The same as in the `octopii` command.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> Outcome<()> {
     let args = Args::parse();
     for (size, in_flight) in [(64, 1), (64, 64), (64 << 10, 1), (64 << 10, 64)] {
-        let load = Load { size, in_flight, time: Duration::from_secs_f64(args.seconds) };
+        let load =
+            Load { size, in_flight, time: Duration::from_secs_f64(args.seconds), ethernet: args.ethernet };
         let mut subjects: Vec<Subject<'_, Sample>> = Vec::new();
         for peer in Peer::ALL {
             subjects.push(Box::new(move || sample(peer, load)));

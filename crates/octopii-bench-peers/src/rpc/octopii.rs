@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use octopii_bench::Outcome;
 use octopii_rpc::{Client, ClientOptions, Router, Server, ServerOptions, StreamKind};
-use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor};
+use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor, Profile};
 use tokio::runtime::Handle;
 
 use crate::{Load, Sample};
@@ -12,7 +12,9 @@ use crate::{Load, Sample};
 pub(crate) async fn echo(load: Load, server: Handle, lanes: bool) -> Outcome<Sample> {
     let authority = ClusterAuthority::generate()?;
     let bind = |node, handle| -> Outcome<Endpoint> {
-        Ok(Endpoint::bind(&Executor::new(handle), &authority.issue(node)?, EndpointOptions::default())?)
+        let options =
+            EndpointOptions { profile: load.ethernet.then_some(Profile::Lan), ..EndpointOptions::default() };
+        Ok(Endpoint::bind(&Executor::new(handle), &authority.issue(node)?, options)?)
     };
     let (a, b) = (bind(1, Handle::current())?, bind(2, server)?);
     let mut router = Router::new();

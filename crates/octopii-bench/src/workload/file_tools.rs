@@ -1,7 +1,8 @@
-//! The `octopii` command, compared with rsync and scp: whole files, changed files and long links.
+//! The `octopii` command, compared with rsync, scp and syq.
 //!
 //! Each measurement covers a whole client process, and a sync at the receiver. The server is already running.
 
+pub(crate) mod network;
 mod servers;
 
 use std::fs::File;
@@ -19,31 +20,6 @@ use crate::hosts::Link;
 use crate::workload::file_tools::servers::{Cost, Servers, Tool};
 
 const MIB: usize = 1 << 20;
-
-/// Measures a new file over loopback.
-pub(crate) fn whole(dir: &Path, rounds: usize, mib: usize) -> Outcome<()> {
-    println!(
-        "\n### {mib} MiB, disk to disk on one machine, whole processes, durable\n\n\
-         | tool | seconds | octopii's seconds | times as fast | lowest to highest |\n|---|---|---|---|---|"
-    );
-    let (file, servers) = (&dir.join("whole.bin"), &Servers::start(dir, Link::loopback()?)?);
-    write_random(file, mib * MIB)?;
-    let tools = [Tool::Octopii, Tool::RsyncDaemon, Tool::RsyncSsh, Tool::Scp];
-    let subject =
-        |tool| -> Subject<'_, f64> { Box::new(move || Ok(servers.copy(tool, file, None)?.seconds)) };
-    let mut taken = in_turn(rounds, &mut tools.map(subject))?;
-    for (other, tool) in tools.iter().enumerate().skip(1) {
-        let mut ratios = ratios(&taken[other], &taken[0]);
-        let (theirs, ours) = (median(&mut taken[other]), median(&mut taken[0].clone()));
-        println!(
-            "| {tool:?} | {theirs:.2} | {ours:.2} | {:.2} | {:.2} to {:.2} |",
-            median(&mut ratios),
-            ratios[0],
-            ratios[ratios.len() - 1]
-        );
-    }
-    Ok(())
-}
 
 /// Measures `octopii send FILE HOST:DIR` beside scp, with and without UDP. Both include the login.
 pub(crate) fn over_ssh(dir: &Path, rounds: usize, mib: usize) -> Outcome<()> {

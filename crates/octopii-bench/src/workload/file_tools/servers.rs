@@ -18,6 +18,9 @@ pub(super) enum Tool {
     RsyncDaemon,
     RsyncSsh,
     Scp,
+    Syq,
+    /// syq with verification of the content.
+    SyqSha256,
 }
 
 /// Cost of one copy.
@@ -105,7 +108,8 @@ impl Servers {
         let (seconds, cpu_seconds) = (begun.elapsed().as_secs_f64(), cpu::machine_seconds()? - cpu);
         output(Command::new("diff").arg("-rq").arg(source).arg(&copy))?;
         if source.is_dir() {
-            std::fs::remove_dir_all(copy)?;
+            // ext4 creates files slowly for some seconds after others were removed.
+            std::fs::rename(copy, tempfile::tempdir_in(&self.dir)?.keep().join("copy"))?;
         } else {
             std::fs::remove_file(copy)?;
         }
@@ -121,10 +125,18 @@ impl Servers {
             }
             Tool::RsyncDaemon => format!(r#"rsync -a "$1" rsync://{ip}/there/"#),
             Tool::RsyncSsh => format!(r#"rsync -a -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there/""#),
+            Tool::Syq | Tool::SyqSha256 => {
+                let check = if tool == Tool::Syq { "" } else { "--integrity-checking transfer=sha256" };
+                format!(
+                    r#"SYQ_NO_UPDATE_CHECK=1 syq rsync -a {check} --rsync-path "$(command -v syq)" \
+                       -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there/""#
+                )
+            }
             Tool::Scp => format!(r#"scp -qr {SSH_OPTIONS} "$1" "{ip}:$PWD/there/""#),
         };
         let mut command = self.link.client().command("sh");
         command.args(["-c", &line]).arg(octopii_command()?).arg(source);
+        command.env("HOME", self.dir.path());
         command.current_dir(&self.dir).env("OCTOPII_STATE_DIR", self.dir.path().join("sender"));
         Ok(command)
     }

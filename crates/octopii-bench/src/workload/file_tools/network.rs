@@ -1,0 +1,97 @@
+//! Everyday jobs between two hosts with an MTU of 1,500 bytes.
+
+use std::fs::File;
+use std::path::Path;
+use std::process::Command;
+use std::time::SystemTime;
+
+use octopii_bench::Outcome;
+use octopii_bench::report::{Subject, in_turn, median, ratios};
+
+use super::servers::{Cost, Servers, Tool};
+use super::{MIB, write_random};
+use crate::hosts::{Link, output};
+
+/// Rate of the slow link, in Mbit/s.
+const SLOW: u32 = 200;
+
+/// Copies the first 18,000 regular files of the directory `$0` to `tree`.
+const COPY_TREE: &str =
+    r#"(cd "$0" && find . -type f -print0) | sort -z | head -zn 18000 | rsync -t0 --files-from=- "$0" tree"#;
+
+const CREATE_ROWS: &str = "create table rows(id integer primary key, value blob);
+    insert into rows select value, randomblob(200) from generate_series(1, 1000000)";
+const CHANGE_ROWS: &str = "update rows set value = randomblob(200) where id in
+    (select id from rows order by random() limit 1000)";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Job {
+    /// A file of random bytes
+    File,
+    /// Real files
+    Tree,
+    /// The same files over a slow link
+    SlowTree,
+    /// A database with 1,000 changed rows
+    Database,
+}
+
+/// Measures `jobs`. The real files come from the directory `tree`.
+pub(crate) fn measure(dir: &Path, rounds: usize, mib: usize, tree: &Path, jobs: &[Job]) -> Outcome<()> {
+    println!(
+        "\n### Between two hosts\n\n\
+         | job | tool | seconds | CPU seconds | MiB on the network | ratio | lowest to highest |\n\
+         |---|---|---|---|---|---|---|"
+    );
+    let run = |program: &str, args: &[&str]| output(Command::new(program).args(args).current_dir(dir));
+    for &job in jobs {
+        let servers = Servers::start(dir, Link::two_hosts((job == Job::SlowTree).then_some(SLOW))?)?;
+        let mut tools = vec![Tool::Octopii, Tool::OctopiiSsh, Tool::Syq, Tool::RsyncSsh];
+        let (name, source, older) = match job {
+            Job::File => {
+                write_random(&dir.join("file"), mib * MIB)?;
+                tools.extend([Tool::SyqSha256, Tool::Scp]);
+                (format!("file of {mib} MiB"), "file", None)
+            }
+            Job::Tree | Job::SlowTree => {
+                run("sh", &["-ec", COPY_TREE, &tree.canonicalize()?.to_string_lossy()])?;
+                let sizes = run("find", &["tree", "-type", "f", "-printf", "%s\n"])?;
+                let mib = sizes.lines().map(str::parse::<usize>).sum::<Result<usize, _>>()? / MIB;
+                let rate = if job == Job::Tree { String::new() } else { format!(", {SLOW} Mbit/s") };
+                (format!("{} files, {mib} MiB{rate}", sizes.lines().count()), "tree", None)
+            }
+            Job::Database => {
+                let older = dir.join("older.db");
+                run("sqlite3", &["older.db", CREATE_ROWS])?;
+                std::fs::copy(&older, dir.join("rows.db"))?;
+                run("sqlite3", &["rows.db", CHANGE_ROWS])?;
+                // rsync skips a file with the same size and time.
+                File::open(&older)?.set_modified(SystemTime::UNIX_EPOCH)?;
+                ("SQLite, 1,000 of 1 M rows changed".to_owned(), "rows.db", Some(older))
+            }
+        };
+        let (servers, source, older) = (&servers, &dir.join(source), older.as_deref());
+        let subject = |&tool| -> Subject<'_, Cost> { Box::new(move || servers.copy(tool, source, older)) };
+        let costs = in_turn(rounds, &mut tools.iter().map(subject).collect::<Vec<_>>())?;
+        for (tool, own) in tools.iter().zip(&costs) {
+            print_row(&name, *tool, own, &costs[0]);
+        }
+    }
+    Ok(())
+}
+
+/// Prints the medians of a tool, and how many times as fast `octopii` was.
+fn print_row(job: &str, tool: Tool, costs: &[Cost], octopii: &[Cost]) {
+    let all = |costs: &[Cost], of: fn(&Cost) -> f64| costs.iter().map(of).collect::<Vec<_>>();
+    let mut seconds = all(costs, |cost| cost.seconds);
+    let mut ratios = ratios(&seconds, &all(octopii, |cost| cost.seconds));
+    println!(
+        "| {job} | {tool:?} | {:.2} | {:.1} | {:.1} | {:.2} | {:.2} to {:.2} |",
+        median(&mut seconds),
+        median(&mut all(costs, |cost| cost.cpu_seconds)),
+        median(&mut all(costs, |cost| cost.sent_bytes as f64 / MIB as f64)),
+        median(&mut ratios),
+        ratios[0],
+        ratios[ratios.len() - 1]
+    );
+}
