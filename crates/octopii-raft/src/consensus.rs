@@ -28,7 +28,7 @@ use tokio::time::Instant;
 
 use crate::apply::state::SharedMachine;
 use crate::config::RaftConfig;
-use crate::consensus::request::leader_client::{LeaderClient, LeaderRequest};
+use crate::consensus::request::leader_client::{LeaderAnswer, LeaderClient, LeaderRequest};
 use crate::consensus::request::proposals::Proposal;
 use crate::consensus::request::queries::Query;
 use crate::consensus::start::bootstrap::bootstrap;
@@ -413,6 +413,19 @@ impl Consensus {
             Ok(_) => Ok(()),
             Err(_) if removes_this_node && self.inner.removal.is_removed() => Ok(()),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Asks the leader to start the delays of these timers again. Returns whether it did, for each one.
+    pub(crate) async fn restart_timers(&self, revisions: Vec<u64>) -> Result<Vec<bool>, ConsensusError> {
+        let inner = Arc::clone(&self.inner);
+        let answer = self.run(async move {
+            let deadline = Instant::now() + inner.config.request_timeout;
+            inner.leader.ask(&LeaderRequest::RestartTimers(revisions), deadline).await
+        });
+        match answer.await.ok_or_else(|| ConsensusError::stopped(SHUTTING_DOWN))?? {
+            LeaderAnswer::Restarted(restarted) => Ok(restarted),
+            other => Err(ConsensusError::Stopped(format!("unexpected answer to a renewal: {other:?}"))),
         }
     }
 

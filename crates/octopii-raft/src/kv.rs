@@ -1,8 +1,10 @@
-//! Built-in state machine: a sorted key-value store on disk, with transactions, leases and watches.
+//! Built-in state machine: a sorted key-value store on disk, with transactions, leases, locks and watches.
 
-mod command;
+pub(crate) mod command;
 mod keys;
 mod leases;
+mod locks;
 pub(crate) mod machine;
 pub(crate) mod message;
+mod renewals;
 mod streams;

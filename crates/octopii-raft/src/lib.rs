@@ -41,6 +41,8 @@ pub use config::RaftConfig;
 pub use consensus::status::{MemberStatus, PeerProgress, Role, Status};
 pub use consensus::{Consensus, ConsensusOptions};
 pub use error::{BootstrapError, ConsensusError, SnapshotError, StartError, UnreachableMember};
+#[doc(hidden)]
+pub use kv::command::{LockCommand, LockLease, LockReply, LockState};
 pub use kv::machine::KvStore;
 pub use kv::message::{
     Condition, KeyRange, KvChange, KvCommand, KvDecodeError, KvEntry, KvEvent, KvQuery, KvReply, KvResponse,

@@ -15,6 +15,7 @@ use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Status, StreamKind}
 use octopii_transport::{
     Address, BindError, Endpoint, EndpointOptions, Executor, Identity, JoinToken, NodeId,
 };
+use tokio::sync::watch;
 
 use self::failover::RetryRule;
 use crate::certificates::issuing::{
@@ -22,6 +23,7 @@ use crate::certificates::issuing::{
 };
 use crate::certificates::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, RevokedSummary};
 use crate::certificates::rotation::ROTATE;
+use crate::service::renewals::{RENEW, Renewals};
 use crate::service::streams::{LongRead, Part, WATCH};
 use crate::service::{
     MEMBER, MembershipChange, NodeStatus, PROPOSE, PROPOSE_NUMBERED, QUERY, STATUS, connect_to_member,
@@ -33,6 +35,9 @@ const LONG_READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Longest search for a member with a quorum, before a change of the membership.
 const QUORUM_SEARCH: Duration = Duration::from_secs(10);
+
+/// Longest delay of [`Client::close`] by waiters that leave the queue of a lock.
+const CLOSE_DELAY: Duration = Duration::from_secs(1);
 
 /// Client of a cluster, with a certificate from the cluster's authority. Cloning is cheap.
 ///
@@ -69,6 +74,9 @@ pub struct Client {
     timeout: Duration,
     answered: Arc<Mutex<Option<Address>>>,
     proposer: Arc<Proposer>,
+    pub(crate) renewals: Arc<Renewals>,
+    /// Each receiver delays [`close`](Self::close).
+    closing: watch::Sender<()>,
     is_closed: Arc<AtomicBool>,
 }
 
@@ -105,6 +113,8 @@ impl Client {
             timeout,
             answered: Arc::default(),
             proposer,
+            renewals: Arc::default(),
+            closing: watch::Sender::new(()),
             is_closed: Arc::default(),
         })
     }
@@ -214,10 +224,26 @@ impl Client {
         &self.nodes
     }
 
-    /// Closes the connections of this client. Idempotent.
+    /// Closes the connections of this client. Idempotent. A dropped wait for a lock first gets up to a second to leave its
+    /// queue.
     pub async fn close(&self) {
+        self.executor().timeout(CLOSE_DELAY, self.closing.closed()).await;
         self.is_closed.store(true, Ordering::Relaxed);
         self.endpoint.close(Duration::ZERO).await;
+    }
+
+    /// Delays [`close`](Self::close) until the result is dropped.
+    pub(crate) fn delay_close(&self) -> watch::Receiver<()> {
+        self.closing.subscribe()
+    }
+
+    /// Returns whether the leader has renewed each lease in memory.
+    pub(crate) async fn renew_leases(&self, leases: Vec<u64>) -> Result<Vec<bool>, Status> {
+        match self.ask_typed(RENEW, &leases, RetryRule::ReadOnly).await {
+            // A node of an earlier release lacks this method.
+            Err(status) if status.code == Code::Unimplemented => Ok(vec![false; leases.len()]),
+            renewed => renewed,
+        }
     }
 
     pub(crate) fn is_closed(&self) -> bool {

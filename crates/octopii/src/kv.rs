@@ -18,9 +18,11 @@
 mod lease;
 mod list;
 mod lock;
+mod lock_queue;
 mod transaction;
 mod watch;
 
+use bytes::Bytes;
 pub use octopii_raft::{Condition, KeyRange, KvChange, KvEntry, KvEvent, Operation};
 use octopii_raft::{KvCommand, KvQuery, KvReply, KvResponse, Role};
 use octopii_rpc::{Code, Status};
@@ -129,11 +131,14 @@ impl Kv {
     }
 
     async fn propose(&self, command: &KvCommand) -> Result<KvReply, Status> {
-        let command = command.encode();
-        decode(&match &self.store {
-            Store::Node(node) => node.propose(command).await?,
-            Store::Remote(client) => client.propose(command).await?,
-        })
+        decode(&self.propose_encoded(command.encode()).await?)
+    }
+
+    async fn propose_encoded(&self, command: Bytes) -> Result<Bytes, Status> {
+        match &self.store {
+            Store::Node(node) => Ok(node.propose(command).await?),
+            Store::Remote(client) => client.propose(command).await,
+        }
     }
 
     async fn query(&self, query: &KvQuery) -> Result<KvReply, Status> {

@@ -26,6 +26,7 @@ use crate::certificates::rotation::{RotateError, Rotation};
 use crate::data_dir::DataDir;
 use crate::error::StartError;
 use crate::node::inbox::Inbox;
+use crate::service::renewals::Renewals;
 use crate::sharing::Arrivals;
 use crate::{Config, OctopiiRuntime};
 
@@ -58,6 +59,7 @@ pub(crate) struct Parts {
     pub(crate) transfer: TransferService,
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) arrivals: Arrivals,
+    pub(crate) renewals: Renewals,
     wal: Option<WriteAheadLog>,
     rotation: Rotation,
     pub(crate) endpoint: Endpoint,

@@ -1,6 +1,7 @@
 //! RPC methods of every node: access to the replicated state machine, and status and membership of the
 //! cluster.
 
+pub(crate) mod renewals;
 pub(crate) mod slots;
 pub(crate) mod streams;
 
@@ -131,6 +132,7 @@ pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, consensus: Opti
         .describe_response::<NodeStatus>(STATUS)
         .describe(ECHO, "(bytes) -> bytes", "Returns the request.", true);
     let Some(consensus) = consensus.cloned() else { return };
+    renewals::register(router, &consensus);
     streams::register(router, &consensus);
     let proposing = consensus.clone();
     router.register_raw(PROPOSE, move |_: Context, command: Bytes| {

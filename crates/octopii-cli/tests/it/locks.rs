@@ -124,21 +124,32 @@ fn command_inherits_only_the_state_of_the_caller() {
     failed(&store.run("lock job -- no-such-program"), 1, "cannot run no-such-program");
 }
 
+fn waiters(store: &Store) -> usize {
+    succeeded(&store.run("list lock-queue/job/ --keys")).lines().count()
+}
+
+#[test]
+fn interrupted_waiter_leaves_the_queue() {
+    let store = Store::start();
+    succeeded(&store.run("put locks/job taken"));
+    let mut waiter = store.command("lock job -- true").stderr(Stdio::null()).spawn().unwrap();
+    while waiters(&store) == 0 {
+        assert!(waiter.try_wait().unwrap().is_none());
+    }
+    kill_process(Pid::from_child(&waiter), Signal::TERM).unwrap();
+    assert!(!waiter.wait().unwrap().success());
+    failed(&store.run("lock job --wait 100ms -- true"), 6, "another process has the lock");
+    assert_eq!(waiters(&store), 0);
+}
+
 #[test]
 fn standby_waits_through_an_outage() {
     let mut store = Store::start();
     succeeded(&store.run("put locks/job taken"));
     failed(&store.run("lock job --wait 0s -- true"), 6, "another process has the lock");
-    let revision = || {
-        let entry: serde_json::Value =
-            serde_json::from_str(&succeeded(&store.run("get locks/job --json"))).unwrap();
-        entry["revision"].as_u64().unwrap()
-    };
-    let before = revision();
     let mut standby =
         store.command("lock job --ttl 3s --timeout 2s -- true").stderr(Stdio::piped()).spawn().unwrap();
-    // The first attempt has three commands.
-    while revision() < before + 3 {
+    while waiters(&store) == 0 {
         assert!(standby.try_wait().unwrap().is_none());
     }
     store.node.kill();

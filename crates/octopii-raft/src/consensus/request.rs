@@ -6,5 +6,6 @@ pub(crate) mod leader_operations;
 pub(crate) mod proposals;
 pub(crate) mod queries;
 pub(crate) mod read_index;
+pub(crate) mod schedule;
 mod upgrade;
 mod working_members;

@@ -16,6 +16,7 @@ use serde_bytes::ByteBuf;
 use crate::apply::state::SharedMachine;
 use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
 use crate::consensus::request::read_index::ReadIndex;
+use crate::consensus::request::schedule::Timers;
 use crate::core::catch_core_panic;
 use crate::log::store::LogStore;
 use crate::network::append_order::AppendOrder;
@@ -35,6 +36,7 @@ pub(crate) struct Service {
     pub(crate) local: LocalNode,
     pub(crate) operations: LeaderOperations,
     pub(crate) read_index: Arc<ReadIndex>,
+    pub(crate) timers: Arc<Timers>,
     pub(crate) received: Arc<ReceivedSnapshots>,
     pub(crate) machine: Arc<SharedMachine>,
     pub(crate) network: Network,
@@ -75,6 +77,7 @@ impl Service {
         register!(register, message::UPGRADE, upgrade);
         register!(register, message::CHECK, check_commands);
         register!(register, message::ROOM, room);
+        register!(register, message::RESTART_TIMERS, restart_timers);
         router
     }
 
@@ -253,6 +256,16 @@ impl Service {
         // The sender cannot apply the log up to this position without the commit notice.
         self.network.flush_notices.notify_waiters();
         reply(found, LeaderReply::ReadIndex)
+    }
+
+    async fn restart_timers(
+        &self,
+        context: Context,
+        request: Request<(Option<WireVote>, Vec<u64>)>,
+    ) -> Response<LeaderReply> {
+        self.local.check(&context, request.header)?;
+        let (vote, timers) = request.body;
+        reply(self.timers.restart(context.peer.node_id, vote, timers).await, LeaderReply::Restarted)
     }
 
     async fn current_vote(&self, context: Context, request: Request<()>) -> Response<Option<WireVote>> {

@@ -27,6 +27,7 @@ use crate::consensus::request::leader_operations::LeaderOperations;
 use crate::consensus::request::proposals::propose_all;
 use crate::consensus::request::queries::answer_all;
 use crate::consensus::request::read_index::ReadIndex;
+use crate::consensus::request::schedule::Timers;
 use crate::consensus::service::Service;
 use crate::consensus::start::earlier_cluster::stop_second_cluster;
 use crate::consensus::start::open::Storage;
@@ -205,10 +206,12 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
     };
     let removal = Removal::new(local.clone(), network.clone());
     let read_index = Arc::new(ReadIndex::new(local.clone(), network.clone(), log.clone()));
+    let timers = Arc::new(Timers::new(Arc::clone(&read_index), Arc::clone(&machine)));
     let service = Arc::new(Service {
         local: local.clone(),
         operations: operations.clone(),
         read_index: Arc::clone(&read_index),
+        timers: Arc::clone(&timers),
         received,
         machine: Arc::clone(&machine),
         network: network.clone(),
@@ -222,6 +225,7 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
         .map_err(|_| StartError::EndpointInUse)?;
     let leader = LeaderClient {
         read_index,
+        timers,
         operations: operations.clone(),
         network: network.clone(),
         removal: Arc::clone(&removal),

@@ -4,14 +4,24 @@
 //! a tag that [`KvCommand`] does not use: [`LATER`] plus the cluster version that introduces it. Every program rejects
 //! such a command alike until the cluster has that version, and a program without the version has stopped by then.
 
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
 use crate::kv::message::KvCommand;
+use crate::protocol::wire;
 use crate::state_machine::Rejected;
 
 /// First tag of the later commands. The tags end at 250, where bincode's longer integers begin.
 const LATER: u8 = 128;
 
+/// Tag of a [`LockCommand`].
+const LOCK: u8 = LATER + 3;
+
 pub(super) enum StoreCommand {
     Public(KvCommand),
+    Lock(LockCommand),
 }
 
 impl StoreCommand {
@@ -24,7 +34,116 @@ impl StoreCommand {
                     tag - LATER
                 )))
             }
+            Some(&LOCK) => wire::decode(&bytes[1..]).map(Self::Lock).map_err(Rejected::new),
             _ => KvCommand::decode(bytes).map(Self::Public).map_err(Rejected::new),
         }
     }
+}
+
+/// A command for the lock `name`. It returns a [`LockReply`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum LockCommand {
+    /// Takes the lock if it is free. A lease that holds the lock or waits for it keeps its place.
+    Acquire {
+        /// Name of the lock.
+        name: String,
+        /// Lease that holds the lock.
+        lease: LockLease,
+        /// Whether the lease joins the queue if the lock is taken.
+        waits: bool,
+    },
+    /// Removes a lease from the queue. If it has the lock by now, it keeps it.
+    Leave {
+        /// Name of the lock.
+        name: String,
+        /// Id of the lease.
+        lease: u64,
+    },
+    /// Like `Leave`. If the lease has the lock, also renews it and raises its time to live.
+    Prolong {
+        /// Name of the lock.
+        name: String,
+        /// Id of the lease.
+        lease: u64,
+        /// New time to live.
+        ttl: Duration,
+    },
+}
+
+impl LockCommand {
+    /// Encodes this command. A cluster of version 2 rejects it.
+    pub fn encode(&self) -> Bytes {
+        [vec![LOCK], wire::encode(self)].concat().into()
+    }
+}
+
+/// The lease of a [`LockCommand::Acquire`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum LockLease {
+    /// The lease with this id.
+    Existing(u64),
+    /// A new lease with this time to live, but at most [`FIRST_TTL`](Self::FIRST_TTL). The command creates none if the
+    /// result is [`LockState::Taken`].
+    New(Duration),
+}
+
+impl LockLease {
+    /// Longest time to live of a new lease. A waiter that is gone delays the queue by no more than this.
+    pub const FIRST_TTL: Duration = Duration::from_secs(10);
+}
+
+/// Reply to a [`LockCommand`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LockReply {
+    /// Revision of the command.
+    pub revision: u64,
+    /// Id of the lease.
+    pub lease: u64,
+    /// State of the lock for this lease.
+    pub state: LockState,
+}
+
+impl LockReply {
+    /// Creates a reply.
+    pub fn new(revision: u64, lease: u64, state: LockState) -> Self {
+        Self { revision, lease, state }
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        wire::encode(self).into()
+    }
+
+    /// Decodes the reply of the store.
+    pub fn decode(bytes: &[u8]) -> std::io::Result<Self> {
+        wire::decode(bytes)
+    }
+}
+
+/// State of a lock for one lease.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum LockState {
+    /// The lease holds the lock.
+    Held {
+        /// The fencing token.
+        token: u64,
+    },
+    /// The lease waits until this key changes.
+    Waiting {
+        /// The key.
+        #[serde(with = "serde_bytes")]
+        key: Vec<u8>,
+    },
+    /// The lease neither holds the lock nor waits for it.
+    Taken,
+    /// The lease has ended.
+    LeaseEnded,
+}
+
+impl LockState {
+    /// The revision that gives a waiter the lock sets its key to this value, and then removes it.
+    pub const GRANTED: &[u8] = b"granted";
 }

@@ -98,6 +98,14 @@ pub(super) fn set(
     Ok(previous.map(|previous| previous.value))
 }
 
+/// Returns the keys that the current command has removed.
+pub(super) fn removed<'a>(state: &'a StateWriter<'_>) -> impl Iterator<Item = &'a [u8]> {
+    state.recorded().filter_map(|event| {
+        let (key_len, rest) = event.split_first_chunk()?;
+        (rest.len() == usize::from(u16::from_le_bytes(*key_len))).then_some(rest)
+    })
+}
+
 /// Returns the changes of `keys` in one page of the history, from the revision `from` on.
 pub(super) fn changes(state: &StateView, keys: &KeyRange, from: u64) -> io::Result<KvResponse> {
     let first = state.history_start()?;

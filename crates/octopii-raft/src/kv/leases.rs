@@ -28,9 +28,9 @@ pub(super) fn weight(key: &[u8]) -> usize {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Lease {
-    id: u64,
+    pub(super) id: u64,
     ttl: Duration,
-    /// Revision of the latest renewal. It identifies the timer.
+    /// Revision of the latest renewal through the log. It identifies the timer.
     pub(super) renewed: u64,
     /// Weight of its keys. The end of the lease removes all of them in one command.
     weight: usize,
@@ -38,10 +38,15 @@ pub(super) struct Lease {
 
 impl Lease {
     pub(super) fn grant(state: &mut StateWriter<'_>, ttl: Duration) -> Result<(), Rejected> {
+        Self::check_ttl(ttl)?;
+        Self { id: state.revision(), ttl, renewed: state.revision(), weight: 0 }.renew(state)
+    }
+
+    pub(super) fn check_ttl(ttl: Duration) -> Result<(), Rejected> {
         if !TTL.contains(&ttl) {
             return Err(Rejected::new("the time to live of a lease must be between 100 ms and 24 h"));
         }
-        Self { id: state.revision(), ttl, renewed: state.revision(), weight: 0 }.renew(state)
+        Ok(())
     }
 
     pub(super) fn find(state: &StateView, id: u64) -> io::Result<Option<Self>> {
@@ -58,6 +63,12 @@ impl Lease {
         self.renewed = state.revision();
         state.set_timer(self.ttl, &KvCommand::ExpireLease { lease: self.id, renewed: self.renewed }.encode());
         self.store(state)
+    }
+
+    /// Renews the lease with a time to live of at least `ttl`.
+    pub(super) fn prolong(self, state: &mut StateWriter<'_>, ttl: Duration) -> Result<(), Rejected> {
+        Self::check_ttl(ttl)?;
+        Self { ttl: self.ttl.max(ttl), ..self }.renew(state)
     }
 
     pub(super) fn attach(mut self, state: &mut StateWriter<'_>, key: &[u8]) -> Result<(), Rejected> {
@@ -78,9 +89,16 @@ impl Lease {
         self.store(state)
     }
 
-    pub(super) fn keys(&self, state: &StateView) -> impl Iterator<Item = io::Result<Bytes>> + use<> {
-        let KeyRange { start, end } = KeyRange::prefix(self.attachment(&[]));
-        state.range(&start, end.as_deref()).map(move |entry| Ok(entry?.0.slice(start.len()..)))
+    /// Returns the keys of the lease `id` within a range.
+    pub(super) fn keys(
+        state: &StateView,
+        id: u64,
+        within: &KeyRange,
+    ) -> impl Iterator<Item = io::Result<Bytes>> + use<> {
+        let all = KeyRange::prefix(attachment(id, &[]));
+        let end = within.end.as_ref().map(|end| attachment(id, end)).or(all.end);
+        let entries = state.range(&attachment(id, &within.start), end.as_deref());
+        entries.map(move |entry| Ok(entry?.0.slice(all.start.len()..)))
     }
 
     /// Removes the lease, after its keys were removed.
@@ -90,12 +108,16 @@ impl Lease {
     }
 
     fn attachment(&self, key: &[u8]) -> Vec<u8> {
-        [&stored_key(self.id), &b"/"[..], key].concat()
+        attachment(self.id, key)
     }
 
     fn store(&self, state: &mut StateWriter<'_>) -> Result<(), Rejected> {
         state.put(&stored_key(self.id), wire::encode(self))
     }
+}
+
+fn attachment(id: u64, key: &[u8]) -> Vec<u8> {
+    [&stored_key(id), &b"/"[..], key].concat()
 }
 
 fn stored_key(id: u64) -> Vec<u8> {

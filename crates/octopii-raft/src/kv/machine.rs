@@ -4,12 +4,12 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 
-use crate::kv::command::StoreCommand;
-use crate::kv::keys;
+use crate::kv::command::{LockCommand, StoreCommand};
 use crate::kv::leases::{Lease, MAX_WEIGHT, weight};
 use crate::kv::message::{
     Condition, KeyRange, KvCommand, KvQuery, KvReply, KvResponse, KvTransaction, Operation,
 };
+use crate::kv::{keys, locks};
 use crate::protocol::wire::{read_array, read_bytes};
 use crate::snapshot::header::FIRST_REVISION;
 use crate::state_machine::Rejected;
@@ -35,7 +35,10 @@ const MAX_RANGES: usize = 16;
 
 impl DiskStateMachine for KvStore {
     fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError> {
-        let StoreCommand::Public(command) = StoreCommand::decode(command, state.cluster_version)?;
+        let command = match StoreCommand::decode(command, state.cluster_version)? {
+            StoreCommand::Public(command) => command,
+            StoreCommand::Lock(command) => return locks::apply(state, command),
+        };
         let response = match command {
             KvCommand::Put { key, value } => {
                 KvResponse::Previous(keys::set(state, &key, Some(&value), None)?)
@@ -59,6 +62,7 @@ impl DiskStateMachine for KvStore {
                 end_lease(Lease::find(state, lease)?.filter(|lease| lease.renewed == renewed), state)?
             }
         };
+        locks::hand_over(state)?;
         Ok(KvReply { revision: state.revision(), response }.encode())
     }
 
@@ -67,8 +71,10 @@ impl DiskStateMachine for KvStore {
     }
 
     fn needs_space(&self, command: &[u8]) -> bool {
-        let Ok(StoreCommand::Public(command)) = StoreCommand::decode(command, version::LATEST) else {
-            return true;
+        let command = match StoreCommand::decode(command, version::LATEST) {
+            Ok(StoreCommand::Public(command)) => command,
+            Ok(StoreCommand::Lock(command)) => return matches!(command, LockCommand::Acquire { .. }),
+            Err(_) => return true,
         };
         match command {
             KvCommand::Put { .. } | KvCommand::GrantLease(_) => true,
@@ -175,7 +181,7 @@ fn commit(state: &mut StateWriter<'_>, transaction: KvTransaction) -> Result<KvR
 
 fn end_lease(lease: Option<Lease>, state: &mut StateWriter<'_>) -> Result<KvResponse, MachineError> {
     if let Some(lease) = lease {
-        for key in lease.keys(state) {
+        for key in Lease::keys(state, lease.id, &KeyRange::prefix("")) {
             keys::set(state, &key?, None, None)?;
         }
         lease.remove(state);

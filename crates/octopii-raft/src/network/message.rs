@@ -53,6 +53,8 @@ pub(crate) const UPGRADE: &str = "raft.upgrade";
 pub(crate) const CHECK: &str = "raft.check_commands";
 /// Reports that the sender is short of disk space: its room in bytes → `()`.
 pub(crate) const ROOM: &str = "raft.room";
+/// Asks the leader to restart timers: the vote of the sender and their revisions → [`LeaderReply`].
+pub(crate) const RESTART_TIMERS: &str = "raft.restart_timers";
 
 /// Time limit for the answer to a [`HELLO`] or [`MEMBERSHIP`] request.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
@@ -189,6 +191,8 @@ pub(crate) enum LeaderReply {
     /// The attempt failed. Another one may succeed.
     Failed(String),
     Upgraded(Upgraded),
+    /// Whether each timer was restarted.
+    Restarted(Vec<bool>),
 }
 
 /// Response to an append request.

@@ -230,6 +230,15 @@ impl<'a> StateWriter<'a> {
         parts.iter().for_each(|part| self.events.put_slice(part));
     }
 
+    /// Returns the events of this command.
+    pub(crate) fn recorded(&self) -> impl Iterator<Item = &[u8]> {
+        let mut rest = &self.events[self.events_before..];
+        std::iter::from_fn(move || {
+            let (_revision, len) = (rest.try_get_u64_le().ok()?, rest.try_get_u32_le().ok()?);
+            rest.split_off(..len as usize)
+        })
+    }
+
     /// Lets the leader propose `command` after `delay`, or later. The current revision identifies the timer.
     ///
     /// The command must cancel the timer. It can also arrive after another command has cancelled it.

@@ -8,7 +8,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::Kv;
+use super::{Kv, Store};
+use crate::service::nested_query_status;
+use crate::service::renewals::Renewals;
 
 impl Kv {
     /// Creates a lease with a time to live from 100 ms to 24 h, and renews it in the background.
@@ -16,10 +18,48 @@ impl Kv {
     /// Choose several seconds: no renewal is possible during an election.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Status> {
         let asked = self.executor().now();
-        let id = self.propose(&KvCommand::GrantLease(ttl)).await?.revision;
-        let (extend, end) = watch::channel(safe_end(asked, ttl));
-        let renewing = self.executor().spawn(keep_alive(self.clone(), id, ttl, asked, extend));
-        Ok(Lease { kv: self.clone(), id, end, renewing })
+        Ok(Lease::keep(self, self.grant_lease(ttl).await?, ttl, asked))
+    }
+
+    /// Creates a lease with a time to live from 100 ms to 24 h, and returns its id. The caller must
+    /// [renew](Self::renew_lease) it.
+    pub async fn grant_lease(&self, ttl: Duration) -> Result<u64, Status> {
+        Ok(self.propose(&KvCommand::GrantLease(ttl)).await?.revision)
+    }
+
+    /// Renews the lease with this id. It then lasts for its time to live, counted from the start of this call. Fails with
+    /// [`Code::FailedPrecondition`] if the lease has ended.
+    ///
+    /// Concurrent renewals of a client or node share one request. When every member runs 0.1.1, they write nothing to disk.
+    pub async fn renew_lease(&self, id: u64) -> Result<(), Status> {
+        let kv = self.clone();
+        let send = move |leases| async move { kv.renew_in_memory(leases).await };
+        if !self.renewals().renew(self.executor(), id, send).await? {
+            self.propose(&KvCommand::RenewLease(id)).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the lease with this id now, and removes its keys. Succeeds if it has ended before.
+    pub async fn revoke_lease(&self, id: u64) -> Result<(), Status> {
+        self.propose(&KvCommand::RevokeLease(id)).await.map(drop)
+    }
+
+    async fn renew_in_memory(&self, leases: Vec<u64>) -> Result<Vec<bool>, Status> {
+        match &self.store {
+            Store::Node(node) => {
+                let consensus = node.consensus().map_err(nested_query_status)?;
+                consensus.renew_leases(leases).await.map_err(nested_query_status)
+            }
+            Store::Remote(client) => client.renew_leases(leases).await,
+        }
+    }
+
+    fn renewals(&self) -> &Renewals {
+        match &self.store {
+            Store::Node(node) => &node.parts.renewals,
+            Store::Remote(client) => &client.renewals,
+        }
     }
 }
 
@@ -30,6 +70,7 @@ impl Kv {
 pub struct Lease {
     kv: Kv,
     id: u64,
+    pub(super) ttl: Duration,
     /// Closed when the renewals have ended.
     end: watch::Receiver<Instant>,
     renewing: JoinHandle<()>,
@@ -62,7 +103,14 @@ impl Lease {
 
     /// Ends the lease now.
     pub async fn revoke(self) -> Result<(), Status> {
-        self.kv.propose(&KvCommand::RevokeLease(self.id)).await.map(drop)
+        self.kv.revoke_lease(self.id).await
+    }
+
+    /// Starts to renew a lease. The request that has granted it began at `asked`.
+    pub(super) fn keep(kv: &Kv, id: u64, ttl: Duration, asked: Instant) -> Self {
+        let (extend, end) = watch::channel(safe_end(asked, ttl));
+        let renewing = kv.executor().spawn(keep_alive(kv.clone(), id, ttl, asked, extend));
+        Self { kv: kv.clone(), id, ttl, end, renewing }
     }
 }
 
@@ -81,12 +129,12 @@ fn safe_end(asked: Instant, ttl: Duration) -> Instant {
 /// Renews a lease until that fails.
 async fn keep_alive(kv: Kv, id: u64, ttl: Duration, mut renewed: Instant, end: watch::Sender<Instant>) {
     loop {
-        sleep_until(renewed + ttl / 3).await;
+        sleep_until(kv.renewals().align(renewed + ttl / 3, ttl / 6)).await;
         let renewing = async {
             loop {
                 let asked = Instant::now();
-                match kv.propose(&KvCommand::RenewLease(id)).await {
-                    Ok(_) => return Some(asked),
+                match kv.renew_lease(id).await {
+                    Ok(()) => return Some(asked),
                     Err(status) if status.code == Code::FailedPrecondition => return None,
                     Err(_) => sleep(ttl / 20).await,
                 }

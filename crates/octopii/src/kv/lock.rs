@@ -1,18 +1,16 @@
-//! Locks with fencing tokens.
+//! Fair locks with fencing tokens.
 
 use std::time::Duration;
 
-use octopii_raft::KeyRange;
+use octopii_raft::{LockCommand, LockState};
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::Kv;
 use super::lease::Lease;
-use super::transaction::{Committed, Transaction};
-use super::watch::WatchError;
-
-/// Pause after a request that has failed.
-const PAUSE: Duration = Duration::from_millis(200);
+use super::lock_queue::{Candidate, Departure, is_outage, key_of, unavailable};
+use super::transaction::Transaction;
 
 /// Time for a request that begins shortly before the end of a wait.
 const LAST_ATTEMPT: Duration = Duration::from_secs(2);
@@ -39,10 +37,10 @@ impl Kv {
     /// Fails if the cluster does not answer at first. After that, waits through every outage, until the client is
     /// closed or the node is shut down.
     ///
-    /// Waiting processes get the lock in no particular order. Dropping the future is safe, but can keep the lock
-    /// taken for `ttl`.
+    /// Waiters get the lock in the order of their requests. Dropping the future leaves the queue. A waiter that is gone or
+    /// cut off loses its place after `ttl`, or after 10 s if that is shorter.
     pub async fn lock_with_ttl(&self, name: &str, ttl: Duration) -> Result<Lock, Status> {
-        Ok(self.wait_for_lock(name, ttl, None).await?.expect("only a time limit ends the wait"))
+        self.wait_for_lock(name, ttl, None).await?.ok_or_else(|| unavailable("the runtime has shut down"))
     }
 
     /// Like [`lock_with_ttl`](Self::lock_with_ttl), but waits at most `wait`, also for a cluster that does not
@@ -56,28 +54,49 @@ impl Kv {
     /// Waits for the lock `name`, and holds it as long as `lease` lasts. Fails if the lease ends during the wait,
     /// for example in an outage. Otherwise like [`lock_with_ttl`](Self::lock_with_ttl).
     pub async fn lock_with(&self, name: &str, lease: Lease) -> Result<Lock, Status> {
-        let key = key_of(name);
-        let acquiring = async {
-            loop {
-                let attempt = self.claim(&key, &lease).await?;
-                if attempt.succeeded {
-                    return Ok(attempt.revision);
-                }
-                while let Err(status) = self.next_change(&key, attempt.revision).await {
-                    if !is_outage(&status) {
-                        return Err(status);
-                    }
-                }
-            }
-        };
         let token = tokio::select! {
             biased;
-            () = lease.lost() => {
-                return Err(Status::new(Code::Unavailable, "the lease has ended during the wait for the lock: try again").nested());
-            }
-            token = acquiring => token?,
+            () = lease.lost() => None,
+            token = self.lock_by_lease(name, lease.id(), Duration::MAX) => token?,
         };
-        Ok(self.hold(key, token, lease))
+        Ok(self.hold(name, token.ok_or_else(lease_lost)?, lease))
+    }
+
+    /// Takes the lock `name` for the lease with this id, and returns the [fencing token](Lock::token). Waits in the queue
+    /// for at most `wait`, and returns `None` if another lease still has the lock.
+    ///
+    /// The caller must [renew](Self::renew_lease) the lease, also during the wait. The call fails with
+    /// [`Code::FailedPrecondition`] if the lease has ended. If the lease has the lock already, the call returns its token
+    /// again, so rivals need different leases.
+    ///
+    /// After an error or a dropped future, the lease may have the lock: call again, or call [`unlock`](Self::unlock).
+    pub async fn lock_by_lease(&self, name: &str, lease: u64, wait: Duration) -> Result<Option<u64>, Status> {
+        let (end, waits) = (self.executor().deadline(wait), !wait.is_zero());
+        let leave = LockCommand::Leave { name: name.to_owned(), lease };
+        let departure = waits.then(|| Departure::new(self, leave.encode()));
+        let reply = self.acquire(name, lease, waits).await?;
+        let mut state = self.wait_in_queue(name, reply, Some(end)).await?;
+        if matches!(state, LockState::Waiting { .. }) {
+            state = self.ask_queue(&leave).await?.map_or(LockState::Taken, |reply| reply.state);
+        }
+        departure.into_iter().for_each(Departure::cancel);
+        match state {
+            LockState::Held { token } => Ok(Some(token)),
+            LockState::LeaseEnded => {
+                let message = format!("lease {lease} has ended: request a new one");
+                Err(Status::new(Code::FailedPrecondition, message).nested())
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Frees the lock `name` if the lease with this id holds it, and returns whether it did. The lease continues.
+    pub async fn unlock(&self, name: &str, lease: u64) -> Result<bool, Status> {
+        let key = key_of(name);
+        let Some(lock) = self.entry(&key).await?.1.filter(|lock| lock.lease == Some(lease)) else {
+            return Ok(false);
+        };
+        Ok(self.transaction().when_revision(&key, lock.modified).delete(&key).commit().await?.succeeded)
     }
 
     async fn wait_for_lock(
@@ -86,124 +105,100 @@ impl Kv {
         ttl: Duration,
         wait: Option<Duration>,
     ) -> Result<Option<Lock>, Status> {
-        let (key, executor) = (key_of(name), self.executor());
-        let end = wait.map(|wait| executor.deadline(wait));
-        let left = || end.map_or(Duration::MAX, |end| end.saturating_duration_since(executor.now()));
+        let end = wait.map(|wait| self.executor().deadline(wait));
         let (mut is_patient, mut has_warned) = (wait.is_some(), false);
         loop {
-            let patience =
-                if wait == Some(Duration::ZERO) { Duration::MAX } else { left().max(LAST_ATTEMPT) };
-            let outcome = match self.attempt(&key, ttl, patience).await {
-                Ok(Attempt::Won(lock)) => return Ok(Some(lock)),
-                Ok(Attempt::Taken { revision }) => {
-                    (is_patient, has_warned) = (true, false);
-                    executor.timeout(left(), self.next_change(&key, revision)).await.transpose().map(drop)
-                }
-                Ok(Attempt::Late) => {
+            let waits = wait != Some(Duration::ZERO);
+            let patience = if waits { self.time_until(end).max(LAST_ATTEMPT) } else { Duration::MAX };
+            let outcome = match self.within(patience, self.enter(name, ttl, waits)).await {
+                Ok(Some(candidate)) => {
                     is_patient = true;
-                    Err(Status::new(
-                        Code::Unavailable,
-                        "the cluster needs longer than the time to live of the lock",
-                    )
-                    .nested())
+                    has_warned &= candidate.lease.remaining().is_zero();
+                    self.wait_for_turn(name, ttl, candidate, end).await
                 }
+                Ok(None) => Ok(None),
                 Err(status) => Err(status),
             };
-            if let Err(status) = &outcome {
-                if !is_patient || !is_outage(status) || self.is_closed() {
-                    return outcome.map(|()| None);
-                }
-                if !std::mem::replace(&mut has_warned, true) && !left().is_zero() {
-                    tracing::warn!(
-                        "the wait for {key} continues when the cluster answers: {}",
-                        status.message
-                    );
-                }
-                let pause = PAUSE.min(left());
-                if executor.run(async move { tokio::time::sleep(pause).await }).await.is_none() {
-                    // The runtime has shut down.
-                    return outcome.map(|()| None);
-                }
+            let status = match outcome {
+                Err(status) if is_patient && is_outage(&status) && !self.is_closed() => status,
+                outcome => return outcome,
+            };
+            if !std::mem::replace(&mut has_warned, true) && !self.time_until(end).is_zero() {
+                let key = key_of(name);
+                tracing::warn!("the wait for {key} continues when the cluster answers: {}", status.message);
             }
-            if left().is_zero() {
-                return outcome.map(|()| None);
+            if self.pause(end).await.is_err() || self.time_until(end).is_zero() {
+                return Err(status);
             }
         }
     }
 
-    /// Tries to take the lock with a new lease. A waiting process has no lease, so an outage cannot end one.
-    async fn attempt(&self, key: &str, ttl: Duration, patience: Duration) -> Result<Attempt, Status> {
-        let no_answer =
-            || Err(Status::new(Code::Unavailable, "the cluster has not answered in time").nested());
-        let lease = self.executor().timeout(patience, self.lease(ttl)).await.unwrap_or_else(no_answer)?;
-        let outcome = match self.claim(key, &lease).await {
-            Ok(claim) if !claim.succeeded => Ok(Attempt::Taken { revision: claim.revision }),
-            _ if lease.remaining().is_zero() => Ok(Attempt::Late),
-            Ok(claim) => return Ok(Attempt::Won(self.hold(key.to_owned(), claim.revision, lease))),
-            Err(status) => Err(status),
+    /// Waits with one lease. Revokes it unless it gets the lock.
+    async fn wait_for_turn(
+        &self,
+        name: &str,
+        ttl: Duration,
+        Candidate { mut lease, reply, revocation }: Candidate,
+        end: Option<Instant>,
+    ) -> Result<Option<Lock>, Status> {
+        let state = tokio::select! {
+            biased;
+            () = lease.lost() => return Err(lease_lost()),
+            state = self.wait_in_queue(name, reply, end) => state,
         };
-        // A claim with an unknown outcome may have taken the lock. After an error, the lease ends by itself.
-        self.executor().timeout(LAST_ATTEMPT, lease.revoke()).await;
-        outcome
-    }
-
-    async fn claim(&self, key: &str, lease: &Lease) -> Result<Committed, Status> {
-        self.transaction().when_absent(key).put_leased(key, "", lease.id()).commit().await
-    }
-
-    /// Waits for a change of `key` after `revision`. Returns false if the store no longer has these changes.
-    async fn next_change(&self, key: &str, revision: u64) -> Result<bool, Status> {
-        match self.watch(KeyRange::key(key)).from(revision + 1).await?.next().await {
-            Some(Ok(_)) => Ok(true),
-            Some(Err(WatchError::Interrupted(status) | WatchError::Refused(status))) => Err(status),
-            Some(Err(WatchError::Compacted { .. })) | None => Ok(false),
+        if lease.remaining().is_zero() {
+            return Err(lease_lost());
         }
+        let token = match state? {
+            LockState::Held { token } => token,
+            LockState::LeaseEnded => return Err(lease_lost()),
+            _ => {
+                self.within(LAST_ATTEMPT, Box::pin(lease.revoke())).await?;
+                revocation.cancel();
+                return Ok(None);
+            }
+        };
+        if lease.ttl < ttl {
+            let (asked, id) = (self.executor().now(), lease.id());
+            let reply =
+                self.ask_queue(&LockCommand::Prolong { name: name.to_owned(), lease: id, ttl }).await?;
+            if reply.is_none_or(|reply| reply.state != LockState::Held { token }) {
+                return Err(lease_lost());
+            }
+            lease = Lease::keep(self, id, ttl, asked);
+        }
+        revocation.cancel();
+        Ok(Some(self.hold(name, token, lease)))
     }
 
-    fn hold(&self, key: String, token: u64, lease: Lease) -> Lock {
+    async fn within<T>(
+        &self,
+        limit: Duration,
+        request: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let answer = self.executor().timeout(limit, request).await;
+        answer.unwrap_or_else(|| Err(unavailable("the cluster has not answered in time")))
+    }
+
+    fn hold(&self, name: &str, token: u64, lease: Lease) -> Lock {
         let (held, is_held) = watch::channel(());
-        let (kv, watched) = (self.clone(), key.clone());
+        let (kv, key) = (self.clone(), key_of(name));
         self.executor().spawn(async move {
             tokio::select! {
                 biased;
                 () = held.closed() => {}
-                () = kv.wait_until_replaced(&watched, token) => {}
+                // The lease does not show that the key is removed or overwritten.
+                _ = kv.wait_for_change(key.as_bytes(), token..=token) => {}
             }
         });
-        Lock { key, token, lease, is_held }
-    }
-
-    /// Waits until the key of a lock is removed or overwritten. Its lease does not show that.
-    async fn wait_until_replaced(&self, key: &str, token: u64) {
-        let mut revision = token;
-        while !matches!(self.next_change(key, revision).await, Ok(true)) && !self.is_closed() {
-            match self.entry(key).await {
-                Ok((now, Some(entry))) if entry.modified == token => revision = now,
-                Ok(_) => return,
-                // If the outage lasts, the lease ends.
-                Err(_) => {}
-            }
-            self.executor().sleep(PAUSE).await;
-        }
+        Lock { key: key_of(name), token, lease, is_held }
     }
 }
 
-enum Attempt {
-    Won(Lock),
-    /// Another process had the lock at this revision.
-    Taken {
-        revision: u64,
-    },
-    /// The cluster has granted the lease, but it was lost before the end of the attempt.
-    Late,
-}
-
-fn key_of(name: &str) -> String {
-    format!("locks/{name}")
-}
-
-fn is_outage(status: &Status) -> bool {
-    matches!(status.code, Code::Unavailable | Code::ResourceExhausted) || status.code.is_outcome_unknown()
+fn lease_lost() -> Status {
+    unavailable(
+        "the lease has ended during the wait for the lock: check the cluster, or raise the time to live",
+    )
 }
 
 /// A lock that this process holds. Dropping it frees the lock only when its lease ends.
@@ -243,7 +238,7 @@ impl Lock {
         self.is_held.has_changed().map_or(Duration::ZERO, |_| self.lease.remaining())
     }
 
-    /// Frees the lock, and ends its lease.
+    /// Ends the lease of the lock. The same command gives the lock to the first waiter.
     pub async fn release(self) -> Result<(), Status> {
         self.lease.revoke().await
     }

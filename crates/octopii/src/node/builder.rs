@@ -404,6 +404,7 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
         transfer,
         inbox,
         arrivals,
+        renewals: service::renewals::Renewals::default(),
         wal,
         rotation,
         endpoint,

@@ -14,7 +14,7 @@ use octopii::{Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime,
 use serde::{Deserialize, Serialize};
 
 /// Runs a test with a cluster and a client of all its nodes.
-fn with_cluster(count: usize, test: impl AsyncFnOnce(&[OctopiiNode], Client)) {
+pub(crate) fn with_cluster(count: usize, test: impl AsyncFnOnce(&[OctopiiNode], Client)) {
     let runtime = OctopiiRuntime::new(2);
     runtime.block_on(async {
         let (configs, mut nodes, patience) = (testing::configs(count), Vec::new(), Duration::from_secs(60));

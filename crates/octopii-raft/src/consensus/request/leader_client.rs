@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
 use crate::consensus::request::read_index::ReadIndex;
+use crate::consensus::request::schedule::Timers;
 use crate::error::{ConsensusError, SHUT_DOWN};
 use crate::network::member_client::Network;
 use crate::network::message::{self, Change, LeaderReply, Proposed, Upgraded};
@@ -27,6 +28,8 @@ pub(crate) enum LeaderRequest {
     Change(Change),
     /// Contains the newest types of this node.
     Upgrade(Vec<u8>),
+    /// Contains the revisions of the timers.
+    RestartTimers(Vec<u64>),
 }
 
 /// Answer of the leader.
@@ -37,6 +40,7 @@ pub(crate) enum LeaderAnswer {
     ReadIndex(u64),
     Changed,
     Upgraded(Upgraded),
+    Restarted(Vec<bool>),
 }
 
 /// Pauses between attempts. A change of the leader ends a pause.
@@ -47,6 +51,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_m
 pub(crate) struct LeaderClient {
     pub(crate) operations: LeaderOperations,
     pub(crate) read_index: Arc<ReadIndex>,
+    pub(crate) timers: Arc<Timers>,
     pub(crate) network: Network,
     pub(crate) removal: Arc<Removal>,
 }
@@ -143,6 +148,11 @@ impl LeaderClient {
                 LeaderRequest::Upgrade(types) => {
                     Box::pin(self.operations.upgrade(types)).await.map(LeaderAnswer::Upgraded)
                 }
+                LeaderRequest::RestartTimers(timers) => {
+                    Box::pin(self.timers.restart(leader, None, timers.clone()))
+                        .await
+                        .map(LeaderAnswer::Restarted)
+                }
             };
         }
         let left = deadline.saturating_duration_since(Instant::now());
@@ -155,6 +165,10 @@ impl LeaderClient {
             }
             LeaderRequest::Change(change) => {
                 self.network.call(leader, member, message::CHANGE, change.clone(), left).await
+            }
+            LeaderRequest::RestartTimers(timers) => {
+                let request = (self.read_index.vote(), timers);
+                self.network.call(leader, member, message::RESTART_TIMERS, request, left).await
             }
             LeaderRequest::Upgrade(types) => {
                 match self
@@ -176,6 +190,7 @@ impl LeaderClient {
             Ok(LeaderReply::ReadIndex(index)) => Attempt::Done(LeaderAnswer::ReadIndex(index)),
             Ok(LeaderReply::Changed) => Attempt::Done(LeaderAnswer::Changed),
             Ok(LeaderReply::Upgraded(upgraded)) => Attempt::Done(LeaderAnswer::Upgraded(upgraded)),
+            Ok(LeaderReply::Restarted(restarted)) => Attempt::Done(LeaderAnswer::Restarted(restarted)),
             Ok(LeaderReply::NotLeader) => Attempt::NotLeader,
             Ok(LeaderReply::Refused(reason)) => Attempt::Refused(reason),
             Ok(LeaderReply::Failed(reason)) => Attempt::Failed(reason),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use octopii_transport::{Address, ConnectError, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::impls::ProgressResponder;
 use openraft::{ChangeMembers, ServerState};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
@@ -20,7 +21,7 @@ use crate::network::member_client::Network;
 use crate::network::message::{self, Change, Hello, HelloRequest};
 use crate::protocol::member::Member;
 use crate::protocol::proposal::{Commands, Outcome};
-use crate::protocol::types::{StoredMembership, TypeConfig};
+use crate::protocol::types::{LeaderId, StoredMembership, TypeConfig};
 use crate::protocol::wire;
 
 /// Result of an attempt.
@@ -53,6 +54,20 @@ impl LeaderOperations {
         match catch_core_panic(self.local.raft.client_write(commands)).await {
             Ok(response) => Attempt::Done(response.data),
             Err(error) => from_write_error(error),
+        }
+    }
+
+    /// Like [`write`](Self::write), but only in the term of `leader`.
+    pub(crate) async fn write_in_term(&self, leader: LeaderId, commands: Commands) -> Attempt<()> {
+        let (responder, applied) = ProgressResponder::complete_only();
+        let writing = self.local.raft.write(commands).with_leader(leader).responder(responder);
+        if let Err(error) = catch_core_panic(writing.into_future()).await {
+            return Attempt::Stopped(error.to_string());
+        }
+        match applied.await {
+            Ok(Ok(_)) => Attempt::Done(()),
+            Ok(Err(error)) => from_write_error(RaftError::APIError(error)),
+            Err(_) => Attempt::Stopped(SHUT_DOWN.to_owned()),
         }
     }
 

@@ -1,0 +1,145 @@
+//! The times at which the timers of the state machine expire. Only the leader has them, in memory.
+//!
+//! Each term has its own schedule, which counts a delay from the time at which it first sees the timer. The leader can
+//! therefore restart a timer without a log entry: every later leader starts it later still.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use octopii_transport::NodeId;
+use tokio::time::Instant;
+
+use crate::apply::state::SharedMachine;
+use crate::consensus::request::leader_operations::Attempt;
+use crate::consensus::request::read_index::ReadIndex;
+use crate::error::SHUT_DOWN;
+use crate::protocol::wire::WireVote;
+use crate::store::state::{StateView, Timer};
+
+/// Maximum number of commands that expire together.
+const BATCH: usize = 256;
+
+/// The schedule of the latest term in which this node was the leader.
+pub(crate) struct Timers {
+    read_index: Arc<ReadIndex>,
+    machine: Arc<SharedMachine>,
+    latest: Mutex<Schedule>,
+}
+
+impl Timers {
+    pub(crate) fn new(read_index: Arc<ReadIndex>, machine: Arc<SharedMachine>) -> Self {
+        Self { read_index, machine, latest: Mutex::default() }
+    }
+
+    /// Returns a new schedule. The commands of the previous one must be applied, or belong to an earlier term.
+    pub(crate) fn begin(&self) -> Schedule {
+        let schedule = Schedule::default();
+        *lock(&self.latest) = schedule.clone();
+        schedule
+    }
+
+    /// Starts the delays of these timers again, for node `from` with this `vote`. Returns false for each timer that is
+    /// cancelled, or that has expired.
+    pub(crate) async fn restart(
+        &self,
+        from: NodeId,
+        vote: Option<WireVote>,
+        revisions: Vec<u64>,
+    ) -> Attempt<Vec<bool>> {
+        // A schedule that begins after this line counts from a later time.
+        let schedule = lock(&self.latest).clone();
+        let index = match self.read_index.find(from, vote).await {
+            Attempt::Done(index) => index,
+            failed => return failed.map(|_| Vec::new()),
+        };
+        // The log can contain expiries of earlier terms.
+        if self.machine.applied().wait_for(|applied| applied.index >= Some(index)).await.is_err() {
+            return Attempt::Stopped(SHUT_DOWN.to_owned());
+        }
+        let restarting = self.machine.read(move |state| {
+            let restart = |revision| Ok(state.has_timer(revision)? && schedule.restart(revision));
+            revisions.into_iter().map(restart).collect()
+        });
+        restarting.await.map_or_else(|error| Attempt::Failed(error.to_string()), Attempt::Done)
+    }
+}
+
+/// The timers that the leader has seen in one term. Some of them have been cancelled since. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct Schedule(Arc<Mutex<Running>>);
+
+#[derive(Default)]
+struct Running {
+    /// Timers by their revision, with their end.
+    timers: BTreeMap<u64, (Instant, Timer)>,
+    ends: BTreeSet<(Instant, u64)>,
+    /// First revision that was not searched for timers.
+    unseen: u64,
+    /// Number of timers after the cancelled ones were last removed.
+    live: usize,
+}
+
+/// Result of [`Schedule::advance`].
+pub(crate) struct Progress {
+    /// Commands of the expired timers. These timers cannot be restarted any more.
+    pub(crate) expired: Vec<Bytes>,
+    pub(crate) next_end: Option<Instant>,
+    pub(crate) unseen: u64,
+}
+
+impl Schedule {
+    /// Adds the new timers, and removes the expired ones.
+    pub(crate) fn advance(&self, state: &StateView) -> io::Result<Progress> {
+        let Running { timers, ends, unseen, live } = &mut *lock(&self.0);
+        let now = Instant::now();
+        for timer in state.timers(*unseen) {
+            let timer = timer?;
+            let end = now + timer.delay;
+            ends.insert((end, timer.revision));
+            timers.insert(timer.revision, (end, timer));
+        }
+        *unseen = state.revision() + 1;
+        if timers.len() > 2 * *live + BATCH {
+            // An unreadable timer stays, and reports its error when it expires.
+            timers.retain(|revision, _| state.has_timer(*revision).unwrap_or(true));
+            ends.retain(|(_, revision)| timers.contains_key(revision));
+            *live = timers.len();
+        }
+        let mut expired = Vec::new();
+        while expired.len() < BATCH
+            && let Some(&(_, revision)) = ends.first().filter(|(end, _)| *end <= now)
+        {
+            ends.pop_first();
+            let command = timers.remove(&revision).map(|(_, timer)| timer.command);
+            if state.has_timer(revision)? {
+                expired.extend(command);
+            }
+        }
+        Ok(Progress { expired, next_end: ends.first().map(|(end, _)| *end), unseen: *unseen })
+    }
+
+    /// Frees the memory of the timers. They count as expired.
+    pub(crate) fn clear(&self) {
+        let mut running = lock(&self.0);
+        (running.timers, running.ends) = Default::default();
+    }
+
+    /// Returns whether the timer now lasts for its whole delay.
+    fn restart(&self, revision: u64) -> bool {
+        let Running { timers, ends, unseen, .. } = &mut *lock(&self.0);
+        let Some((end, timer)) = timers.get_mut(&revision) else {
+            // A new timer has not started yet.
+            return revision >= *unseen;
+        };
+        ends.remove(&(*end, revision));
+        *end = Instant::now() + timer.delay;
+        ends.insert((*end, revision));
+        true
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,39 @@
+//! Renewals of leases without log entries.
+
+use std::io;
+
+use crate::consensus::Consensus;
+use crate::error::ConsensusError;
+use crate::kv::leases::Lease;
+use crate::state_machine::Rejected;
+use crate::version;
+
+impl Consensus {
+    /// Maximum number of leases in one call of [`renew_leases`](Self::renew_leases).
+    pub const MAX_RENEWALS: usize = 4096;
+
+    /// Starts the time to live of leases of a [`KvStore`](crate::KvStore) again, in the memory of the leader. Works on
+    /// every node, and fails like [`query`](Self::query).
+    ///
+    /// Returns whether each lease is renewed. If it is not, propose [`RenewLease`](crate::KvCommand::RenewLease). The
+    /// lease may have ended, this node may lag, or a member may run an older release.
+    pub async fn renew_leases(&self, leases: Vec<u64>) -> Result<Vec<bool>, ConsensusError> {
+        if leases.len() > Self::MAX_RENEWALS {
+            let limit = Self::MAX_RENEWALS;
+            return Err(Rejected::new(format_args!("a call renews at most {limit} leases: split it")).into());
+        }
+        // An older leader can pass an expiry on to its successor.
+        if self.machine().version().number == version::FIRST || !self.machine().is_on_disk {
+            return Ok(vec![false; leases.len()]);
+        }
+        // The state of this node can be outdated. The leader then finds that a timer is cancelled.
+        let finding = self.machine().read(move |state| {
+            let timer = |id| Ok(Lease::find(state, id)?.map(|lease| lease.renewed));
+            leases.into_iter().map(timer).collect::<io::Result<Vec<_>>>()
+        });
+        let timers = finding.await?;
+        let mut restarted =
+            self.restart_timers(timers.iter().flatten().copied().collect()).await?.into_iter();
+        Ok(timers.iter().map(|timer| timer.is_some() && restarted.next() == Some(true)).collect())
+    }
+}

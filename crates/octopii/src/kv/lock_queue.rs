@@ -1,0 +1,204 @@
+//! The requests with which a lease takes a lock or waits for it.
+//!
+//! A cluster with members of an earlier release rejects the commands of the queue. A waiter then watches the key of the
+//! lock, and competes for it with a transaction, like the clients of that release.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use bytes::Bytes;
+use octopii_raft::{KeyRange, KvChange, KvCommand, LockCommand, LockLease, LockReply, LockState};
+use octopii_rpc::{Code, Status};
+use tokio::time::Instant;
+
+use super::lease::Lease;
+use super::watch::WatchError;
+use super::{Kv, Store, other_machine};
+
+/// Pause after a request that has failed.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// A new lease that holds a lock or waits for it.
+pub(super) struct Candidate {
+    pub(super) lease: Lease,
+    pub(super) reply: LockReply,
+    pub(super) revocation: Departure,
+}
+
+impl Kv {
+    /// Asks for the lock with a new lease. Returns `None` if the lock is taken, unless the lease `waits`.
+    pub(super) async fn enter(
+        &self,
+        name: &str,
+        ttl: Duration,
+        waits: bool,
+    ) -> Result<Option<Candidate>, Status> {
+        let (kv, name, closing) = (self.clone(), name.to_owned(), self.delay_close());
+        // The task outlives a caller that gives up, so that it can revoke the lease.
+        let entering = self.executor().spawn(async move { (kv.enter_now(name, ttl, waits).await, closing) });
+        entering.await.map_or_else(|_| Err(unavailable("the runtime has shut down")), |(entered, _)| entered)
+    }
+
+    async fn enter_now(&self, name: String, ttl: Duration, waits: bool) -> Result<Option<Candidate>, Status> {
+        let revocation = |lease| Departure::new(self, KvCommand::RevokeLease(lease).encode());
+        let asked = Instant::now();
+        let command = LockCommand::Acquire { name: name.clone(), lease: LockLease::New(ttl), waits };
+        match self.ask_queue(&command).await? {
+            Some(LockReply { state: LockState::Taken, .. }) => Ok(None),
+            Some(reply) => {
+                let lease = Lease::keep(self, reply.lease, ttl.min(LockLease::FIRST_TTL), asked);
+                Ok(Some(Candidate { revocation: revocation(reply.lease), lease, reply }))
+            }
+            None => {
+                let lease = self.lease(ttl).await?;
+                let revocation = revocation(lease.id());
+                let reply = self.compete(&name, lease.id(), waits).await?;
+                Ok((reply.state != LockState::Taken).then_some(Candidate { lease, reply, revocation }))
+            }
+        }
+    }
+
+    /// Asks for the lock with an existing lease.
+    pub(super) async fn acquire(&self, name: &str, lease: u64, waits: bool) -> Result<LockReply, Status> {
+        let command =
+            LockCommand::Acquire { name: name.to_owned(), lease: LockLease::Existing(lease), waits };
+        match self.ask_queue(&command).await? {
+            Some(reply) => Ok(reply),
+            None => self.compete(name, lease, waits).await,
+        }
+    }
+
+    /// Returns `None` if the cluster rejects the command. If an older member is not the cause, the requests of
+    /// [`compete`](Self::compete) report it.
+    pub(super) async fn ask_queue(&self, command: &LockCommand) -> Result<Option<LockReply>, Status> {
+        match self.propose_encoded(command.encode()).await {
+            Ok(reply) => LockReply::decode(&reply).map(Some).map_err(|_| other_machine()),
+            Err(status) if status.code == Code::FailedPrecondition => Ok(None),
+            Err(status) => Err(status),
+        }
+    }
+
+    async fn compete(&self, name: &str, lease: u64, waits: bool) -> Result<LockReply, Status> {
+        let key = key_of(name);
+        let claim = self.transaction().when_absent(&key).put_leased(&key, "", lease).otherwise().get(&key);
+        let mut claim = claim.commit().await?;
+        let state = match claim.entries.pop().flatten() {
+            _ if claim.succeeded => LockState::Held { token: claim.revision },
+            Some(lock) if lock.lease == Some(lease) => LockState::Held { token: lock.modified },
+            _ if waits => LockState::Waiting { key: key.into() },
+            _ => LockState::Taken,
+        };
+        Ok(LockReply::new(claim.revision, lease, state))
+    }
+
+    /// Waits as long as the lease of `reply` is in the queue, but only until `end`. Returns its last state.
+    pub(super) async fn wait_in_queue(
+        &self,
+        name: &str,
+        mut reply: LockReply,
+        end: Option<Instant>,
+    ) -> Result<LockState, Status> {
+        while let LockState::Waiting { key } = &reply.state
+            && !self.time_until(end).is_zero()
+            && let Some(change) = self
+                .executor()
+                .timeout(self.time_until(end), self.wait_for_change(key, 0..=reply.revision))
+                .await
+        {
+            if let Some(change) = change?.filter(is_grant) {
+                return Ok(LockState::Held { token: change.revision });
+            }
+            reply = self.acquire(name, reply.lease, true).await?;
+        }
+        Ok(reply.state)
+    }
+
+    /// Waits through outages until `key` is removed, or set outside of the revisions `known`. Returns the change, unless
+    /// the watch has missed it.
+    pub(super) async fn wait_for_change(
+        &self,
+        key: &[u8],
+        known: RangeInclusive<u64>,
+    ) -> Result<Option<KvChange>, Status> {
+        let mut revision = *known.end();
+        loop {
+            let next = async { self.watch(KeyRange::key(key)).from(revision + 1).await.ok()?.next().await };
+            let failure: Option<WatchError> = match next.await {
+                Some(Ok(change)) => return Ok(Some(change)),
+                failed => failed.and_then(Result::err),
+            };
+            tracing::debug!("reading a key of a lock, because its watch has ended: {failure:?}");
+            match self.entry(key).await {
+                Ok((now, Some(entry))) if known.contains(&entry.modified) => revision = now,
+                Ok(_) => return Ok(None),
+                Err(status) if !is_outage(&status) || self.is_closed() => return Err(status),
+                Err(_) => {}
+            }
+            self.pause(None).await?;
+        }
+    }
+
+    /// Waits before another attempt, but only until `end`.
+    pub(super) async fn pause(&self, end: Option<Instant>) -> Result<(), Status> {
+        let pause = PAUSE.min(self.time_until(end));
+        let slept = self.executor().run(async move { tokio::time::sleep(pause).await }).await;
+        slept.ok_or_else(|| unavailable("the runtime has shut down"))
+    }
+
+    pub(super) fn time_until(&self, end: Option<Instant>) -> Duration {
+        end.map_or(Duration::MAX, |end| end.saturating_duration_since(self.executor().now()))
+    }
+
+    fn delay_close(&self) -> Option<impl Send + use<>> {
+        match &self.store {
+            Store::Node(_) => None,
+            Store::Remote(client) => Some(client.delay_close()),
+        }
+    }
+}
+
+fn is_grant(change: &KvChange) -> bool {
+    let values = change.events.iter().map(|event| event.value.as_deref());
+    values.eq([Some(LockState::GRANTED), None])
+}
+
+/// The command with which a waiter leaves the queue. Dropping this value proposes it in the background.
+pub(super) struct Departure {
+    kv: Kv,
+    command: Option<Bytes>,
+}
+
+impl Departure {
+    pub(super) fn new(kv: &Kv, command: Bytes) -> Self {
+        Self { kv: kv.clone(), command: Some(command) }
+    }
+
+    pub(super) fn cancel(mut self) {
+        self.command = None;
+    }
+}
+
+impl Drop for Departure {
+    fn drop(&mut self) {
+        let Some(command) = self.command.take() else { return };
+        let (kv, closing) = (self.kv.clone(), self.kv.delay_close());
+        self.kv.executor().spawn(async move {
+            if let Err(status) = kv.propose_encoded(command).await {
+                tracing::debug!("a waiter may keep its place until its lease ends: {status}");
+            }
+            drop(closing);
+        });
+    }
+}
+
+pub(super) fn key_of(name: &str) -> String {
+    format!("locks/{name}")
+}
+
+pub(super) fn is_outage(status: &Status) -> bool {
+    matches!(status.code, Code::Unavailable | Code::ResourceExhausted) || status.code.is_outcome_unknown()
+}
+
+pub(super) fn unavailable(message: &str) -> Status {
+    Status::new(Code::Unavailable, message).nested()
+}

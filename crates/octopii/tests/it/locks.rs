@@ -1,0 +1,191 @@
+//! Tests of renewals and of the queues of locks.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use futures_util::future::{join_all, try_join_all};
+use octopii::{Code, Kv, OctopiiNode, OctopiiRuntime, testing};
+use octopii_raft::{DiskStateMachine, KvCommand, KvStore, MachineError, Rejected, StateView, StateWriter};
+use tokio::time::sleep;
+
+use crate::kv::with_cluster;
+
+const LONG: Duration = Duration::from_secs(3600);
+
+/// Waits until the lock has `count` waiters, and returns their leases.
+async fn waiters(kv: &Kv, name: &str, count: usize) -> Vec<u64> {
+    loop {
+        let list = kv.list(&*format!("lock-queue/{name}/0")).await.unwrap();
+        let leases: Vec<_> = list.map_ok(|entry| entry.lease.unwrap()).try_collect().await.unwrap();
+        if leases.len() == count {
+            return leases;
+        }
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+async fn upgrade(nodes: &[OctopiiNode]) {
+    for node in nodes {
+        while node.upgrade().await.is_err() {}
+    }
+}
+
+#[test]
+fn renewals_need_no_command() {
+    with_cluster(3, async |nodes, client| {
+        upgrade(nodes).await;
+        let kv = client.kv();
+        let leases = try_join_all((0..100).map(|_| kv.grant_lease(LONG))).await.unwrap();
+        for kv in nodes.iter().map(OctopiiNode::kv).chain([client.kv()]) {
+            let before = kv.revision().await.unwrap();
+            try_join_all(leases.iter().map(|lease| kv.renew_lease(*lease))).await.unwrap();
+            assert_eq!(kv.revision().await.unwrap(), before);
+        }
+        kv.revoke_lease(leases[0]).await.unwrap();
+        let renewed = join_all([leases[0], leases[1], 0, u64::MAX].map(|lease| kv.renew_lease(lease))).await;
+        let codes: Vec<_> =
+            renewed.into_iter().map(|renewed| renewed.err().map(|status| status.code)).collect();
+        let ended = Some(Code::FailedPrecondition);
+        assert_eq!(codes, [ended, None, ended, ended]);
+    });
+}
+
+#[test]
+fn waiters_get_the_lock_in_order_with_one_command_each() {
+    with_cluster(1, async |nodes, client| {
+        upgrade(nodes).await;
+        let kv = &client.kv();
+        let leases = try_join_all((0..6).map(|_| kv.grant_lease(LONG))).await.unwrap();
+        let first = kv.lock_with_ttl("job", LONG).await.unwrap();
+        let token = first.token();
+        let compete = async |(place, lease): (usize, &u64)| {
+            waiters(kv, "job", place).await;
+            let token = kv.lock_by_lease("job", *lease, LONG).await.unwrap().unwrap();
+            assert!(kv.unlock("job", *lease).await.unwrap());
+            token
+        };
+        let releasing = async {
+            assert_eq!(waiters(kv, "job", 6).await, leases);
+            // The waiters of a lock with a longer name are in another queue.
+            assert!(kv.try_lock("job/0", LONG, Duration::ZERO).await.unwrap().is_some());
+            let before = kv.revision().await.unwrap();
+            first.release().await.unwrap();
+            before
+        };
+        let (tokens, before) = tokio::join!(join_all(leases.iter().enumerate().map(compete)), releasing);
+        assert!(token < before);
+        assert_eq!(tokens, Vec::from_iter(before + 1..=before + 6));
+        assert_eq!(kv.get("locks/job").await.unwrap(), None);
+    });
+}
+
+#[test]
+fn waiter_leaves_the_queue_when_it_gives_up_or_dies() {
+    with_cluster(1, async |nodes, client| {
+        upgrade(nodes).await;
+        let (kv, short) = (client.kv(), Duration::from_millis(200));
+        let (holder, rival) = (kv.grant_lease(LONG).await.unwrap(), kv.grant_lease(LONG).await.unwrap());
+        let token = kv.lock_by_lease("job", holder, Duration::ZERO).await.unwrap();
+        assert_eq!(kv.lock_by_lease("job", holder, LONG).await.unwrap(), token, "a repeated call");
+        assert!(token.is_some() && !kv.unlock("job", rival).await.unwrap());
+
+        assert_eq!(kv.lock_by_lease("job", rival, short).await.unwrap(), None);
+        assert!(kv.try_lock("job", LONG, short).await.unwrap().is_none());
+        assert!(kv.list("lock-queue/").await.unwrap().next().await.is_none());
+        tokio::select! {
+            _ = kv.lock_by_lease("job", rival, LONG) => panic!("the lock is taken"),
+            _ = waiters(&kv, "job", 1) => {}
+        }
+        waiters(&kv, "job", 0).await;
+        tokio::select! {
+            _ = kv.lock("job") => panic!("the lock is taken"),
+            _ = waiters(&kv, "job", 1) => {}
+        }
+        client.close().await;
+        let kv = nodes[0].kv();
+        waiters(&kv, "job", 0).await;
+
+        let dying = kv.grant_lease(short).await.unwrap();
+        let ended = kv.lock_by_lease("job", dying, LONG).await.unwrap_err();
+        assert!(ended.code == Code::FailedPrecondition && ended.message.contains("has ended"), "{ended}");
+        kv.revoke_lease(holder).await.unwrap();
+        assert_eq!(kv.get("locks/job").await.unwrap(), None);
+    });
+}
+
+/// Clients of 0.1.0 take a lock with a transaction.
+#[test]
+fn queue_and_transactions_exclude_each_other() {
+    with_cluster(1, async |nodes, client| {
+        upgrade(nodes).await;
+        let kv = client.kv();
+        let claim = async || {
+            let lease = kv.grant_lease(LONG).await.unwrap();
+            let claim = kv.transaction().when_absent("locks/job").put_leased("locks/job", "", lease).commit();
+            (lease, claim.await.unwrap())
+        };
+        let (lease, first) = claim().await;
+        let releasing = async {
+            // A waiter that loses its key has not got the lock, and waits again.
+            waiters(&kv, "job", 1).await;
+            kv.transaction().delete_range("lock-queue/".into()).commit().await.unwrap();
+            waiters(&kv, "job", 1).await;
+            kv.revoke_lease(lease).await.unwrap();
+            claim().await.1
+        };
+        let (lock, second) = tokio::join!(kv.lock_with_ttl("job", LONG), releasing);
+        let lock = lock.unwrap();
+        assert!(first.succeeded && !second.succeeded && lock.token() > first.revision);
+        assert!(lock.remaining() > LONG / 2);
+        assert!(kv.transaction().when_holding(&lock).commit().await.unwrap().succeeded);
+        let token = lock.token();
+        lock.release().await.unwrap();
+        let third = claim().await.1;
+        assert!(third.succeeded && third.revision > token);
+        let invalid = kv.lock_with_ttl("job", 25 * LONG).await.unwrap_err();
+        assert!(invalid.message.contains("between 100 ms and 24 h"), "{invalid}");
+    });
+}
+
+/// Rejects the commands that 0.1.0 lacks.
+struct EarlierStore;
+
+impl DiskStateMachine for EarlierStore {
+    fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError> {
+        KvCommand::decode(command).map_err(Rejected::new)?;
+        KvStore.apply(state, command)
+    }
+
+    fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
+        KvStore.query(state, query)
+    }
+}
+
+#[test]
+fn locks_work_without_the_queue() {
+    let runtime = OctopiiRuntime::new(2);
+    runtime.block_on(async {
+        let configs = testing::configs(1);
+        let mut config = configs[0].clone();
+        config.raft.request_timeout = Duration::from_secs(60);
+        let node =
+            OctopiiNode::builder(config).disk_state_machine(EarlierStore).start(&runtime).await.unwrap();
+        let kv = &node.kv();
+        let count = async |_| {
+            let lock = kv.lock_with_ttl("job", LONG).await.unwrap();
+            let before = kv.get("count").await.unwrap().unwrap_or_default();
+            assert!(kv.try_lock("job", LONG, Duration::ZERO).await.unwrap().is_none());
+            kv.put("count", [before, vec![1]].concat()).await.unwrap();
+            lock.release().await.unwrap();
+        };
+        join_all((0..4).map(count)).await;
+        assert_eq!(kv.get("count").await.unwrap().unwrap().len(), 4);
+        let (holder, rival) = (kv.grant_lease(LONG).await.unwrap(), kv.grant_lease(LONG).await.unwrap());
+        let token = kv.lock_by_lease("job", holder, LONG).await.unwrap();
+        assert_eq!(kv.lock_by_lease("job", holder, LONG).await.unwrap(), token);
+        assert_eq!(kv.lock_by_lease("job", rival, Duration::from_millis(50)).await.unwrap(), None);
+        assert!(kv.unlock("job", holder).await.unwrap());
+        node.shutdown().await;
+    });
+}
