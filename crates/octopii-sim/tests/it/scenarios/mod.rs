@@ -3,6 +3,7 @@
 mod chaos;
 mod cluster;
 mod echo;
+mod leases;
 
 use octopii_sim::Trace;
 
@@ -12,6 +13,7 @@ pub(crate) fn run(name: &str, seed: u64) -> Trace {
         "chaos" => chaos::run(seed),
         "cluster" => cluster::run(seed),
         "echo" => echo::run(seed),
+        "leases" => leases::run(seed),
         _ => panic!("there is no scenario {name}"),
     }
 }
