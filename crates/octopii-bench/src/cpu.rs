@@ -8,7 +8,12 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// Returns the processor time of this process in seconds: user and kernel mode, all threads, including
 /// finished ones.
 pub(crate) fn seconds() -> Outcome<f64> {
-    let stat = std::fs::read_to_string("/proc/self/stat")?;
+    seconds_of("self")
+}
+
+/// Like [`seconds`], for the process with this id.
+pub(crate) fn seconds_of(process: &str) -> Outcome<f64> {
+    let stat = std::fs::read_to_string(format!("/proc/{process}/stat"))?;
     // The second field is the program's name in parentheses, which may contain spaces. User and system time
     // are the fields 14 and 15.
     let (_, fields) = stat.rsplit_once(')').ok_or("/proc/self/stat has no program name")?;

@@ -40,6 +40,12 @@ struct Args {
     /// Millions of entries of 100 B for the memory of a log, and of puts for `growth`, `join` and `overwrite`
     #[arg(long, default_value_t = 5)]
     millions: u64,
+    /// Number of idle leases for `leases`
+    #[arg(long, default_value_t = 5000)]
+    leases: usize,
+    /// Number of rivals for one lock, for `leases`
+    #[arg(long, default_value_t = 200)]
+    rivals: usize,
     /// Number of receivers of a distribution
     #[arg(long, default_value_t = 16)]
     receivers: usize,
@@ -97,6 +103,8 @@ enum Layer {
     Distribute,
     /// Writes and reads of three processes, compared with etcd, which it installs; not measured by default
     Etcd,
+    /// Idle leases and a contended lock for five times `--seconds`, compared with etcd; not measured by default
+    Leases,
     /// A store that grows to `--millions` of keys and restarts; not measured by default
     Growth,
     /// A new member of a busy store with `--millions` of keys; not measured by default
@@ -136,6 +144,7 @@ fn main() -> Outcome<()> {
             Layer::Large => large::measure(dir, args.gib)?,
             Layer::Trees => trees::measure(dir, rounds)?,
             Layer::Etcd => store::compare(dir, rounds, time)?,
+            Layer::Leases => store::leases::compare(dir, args.leases, args.rivals, 5 * time)?,
             Layer::Growth => store::grow(dir, args.millions)?,
             Layer::Join => store::join(dir, args.millions)?,
             Layer::Overwrite => store::overwrite(dir, args.millions)?,

@@ -1,5 +1,7 @@
 //! Three processes of etcd with mutual TLS, and a minimal gRPC client for them.
 
+mod leases;
+
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -68,15 +70,23 @@ pub(super) async fn start(dir: &Path) -> Outcome<(Etcd, Vec<Daemon>)> {
 impl Etcd {
     /// Calls a method with these bytes as the first fields of its request. Each has less than 16 KiB.
     async fn call(&self, uri: &'static str, fields: &[&[u8]]) -> Outcome<()> {
-        let mut message = Vec::new();
-        for (field, number) in fields.iter().zip(1..) {
-            message.extend([number << 3 | 2, field.len() as u8 | 0x80, (field.len() >> 7) as u8]);
-            message.extend(*field);
-        }
+        let fields = fields.iter().zip(1..).map(|(field, number)| bytes_field(number, field));
+        self.send(uri, &fields.collect::<Vec<_>>().concat()).await
+    }
+
+    async fn send(&self, uri: &'static str, message: &[u8]) -> Outcome<()> {
+        let (response, mut stream) = self.open(uri).await?;
+        stream.send_data(frame(message), true)?;
+        Self::finish(response).await
+    }
+
+    async fn open(&self, uri: &'static str) -> Outcome<(h2::client::ResponseFuture, h2::SendStream<Bytes>)> {
         let request = http::Request::post(uri).header("content-type", "application/grpc").body(())?;
-        let (response, mut stream) = self.0.clone().ready().await?.send_request(request, false)?;
-        stream
-            .send_data([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into(), true)?;
+        Ok(self.0.clone().ready().await?.send_request(request, false)?)
+    }
+
+    /// Discards the responses of a call, and checks its status.
+    async fn finish(response: h2::client::ResponseFuture) -> Outcome<()> {
         let mut body = response.await?.into_body();
         while let Some(data) = body.data().await {
             body.flow_control().release_capacity(data?.len())?;
@@ -86,6 +96,14 @@ impl Etcd {
             other => Err(format!("etcd has refused a request: {other:?}").into()),
         }
     }
+}
+
+fn bytes_field(number: u8, content: &[u8]) -> Vec<u8> {
+    [&[number << 3 | 2, content.len() as u8 | 0x80, (content.len() >> 7) as u8], content].concat()
+}
+
+fn frame(message: &[u8]) -> Bytes {
+    [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat().into()
 }
 
 impl Store for Etcd {
