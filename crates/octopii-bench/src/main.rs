@@ -37,7 +37,7 @@ struct Args {
     /// Size in GiB of the log to open, and of the large file; needs as much disk space
     #[arg(long, default_value_t = 1)]
     gib: u64,
-    /// Millions of entries of 100 B for the memory of a log, and of puts for `growth`, `join` and `overwrite`
+    /// Millions of entries of 100 B for the memory of a log, and of puts for `growth` and `join`
     #[arg(long, default_value_t = 5)]
     millions: u64,
     /// Number of idle leases for `leases`
@@ -46,6 +46,9 @@ struct Args {
     /// Number of rivals for one lock, for `leases`
     #[arg(long, default_value_t = 200)]
     rivals: usize,
+    /// Number of keys for `overwrite`
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    keys: u64,
     /// Number of receivers of a distribution
     #[arg(long, default_value_t = 16)]
     receivers: usize,
@@ -109,7 +112,7 @@ enum Layer {
     Growth,
     /// A new member of a busy store with `--millions` of keys; not measured by default
     Join,
-    /// `--millions` of puts to the same million keys; not measured by default
+    /// New `--keys`, then `--rounds` of as many overwrites; not measured by default
     Overwrite,
     /// Wakeups of idle nodes, and changes of the leader; not measured by default
     Failover,
@@ -147,7 +150,7 @@ fn main() -> Outcome<()> {
             Layer::Leases => store::leases::compare(dir, args.leases, args.rivals, 5 * time)?,
             Layer::Growth => store::grow(dir, args.millions)?,
             Layer::Join => store::join(dir, args.millions)?,
-            Layer::Overwrite => store::overwrite(dir, args.millions)?,
+            Layer::Overwrite => store::overwrite(dir, rounds, args.keys)?,
             Layer::Failover => store::fail_over(dir, rounds, time)?,
             Layer::Propose => propose::measure(dir, rounds, time)?,
             Layer::FileTools => network::measure(dir, rounds, args.mib, &args.tree, &args.jobs)?,

@@ -23,7 +23,7 @@ use crate::memory;
 use crate::workload::store::load::{Load, Speed};
 use crate::workload::store::nodes::Nodes;
 
-const GROWTH: Load = Load { clients: 128, value: Some(500), limit: None, keys: u64::MAX };
+const GROWTH: Load = Load { clients: 128, value: Some(500), limit: None, keys: u64::MAX, in_turn: false };
 
 const COLUMNS: &str =
     "| store | puts/s | p99 | written per put by all nodes | peak memory of a node |\n|---|---|---|---|---|";
@@ -62,7 +62,7 @@ pub(crate) fn grow(dir: &Path, millions: u64) -> Outcome<()> {
     runtime.block_on(async {
         let mut nodes = Nodes::start(&runtime, dir.path(), 3)?;
         for million in 1..=millions {
-            row(&format!("Octopii, million {million}"), &nodes.processes, put_million(&nodes, GROWTH))
+            row(&format!("Octopii, million {million}"), &nodes.processes, put(&nodes, GROWTH, 1_000_000))
                 .await?;
         }
         let follower = (nodes.serving(0).await? + 1) % 3;
@@ -112,23 +112,28 @@ async fn list_all(nodes: &Nodes) -> Outcome<f64> {
     Ok(keys / begun.elapsed().as_secs_f64())
 }
 
-pub(crate) fn overwrite(dir: &Path, millions: u64) -> Outcome<()> {
-    println!("\n### Values of 500 B for the same million keys\n\n{COLUMNS}");
-    let (runtime, load) = (OctopiiRuntime::new(1), Load { keys: 1_000_000, ..GROWTH });
+/// Puts `keys` new keys. Each round then overwrites as many, at random.
+pub(crate) fn overwrite(dir: &Path, rounds: usize, keys: u64) -> Outcome<()> {
+    println!("\n### Values of 500 B for the same {keys} keys\n\n{COLUMNS}");
+    let runtime = OctopiiRuntime::new(1);
     runtime.block_on(async {
-        let (nodes, mut sizes) = (Nodes::start(&runtime, dir, 3)?, Vec::new());
-        for million in 1..=millions {
-            row(&format!("Octopii, million {million}"), &nodes.processes, put_million(&nodes, load)).await?;
+        let (nodes, mut rates, mut sizes) = (Nodes::start(&runtime, dir, 3)?, Vec::new(), Vec::new());
+        for round in 0..=rounds {
+            let name = if round == 0 { "new keys".to_owned() } else { format!("overwrites, round {round}") };
+            let putting = put(&nodes, Load { keys, in_turn: round == 0, ..GROWTH }, keys);
+            rates.push(row(&name, &nodes.processes, putting).await?.per_second);
             sizes.push(nodes.store_bytes(0)? >> 20);
         }
-        println!("\nMiB in the store of one node after each million: {sizes:?}");
+        let ratios: Vec<_> = rates[1..].iter().map(|rate| rate / rates[0]).collect();
+        println!("\nRate of each round, relative to new keys: {ratios:.2?}");
+        println!("MiB in the store of one node after each row: {sizes:?}");
         Ok(())
     })
 }
 
-async fn put_million(nodes: &Nodes, load: Load) -> Outcome<Speed> {
+async fn put(nodes: &Nodes, load: Load, count: u64) -> Outcome<Speed> {
     let kv = nodes.client(nodes.serving(0).await?)?.kv();
-    load.run_while(&kv, |number| number < 1_000_000).await
+    load.run_while(&kv, move |number| number < count).await
 }
 
 async fn row(

@@ -33,6 +33,8 @@ pub(super) struct Load {
     pub(super) value: Option<usize>,
     /// Number of different keys.
     pub(super) keys: u64,
+    /// Whether the requests take the keys in turn, instead of at random.
+    pub(super) in_turn: bool,
     /// Requests per second of all clients together.
     pub(super) limit: Option<f64>,
 }
@@ -73,7 +75,8 @@ impl Load {
                     let asked = Instant::now();
                     if self.value.is_some() || times.is_empty() {
                         let mut value = vec![0; self.value.unwrap_or(100)];
-                        SmallRng::seed_from_u64(random.next_u64() % self.keys).fill_bytes(&mut key);
+                        let index = if self.in_turn { number } else { random.next_u64() };
+                        SmallRng::seed_from_u64(index % self.keys).fill_bytes(&mut key);
                         random.fill_bytes(&mut value);
                         store.write(&key, value).await?;
                     } else {
