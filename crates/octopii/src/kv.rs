@@ -15,6 +15,7 @@
 //! # }
 //! ```
 
+mod delete;
 mod lease;
 mod list;
 mod lock;
@@ -28,6 +29,7 @@ use octopii_raft::{KvCommand, KvQuery, KvReply, KvResponse, Role};
 use octopii_rpc::{Code, Status};
 use octopii_transport::Executor;
 
+pub use self::delete::Deleted;
 pub use self::lease::Lease;
 pub use self::list::List;
 pub use self::lock::Lock;

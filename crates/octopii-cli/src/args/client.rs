@@ -52,9 +52,12 @@ pub(crate) enum KvCommand {
     /// Remove a key
     Del {
         key: OsString,
-        /// Remove all keys that begin with KEY
+        /// Remove all keys that begin with KEY: atomically up to 4 MiB of keys, and otherwise in steps
         #[arg(long)]
         prefix: bool,
+        /// Do not ask on a terminal before an empty prefix removes all keys
+        #[arg(long, requires = "prefix")]
+        yes: bool,
     },
     /// Print keys and values, all at one revision
     List {

@@ -1,5 +1,6 @@
 //! `octopii kv`.
 
+mod delete;
 mod descendants;
 pub(crate) mod guard;
 mod lock;
@@ -14,12 +15,11 @@ use std::time::Duration;
 
 use octopii::OctopiiRuntime;
 use octopii::kv::{KeyRange, KeyWatch, WatchError};
-use serde_json::json;
 
 use crate::args::{Kv, KvCommand};
 use crate::exit::Failure;
 use crate::identity::client;
-use crate::output::{Output, counted, display_name};
+use crate::output::{Output, display_name};
 use crate::process::signals::stop_signal;
 
 /// No cluster accepts a longer value.
@@ -44,12 +44,8 @@ async fn ask(kv: &octopii::Kv, output: Output, command: KvCommand) -> Result<(),
             let value = value.map_or_else(|| read_value(file.as_deref()), |value| Ok(value.into_vec()))?;
             put(kv, output, (key.as_bytes(), value), if_revision, ttl).await?;
         }
-        KvCommand::Del { key, prefix: true } => {
-            let done = kv.transaction().delete_range(KeyRange::prefix(key.as_bytes())).commit().await?;
-            let line = format!("{} removed", counted(done.deleted, "key"));
-            output.result(line, &json!({ "revision": done.revision, "deleted": done.deleted }));
-        }
-        KvCommand::Del { key, prefix: false } => {
+        KvCommand::Del { key, prefix: true, yes } => delete::run(kv, output, key.as_bytes(), yes).await?,
+        KvCommand::Del { key, prefix: false, .. } => {
             let mut done = kv.transaction().get(key.as_bytes()).delete(key.as_bytes()).commit().await?;
             let previous = done.entries.pop().flatten().ok_or_else(|| missing(&key))?;
             output.result(

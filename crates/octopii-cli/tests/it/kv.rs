@@ -1,6 +1,6 @@
 //! Tests of `octopii kv` with one node.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
@@ -69,6 +69,45 @@ fn values_keep_their_bytes_and_watches_resume_after_a_kill() {
         changes.starts_with("5 put k/a = 1\n7 del k/a\n7 del k/b\n") && changes.ends_with("del k/c\n"),
         "{changes}"
     );
+}
+
+#[test]
+fn large_prefix_is_removed_in_steps() {
+    let store = Store::start();
+    for batch in 0..8 {
+        let puts: Vec<_> = (0..10).map(|n| format!("put k/{batch}{n:060000} x")).collect();
+        succeeded(&store.run(&format!("txn {}", puts.join(" "))));
+    }
+    assert_eq!(succeeded(&store.run("del k/ --prefix")), "80 keys removed in 5 steps\n");
+    assert_eq!(succeeded(&store.run("list k/")), "");
+}
+
+#[test]
+fn empty_prefix_asks_on_a_terminal() {
+    let store = Store::start();
+    let program = store.home.command(&[]).get_program().display().to_string();
+    let cases = [
+        ("", "\n", true, 1),
+        ("", "no\n", true, 1),
+        ("", "y\n", true, 0),
+        ("--yes", "", false, 0),
+        ("</dev/null", "", false, 0),
+    ];
+    for (more, answer, asks, code) in cases {
+        succeeded(&store.run("put key 1"));
+        let script = format!("exec {program} kv --node {} del '' --prefix {more}", store.address);
+        let mut command = Command::new("script");
+        command.args(["-qefc", &script, "/dev/null"]).current_dir(store.home.path());
+        command.env("OCTOPII_STATE_DIR", store.home.path().join("state"));
+        let Ok(mut child) = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn() else {
+            return println!("skipped: there is no `script`");
+        };
+        let mut keyboard = child.stdin.take().unwrap();
+        keyboard.write_all(answer.as_bytes()).unwrap();
+        let done = child.wait_with_output().unwrap();
+        assert_eq!((stdout(&done).contains("[y/N]"), done.status.code()), (asks, Some(code)), "{done:?}");
+        assert_eq!(store.run("get key").status.success(), code == 1);
+    }
 }
 
 /// The holder is paused for longer than its lease.

@@ -162,9 +162,14 @@ fn commit(state: &mut StateWriter<'_>, transaction: KvTransaction) -> Result<KvR
         match operation {
             Operation::Put { key, value, lease } => drop(keys::set(state, &key, Some(&value), lease)?),
             Operation::Delete(range) => {
+                // A range that is too large is rejected before the work of its removal.
+                let mut found = Vec::new();
                 for entry in keys::range(state, &range) {
                     let key = entry?.key;
                     add_weight(weight(&key))?;
+                    found.push(key);
+                }
+                for key in found {
                     keys::set(state, &key, None, None)?;
                     deleted += 1;
                 }

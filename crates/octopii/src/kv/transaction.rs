@@ -69,7 +69,7 @@ impl Transaction<'_> {
         self.delete_range(KeyRange::key(key))
     }
 
-    /// Removes all keys in a range.
+    /// Removes all keys in a range. For more keys than a transaction takes, use [`Kv::delete_range`].
     pub fn delete_range(self, keys: KeyRange) -> Self {
         self.run(Operation::Delete(keys))
     }

@@ -65,6 +65,28 @@ fn transactions_take_effect_together_or_not_at_all() {
 }
 
 #[test]
+fn range_is_removed_atomically_up_to_the_limit_and_else_in_steps() {
+    with_cluster(1, async |nodes, client| {
+        // 70 of these keys fit into a transaction.
+        let key = |n: u64| format!("k/{n:060000}");
+        for (kv, count) in [(nodes[0].kv(), 70), (client.kv(), 71)] {
+            for key in (0..count).map(key).chain(["k.".into(), "k0".into()]) {
+                kv.put(key, "").await.unwrap();
+            }
+            let before = kv.revision().await.unwrap();
+            let done = kv.delete_range("k/").await.unwrap();
+            assert_eq!(
+                (done.deleted, done.steps == 1, done.revision),
+                (count, count == 70, before + done.steps)
+            );
+            let left: Vec<_> =
+                kv.list("").await.unwrap().map_ok(|entry| entry.key).try_collect().await.unwrap();
+            assert_eq!(left, [b"k.", b"k0"]);
+        }
+    });
+}
+
+#[test]
 fn list_stays_at_its_revision() {
     with_cluster(1, async |nodes, client| {
         for kv in [nodes[0].kv(), client.kv()] {
