@@ -9,6 +9,7 @@ pub(crate) mod lsm;
 pub(crate) mod simulated;
 pub(crate) mod state;
 mod verify;
+mod views;
 
 use std::io;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use imbl::OrdMap;
 pub(crate) const HOW_TO_REPAIR: &str =
     "Start this node again: it then replaces a damaged store by that of another member";
 
-/// Kind of the error of a long read whose content has been replaced. The store is intact.
+/// Kind of the error of a long read that has lost its files to a replacement or a shutdown. The store is intact.
 pub(crate) const REPLACED: io::ErrorKind = io::ErrorKind::StaleNetworkFileHandle;
 
 /// The lowest key. It is never removed.
@@ -82,6 +83,11 @@ pub(crate) struct Size {
 /// result of [`range`](Self::range), which does neither.
 pub(crate) trait StoreView: Send + Sync {
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>>;
+
+    /// Like [`get`](Self::get), for a value that is about to be replaced. It does not displace others from the cache.
+    fn get_once(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
+        self.get(key)
+    }
 
     /// Returns the entries in `start..end`, which is not empty.
     fn range(&self, start: Key, end: Key) -> Entries<'static>;
@@ -186,6 +192,7 @@ mod tests {
             }
             assert_eq!(list(store.view().range(key(5), key(25))), expected, "round {round}");
             assert_eq!(store.view().get(&[7]).unwrap().as_ref(), model.get(&byte(7)));
+            assert_eq!(store.view().get_once(&[8]).unwrap().as_ref(), model.get(&byte(8)));
         }
     }
 }

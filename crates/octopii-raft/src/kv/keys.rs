@@ -78,7 +78,8 @@ pub(super) fn set(
         .into());
     }
     check_key(key, KEY_LIMIT)?;
-    let (previous, revision) = (get(state, key)?, state.revision());
+    let previous = state.get_once(&stored_key(key))?.map(|stored| decode(key, &stored)).transpose()?;
+    let revision = state.revision();
     if let Some(old) = previous.as_ref().and_then(|previous| previous.lease) {
         Lease::require(state, old)?.detach(state, key)?;
     }

@@ -9,16 +9,20 @@
 
 use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BinaryHeap};
 use std::fs::File;
 use std::io::{self, BufReader, Read, Write};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use bytes::Buf;
 use fjall::{CompressionType, KvSeparationOptions};
 use lsm_tree::blob_tree::FragmentationMap;
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::coding::Encode;
-use lsm_tree::{AbstractTree, AnyTree, BlobFile, InternalValue, SeqNo, ValueType};
+use lsm_tree::file::BLOBS_FOLDER;
+use lsm_tree::{AbstractTree, AnyTree, BlobFile, InternalValue, SeqNo, Slice, ValueType};
 
 use super::Key;
 use super::error::{convert, mismatch};
@@ -31,13 +35,25 @@ pub(super) const MIN_VALUE: u32 = 256;
 const FILE_BYTES: u64 = 4 << 20;
 
 /// Share of garbage from which a file is emptied.
-pub(super) const GARBAGE_PERCENT: u64 = 45;
+const GARBAGE_PERCENT: u64 = 45;
+/// The same on a disk with much free space. The collector then moves about half as many values.
+const ROOMY_PERCENT: u64 = 65;
 /// The same while the node frees space.
 pub(super) const RECLAIMED_PERCENT: u64 = 20;
 
 /// Files below this size are merged when there are [`MAX_SMALL_FILES`] of them.
 const SMALL_BYTES: u64 = FILE_BYTES / 8;
 const MAX_SMALL_FILES: usize = 32;
+
+/// Maximum number of files that are emptied together. All of them are open, each with a buffer.
+const MAX_EMPTIED_FILES: usize = 128;
+const READ_BUFFER: usize = 64 << 10;
+
+/// Length of a record without its key and value.
+const RECORD_HEADER: usize = 38;
+
+/// A key and its value.
+type Record = (Key, Slice);
 
 pub(super) fn options() -> KvSeparationOptions {
     // The default compression depends on the features that an application selects for fjall.
@@ -46,6 +62,11 @@ pub(super) fn options() -> KvSeparationOptions {
         .separation_threshold(MIN_VALUE)
         .file_target_size(FILE_BYTES)
         .age_cutoff(0.0)
+}
+
+/// Returns the share of garbage from which a file is emptied, for a store of `size` bytes.
+pub(super) fn garbage_percent(free: u64, size: u64) -> u64 {
+    if free / 2 >= size { ROOMY_PERCENT } else { GARBAGE_PERCENT }
 }
 
 /// Returns the size of the files to empty after a write of `bytes`. They free more than the write has taken.
@@ -67,27 +88,26 @@ struct FileState {
 }
 
 impl Collector {
-    /// Returns the keys that the caller must write again, to empty files of about `budget` bytes.
-    pub(super) fn keys_to_move(
+    /// Empties files of about `budget` bytes. `write` must write their live values again, which it gets in the order of
+    /// their keys.
+    pub(super) fn empty_files(
         &mut self,
         tree: &AnyTree,
         budget: u64,
         min_percent: u64,
-    ) -> io::Result<BTreeSet<Key>> {
-        let (mut keys, mut bytes) = (BTreeSet::new(), 0);
-        for (file, size) in self.candidates(tree, min_percent)? {
-            if bytes >= budget {
-                break;
-            }
-            for key in read_keys(&file)? {
-                if current_file(tree, &key)? == Some(file.id()) {
-                    keys.insert(key);
-                }
-            }
-            self.files.insert(file.id(), FileState { size, is_emptied: true });
+        write: impl FnOnce(&mut dyn Iterator<Item = io::Result<Record>>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let (mut chosen, mut bytes) = (self.candidates(tree, min_percent)?, 0);
+        chosen.truncate(MAX_EMPTIED_FILES);
+        chosen.retain(|(_, size)| {
             bytes += size;
+            bytes - size < budget
+        });
+        write(&mut live_records(tree, &chosen)?)?;
+        for (file, size) in chosen {
+            self.files.insert(file.id(), FileState { size, is_emptied: true });
         }
-        Ok(keys)
+        Ok(())
     }
 
     /// Returns the size of the emptied files that still exist.
@@ -128,6 +148,31 @@ impl Collector {
     }
 }
 
+/// Returns the records of `files` that are current, in the order of their keys.
+///
+/// Each file is sorted, so a merge reads it once. The lookups then ascend too, and read each block of a table once.
+fn live_records(
+    tree: &AnyTree,
+    files: &[(BlobFile, u64)],
+) -> io::Result<impl Iterator<Item = io::Result<Record>>> {
+    let (mut readers, mut heads) = (Vec::new(), BinaryHeap::new());
+    for (index, (file, _)) in files.iter().enumerate() {
+        let mut reader = read_records(file)?;
+        heads.extend(reader.next().transpose()?.map(|(key, value)| Reverse((key, index, value))));
+        readers.push(reader);
+    }
+    let mut next = move || {
+        while let Some(Reverse((key, index, value))) = heads.pop() {
+            heads.extend(readers[index].next().transpose()?.map(|(key, value)| Reverse((key, index, value))));
+            if current_file(tree, &key)? == Some(files[index].0.id()) {
+                return Ok(Some((key, value)));
+            }
+        }
+        Ok(None)
+    };
+    Ok(std::iter::from_fn(move || next().transpose()))
+}
+
 /// Returns whether there is a file that no table points to.
 pub(super) fn has_unused_file(tree: &AnyTree) -> io::Result<bool> {
     let version = tree.current_version();
@@ -165,6 +210,7 @@ fn current_file(tree: &AnyTree, key: &[u8]) -> io::Result<Option<u64>> {
 
 /// Location of a value in a blob file.
 pub(super) struct Pointer {
+    offset: u64,
     file: u64,
     pub(super) len: u64,
 }
@@ -176,26 +222,55 @@ pub(super) fn decode_pointer(entry: &InternalValue) -> Option<Pointer> {
     }
     // The offset, the file and two lengths, each in LEB128.
     let decode = |bytes: &[u8]| bytes.iter().rfold(0, |number, byte| number << 7 | u64::from(byte & 0x7f));
-    let mut numbers = entry.value.split_inclusive(|byte| *byte < 0x80).map(decode).skip(1);
-    Some(Pointer { file: numbers.next()?, len: numbers.next()? })
+    let mut numbers = entry.value.split_inclusive(|byte| *byte < 0x80).map(decode);
+    Some(Pointer { offset: numbers.next()?, file: numbers.next()?, len: numbers.next()? })
 }
 
-/// Verifies each record of a file, and returns the keys.
+/// Returns the records of a file, and verifies each.
 #[expect(clippy::disallowed_methods, reason = "the files of fjall are always on the real file system")]
-pub(super) fn read_keys(file: &BlobFile) -> io::Result<Vec<Key>> {
-    let mut reader = BufReader::with_capacity(256 << 10, File::open(file.path()).map_err(convert)?);
-    let read_record = |_| {
-        let header: [u8; 38] = read_array(&mut reader)?;
-        let (magic, mut rest) = header.split_at(4);
-        let (checksum, _seqno, key_len) = (rest.get_u128_le(), rest.get_u64_le(), rest.get_u16_le());
-        let (uncompressed_len, len) = (rest.get_u32_le(), rest.get_u32_le());
-        let key = Key::from_reader(&mut reader, key_len.into())?;
-        let mut hasher = ChecksummedWriter::new(io::sink());
-        hasher.write_all(&key)?;
-        io::copy(&mut reader.by_ref().take(len.into()), &mut hasher)?;
-        let is_intact =
-            magic == b"BLOB" && len == uncompressed_len && hasher.checksum().into_u128() == checksum;
-        if is_intact { Ok(key) } else { Err(mismatch(file.path())) }
+pub(super) fn read_records(file: &BlobFile) -> io::Result<impl Iterator<Item = io::Result<Record>>> {
+    let mut reader = BufReader::with_capacity(READ_BUFFER, File::open(file.path()).map_err(convert)?);
+    let size = reader.get_ref().metadata()?.len();
+    Ok((0..file.len()).map(move |_| read_record(&mut reader, size, || file.path().to_owned())))
+}
+
+/// Returns the value of `key` for the view at `seqno`, and keeps a long one out of the cache.
+#[expect(clippy::disallowed_methods, reason = "the files of fjall are always on the real file system")]
+pub(super) fn get_uncached(tree: &AnyTree, key: &[u8], seqno: SeqNo) -> io::Result<Option<Slice>> {
+    let Some(entry) = tree.get_internal_entry(key, seqno).map_err(convert)? else { return Ok(None) };
+    let Some(pointer) = decode_pointer(&entry) else { return Ok(Some(entry.value)) };
+    let (config, id) = (tree.tree_config(), (tree.id(), pointer.file).into());
+    let path = || config.path.join(BLOBS_FOLDER).join(pointer.file.to_string());
+    let file = match config.descriptor_table.as_ref().and_then(|files| files.access_for_blob_file(&id)) {
+        Some(file) => file,
+        None => {
+            let file = Arc::new(File::open(path()).map_err(convert)?);
+            config
+                .descriptor_table
+                .iter()
+                .for_each(|files| files.insert_for_blob_file(id, Arc::clone(&file)));
+            file
+        }
     };
-    (0..file.len()).map(read_record).collect::<io::Result<_>>().map_err(convert)
+    let mut record = vec![0; RECORD_HEADER + key.len() + pointer.len as usize];
+    file.read_exact_at(&mut record, pointer.offset).map_err(convert)?;
+    let (found, value) = read_record(&mut &record[..], pointer.len, path)?;
+    if found == key { Ok(Some(value)) } else { Err(mismatch(&path())) }
+}
+
+/// Reads and verifies a record with a value of at most `max_len` bytes.
+fn read_record(reader: &mut impl Read, max_len: u64, path: impl Fn() -> PathBuf) -> io::Result<Record> {
+    let header: [u8; RECORD_HEADER] = read_array(reader).map_err(convert)?;
+    let (magic, mut rest) = header.split_at(4);
+    let (checksum, _seqno, key_len) = (rest.get_u128_le(), rest.get_u64_le(), rest.get_u16_le());
+    let (uncompressed_len, len) = (rest.get_u32_le(), rest.get_u32_le());
+    if magic != b"BLOB" || len != uncompressed_len || u64::from(len) > max_len {
+        return Err(mismatch(&path()));
+    }
+    let key = Key::from_reader(reader, key_len.into()).map_err(convert)?;
+    let value = Slice::from_reader(reader, len as usize).map_err(convert)?;
+    let mut hasher = ChecksummedWriter::new(io::sink());
+    hasher.write_all(&key)?;
+    hasher.write_all(&value)?;
+    if hasher.checksum().into_u128() == checksum { Ok((key, value)) } else { Err(mismatch(&path())) }
 }

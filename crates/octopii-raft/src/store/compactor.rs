@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use fjall::Keyspace;
 use fjall::compaction::Leveled;
-use fjall::{Database, Keyspace};
 use lsm_tree::compaction::PullDown;
 use lsm_tree::table::filter::standard_bloom::Builder as BloomFilter;
 use lsm_tree::{AbstractTree, AnyTree, Guard, SeqNo};
@@ -22,6 +22,7 @@ use octopii_vfs::{RealVfs, Vfs};
 use super::Changes;
 use super::blobs::{Collector, MIN_VALUE, decode_pointer, has_unused_file};
 use super::error::convert;
+use super::views::Views;
 
 /// Number of writes that one compaction merges. The first level holds as many tables.
 const MERGED_WRITES: u8 = 16;
@@ -53,6 +54,10 @@ pub(super) struct Compactor {
     /// Whether the thread has begun with a full compaction.
     is_full: bool,
     is_full_requested: bool,
+    /// Sequence numbers at the start of the previous write and of the latest one.
+    writes: [Option<SeqNo>; 2],
+    /// A full compaction is due, but waits for the views up to this sequence number.
+    full_waits_for: Option<SeqNo>,
 }
 
 impl Compactor {
@@ -90,6 +95,24 @@ impl Compactor {
             && RealVfs.free_space(keyspace.path())? >= RESERVED + 2 * table_bytes(&keyspace.tree))
     }
 
+    pub(super) fn begin_write(&mut self, seqno: SeqNo) {
+        self.writes = [self.writes[1], Some(seqno)];
+    }
+
+    /// Returns whether a view is older than the previous write. A compaction keeps all entries since that view, and
+    /// the view keeps the replaced files. A full compaction would only take more space then.
+    pub(super) fn has_old_view(&self, views: &Views) -> bool {
+        Some(views.oldest()) <= self.writes[0]
+    }
+
+    /// Returns whether to begin a full compaction. Views that were opened after it became due do not delay it.
+    fn begins_full(&mut self, views: &Views, keyspace: &Keyspace, collector: &Collector) -> io::Result<bool> {
+        let is_due = self.is_full_due(keyspace, collector)?;
+        let waits_for = self.full_waits_for.or(self.writes[0]);
+        self.full_waits_for = waits_for.filter(|seqno| is_due && views.oldest() <= *seqno);
+        Ok(std::mem::take(&mut self.is_full_requested) || (is_due && self.full_waits_for.is_none()))
+    }
+
     /// Makes the next compaction a full one.
     pub(super) fn request_full(&mut self) {
         self.is_full_requested = true;
@@ -103,23 +126,22 @@ impl Compactor {
     #[expect(clippy::disallowed_methods, reason = "the simulator has another store")]
     pub(super) fn keep_up(
         &mut self,
-        database: &Database,
+        views: &Views,
         keyspace: &Keyspace,
         collector: &Collector,
     ) -> io::Result<()> {
         loop {
             if !self.is_running() {
                 let (old, is_stopped) = (self.join()?, Arc::clone(&self.is_stopped));
-                let is_full =
-                    std::mem::take(&mut self.is_full_requested) || self.is_full_due(keyspace, collector)?;
+                let is_full = self.begins_full(views, keyspace, collector)?;
                 self.is_full = is_full;
                 if is_full {
                     self.deleted_bytes = 0;
                 }
-                let (database, keyspace) = (database.clone(), keyspace.clone());
+                let (views, keyspace) = (views.clone(), keyspace.clone());
                 let thread = std::thread::Builder::new().name("octopii-compact".to_owned());
                 self.thread =
-                    Some(thread.spawn(move || compact(&database, &keyspace, old, is_full, &is_stopped))?);
+                    Some(thread.spawn(move || compact(&views, &keyspace, old, is_full, &is_stopped))?);
             }
             let limit = if self.is_full { MAX_UNMERGED_WHILE_FULL } else { MAX_UNMERGED };
             if keyspace.tree.l0_run_count() < limit {
@@ -145,7 +167,7 @@ impl Drop for Compactor {
 }
 
 fn compact(
-    database: &Database,
+    views: &Views,
     keyspace: &Keyspace,
     mut old: OldVersions,
     mut is_full: bool,
@@ -155,7 +177,7 @@ fn compact(
     while !is_stopped.load(Ordering::Relaxed) {
         let before = tree.current_version();
         let table_size = table_size(tree);
-        let oldest_view = database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
+        let oldest_view = views.oldest();
         if is_full {
             tree.major_compact(table_size, oldest_view).map_err(convert)?;
         } else {
@@ -208,8 +230,8 @@ fn strategy(table_size: u64) -> Arc<Leveled> {
     Arc::new(strategy.with_level_ratio_policy(vec![8.0]))
 }
 
-/// Returns a strategy with limits that no store reaches, for the thread of fjall. It then only moves staged
-/// tables to the last level.
+/// Returns a strategy with limits that no store reaches, for the thread of fjall and for staged tables. It only moves
+/// tables to the last level, if they overlap with no others.
 pub(super) fn idle_strategy() -> Arc<Leveled> {
     Arc::new(Leveled::default().with_l0_threshold(u8::MAX).with_table_target_size(1 << 40))
 }

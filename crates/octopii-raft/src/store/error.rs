@@ -6,11 +6,10 @@ use std::path::Path;
 use super::damaged;
 
 pub(super) fn convert(error: impl Into<fjall::Error>) -> io::Error {
-    use io::ErrorKind::{AlreadyExists, InvalidInput, NotFound, UnexpectedEof};
+    use io::ErrorKind::{AlreadyExists, NotFound, UnexpectedEof};
     match error.into() {
         fjall::Error::Io(e) | fjall::Error::Storage(lsm_tree::Error::Io(e)) => match e.kind() {
             AlreadyExists | NotFound | UnexpectedEof => damaged(format!("its files are incomplete ({e})")),
-            InvalidInput => damaged(format!("a file contains an invalid offset ({e})")),
             _ => e,
         },
         fjall::Error::Locked => io::Error::new(io::ErrorKind::WouldBlock, "another node uses the store"),

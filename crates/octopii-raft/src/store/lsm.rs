@@ -1,10 +1,12 @@
 //! The real store: a log-structured merge tree of the crate fjall.
 //!
-//! Each write adds sorted tables in one atomic step (*ingestion*). The journal of fjall stays empty: it would write
+//! Each write adds sorted tables in one atomic step. The journal of fjall stays empty: it would write
 //! everything twice, and a torn write in it can keep the store from opening.
 //!
 //! The content is in one keyspace with a number as its name. A replacement fills a keyspace with a higher
 //! number, and writes the header last. The newest keyspace with a header is therefore the current one.
+
+mod options;
 
 use std::io;
 use std::path::Path;
@@ -12,20 +14,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fjall::config::{
-    BlockSizePolicy, BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry, PartitioningPolicy,
-    PinningPolicy,
-};
-use fjall::{Database, Keyspace, KeyspaceCreateOptions, Readable, Snapshot};
+use fjall::{Database, Keyspace, Readable, Snapshot};
 use lsm_tree::file::{BLOBS_FOLDER, TABLES_FOLDER};
-use lsm_tree::{AbstractTree, Guard, SeqNo};
+use lsm_tree::{AbstractTree, Guard, InternalValue, SeqNo, Slice, ValueType};
 use octopii_vfs::{RealVfs, Vfs};
 
 use super::blobs::{self, Collector};
 use super::compactor::{Compactor, idle_strategy, live_table_bytes, table_bytes};
 use super::error::convert;
-use super::verify::{Verifier, verify_files, verify_manifests};
-use super::{Changes, Entries, HEADER_KEY, Key, REPLACED, Size, Store, StoreView, damaged};
+use super::verify::{Verifier, explain_failed_open, verify_files, verify_manifests};
+use super::views::Views;
+use super::{Changes, Entries, HEADER_KEY, Key, Size, Store, StoreView, damaged};
 
 /// Free disk space that the garbage collection leaves to the log, to checkpoints and to compactions.
 const RESERVED: u64 = 256 << 20;
@@ -33,7 +32,7 @@ const RESERVED: u64 = 256 << 20;
 /// The same while the node frees space. It has a reserve for that, and refuses to grow into it.
 const RESERVED_WHILE_RECLAIMING: u64 = 24 << 20;
 
-/// Maximum size of the blob files that one round of that empties. Their keys are in memory.
+/// Maximum size of the blob files that one round of that empties.
 const MAX_RECLAIMED: u64 = 256 << 20;
 
 /// Time that a start waits for the verification of the files.
@@ -49,6 +48,7 @@ pub(crate) struct LsmStore {
     last_staged: Option<Key>,
     /// Name of the newest keyspace.
     last_number: u64,
+    views: Views,
     database: Database,
     verifier: Arc<Verifier>,
 }
@@ -60,18 +60,19 @@ impl LsmStore {
         std::env::current_dir()
             .map_err(|_| io::Error::other("the working directory is gone: change to another one"))?;
         verify_manifests(dir)?;
-        let opening = || {
-            Database::builder(dir)
-                .cache_size(cache_bytes)
-                .max_cached_files(Some(256))
-                .worker_threads(1)
-                .open()
-        };
-        // fjall panics on some kinds of damage, but also for other reasons. A panic must not clear the store.
-        let panicked =
-            "fjall has panicked: if the store is damaged and other members run, remove it and start again";
-        let database =
-            std::panic::catch_unwind(opening).map_err(|_| io::Error::other(panicked))?.map_err(convert)?;
+        let mut database = open_database(dir, cache_bytes)?;
+        let outdated = options::outdated(&database)?;
+        if !outdated.is_empty() {
+            // The store works without them, so a full disk must not keep it from starting.
+            if let Err(error) = options::update(dir, &outdated) {
+                tracing::warn!(
+                    "cannot update the options of the store before the next start: {}",
+                    convert(error)
+                );
+            }
+            drop(database);
+            database = open_database(dir, cache_bytes)?;
+        }
         let mut numbers: Vec<u64> =
             database.list_keyspace_names().iter().filter_map(|name| name.parse().ok()).collect();
         numbers.sort_unstable();
@@ -82,6 +83,7 @@ impl LsmStore {
             spare: None,
             last_staged: None,
             last_number: numbers.last().copied().unwrap_or(0),
+            views: Views::new(&database),
             database,
             verifier: Verifier::new(dir),
         };
@@ -126,26 +128,31 @@ impl LsmStore {
     /// because they are likely to outlive new values.
     fn collect_garbage(&mut self, budget: u64, reserved: u64, min_percent: u64) -> io::Result<()> {
         let room = RealVfs.free_space(self.keyspace.path())?.saturating_sub(reserved) / 2;
-        let keys = self.collector.keys_to_move(&self.keyspace.tree, budget.min(room), min_percent)?;
-        let current = |key: Key| self.keyspace.get(&key).map(|value| (key, value)).map_err(convert);
-        ingest(&self.keyspace, keys.into_iter().map(current)).map(drop)
+        let tree = &self.keyspace.tree;
+        self.collector.empty_files(tree, budget.min(room), min_percent, |values| {
+            ingest(
+                &self.database,
+                &self.keyspace,
+                values.map(|live| live.map(|(key, value)| (key, Some(value)))),
+            )
+            .map(drop)
+        })
     }
 }
 
-fn keyspace(database: &Database, number: u64) -> io::Result<Keyspace> {
-    let options = || {
-        // Each command looks its key up first. For a new key, filters in memory answer without the disk.
-        KeyspaceCreateOptions::default()
-            .compaction_strategy(idle_strategy())
-            .with_kv_separation(Some(blobs::options()))
-            .data_block_size_policy(BlockSizePolicy::all(4 << 10))
-            .filter_policy(FilterPolicy::all(FilterPolicyEntry::Bloom(BloomConstructionPolicy::BitsPerKey(
-                18.0,
-            ))))
-            .filter_block_partitioning_policy(PartitioningPolicy::all(false))
-            .filter_block_pinning_policy(PinningPolicy::all(true))
+fn open_database(dir: &Path, cache_bytes: u64) -> io::Result<Database> {
+    let opening = || {
+        Database::builder(dir).cache_size(cache_bytes).max_cached_files(Some(256)).worker_threads(1).open()
     };
-    let keyspace = database.keyspace(&number.to_string(), options).map_err(convert)?;
+    // fjall panics on some kinds of damage, but also for other reasons. A panic must not clear the store.
+    let panicked =
+        "fjall has panicked: if the store is damaged and other members run, remove it and start again";
+    let opened = std::panic::catch_unwind(opening).map_err(|_| io::Error::other(panicked))?;
+    opened.map_err(|error| explain_failed_open(dir, error))
+}
+
+fn keyspace(database: &Database, number: u64) -> io::Result<Keyspace> {
+    let keyspace = database.keyspace(&number.to_string(), options::current).map_err(convert)?;
     // fjall does not sync the name of a new keyspace. After a killed process, its latest write may need a sync too.
     keyspace.path().ancestors().take(2).try_for_each(|dir| RealVfs.sync_dir(dir))?;
     Ok(keyspace)
@@ -168,46 +175,62 @@ fn delete(database: &Database, keyspace: Keyspace) -> io::Result<()> {
 }
 
 /// Writes sorted changes, and returns their size in bytes.
+///
+/// It takes the steps of a flush. The ingestion of fjall would not keep the filters of the new tables in memory.
 fn ingest(
+    database: &Database,
     keyspace: &Keyspace,
-    changes: impl Iterator<Item = io::Result<(Key, Option<impl AsRef<[u8]>>)>>,
+    changes: impl Iterator<Item = io::Result<(Key, Option<impl Into<Slice>>)>>,
 ) -> io::Result<u64> {
     let mut changes = changes.peekable();
     if changes.peek().is_none() {
         return Ok(0);
     }
-    let (mut ingestion, mut bytes) = (keyspace.start_ingestion().map_err(convert)?, 0);
-    for change in changes {
-        let (key, value) = change?;
-        bytes += key.len() + value.as_ref().map_or(0, |value| value.as_ref().len());
-        match value {
-            Some(value) => ingestion.write(key, value.as_ref()).map_err(convert)?,
-            None => ingestion.write_tombstone(key).map_err(convert)?,
-        }
-    }
+    let (tree, mut bytes, mut failure) = (&keyspace.tree, 0, None);
+    let seqno = database.supervisor.seqno.next();
+    let entries = changes.map(|change| {
+        let (key, value) = change.map_err(|error| {
+            failure = Some(error);
+            lsm_tree::Error::Unrecoverable
+        })?;
+        let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
+        let value = value.map_or_else(Slice::empty, Into::into);
+        bytes += key.len() + value.len();
+        Ok(InternalValue::from_components(key, value, seqno, kind))
+    });
+    let written = tree.flush_to_tables(entries);
+    let (tables, blob_files) =
+        written.map_err(|error| failure.unwrap_or_else(|| convert(error)))?.unwrap_or_default();
     if keyspace.is_kv_separated() {
-        // fjall does not sync the names of blob files. All of them exist by now.
+        // fjall does not sync the names of blob files.
         RealVfs.sync_dir(&keyspace.path().join(BLOBS_FOLDER))?;
     }
-    ingestion.finish().map_err(convert)?;
+    tree.register_tables(&tables, blob_files.as_deref(), None, &[], 0).map_err(convert)?;
     Ok(bytes as u64)
 }
 
 impl Store for LsmStore {
     fn view(&self) -> Arc<dyn StoreView> {
         Arc::new(LsmView {
-            snapshot: self.database.snapshot(),
+            snapshot: self.views.open(),
             keyspace: self.keyspace.clone(),
             verifier: Arc::clone(&self.verifier),
         })
     }
 
     fn apply(&mut self, changes: &Changes) -> io::Result<()> {
-        let bytes =
-            ingest(&self.keyspace, changes.iter().map(|(key, value)| Ok((key.clone(), value.as_ref()))))?;
-        self.collect_garbage(blobs::budget(bytes), RESERVED, blobs::GARBAGE_PERCENT)
+        self.compactor.begin_write(self.database.seqno());
+        let bytes = ingest(
+            &self.database,
+            &self.keyspace,
+            changes.iter().map(|(key, value)| Ok((key.clone(), value.as_deref()))),
+        )?;
+        RealVfs
+            .free_space(self.keyspace.path())
+            .map(|free| blobs::garbage_percent(free.saturating_sub(RESERVED), self.keyspace.disk_space()))
+            .and_then(|percent| self.collect_garbage(blobs::budget(bytes), RESERVED, percent))
             .and_then(|()| self.compactor.count_deleted(&self.keyspace.tree, changes))
-            .and_then(|()| self.compactor.keep_up(&self.database, &self.keyspace, &self.collector))
+            .and_then(|()| self.compactor.keep_up(&self.views, &self.keyspace, &self.collector))
             .inspect_err(|_| self.verifier.record_failure())
     }
 
@@ -220,16 +243,17 @@ impl Store for LsmStore {
                 return Err(damaged("a key is out of order or too long"));
             }
             *last = Key::new(&key);
-            Ok((last.clone(), Some(value)))
+            Ok((last.clone(), Some(Slice::new(&value))))
         });
-        ingest(&spare, checked)?;
+        ingest(&self.database, &spare, checked)?;
+        spare.tree.compact(idle_strategy(), 0).map_err(convert)?;
         // No view needs the earlier versions.
         spare.tree.get_version_history_lock().maintenance(spare.path(), SeqNo::MAX).map_err(convert)
     }
 
     fn commit_staged(&mut self, header: Bytes) -> io::Result<()> {
         let spare = self.spare()?;
-        ingest(&spare, std::iter::once(Ok((HEADER_KEY.into(), Some(header)))))?;
+        ingest(&self.database, &spare, std::iter::once(Ok((HEADER_KEY.into(), Some(&header[..])))))?;
         self.switch_to(spare)
     }
 
@@ -241,6 +265,9 @@ impl Store for LsmStore {
     }
 
     fn reclaim(&mut self, has_deletions: bool) -> io::Result<bool> {
+        if self.compactor.has_old_view(&self.views) {
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "a long read still uses the old files"));
+        }
         let free = RealVfs.free_space(self.keyspace.path())?;
         let mut reserved = RESERVED_WHILE_RECLAIMING + table_bytes(&self.keyspace.tree);
         if free < reserved {
@@ -257,7 +284,7 @@ impl Store for LsmStore {
             return Ok(false);
         }
         self.compactor.request_full();
-        self.compactor.keep_up(&self.database, &self.keyspace, &self.collector).map(|()| true)
+        self.compactor.keep_up(&self.views, &self.keyspace, &self.collector).map(|()| true)
     }
 
     fn is_compacting(&self) -> bool {
@@ -268,7 +295,7 @@ impl Store for LsmStore {
 struct LsmView {
     /// Dropped before the keyspace, which can delete its files.
     verifier: Arc<Verifier>,
-    snapshot: Snapshot,
+    snapshot: Arc<Snapshot>,
     keyspace: Keyspace,
 }
 
@@ -282,21 +309,18 @@ impl StoreView for LsmView {
         Ok(value.map_err(convert)?.map(Bytes::from_owner))
     }
 
+    fn get_once(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
+        let value = blobs::get_uncached(&self.keyspace.tree, key, self.snapshot.seqno());
+        Ok(value.inspect_err(|_| self.verifier.record_failure())?.map(Bytes::from_owner))
+    }
+
     fn range(&self, start: Key, end: Key) -> Entries<'static> {
         // An iterator of the snapshot would keep the store locked, and all files that later compactions replace.
         // An iterator of the tree keeps only the files that it reads.
         let entries = self.keyspace.tree.range(start..end, self.snapshot.seqno(), None);
-        let verifier = Arc::downgrade(&self.verifier);
+        let explain = self.verifier.for_long_read();
         Box::new(entries.map(move |entry| {
-            let (key, value) = entry.into_inner().map_err(|error| match verifier.upgrade() {
-                Some(verifier) => {
-                    verifier.record_failure();
-                    convert(error)
-                }
-                None => {
-                    io::Error::new(REPLACED, "a snapshot has replaced the state during the read: try again")
-                }
-            })?;
+            let (key, value) = entry.into_inner().map_err(&explain)?;
             Ok((Bytes::from_owner(key), Bytes::from_owner(value)))
         }))
     }
@@ -304,5 +328,7 @@ impl StoreView for LsmView {
 
 #[cfg(test)]
 mod power_cuts;
+#[cfg(test)]
+mod read_cost;
 #[cfg(test)]
 mod tests;

@@ -100,10 +100,17 @@ impl StateView {
     }
 
     pub(crate) fn read(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
-        match self.recent.get(key).or_else(|| self.writing.get(key)) {
-            Some(value) => Ok(value.clone()),
-            None => self.stored.get(key),
-        }
+        self.unsaved(key).map_or_else(|| self.stored.get(key), Ok)
+    }
+
+    /// Like [`get`](Self::get), for a key of a valid length that the command is about to change.
+    pub(crate) fn get_once(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
+        let key = Space::Application.key(key);
+        self.unsaved(&key).map_or_else(|| self.stored.get_once(&key), Ok)
+    }
+
+    fn unsaved(&self, key: &[u8]) -> Option<Option<Bytes>> {
+        self.recent.get(key).or_else(|| self.writing.get(key)).cloned()
     }
 
     /// Changes a key, and returns its previous change.

@@ -8,34 +8,57 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Buf;
 use lsm_tree::checksum::ChecksummedWriter;
+use lsm_tree::file::{BLOBS_FOLDER, TABLES_FOLDER};
 use lsm_tree::{AbstractTree, AnyTree, BlobFile, Table};
 use octopii_vfs::{OpenMode, RealVfs, Vfs, read_file, write_file_durable};
 use rustix::io::Errno;
 
-use super::blobs::read_keys;
+use super::blobs::read_records;
 use super::error::{convert, mismatch};
-use super::{HOW_TO_REPAIR, damaged};
+use super::{HOW_TO_REPAIR, REPLACED, damaged};
 
 /// Verifies a store, and records its failures. Dropping it ends the verification.
 pub(super) struct Verifier {
     marker: PathBuf,
     is_marked: Mutex<bool>,
+    is_replaced: Arc<AtomicBool>,
 }
 
 impl Verifier {
     pub(super) fn new(dir: &Path) -> Arc<Self> {
-        Arc::new(Self { marker: dir.join("needs-verification"), is_marked: Mutex::default() })
+        Self::with_marker(dir.join("needs-verification"))
+    }
+
+    fn with_marker(marker: PathBuf) -> Arc<Self> {
+        Arc::new(Self { marker, is_marked: Mutex::default(), is_replaced: Arc::default() })
     }
 
     /// Returns a verifier for the next content of the store. The files of this one are about to be deleted.
     pub(super) fn renew(&self) -> Arc<Self> {
-        Arc::new(Self { marker: self.marker.clone(), is_marked: Mutex::default() })
+        self.is_replaced.store(true, Ordering::SeqCst);
+        Self::with_marker(self.marker.clone())
+    }
+
+    /// Returns a function that converts the errors of a read that can outlive the content, or the store.
+    pub(super) fn for_long_read(self: &Arc<Self>) -> impl Fn(lsm_tree::Error) -> io::Error + use<> {
+        let (verifier, is_replaced) = (Arc::downgrade(self), Arc::clone(&self.is_replaced));
+        move |error| match verifier.upgrade() {
+            Some(verifier) => {
+                verifier.record_failure();
+                convert(error)
+            }
+            None if is_replaced.load(Ordering::SeqCst) => {
+                io::Error::new(REPLACED, "a snapshot has replaced the state during the read: try again")
+            }
+            None => io::Error::new(REPLACED, "the node was shut down during the read: ask a running node"),
+        }
     }
 
     /// Runs `checks`. Without a marker, returns after `wait` at the latest and continues in the background.
@@ -95,6 +118,37 @@ pub(super) fn verify_manifests(dir: &Path) -> io::Result<()> {
     }
 }
 
+/// Converts the error with which fjall has failed to open the store at `dir`.
+///
+/// fjall seeks to the offset in the trailer of each file without a check, which fails with `EINVAL`. A file system
+/// returns the same for a call that it does not support. Only the files tell which one has happened.
+pub(super) fn explain_failed_open(dir: &Path, error: fjall::Error) -> io::Error {
+    let is_invalid = matches!(&error, fjall::Error::Storage(lsm_tree::Error::Io(e)) if e.kind() == ErrorKind::InvalidInput);
+    // A part that cannot be read proves no damage.
+    let list =
+        |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let folders = |keyspace: PathBuf| [TABLES_FOLDER, BLOBS_FOLDER].map(|name| keyspace.join(name));
+    let find = || {
+        let mut files = list(dir.join("keyspaces")).flat_map(folders).flat_map(list);
+        files.find(|file| has_valid_trailer(file).is_ok_and(|is_valid| !is_valid))
+    };
+    match is_invalid.then(find).flatten() {
+        Some(file) => damaged(format!("{} is cut off, or contains an invalid offset", file.display())),
+        None => convert(error),
+    }
+}
+
+fn has_valid_trailer(path: &Path) -> io::Result<bool> {
+    /// It ends with the offset and the length of the table of contents.
+    const TRAILER: u64 = 38;
+    let (len, mut offset) = (path.metadata()?.len(), [0; 8]);
+    if len < TRAILER {
+        return Ok(false);
+    }
+    RealVfs.open(path, OpenMode::Read)?.read_exact_at(&mut offset, len - 16)?;
+    Ok(u64::from_le_bytes(offset) < len)
+}
+
 /// Verifies one table or blob file of `tree` with each item.
 ///
 /// The checksum of a file is fast, but fjall records a wrong one after a short write. Those of its parts then decide.
@@ -116,7 +170,7 @@ pub(super) fn verify_files(tree: &AnyTree) -> impl Iterator<Item = io::Result<()
         if checksum(file.path())? == file.checksum().into_u128() {
             Ok(())
         } else {
-            read_keys(&file).map(drop)
+            read_records(&file)?.try_for_each(|record| record.map(drop))
         }
     }))
 }
@@ -202,6 +256,29 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::remove_dir_all(fill(dir.path()).join("blobs")).unwrap();
         assert_eq!(open_verified(dir.path()).err().unwrap().kind(), ErrorKind::InvalidData);
+    }
+
+    #[test]
+    fn invalid_trailer_is_damage() {
+        for (name, is_cut) in [("tables/1", true), ("tables/1", false), ("blobs/1", true), ("blobs/1", false)]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            let file = File::options().write(true).open(fill(dir.path()).join(name)).unwrap();
+            let highest_byte = file.metadata().unwrap().len() - 9;
+            if is_cut { file.set_len(37) } else { file.write_all_at(&[0x80], highest_byte) }.unwrap();
+            let error = open_verified(dir.path()).err().unwrap();
+            assert!(error.kind() == ErrorKind::InvalidData && error.to_string().contains(name), "{error}");
+        }
+    }
+
+    /// A start removes a damaged store.
+    #[test]
+    fn unsupported_call_is_no_damage() {
+        let dir = tempfile::tempdir().unwrap();
+        fill(dir.path());
+        let refused = || lsm_tree::Error::Io(Errno::INVAL.into());
+        assert_eq!(convert(refused()).kind(), ErrorKind::InvalidInput);
+        assert_eq!(explain_failed_open(dir.path(), refused().into()).kind(), ErrorKind::InvalidInput);
     }
 
     /// A changed byte that nothing reads has the same effect as a wrong record of the checksum.

@@ -1,9 +1,13 @@
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::iter::once;
+use std::os::unix::fs::FileExt;
 
+use fjall::KeyspaceCreateOptions;
 use lsm_tree::compaction::MoveDown;
 
 use super::*;
+use crate::store::REPLACED;
 
 fn open(dir: &Path) -> LsmStore {
     LsmStore::open(dir, 1 << 20).unwrap()
@@ -64,7 +68,7 @@ fn deleted_values_in_lower_levels_free_their_space() {
         let (mut store, value) = (open(dir.path()), Bytes::from(vec![7; value_len]));
         let key = |n: u32| Key::from((n | 1 << 24).to_be_bytes());
         let write_to_level = |store: &LsmStore, level, keys: std::ops::Range<u32>| {
-            ingest(&store.keyspace, keys.map(|n| Ok((key(n), Some(&value))))).unwrap();
+            ingest(&store.database, &store.keyspace, keys.map(|n| Ok((key(n), Some(&value[..]))))).unwrap();
             store.keyspace.tree.compact(Arc::new(MoveDown(0, level)), 0).unwrap();
         };
         write_to_level(&store, 6, 0..count);
@@ -72,7 +76,12 @@ fn deleted_values_in_lower_levels_free_their_space() {
         let mut changes: Changes =
             (0..count).filter(|n| n % 10 != 0).map(|n| (key(n), None::<Bytes>)).collect();
         if restarts {
-            ingest(&store.keyspace, std::mem::take(&mut changes).into_iter().map(Ok)).unwrap();
+            ingest(
+                &store.database,
+                &store.keyspace,
+                std::mem::take(&mut changes).keys().map(|key| Ok((key.clone(), None::<Slice>))),
+            )
+            .unwrap();
             drop(store);
             store = open(dir.path());
         }
@@ -105,8 +114,68 @@ fn replacement_under_a_reader_is_no_damage() {
         std::thread::park_timeout(Duration::from_millis(10));
         !old.exists()
     }));
-    assert_eq!(reader.next().unwrap().unwrap_err().kind(), REPLACED);
+    let error = reader.next().unwrap().unwrap_err();
+    assert!(error.kind() == REPLACED && error.to_string().contains("snapshot"), "{error}");
     assert!(!dir.path().join("needs-verification").exists());
+}
+
+#[test]
+fn failed_read_after_a_shutdown_names_the_shutdown() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path());
+    store.apply(&Changes::unit([7].into(), Some(vec![7; 300].into()))).unwrap();
+    let mut reader = store.view().range([1].into(), [9].into());
+    drop((store, dir));
+    let error = reader.next().unwrap().unwrap_err();
+    assert!(error.kind() == REPLACED && error.to_string().contains("shut down"), "{error}");
+}
+
+#[test]
+fn full_compaction_waits_for_an_old_view() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut store, value) = (open(dir.path()), Bytes::from(vec![7; 100_000]));
+    let write = |store: &mut LsmStore, keys: std::ops::Range<u8>, value: Option<&Bytes>| {
+        store.apply(&keys.map(|n| (Key::from([1, n]), value.cloned())).collect()).unwrap();
+        store.compactor.join().unwrap();
+    };
+    write(&mut store, 0..1, Some(&Bytes::new()));
+    let old = store.view();
+    // A regular compaction does not reach these values.
+    for (level, keys) in [(6, 1..250), (5, 250..251)] {
+        ingest(&store.database, &store.keyspace, keys.map(|n| Ok((Key::from([1, n]), Some(&value[..])))))
+            .unwrap();
+        store.keyspace.tree.compact(Arc::new(MoveDown(0, level)), 0).unwrap();
+    }
+    write(&mut store, 251..252, Some(&value));
+    for _ in 0..3 {
+        write(&mut store, 0..250, None);
+        assert_ne!(store.keyspace.tree.level_table_count(5), Some(0));
+    }
+    assert_eq!(store.reclaim(true).unwrap_err().kind(), io::ErrorKind::ResourceBusy);
+    assert_eq!(old.get(&[1, 0]).unwrap(), Some(Bytes::new()));
+
+    // Overlapping reads must not delay it for ever.
+    let newer = store.view();
+    for _ in 0..2 {
+        write(&mut store, 0..1, None);
+    }
+    drop(old);
+    write(&mut store, 0..1, None);
+    assert!(store.keyspace.disk_space() < 1 << 20, "{} bytes", store.keyspace.disk_space());
+    assert_eq!(newer.get(&[1, 250]).unwrap(), Some(value));
+}
+
+#[test]
+fn damaged_value_is_neither_moved_nor_returned() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut store, value) = (open(dir.path()), Some(Bytes::from(vec![7; 300])));
+    store.apply(&(1..4).map(|n| (Key::from([n]), value.clone())).collect()).unwrap();
+    let file = File::options().write(true).open(store.keyspace.path().join("blobs/0")).unwrap();
+    file.write_all_at(&[8], 500).unwrap();
+    assert_eq!(store.collect_garbage(u64::MAX, 0, 0).unwrap_err().kind(), io::ErrorKind::InvalidData);
+    assert_eq!(store.collector.emptied_bytes(&store.keyspace.tree), 0);
+    assert_eq!(store.view().get_once(&[1]).unwrap(), value);
+    assert_eq!(store.view().get_once(&[2]).unwrap_err().kind(), io::ErrorKind::InvalidData);
 }
 
 #[test]
@@ -154,7 +223,8 @@ fn header_decides_about_an_interrupted_replacement() {
         let mut store = open(dir.path());
         store.stage(one_entry(staged)).unwrap();
         if has_header {
-            ingest(&store.spare().unwrap(), once(Ok((HEADER_KEY.into(), Some("header"))))).unwrap();
+            let spare = store.spare().unwrap();
+            ingest(&store.database, &spare, once(Ok((HEADER_KEY.into(), Some("header"))))).unwrap();
         }
         drop(store);
         assert_eq!(Vec::from_iter(content(&open(dir.path())).into_keys()), [expected]);
