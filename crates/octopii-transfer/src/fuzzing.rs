@@ -70,9 +70,9 @@ pub fn message(data: &[u8]) {
             }
         }
         Tag::Vouch => drop(relay::decode_vouch(body).map(|block| same(relay::vouch(&block)))),
-        Tag::Supplier => drop(relay::decode_supplier(body)),
+        Tag::Supplier => drop(relay::decode_supplier(body).map(|from| same(relay::supplier(&from)))),
         Tag::Need => drop(relay::decode_need(body).map(|need| same(relay::need(&need)))),
-        Tag::Fetch => drop(relay::decode_fetch(body).map(|(key, offset)| same(relay::fetch(key, offset)))),
+        Tag::Fetch => drop(relay::decode_fetch(body).map(|fetch| same(relay::fetch(fetch)))),
         Tag::Again => {
             if let Ok(span) = protocol::decode_again(body) {
                 assert!(span.len > 0 && span.offset.checked_add(span.len.into()).is_some());
@@ -244,6 +244,7 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
         protocol::Acceptance { shares: true, decompresses: true, exists: false, lists_older: true, have };
     let piece = references::Piece { fingerprint: 1, len: 65_536 };
     let parts = [references::Part { older: Some(9), len: 4000 }, references::Part { older: None, len: 96 }];
+    let encodings = relay::Encodings { compressed: true, references: true };
     let messages = [
         references::pieces(7, &[piece; 3]),
         [protocol::references_start(9, 4096, &parts, 96), vec![1; 96], digest.0.to_vec()].concat(),
@@ -256,7 +257,8 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
         protocol::again(protocol::Span { offset: 4096, len: 4096 }),
         protocol::query(TransferId(1)),
         protocol::status(&protocol::TransferStatus::Receiving { verified: 1 }),
-        relay::fetch(relay::RelayKey(2), 4096),
+        relay::fetch(relay::Fetch { key: relay::RelayKey(2), offset: 4096, encodings }),
+        relay::supplier(&relay::Supplier::Receiver { node: 3, addr: ([127, 0, 0, 1], 9).into(), encodings }),
     ];
     let entry = journal::Entry { chain: crate::digest::HashState([5; 32]), crc: 6 };
     let record = journal::encode_record(&about(), 0, &[entry; 3]);

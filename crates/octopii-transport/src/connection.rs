@@ -300,6 +300,11 @@ impl Connection {
         self.state.sampler.is_lossy()
     }
 
+    /// Returns the recent traffic of all streams, and how long it has waited for the link.
+    pub fn link_load(&self) -> crate::LinkLoad {
+        crate::congestion::link_load(&self.inner)
+    }
+
     /// Returns the current statistics.
     pub fn stats(&self) -> ConnectionStats {
         let stats = self.inner.stats();

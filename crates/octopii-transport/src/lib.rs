@@ -37,6 +37,7 @@ pub use address::{Address, NotAnAddress};
 pub use backoff::Backoff;
 #[doc(hidden)]
 pub use compat::*;
+pub use congestion::load::LinkLoad;
 pub use congestion::profile::{Congestion, Profile};
 pub use connection::queue::{InFlight, RequestQueue};
 pub use connection::stats::{Health, PeerStats};

@@ -87,10 +87,14 @@ pub(crate) struct TransferArgs {
     /// Maximum number of consecutive attempts to continue after a lost connection
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub(crate) retries: u32,
-    /// Compress with zstd if that makes the data smaller; LEVEL is 1 to 19, by default 3
+    /// Always compress with zstd; LEVEL is 1 to 19, by default 3. Without this option, the sender compresses while
+    /// the link is the limit, and selects the level
     #[arg(long, short = 'z', value_name = "LEVEL", num_args = 0..=1, require_equals = true, default_missing_value = "3",
           value_parser = clap::value_parser!(i32).range(1..=19))]
     pub(crate) compress: Option<i32>,
+    /// Never compress
+    #[arg(long, overrides_with = "compress")]
+    no_compress: bool,
     /// Maximum rate for each peer in bytes per second, such as 500k, 1.5G (powers of 1024) or 10MB (of 1000)
     #[arg(long, value_name = "RATE", value_parser = parse::rate)]
     pub(crate) limit_rate: Option<NonZeroU64>,
@@ -107,6 +111,11 @@ pub(crate) struct TransferArgs {
 }
 
 impl TransferArgs {
+    /// Returns whether the sender decides about compression.
+    pub(crate) fn is_compression_automatic(&self) -> bool {
+        self.compress.is_none() && !self.no_compress
+    }
+
     /// Returns the time limit of a transfer, if there is one.
     pub(crate) fn timeout(&self) -> Option<Duration> {
         self.timeout.filter(|limit| !limit.is_zero())

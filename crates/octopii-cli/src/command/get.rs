@@ -184,6 +184,7 @@ fn options<'a>(
         let flags = [
             (args.no_resume, Fetch::no_resume as fn(_) -> _),
             (args.force, Fetch::force),
+            (args.transfer.is_compression_automatic(), Fetch::compress_auto),
             (directory.archive, Fetch::archive),
             (directory.checksum, Fetch::checksum),
             (directory.delete, Fetch::delete),

@@ -38,7 +38,7 @@ fn kills() -> u64 {
 
 /// Returns the options of the sender in a run.
 fn options(run: u64) -> &'static [&'static str] {
-    if run.is_multiple_of(2) { &[] } else { &["--compress"] }
+    if run.is_multiple_of(2) { &["--no-compress"] } else { &["--compress"] }
 }
 
 struct Scene {

@@ -7,6 +7,7 @@
 
 mod calling;
 mod cluster;
+mod compressing;
 mod delete;
 mod demo;
 mod drills;

@@ -49,7 +49,14 @@ fn fresh_continues_an_interrupted_directory() {
     let home = Home::new();
     let (_receiver, address) = prepare(&home, "fresh");
     fs::write(home.path().join("photos/large"), vec![7; 4 << 20]).unwrap();
-    let mut sender = Running::spawn(&mut home.command(&["send", "photos", &address, "--limit-rate", "16k"]));
+    let mut sender = Running::spawn(&mut home.command(&[
+        "send",
+        "photos",
+        &address,
+        "--no-compress",
+        "--limit-rate",
+        "16k",
+    ]));
     while !home.path().join("in/photos").exists() {
         assert!(sender.child.try_wait().unwrap().is_none());
         std::thread::sleep(std::time::Duration::from_millis(10));

@@ -102,7 +102,7 @@ fn interrupted_send_resumes() {
         Some(std::fs::metadata(home.path().join("in").join(name)).ok()?.len())
     };
     let mut sending = home
-        .command(&["send", "large", &address, "--limit-rate", "16M"])
+        .command(&["send", "large", &address, "--no-compress", "--limit-rate", "16M"])
         .env("TMPDIR", home.path().join("tmp"))
         .stderr(std::process::Stdio::piped())
         .spawn()
@@ -258,12 +258,13 @@ fn both_sides_show_progress_on_a_terminal() {
         printed.clear();
     };
     until("\n");
-    let sent = on_terminal(&format!("send large {address} --limit-rate 8M")).output().unwrap();
+    let sent = on_terminal(&format!("send large {address} --no-compress --limit-rate 8M")).output().unwrap();
     let sent = succeeded(&sent);
     assert!(sent.contains("[=") && sent.contains("MiB/s"), "{sent:?}");
     // The receiver would not request the same content again.
     std::fs::write(home.path().join("large"), vec![8; 12 << 20]).unwrap();
-    let mut sender = on_terminal(&format!("send large {address} --limit-rate 8M")).spawn().unwrap();
+    let mut sender =
+        on_terminal(&format!("send large {address} --no-compress --limit-rate 8M")).spawn().unwrap();
     until("12.00 MiB from node");
     until("[=");
     // Ctrl-C.

@@ -66,7 +66,8 @@ fn repeated_get_continues_after_both_commands_were_killed() {
     let mut sharing = home.start(&["share", "files", "--bind", &peer]);
     let from = format!("{peer}:files/big");
     let get = ["--json", "get", &from, "big"];
-    let mut getting = home.command(&[&get[..], &["--limit-rate", "30M"]].concat()).spawn().unwrap();
+    let mut getting =
+        home.command(&[&get[..], &["--no-compress", "--limit-rate", "30M"]].concat()).spawn().unwrap();
     let journal = || {
         let names = fs::read_dir(home.path()).unwrap().map(|entry| entry.unwrap().path());
         names.into_iter().find(|path| path.extension().is_some_and(|end| end == "journal"))

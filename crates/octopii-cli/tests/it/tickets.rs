@@ -168,7 +168,7 @@ fn a_killed_receiver_continues_with_the_same_ticket() {
     let (from, to) = (Home::new(), Home::new());
     let content: Vec<u8> = (0..48u32 << 18).flat_map(|i| i.wrapping_mul(0x9e37_79b9).to_le_bytes()).collect();
     std::fs::write(from.path().join("large"), &content).unwrap();
-    let mut issuer = Issuer::start(&from, &["send", "large", "--limit-rate", "24M"]);
+    let mut issuer = Issuer::start(&from, &["send", "large", "--no-compress", "--limit-rate", "24M"]);
     let mut receiving = to.command(&["recv", issuer.text()]).stdout(Stdio::null()).spawn().unwrap();
     let journal = || {
         let entries = std::fs::read_dir(to.path()).unwrap().map(|entry| entry.unwrap());

@@ -34,10 +34,6 @@ pub(crate) async fn distribute(
     let started = Instant::now();
     let opened = if options.node.is_some() {
         Err(TransferError::InvalidOptions("a transfer to one node id cannot be relayed: send it directly"))
-    } else if options.compress.is_some() {
-        Err(TransferError::InvalidOptions(
-            "relayed chunks cannot be compressed: send to each peer directly, or without compression",
-        ))
     } else {
         StoredSource::open(&shared, source, &mut options).await
     };

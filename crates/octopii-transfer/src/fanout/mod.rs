@@ -56,9 +56,8 @@ impl TransferResult {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Topology {
-    /// Selects [`Chain`](Self::Chain) for several peers and a chunk of at least 8 MiB, if the options set
-    /// neither [`compress`](SendOptions::compress) nor [`node`](SendOptions::node). Otherwise, selects
-    /// [`Direct`](Self::Direct).
+    /// Selects [`Chain`](Self::Chain) for several peers and a chunk of at least 8 MiB, unless the options set
+    /// [`node`](SendOptions::node). Otherwise, selects [`Direct`](Self::Direct).
     #[default]
     Auto,
     /// This node sends the chunk to each peer. It uploads the chunk once per peer.
@@ -69,7 +68,7 @@ pub enum Topology {
     /// that are lost, slow or send wrong bytes are bypassed. The sender vouches for every block, so peers
     /// need not trust each other.
     ///
-    /// Peers relay chunks that they store in files, but not chunks in memory. Relayed chunks are not
+    /// Peers relay chunks that they store in files, but not chunks in memory. Compressed blocks stay
     /// compressed. Peers must reach each other under the addresses in the list. This node supplies the peers
     /// that cannot reach another one.
     Chain,
@@ -151,7 +150,7 @@ pub(crate) async fn dispatch(
     let in_a_chain = match topology {
         Topology::Direct => false,
         Topology::Chain => true,
-        Topology::Auto if options.compress.is_some() || options.node.is_some() => false,
+        Topology::Auto if options.node.is_some() => false,
         Topology::Auto => {
             let vfs = Arc::clone(&shared.vfs);
             let measured = source.clone();

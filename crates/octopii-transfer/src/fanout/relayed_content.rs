@@ -97,7 +97,7 @@ impl Content for RelayedContent {
 
     async fn start(
         &mut self,
-        Acceptance { have, shares, .. }: Acceptance,
+        Acceptance { have, shares, decompresses, .. }: Acceptance,
         verified: watch::Receiver<u64>,
     ) -> Result<Option<RelayFeed>, TransferError> {
         let (context, i) = (&self.context, self.i);
@@ -107,6 +107,7 @@ impl Content for RelayedContent {
         (self.needs, self.damaged) = (0, (0, 0));
         context.digests.record_sent(have.bytes);
         let changes = context.peers[i].changes.subscribe();
+        context.plan().decodes(i, decompresses);
         let supplier = context.plan().accepted(i, shares, have.bytes, context.now());
         tracing::debug!(peer = %context.peers[i].addr, have = have.bytes, "is supplied by {}", context.name(supplier));
         context.peers[i].supply(SupplierChange { supplier, from: Some(have.bytes), is_repair: false });
@@ -245,8 +246,9 @@ impl RelayFeed {
             Upstream::Sender => Supplier::Sender,
             Upstream::Receiver(at) => {
                 // A supplier has accepted the offer, so its node is known.
-                let node = self.context.plan().node(at)?;
-                Supplier::Receiver { node, addr: self.context.peers[at].addr }
+                let plan = self.context.plan();
+                let (node, encodings) = (plan.node(at)?, plan.encodings(at, self.i));
+                Supplier::Receiver { node, addr: self.context.peers[at].addr, encodings }
             }
         };
         Some(relay::supplier(&supplier))

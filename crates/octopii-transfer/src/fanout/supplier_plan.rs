@@ -12,6 +12,7 @@ use std::time::Duration;
 use octopii_transport::NodeId;
 
 use crate::FailureCode;
+use crate::protocol::relay::Encodings;
 
 /// Maximum time without new content from a supplier that has more. Then the receiver moves.
 const STALL: Duration = Duration::from_secs(3);
@@ -61,6 +62,7 @@ struct Receiver {
     /// Known after the first connection.
     node: Option<NodeId>,
     shares: bool,
+    decompresses: bool,
     verified: u64,
     /// Time at which `verified` last grew or the supplier last changed.
     last_progress: Duration,
@@ -94,6 +96,7 @@ impl SupplierPlan {
             phase: ReceiverPhase::Offered,
             node: None,
             shares: false,
+            decompresses: false,
             verified: 0,
             last_progress: Duration::ZERO,
             last_report: Duration::ZERO,
@@ -120,6 +123,17 @@ impl SupplierPlan {
     /// Returns the node of a receiver, if it was connected.
     pub(crate) fn node(&self, i: usize) -> Option<NodeId> {
         self.receivers[i].node
+    }
+
+    /// Records what a receiver can decode. The caller does this before [`accepted`](Self::accepted).
+    pub(crate) fn decodes(&mut self, i: usize, decompresses: bool) {
+        self.receivers[i].decompresses = decompresses;
+    }
+
+    /// Returns the encodings in which `from` can supply `to`.
+    pub(crate) fn encodings(&self, from: usize, to: usize) -> Encodings {
+        let (from, to) = (&self.receivers[from], &self.receivers[to]);
+        Encodings { compressed: from.decompresses && to.decompresses, references: false }
     }
 
     /// Adds a receiver that has accepted the offer. Returns its supplier.

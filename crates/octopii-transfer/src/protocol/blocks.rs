@@ -3,6 +3,7 @@
 pub(crate) mod buffer_pool;
 pub(crate) mod compression;
 pub(crate) mod references;
+pub(crate) mod tuner;
 pub(crate) mod zero_pages;
 
 use super::blocks::references::{Part, encode_parts};

@@ -56,6 +56,11 @@ pub(crate) struct Header<T> {
 }
 
 impl<T: MessageTag> Header<T> {
+    pub(crate) fn encode(self) -> [u8; HEADER_LEN] {
+        let [a, b, c, d] = (self.len as u32).to_le_bytes();
+        [self.tag.number(), a, b, c, d]
+    }
+
     pub(crate) fn decode(bytes: [u8; HEADER_LEN]) -> Result<Self, Malformed> {
         let [number, len @ ..] = bytes;
         let (tag, limits) = T::find(number).ok_or(Malformed("unknown message tag"))?;

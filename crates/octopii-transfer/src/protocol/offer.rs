@@ -180,8 +180,8 @@ pub(crate) fn accept(acceptance: &Acceptance) -> Vec<u8> {
 pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malformed> {
     let mut r = Reader(body);
     let flags = r.u8()?;
-    if flags & (FLAG_RELAY | FLAG_COMPRESSED) == FLAG_RELAY | FLAG_COMPRESSED {
-        return Err(Malformed("a relayed chunk cannot be compressed"));
+    if version < EXTENDED_VERSION && flags & (FLAG_RELAY | FLAG_COMPRESSED) == FLAG_RELAY | FLAG_COMPRESSED {
+        return Err(Malformed("a relayed chunk of version 1 cannot be compressed"));
     }
     let id = TransferId(u128::from_le_bytes(r.array()?));
     let block_size = u32::from_le_bytes(r.array()?);

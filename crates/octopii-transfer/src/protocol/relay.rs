@@ -22,7 +22,58 @@ pub(crate) enum Supplier {
     /// The sender. The receiver first sends the offset from which it needs content.
     Sender,
     /// Another receiver of the same chunk.
-    Receiver { node: NodeId, addr: SocketAddr },
+    Receiver { node: NodeId, addr: SocketAddr, encodings: Encodings },
+}
+
+/// Encodings of blocks, beside plain and sparse ones. Version 0.1.0 relays none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Encodings {
+    pub(crate) compressed: bool,
+    /// Whether blocks can refer to an older version that both sides have.
+    pub(crate) references: bool,
+}
+
+impl Encodings {
+    /// Returns whether these encodings include all of `other`.
+    pub(crate) fn include(self, other: Self) -> bool {
+        other.bits() & !self.bits() == 0
+    }
+
+    /// Returns whether a message with this tag is a block in one of these encodings.
+    pub(crate) fn permit(self, tag: Tag) -> bool {
+        match tag {
+            Tag::Compressed => self.compressed,
+            Tag::References => self.references,
+            _ => false,
+        }
+    }
+
+    fn bits(self) -> u8 {
+        u8::from(self.compressed) | u8::from(self.references) << 1
+    }
+
+    /// Appends the last field of a message. It is absent without encodings.
+    fn put(self, out: &mut Vec<u8>) {
+        out.extend(Some(self.bits()).filter(|bits| *bits != 0));
+    }
+
+    fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+        if r.0.is_empty() {
+            return Ok(Self::default());
+        }
+        match r.u8()? {
+            bits @ 1..=3 => Ok(Self { compressed: bits & 1 != 0, references: bits & 2 != 0 }),
+            _ => Err(Malformed("unknown encodings of relayed blocks")),
+        }
+    }
+}
+
+/// Request for the content of a relay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Fetch {
+    pub(crate) key: RelayKey,
+    pub(crate) offset: u64,
+    pub(crate) encodings: Encodings,
 }
 
 /// Length and digest of a block, for which the sender vouches.
@@ -65,7 +116,7 @@ pub(crate) fn vouch(block: &Vouched) -> Vec<u8> {
 pub(crate) fn supplier(supplier: &Supplier) -> Vec<u8> {
     message(Tag::Supplier, |out| match supplier {
         Supplier::Sender => out.push(0),
-        Supplier::Receiver { node, addr } => {
+        Supplier::Receiver { node, addr, encodings } => {
             let ip = match addr.ip() {
                 IpAddr::V4(ip) => ip.to_ipv6_mapped(),
                 IpAddr::V6(ip) => ip,
@@ -74,6 +125,7 @@ pub(crate) fn supplier(supplier: &Supplier) -> Vec<u8> {
             out.extend_from_slice(&node.to_le_bytes());
             out.extend_from_slice(&ip.octets());
             out.extend_from_slice(&addr.port().to_le_bytes());
+            encodings.put(out);
         }
     })
 }
@@ -85,10 +137,11 @@ pub(crate) fn need(need: &Need) -> Vec<u8> {
     })
 }
 
-pub(crate) fn fetch(key: RelayKey, offset: u64) -> Vec<u8> {
+pub(crate) fn fetch(Fetch { key, offset, encodings }: Fetch) -> Vec<u8> {
     message(Tag::Fetch, |out| {
         out.extend_from_slice(&key.0.to_le_bytes());
         out.extend_from_slice(&offset.to_le_bytes());
+        encodings.put(out);
     })
 }
 
@@ -107,7 +160,8 @@ pub(crate) fn decode_supplier(body: &[u8]) -> Result<Supplier, Malformed> {
         1 => {
             let node = NodeId::from_le_bytes(r.array()?);
             let ip = Ipv6Addr::from(r.array::<16>()?).to_canonical();
-            Supplier::Receiver { node, addr: SocketAddr::new(ip, u16::from_le_bytes(r.array()?)) }
+            let addr = SocketAddr::new(ip, u16::from_le_bytes(r.array()?));
+            Supplier::Receiver { node, addr, encodings: Encodings::read(&mut r)? }
         }
         _ => return Err(Malformed("unknown kind of supplier")),
     };
@@ -123,12 +177,13 @@ pub(crate) fn decode_need(body: &[u8]) -> Result<Need, Malformed> {
     Ok(out)
 }
 
-pub(crate) fn decode_fetch(body: &[u8]) -> Result<(RelayKey, u64), Malformed> {
+pub(crate) fn decode_fetch(body: &[u8]) -> Result<Fetch, Malformed> {
     let mut r = Reader(body);
     let key = RelayKey(u128::from_le_bytes(r.array()?));
     let offset = u64::from_le_bytes(r.array()?);
+    let encodings = Encodings::read(&mut r)?;
     r.end()?;
-    Ok((key, offset))
+    Ok(Fetch { key, offset, encodings })
 }
 
 #[cfg(test)]
@@ -152,11 +207,19 @@ mod tests {
         let need_of = Need { offset: 7, why: FailureCode::DigestMismatch };
         assert_eq!(decode_need(body(&need(&need_of), Tag::Need)), Ok(need_of));
 
-        let bytes = fetch(RelayKey(5), 9);
-        assert_eq!(decode_fetch(body(&bytes, Tag::Fetch)), Ok((RelayKey(5), 9)));
+        for (compressed, references, len) in [(false, false, 24), (true, false, 25), (false, true, 25)] {
+            let encodings = Encodings { compressed, references };
+            let wanted = Fetch { key: RelayKey(5), offset: 9, encodings };
+            let bytes = fetch(wanted);
+            assert_eq!((decode_fetch(body(&bytes, Tag::Fetch)), bytes.len() - 5), (Ok(wanted), len));
+            let from = Supplier::Receiver { node: 1, addr: "10.1.2.3:4".parse().unwrap(), encodings };
+            assert_eq!(decode_supplier(body(&supplier(&from), Tag::Supplier)), Ok(from));
+        }
+        assert!(decode_fetch(&[0; 25]).is_err() && decode_fetch(&[4; 25]).is_err());
 
         for addr in ["10.1.2.3:4433", "[2001:db8::1]:9"] {
-            let from = Supplier::Receiver { node: 77, addr: addr.parse().unwrap() };
+            let from =
+                Supplier::Receiver { node: 77, addr: addr.parse().unwrap(), encodings: Encodings::default() };
             let bytes = supplier(&from);
             assert_eq!(decode_supplier(body(&bytes, Tag::Supplier)), Ok(from));
             assert!(decode_supplier(&bytes[5..bytes.len() - 1]).is_err());

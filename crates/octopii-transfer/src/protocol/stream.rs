@@ -30,11 +30,23 @@ pub(crate) struct MessageReader {
     ahead: VecDeque<Bytes>,
     buffers: Arc<Buffers>,
     has_read_large: bool,
+    /// Copy of the current message, as far as it was read.
+    copy: Option<Vec<u8>>,
 }
 
 impl MessageReader {
     pub(crate) fn new(recv: RecvStream) -> Self {
-        Self { recv, ahead: VecDeque::new(), buffers: Arc::default(), has_read_large: false }
+        Self { recv, ahead: VecDeque::new(), buffers: Arc::default(), has_read_large: false, copy: None }
+    }
+
+    /// Starts to copy the message with this header, while the caller reads its body.
+    pub(crate) fn start_copy(&mut self, header: Header) {
+        self.copy = Some(header.encode().to_vec());
+    }
+
+    /// Returns the copied message, and copies no more.
+    pub(crate) fn take_copy(&mut self) -> Option<Bytes> {
+        self.copy.take().map(|copy| copy.into_boxed_slice().into())
     }
 
     /// Reads the header of the next message. Not cancel-safe.
@@ -134,6 +146,12 @@ impl MessageReader {
 
     /// Returns the next 1 to `max` bytes.
     async fn next(&mut self, max: usize) -> Result<Bytes, StreamError> {
+        let part = self.take(max).await?;
+        self.copy.iter_mut().for_each(|copy| copy.extend_from_slice(&part));
+        Ok(part)
+    }
+
+    async fn take(&mut self, max: usize) -> Result<Bytes, StreamError> {
         loop {
             match self.ahead.front_mut() {
                 Some(part) if part.len() > max => return Ok(part.split_to(max)),

@@ -202,9 +202,10 @@ async fn prepare(
         _ => open(shared, &resources, &Arc::new(destination), body, about, level).await,
     };
     let mut sink = opened.map_err(refuse)?;
+    let decompresses = body.compressed && shared.options.decompress && sink.checker.enable_compression();
     let shelve = |key| {
         let file = Arc::clone(sink.store.file()?.file());
-        shared.relay_store.put(key, file, body.block_size, sink.checker.offset())
+        shared.relay_store.put(key, file, (body.block_size, decompresses), sink.checker.offset())
     };
     let relay_offer = body.relay.and_then(shelve).map(Arc::new);
     if relay_offer.is_some() {
@@ -213,7 +214,6 @@ async fn prepare(
     let (shares, lists_older) = (relay_offer.is_some(), older.is_some());
     sink.checker.older = older;
     sink.archived = archived;
-    let decompresses = body.compressed && shared.options.decompress && sink.checker.enable_compression();
     let acceptance = Acceptance { shares, decompresses, exists: false, lists_older, have: sink.have };
     Ok((Content::New(sink), acceptance, relay_offer))
 }

@@ -333,6 +333,7 @@ impl WritePipeline {
             archived,
         }));
         let (checked, wrong) = checked?;
+        self.relay_offer.iter().for_each(|relay_offer| relay_offer.keep(&checked));
         self.checked = checked;
         self.advance(safe);
         match (&self.damage, wrong) {

@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{sleep, timeout};
 
 use self::receiving::{Receiving, confirm};
-use crate::protocol::relay::RelayKey;
+use crate::protocol::relay::Fetch;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::{self, AckLevel, Acknowledgement, OfferBody, Tag};
 use crate::receiver::admission::{Accepted, Content, Session, accept};
@@ -35,7 +35,7 @@ const RETAIN: Duration = Duration::from_secs(600);
 enum Opening {
     Offer(Box<OfferBody>),
     Query(TransferId),
-    Fetch(RelayKey, u64),
+    Fetch(Fetch),
 }
 
 /// Serves a stream that a peer has opened: an offer, a query or a fetch.
@@ -46,9 +46,9 @@ pub(crate) async fn serve(shared: Arc<ReceiverState>, incoming: Incoming) {
     let opening = timeout(limit, read_opening(&mut recv)).await;
     let answer = match opening.unwrap_or(Err(TransferError::Stalled { idle: limit })) {
         Ok(Opening::Query(id)) => protocol::status(&shared.registry.status(connection.peer().node_id, id)),
-        Ok(Opening::Fetch(key, offset)) => {
+        Ok(Opening::Fetch(fetch)) => {
             if let Err(e) =
-                relay::serve::serve(&shared.service, &shared.relay_store, &mut send, key, offset).await
+                relay::serve::serve(&shared.service, &shared.relay_store, &connection, &mut send, fetch).await
             {
                 tracing::debug!(peer = %connection.remote_addr(), "relaying a chunk ended early: {e}");
             }
@@ -113,10 +113,7 @@ async fn read_opening(recv: &mut MessageReader) -> Result<Opening, TransferError
             let offer = protocol::decode_offer(version, &recv.body(header).await?)?;
             Ok(Opening::Offer(Box::new(offer)))
         }
-        Tag::Fetch => {
-            let (key, offset) = protocol::relay::decode_fetch(&recv.body(header).await?)?;
-            Ok(Opening::Fetch(key, offset))
-        }
+        Tag::Fetch => Ok(Opening::Fetch(protocol::relay::decode_fetch(&recv.body(header).await?)?)),
         Tag::Query => Ok(Opening::Query(protocol::decode_query(&recv.body(header).await?)?)),
         _ => Err(TransferError::Protocol("the first message of a transfer must be an offer")),
     }

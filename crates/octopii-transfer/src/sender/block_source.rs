@@ -21,7 +21,7 @@ use crate::protocol::blocks::references::WORTHWHILE;
 use crate::protocol::{self, Acceptance, CHECKPOINT, OfferBody, ResumePoint, Span, Tag};
 use crate::sender::checkpoints::{Checkpoints, content_key};
 use crate::sender::content::{Content, Feed, Next, Whole};
-use crate::sender::encoding::{Block, compress_all};
+use crate::sender::encoding::Block;
 use crate::sender::options::SendOptions;
 use crate::sender::references::{OlderPieces, refer_all};
 use crate::sender::source::{BlockReader, DirFile, OpenSource};
@@ -151,14 +151,13 @@ impl StoredSource {
 pub(crate) struct StoredContent {
     executor: Executor,
     stored: StoredSource,
-    compress: Option<i32>,
     /// Present if the receiver has an older version.
     older: Option<Arc<OlderPieces>>,
 }
 
 impl StoredContent {
-    pub(crate) fn new(executor: Executor, stored: StoredSource, compress: Option<i32>) -> Self {
-        Self { executor, stored, compress, older: None }
+    pub(crate) fn new(executor: Executor, stored: StoredSource) -> Self {
+        Self { executor, stored, older: None }
     }
 }
 
@@ -178,13 +177,12 @@ impl Content for StoredContent {
         verified: watch::Receiver<u64>,
     ) -> Result<Option<BlockQueue>, TransferError> {
         let reader = self.stored.read_behind(&self.executor, accepted.have).await?;
-        let compress = self.compress.filter(|_| accepted.decompresses);
         self.older = accepted.lists_older.then(|| Arc::new(OlderPieces::new()));
         let older = self.older.clone().map(|older| (older, accepted.have.bytes));
         let executor = self.executor.clone();
         Ok(reader.map(|reader| {
             let read = |blocks| read_stored(executor, Box::new(reader), blocks);
-            BlockQueue::start(&self.executor, read, (older, compress), verified)
+            BlockQueue::start(&self.executor, read, older, verified)
         }))
     }
 
@@ -214,7 +212,6 @@ pub(crate) struct StreamContent {
     executor: Executor,
     bytes: Option<ByteStream>,
     recent: Arc<Recent>,
-    compress: Option<i32>,
 }
 
 /// The latest blocks of a stream.
@@ -222,8 +219,8 @@ pub(crate) struct StreamContent {
 struct Recent(Mutex<VecDeque<Block>>);
 
 impl StreamContent {
-    pub(crate) fn new(executor: Executor, bytes: ByteStream, compress: Option<i32>) -> Self {
-        Self { executor, bytes: Some(bytes), recent: Arc::default(), compress }
+    pub(crate) fn new(executor: Executor, bytes: ByteStream) -> Self {
+        Self { executor, bytes: Some(bytes), recent: Arc::default() }
     }
 }
 
@@ -234,7 +231,7 @@ impl Content for StreamContent {
 
     async fn start(
         &mut self,
-        accepted: Acceptance,
+        _accepted: Acceptance,
         verified: watch::Receiver<u64>,
     ) -> Result<Option<BlockQueue>, TransferError> {
         let Some(bytes) = self.bytes.take() else {
@@ -242,8 +239,7 @@ impl Content for StreamContent {
         };
         let (executor, recent) = (self.executor.clone(), Arc::clone(&self.recent));
         let read = |blocks| read_stream(executor, bytes, recent, blocks);
-        let compress = self.compress.filter(|_| accepted.decompresses);
-        Ok(Some(BlockQueue::start(&self.executor, read, (None, compress), verified)))
+        Ok(Some(BlockQueue::start(&self.executor, read, None, verified)))
     }
 
     async fn reread(&mut self, span: Span) -> Result<Bytes, TransferError> {
@@ -268,12 +264,11 @@ pub(crate) struct BlockQueue {
 }
 
 impl BlockQueue {
-    /// Starts reading. Then refers to the older version from this offset on, and compresses at this level, if
-    /// they are given.
+    /// Starts reading. Then refers to the older version from this offset on, if it is given.
     fn start<F: Future<Output = Result<Whole, TransferError>> + Send + 'static>(
         executor: &Executor,
         read: impl FnOnce(mpsc::Sender<Block>) -> F,
-        (older, compress): (Option<(Arc<OlderPieces>, u64)>, Option<i32>),
+        older: Option<(Arc<OlderPieces>, u64)>,
         verified: watch::Receiver<u64>,
     ) -> Self {
         let (tx, mut blocks) = mpsc::channel(QUEUE);
@@ -284,12 +279,6 @@ impl BlockQueue {
             let whole = std::mem::replace(&mut blocks, referring);
             let refer = refer_all(executor.clone(), older, from, whole, shorter);
             encoding.push(AbortOnDropHandle::new(executor.spawn(refer)));
-        }
-        if let Some(level) = compress {
-            let (smaller, compressed) = mpsc::channel(QUEUE);
-            let whole = std::mem::replace(&mut blocks, compressed);
-            let compress = compress_all(executor.clone(), level, whole, smaller);
-            encoding.push(AbortOnDropHandle::new(executor.spawn(compress)));
         }
         let older = older.map(|(older, _)| older);
         Self { blocks, reading, _encoding: encoding, older, verified, taken: 0, is_done: false }

@@ -1,21 +1,19 @@
 //! Blocks, and the encoding in which they are sent.
 //!
-//! A block without its pages of zeroes is *sparse*. [`Block::new`] detects these pages. [`compress_all`] then
+//! A block without its pages of zeroes is *sparse*. [`Block::new`] detects these pages. [`BlockCompressor`] then
 //! selects the smaller encoding for a receiver that decompresses. Blocks can also refer to an
 //! older version: see `references.rs`.
 
+use std::num::NonZeroU64;
+
 use bytes::Bytes;
-use octopii_transport::Executor;
-use tokio::sync::mpsc;
+use octopii_transport::{Connection, Executor};
 
 use crate::Digest;
 use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::blocks::references::Part;
 use crate::protocol::blocks::zero_pages::ZeroPageMap;
 use crate::protocol::{self, PART};
-
-/// Blocks per call on a blocking thread.
-const STEP: usize = 2;
 
 /// A block of content, with the digest of the whole content up to its end.
 #[derive(Debug, Clone)]
@@ -108,32 +106,35 @@ impl Block {
     }
 }
 
-/// Compresses blocks on blocking threads, between the source and the network.
-///
-/// Passes blocks on unchanged if compression saves too little, or if there is no memory for a compressor.
-/// Ends after the last block, or when the receiving half of `smaller` is dropped.
-pub(crate) async fn compress_all(
-    executor: Executor,
-    level: i32,
-    mut blocks: mpsc::Receiver<Block>,
-    smaller: mpsc::Sender<Block>,
-) {
-    let mut compressor = executor.blocking(move || Compressor::new(level)).await;
-    let mut step = Vec::new();
-    while blocks.recv_many(&mut step, STEP).await > 0 {
-        if compressor.is_some() {
-            let compressing = move || {
-                for block in &mut step {
-                    compressor.iter_mut().for_each(|compressor| block.compress(compressor));
-                }
-                (compressor, step)
-            };
-            (compressor, step) = executor.blocking(compressing).await;
-        }
-        for block in step.drain(..) {
-            if smaller.send(block).await.is_err() {
-                return;
-            }
-        }
+/// Compresses the blocks of one attempt, each directly before it is sent. The level thus suits the current state of
+/// the link. Meanwhile, the transport sends earlier blocks, and the source reads later ones.
+pub(crate) struct BlockCompressor {
+    /// `None` without compression, and while a blocking thread uses it.
+    compressor: Option<Compressor>,
+    rate_limit: Option<NonZeroU64>,
+}
+
+impl BlockCompressor {
+    /// Without a level, or without memory for a compressor, all blocks stay as they are.
+    pub(crate) fn new(level: Option<i32>, rate_limit: Option<NonZeroU64>) -> Self {
+        Self { compressor: level.and_then(Compressor::new), rate_limit }
+    }
+
+    /// Returns the block in the encoding to send. Not cancel-safe.
+    pub(crate) async fn encode(
+        &mut self,
+        executor: &Executor,
+        connection: &Connection,
+        mut block: Block,
+    ) -> Block {
+        let len = block.sent_len();
+        let pays = |compressor: &mut Compressor| len > 0 && compressor.tune(len, connection, self.rate_limit);
+        let Some(mut compressor) = self.compressor.take_if(pays) else { return block };
+        let compressing = move || {
+            block.compress(&mut compressor);
+            (Some(compressor), block)
+        };
+        (self.compressor, block) = executor.blocking(compressing).await;
+        block
     }
 }

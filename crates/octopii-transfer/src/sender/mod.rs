@@ -54,7 +54,7 @@ pub(crate) async fn send(
         Err(error) => SendOutcome::failed(error, started.elapsed()),
         Ok(stored) => {
             let size = Some(stored.source.size());
-            let content = StoredContent::new(shared.executor.clone(), stored, options.compress);
+            let content = StoredContent::new(shared.executor.clone(), stored);
             run(SendSession::new(shared, addr, options, size, started), content).await
         }
     }
@@ -68,7 +68,7 @@ pub(crate) async fn send_stream(
     options: SendOptions,
 ) -> Result<Receipt, TransferError> {
     options.check()?;
-    let content = StreamContent::new(shared.executor.clone(), bytes, options.compress);
+    let content = StreamContent::new(shared.executor.clone(), bytes);
     run(SendSession::new(shared, addr, options, None, Instant::now()), content).await.result
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use octopii_transport::NodeId;
 
 use crate::protocol;
-use crate::protocol::blocks::compression::LEVELS;
+use crate::protocol::blocks::compression::{AUTOMATIC, LEVELS};
 use crate::sender::progress::ProgressFn;
 use crate::{AckLevel, Digest, TransferError, TransferId};
 
@@ -67,19 +67,23 @@ pub struct SendOptions {
     /// Maximum rate in content bytes per second. Counted as sent: compressed, or without pages of zeroes.
     /// Default: no limit.
     pub rate_limit: Option<NonZeroU64>,
-    /// Level of zstd compression, from 1 (fastest) to 19. Default: no compression.
+    /// Level of zstd compression, from 1 (fastest) to 19, or [`COMPRESS_AUTO`](Self::COMPRESS_AUTO). Default: no
+    /// compression.
     ///
     /// Blocks of 1 MiB, and packs of small files, are compressed separately. Those that do not become smaller
     /// are sent as they are, and so is everything if the receiver does not decompress. Digests and sizes
     /// always refer to the uncompressed content.
     ///
     /// Compression helps if the network is slower than the processor: level 3 compresses 100 MB/s and more.
-    /// Each transfer takes up to 10 MiB more memory, or 30 MiB at the highest levels. Peers do not relay
-    /// compressed chunks, so this node sends them to each peer.
+    /// Each transfer takes up to 10 MiB more memory, or 30 MiB at the highest levels.
     pub compress: Option<i32>,
 }
 
 impl SendOptions {
+    /// Value of [`compress`](Self::compress) with which the sender decides for each block. It compresses while it
+    /// waits for the link or the rate limit, and the content shrinks. Slower links get higher levels, up to 9.
+    pub const COMPRESS_AUTO: i32 = AUTOMATIC;
+
     /// Creates options for a purpose, with default values for all others.
     pub fn new(purpose: impl Into<String>) -> Self {
         Self {
@@ -117,7 +121,7 @@ impl SendOptions {
                 "meta must not be longer than 64 KiB: send it as a chunk",
             ));
         }
-        if self.compress.is_some_and(|level| !LEVELS.contains(&level)) {
+        if self.compress.is_some_and(|level| level != AUTOMATIC && !LEVELS.contains(&level)) {
             return Err(TransferError::InvalidOptions("the compression level must be 1 to 19"));
         }
         if self.idle_timeout.is_zero() {

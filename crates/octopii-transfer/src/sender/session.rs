@@ -71,6 +71,9 @@ pub(crate) struct SendSession {
     /// Whether the latest offer had an inode, and whether the receiver has refused one.
     has_inode: AtomicBool,
     omits_inode: AtomicBool,
+    /// Whether the latest offer was for a relayed chunk with encoded blocks, and whether the receiver has refused one.
+    relays_encoded: AtomicBool,
+    relays_plain: AtomicBool,
     /// Number of times that the receiver had other content than this. After that, it is not asked to compare existing
     /// files.
     other_content: AtomicU32,
@@ -115,6 +118,8 @@ impl SendSession {
             is_older: AtomicBool::new(false),
             has_inode: AtomicBool::new(false),
             omits_inode: AtomicBool::new(false),
+            relays_encoded: AtomicBool::new(false),
+            relays_plain: AtomicBool::new(false),
             other_content: AtomicU32::new(0),
             attempt: Mutex::default(),
             meter: Meter::default(),
@@ -268,6 +273,14 @@ impl SendSession {
             let is_older = self.is_older.load(Ordering::Relaxed);
             let opening = vec![if is_older { protocol::VERSION } else { protocol::EXTENDED_VERSION }];
             let refused = match self.converse(&connection, (send, recv), opening, content).await {
+                // Version 0.1.0 relays only plain blocks.
+                Err(TransferError::Refused { refusal, .. })
+                    if refusal.code == FailureCode::Protocol
+                        && self.relays_encoded.load(Ordering::Relaxed) =>
+                {
+                    self.relays_plain.store(true, Ordering::Relaxed);
+                    continue;
+                }
                 Err(TransferError::Refused { peer, refusal })
                     if matches!(refusal.code, FailureCode::Protocol | FailureCode::UnsupportedVersion)
                         && self.has_inode.load(Ordering::Relaxed) =>

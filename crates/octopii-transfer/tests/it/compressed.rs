@@ -5,8 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use octopii_transfer::{
-    ChunkSource, Destination, Digest, Distribution, Location, ReceivedChunk, SendOptions, Topology,
-    TransferError, TransferOptions,
+    ChunkSource, Destination, Digest, Location, ReceivedChunk, SendOptions, TransferError, TransferOptions,
 };
 use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
@@ -264,29 +263,16 @@ async fn compressed_transfer_resumes() {
     scene.arrived_whole(&receipt);
 }
 
-/// Relays cannot send compressed blocks, because the sender vouches for the uncompressed ones.
+/// A rate limit stands for a slow link.
 #[tokio::test(flavor = "multi_thread")]
-async fn compressed_chunks_are_not_relayed() {
-    let a = Node::new(1);
-    let receivers: Vec<_> = (2..4).map(Node::new).collect();
-    let arrivals: Vec<_> = receivers.iter().map(Node::open_inbox).collect();
-    let data = text(9 * BLOCK);
-    let source = ChunkSource::File(a.source("text", &data));
-    let peers: Vec<_> = receivers.iter().map(Node::addr).collect();
-    for result in a.transfer.send_to_all(&source, peers.clone(), compressing()).await {
-        assert!(result.success && result.sent_bytes < data.len() as u64 / 2, "{result:?}");
-    }
-    for arrived in &arrivals {
-        assert_eq!(arrived.recv_timeout(WAIT).unwrap().digest, Digest::of(&data));
-    }
-    let chain = Distribution { topology: Topology::Chain, ..compressing().into() };
-    for result in a.transfer.send_to_all(&source, peers, chain).await {
-        assert!(matches!(result.error, Some(TransferError::InvalidOptions(_))), "{result:?}");
-    }
-    // In a chain without compression, the bytes of this node are counted too.
-    let send = SendOptions { name: Some("plain".into()), ..SendOptions::new("file") };
-    let plain = Distribution { topology: Topology::Chain, ..send.into() };
-    let results = a.transfer.send_to_all(&source, receivers.iter().map(Node::addr).collect(), plain).await;
-    let uploaded: u64 = results.iter().map(|result| result.sent_bytes).sum();
-    assert!(uploaded >= data.len() as u64, "{uploaded}");
+async fn automatic_level_compresses_for_a_slow_link() {
+    let (a, b) = (Node::new(1), Node::new(2));
+    let arrived = b.open_inbox();
+    let data = [text(2 * BLOCK), content(BLOCK), text(2 * BLOCK)].concat();
+    let (compress, rate_limit) = (Some(SendOptions::COMPRESS_AUTO), NonZeroU64::new(BLOCK as u64));
+    let options = SendOptions { compress, rate_limit, ..SendOptions::new("file") };
+    let receipt =
+        a.transfer.send(b.addr(), &ChunkSource::Memory(data.clone().into()), options).await.unwrap();
+    assert!(receipt.sent_bytes < 3 * BLOCK as u64, "{}", receipt.sent_bytes);
+    assert!(read(path(&arrived.recv_timeout(WAIT).unwrap())) == data);
 }

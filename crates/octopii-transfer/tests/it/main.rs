@@ -24,6 +24,7 @@ mod receivers_by_hand;
 mod recording;
 mod relays;
 mod relays_by_hand;
+mod relays_encoded;
 mod repair;
 mod resume;
 mod shared;

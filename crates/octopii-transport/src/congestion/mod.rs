@@ -5,6 +5,7 @@
 //! - [`rivals`] detects other flows on the path. Beside them, the limit is higher and each loss counts.
 //! - [`probe`] detects the end of an interruption.
 
+pub(crate) mod load;
 mod loss;
 mod path;
 mod probe;
@@ -19,6 +20,7 @@ use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicC
 use quinn_proto::RttEstimator;
 
 use crate::{Congestion, Tunnels};
+use load::{LinkLoad, LoadMeter};
 use loss::LossAllowance;
 use path::Path;
 use probe::Probe;
@@ -47,6 +49,12 @@ pub(crate) fn tunnel_controller(algorithm: Congestion) -> Arc<dyn ControllerFact
     Arc::new(Factory { inner, least_rtt: TUNNEL_RTT, max_window: Tunnels::WINDOW as u64 })
 }
 
+/// Returns the recent traffic of a connection.
+pub(crate) fn link_load(quic: &quinn::Connection) -> LinkLoad {
+    let controller = quic.congestion_state().into_any().downcast::<PathController>();
+    controller.map(|controller| controller.meter.load).unwrap_or_default()
+}
+
 fn algorithm_of(algorithm: Congestion, mtu: u16) -> Arc<dyn ControllerFactory + Send + Sync> {
     // The initial window must be larger than one MTU probe. Otherwise, nothing else can be sent until the
     // probe is acknowledged, not even the close of the connection.
@@ -72,6 +80,7 @@ impl ControllerFactory for Factory {
             path: Path::new(now),
             losses: LossAllowance::new(mtu.into()),
             probe: Probe::new(now),
+            meter: LoadMeter::default(),
             rivals: Rivals::new(now),
             factory: self,
         })
@@ -86,6 +95,7 @@ struct PathController {
     path: Path,
     losses: LossAllowance,
     probe: Probe,
+    meter: LoadMeter,
     rivals: Rivals,
 }
 
@@ -109,6 +119,7 @@ impl Controller for PathController {
     }
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
+        self.meter.acknowledged(now, sent, bytes, app_limited);
         self.probe.set_rtt(rtt.get());
         let (least_rtt, had_rivals) = (self.factory.least_rtt, self.rivals.are_present());
         self.rivals.acknowledged(now, sent, !app_limited && self.path.is_steady() && least_rtt.is_zero());

@@ -29,6 +29,7 @@ use super::shares::{Opened, Share, Shares, io_status, nothing_shared, source_sta
 use crate::service::slots::Slots;
 
 /// Maximum level of compression. The caller requests a level, but this node needs its processor for others too.
+/// An automatic level is exempt: it rises only while the compression is idle for half of the time.
 const MAX_LEVEL: i32 = 3;
 
 /// Interval between two reports of the progress. They also show that this node is alive.

@@ -211,6 +211,12 @@ impl<To> Transfer<To> {
         self.set(|send| send.compress = level.into())
     }
 
+    /// Compresses while the link or the rate limit is the bottleneck and the content shrinks. Slower links get
+    /// higher levels. Replaces [`compress`](Self::compress).
+    pub fn compress_auto(self) -> Self {
+        self.compress(SendOptions::COMPRESS_AUTO)
+    }
+
     /// Maximum rate in bytes per second, as sent. 0 is no limit, and the default.
     pub fn rate_limit(self, bytes_per_second: u64) -> Self {
         self.set(|send| send.rate_limit = bytes_per_second.try_into().ok())

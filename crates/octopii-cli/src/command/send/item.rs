@@ -173,14 +173,17 @@ impl Item {
             Some(name) => transfer.name(name),
             None => transfer,
         };
+        let transfer = match args.transfer.is_compression_automatic() {
+            true => transfer.compress_auto(),
+            false => transfer.compress(args.transfer.compress),
+        };
         Ok(args
             .transfer
             .timeout()
             .into_iter()
             .fold(transfer, Transfer::timeout)
             .retries(args.transfer.retries)
-            .rate_limit(args.transfer.limit_rate.map_or(0, NonZeroU64::get))
-            .compress(args.transfer.compress))
+            .rate_limit(args.transfer.limit_rate.map_or(0, NonZeroU64::get)))
     }
 }
 

@@ -173,6 +173,7 @@ async fn relay_large(shared: Arc<Shared>, tree: TransferId, file: SharedFile, pe
     // The limits must suit all peers. After a failure, each peer gets the file directly, with its own retries.
     let options = SendOptions {
         meta: chunk_meta(tree, file.entry),
+        compress: peers.iter().filter_map(|peer| peer.compress).min(),
         rate_limit: peers.iter().filter_map(|peer| peer.rate_limit).min(),
         idle_timeout: peers.iter().map(|peer| peer.idle_timeout).fold(first.idle_timeout, Duration::min),
         progress: Some(Arc::new(progress)),

@@ -16,6 +16,7 @@ use crate::directory::protocol::{self, RECORDS, SMALL, Unpack};
 use crate::directory::sender::group::{Delivery, GroupAttempt, UnpackMessages};
 use crate::directory::sender::pack::{FileRequest, Packer, RECORD_COST};
 use crate::fanout::chain;
+use crate::protocol::blocks::compression::{AUTOMATIC, Compressor};
 use crate::sender::block_source::SendSource;
 use crate::shared::Shared;
 use crate::{AckLevel, ChunkSource, SendOptions, TransferId};
@@ -45,13 +46,14 @@ pub(super) async fn relay(
     files: Vec<SharedFile>,
     peers: Vec<(usize, GroupAttempt)>,
 ) -> Vec<usize> {
-    // Compress only if all peers accept it.
+    // Compress only if all peers accept it. An automatic level depends on the link, so the chain selects it.
     let compress = peers.iter().map(|(_, attempt)| attempt.compress).min().flatten();
+    let fixed = compress.filter(|level| *level != AUTOMATIC);
     let Some(idle) = peers.iter().map(|(_, attempt)| attempt.idle_timeout).min() else { return Vec::new() };
     let source = Arc::clone(&peers[0].1.source);
     let requests = files.iter().map(|shared| shared.file.clone()).collect();
     let Chunk { bytes, parts } =
-        shared.executor.blocking(move || pack(source.packer(compress), requests)).await;
+        shared.executor.blocking(move || pack(&source.packer(), requests, fixed)).await;
     let number: u64 = rand::random();
     tracing::debug!(files = files.len(), bytes = bytes.len(), peers = peers.len(), "packs are relayed");
     let options = SendOptions {
@@ -59,6 +61,7 @@ pub(super) async fn relay(
         // No sync is needed, because the receiver unpacks the chunk at once and syncs the files.
         ack: Some(AckLevel::Verified),
         resume: false,
+        compress: compress.filter(|_| fixed.is_none()),
         rate_limit: peers.iter().filter_map(|(_, attempt)| attempt.rate_limit).min(),
         idle_timeout: idle,
         ..SendOptions::new(PACKS)
@@ -114,7 +117,8 @@ pub(super) async fn relay(
 }
 
 /// Packs files into a chunk. Blocks.
-fn pack(mut packer: Packer, files: Vec<FileRequest>) -> Chunk {
+fn pack(packer: &Packer, files: Vec<FileRequest>, level: Option<i32>) -> Chunk {
+    let mut compressor = level.and_then(Compressor::new);
     let (mut bytes, mut parts, mut begin) = (BytesMut::new(), Vec::new(), 0);
     while begin < files.len() {
         let (mut together, mut size) = (Vec::new(), 0);
@@ -126,7 +130,7 @@ fn pack(mut packer: Packer, files: Vec<FileRequest>) -> Chunk {
         }
         parts.push(Part { offset: bytes.len() as u64, files: begin..begin + together.len() });
         begin += together.len();
-        bytes.extend_from_slice(&packer.pack(&together).0);
+        bytes.extend_from_slice(&packer.pack(&together, compressor.as_mut()).0);
     }
     Chunk { bytes: bytes.freeze(), parts }
 }

@@ -43,18 +43,17 @@ pub(crate) struct SentFile {
 pub(crate) struct Packer {
     root: DirHandle,
     samples: Arc<Samples>,
-    compressor: Option<Compressor>,
 }
 
 impl Packer {
-    /// Creates a packer. It compresses if `compress` contains a level and there is enough memory.
-    pub(crate) fn new(root: DirHandle, samples: Arc<Samples>, compress: Option<i32>) -> Self {
-        Self { root, samples, compressor: compress.and_then(Compressor::new) }
+    /// Creates a packer.
+    pub(crate) fn new(root: DirHandle, samples: Arc<Samples>) -> Self {
+        Self { root, samples }
     }
 
     /// Reads small files into one pack message. Also returns the number of content bytes in the message,
     /// possibly compressed.
-    pub(crate) fn pack(&mut self, jobs: &[FileRequest]) -> (Bytes, u64) {
+    pub(crate) fn pack(&self, jobs: &[FileRequest], compressor: Option<&mut Compressor>) -> (Bytes, u64) {
         let mut pack = protocol::begin_pack();
         let (mut content, mut bytes) = (Vec::new(), 0);
         for FileRequest { entry, path, size, modified, digest } in jobs {
@@ -72,7 +71,7 @@ impl Packer {
             }
         }
         let pack = protocol::finish_pack(pack, jobs.len());
-        let frame = self.compressor.as_mut().and_then(|small| small.compress(&pack[HEADER_LEN..]));
+        let frame = compressor.and_then(|small| small.compress(&pack[HEADER_LEN..]));
         match frame {
             Some(frame) => (protocol::compressed_pack(&pack, &frame), frame.len() as u64),
             None => (pack, bytes),

@@ -228,7 +228,7 @@ impl TreeSender {
             if let Some(protected) = protected.filter(|patterns| !patterns.as_text().is_empty()) {
                 enqueue(&pages, protocol::exclude(&protected)).await?;
             }
-            let serving = FileSender::start(self, packs, compress).await;
+            let serving = FileSender::start(self, connection, packs, compress).await;
             tokio::try_join!(self.send_manifest(walk, format, pages), serving.run())?;
             Ok::<_, TransferError>(())
         };

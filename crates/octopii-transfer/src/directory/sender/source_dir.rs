@@ -133,8 +133,8 @@ impl Source {
     }
 
     /// Returns a packer for the requested small files.
-    pub(crate) fn packer(&self, compress: Option<i32>) -> Packer {
-        Packer::new(Arc::clone(&self.root), Arc::clone(&self.rules.samples), compress)
+    pub(crate) fn packer(&self) -> Packer {
+        Packer::new(Arc::clone(&self.root), Arc::clone(&self.rules.samples))
     }
 
     /// Starts to read the directory from the beginning. Blocks.

@@ -1,18 +1,25 @@
 //! Compression of blocks with zstd. Each block is a frame of its own, with its content size in the header.
 //!
-//! All functions block the thread.
+//! Compressing and decompressing block the thread.
 
 use std::fmt;
+use std::num::NonZeroU64;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use octopii_transport::Connection;
+use tokio::time::Instant;
 use zstd_safe::{CCtx, DCtx};
 
 use crate::protocol::blocks::buffer_pool::Buffers;
+use crate::protocol::blocks::tuner::{LinkWait, Tuner};
 
 /// Supported levels. Higher levels take tens of MiB per transfer and do not help with blocks of 1 MiB.
 pub(crate) const LEVELS: RangeInclusive<i32> = 1..=19;
+
+/// Stands for the level that a [`Tuner`] selects.
+pub(crate) const AUTOMATIC: i32 = i32::MIN;
 
 /// A frame must be smaller than the content by more than one part in `WORTH`. Smaller savings do not justify
 /// the decompression.
@@ -22,13 +29,36 @@ const WORTH: usize = 32;
 pub(crate) struct Compressor {
     context: CCtx<'static>,
     level: i32,
+    /// Present if the level is automatic.
+    tuner: Option<Tuner>,
     scratch: Vec<u8>,
 }
 
 impl Compressor {
     /// Returns `None` if there is no memory: about 1 MiB for low levels, about 20 MiB for the highest.
     pub(crate) fn new(level: i32) -> Option<Self> {
-        Some(Self { context: CCtx::try_create()?, level, scratch: Vec::new() })
+        let tuner = (level == AUTOMATIC).then(Tuner::new);
+        Some(Self {
+            context: CCtx::try_create()?,
+            level: level.max(*LEVELS.start()),
+            tuner,
+            scratch: Vec::new(),
+        })
+    }
+
+    /// Selects the level for the next `len` bytes on this connection. Returns whether compressing them pays. A fixed
+    /// level always does.
+    pub(crate) fn tune(
+        &mut self,
+        len: usize,
+        connection: &Connection,
+        rate_limit: Option<NonZeroU64>,
+    ) -> bool {
+        let Some(tuner) = &mut self.tuner else { return true };
+        let load = connection.link_load();
+        let level = tuner.level(len, LinkWait::new(load.delivered, load.waited, rate_limit));
+        self.level = level.unwrap_or(*LEVELS.start());
+        level.is_some()
     }
 
     /// Compresses the content into one frame. Returns `None` if that saves too little.
@@ -38,11 +68,15 @@ impl Compressor {
             self.scratch.resize(room, 0);
         }
         let room = &mut self.scratch[..room];
+        let started = Instant::now();
         // An error means that the frame does not fit.
-        let len = self.context.compress(room, content, self.level).ok()?;
+        let len = self.context.compress(room, content, self.level).ok();
+        if let Some(tuner) = &mut self.tuner {
+            tuner.record(self.level, content.len(), len.unwrap_or(content.len()), started.elapsed());
+        }
         // A copy, because the frame waits for the network. It must not keep the memory of
         // a whole block until then.
-        (len > 0).then(|| Bytes::copy_from_slice(&room[..len]))
+        len.filter(|len| *len > 0).map(|len| Bytes::copy_from_slice(&room[..len]))
     }
 }
 

@@ -8,13 +8,15 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use crate::protocol::relay::{Need, RelayKey, Supplier, Vouched, decode_supplier, decode_vouch};
+use crate::protocol::relay::{
+    Encodings, Fetch, Need, RelayKey, Supplier, Vouched, decode_supplier, decode_vouch,
+};
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, Tag};
-use crate::receiver::relay::fetch::{FetchRequest, RelayBlock, RelayFetch};
+use crate::receiver::relay::fetch::{FetchRequest, RelayFetch, read_encoded};
 use crate::receiver::write::content_reader::{BLOCK_PATIENCE, read_block, read_offset, size_mismatch};
-use crate::receiver::write::storage::{IncomingBlock, ReceivedEncoding, ReceivedItem};
+use crate::receiver::write::storage::{IncomingBlock, ReceivedItem};
 use crate::shared::Shared;
 use crate::{Digest, FailureCode, TransferError};
 
@@ -53,13 +55,13 @@ pub(crate) enum SenderMessage {
 pub(crate) async fn read_sender_messages(
     recv: &mut MessageReader,
     orders: mpsc::Sender<Result<SenderMessage, TransferError>>,
-    block_size: u32,
+    terms: &Terms,
     activity: &TransferActivity,
     idle: Duration,
 ) {
     let mut open = true;
     while open {
-        let order = read_order(recv, block_size, activity, idle).await;
+        let order = read_order(recv, terms, activity, idle).await;
         activity.advance();
         open = order.is_ok();
         open &= orders.send(order).await.is_ok();
@@ -68,7 +70,7 @@ pub(crate) async fn read_sender_messages(
 
 async fn read_order(
     recv: &mut MessageReader,
-    block_size: u32,
+    terms: &Terms,
     activity: &TransferActivity,
     idle: Duration,
 ) -> Result<SenderMessage, TransferError> {
@@ -77,9 +79,12 @@ async fn read_order(
         match header.tag {
             Tag::Vouch => Ok(SenderMessage::Vouch(decode_vouch(&recv.body(header).await?)?)),
             Tag::Supplier => Ok(SenderMessage::Supplier(decode_supplier(&recv.body(header).await?)?)),
-            Tag::Data | Tag::Sparse => {
-                let block = read_block(recv, header, 0, activity).await?;
-                if block.len > block_size as usize {
+            tag if matches!(tag, Tag::Data | Tag::Sparse) || terms.encodings.permit(tag) => {
+                let block = match tag {
+                    Tag::Data | Tag::Sparse => read_block(recv, header, 0, activity).await?,
+                    _ => read_encoded(recv, header, terms.older_len, activity).await?,
+                };
+                if block.len > terms.block_size as usize {
                     return Err(TransferError::Protocol("a block is larger than the offered block size"));
                 }
                 Ok(SenderMessage::Block(block))
@@ -111,6 +116,8 @@ pub(crate) struct RelayAssembler {
     key: RelayKey,
     block_size: u32,
     announced: Option<u64>,
+    encodings: Encodings,
+    older_len: u64,
     orders: mpsc::Receiver<Result<SenderMessage, TransferError>>,
     needs: mpsc::Sender<Need>,
     /// Length and digest of the blocks from `vouched_from` on. Verified blocks are removed from the front.
@@ -123,7 +130,7 @@ pub(crate) struct RelayAssembler {
     pending: Option<ReceivedItem>,
     feed: Option<RelayFetch>,
     /// A block that arrived before its digest.
-    early: Option<RelayBlock>,
+    early: Option<IncomingBlock>,
     end: Option<(u64, Digest)>,
     /// Whether all content and the end were passed on.
     complete: bool,
@@ -140,6 +147,10 @@ pub(crate) struct Terms {
     pub(crate) announced: Option<u64>,
     /// Content bytes from an earlier transfer.
     pub(crate) have: u64,
+    /// Encodings that this node has agreed to.
+    pub(crate) encodings: Encodings,
+    /// Length of the older version that blocks can refer to, or 0.
+    pub(crate) older_len: u64,
 }
 
 impl RelayAssembler {
@@ -158,6 +169,8 @@ impl RelayAssembler {
             key: terms.key,
             block_size: terms.block_size,
             announced: terms.announced,
+            encodings: terms.encodings,
+            older_len: terms.older_len,
             orders,
             needs,
             vouched: VecDeque::new(),
@@ -258,14 +271,25 @@ impl RelayAssembler {
                 // If the queue is full, an earlier need message is still waiting there.
                 let _ = self.needs.try_send(need);
             }
-            SenderMessage::Supplier(Supplier::Receiver { node, addr }) => {
+            SenderMessage::Supplier(Supplier::Receiver { node, addr, encodings }) => {
+                if !self.encodings.include(encodings) {
+                    return Err(TransferError::Protocol(
+                        "the sender named encodings that were not agreed on",
+                    ));
+                }
                 self.suppliers += 1;
                 if self.suppliers > MAX_SUPPLIERS {
                     return Err(TransferError::Protocol("the sender named too many suppliers"));
                 }
                 self.drop_feed();
-                let wanted =
-                    FetchRequest { node, addr, key: self.key, from: self.next, block_size: self.block_size };
+                let fetch = Fetch { key: self.key, offset: self.next, encodings };
+                let wanted = FetchRequest {
+                    node,
+                    addr,
+                    fetch,
+                    block_size: self.block_size,
+                    older_len: self.older_len,
+                };
                 self.feed = Some(RelayFetch::open(&self.shared, wanted, &self.activity));
             }
             SenderMessage::Block(block) => {
@@ -330,14 +354,7 @@ impl RelayAssembler {
             return Ok(None);
         }
         self.next += u64::from(len);
-        Ok(Some(IncomingBlock {
-            offset: fed.offset,
-            parts: fed.parts,
-            len: fed.len,
-            prefix,
-            encoding: ReceivedEncoding::Plain,
-            wire_len: fed.len,
-        }))
+        Ok(Some(IncomingBlock { prefix, ..fed }))
     }
 
     fn drop_feed(&mut self) {

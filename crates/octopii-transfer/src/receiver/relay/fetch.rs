@@ -4,19 +4,19 @@ use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use octopii_transport::{ConnectError, Connection, NodeId, StreamError, StreamKind};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::protocol::relay::{self, RelayKey};
+use crate::protocol::relay::{self, Fetch};
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::protocol::{self, DATA_PREFIX, Tag};
-use crate::receiver::write::content_reader::{Body, read_offset, read_sparse};
+use crate::protocol::{self, DATA_PREFIX, Header, Tag};
+use crate::receiver::write::content_reader::{Body, read_block, read_offset, read_sparse};
+use crate::receiver::write::storage::{IncomingBlock, ReceivedEncoding};
 use crate::shared::Shared;
-use crate::{FailureCode, TransferError};
+use crate::{Digest, FailureCode, TransferError};
 
 /// Blocks in the queue between the network and the verification.
 const QUEUE: usize = 2;
@@ -28,18 +28,10 @@ const CONNECT: Duration = Duration::from_secs(5);
 const SILENT_FOR: Duration = Duration::from_secs(120);
 const MAX_SILENT: usize = 1024;
 
-/// An unverified block from a relay.
-#[derive(Debug)]
-pub(crate) struct RelayBlock {
-    pub(crate) offset: u64,
-    pub(crate) parts: Vec<Bytes>,
-    pub(crate) len: usize,
-}
-
-/// Stream of blocks from a relay. Dropping it ends the stream.
+/// Stream of unverified blocks from a relay. Their prefix digests have no meaning. Dropping it ends the stream.
 #[derive(Debug)]
 pub(crate) struct RelayFetch {
-    blocks: mpsc::Receiver<Result<RelayBlock, FailureCode>>,
+    blocks: mpsc::Receiver<Result<IncomingBlock, FailureCode>>,
     _fetching: AbortOnDropHandle<()>,
 }
 
@@ -48,9 +40,10 @@ pub(crate) struct RelayFetch {
 pub(crate) struct FetchRequest {
     pub(crate) node: NodeId,
     pub(crate) addr: SocketAddr,
-    pub(crate) key: RelayKey,
-    pub(crate) from: u64,
+    pub(crate) fetch: Fetch,
     pub(crate) block_size: u32,
+    /// Length of the older version that blocks can refer to, or 0.
+    pub(crate) older_len: u64,
 }
 
 impl RelayFetch {
@@ -69,7 +62,7 @@ impl RelayFetch {
 
     /// Returns the next block. Returns `None` at the end of the chunk, and a code if the relay cannot deliver
     /// more. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Option<Result<RelayBlock, FailureCode>> {
+    pub(crate) async fn next(&mut self) -> Option<Result<IncomingBlock, FailureCode>> {
         self.blocks.recv().await
     }
 }
@@ -95,13 +88,13 @@ async fn connect(shared: &Shared, node: NodeId, addr: SocketAddr) -> Result<Conn
 async fn fetch(
     shared: &Arc<Shared>,
     wanted: FetchRequest,
-    blocks: &mpsc::Sender<Result<RelayBlock, FailureCode>>,
+    blocks: &mpsc::Sender<Result<IncomingBlock, FailureCode>>,
     activity: &TransferActivity,
 ) -> Result<(), TransferError> {
     let opening = async {
         let connection = connect(shared, wanted.node, wanted.addr).await?;
         let (mut send, recv) = connection.open(StreamKind::Transfer).await?;
-        let question = [&[protocol::VERSION][..], &relay::fetch(wanted.key, wanted.from)].concat();
+        let question = [&[protocol::VERSION][..], &relay::fetch(wanted.fetch)].concat();
         send.write_all(&question).await?;
         send.finish()?;
         Ok::<_, TransferError>((send, recv))
@@ -109,39 +102,64 @@ async fn fetch(
     let (_send, recv) =
         timeout(CONNECT, opening).await.unwrap_or(Err(TransferError::Stalled { idle: CONNECT }))?;
     let mut recv = MessageReader::new(recv);
-    let mut offset = wanted.from;
+    let mut offset = wanted.fetch.offset;
     loop {
         let header = match recv.header().await {
             Ok(header) => header,
             Err(TransferError::Lost(StreamError::UnexpectedEnd)) => return Ok(()),
             Err(error) => return Err(error),
         };
-        match header.tag {
-            Tag::Content | Tag::SparseContent => {
-                let rest = header.len - DATA_PREFIX;
-                if read_offset(&mut recv).await? != offset {
-                    return Err(TransferError::Protocol("a relay sent a block with the wrong offset"));
-                }
-                let (parts, len) = match header.tag {
-                    Tag::SparseContent => {
-                        let Body { parts, len, .. } = read_sparse(&mut recv, rest, activity).await?;
-                        (parts, len)
-                    }
-                    _ => (recv.parts(rest, activity).await?, rest),
-                };
-                if len > wanted.block_size as usize {
-                    return Err(TransferError::Protocol("a relay sent a block larger than the block size"));
-                }
-                if blocks.send(Ok(RelayBlock { offset, parts, len })).await.is_err() {
-                    return Ok(());
-                }
-                offset += len as u64;
+        let block = match header.tag {
+            Tag::Content | Tag::SparseContent => read_content(&mut recv, header, activity).await?,
+            tag if wanted.fetch.encodings.permit(tag) => {
+                read_encoded(&mut recv, header, wanted.older_len, activity).await?
             }
             Tag::Refuse => {
                 let refusal = protocol::decode_refusal(&recv.body(header).await?)?;
                 return Err(TransferError::from_peer(wanted.addr, refusal, false));
             }
             _ => return Err(TransferError::Protocol("a relay sent an unexpected message")),
+        };
+        if block.offset != offset {
+            return Err(TransferError::Protocol("a relay sent a block with the wrong offset"));
+        }
+        if block.len > wanted.block_size as usize {
+            return Err(TransferError::Protocol("a relay sent a block larger than the block size"));
+        }
+        offset += block.len as u64;
+        if blocks.send(Ok(block)).await.is_err() {
+            return Ok(());
         }
     }
+}
+
+/// Reads a plain or sparse block of a relay. Not cancel-safe.
+async fn read_content(
+    recv: &mut MessageReader,
+    header: Header,
+    activity: &TransferActivity,
+) -> Result<IncomingBlock, TransferError> {
+    let (offset, rest) = (read_offset(recv).await?, header.len - DATA_PREFIX);
+    let (parts, len) = match header.tag {
+        Tag::SparseContent => {
+            let Body { parts, len, .. } = read_sparse(recv, rest, activity).await?;
+            (parts, len)
+        }
+        _ => (recv.parts(rest, activity).await?, rest),
+    };
+    let (prefix, encoding) = (Digest([0; 32]), ReceivedEncoding::Plain);
+    Ok(IncomingBlock { offset, parts, len, prefix, encoding, wire_len: len, message: None })
+}
+
+/// Reads an encoded block, and keeps its message for the next receiver. Not cancel-safe.
+pub(super) async fn read_encoded(
+    recv: &mut MessageReader,
+    header: Header,
+    older_len: u64,
+    activity: &TransferActivity,
+) -> Result<IncomingBlock, TransferError> {
+    recv.start_copy(header);
+    let block = read_block(recv, header, older_len, activity).await;
+    let message = recv.take_copy().map(|message| (header.tag, message));
+    Ok(IncomingBlock { message, ..block? })
 }

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_transport::{SendStream, StreamError};
+use octopii_transport::{Connection, SendStream, StreamError};
 use tokio::time::timeout;
 
-use crate::protocol;
+use crate::protocol::blocks::compression::{AUTOMATIC, Compressor};
 use crate::protocol::blocks::zero_pages::ZeroPageMap;
-use crate::protocol::relay::RelayKey;
+use crate::protocol::relay::{Encodings, Fetch};
+use crate::protocol::{self, DATA_SUFFIX, Span};
 use crate::receiver::relay::store::{Completion, RelayStore, RelayedChunk};
 use crate::shared::Shared;
 use crate::{FailureCode, Refusal, TransferError};
@@ -17,15 +18,16 @@ use crate::{FailureCode, Refusal, TransferError};
 /// Blocks per call on a blocking thread.
 const STEP: usize = 4;
 
-/// Sends the content from `offset` on, as it is verified. Refuses content that this node does not have.
+/// Sends the content from the requested offset on, as it is verified. Refuses content that this node does not have.
 pub(crate) async fn serve(
     shared: &Shared,
     relay_store: &RelayStore,
+    connection: &Connection,
     send: &mut SendStream,
-    key: RelayKey,
-    offset: u64,
+    fetch: Fetch,
 ) -> Result<(), TransferError> {
-    let held = relay_store.find(key).filter(|held| offset.is_multiple_of(u64::from(held.block_size)));
+    let held =
+        relay_store.find(fetch.key).filter(|held| fetch.offset.is_multiple_of(u64::from(held.block_size)));
     let found =
         held.ok_or((FailureCode::Rejected, "this node does not have that content")).and_then(|held| {
             let lent = relay_store
@@ -42,7 +44,7 @@ pub(crate) async fn serve(
             return Ok(send.finish()?);
         }
     };
-    let served = copy(shared, &held, send, offset).await;
+    let served = copy(shared, &held, connection, send, fetch).await;
     match served {
         Ok(Completion::Whole) => Ok(send.finish()?),
         Ok(_) => {
@@ -70,11 +72,14 @@ async fn within(
 async fn copy(
     shared: &Shared,
     held: &Arc<RelayedChunk>,
+    connection: &Connection,
     send: &mut SendStream,
-    mut offset: u64,
+    Fetch { mut offset, encodings, .. }: Fetch,
 ) -> Result<Completion, TransferError> {
     let mut state = held.watch();
     let block = u64::from(held.block_size);
+    let mut compressor =
+        (encodings.compressed && held.compresses).then(|| Compressor::new(AUTOMATIC)).flatten();
     loop {
         let more = state.wait_for(|s| s.verified > offset || s.end != Completion::Open);
         let now = tokio::select! {
@@ -89,31 +94,54 @@ async fn copy(
         if now.verified <= offset {
             return Ok(now.end);
         }
-        let file = Arc::clone(&held.file);
         let until = now.verified.min(offset + block * STEP as u64);
-        let read = shared.executor.blocking(move || {
-            let mut blocks = Vec::with_capacity(STEP);
-            let mut at = offset;
-            while at < until {
-                let mut bytes = vec![0; (until - at).min(block) as usize];
-                file.read_exact_at(&mut bytes, at)
-                    .map_err(|e| TransferError::store("reading back", "a chunk being received", e))?;
-                let bytes = Bytes::from(bytes);
-                blocks.push(match ZeroPageMap::of(&bytes) {
-                    None => (protocol::content_start(at, bytes.len()), vec![bytes.clone()]),
-                    Some(pages) => (protocol::sparse_content_start(at, &pages), pages.slices(&bytes)),
-                });
-                at += bytes.len() as u64;
-            }
-            Ok::<_, TransferError>(blocks)
-        });
-        let idle = shared.options.idle_timeout;
-        for (start, parts) in read.await? {
-            within(idle, send.write_all(&start)).await?;
-            for part in parts {
-                within(idle, send.write_chunk(part)).await?;
-            }
+        let (held, connection) = (Arc::clone(held), connection.clone());
+        let reading = move || {
+            let read = |at| {
+                let span = Span { offset: at, len: (until - at).min(block) as u32 };
+                message(&held, span, encodings, compressor.as_mut(), &connection)
+            };
+            ((offset..until).step_by(block as usize).map(read).collect::<Result<Vec<_>, _>>(), compressor)
+        };
+        let messages;
+        (messages, compressor) = shared.executor.blocking(reading).await;
+        for part in messages?.into_iter().flatten() {
+            within(shared.options.idle_timeout, send.write_chunk(part)).await?;
         }
         offset = until;
     }
+}
+
+/// Returns the parts of the message for one block: the message with which it has arrived, or else its content from
+/// the file. Blocks the thread.
+fn message(
+    held: &RelayedChunk,
+    Span { offset, len }: Span,
+    encodings: Encodings,
+    compressor: Option<&mut Compressor>,
+    connection: &Connection,
+) -> Result<Vec<Bytes>, TransferError> {
+    if let Some(message) = held.encoded(offset, encodings) {
+        return Ok(vec![message]);
+    }
+    let mut bytes = vec![0; len as usize];
+    let read = held.file.read_exact_at(&mut bytes, offset);
+    read.map_err(|e| TransferError::store("reading back", "a chunk being received", e))?;
+    let bytes = Bytes::from(bytes);
+    let pages = ZeroPageMap::of(&bytes);
+    let sent = pages.map_or(bytes.len(), |pages| pages.content_len());
+    let frame = compressor.and_then(|compressor| {
+        (sent > 0 && compressor.tune(sent, connection, None)).then(|| compressor.compress(&bytes)).flatten()
+    });
+    let (start, mut parts) = match (frame.filter(|frame| frame.len() < sent), pages) {
+        // The other receiver has the digest from the sender.
+        (Some(frame), _) => {
+            let start = protocol::compressed_start(offset, bytes.len(), frame.len());
+            (start, vec![frame, Bytes::from_static(&[0; DATA_SUFFIX])])
+        }
+        (None, Some(pages)) => (protocol::sparse_content_start(offset, &pages), pages.slices(&bytes)),
+        (None, None) => (protocol::content_start(offset, bytes.len()), vec![bytes]),
+    };
+    parts.insert(0, start.into());
+    Ok(parts)
 }

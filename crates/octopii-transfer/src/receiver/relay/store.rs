@@ -4,10 +4,17 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bytes::Bytes;
 use octopii_vfs::FileHandle;
 use tokio::sync::{Semaphore, watch};
 
-use crate::protocol::relay::RelayKey;
+use crate::protocol::Tag;
+use crate::protocol::relay::{Encodings, RelayKey};
+use crate::receiver::write::storage::IncomingBlock;
+
+/// Maximum memory for the encoded blocks of one chunk, in bytes. Each block counts with [`PER_BLOCK`] bytes more.
+const MAX_ENCODED: usize = 16 << 20;
+const PER_BLOCK: usize = 128;
 
 /// The relayed chunks of this node, in progress or finished.
 #[derive(Debug)]
@@ -23,7 +30,31 @@ pub(crate) struct RelayStore {
 pub(crate) struct RelayedChunk {
     pub(crate) file: FileHandle,
     pub(crate) block_size: u32,
+    /// Whether this node has agreed to compression.
+    pub(crate) compresses: bool,
+    encoded: Mutex<EncodedBlocks>,
     state: watch::Sender<State>,
+}
+
+/// The latest blocks that arrived encoded, as they arrived. Other blocks are read from the file.
+#[derive(Debug, Default)]
+struct EncodedBlocks {
+    /// Messages by offset, with the encodings that their reader needs.
+    messages: BTreeMap<u64, (Encodings, Bytes)>,
+    bytes: usize,
+}
+
+impl EncodedBlocks {
+    fn insert(&mut self, offset: u64, needs: Encodings, message: Bytes) {
+        let cost = |message: &Bytes| message.len() + PER_BLOCK;
+        self.bytes += cost(&message);
+        self.bytes -= self.messages.insert(offset, (needs, message)).map_or(0, |(_, old)| cost(&old));
+        while self.bytes > MAX_ENCODED
+            && let Some((_, (_, oldest))) = self.messages.pop_first()
+        {
+            self.bytes -= cost(&oldest);
+        }
+    }
 }
 
 /// Available content of a chunk.
@@ -62,13 +93,13 @@ impl RelayStore {
         self: &Arc<Self>,
         key: RelayKey,
         file: FileHandle,
-        block_size: u32,
+        (block_size, compresses): (u32, bool),
         verified: u64,
     ) -> Option<RelayOffer> {
         let mut all = self.lock();
         let Entry::Vacant(place) = all.entry(key) else { return None };
         let state = watch::Sender::new(State { verified, end: Completion::Open });
-        let held = Arc::new(RelayedChunk { file, block_size, state });
+        let held = Arc::new(RelayedChunk { file, block_size, compresses, encoded: Mutex::default(), state });
         place.insert(Arc::clone(&held));
         Some(RelayOffer { relay_store: Arc::clone(self), key, held })
     }
@@ -86,9 +117,28 @@ impl RelayedChunk {
     pub(crate) fn watch(&self) -> watch::Receiver<State> {
         self.state.subscribe()
     }
+
+    /// Returns the message with which the block at `offset` has arrived, if a reader of `encodings` can decode it.
+    pub(crate) fn encoded(&self, offset: u64, encodings: Encodings) -> Option<Bytes> {
+        let encoded = self.encoded.lock().unwrap_or_else(PoisonError::into_inner);
+        let (needs, message) = encoded.messages.get(&offset)?;
+        encodings.include(*needs).then(|| message.clone())
+    }
 }
 
 impl RelayOffer {
+    /// Keeps the messages of verified blocks.
+    pub(crate) fn keep(&self, blocks: &[IncomingBlock]) {
+        let mut encoded = self.held.encoded.lock().unwrap_or_else(PoisonError::into_inner);
+        for block in blocks {
+            if let Some((tag, message)) = &block.message {
+                let needs =
+                    Encodings { compressed: self.held.compresses, references: *tag != Tag::Compressed };
+                encoded.insert(block.offset, needs, message.clone());
+            }
+        }
+    }
+
     /// Records that the content up to `verified` is verified and stored.
     pub(crate) fn advance(&self, verified: u64) {
         self.held.state.send_modify(|state| state.verified = verified);
@@ -119,14 +169,21 @@ mod tests {
     use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
     #[test]
+    fn oldest_encoded_blocks_make_room() {
+        let (mut encoded, message) = (EncodedBlocks::default(), Bytes::from(vec![0; (1 << 20) - PER_BLOCK]));
+        (0..40).for_each(|offset| encoded.insert(offset, Encodings::default(), message.clone()));
+        assert!(encoded.messages.into_keys().eq(24..40));
+    }
+
+    #[test]
     fn dropped_offer_ends_and_disappears() {
         let dir = tempfile::tempdir().unwrap();
         let file = RealVfs.open(&dir.path().join("f"), OpenMode::CreateNew).unwrap();
         let relay_store = RelayStore::new(0);
         let (key, other) = (RelayKey(1), RelayKey(2));
-        let relay_offer = relay_store.put(key, Arc::clone(&file), 10, 0).unwrap();
-        assert!(relay_store.put(key, Arc::clone(&file), 10, 0).is_none(), "the key is taken");
-        let whole = relay_store.put(other, file, 10, 20).unwrap();
+        let relay_offer = relay_store.put(key, Arc::clone(&file), (10, false), 0).unwrap();
+        assert!(relay_store.put(key, Arc::clone(&file), (10, false), 0).is_none(), "the key is taken");
+        let whole = relay_store.put(other, file, (10, false), 20).unwrap();
         let held = relay_store.find(key).unwrap();
         relay_offer.advance(30);
         assert_eq!(*held.watch().borrow(), State { verified: 30, end: Completion::Open });

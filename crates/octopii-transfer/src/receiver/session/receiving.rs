@@ -9,6 +9,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::protocol::relay::Encodings;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{AckLevel, OfferBody};
@@ -68,13 +69,14 @@ impl Receiving<'_> {
             damage,
             &sink,
         );
+        let older_len = sink.checker.older.as_ref().map_or(0, |older| older.len);
         let Some(key) = relay else {
-            let older_len = sink.checker.older.as_ref().map_or(0, |older| older.len);
             let expected = Expected { from, size, block_size, compressed, older_len };
             let read = async |arrivals| read_arrivals(recv, arrivals, expected, activity, idle).await;
             return self.conclude(self.run_pipeline(pipeline, sink, read).await?, required).await;
         };
-        let terms = Terms { key, block_size, announced: size, have: from };
+        let encodings = Encodings { compressed, references: older_len > 0 };
+        let terms = Terms { key, block_size, announced: size, have: from, encodings, older_len };
         let (tx, orders) = mpsc::channel(QUEUE);
         let mut assembler = RelayAssembler::new(&shared.service, activity, verified, &terms, orders, needs);
         let gathering = async {
@@ -100,7 +102,7 @@ impl Receiving<'_> {
             biased;
             gathered = &mut gathering => gathered,
             // The sender sends no more messages. Store the blocks that have arrived, and end.
-            () = read_sender_messages(recv, tx, block_size, activity, idle) => gathering.await,
+            () = read_sender_messages(recv, tx, &terms, activity, idle) => gathering.await,
         }
     }
 

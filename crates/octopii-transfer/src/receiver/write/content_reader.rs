@@ -140,7 +140,7 @@ pub(crate) async fn read_block(
     };
     let mut prefix = [0; protocol::DATA_SUFFIX];
     recv.read_exact(&mut prefix).await?;
-    Ok(IncomingBlock { offset, parts, len, prefix: Digest(prefix), encoding, wire_len })
+    Ok(IncomingBlock { offset, parts, len, prefix: Digest(prefix), encoding, wire_len, message: None })
 }
 
 /// Content of a block.

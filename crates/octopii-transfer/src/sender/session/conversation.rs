@@ -11,7 +11,7 @@ use super::SendSession;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::{self, Acknowledgement, MAX_REPAIRS, OfferBody, Tag};
 use crate::sender::content::{Content, Feed, Next};
-use crate::sender::encoding::Block;
+use crate::sender::encoding::{Block, BlockCompressor};
 use crate::sender::progress::Phase;
 use crate::sender::session::in_transit::InTransit;
 use crate::sender::session::rate_limit::RateLimiter;
@@ -40,6 +40,10 @@ impl SendSession {
             content.describe(connection.peer().node_id, &mut offer);
             offer.inode.take_if(|_| self.omits_inode.load(Ordering::Relaxed));
             self.has_inode.store(offer.inode.is_some(), Ordering::Relaxed);
+            if offer.relay.is_some() && self.relays_plain.load(Ordering::Relaxed) {
+                offer.compressed = false;
+            }
+            self.relays_encoded.store(offer.relay.is_some() && offer.compressed, Ordering::Relaxed);
             offer.extension = match self.is_older.load(Ordering::Relaxed) {
                 true => None,
                 false => Some(offer.extension.unwrap_or_default()),
@@ -74,6 +78,7 @@ impl SendSession {
             // Hashing this content can take longer than the idle timeout.
             let hashing = self.activity.pause_reading();
             let exists = accepted.exists;
+            let level = self.options.compress.filter(|_| offer.compressed && accepted.decompresses);
             let feed = content.start(accepted, self.verified.subscribe()).await?;
             drop(hashing);
             let Some(feed) = feed else {
@@ -99,7 +104,7 @@ impl SendSession {
             let verdict = tokio::select! {
                 biased;
                 verdict = &mut verdict => verdict,
-                Err(error) = self.send_content(connection, &mut send, feed, requested) => match error {
+                Err(error) = self.send_content(connection, &mut send, (feed, level), requested) => match error {
                     // The receiver has stopped reading, and sends the reason.
                     TransferError::Lost(StreamError::Stopped(_)) => verdict.await,
                     error => Err(error),
@@ -197,16 +202,17 @@ impl SendSession {
         }
     }
 
-    /// Sends the content and requested repairs until the future is dropped.
+    /// Sends the content and requested repairs until the future is dropped. `level` is that of the compression.
     async fn send_content(
         &self,
         connection: &Connection,
         send: &mut SendStream,
-        mut feed: impl Feed,
+        (mut feed, level): (impl Feed, Option<i32>),
         mut repairs: mpsc::Receiver<(u64, Bytes)>,
     ) -> Result<Infallible, TransferError> {
         let mut pace = RateLimiter::new(self.options.rate_limit);
         let mut transit = InTransit::new(self.verified.subscribe());
+        let mut compressor = BlockCompressor::new(level, self.options.rate_limit);
         let mut next = None;
         loop {
             let ready = async {
@@ -240,6 +246,7 @@ impl SendSession {
             let Some(next) = next.take() else { continue };
             match next {
                 Next::Block(block) => {
+                    let block = compressor.encode(&self.shared.executor, connection, block).await;
                     transit.add(block.end(), block.sent_len() as u64);
                     self.send_block(send, block, &mut pace).await?;
                 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_transfer::{
-    Digest, EntryOutcome, Exclude, Existing, Pipe, Progress, ProgressFn, TreeReport, decode_name,
+    Digest, EntryOutcome, Exclude, Existing, Pipe, Progress, ProgressFn, SendOptions, TreeReport, decode_name,
 };
 use octopii_transport::{Address, ConnectError};
 
@@ -124,6 +124,12 @@ impl Fetch {
     pub fn compress(mut self, level: impl Into<Option<i32>>) -> Self {
         self.compress = level.into();
         self
+    }
+
+    /// Lets the peer compress while the link or the rate limit is the bottleneck and the content shrinks. Replaces
+    /// [`compress`](Self::compress). A peer of version 0.1.0 does not compress then.
+    pub fn compress_auto(self) -> Self {
+        self.compress(SendOptions::COMPRESS_AUTO)
     }
 
     /// Maximum rate in bytes per second, as sent. 0 is no limit, and the default.

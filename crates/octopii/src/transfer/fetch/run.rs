@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_rpc::{Code, Responses, Status};
-use octopii_transfer::{Digest, TransferError};
+use octopii_transfer::{Digest, SendOptions, TransferError};
 use octopii_transport::{Address, Backoff, Executor};
 use serde::de::DeserializeOwned;
 
@@ -178,7 +178,7 @@ impl Fetch {
     async fn call(
         &self,
         peer: SocketAddr,
-        request: PullRequest,
+        mut request: PullRequest,
         reports: &mut Reports,
     ) -> Result<(), FetchError> {
         let rpc = &self.node.parts.rpc;
@@ -188,6 +188,8 @@ impl Fetch {
                 if let Some(option) = request.options.first_set() {
                     return Err(FetchError::unsupported(peer, option));
                 }
+                // Version 0.1.0 knows only fixed levels.
+                request.fetch.compress.take_if(|level| *level == SendOptions::COMPRESS_AUTO);
                 let progress = rpc.server_stream(peer, FETCH, &request.fetch, LONGEST).await;
                 self.read(peer, progress, PullEvent::Progress, reports).await
             }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use octopii_transport::Connection;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -12,7 +13,8 @@ use crate::directory::messages::enqueue;
 use crate::directory::protocol::chunk::{LARGE, LARGE_AT_ONCE, chunk_meta, is_small};
 use crate::directory::protocol::{self, RECORDS, SMALL};
 use crate::directory::sender::group::{Delivery, GroupAttempt, GroupEvent, GroupLink, UnpackMessages};
-use crate::directory::sender::pack::{FileRequest, Packer, RECORD_COST, SentFile, send_large};
+use crate::directory::sender::pack::{FileRequest, RECORD_COST, SentFile, send_large};
+use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::transfer_activity::StallGuard;
 use crate::sender::session::rate_limit::RateLimiter;
 use crate::{EntryError, SendOptions, TransferError};
@@ -24,10 +26,9 @@ const TOGETHER: u64 = 16 << 20;
 pub(super) struct FileSender<'a> {
     sending: &'a TreeSender,
     out: mpsc::Sender<Bytes>,
-    /// Created when it is first needed. `None` while a blocking thread uses it.
-    packer: Option<Packer>,
-    /// Compression level of packs, if the receiver accepts compressed ones.
-    compress: Option<i32>,
+    connection: &'a Connection,
+    /// Present if the receiver accepts compressed packs, unless a blocking thread uses it.
+    compressor: Option<Compressor>,
     pace: RateLimiter,
     /// Large files that are sent to this peer only.
     large: JoinSet<(u64, Result<SentFile, EntryError>)>,
@@ -58,6 +59,7 @@ impl<'a> FileSender<'a> {
     /// Starts an attempt. `compress` is the compression level, if the receiver accepts compressed packs.
     pub(super) async fn start(
         sending: &'a TreeSender,
+        connection: &'a Connection,
         out: mpsc::Sender<Bytes>,
         compress: Option<i32>,
     ) -> Self {
@@ -86,7 +88,8 @@ impl<'a> FileSender<'a> {
             });
         }
         let pace = RateLimiter::new(options.rate_limit);
-        Self { sending, out, packer: None, compress, pace, large: JoinSet::new(), group }
+        let compressor = compress.and_then(Compressor::new);
+        Self { sending, out, connection, compressor, pace, large: JoinSet::new(), group }
     }
 
     /// Sends requested files until the receiver needs no more.
@@ -112,8 +115,7 @@ impl<'a> FileSender<'a> {
             if let Some(file) = large {
                 let in_group = self.group.as_ref().map_or(0, |group| group.large);
                 if self.large.len() + in_group < LARGE_AT_ONCE {
-                    // Relayed chunks are not compressed.
-                    match self.group.is_some() && sending.options.send.compress.is_none() {
+                    match self.group.is_some() {
                         true => self.request(vec![file]).await,
                         false => self.send_large(file),
                     }
@@ -160,14 +162,14 @@ impl<'a> FileSender<'a> {
         let sending = self.sending;
         // Waiting for the rate limit does not count as a stall.
         let working = sending.pulse.working();
-        let packer = self.packer.take();
-        let (source, compress) = (Arc::clone(&sending.source), self.compress);
-        let packing = move || {
-            let mut packer = packer.unwrap_or_else(|| source.packer(compress));
-            (packer.pack(&files), packer)
-        };
-        let ((pack, travels), packer) = sending.shared.executor.blocking(packing).await;
-        self.packer = Some(packer);
+        let len = files.iter().map(|file| file.size + RECORD_COST).sum::<u64>() as usize;
+        let rate_limit = sending.options.send.rate_limit;
+        let mut compressor =
+            self.compressor.take_if(|compressor| compressor.tune(len, self.connection, rate_limit));
+        let packer = sending.source.packer();
+        let packing = move || (packer.pack(&files, compressor.as_mut()), compressor);
+        let ((pack, travels), compressor) = sending.shared.executor.blocking(packing).await;
+        self.compressor = compressor.or(self.compressor.take());
         self.pace.take(travels as usize).await;
         sending.lock().ledger.sent_bytes += travels;
         drop(working);
