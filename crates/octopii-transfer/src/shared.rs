@@ -22,7 +22,7 @@ pub struct TransferOptions {
     /// [`Busy`](crate::FailureCode::Busy), and sent again if their sender permits retries.
     ///
     /// Each chunk takes up to 13 MiB, and up to 14 MiB more if its blocks are compressed or refer to an older
-    /// version. The windows of the transport are not included. A directory can also receive two large files at once, which take the
+    /// version. A relayed chunk keeps up to 16 MiB of such blocks. The windows of the transport are not included. A directory can also receive two large files at once, which take the
     /// memory of a chunk each.
     pub max_incoming: usize,
     /// Maximum total size of the chunks that are being received into memory, in bytes. Default: 256 MiB.
