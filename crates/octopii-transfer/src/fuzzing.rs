@@ -7,7 +7,9 @@ use bytes::Bytes;
 use crate::digest::checksum;
 use crate::directory::protocol as tree;
 use crate::protocol::blocks::compression::{Compressor, Decompressor};
+use crate::protocol::blocks::difference::{Difference, Part, Source};
 use crate::protocol::blocks::references;
+use crate::protocol::blocks::signatures::{self, Piece, PieceSize, SignRequest};
 use crate::protocol::blocks::zero_pages::ZeroPageMap;
 use crate::protocol::framing::HEADER_LEN;
 use crate::protocol::relay;
@@ -15,6 +17,9 @@ use crate::protocol::{self, Header, ResumeKey, Tag};
 use crate::receiver::partial::journal::{self, JournalHeader};
 use crate::receiver::status::finished;
 use crate::{Digest, TransferId};
+
+/// Length of the older version that messages can refer to.
+const OLDER_LEN: u64 = 1 << 32;
 
 /// Decodes one message of a chunk stream. A decoded message must be within its limits, and must survive
 /// encoding and decoding unchanged.
@@ -83,12 +88,30 @@ pub fn message(data: &[u8]) {
         Tag::Data | Tag::Content | Tag::Repair | Tag::Compressed => {}
         Tag::Sparse => sparse(body),
         Tag::SparseContent => sparse(body),
-        Tag::Pieces => {
-            if let Ok((offset, pieces)) = references::decode_pieces(body) {
-                same(references::pieces(offset, &pieces));
+        // Only version 0.1.0 reads this message.
+        Tag::Pieces => {}
+        Tag::References => parts(body),
+        Tag::Sign => {
+            if let Ok(request) = SignRequest::decode(body, OLDER_LEN) {
+                assert!(request.ranges.iter().all(|range| range.start < range.end && range.end <= OLDER_LEN));
+                assert_eq!(SignRequest::decode(&request.encode()[HEADER_LEN..], OLDER_LEN), Ok(request));
             }
         }
-        Tag::References => parts(body),
+        Tag::Signatures => {
+            if let Ok(pieces) = signatures::decode_signatures(body, 100, OLDER_LEN) {
+                assert!(pieces.len() <= 100);
+                assert!(pieces.iter().all(|piece| piece.at + u64::from(piece.len) <= OLDER_LEN));
+                let again = signatures::signatures(&pieces);
+                assert_eq!(signatures::decode_signatures(&again[HEADER_LEN..], 100, OLDER_LEN), Ok(pieces));
+            }
+        }
+        Tag::Pages => {
+            if let Ok((span, hashes)) = protocol::decode_pages(body) {
+                same(protocol::pages(span, &hashes));
+            }
+        }
+        Tag::Difference => difference(&body[..body.len() - protocol::DATA_SUFFIX]),
+        Tag::Patch => difference(body),
     }
 }
 
@@ -112,7 +135,6 @@ fn sparse(body: &[u8]) {
 
 /// Decodes the parts of a block with references: offset, length, number of parts, parts and content.
 fn parts(body: &[u8]) {
-    const OLDER_LEN: u64 = 1 << 32;
     let Some((len, rest)) = body.get(8..).and_then(<[u8]>::split_first_chunk) else { return };
     let Some((count, rest)) = rest.split_first_chunk() else { return };
     let end = usize::from(u16::from_le_bytes(*count)) * protocol::PART;
@@ -121,11 +143,28 @@ fn parts(body: &[u8]) {
     let sent = content.len().saturating_sub(protocol::DATA_SUFFIX);
     let Ok(parts) = references::decode_parts(encoded, (len, sent), OLDER_LEN) else { return };
     assert_eq!(parts.iter().map(|part| u64::from(part.len)).sum::<u64>(), len.into());
-    let is_within = |part: &references::Part| {
-        part.older.is_none_or(|older| older.saturating_add(part.len.into()) <= OLDER_LEN)
-    };
-    assert!(len <= protocol::MAX_BLOCK && parts.iter().all(is_within));
-    assert_eq!(references::encode_parts(&parts), encoded);
+    assert_within_limits(&parts);
+}
+
+/// Decodes and composes a difference: offset, table and literals.
+fn difference(body: &[u8]) {
+    let Some((offset, body)) = body.split_first_chunk() else { return };
+    let offset = u64::from_le_bytes(*offset);
+    let Ok(difference) = Difference::decode(offset, Bytes::copy_from_slice(body), OLDER_LEN) else { return };
+    assert_within_limits(&difference.parts);
+    let composed = difference.compose(&mut vec![0; difference.len()], |_, _| Some(()));
+    assert_eq!(composed.is_none(), difference.is_compressed());
+    let again = [&difference.table(offset)[..], &difference.literals].concat();
+    assert_eq!(Difference::decode(offset, again.into(), OLDER_LEN), Ok(difference));
+}
+
+fn assert_within_limits(parts: &[Part]) {
+    assert!(parts.iter().map(|part| u64::from(part.len)).sum::<u64>() <= protocol::MAX_BLOCK.into());
+    for part in parts {
+        if let Source::Older(older) = part.source {
+            assert!(older.saturating_add(part.len.into()) <= OLDER_LEN);
+        }
+    }
 }
 
 /// Decodes one message of a directory stream. The first byte selects the decoder.
@@ -228,6 +267,7 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
             attributes: Some((0o644, octopii_vfs::Timestamp { seconds: 1, nanoseconds: 2 })),
             sample: Some(digest),
             references: true,
+            differences: true,
         }),
         inode: Some(protocol::inode::Inode {
             mode: 0o4755,
@@ -240,14 +280,26 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
     let mut block = vec![0; 12_000];
     block[5000] = 1;
     let Some(pages) = ZeroPageMap::of(&block) else { return Vec::new() };
-    let acceptance =
-        protocol::Acceptance { shares: true, decompresses: true, exists: false, lists_older: true, have };
-    let piece = references::Piece { fingerprint: 1, len: 65_536 };
-    let parts = [references::Part { older: Some(9), len: 4000 }, references::Part { older: None, len: 96 }];
+    let acceptance = protocol::Acceptance {
+        shares: true,
+        decompresses: true,
+        exists: false,
+        lists_older: true,
+        older_len: Some(9),
+        have,
+    };
+    let pieces = [7, 70_000].map(|at| Piece { at, len: 4000, hash: Some(1) });
+    let parts = [(Source::Older(9), 4000), (Source::Zeroes, 128), (Source::Literal, 96)];
+    let difference = Difference::new(parts.map(|(source, len)| Part { source, len }).to_vec(), &[1; 4224]);
+    let reference = [&[9; 8][..], &[99, 0, 0, 0, 1, 0], &[0; 8], &[99, 0, 0, 0], &digest.0].concat();
     let encodings = relay::Encodings { compressed: true, references: true };
     let messages = [
-        references::pieces(7, &[piece; 3]),
-        [protocol::references_start(9, 4096, &parts, 96), vec![1; 96], digest.0.to_vec()].concat(),
+        protocol::framing::message(Tag::References, |out| out.extend(reference)),
+        SignRequest::new(1, PieceSize::MEDIUM, vec![5..9000, 70_000..80_000], OLDER_LEN).encode(),
+        signatures::signatures(&pieces),
+        [protocol::difference_start(9, &difference), vec![1; 96], digest.0.to_vec()].concat(),
+        protocol::pages(protocol::Span { offset: 4096, len: 5000 }, &[1, 2]),
+        [protocol::patch_start(9, &difference), vec![1; 96]].concat(),
         protocol::offer(&offer),
         protocol::accept(&acceptance),
         [protocol::sparse_start(9, &pages), vec![1; pages.content_len()], digest.0.to_vec()].concat(),

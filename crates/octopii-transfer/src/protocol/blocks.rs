@@ -2,14 +2,16 @@
 
 pub(crate) mod buffer_pool;
 pub(crate) mod compression;
+pub(crate) mod difference;
 pub(crate) mod references;
+pub(crate) mod signatures;
 pub(crate) mod tuner;
 pub(crate) mod zero_pages;
 
-use super::blocks::references::{Part, encode_parts};
+use super::blocks::difference::Difference;
 use super::blocks::zero_pages::ZeroPageMap;
 use super::framing::{HEADER_LEN, Malformed, Reader, message};
-use super::tags::{DATA_SUFFIX, MAX_BLOCK, Tag};
+use super::tags::{DATA_SUFFIX, MAX_BLOCK, PAGE, Tag};
 
 /// A part of the content that the receiver requests again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,6 +24,14 @@ pub(crate) fn again(span: Span) -> Vec<u8> {
     message(Tag::Again, |out| {
         out.extend_from_slice(&span.offset.to_le_bytes());
         out.extend_from_slice(&span.len.to_le_bytes());
+    })
+}
+
+/// Encodes a request for the wrong pages of a damaged block, with the hashes of all its pages.
+pub(crate) fn pages(span: Span, hashes: &[u64]) -> Vec<u8> {
+    message(Tag::Pages, |out| {
+        out.extend_from_slice(&again(span)[HEADER_LEN..]);
+        out.extend(hashes.iter().flat_map(|hash| hash.to_le_bytes()));
     })
 }
 
@@ -43,12 +53,15 @@ pub(crate) fn sparse_start(offset: u64, pages: &ZeroPageMap) -> Vec<u8> {
     start(Tag::Sparse, pages.content_len() + DATA_SUFFIX, &fields)
 }
 
-/// Encodes the start of a block of `len` bytes with references. `sent_len` bytes of content and the prefix
-/// digest must follow.
-pub(crate) fn references_start(offset: u64, len: usize, parts: &[Part], sent_len: usize) -> Vec<u8> {
-    let count = (parts.len() as u16).to_le_bytes();
-    let fields = [&offset.to_le_bytes()[..], &(len as u32).to_le_bytes(), &count, &encode_parts(parts)];
-    start(Tag::References, sent_len + DATA_SUFFIX, &fields)
+/// Encodes the start of a difference. Its literals and the prefix digest must follow.
+pub(crate) fn difference_start(offset: u64, difference: &Difference) -> Vec<u8> {
+    let fields = [&offset.to_le_bytes()[..], &difference.table(offset)];
+    start(Tag::Difference, difference.literals.len() + DATA_SUFFIX, &fields)
+}
+
+/// Encodes the start of a repair that refers to the damaged block. Its literals must follow.
+pub(crate) fn patch_start(offset: u64, patch: &Difference) -> Vec<u8> {
+    start(Tag::Patch, patch.literals.len(), &[&offset.to_le_bytes(), &patch.table(0)])
 }
 
 /// Encodes the start of a repair. `content_len` bytes of content must follow.
@@ -73,6 +86,14 @@ fn start(tag: Tag, more: usize, fields: &[&[u8]]) -> Vec<u8> {
     let len = (out.len() - HEADER_LEN + more) as u32;
     out[1..HEADER_LEN].copy_from_slice(&len.to_le_bytes());
     out
+}
+
+pub(crate) fn decode_pages(body: &[u8]) -> Result<(Span, Vec<u64>), Malformed> {
+    let mut r = Reader(body);
+    let span = decode_again(r.take(12)?)?;
+    let hashes = (0..span.len.div_ceil(PAGE as u32)).map(|_| r.u64()).collect::<Result<_, _>>()?;
+    r.end()?;
+    Ok((span, hashes))
 }
 
 pub(crate) fn decode_again(body: &[u8]) -> Result<Span, Malformed> {

@@ -93,6 +93,15 @@ pub(crate) fn put_refusal(out: &mut Vec<u8>, refusal: &Refusal) {
     out.extend_from_slice(text.as_bytes());
 }
 
+/// Appends a number in groups of 7 bits, lowest first. The highest bit of a byte states that another one follows.
+pub(crate) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
+    while value >= 0x80 {
+        out.push(value as u8 | 0x80);
+        value >>= 7;
+    }
+    out.push(value as u8);
+}
+
 pub(crate) fn put_time(out: &mut Vec<u8>, time: Timestamp) {
     out.extend_from_slice(&time.seconds.to_le_bytes());
     out.extend_from_slice(&time.nanoseconds.to_le_bytes());
@@ -133,6 +142,22 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn u64(&mut self) -> Result<u64, Malformed> {
         Ok(u64::from_le_bytes(self.array()?))
+    }
+
+    /// Reads a number of [`put_varint`].
+    pub(crate) fn varint(&mut self) -> Result<u64, Malformed> {
+        let mut value = 0;
+        for shift in (0..64).step_by(7) {
+            let byte = self.u8()?;
+            if shift == 63 && byte > 1 {
+                break;
+            }
+            value |= u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Ok(value);
+            }
+        }
+        Err(Malformed("a number has more than 64 bits"))
     }
 
     pub(crate) fn text(&mut self, n: usize) -> Result<String, Malformed> {

@@ -21,8 +21,8 @@ mod tags;
 pub(crate) mod transfer_activity;
 
 pub(crate) use self::blocks::{
-    Span, again, compressed_start, content_start, data_start, decode_again, references_start, repair_start,
-    sparse_content_start, sparse_start,
+    Span, again, compressed_start, content_start, data_start, decode_again, decode_pages, difference_start,
+    pages, patch_start, repair_start, sparse_content_start, sparse_start,
 };
 pub(crate) use self::offer::{
     Acceptance, Extension, OfferBody, ResumeKey, ResumePoint, accept, decode_accept, decode_offer, offer,
@@ -34,7 +34,7 @@ pub(crate) use self::outcome::{
 };
 pub(crate) use self::tags::{
     CHECKPOINT, COUNT, DATA_PREFIX, DATA_SUFFIX, EXTENDED_VERSION, LENGTH, MAX_BLOCK, MAX_MAP, MAX_META,
-    MAX_NAME_FIELD, MAX_PARTS, MAX_PURPOSE, PART, PIECES_AT_ONCE, Tag, VERSION,
+    MAX_NAME_FIELD, MAX_PARTS, MAX_PURPOSE, PART, PIECES_AT_ONCE, Tag, VERSION, WORTHWHILE,
 };
 
 /// Maximum number of requests for damaged blocks in one transfer.

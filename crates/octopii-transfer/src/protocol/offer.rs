@@ -31,11 +31,16 @@ const FLAG_DECOMPRESSES: u8 = 2;
 const FLAG_EXISTS: u8 = 4;
 /// Flag of the acceptance: the receiver lists the pieces of an older version.
 const FLAG_OLDER: u8 = 8;
+/// Flag of the acceptance: the receiver signs an older version on request. Its length follows.
+const FLAG_SIGNS: u8 = 16;
+/// Maximum length of an older version. The distance between two offsets must fit into an `i64`.
+const MAX_OLDER_LEN: u64 = 1 << 62;
 /// Flags of the extension.
 const FLAG_ATTRIBUTES: u8 = 1;
 const FLAG_SAMPLE: u8 = 2;
 const FLAG_REFERENCES: u8 = 4;
 const FLAG_INODE: u8 = 8;
+const FLAG_DIFFERENCES: u8 = 16;
 
 /// First message of the sender.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,8 +75,10 @@ pub(crate) struct Extension {
     /// [`sample`](super::sample::sample) of the content. The receiver can then look for an existing file with
     /// this content.
     pub(crate) sample: Option<Digest>,
-    /// Whether blocks can refer to an older version that the receiver has.
+    /// Whether a sender of version 0.1.0 can refer to an older version that the receiver has.
     pub(crate) references: bool,
+    /// Whether blocks can be differences from an older version that the receiver has.
+    pub(crate) differences: bool,
 }
 
 /// Identifies one version of a source at one receiver, across transfers.
@@ -100,8 +107,10 @@ pub(crate) struct Acceptance {
     pub(crate) decompresses: bool,
     /// Whether `have` is the whole content, in an existing file.
     pub(crate) exists: bool,
-    /// Whether blocks can refer to an older version. The receiver then lists its pieces.
+    /// Whether the receiver lists the pieces of an older version, for a sender of version 0.1.0.
     pub(crate) lists_older: bool,
+    /// Length of an older version, if blocks can be differences from it.
+    pub(crate) older_len: Option<u64>,
     pub(crate) have: ResumePoint,
 }
 
@@ -146,10 +155,11 @@ pub(crate) fn offer(offer: &OfferBody) -> Vec<u8> {
         out.extend(offer.relay.iter().flat_map(|key| key.0.to_le_bytes()));
         out.extend(offer.resume.iter().flat_map(|key| key.0));
         out.extend(offer.stored.iter().flat_map(|stored| stored.to_le_bytes()));
-        if let Some(Extension { attributes, sample, references }) = &offer.extension {
+        if let Some(Extension { attributes, sample, references, differences }) = &offer.extension {
             let mut flags = if attributes.is_some() { FLAG_ATTRIBUTES } else { 0 };
             flags |= if sample.is_some() { FLAG_SAMPLE } else { 0 };
             flags |= if *references { FLAG_REFERENCES } else { 0 };
+            flags |= if *differences { FLAG_DIFFERENCES } else { 0 };
             flags |= if offer.inode.is_some() { FLAG_INODE } else { 0 };
             out.push(flags);
             if let Some((mode, modified)) = attributes {
@@ -168,11 +178,13 @@ pub(crate) fn accept(acceptance: &Acceptance) -> Vec<u8> {
         flags |= if acceptance.decompresses { FLAG_DECOMPRESSES } else { 0 };
         flags |= if acceptance.exists { FLAG_EXISTS } else { 0 };
         flags |= if acceptance.lists_older { FLAG_OLDER } else { 0 };
+        flags |= if acceptance.older_len.is_some() { FLAG_SIGNS } else { 0 };
         out.push(flags);
         out.extend_from_slice(&acceptance.have.bytes.to_le_bytes());
         if acceptance.have.bytes > 0 {
             out.extend_from_slice(&acceptance.have.prefix.0);
         }
+        out.extend(acceptance.older_len.iter().flat_map(|len| len.to_le_bytes()));
     })
 }
 
@@ -235,10 +247,11 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
 
 fn decode_extension(r: &mut Reader<'_>) -> Result<(Extension, Option<Inode>), Malformed> {
     let flags = r.u8()?;
-    if flags & !(FLAG_ATTRIBUTES | FLAG_SAMPLE | FLAG_REFERENCES | FLAG_INODE) != 0 {
+    if flags & !(FLAG_ATTRIBUTES | FLAG_SAMPLE | FLAG_REFERENCES | FLAG_INODE | FLAG_DIFFERENCES) != 0 {
         return Err(Malformed("reserved flags are set in the extension of an offer"));
     }
-    let mut extension = Extension { references: flags & FLAG_REFERENCES != 0, ..Extension::default() };
+    let (references, differences) = (flags & FLAG_REFERENCES != 0, flags & FLAG_DIFFERENCES != 0);
+    let mut extension = Extension { references, differences, ..Extension::default() };
     if flags & FLAG_ATTRIBUTES != 0 {
         extension.attributes = Some((r.mode()?, r.time()?));
     }
@@ -251,18 +264,22 @@ fn decode_extension(r: &mut Reader<'_>) -> Result<(Extension, Option<Inode>), Ma
 pub(crate) fn decode_accept(body: &[u8]) -> Result<Acceptance, Malformed> {
     let mut r = Reader(body);
     let flags = r.u8()?;
-    if flags & !(FLAG_SHARES | FLAG_DECOMPRESSES | FLAG_EXISTS | FLAG_OLDER) != 0 {
+    if flags & !(FLAG_SHARES | FLAG_DECOMPRESSES | FLAG_EXISTS | FLAG_OLDER | FLAG_SIGNS) != 0 {
         return Err(Malformed("reserved flags are set in the acceptance"));
     }
     let have = match u64::from_le_bytes(r.array()?) {
         0 => ResumePoint::nothing(),
         bytes => ResumePoint { bytes, prefix: Digest(r.array()?) },
     };
+    let older_len = (flags & FLAG_SIGNS != 0).then(|| r.u64()).transpose()?;
+    if older_len.is_some_and(|len| !(1..=MAX_OLDER_LEN).contains(&len)) {
+        return Err(Malformed("the length of the older version is out of range"));
+    }
     r.end()?;
     let exists = flags & FLAG_EXISTS != 0;
     if !exists && !have.bytes.is_multiple_of(CHECKPOINT) {
         return Err(Malformed("the resume offset is not a multiple of 4 MiB"));
     }
     let (shares, decompresses) = (flags & FLAG_SHARES != 0, flags & FLAG_DECOMPRESSES != 0);
-    Ok(Acceptance { shares, decompresses, exists, lists_older: flags & FLAG_OLDER != 0, have })
+    Ok(Acceptance { shares, decompresses, exists, lists_older: flags & FLAG_OLDER != 0, older_len, have })
 }

@@ -43,7 +43,7 @@ impl Encodings {
     pub(crate) fn permit(self, tag: Tag) -> bool {
         match tag {
             Tag::Compressed => self.compressed,
-            Tag::References => self.references,
+            Tag::Difference => self.references,
             _ => false,
         }
     }

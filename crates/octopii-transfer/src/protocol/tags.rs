@@ -47,6 +47,14 @@ pub(crate) const MAX_PARTS: usize = 256;
 /// Maximum number of pieces in one message.
 pub(crate) const PIECES_AT_ONCE: usize = 1024;
 
+/// Maximum number of ranges in a request for signatures.
+pub(crate) const MAX_RANGES: usize = 4096;
+/// Maximum number of shortest pieces that fit into these ranges.
+pub(crate) const MAX_SIGNED_PIECES: usize = 1 << 18;
+
+/// A file of this length or less is sent without differences.
+pub(crate) const WORTHWHILE: u64 = 1 << 20;
+
 /// Maximum length of a whole block with its offset.
 const BLOCK: usize = DATA_PREFIX + MAX_BLOCK as usize;
 /// Maximum length of a block that omits something, with its offset and its length.
@@ -56,7 +64,7 @@ messages! {
     /// Types of messages.
     Tag {
         Offer = 1: OFFER_FIXED..=OFFER_FIXED + MAX_PURPOSE + MAX_NAME_FIELD + MAX_META + OFFER_OPTIONAL,
-        Accept = 2: 9..=41,
+        Accept = 2: 9..=49,
         Refuse = 3: 4..=4 + MAX_MESSAGE,
         Data = 4: DATA_PREFIX + 1 + DATA_SUFFIX..=BLOCK + DATA_SUFFIX,
         Done = 5: 40..=40,
@@ -79,5 +87,10 @@ messages! {
         References = 22: DATA_PREFIX + LENGTH + COUNT + PART + DATA_SUFFIX
             ..=SHORTENED + COUNT + MAX_PARTS * PART + DATA_SUFFIX,
         Warning = 23: 1..=MAX_MESSAGE,
+        Sign = 24: 12..=10 + MAX_RANGES * 20,
+        Signatures = 25: 0..=MAX_SIGNED_PIECES * 12,
+        Difference = 26: DATA_PREFIX + 2 + DATA_SUFFIX..=BLOCK + DATA_SUFFIX,
+        Pages = 27: 20..=12 + MAX_BLOCK as usize / PAGE * 8,
+        Patch = 28: DATA_PREFIX + 2..=BLOCK,
     }
 }

@@ -92,14 +92,26 @@ fn messages_survive_their_encoding() {
     let have = ResumePoint { bytes: 3 * CHECKPOINT, prefix: Digest::of(b"x") };
     for shares in [false, true] {
         for have in [have, ResumePoint::nothing()] {
-            let acceptance =
-                Acceptance { shares, decompresses: !shares, exists: false, lists_older: shares, have };
+            let acceptance = Acceptance {
+                shares,
+                decompresses: !shares,
+                exists: false,
+                lists_older: shares,
+                older_len: (!shares).then_some(9),
+                have,
+            };
             assert_eq!(decode_accept(split(&accept(&acceptance)).1), Ok(acceptance));
         }
     }
     let between = ResumePoint { bytes: 3 * CHECKPOINT + 1, ..have };
-    let between =
-        Acceptance { shares: false, decompresses: false, exists: false, lists_older: false, have: between };
+    let between = Acceptance {
+        shares: false,
+        decompresses: false,
+        exists: false,
+        lists_older: false,
+        older_len: None,
+        have: between,
+    };
     assert!(decode_accept(split(&accept(&between)).1).is_err());
     let span = Span { offset: 9, len: MAX_BLOCK };
     assert_eq!(decode_again(split(&again(span)).1), Ok(span));
@@ -130,8 +142,12 @@ fn messages_survive_their_encoding() {
 #[test]
 fn extension_has_the_documented_bytes() {
     let time = Timestamp { seconds: -2, nanoseconds: 3 };
-    let extension =
-        Extension { attributes: Some((0o640, time)), sample: Some(Digest([7; 32])), references: true };
+    let extension = Extension {
+        attributes: Some((0o640, time)),
+        sample: Some(Digest([7; 32])),
+        references: true,
+        differences: false,
+    };
     let extended = OfferBody { extension: Some(extension), ..sample_offer() };
     let bytes = offer(&extended);
     let expected = [&[7][..], &0o640u16.to_le_bytes(), &(-2i64).to_le_bytes(), &3u32.to_le_bytes(), &[7; 32]];

@@ -176,12 +176,19 @@ async fn prepare(
             && policy.required_digest(offer).is_none_or(|required| required == file.digest)
         {
             let have = ResumePoint { bytes: file.size, prefix: file.digest };
-            let acceptance =
-                Acceptance { shares: false, decompresses: false, exists: true, lists_older: false, have };
+            let acceptance = Acceptance {
+                shares: false,
+                decompresses: false,
+                exists: true,
+                lists_older: false,
+                older_len: None,
+                have,
+            };
             return Ok((Content::Existing(Box::new(file), level), acceptance, None));
         }
         let (vfs, path, existing) = (Arc::clone(vfs), dir.join(name), *existing);
-        let has_references = body.extension.is_some_and(|extension| extension.references);
+        let has_references =
+            body.extension.is_some_and(|extension| extension.references || extension.differences);
         let (policy, offer) = (Arc::clone(policy), Arc::clone(offer));
         let checking = move || {
             check_name_is_free(&*vfs, &path, existing)?;
@@ -211,10 +218,14 @@ async fn prepare(
     if relay_offer.is_some() {
         sink.store.expect_readers();
     }
-    let (shares, lists_older) = (relay_offer.is_some(), older.is_some());
+    let is_signed = body.extension.is_some_and(|extension| extension.differences);
+    older.iter_mut().for_each(|older| older.is_signed = is_signed);
+    let (shares, lists_older) = (relay_offer.is_some(), older.is_some() && !is_signed);
+    let older_len = older.as_ref().filter(|_| is_signed).map(|older| older.len);
     sink.checker.older = older;
     sink.archived = archived;
-    let acceptance = Acceptance { shares, decompresses, exists: false, lists_older, have: sink.have };
+    let acceptance =
+        Acceptance { shares, decompresses, exists: false, lists_older, older_len, have: sink.have };
     Ok((Content::New(sink), acceptance, relay_offer))
 }
 

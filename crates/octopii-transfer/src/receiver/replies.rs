@@ -12,6 +12,7 @@ use crate::protocol::relay::Need;
 use crate::protocol::{self, Acceptance, MAX_REPAIRS, Span};
 use crate::receiver::admission::Session;
 use crate::receiver::pipe::Pipe;
+use crate::receiver::write::older_version::OlderVersion;
 
 /// Maximum interval between progress messages.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
@@ -19,6 +20,9 @@ const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
 /// Verified bytes after which a progress message is sent at once. The sender limits the content between both
 /// sides, so it needs recent values.
 const PROGRESS_STEP: u64 = 2 << 20;
+
+/// Bytes from an older version that delay such a message, at most. They take no room between both sides.
+const OMITTED_STEP: u64 = 30 << 20;
 
 /// Blocks in the queue between network and disk. With the blocks that are read, verified or written, a
 /// transfer holds up to 13 blocks.
@@ -31,7 +35,7 @@ pub(crate) type Responding = AbortOnDropHandle<Result<(), StreamError>>;
 pub(crate) struct Requests {
     pub(crate) needs: mpsc::Sender<Need>,
     pub(crate) again: mpsc::Sender<Span>,
-    /// List of the pieces of an older version.
+    /// Messages with the pieces of an older version.
     pub(crate) pieces: mpsc::Sender<Vec<u8>>,
 }
 
@@ -42,6 +46,7 @@ pub(crate) fn respond(
     mut send: SendStream,
     acceptance: &Acceptance,
     session: &Session,
+    older: Option<OlderVersion>,
 ) -> (Responding, Requests, oneshot::Sender<Vec<u8>>) {
     let (result, mut last) = oneshot::channel::<Vec<u8>>();
     let (needs, mut needed) = mpsc::channel(1);
@@ -55,10 +60,13 @@ pub(crate) fn respond(
         let mut next_progress = Instant::now() + PROGRESS_PERIOD;
         let mut progress = verified.subscribe();
         let mut reported = *progress.borrow();
+        let omitted = || older.as_ref().map_or(0, OlderVersion::omitted);
+        let mut omitted_before = 0;
         loop {
             let advanced = async {
+                let step = || PROGRESS_STEP + OMITTED_STEP.min(omitted() - omitted_before);
                 // Cannot fail, because this task holds the sender.
-                let _ = progress.wait_for(|verified| *verified >= reported + PROGRESS_STEP).await;
+                let _ = progress.wait_for(|verified| *verified >= reported + step()).await;
             };
             tokio::select! {
                 biased;
@@ -69,9 +77,13 @@ pub(crate) fn respond(
                     return send.stopped().await.map(|_| ());
                 }
                 Some(need) = needed.recv() => send.write_all(&protocol::relay::need(&need)).await?,
-                Some(span) = wanted.recv() => send.write_all(&protocol::again(span)).await?,
+                Some(span) = wanted.recv() => {
+                    let pages = older.as_ref().and_then(|older| older.request_pages(span));
+                    send.write_all(&pages.unwrap_or_else(|| protocol::again(span))).await?;
+                }
                 _ = timeout_at(next_progress, advanced) => {
                     let before = std::mem::replace(&mut reported, *verified.borrow());
+                    omitted_before = omitted();
                     policy.progress(&offer, reported);
                     tracked.advance(reported, 0);
                     send.write_all(&protocol::progress(reported)).await?;

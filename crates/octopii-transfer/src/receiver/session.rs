@@ -154,7 +154,8 @@ impl Accepted {
         recv: &mut MessageReader,
     ) -> Stored {
         let Self { session, content, acceptance, slot } = self;
-        let (responding, requests, last) = respond(&shared.executor, send, &acceptance, &session);
+        let older = if let Content::New(sink) = &content { sink.checker.older.clone() } else { None };
+        let (responding, requests, last) = respond(&shared.executor, send, &acceptance, &session, older);
         let unanswered = (slot, last);
         let received = match content {
             Content::New(sink) => {

@@ -17,13 +17,12 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::digest::PrefixHasher;
 use crate::protocol::blocks::buffer_pool::Buffers;
-use crate::protocol::blocks::references::WORTHWHILE;
-use crate::protocol::{self, Acceptance, CHECKPOINT, OfferBody, ResumePoint, Span, Tag};
+use crate::protocol::{self, Acceptance, CHECKPOINT, OfferBody, ResumePoint, Span, Tag, WORTHWHILE};
 use crate::sender::checkpoints::{Checkpoints, content_key};
 use crate::sender::content::{Content, Feed, Next, Whole};
+use crate::sender::difference::Differ;
 use crate::sender::encoding::Block;
 use crate::sender::options::SendOptions;
-use crate::sender::references::{OlderPieces, refer_all};
 use crate::sender::source::{BlockReader, DirFile, OpenSource};
 use crate::shared::Shared;
 use crate::{ChunkSource, Digest, TransferError, encode_name};
@@ -152,12 +151,12 @@ pub(crate) struct StoredContent {
     executor: Executor,
     stored: StoredSource,
     /// Present if the receiver has an older version.
-    older: Option<Arc<OlderPieces>>,
+    differ: Option<Arc<Differ>>,
 }
 
 impl StoredContent {
     pub(crate) fn new(executor: Executor, stored: StoredSource) -> Self {
-        Self { executor, stored, older: None }
+        Self { executor, stored, differ: None }
     }
 }
 
@@ -167,7 +166,7 @@ impl Content for StoredContent {
     fn describe(&mut self, receiver: NodeId, offer: &mut OfferBody) {
         self.stored.describe(receiver, offer);
         if let Some(extension) = &mut offer.extension {
-            extension.references = self.stored.source.size() > WORTHWHILE;
+            extension.differences = self.stored.source.size() > WORTHWHILE;
         }
     }
 
@@ -177,8 +176,9 @@ impl Content for StoredContent {
         verified: watch::Receiver<u64>,
     ) -> Result<Option<BlockQueue>, TransferError> {
         let reader = self.stored.read_behind(&self.executor, accepted.have).await?;
-        self.older = accepted.lists_older.then(|| Arc::new(OlderPieces::new()));
-        let older = self.older.clone().map(|older| (older, accepted.have.bytes));
+        let (differ, requests) = accepted.older_len.map(Differ::new).unzip();
+        self.differ.clone_from(&differ);
+        let older = differ.zip(requests).map(|(differ, requests)| (differ, requests, accepted.have.bytes));
         let executor = self.executor.clone();
         Ok(reader.map(|reader| {
             let read = |blocks| read_stored(executor, Box::new(reader), blocks);
@@ -187,8 +187,7 @@ impl Content for StoredContent {
     }
 
     async fn reread(&mut self, span: Span) -> Result<Bytes, TransferError> {
-        // The older version has probably changed.
-        self.older.iter().for_each(|older| older.end());
+        self.differ.iter().for_each(|differ| differ.damaged());
         self.stored.reread(&self.executor, span).await
     }
 
@@ -200,8 +199,8 @@ impl Content for StoredContent {
     }
 
     fn handle(&mut self, tag: Tag, body: &[u8]) -> Result<(), TransferError> {
-        match &self.older {
-            Some(older) if tag == Tag::Pieces => older.add(body),
+        match &self.differ {
+            Some(differ) if tag == Tag::Signatures => differ.answer(body),
             _ => Err(TransferError::Protocol("unexpected message from the receiver")),
         }
     }
@@ -256,42 +255,54 @@ pub(crate) struct BlockQueue {
     blocks: mpsc::Receiver<Block>,
     reading: AbortOnDropHandle<Result<Whole, TransferError>>,
     _encoding: Vec<AbortOnDropHandle<()>>,
-    older: Option<Arc<OlderPieces>>,
+    /// Present if the receiver has an older version, with the requests for its signatures.
+    differ: Option<(Arc<Differ>, mpsc::Receiver<Vec<u8>>)>,
     verified: watch::Receiver<u64>,
     /// End of the blocks that have left the queue.
     taken: u64,
     is_done: bool,
 }
 
+/// The conversation about an older version, its requests, and the offset of the first block.
+type Older = (Arc<Differ>, mpsc::Receiver<Vec<u8>>, u64);
+
 impl BlockQueue {
     /// Starts reading. Then refers to the older version from this offset on, if it is given.
     fn start<F: Future<Output = Result<Whole, TransferError>> + Send + 'static>(
         executor: &Executor,
         read: impl FnOnce(mpsc::Sender<Block>) -> F,
-        older: Option<(Arc<OlderPieces>, u64)>,
+        older: Option<Older>,
         verified: watch::Receiver<u64>,
     ) -> Self {
         let (tx, mut blocks) = mpsc::channel(QUEUE);
         let reading = AbortOnDropHandle::new(executor.spawn(read(tx)));
         let mut encoding = Vec::new();
-        if let Some((older, from)) = older.clone() {
+        if let Some((differ, _, from)) = &older {
             let (shorter, referring) = mpsc::channel(QUEUE);
             let whole = std::mem::replace(&mut blocks, referring);
-            let refer = refer_all(executor.clone(), older, from, whole, shorter);
+            let refer = Arc::clone(differ).encode_all(executor.clone(), *from, whole, shorter);
             encoding.push(AbortOnDropHandle::new(executor.spawn(refer)));
         }
-        let older = older.map(|(older, _)| older);
-        Self { blocks, reading, _encoding: encoding, older, verified, taken: 0, is_done: false }
+        let differ = older.map(|(differ, requests, _)| (differ, requests));
+        Self { blocks, reading, _encoding: encoding, differ, verified, taken: 0, is_done: false }
     }
 }
 
 impl Feed for BlockQueue {
     async fn next(&mut self) -> Result<Next, TransferError> {
-        let (taken, older) = (self.taken, self.older.as_ref());
-        let max_ahead = || older.map_or(MAX_AHEAD, |older| older.max_ahead());
-        // An error means that the session has ended.
-        let _ = self.verified.wait_for(|verified| taken < verified.saturating_add(max_ahead())).await;
-        match self.blocks.recv().await {
+        let (differ, requests) = self.differ.as_mut().map(|(differ, requests)| (&*differ, requests)).unzip();
+        let (taken, max_ahead) = (self.taken, || differ.map_or(MAX_AHEAD, |differ| differ.max_ahead()));
+        let block = async {
+            // An error means that the session has ended.
+            let _ = self.verified.wait_for(|verified| taken < verified.saturating_add(max_ahead())).await;
+            self.blocks.recv().await
+        };
+        let block = tokio::select! {
+            biased;
+            Some(request) = async { requests?.recv().await } => return Ok(Next::Message(request)),
+            block = block => block,
+        };
+        match block {
             Some(block) => {
                 self.taken = block.end();
                 Ok(Next::Block(block))

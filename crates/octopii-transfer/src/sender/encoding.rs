@@ -2,7 +2,7 @@
 //!
 //! A block without its pages of zeroes is *sparse*. [`Block::new`] detects these pages. [`BlockCompressor`] then
 //! selects the smaller encoding for a receiver that decompresses. Blocks can also refer to an
-//! older version: see `references.rs`.
+//! older version: see `difference.rs`.
 
 use std::num::NonZeroU64;
 
@@ -10,10 +10,10 @@ use bytes::Bytes;
 use octopii_transport::{Connection, Executor};
 
 use crate::Digest;
+use crate::protocol;
 use crate::protocol::blocks::compression::Compressor;
-use crate::protocol::blocks::references::Part;
+use crate::protocol::blocks::difference::Difference;
 use crate::protocol::blocks::zero_pages::ZeroPageMap;
-use crate::protocol::{self, PART};
 
 /// A block of content, with the digest of the whole content up to its end.
 #[derive(Debug, Clone)]
@@ -31,8 +31,8 @@ enum BlockEncoding {
     /// Without its pages of zeroes.
     Sparse(ZeroPageMap),
     Compressed(Bytes),
-    /// Without the parts that the receiver has in an older version. The bytes are all other parts.
-    References(Vec<Part>, Bytes),
+    /// Without the parts that the receiver has in an older version.
+    Difference(Difference),
 }
 
 impl Block {
@@ -52,36 +52,27 @@ impl Block {
         match &self.encoding {
             BlockEncoding::Plain => self.content.len(),
             BlockEncoding::Sparse(pages) => pages.content_len(),
-            BlockEncoding::Compressed(sent) | BlockEncoding::References(_, sent) => sent.len(),
+            BlockEncoding::Compressed(frame) => frame.len(),
+            BlockEncoding::Difference(difference) => difference.literals.len(),
         }
     }
 
-    /// Omits the parts that the receiver has in an older version, if that reduces the bytes to send.
-    pub(crate) fn refer(&mut self, parts: Vec<Part>) {
-        let is_sent = |part: &&Part| part.older.is_none();
-        let len = parts.iter().filter(is_sent).map(|part| part.len as usize).sum::<usize>();
-        // Even a short block does not travel if the receiver has all of it.
-        let cost = if len == 0 { 0 } else { len + parts.len() * PART };
-        if cost >= self.sent_len() {
-            return;
-        }
-        // A copy, so that the rest of the block does not stay in memory until the receiver has it.
-        let (mut sent, mut at) = (Vec::with_capacity(len), 0);
-        for part in &parts {
-            let end = at + part.len as usize;
-            if part.older.is_none() {
-                sent.extend_from_slice(&self.content[at..end]);
-            }
-            at = end;
-        }
-        self.encoding = BlockEncoding::References(parts, sent.into());
+    /// Returns whether the block is a difference without literal bytes.
+    pub(crate) fn is_unchanged(&self) -> bool {
+        matches!(&self.encoding, BlockEncoding::Difference(difference) if difference.literals.is_empty())
     }
 
-    /// Compresses the block if that reduces the bytes to send. Blocks with references are not compressed.
+    /// Omits the parts that the receiver has in an older version.
+    pub(crate) fn refer(&mut self, difference: Difference) {
+        self.encoding = BlockEncoding::Difference(difference);
+    }
+
+    /// Compresses the block, or the literal bytes of its difference, if that reduces the bytes to send.
     fn compress(&mut self, compressor: &mut Compressor) {
         let before = self.sent_len();
-        if before > 0
-            && !matches!(self.encoding, BlockEncoding::References(..))
+        if let BlockEncoding::Difference(Difference { literals, .. }) = &mut self.encoding {
+            *literals = compressor.compress(literals).unwrap_or_else(|| literals.clone());
+        } else if before > 0
             && let Some(frame) = compressor.compress(&self.content).filter(|frame| frame.len() < before)
         {
             self.encoding = BlockEncoding::Compressed(frame);
@@ -98,9 +89,9 @@ impl Block {
             BlockEncoding::Compressed(frame) => {
                 (protocol::compressed_start(offset, content.len(), frame.len()), vec![frame])
             }
-            BlockEncoding::References(parts, sent) => {
-                let start = protocol::references_start(offset, content.len(), &parts, sent.len());
-                (start, Some(sent).filter(|sent| !sent.is_empty()).into_iter().collect())
+            BlockEncoding::Difference(difference) => {
+                let start = protocol::difference_start(offset, &difference);
+                (start, Some(difference.literals).filter(|sent| !sent.is_empty()).into_iter().collect())
             }
         }
     }

@@ -3,11 +3,11 @@
 pub(crate) mod block_source;
 pub(crate) mod checkpoints;
 pub(crate) mod content;
+pub(crate) mod difference;
 pub(crate) mod dry_run;
 pub(crate) mod encoding;
 pub(crate) mod options;
 pub(crate) mod progress;
-pub(crate) mod references;
 pub(crate) mod session;
 pub(crate) mod source;
 

@@ -68,9 +68,11 @@ pub(crate) struct SendSession {
     connected: AtomicBool,
     /// Whether the receiver supports only the first version of the format.
     is_older: AtomicBool,
-    /// Whether the latest offer had an inode, and whether the receiver has refused one.
+    /// Whether the latest offer had an inode.
     has_inode: AtomicBool,
-    omits_inode: AtomicBool,
+    /// Whether the latest offer had a field that version 0.1.0 lacks, and whether the receiver has refused one.
+    has_new_field: AtomicBool,
+    is_released: AtomicBool,
     /// Whether the latest offer was for a relayed chunk with encoded blocks, and whether the receiver has refused one.
     relays_encoded: AtomicBool,
     relays_plain: AtomicBool,
@@ -117,7 +119,8 @@ impl SendSession {
             connected: AtomicBool::new(false),
             is_older: AtomicBool::new(false),
             has_inode: AtomicBool::new(false),
-            omits_inode: AtomicBool::new(false),
+            has_new_field: AtomicBool::new(false),
+            is_released: AtomicBool::new(false),
             relays_encoded: AtomicBool::new(false),
             relays_plain: AtomicBool::new(false),
             other_content: AtomicU32::new(0),
@@ -283,10 +286,12 @@ impl SendSession {
                 }
                 Err(TransferError::Refused { peer, refusal })
                     if matches!(refusal.code, FailureCode::Protocol | FailureCode::UnsupportedVersion)
-                        && self.has_inode.load(Ordering::Relaxed) =>
+                        && self.has_new_field.load(Ordering::Relaxed) =>
                 {
-                    tracing::warn!(%peer, "the receiver cannot keep owners and extended attributes: update it");
-                    self.omits_inode.store(true, Ordering::Relaxed);
+                    if self.has_inode.load(Ordering::Relaxed) {
+                        tracing::warn!(%peer, "the receiver cannot keep owners and extended attributes: update it");
+                    }
+                    self.is_released.store(true, Ordering::Relaxed);
                     continue;
                 }
                 Err(TransferError::Refused { refusal, .. })

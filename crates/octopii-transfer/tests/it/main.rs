@@ -5,6 +5,7 @@
 mod basic;
 mod cancel;
 mod compressed;
+mod differences;
 mod disk;
 mod existing;
 mod file_systems;

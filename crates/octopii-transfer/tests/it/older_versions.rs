@@ -10,11 +10,14 @@ use crate::nodes::{BLOCK, Node, content, names, read};
 use crate::raw::{ACCEPT, ACK, AGAIN, FAIL, Raw, ack_body, data, done, message, opening, repair};
 use crate::tree::put;
 
-/// The longest piece. A change costs at most this number of bytes on both sides of it.
+/// The longest piece in a list for version 0.1.0.
 const PIECE: usize = 256 << 10;
 
+/// A change costs at most this number of bytes on both sides of it.
+const MARGIN: usize = 4 << 10;
+
 /// Returns a sender, and a receiver that replaces its file `f` with this content.
-fn nodes(old: &[u8]) -> (Node, Node) {
+pub(crate) fn nodes(old: &[u8]) -> (Node, Node) {
     let (a, b) = (Node::new(1), Node::new(2));
     b.transfer.receive("file", InboxPolicy::new(b.inbox()).existing(Existing::Replace));
     fs::create_dir(b.inbox()).unwrap();
@@ -54,7 +57,7 @@ async fn insertion_at_the_start_sends_only_itself() {
     let old = content(64 * BLOCK);
     let new = [content(BLOCK), old.clone()].concat();
     let receipt = send(&old, &new, file()).await;
-    assert!(receipt.sent_bytes <= (BLOCK + 2 * PIECE) as u64, "{}", receipt.sent_bytes);
+    assert!(receipt.sent_bytes <= (BLOCK + 2 * MARGIN) as u64, "{}", receipt.sent_bytes);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,7 +71,7 @@ async fn large_files_of_updated_directories_send_only_changes() {
     put(&a.tree(), "sub/large", &new);
     let report = a.send_tree(&b).await.unwrap();
     assert_eq!((report.stored, report.is_complete()), (1, true));
-    assert!(report.sent_bytes <= 2 * PIECE as u64, "{}", report.sent_bytes);
+    assert!(report.sent_bytes <= 2 * MARGIN as u64, "{}", report.sent_bytes);
     assert!(read(&b.inbox().join("tree/sub/large")) == new);
 }
 
@@ -91,13 +94,12 @@ async fn edited_files_arrive_as_they_are() {
         let new = parts.concat();
         for compress in [None, Some(1)] {
             let receipt = send(&old, &new, SendOptions { compress, ..file() }).await;
-            let most = changed + parts.len() * 2 * PIECE;
+            let most = changed + parts.len() * 2 * MARGIN;
             assert!(receipt.sent_bytes <= most as u64, "{what}: {} of {most}", receipt.sent_bytes);
         }
     }
 }
 
-/// The receiver reads only the beginning of the old file.
 #[tokio::test(flavor = "multi_thread")]
 async fn other_content_is_sent_whole() {
     let new = content(40 * BLOCK);
@@ -122,8 +124,8 @@ async fn older_version_can_change_during_the_transfer() {
     assert!(read(&b.inbox().join("f")) == new);
 }
 
-/// Version 2 and an offer of the file `f` that allows references.
-fn offer(id: u128, size: usize) -> Vec<u8> {
+/// Version 2 and an offer of the file `f` that allows references, as version 0.1.0 sends it.
+pub(crate) fn offer(id: u128, size: usize) -> Vec<u8> {
     let mut bytes = opening(id, "file", Some(size as u64), BLOCK as u32);
     bytes[0] = 2;
     bytes.push(4);

@@ -118,6 +118,25 @@ async fn resumed_transfer_refers_to_the_older_version() {
     scene.arrived_whole(&receipt);
 }
 
+/// Every long piece has a change, and the sender disappears while it still refines the rest of the file.
+#[tokio::test(flavor = "multi_thread")]
+async fn transfer_resumes_after_a_cut_during_refinement() {
+    let scene = Scene::of(content(2 * SIZE));
+    let mut old = scene.data.clone();
+    old.iter_mut().step_by(50_000).for_each(|byte| *byte ^= 1);
+    scene.b.transfer.receive("file", InboxPolicy::new(scene.b.inbox()).existing(Existing::Replace));
+    std::fs::create_dir(scene.b.inbox()).unwrap();
+    std::fs::write(scene.b.inbox().join("source"), &old).unwrap();
+    let options = SendOptions { rate_limit: std::num::NonZeroU64::new(100_000), ..SendOptions::new("file") };
+    scene.cut_with(&scene.sender(1), 8 * BLOCK, options).await;
+    assert!(read(&scene.b.inbox().join("source")) == old);
+    let receipt = scene.send(&scene.sender(3)).await;
+    assert!((8 << 20..receipt.bytes).contains(&receipt.resumed), "{}", receipt.resumed);
+    let missing = receipt.bytes - receipt.resumed;
+    assert!(receipt.sent_bytes <= missing / 50, "{} of {missing}", receipt.sent_bytes);
+    scene.arrived_whole(&receipt);
+}
+
 /// Files that can be resumed are synced during the transfer, at every requested level.
 #[tokio::test(flavor = "multi_thread")]
 async fn files_below_durable_resume() {

@@ -14,6 +14,11 @@ pub(crate) fn zeroes(len: usize) -> Bytes {
     Bytes::from_static(&ZEROES[..len])
 }
 
+/// Returns whether the content, at most one block, contains only zeroes.
+pub(crate) fn is_zero(content: &[u8]) -> bool {
+    content == &ZEROES[..content.len()]
+}
+
 /// The pages of a block. The last page can be shorter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ZeroPageMap {

@@ -22,6 +22,7 @@ use crate::receiver::state::ReceiverState;
 use crate::receiver::write::content_reader::{Expected, read_arrivals, read_confirmation};
 use crate::receiver::write::destination::{Finished, OpenDestination};
 use crate::receiver::write::existing_file::ExistingFile;
+use crate::receiver::write::signer::Signer;
 use crate::receiver::write::storage::ReceivedItem;
 use crate::{Digest, TransferError};
 
@@ -54,7 +55,11 @@ impl Receiving<'_> {
         let Self { shared, body: &OfferBody { size, block_size, relay, .. }, session, ref activity } = *self;
         let (idle, verified) = (shared.options.idle_timeout, session.registration.verified());
         let (from, required) = (sink.have.bytes, session.policy.required_digest(&session.offer));
-        let _listing = sink.checker.older.clone().map(|older| {
+        let older = sink.checker.older.clone();
+        let signer = older.clone().filter(|older| older.is_signed).map(|older| {
+            Signer::start(&shared.executor, older, size.unwrap_or(0), Arc::clone(activity), pieces.clone())
+        });
+        let _listing = older.clone().filter(|older| !older.is_signed).map(|older| {
             let list =
                 older.list(shared.executor.clone(), from, Arc::clone(verified), Arc::clone(activity), pieces);
             AbortOnDropHandle::new(shared.executor.spawn(list))
@@ -71,7 +76,7 @@ impl Receiving<'_> {
         );
         let older_len = sink.checker.older.as_ref().map_or(0, |older| older.len);
         let Some(key) = relay else {
-            let expected = Expected { from, size, block_size, compressed, older_len };
+            let expected = Expected { from, size, block_size, compressed, older, signer };
             let read = async |arrivals| read_arrivals(recv, arrivals, expected, activity, idle).await;
             return self.conclude(self.run_pipeline(pipeline, sink, read).await?, required).await;
         };

@@ -6,11 +6,14 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::protocol::blocks::references::{Part, decode_parts};
+use crate::protocol::blocks::difference::Difference;
+use crate::protocol::blocks::references::decode_parts;
 use crate::protocol::blocks::zero_pages::ZeroPageMap;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, Header, MAX_MAP, Tag};
+use crate::receiver::write::older_version::OlderVersion;
+use crate::receiver::write::signer::Signer;
 use crate::receiver::write::storage::{IncomingBlock, ReceivedEncoding, ReceivedItem};
 use crate::{Digest, FailureCode, TransferError};
 
@@ -19,7 +22,7 @@ use crate::{Digest, FailureCode, TransferError};
 pub(crate) const BLOCK_PATIENCE: u32 = 10;
 
 /// Terms of a transfer, agreed on before the first block.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub(crate) struct Expected {
     /// Offset of the first block.
     pub(crate) from: u64,
@@ -28,8 +31,10 @@ pub(crate) struct Expected {
     pub(crate) block_size: u32,
     /// Whether blocks can be compressed.
     pub(crate) compressed: bool,
-    /// Length of the older version that blocks can refer to, or 0.
-    pub(crate) older_len: u64,
+    /// Present if blocks can refer to it.
+    pub(crate) older: Option<OlderVersion>,
+    /// Present if the sender can request signatures.
+    pub(crate) signer: Option<Signer>,
 }
 
 /// Reads messages and passes them on until the stream ends, or until the receiving half
@@ -39,7 +44,7 @@ pub(crate) struct Expected {
 pub(crate) async fn read_arrivals(
     recv: &mut MessageReader,
     arrivals: mpsc::Sender<ReceivedItem>,
-    expected: Expected,
+    mut expected: Expected,
     activity: &TransferActivity,
     idle: Duration,
 ) -> Result<(), TransferError> {
@@ -47,18 +52,24 @@ pub(crate) async fn read_arrivals(
     let mut received = expected.from;
     let mut last_was_short = false;
     let mut done = false;
+    let older_len = expected.older.as_ref().map_or(0, |older| older.len);
     loop {
         // The source of a stream can be silent for any time. The idle timeout of the connection detects a dead
         // sender meanwhile.
         let awaiting_source = (expected.size.is_none() && !done).then(|| activity.working());
         let header = recv.header().await?;
         drop(awaiting_source);
+        if let (Tag::Sign, Some(signer)) = (header.tag, &mut expected.signer) {
+            signer.request(&recv.body(header).await?).await?;
+            activity.advance();
+            continue;
+        }
         let message = async {
             match header.tag {
-                Tag::Data | Tag::Sparse | Tag::Compressed | Tag::References
+                Tag::Data | Tag::Sparse | Tag::Compressed | Tag::References | Tag::Difference
                     if !done && (header.tag != Tag::Compressed || expected.compressed) =>
                 {
-                    let block = read_block(recv, header, expected.older_len, activity).await?;
+                    let block = read_block(recv, header, older_len, activity).await?;
                     if block.offset != received {
                         return Err(TransferError::Protocol("a block has the wrong offset"));
                     }
@@ -80,6 +91,13 @@ pub(crate) async fn read_arrivals(
                     let len = header.len - protocol::DATA_PREFIX;
                     let offset = read_offset(recv).await?;
                     Ok(ReceivedItem::Repair { offset, parts: recv.parts(len, activity).await? })
+                }
+                Tag::Patch => {
+                    let older = expected.older.as_ref();
+                    let older = older.ok_or(TransferError::Protocol("a patch was not requested"))?;
+                    let offset = read_offset(recv).await?;
+                    let body = recv.parts(header.len - protocol::DATA_PREFIX, activity).await?.concat();
+                    Ok(ReceivedItem::Repair { offset, parts: vec![older.patch(offset, body.into())?] })
                 }
                 Tag::Done if !done => {
                     let (size, digest) = protocol::decode_done(&recv.body(header).await?)?;
@@ -131,10 +149,16 @@ pub(crate) async fn read_block(
             encoding = ReceivedEncoding::Compressed;
             read_compressed(recv, rest, activity).await?
         }
-        Tag::References => {
-            let (parts, body) = read_references(recv, rest, older_len, activity).await?;
-            encoding = ReceivedEncoding::References(parts);
-            body
+        Tag::References | Tag::Difference => {
+            let difference = match header.tag {
+                Tag::References => read_references(recv, rest, older_len, activity).await?,
+                _ => {
+                    Difference::decode(offset, recv.parts(rest, activity).await?.concat().into(), older_len)?
+                }
+            };
+            let len = difference.len();
+            encoding = ReceivedEncoding::Difference(difference);
+            Body { parts: Vec::new(), len, wire_len: rest }
         }
         _ => Body { parts: recv.parts(rest, activity).await?, len: rest, wire_len: rest },
     };
@@ -187,13 +211,13 @@ async fn read_compressed(
     Ok(Body { parts: recv.parts(wire_len, activity).await?, len, wire_len })
 }
 
-/// Reads a block with references, without reading the older version. Not cancel-safe.
+/// Reads a block with references of version 0.1.0, without reading the older version. Not cancel-safe.
 async fn read_references(
     recv: &mut MessageReader,
     rest: usize,
     older_len: u64,
     activity: &TransferActivity,
-) -> Result<(Vec<Part>, Body), TransferError> {
+) -> Result<Difference, TransferError> {
     let len = read_length(recv).await?;
     let mut count = [0; protocol::COUNT];
     recv.read_exact(&mut count).await?;
@@ -204,9 +228,7 @@ async fn read_references(
     let mut parts = vec![0; count * protocol::PART];
     recv.read_exact(&mut parts).await?;
     let parts = decode_parts(&parts, (len, sent), older_len)?;
-    // A part needs memory too, while the block waits behind a damaged one.
-    let wire_len = sent + count * protocol::PART;
-    Ok((parts, Body { parts: recv.parts(sent, activity).await?, len: len as usize, wire_len }))
+    Ok(Difference { parts, literals: recv.parts(sent, activity).await?.concat().into() })
 }
 
 async fn read_length(recv: &mut MessageReader) -> Result<u32, TransferError> {

@@ -111,9 +111,8 @@ impl ExistingFile {
             found.filter(|found| found.has_its_metadata() || !found.has_other_names())
         };
         let mut found = executor.blocking(searching).await?;
-        // A sample misses most small changes. References find them without this pass over both files.
-        let is_older_version = offered.references
-            && size <= COVERED
+        // A sample misses most small changes. Differences find them without this pass over both files.
+        let is_older_version = (offered.differences || offered.references && size <= COVERED)
             && attributes.is_some_and(|(_, time)| time != Timestamp::from_nanos(found.version.modified_ns));
         if is_older_version || failed_syncs.contains(&found.version) {
             return None;

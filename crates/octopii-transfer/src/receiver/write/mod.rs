@@ -7,5 +7,6 @@ pub(crate) mod earlier_content;
 pub(crate) mod existing_file;
 pub(crate) mod memory_budget;
 pub(crate) mod older_version;
+pub(crate) mod signer;
 pub(crate) mod storage;
 pub(crate) mod verifier;

@@ -1,19 +1,23 @@
 //! Older version of an incoming file. Blocks can refer to it.
 
+use std::io;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use octopii_transport::Executor;
 use octopii_vfs::{FileHandle, FileKind, OpenMode, Vfs};
 use tokio::sync::{mpsc, watch};
 
+use crate::TransferError;
 use crate::protocol::blocks::buffer_pool::Buffers;
-use crate::protocol::blocks::references::{self, MAX_PIECES, Part, Piece, PieceCutter, WORTHWHILE};
+use crate::protocol::blocks::difference::{Difference, page_hashes};
+use crate::protocol::blocks::references::{self, MAX_PIECES};
+use crate::protocol::blocks::signatures::{PieceCutter, PieceSize};
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::protocol::{MAX_BLOCK, PIECES_AT_ONCE};
+use crate::protocol::{self, MAX_BLOCK, PIECES_AT_ONCE, Span, WORTHWHILE};
 
 /// Bytes that are cut into pieces per call on a blocking thread.
 const STEP: u64 = 4 << 20;
@@ -31,8 +35,21 @@ const PATIENCE: u64 = 32 << 20;
 pub(crate) struct OlderVersion {
     file: FileHandle,
     pub(crate) len: u64,
-    is_used: Arc<AtomicBool>,
+    /// Whether the sender requests signatures and sends patches. Version 0.1.0 gets a list instead.
+    pub(crate) is_signed: bool,
+    /// Bytes of composed blocks that the sender has omitted.
+    omitted: Arc<AtomicU64>,
+    damaged: Arc<Mutex<Option<Damaged>>>,
     buffers: Arc<Buffers>,
+}
+
+/// The latest damaged block. Most of it is usually right, so its repair refers to it.
+#[derive(Debug)]
+struct Damaged {
+    offset: u64,
+    content: Vec<u8>,
+    /// Hashes of its pages, until the first request for it.
+    pages: Option<Vec<u64>>,
 }
 
 impl OlderVersion {
@@ -45,34 +62,77 @@ impl OlderVersion {
     /// Returns `None` if the file is too short for references, or unreadable. Blocks the thread.
     pub(crate) fn new(file: FileHandle) -> Option<Self> {
         let len = file.len().ok().filter(|len| *len > WORTHWHILE)?;
-        Some(Self { file, len, is_used: Arc::default(), buffers: Arc::default() })
+        let (omitted, damaged, buffers) = Default::default();
+        Some(Self { file, len, is_signed: false, omitted, damaged, buffers })
     }
 
-    /// Returns the content of a block of `len` bytes. `sent` contains its parts that are no references. Returns
-    /// `None` if the older version cannot be read. Blocks the thread.
-    pub(crate) fn compose(&self, parts: &[Part], sent: &[Bytes], len: usize) -> Option<Bytes> {
-        self.is_used.store(true, Ordering::Relaxed);
-        let sent = sent.concat();
-        let mut sent = &sent[..];
+    /// Returns the content of a block, or `None` if the older version cannot be read. Blocks the thread.
+    pub(crate) fn compose(&self, difference: &Difference) -> Option<Bytes> {
+        let len = difference.len();
+        self.omitted.fetch_add((len - difference.literal_len()) as u64, Ordering::Relaxed);
         let mut block = self.buffers.take(len);
-        let mut rest = block.as_mut_slice();
-        for part in parts {
-            let (now, later) = rest.split_at_mut_checked(part.len as usize)?;
-            rest = later;
-            match part.older {
-                Some(offset) => self.file.read_exact_at(now, offset).ok()?,
-                None => {
-                    let (content, later) = sent.split_at_checked(now.len())?;
-                    now.copy_from_slice(content);
-                    sent = later;
-                }
-            }
-        }
+        difference.compose(block.as_mut_slice(), |out, offset| self.file.read_exact_at(out, offset).ok())?;
         Some(block.freeze())
     }
 
-    /// Sends the list of pieces to `messages`, for a transfer that begins at `from`. Ends early if the sender does
-    /// not use it.
+    /// Returns the number of bytes that the sender has omitted so far.
+    pub(crate) fn omitted(&self) -> u64 {
+        self.omitted.load(Ordering::Relaxed)
+    }
+
+    /// Keeps a damaged block for its repair. Blocks the thread.
+    pub(crate) fn keep_damaged(&self, offset: u64, parts: &[Bytes]) {
+        if self.is_signed {
+            let content = parts.concat();
+            *self.damaged() = Some(Damaged { offset, pages: Some(page_hashes(&content)), content });
+        }
+    }
+
+    /// Encodes the request for the wrong pages of a kept block. Returns `None` for a second request, which must
+    /// be for the whole block.
+    pub(crate) fn request_pages(&self, span: Span) -> Option<Vec<u8>> {
+        let pages = self.damaged().as_mut().filter(|damaged| damaged.offset == span.offset)?.pages.take()?;
+        Some(protocol::pages(span, &pages))
+    }
+
+    /// Applies a patch to the kept block. The result is not verified.
+    pub(crate) fn patch(&self, offset: u64, body: Bytes) -> Result<Bytes, TransferError> {
+        let damaged = self.damaged().take().filter(|damaged| damaged.offset == offset);
+        let Damaged { content, .. } = damaged.ok_or(TransferError::Protocol("a patch was not requested"))?;
+        let patch = Difference::decode(0, body, content.len() as u64)?;
+        let mut block = vec![0; patch.len()];
+        let read = |out: &mut [u8], at| {
+            out.copy_from_slice(content.get(at as usize..)?.get(..out.len())?);
+            Some(())
+        };
+        patch.compose(&mut block, read).ok_or(TransferError::Protocol("a patch lacks content"))?;
+        Ok(block.into())
+    }
+
+    fn damaged(&self) -> MutexGuard<'_, Option<Damaged>> {
+        self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads a range, and calls `found` for each piece that it completes. Blocks the thread.
+    pub(crate) fn cut(
+        &self,
+        cutter: &mut PieceCutter,
+        range: Range<u64>,
+        activity: &TransferActivity,
+        mut found: impl FnMut(u64, &[u8]),
+    ) -> io::Result<()> {
+        let mut buffer = vec![0; (range.end - range.start).min(MAX_BLOCK.into()) as usize];
+        for at in range.clone().step_by(MAX_BLOCK as usize) {
+            let bytes = &mut buffer[..(range.end - at).min(MAX_BLOCK.into()) as usize];
+            self.file.read_exact_at(bytes, at)?;
+            cutter.push(bytes, &mut found);
+            activity.work();
+        }
+        Ok(())
+    }
+
+    /// Sends the list of pieces to a sender of version 0.1.0, for a transfer that begins at `from`. Ends early if
+    /// the sender does not use it.
     pub(crate) async fn list(
         self,
         executor: Executor,
@@ -81,18 +141,24 @@ impl OlderVersion {
         activity: Arc<TransferActivity>,
         messages: mpsc::Sender<Vec<u8>>,
     ) {
-        let (mut cutter, mut listed) = (PieceCutter::default(), 0);
         let mut at = from.saturating_sub(BEFORE).min(self.len);
-        let mut start = at;
+        let (mut cutter, mut start, mut listed) = (PieceCutter::new(PieceSize::COARSE, at), at, 0);
         let is_needed = || {
             let received = verified.borrow().saturating_sub(from);
-            received < PATIENCE || self.is_used.load(Ordering::Relaxed)
+            received < PATIENCE || self.omitted() > 0
         };
         while at < self.len && listed < MAX_PIECES && is_needed() {
-            let (file, range) = (FileHandle::clone(&self.file), at..self.len.min(at + STEP));
+            let (older, activity, range) = (self.clone(), Arc::clone(&activity), at..self.len.min(at + STEP));
             at = range.end;
-            let is_last = at == self.len;
-            let cutting = move || cut(&file, &mut cutter, range, is_last).map(|pieces| (cutter, pieces));
+            let cutting = move || {
+                let mut pieces = Vec::new();
+                let mut found = |_, piece: &[u8]| pieces.push(references::entry(piece));
+                older.cut(&mut cutter, range, &activity, &mut found)?;
+                if at == older.len {
+                    cutter.finish(found);
+                }
+                Ok::<_, io::Error>((cutter, pieces))
+            };
             // The older version can be unreadable or shorter by now. The list then ends here.
             let Ok((returned, mut pieces)) = executor.blocking(cutting).await else { break };
             cutter = returned;
@@ -103,32 +169,9 @@ impl OlderVersion {
                 if messages.send(references::pieces(start, pieces)).await.is_err() {
                     return;
                 }
-                start += pieces.iter().map(|piece| u64::from(piece.len)).sum::<u64>();
+                start += pieces.iter().map(|&[.., len]| u64::from(len)).sum::<u64>();
             }
-            activity.work();
         }
         let _ = messages.send(references::pieces(start, &[])).await;
     }
-}
-
-/// Reads a part of the file and returns the pieces that end in it.
-fn cut(
-    file: &FileHandle,
-    cutter: &mut PieceCutter,
-    range: Range<u64>,
-    is_last: bool,
-) -> std::io::Result<Vec<Piece>> {
-    let (mut pieces, mut at) = (Vec::new(), range.start);
-    let mut piece = vec![0; MAX_BLOCK as usize];
-    while at < range.end {
-        let len = (range.end - at).min(piece.len() as u64);
-        let piece = &mut piece[..len as usize];
-        file.read_exact_at(piece, at)?;
-        pieces.extend(cutter.push(piece));
-        at += len;
-    }
-    if is_last {
-        pieces.extend(cutter.finish());
-    }
-    Ok(pieces)
 }

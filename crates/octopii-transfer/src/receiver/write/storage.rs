@@ -10,7 +10,7 @@ use octopii_vfs::{Timestamp, Vfs, VfsFile};
 
 use crate::error::lack_of_space;
 use crate::protocol::blocks::buffer_pool::ALIGNMENT;
-use crate::protocol::blocks::references::Part;
+use crate::protocol::blocks::difference::Difference;
 use crate::protocol::blocks::zero_pages::{Run, ZeroPageMap};
 use crate::protocol::{Span, Tag};
 use crate::receiver::partial::partial_file::PartialFile;
@@ -48,8 +48,8 @@ pub(crate) enum ReceivedEncoding {
     #[default]
     Plain,
     Compressed,
-    /// Some parts of the block are in the older version of the file.
-    References(Vec<Part>),
+    /// Some parts of the block are in the older version of the file. The block has no other content.
+    Difference(Difference),
 }
 
 /// An item from the network. Blocks come first, then the end. Repairs can come in between and after the end.

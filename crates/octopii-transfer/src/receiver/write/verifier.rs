@@ -10,6 +10,7 @@ use bytes::Bytes;
 use crate::digest::{HashState, PrefixHasher};
 use crate::protocol::Span;
 use crate::protocol::blocks::compression::Decompressor;
+use crate::protocol::blocks::difference::Difference;
 use crate::receiver::write::older_version::OlderVersion;
 use crate::receiver::write::storage::{ChunkStorage, IncomingBlock, ReceivedEncoding};
 use crate::{Digest, TransferError};
@@ -101,10 +102,7 @@ impl BlockVerifier {
                     let decompressor = self.decompressor.as_mut();
                     Some(decompressor.and_then(|d| d.decompress(&block.parts, block.len)))
                 }
-                ReceivedEncoding::References(parts) => {
-                    let older = self.older.as_ref();
-                    Some(older.and_then(|older| older.compose(&parts, &block.parts, block.len)))
-                }
+                ReceivedEncoding::Difference(difference) => Some(self.compose(difference)),
             };
             if let Some(content) = decoded {
                 // Treat an invalid block as zeroes: it is then damaged, unless its content is zeroes.
@@ -123,12 +121,21 @@ impl BlockVerifier {
                 if stop {
                     break;
                 }
+                self.older.iter().for_each(|older| older.keep_damaged(span.offset, &block.parts));
                 self.damaged = Some((waiting, 1));
                 continue;
             }
             store.push(block);
         }
         Ok((store, wrong))
+    }
+
+    fn compose(&mut self, mut difference: Difference) -> Option<Bytes> {
+        if difference.is_compressed() {
+            let len = difference.literal_len();
+            difference.literals = self.decompressor.as_mut()?.decompress(&[difference.literals], len)?;
+        }
+        self.older.as_ref()?.compose(&difference)
     }
 
     /// Verifies a repair of the damaged block and stores it.
@@ -172,8 +179,9 @@ impl BlockVerifier {
         for _ in 0..most {
             let Some(next) = self.waiting.pop_front() else { break };
             self.waiting_bytes -= next.wire_len as u64;
-            let content = Bytes::from(store.read_at(next.span)?);
-            if !self.advance(next, &[content]) {
+            let content = [Bytes::from(store.read_at(next.span)?)];
+            if !self.advance(next, &content) {
+                self.older.iter().for_each(|older| older.keep_damaged(next.span.offset, &content));
                 self.damaged = Some((next, 1));
                 return Ok(Some(next.span));
             }

@@ -2,12 +2,15 @@
 
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transport::{Connection, RecvStream, SendStream, StreamError, StreamKind};
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
 
 use super::SendSession;
+use crate::protocol::blocks::difference::Difference;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::{self, Acknowledgement, MAX_REPAIRS, OfferBody, Tag};
 use crate::sender::content::{Content, Feed, Next};
@@ -21,6 +24,14 @@ use crate::{FailureCode, TransferError};
 
 /// Capacity of the queue for requested repairs. If it is full, the receiver waits.
 const REPAIRS: usize = 2;
+
+/// Messages of unchanged blocks wait for each other, up to this length and this time. A packet for each one would
+/// cost more than its message.
+const GATHERED: usize = 1000;
+const GATHERING: Duration = Duration::from_millis(50);
+
+/// The start of the message for a repair, and its content.
+type Repair = (Vec<u8>, Bytes);
 
 impl SendSession {
     /// Transfers the content over a stream, whichever side has opened it. Returns `None` if the receiver has
@@ -38,7 +49,12 @@ impl SendSession {
         let talk = async {
             let mut offer = self.offer();
             content.describe(connection.peer().node_id, &mut offer);
-            offer.inode.take_if(|_| self.omits_inode.load(Ordering::Relaxed));
+            if self.is_released.load(Ordering::Relaxed) {
+                offer.inode = None;
+                offer.extension.iter_mut().for_each(|extension| extension.differences = false);
+            }
+            let has_differences = offer.extension.is_some_and(|extension| extension.differences);
+            self.has_new_field.store(offer.inode.is_some() || has_differences, Ordering::Relaxed);
             self.has_inode.store(offer.inode.is_some(), Ordering::Relaxed);
             if offer.relay.is_some() && self.relays_plain.load(Ordering::Relaxed) {
                 offer.compressed = false;
@@ -72,7 +88,7 @@ impl SendSession {
                 }
                 false => have <= self.size.unwrap_or(0) && (have == 0 || offer.resume.is_some()),
             };
-            if !is_expected {
+            if !is_expected || accepted.lists_older || (accepted.older_len.is_some() && !has_differences) {
                 return Err(TransferError::Protocol("the receiver has content that was not offered"));
             }
             // Hashing this content can take longer than the idle timeout.
@@ -152,7 +168,7 @@ impl SendSession {
         &self,
         recv: &mut MessageReader,
         content: &mut impl Content,
-        repairs: mpsc::Sender<(u64, Bytes)>,
+        repairs: mpsc::Sender<Repair>,
     ) -> Result<Acknowledgement, TransferError> {
         let (mut repaired, mut warnings) = (0, 0);
         loop {
@@ -179,15 +195,18 @@ impl SendSession {
                     content.progress(verified);
                     self.report(self.phase());
                 }
-                Tag::Again if repaired == MAX_REPAIRS => {
+                Tag::Again | Tag::Pages if repaired == MAX_REPAIRS => {
                     return Err(TransferError::Protocol("the receiver requested too many blocks again"));
                 }
-                Tag::Again => {
+                Tag::Again | Tag::Pages => {
                     repaired += 1;
-                    let span = protocol::decode_again(&body)?;
+                    let (span, pages) = match header.tag {
+                        Tag::Pages => protocol::decode_pages(&body)?,
+                        _ => (protocol::decode_again(&body)?, Vec::new()),
+                    };
                     tracing::warn!(peer = %self.addr, offset = span.offset, "sending a damaged block again");
                     // An error means that `send_content` has failed. Its error is the result.
-                    let _ = repairs.send((span.offset, content.reread(span).await?)).await;
+                    let _ = repairs.send(repair(span.offset, content.reread(span).await?, &pages)).await;
                 }
                 Tag::Warning if self.has_inode.load(Ordering::Relaxed) && warnings < MAX_WARNINGS => {
                     warnings += 1;
@@ -208,12 +227,13 @@ impl SendSession {
         connection: &Connection,
         send: &mut SendStream,
         (mut feed, level): (impl Feed, Option<i32>),
-        mut repairs: mpsc::Receiver<(u64, Bytes)>,
+        mut repairs: mpsc::Receiver<Repair>,
     ) -> Result<Infallible, TransferError> {
         let mut pace = RateLimiter::new(self.options.rate_limit);
         let mut transit = InTransit::new(self.verified.subscribe());
         let mut compressor = BlockCompressor::new(level, self.options.rate_limit);
         let mut next = None;
+        let (mut gathered, mut due) = (Vec::new(), Instant::now());
         loop {
             let ready = async {
                 if next.is_none() {
@@ -236,15 +256,33 @@ impl SendSession {
             };
             tokio::select! {
                 biased;
-                Some((offset, content)) = repairs.recv() => {
-                    send.write_all(&protocol::repair_start(offset, content.len())).await?;
+                Some((start, content)) = repairs.recv() => {
+                    send.write_all(&start).await?;
                     self.write(send, content, &mut pace, |_| {}).await?;
                     continue;
                 }
                 ready = ready => ready?,
+                () = sleep_until(due), if !gathered.is_empty() => {
+                    send.write_all(&std::mem::take(&mut gathered)).await?;
+                    continue;
+                }
             }
             let Some(next) = next.take() else { continue };
+            let is_unchanged = matches!(&next, Next::Block(block) if block.is_unchanged());
+            if !gathered.is_empty() && (!is_unchanged || gathered.len() >= GATHERED) {
+                send.write_all(&std::mem::take(&mut gathered)).await?;
+            }
             match next {
+                Next::Block(block) if is_unchanged => {
+                    if gathered.is_empty() {
+                        due = Instant::now() + GATHERING;
+                    }
+                    let (end, prefix) = (block.end(), block.prefix);
+                    gathered.extend(block.message().0.into_iter().chain(prefix.0));
+                    self.sent.store(end, Ordering::Relaxed);
+                    self.activity.advance();
+                    self.report(Phase::Sending);
+                }
                 Next::Block(block) => {
                     let block = compressor.encode(&self.shared.executor, connection, block).await;
                     transit.add(block.end(), block.sent_len() as u64);
@@ -329,5 +367,14 @@ impl SendSession {
             }
             Some(_) => Ok(ack),
         }
+    }
+}
+
+/// Encodes the repair of a block. Omits the pages that have the given hashes at the receiver.
+fn repair(offset: u64, content: Bytes, pages: &[u64]) -> Repair {
+    let patch = (!pages.is_empty()).then(|| Difference::patch(&content, pages));
+    match patch.filter(|patch| patch.table(0).len() + patch.literals.len() < content.len()) {
+        Some(patch) => (protocol::patch_start(offset, &patch), patch.literals),
+        None => (protocol::repair_start(offset, content.len()), content),
     }
 }

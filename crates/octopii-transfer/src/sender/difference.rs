@@ -1,0 +1,210 @@
+//! Encodes blocks as differences from an older version that a receiver has.
+//!
+//! The sender asks for signatures, and the receiver only answers. Blocks pass three steps in batches:
+//! `search` finds long pieces, and `batch` examines the gaps between them twice, with shorter pieces. Each step
+//! works on another batch, so their round trips overlap.
+
+mod batch;
+mod index;
+mod requests;
+mod search;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
+
+use octopii_transport::Executor;
+use tokio::sync::mpsc;
+
+use self::batch::{Batch, Gap};
+use self::requests::{Answer, Requests};
+use self::search::Search;
+use crate::TransferError;
+use crate::protocol::blocks::signatures::PieceSize;
+use crate::sender::encoding::Block;
+
+/// Content of a batch in bytes. A transfer holds up to six batches.
+const BATCH: usize = 8 << 20;
+
+/// Maximum distance between the sent and the verified content, in bytes. If the older version changes, all
+/// references behind the verified content are damaged. The receiver can request
+/// [`MAX_REPAIRS`](crate::protocol::MAX_REPAIRS) blocks again.
+const MAX_AHEAD: u64 = 192 << 20;
+
+/// The same limit after such a change. The receiver stores this content until it has the damaged blocks again.
+const MAX_AHEAD_OF_REPAIRS: u64 = 32 << 20;
+
+/// Number of damaged blocks after which the older version counts as changed.
+const MAX_DAMAGED: usize = 32;
+
+/// The finest signatures cost 2 % of the content. A transfer can examine this number of bytes with them. Each byte
+/// that they save allows [`REWARD`] more.
+const ALLOWANCE: i64 = 8 << 20;
+const REWARD: i64 = 16;
+const MAX_ALLOWANCE: i64 = 64 << 20;
+
+/// Without an allowance, one part in this number of the gaps is still examined. The content can change its nature.
+const RETRY: u64 = 32;
+
+/// The conversation with one receiver about its older version.
+#[derive(Debug)]
+pub(crate) struct Differ {
+    requests: Requests,
+    damaged: AtomicUsize,
+    allowance: AtomicI64,
+}
+
+/// A batch whose gaps wait for signatures.
+struct Waiting {
+    batch: Batch,
+    gaps: Vec<Gap>,
+    size: PieceSize,
+    answer: Answer,
+}
+
+impl Differ {
+    /// Starts a conversation about an older version of this length.
+    ///
+    /// The caller must send the messages of the returned queue to the receiver, also while it waits for blocks.
+    pub(crate) fn new(older_len: u64) -> (Arc<Self>, mpsc::Receiver<Vec<u8>>) {
+        let (requests, messages) = Requests::new(older_len);
+        (Arc::new(Self { requests, damaged: AtomicUsize::new(0), allowance: ALLOWANCE.into() }), messages)
+    }
+
+    /// Processes a message with signatures.
+    pub(crate) fn answer(&self, body: &[u8]) -> Result<(), TransferError> {
+        self.requests.answer(body)
+    }
+
+    /// Counts a damaged block. A few are false matches or small changes of the older version, and have no effect.
+    pub(crate) fn damaged(&self) {
+        if self.damaged.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_DAMAGED {
+            self.stop();
+        }
+    }
+
+    /// Ends the conversation. The remaining blocks pass unchanged.
+    pub(crate) fn stop(&self) {
+        self.requests.stop();
+    }
+
+    /// Returns the maximum distance between the sent and the verified content, in bytes.
+    pub(crate) fn max_ahead(&self) -> u64 {
+        if self.requests.is_stopped() { MAX_AHEAD_OF_REPAIRS } else { MAX_AHEAD }
+    }
+
+    /// Encodes consecutive blocks, of which the first begins at `from`.
+    ///
+    /// Ends after the last block, or when the receiving half of `encoded` is dropped.
+    pub(crate) async fn encode_all(
+        self: Arc<Self>,
+        executor: Executor,
+        from: u64,
+        blocks: mpsc::Receiver<Block>,
+        encoded: mpsc::Sender<Block>,
+    ) {
+        let ((searched, medium), (refined, fine)) = (mpsc::channel(1), mpsc::channel(1));
+        tokio::join!(
+            self.search_all(&executor, from, blocks, searched),
+            self.refine_all(&executor, medium, refined),
+            self.finish_all(&executor, fine, encoded),
+        );
+    }
+
+    async fn search_all(
+        &self,
+        executor: &Executor,
+        from: u64,
+        mut blocks: mpsc::Receiver<Block>,
+        next: mpsc::Sender<Waiting>,
+    ) {
+        let mut search = Search::start(executor, &self.requests, from).await;
+        loop {
+            let (mut read, mut len) = (Vec::new(), 0);
+            while len < BATCH
+                && let Some(block) = blocks.recv().await
+            {
+                len += block.content.len();
+                read.push(block);
+            }
+            let is_last = len < BATCH;
+            let batch = search.push(read, is_last).await;
+            let gaps = batch.gaps(2 * PieceSize::MEDIUM.average());
+            if next.send(self.request(batch, gaps, PieceSize::MEDIUM).await).await.is_err() || is_last {
+                return;
+            }
+        }
+    }
+
+    async fn refine_all(
+        &self,
+        executor: &Executor,
+        mut batches: mpsc::Receiver<Waiting>,
+        next: mpsc::Sender<Waiting>,
+    ) {
+        while let Some(waiting) = batches.recv().await {
+            let (batch, _) = self.refine(executor, waiting).await;
+            let gaps = self.afford(batch.gaps(PieceSize::FINE.average()));
+            if next.send(self.request(batch, gaps, PieceSize::FINE).await).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn finish_all(
+        &self,
+        executor: &Executor,
+        mut batches: mpsc::Receiver<Waiting>,
+        encoded: mpsc::Sender<Block>,
+    ) {
+        while let Some(waiting) = batches.recv().await {
+            let (batch, saved) = self.refine(executor, waiting).await;
+            let room = MAX_ALLOWANCE - self.allowance.load(Ordering::Relaxed);
+            self.allowance.fetch_add(room.min(saved.cast_signed() * REWARD), Ordering::Relaxed);
+            for (mut block, difference) in executor.blocking(move || batch.encode()).await {
+                if let Some(difference) = difference.filter(|_| !self.requests.is_stopped()) {
+                    block.refer(difference);
+                }
+                if encoded.send(block).await.is_err() {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Selects the gaps for the finest pieces. A long gap is mostly new content, so only its ends are likely to match.
+    fn afford(&self, gaps: Vec<Gap>) -> Vec<Gap> {
+        let before = self.allowance.load(Ordering::Relaxed);
+        let retry = (gaps.iter().map(Gap::len).sum::<u64>() / RETRY).cast_signed();
+        let (mut left, mut selected) = (before + if before > 0 { 0 } else { retry }, Vec::new());
+        for gap in gaps {
+            if left <= 0 {
+                break;
+            }
+            let parts = if gap.len().cast_signed() <= left / 4 { vec![gap] } else { gap.ends() };
+            left -= parts.iter().map(Gap::len).sum::<u64>().cast_signed();
+            selected.extend(parts);
+        }
+        self.allowance.fetch_add(left - before, Ordering::Relaxed);
+        selected
+    }
+
+    async fn request(&self, batch: Batch, gaps: Vec<Gap>, size: PieceSize) -> Waiting {
+        let ranges = gaps.iter().flat_map(|gap| gap.older_ranges(size)).collect();
+        Waiting { batch, gaps, size, answer: self.requests.sign(size, ranges, false).await }
+    }
+
+    /// Waits for the signatures, and searches them in the gaps. Also returns the number of bytes found.
+    async fn refine(&self, executor: &Executor, waiting: Waiting) -> (Batch, u64) {
+        let Waiting { mut batch, gaps, size, answer } = waiting;
+        // An error means that no answer will come.
+        let Ok(pieces) = answer.await else { return (batch, 0) };
+        let seed = self.requests.seed;
+        let refining = move || {
+            let found = batch.refine(&gaps, size, seed, pieces);
+            (batch, found)
+        };
+        executor.blocking(refining).await
+    }
+}

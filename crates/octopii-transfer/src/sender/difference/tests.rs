@@ -1,0 +1,157 @@
+//! The sender against a receiver in memory, which counts the work that it is asked for.
+
+use bytes::Bytes;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+use crate::Digest;
+use crate::protocol::blocks::difference::Difference;
+use crate::protocol::blocks::signatures::{Piece, PieceCutter, SignRequest, signatures};
+use crate::protocol::framing::HEADER_LEN;
+use crate::protocol::{DATA_PREFIX, Tag};
+
+const MIB: usize = 1 << 20;
+
+fn noise(seed: u64, len: usize) -> Vec<u8> {
+    let mut content = vec![0; len];
+    // The generator is slow in a debug build.
+    let mut state = StdRng::seed_from_u64(seed).random::<u64>() | 1;
+    for word in content.as_chunks_mut().0 {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        *word = state.to_le_bytes();
+    }
+    content
+}
+
+#[derive(Debug, Default)]
+struct Cost {
+    /// Bytes of the encoded blocks.
+    blocks: usize,
+    /// Bytes of the requests and answers.
+    signatures: usize,
+    /// Bytes that the receiver has read for its answers.
+    signed: usize,
+}
+
+/// Encodes and decodes `new`. Both versions begin with `from` zeroes, which the receiver already has.
+async fn encode(from: u64, old: &[u8], new: &[u8]) -> Cost {
+    let older_len = from + old.len() as u64;
+    let (differ, mut requests) = Differ::new(older_len);
+    let ((source, blocks), (encoded, mut sent)) = (mpsc::channel(new.len() / MIB + 1), mpsc::channel(1));
+    for (content, offset) in new.chunks(MIB).zip((from..).step_by(MIB)) {
+        source.try_send(Block::new(offset, Bytes::copy_from_slice(content), Digest([0; 32]))).unwrap();
+    }
+    drop(source);
+    let executor = Executor::new(tokio::runtime::Handle::current());
+    executor.spawn(Arc::clone(&differ).encode_all(executor.clone(), from, blocks, encoded));
+    let (mut cost, mut decoded, mut open) = (Cost::default(), Vec::new(), None::<PieceCutter>);
+    loop {
+        tokio::select! {
+            biased;
+            Some(message) = requests.recv() => {
+                let request = SignRequest::decode(&message[HEADER_LEN..], older_len).unwrap();
+                let mut pieces = Vec::new();
+                let mut found = |at, bytes: &[u8]| pieces.push(Piece::of(at, bytes, request.seed));
+                for range in request.ranges.iter().filter(|range| range.end > from) {
+                    let (start, size) = (range.start.max(from), request.size);
+                    let continued = open.take_if(|open| request.is_open && open.continues(size, start));
+                    let mut cutter = continued.unwrap_or_else(|| PieceCutter::new(size, start));
+                    cutter.push(&old[(start - from) as usize..(range.end - from) as usize], &mut found);
+                    cost.signed += (range.end - start) as usize;
+                    match request.is_open && range.end < older_len {
+                        true => open = Some(cutter),
+                        false => cutter.finish(&mut found),
+                    }
+                }
+                let answer = signatures(&pieces);
+                cost.signatures += message.len() + answer.len();
+                differ.answer(&answer[HEADER_LEN..]).unwrap();
+            }
+            block = sent.recv() => {
+                let Some(block) = block else { break };
+                let (offset, mut content) = (block.offset, block.content.to_vec());
+                let (start, rest) = block.message();
+                let message = [start, rest.concat()].concat();
+                cost.blocks += message.len();
+                if message[0] == Tag::Difference as u8 {
+                    let body = Bytes::from(message).slice(HEADER_LEN + DATA_PREFIX..);
+                    let difference = Difference::decode(offset, body, older_len).unwrap();
+                    content = vec![1; difference.len()];
+                    let read = |out: &mut [u8], at| {
+                        out.copy_from_slice(&old[(at - from) as usize..][..out.len()]);
+                        Some(())
+                    };
+                    difference.compose(&mut content, read).unwrap();
+                }
+                decoded.extend_from_slice(&content);
+            }
+        }
+    }
+    assert!(decoded == new);
+    cost
+}
+
+#[tokio::test]
+async fn content_without_matches_is_only_sampled() {
+    let (old, new) = (noise(1, 96 * MIB), noise(2, 96 * MIB));
+    let cost = encode(0, &old, &new).await;
+    assert!(cost.signed < 30 * MIB && cost.signatures < new.len() / 2000, "{cost:?}");
+}
+
+/// The list of pieces has a limit, and the end of both versions is far behind it.
+#[tokio::test]
+async fn matches_are_found_at_any_offset_of_any_length() {
+    let old = noise(1, 200 * MIB);
+    let cost = encode(40 << 30, &old, &[b"new", &old[..]].concat()).await;
+    assert!(cost.blocks + cost.signatures < 50_000, "{cost:?}");
+}
+
+#[tokio::test]
+async fn long_changes_cost_their_new_bytes() {
+    let (old, added) = (noise(1, 64 * MIB), noise(2, 27 * MIB + 5));
+    let cases: [(&str, &[&[u8]], usize); 5] = [
+        ("a new beginning", &[&added, &old[..9 * MIB]], added.len()),
+        ("another beginning", &[&added, &old[55 * MIB + 3..]], added.len()),
+        ("a removed beginning", &[&old[50 * MIB + 9..]], 0),
+        ("a removed middle", &[&old[..3 * MIB], &old[50 * MIB + 9..]], 0),
+        ("exchanged parts", &[&old[52 * MIB..], &old[..12 * MIB]], 0),
+    ];
+    for (what, parts, changed) in cases {
+        let cost = encode(0, &old, &parts.concat()).await;
+        assert!(cost.blocks < changed + 10_000 && cost.signatures < 100_000, "{what}: {cost:?}");
+    }
+}
+
+/// Most of the content is new, in runs of 200 KiB. The finest pieces for all of it would cost 2 %.
+#[tokio::test]
+async fn refinement_stops_when_it_does_not_pay() {
+    let (old, other) = (noise(1, 48 * MIB), noise(2, 48 * MIB));
+    let mut new = old.clone();
+    for at in (0..new.len()).step_by(256 << 10) {
+        new[at..][..200 << 10].copy_from_slice(&other[at..][..200 << 10]);
+    }
+    let cost = encode(0, &old, &new).await;
+    assert!(cost.blocks < new.len() / 100 * 81 && cost.signatures < new.len() / 100, "{cost:?}");
+}
+
+#[tokio::test]
+async fn random_edits_are_decoded_and_cost_little() {
+    for seed in 0..12 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let old = noise(seed, random.random_range(MIB..10 * MIB));
+        let (mut new, mut most) = (old.clone(), 1000);
+        for n in 0..random.random_range(0..40) {
+            let [removed, added] =
+                [(); 2].map(|()| random.random_range(0..1 << 14) >> random.random_range(0..14));
+            let at = random.random_range(0..new.len() - removed);
+            let added = if random.random() { noise(seed << 8 | n | 1 << 32, added) } else { vec![0; added] };
+            most += added.len() + 3000;
+            new = [&new[..at], &added, &new[at + removed..]].concat();
+        }
+        let cost = encode(0, &old, &new).await;
+        assert!(cost.blocks < most, "{seed}: {cost:?} of {most}");
+    }
+}
