@@ -6,13 +6,14 @@ mod mounts;
 use std::ffi::{CStr, OsStr, OsString};
 use std::fs::File;
 use std::io;
+use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RawMode, ResolveFlags, StatxFlags, makedev};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, RawMode, ResolveFlags, StatxFlags, makedev};
 use rustix::io::Errno;
 
 use self::mounts::{MountId, Mounts, mount_of, mount_of_open};
@@ -59,6 +60,9 @@ const MAX_ATTEMPTS: usize = 16;
 
 /// Maximum length of a path in one system call, in bytes.
 const MAX_PATH: usize = 4095;
+
+/// Bytes of directory entries that one system call reads.
+const LIST_BUFFER: usize = 32 << 10;
 
 impl RealDir {
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
@@ -342,16 +346,20 @@ impl VfsDir for RealDir {
 
     fn list(&self, path: &Path) -> io::Result<Names> {
         let mut names = Names::default();
-        let mut dir = Dir::new(self.readable(path)?)?;
-        for entry in dir.by_ref() {
-            let entry = entry?;
+        let (fd, mut buffer) = (self.readable(path)?, [MaybeUninit::uninit(); LIST_BUFFER]);
+        let mut dir = RawDir::new(&fd, &mut buffer);
+        while let Some(entry) = dir.next() {
+            let entry = match entry {
+                Err(Errno::INTR) => continue,
+                entry => entry?,
+            };
             let name: &CStr = entry.file_name();
             if !matches!(name.to_bytes(), b"." | b"..") {
                 names.push(name.to_bytes());
             }
         }
         // A removed directory that is still open can be listed, and appears to be empty.
-        if dir.stat()?.st_nlink == 0 {
+        if rustix::fs::fstat(&fd)?.st_nlink == 0 {
             return Err(Errno::NOENT.into());
         }
         Ok(names.sorted())
