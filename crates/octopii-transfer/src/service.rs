@@ -23,7 +23,7 @@ use crate::sender::checkpoints;
 use crate::sender::options::SendOptions;
 use crate::sender::session::status_query;
 use crate::sender::{self, SendOutcome};
-use crate::shared::{Shared, TransferOptions};
+use crate::shared::{OptionalDirSync, Shared, TransferOptions};
 use crate::tracker::{self, TransferStats};
 use crate::{
     ChunkSource, Receipt, ReceivePolicy, StartError, TransferError, TransferId, TransferStatus, TreeReport,
@@ -83,7 +83,7 @@ impl Transfer {
         let shared = Arc::new(Shared {
             endpoint: endpoint.clone(),
             executor: executor.clone(),
-            vfs,
+            vfs: Arc::new(OptionalDirSync(vfs)),
             options,
             tracker: Default::default(),
             silent_relays: Default::default(),

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii_transport::{Endpoint, Executor};
-use octopii_vfs::Vfs;
+use octopii_vfs::{FileHandle, LockGuard, Vfs, VfsLayer};
 use tokio::time::Instant;
 
 use crate::tracker::Tracker;
@@ -99,5 +100,27 @@ pub(crate) struct Shared {
 impl fmt::Debug for Shared {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shared").field("options", &self.options).finish_non_exhaustive()
+    }
+}
+
+/// Accepts a file system that cannot sync directories. Files arrive wherever `cp` works, but the log refuses such a
+/// file system.
+#[derive(Debug)]
+pub(crate) struct OptionalDirSync(pub(crate) Arc<dyn Vfs>);
+
+impl VfsLayer for OptionalDirSync {
+    fn inner(&self) -> &dyn Vfs {
+        &*self.0
+    }
+
+    fn open_locked(&self, path: &Path) -> io::Result<(FileHandle, Box<dyn LockGuard>)> {
+        self.0.open_locked(path)
+    }
+
+    fn sync_dir(&self, path: &Path) -> io::Result<()> {
+        match self.0.sync_dir(path) {
+            Err(e) if e.kind() == io::ErrorKind::InvalidInput => Ok(()),
+            synced => synced,
+        }
     }
 }

@@ -152,7 +152,8 @@ pub trait VfsDir: Send + Sync + fmt::Debug {
     /// without these attributes ignore the call and return `Ok`.
     fn set_attributes(&self, path: &Path, mode: u32, modified: Option<Timestamp>) -> io::Result<()>;
 
-    /// Makes every earlier creation, rename and removal in a directory durable.
+    /// Makes every earlier creation, rename and removal in a directory durable. Succeeds on a file system that has
+    /// no such call.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
 
     /// Makes a file or directory durable: its content or names, its mode and its time. Its own name is durable

@@ -6,14 +6,19 @@ use std::path::{Path, PathBuf};
 use crate::content::read_whole;
 use crate::{FileKind, OpenMode, Vfs};
 
-/// Creates `path` and its missing parents, and makes every created name durable.
+/// Creates `path` and its missing parents, and makes their names durable.
+///
+/// Also syncs the name of the last directory that exists, because a killed process can have created it.
 pub fn create_dir_all_durable(vfs: &dyn Vfs, path: &Path) -> io::Result<()> {
     let mut missing = Vec::new();
     let mut at = path;
     loop {
         match vfs.metadata(at) {
             Ok(m) if m.kind == FileKind::File => return Err(io::ErrorKind::NotADirectory.into()),
-            Ok(_) => break,
+            Ok(_) => {
+                sync_existing_name(vfs, at)?;
+                break;
+            }
             Err(e) if e.kind() == io::ErrorKind::NotFound => missing.push(at),
             Err(e) => return Err(e),
         }
@@ -22,11 +27,28 @@ pub fn create_dir_all_durable(vfs: &dyn Vfs, path: &Path) -> io::Result<()> {
             _ => break,
         }
     }
-    vfs.create_dir_all(path)?;
+    if missing.is_empty() {
+        // Fails for a link that does not lead to a directory.
+        return vfs.create_dir_all(path);
+    }
+    // One at a time, so that a kill leaves only the last name unsynced.
     for dir in missing.iter().rev() {
+        vfs.create_dir_all(dir)?;
         vfs.sync_dir(parent_or_dot(dir))?;
     }
     Ok(())
+}
+
+/// Syncs the parent of an existing directory.
+///
+/// The parent can be unreadable, or on a read-only file system above a mount point. [`create_dir_all_durable`] has
+/// then never succeeded in creating the directory.
+fn sync_existing_name(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
+    match dir.file_name().map(|_| vfs.sync_dir(parent_or_dot(dir))) {
+        Some(Err(e)) if !matches!(e.kind(), InvalidInput | PermissionDenied | ReadOnlyFilesystem) => Err(e),
+        _ => Ok(()),
+    }
 }
 
 /// Reads a whole file, pipe or device. Fails with `FileTooLarge` if it is longer than `limit` bytes.

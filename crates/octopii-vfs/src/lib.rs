@@ -136,6 +136,8 @@ pub trait Vfs: Send + Sync + fmt::Debug + 'static {
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
 
     /// Makes every earlier creation, rename and removal in directory `path` durable.
+    ///
+    /// Fails with `InvalidInput` on a file system that has no such call, such as some SMB and FUSE mounts.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
 
     /// Returns the entries of a directory, sorted by name, without `.` and `..`.

@@ -78,7 +78,13 @@ impl Vfs for RealVfs {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        fallback::sync_dir(File::open(path)?)
+        File::open(path)?.sync_all().map_err(|e| match e.kind() {
+            io::ErrorKind::InvalidInput => io::Error::new(
+                e.kind(),
+                "the file system cannot sync a directory, so a power cut could lose files: use a local one",
+            ),
+            _ => e,
+        })
     }
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {

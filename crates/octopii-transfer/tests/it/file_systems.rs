@@ -14,7 +14,7 @@ use octopii_vfs::{FileHandle, FileLayer, LockGuard, OpenMode, RealVfs, Timestamp
 use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read, send_and_cut};
 use crate::recording::{Op, RecordingVfs};
 
-/// A share with mandatory locks. It has no size, no modes and no reservations.
+/// A share with mandatory locks. It has no size, no modes, no reservations and no sync of directories.
 #[derive(Debug)]
 struct Share;
 
@@ -41,6 +41,10 @@ impl VfsLayer for Share {
 
     fn free_space(&self, _: &Path) -> io::Result<u64> {
         Ok(u64::MAX)
+    }
+
+    fn sync_dir(&self, _: &Path) -> io::Result<()> {
+        Err(ErrorKind::InvalidInput.into())
     }
 }
 

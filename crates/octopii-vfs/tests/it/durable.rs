@@ -47,3 +47,12 @@ fn directories_are_created_with_their_parents() {
     std::os::unix::fs::symlink(&path, dir.path().join("link")).unwrap();
     create_dir_all_durable(&RealVfs, &dir.path().join("link")).unwrap();
 }
+
+/// procfs has no sync, like some SMB and FUSE mounts.
+#[test]
+fn missing_sync_of_directories_is_an_error() {
+    let error = RealVfs.sync_dir("/proc/self".as_ref()).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidInput);
+    assert!(error.to_string().contains("cannot sync a directory"), "{error}");
+    RealVfs.open_dir("/proc/self".as_ref()).unwrap().sync_dir("".as_ref()).unwrap();
+}

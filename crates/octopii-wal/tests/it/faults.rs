@@ -234,3 +234,35 @@ fn segment_removal_waits_for_the_durable_purge() {
         assert_eq!(log.topic("t").unwrap().read(29).unwrap().unwrap(), vec![29; 5000]);
     }
 }
+
+/// The second start finds directories that the first one has created, but not synced.
+#[test]
+fn directories_of_a_killed_first_start_survive_a_power_cut() {
+    let dir = "/data/node/wal";
+    let whole = Disk::new(0);
+    let _log = WriteAheadLog::open(dir, options(&whole)).unwrap();
+    for calls in 0..whole.calls() {
+        let disk = Disk::new(0);
+        disk.kill_after(calls);
+        drop(WriteAheadLog::open(dir, options(&disk)));
+        let disk = disk.after_kill();
+        let log = WriteAheadLog::open(dir, options(&disk)).unwrap();
+        log.topic("t").unwrap().append("kept").unwrap().wait().unwrap();
+        let log = WriteAheadLog::open(dir, options(&disk.after_crash(Survivors::Nothing))).unwrap();
+        assert_eq!(log.topics(), ["t"], "killed after {calls} calls");
+        assert_eq!(log.topic("t").unwrap().read(0).unwrap().unwrap(), "kept");
+    }
+}
+
+/// A data directory can be a mount point in a read-only image, or lie in a parent that only its owner can read.
+#[test]
+fn only_the_parent_may_lack_a_sync() {
+    use io::ErrorKind::{InvalidInput, Other, PermissionDenied};
+    let open = |sync, kind| {
+        let disk = Disk::with_dir(DIR);
+        disk.fail_nth_with(Operation::SyncDir, sync, Fault::Fail(kind));
+        WriteAheadLog::open(DIR, options(&disk)).is_ok()
+    };
+    assert_eq!([InvalidInput, PermissionDenied, Other].map(|kind| open(1, kind)), [true, true, false]);
+    assert!(!open(2, InvalidInput));
+}

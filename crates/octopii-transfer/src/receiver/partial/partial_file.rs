@@ -73,7 +73,7 @@ impl Retention {
 impl PartialFile {
     /// Creates a partial file, and its directory if that is missing.
     pub(crate) fn create(vfs: &Arc<dyn Vfs>, dir: &Path) -> Result<Self, TransferError> {
-        create_dir_all_durable(&**vfs, dir)
+        create_missing_dir(&**vfs, dir)
             .map_err(|e| TransferError::store("creating the directory", dir, e))?;
         let mut attempts = 0;
         loop {
@@ -116,7 +116,7 @@ impl PartialFile {
         dir: &Path,
         about: JournalHeader,
     ) -> Result<Option<(Self, Journal, ResumedContent)>, TransferError> {
-        create_dir_all_durable(&**vfs, dir)
+        create_missing_dir(&**vfs, dir)
             .map_err(|e| TransferError::store("creating the directory", dir, e))?;
         let name = crate::Digest::of(&[&b"octopii partial"[..], &about.key.0].concat());
         let stem = format!("{TEMPORARY_PREFIX}{}", HEXLOWER.encode(&name.0[..16]));
@@ -296,6 +296,14 @@ impl Drop for PartialFile {
             tracing::warn!(path = %self.path.display(), "cannot remove a temporary file: {e}");
         }
         self.remove_journal();
+    }
+}
+
+/// Creates a missing directory durably. An existing one costs no sync, because this runs for every transfer.
+pub(crate) fn create_missing_dir(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
+    match vfs.metadata(dir) {
+        Ok(found) if found.kind != FileKind::File => vfs.create_dir_all(dir),
+        _ => create_dir_all_durable(vfs, dir),
     }
 }
 
