@@ -304,3 +304,17 @@ impl ConsensusError {
         Self::Stopped(reason.to_string())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A healthy cluster returns this error too, if the node has too many requests.
+    #[test]
+    fn no_leader_names_both_causes_and_their_remedies() {
+        let message = ConsensusError::NoLeader { waited: Duration::from_secs(5) }.to_string();
+        for part in ["5s", "lack of a leader", "room in this node's queue", "majority", "fewer requests"] {
+            assert!(message.contains(part), "{message}");
+        }
+    }
+}
