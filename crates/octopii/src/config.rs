@@ -18,6 +18,8 @@ use octopii_transfer::{Existing, TransferOptions};
 use octopii_transport::{Address, EndpointOptions, Identity, JoinToken, Limits, NameRules, NodeId, Profile};
 
 pub use self::settings::{EndpointSettings, HttpSettings, Settings, WalSettings};
+#[cfg(feature = "fuzzing")]
+pub use self::value::parse_values;
 pub use self::value::{expand_home, parse_duration, parse_list, parse_size};
 
 /// Configuration of a node. Create it with [`Config::new`] and change its fields, or load it with

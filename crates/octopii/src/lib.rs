@@ -105,6 +105,9 @@ pub use bytes::Bytes;
 pub use client::Client;
 #[doc(hidden)]
 pub use compat::*;
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub use config::parse_values;
 pub use config::{
     Config, ConfigError, HttpSettings, IdentitySource, Settings, expand_home, parse_duration, parse_list,
     parse_size,

@@ -69,9 +69,44 @@ fn has_plain_numbers(text: &str) -> bool {
         && !pairs.any(|(left, right)| left.ends_with(is_numeric) && right.starts_with(is_numeric))
 }
 
+/// Parses any text as each kind of value. Returns how many of a time and a size it is. Not a part of the API.
+///
+/// # Panics
+///
+/// If a result does not parse again, or depends on the spaces around the text.
+#[cfg(any(test, feature = "fuzzing"))]
+#[cfg_attr(not(feature = "fuzzing"), expect(unreachable_pub, reason = "only the feature exports it"))]
+pub fn parse_values(text: &str) -> usize {
+    let (time, size, padded) = (parse_duration(text), parse_size(text), format!(" {text}\r\n"));
+    assert_eq!((parse_duration(&padded), parse_size(&padded)), (time, size), "{text:?}");
+    if let Some(time) = time.filter(|time| time.subsec_nanos() == 0) {
+        assert_eq!(parse_duration(&time.as_secs().to_string()), Some(time), "{text:?}");
+    }
+    if let Some(size) = size {
+        assert_eq!(parse_size(&size.to_string()), Some(size), "{text:?}");
+    }
+    let items: Vec<_> = parse_list(text).collect();
+    assert!(parse_list(&items.join(" ,")).eq(items.iter().copied()), "{text:?}");
+    usize::from(time.is_some()) + usize::from(size.is_some())
+}
+
 #[cfg(test)]
 mod tests {
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
     use super::*;
+
+    #[test]
+    fn any_text_is_parsed_or_refused() {
+        let parts = "0|1|9|30|999999999|1000000000|18446744073709551615|.|.|,| |\u{a0}|\n|_|+|-|e|E|k|M|G|iB|B|b|/s|s|ms|ns|µs|m|h|d|y|日";
+        let (parts, mut rng) = (parts.split('|').collect::<Vec<_>>(), StdRng::seed_from_u64(1));
+        let mut text = || -> String {
+            (0..rng.random_range(1..7)).map(|_| parts[rng.random_range(0..parts.len())]).collect()
+        };
+        let valid: usize = (0..50_000).map(|_| parse_values(&text())).sum();
+        assert!(valid > 1000, "{valid}");
+    }
 
     #[test]
     fn times_are_read_as_typed() {
