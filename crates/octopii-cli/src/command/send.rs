@@ -232,14 +232,20 @@ fn print_summary(output: Output, args: &Send, results: &[ItemResult], items: usi
     let good = results.iter().filter(|result| result.failure.is_none()).count();
     let skipped = results.iter().filter(|result| result.is_skipped).count();
     let verb = if args.directory.dry_run { "would be sent" } else { "sent" };
-    let others = if skipped > 0 { format!(", {skipped} skipped") } else { String::new() };
-    let mut lines =
-        vec![format!("{} of {items} {verb} to {}{others}", good - skipped, counted(peers as u64, "peer"))];
+    let unchanged = results.iter().filter(|result| result.is_unchanged).count();
+    let others = [(unchanged, "unchanged"), (skipped, "skipped")].into_iter().filter(|(count, _)| *count > 0);
+    let others = others.map(|(count, what)| format!(", {count} {what}")).collect::<Vec<_>>().concat();
+    let mut lines = vec![format!(
+        "{} of {items} {verb} to {}{others}",
+        good - skipped - unchanged,
+        counted(peers as u64, "peer")
+    )];
     for result in results {
         let digest = result.digest.map_or_else(|| "-".repeat(64), |digest| digest.to_string());
         let reason = match &result.failure {
             Some(failure) => format!("  ({failure})"),
             None if result.is_skipped => "  (skipped)".to_owned(),
+            None if result.is_unchanged => "  (unchanged)".to_owned(),
             None => String::new(),
         };
         lines.push(format!("{digest}  {}{reason}", display_path(&result.path)));
@@ -247,6 +253,7 @@ fn print_summary(output: Output, args: &Send, results: &[ItemResult], items: usi
     let items = results.iter().map(|result| {
         json!({
             "skipped": result.is_skipped,
+            "unchanged": result.is_unchanged,
             "sha256": result.digest.map(|digest| digest.to_string()),
             "error": result.failure.as_ref().map(ToString::to_string),
         })

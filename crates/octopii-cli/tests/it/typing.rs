@@ -30,6 +30,9 @@ fn a_dry_run_of_a_file_asks_the_peer_and_changes_nothing() {
     assert!(!copy.exists());
     succeeded(&home.run(&["send", "file", &address]));
     assert!(succeeded(&ask()).contains("file is unchanged"));
+    fs::write(home.path().join("new"), "").unwrap();
+    let summary = succeeded(&home.run(&["send", "-n", "file", "new", &address]));
+    assert!(summary.contains("1 of 2 would be sent to 1 peer, 1 unchanged"), "{summary}");
     content[1_234_567] = 8;
     fs::write(&file, &content).unwrap();
     failed(&ask(), 1, "exists");

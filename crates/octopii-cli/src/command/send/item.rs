@@ -43,6 +43,8 @@ pub(super) struct ItemResult {
     pub(super) digest: Option<Digest>,
     /// Whether every peer keeps what it has under this name.
     pub(super) is_skipped: bool,
+    /// Whether a dry run has found the file at every peer.
+    pub(super) is_unchanged: bool,
     pub(super) failure: Option<Failure>,
 }
 
@@ -52,7 +54,13 @@ impl Item {
     }
 
     pub(super) fn result(&self, outcome: Result<(), Failure>) -> ItemResult {
-        ItemResult { path: self.path.clone(), digest: None, is_skipped: false, failure: outcome.err() }
+        ItemResult {
+            path: self.path.clone(),
+            digest: None,
+            is_skipped: false,
+            is_unchanged: false,
+            failure: outcome.err(),
+        }
     }
 
     /// Sends the item to all peers, and prints the result of each. With `has_several`, lines contain the path.
@@ -64,7 +72,8 @@ impl Item {
     ) -> ItemResult {
         let Delivery { node, output, dry_run, .. } = *delivery;
         if dry_run && !self.is_directory() {
-            return self.result(self.ask(delivery, args, has_several).await);
+            let asked = self.ask(delivery, args, has_several).await;
+            return asked.unwrap_or_else(|failure| self.result(Err(failure)));
         }
         let advice = match self.kind {
             _ if dry_run => "stopped; a dry run changes nothing",
@@ -131,7 +140,12 @@ impl Item {
     }
 
     /// Asks all peers whether they need the file, and prints the answer of each.
-    async fn ask(&self, delivery: &mut Delivery<'_>, args: &Send, has_several: bool) -> Result<(), Failure> {
+    async fn ask(
+        &self,
+        delivery: &mut Delivery<'_>,
+        args: &Send,
+        has_several: bool,
+    ) -> Result<ItemResult, Failure> {
         let Delivery { node, output, .. } = *delivery;
         let asked = delivery.run("stopped; nothing was sent", async |peers, _| {
             let answers = self.transfer(node, peers.addresses(), args)?.would_send().await;
@@ -148,7 +162,11 @@ impl Item {
         let (has_one_peer, elapsed) = (peers.len() == 1, Duration::ZERO);
         let printer = Printer { output, path: &self.path, has_several, has_one_peer, elapsed };
         peers.iter().zip(&answers).for_each(|(peer, answer)| printer.dry_run_file(peer, answer, found.len()));
-        check_peers("file", &answers, args.quorum.map(usize::from))
+        let is_skipped = answers.iter().all(|answer| answer.as_ref().is_err_and(printer::is_skipped));
+        let outcome = check_peers("file", &answers, args.quorum.map(usize::from));
+        let is_unchanged =
+            outcome.is_ok() && !is_skipped && !answers.iter().any(|answer| matches!(answer, Ok(true)));
+        Ok(ItemResult { is_skipped, is_unchanged, ..self.result(outcome) })
     }
 
     /// Returns a transfer with the options of the command. Starts the producer of a stream.
