@@ -53,8 +53,11 @@ async fn save_file(client: &Client, path: &Path) -> Result<(String, Value), Fail
     let summary = copy(client, file.as_file_mut()).await?;
     file.as_file().sync_data().map_err(failed)?;
     file.persist_noclobber(path).map_err(|e| failed(e.error))?;
-    RealVfs.sync_dir(dir).map_err(failed)?;
-    Ok(summary)
+    match RealVfs.sync_dir(dir) {
+        // A share can lack a sync of directories.
+        Err(e) if e.kind() != io::ErrorKind::InvalidInput => Err(failed(e)),
+        _ => Ok(summary),
+    }
 }
 
 /// Writes a backup, and returns its description as text and as JSON.
