@@ -292,9 +292,8 @@ impl WritePipeline {
         if blocks.is_empty() && to_write.is_empty() {
             return Ok(());
         }
-        let Some(sink) = place.take() else { return Err(TransferError::ShuttingDown) };
-        let OpenDestination { mut checker, mut store, journal, earlier, have, block_size, level, archived } =
-            *sink;
+        let Some(mut sink) = place.take() else { return Err(TransferError::ShuttingDown) };
+        let (mut checker, mut store) = (sink.checker, sink.store);
         let safe = checker.offset();
         let writing = async {
             if to_write.is_empty() {
@@ -321,17 +320,8 @@ impl WritePipeline {
             self.executor.blocking(check).await
         };
         let (store, (checker, checked)) = tokio::join!(writing, checking);
-        let store = store?;
-        *place = Some(Box::new(OpenDestination {
-            checker,
-            store,
-            journal,
-            earlier,
-            have,
-            block_size,
-            level,
-            archived,
-        }));
+        (sink.store, sink.checker) = (store?, checker);
+        *place = Some(sink);
         let (checked, wrong) = checked?;
         self.relay_offer.iter().for_each(|relay_offer| relay_offer.keep(&checked));
         self.checked = checked;
