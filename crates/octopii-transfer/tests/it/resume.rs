@@ -528,3 +528,18 @@ async fn partial_files_expire_in_every_directory() {
     kept(&late).await;
     eventually("its end", || names(&late).is_empty()).await;
 }
+
+/// Without its name, the synced content would be lost after a power cut.
+#[tokio::test(flavor = "multi_thread")]
+async fn first_checkpoint_syncs_the_directory() {
+    let disk = RecordingVfs::default();
+    let (a, b) = (Node::new(1), Node::with(2, disk.shared(), quick()));
+    std::fs::create_dir(b.inbox()).unwrap();
+    b.open_inbox();
+    let source = ChunkSource::File(a.source("f", &content(42 * BLOCK)));
+    a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
+    let mut syncs = disk.record();
+    syncs.retain(|op| [Op::SyncData, Op::SyncDir, Op::Rename].contains(op));
+    syncs.dedup();
+    assert_eq!(syncs, [Op::SyncData, Op::SyncDir, Op::SyncData, Op::Rename, Op::SyncDir]);
+}

@@ -4,8 +4,10 @@
 //! first invalid record. `docs/formats/transfer.md` describes the file.
 
 use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use octopii_vfs::FileHandle;
+use octopii_vfs::{FileHandle, Vfs};
 
 use crate::digest::checksum;
 use crate::digest::{HashState, PrefixHasher};
@@ -57,6 +59,8 @@ pub(crate) struct Journal {
     end: u64,
     /// Number of blocks in the journal.
     blocks: u64,
+    /// Directory of the journal and its partial file, until their names are durable.
+    unsynced_dir: Option<(Arc<dyn Vfs>, PathBuf)>,
 }
 
 /// Content that an earlier transfer has received, according to its journal.
@@ -71,7 +75,7 @@ impl Journal {
         file.set_len(0)?;
         let header = encode_header(&about);
         file.write_all_at(&header, 0)?;
-        Ok(Self { about, file, end: header.len() as u64, blocks: 0 })
+        Ok(Self { about, file, end: header.len() as u64, blocks: 0, unsynced_dir: None })
     }
 
     /// Opens the journal of an earlier transfer. Returns `None` if it has no content to resume from.
@@ -97,7 +101,16 @@ impl Journal {
             return Ok(None);
         }
         entries.truncate(blocks as usize);
-        Ok(Some((Self { about, file, end: end as u64, blocks }, ResumedContent { entries })))
+        Ok(Some((
+            Self { about, file, end: end as u64, blocks, unsynced_dir: None },
+            ResumedContent { entries },
+        )))
+    }
+
+    /// Makes the first [`append`](Self::append) sync `dir` too. A power cut could otherwise lose the names of the
+    /// journal and of its partial file.
+    pub(crate) fn in_dir(self, vfs: &Arc<dyn Vfs>, dir: &Path) -> Self {
+        Self { unsynced_dir: Some((Arc::clone(vfs), dir.to_owned())), ..self }
     }
 
     /// Returns the number of content bytes that the journal covers.
@@ -124,6 +137,9 @@ impl Journal {
         let record = encode_record(&self.about, self.blocks, entries);
         self.file.write_all_at(&record, self.end)?;
         self.file.sync_data()?;
+        if let Some((vfs, dir)) = self.unsynced_dir.take() {
+            vfs.sync_dir(&dir)?;
+        }
         self.end += record.len() as u64;
         self.blocks += entries.len() as u64;
         Ok(())

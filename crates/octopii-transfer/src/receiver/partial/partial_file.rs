@@ -150,12 +150,12 @@ impl PartialFile {
             Journal::resume(about, FileHandle::clone(&journal), stored).map_err(failed)?
         {
             temporary.fate.keep();
-            return Ok(Some((temporary, journal, prefix)));
+            return Ok(Some((temporary, journal.in_dir(vfs, dir), prefix)));
         }
         // There is no valid content. Start from the beginning.
         temporary.file.set_len(0).map_err(failed)?;
         let journal = Journal::begin(about, journal).map_err(failed)?;
-        Ok(Some((temporary, journal, ResumedContent::default())))
+        Ok(Some((temporary, journal.in_dir(vfs, dir), ResumedContent::default())))
     }
 
     /// Sets whether the file is kept for resuming when this value is dropped.
