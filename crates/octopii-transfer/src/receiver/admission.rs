@@ -166,7 +166,7 @@ async fn prepare(
         if let Some(offered) = body.size.zip(body.extension)
             && let Some(file) = ExistingFile::find(
                 &shared.executor,
-                vfs,
+                &shared.resources,
                 target,
                 offered,
                 archived.clone(),

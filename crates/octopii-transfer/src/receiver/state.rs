@@ -87,6 +87,7 @@ impl ReceiverState {
             resources: Arc::new(Resources {
                 vfs: Arc::clone(vfs),
                 memory: MemoryBudget::new(options.max_memory),
+                latest_numbers: Arc::default(),
                 min_free_space: options.min_free_space,
                 max_sparse_size: options.max_sparse_size,
             }),

@@ -3,6 +3,8 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use octopii_transfer::{
@@ -10,6 +12,7 @@ use octopii_transfer::{
     TransferError,
 };
 use octopii_transport::StreamKind;
+use octopii_vfs::{Metadata, RealVfs, Vfs, VfsLayer};
 
 use crate::nodes::{BLOCK, Node, content, endpoint, eventually, names, quick};
 use crate::raw::{ACCEPT, ACK, FAIL, REFUSE, Raw, accept_body, ack_body, data, done, message, opening};
@@ -109,6 +112,35 @@ async fn newest_of_many_copies_is_not_stored_again() {
         assert_eq!(send(&a, &b, new.as_bytes()).await.unwrap().name.as_deref(), path(name));
     }
     assert_eq!(names(&b.inbox()).len(), 298);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn further_copy_costs_the_same_at_any_count() {
+    #[derive(Debug, Default)]
+    struct Counting(AtomicUsize);
+    impl VfsLayer for Counting {
+        fn inner(&self) -> &dyn Vfs {
+            &RealVfs
+        }
+
+        fn metadata(&self, path: &Path) -> std::io::Result<Metadata> {
+            self.0.fetch_add(usize::from(path.extension().is_some_and(|it| it == "txt")), Ordering::Relaxed);
+            RealVfs.metadata(path)
+        }
+    }
+    let lookups = async |copies: usize| {
+        let vfs = Arc::new(Counting::default());
+        let (a, b) = (Node::new(1), Node::with(2, Arc::clone(&vfs) as _, quick()));
+        b.open_inbox();
+        put(&b.inbox(), "f.txt", b"");
+        (1..copies).for_each(|n| put(&b.inbox(), &format!("f ({n}).txt"), b""));
+        send(&a, &b, b"searched").await.unwrap();
+        vfs.0.store(0, Ordering::Relaxed);
+        let name = send(&a, &b, b"known").await.unwrap().name;
+        assert_eq!(name.as_deref(), path(&format!("f ({}).txt", copies + 1)));
+        vfs.0.load(Ordering::Relaxed)
+    };
+    assert_eq!(lookups(50).await, lookups(2000).await);
 }
 
 /// Two files can have the same sample. The digests of the whole files decide.

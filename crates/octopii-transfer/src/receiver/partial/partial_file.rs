@@ -15,7 +15,7 @@ use octopii_vfs::{FileHandle, FileKind, LockGuard, OpenMode, Vfs, create_dir_all
 
 use crate::protocol::name::{TEMPORARY_PREFIX, check_file_name};
 use crate::receiver::partial::journal::{Journal, JournalHeader, ResumedContent};
-use crate::receiver::policy::file_name::{numbered, taken_numbers, unsupported_name};
+use crate::receiver::policy::file_name::{LatestNumbers, numbered, unsupported_name};
 use crate::{Existing, FailureCode, TransferError};
 
 mod sweep;
@@ -208,7 +208,7 @@ impl PartialFile {
     pub(crate) fn publish(
         mut self,
         name: &OsStr,
-        existing: Existing,
+        (existing, latest): (Existing, &LatestNumbers),
         durable: bool,
     ) -> Result<PathBuf, TransferError> {
         if durable {
@@ -216,9 +216,9 @@ impl PartialFile {
         }
         let path = match existing {
             Existing::Replace => self.replace(name)?,
-            Existing::KeepBoth => self.rename_to_free_name(name, NAME_ATTEMPTS)?,
+            Existing::KeepBoth => self.rename_to_free_name(name, NAME_ATTEMPTS, latest)?,
             Existing::Skip | Existing::Refuse => {
-                let renamed = self.rename_to_free_name(name, 0);
+                let renamed = self.rename_to_free_name(name, 0, latest);
                 renamed.map_err(|error| if is_taken(&error) { existing.refusal() } else { error })?
             }
         };
@@ -269,16 +269,24 @@ impl PartialFile {
     }
 
     /// Renames the file. If the name exists, tries the next number up to `attempts` times. Each attempt is atomic.
-    fn rename_to_free_name(&self, name: &OsStr, mut attempts: u32) -> Result<PathBuf, TransferError> {
+    fn rename_to_free_name(
+        &self,
+        name: &OsStr,
+        mut attempts: u32,
+        latest: &LatestNumbers,
+    ) -> Result<PathBuf, TransferError> {
         let path = |n| self.dir.join(numbered(name, n));
         let mut n = 0;
         loop {
             match self.vfs.rename_no_replace(&self.path, &path(n)) {
-                Ok(()) => return Ok(path(n)),
+                Ok(()) => {
+                    latest.set(path(0), n);
+                    return Ok(path(n));
+                }
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists && attempts > 0 => attempts -= 1,
                 Err(e) => return Err(rename_error(name, &path(n), e)),
             }
-            let taken = taken_numbers(|n| self.vfs.metadata(&path(n)).is_ok());
+            let taken = latest.taken(&path(0), |n| self.vfs.metadata(&path(n)).is_ok());
             n = taken.last().map_or(n, |last| n.max(*last)) + 1;
         }
     }

@@ -1,7 +1,10 @@
 //! Rules for file names that come from a sender.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use crate::protocol::name::MAX_NAME;
 
@@ -35,12 +38,37 @@ pub(crate) fn number_at(name: &OsStr, at: usize, n: u64) -> OsString {
     OsString::from_vec([&stem[..kept], number.as_bytes(), extension].concat())
 }
 
+/// The latest number that this node has given to each series of names, by the path without a number.
+#[derive(Debug, Default)]
+pub(crate) struct LatestNumbers(Mutex<BTreeMap<PathBuf, u64>>);
+
+impl LatestNumbers {
+    /// Maximum number of series. Beyond it, all are removed, which costs each one search.
+    const MAX: usize = 1024;
+
+    /// Like [`taken_numbers`], but tests only two names if the series still ends with the latest number.
+    pub(crate) fn taken(&self, series: &Path, mut is_taken: impl FnMut(u64) -> bool) -> Vec<u64> {
+        let latest = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(series).copied();
+        match latest {
+            Some(n) if is_taken(n) && !is_taken(n + 1) => vec![n],
+            _ => taken_numbers(is_taken),
+        }
+    }
+
+    pub(crate) fn set(&self, series: PathBuf, n: u64) {
+        let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if n > 0 && latest.insert(series, n).is_none() && latest.len() > Self::MAX {
+            latest.clear();
+        }
+    }
+}
+
 /// Searches the highest number of a series of names. Returns the taken numbers that it has met, in ascending order.
 /// The number after the last one is free.
 ///
 /// Tests the powers of two, and then the lower bits of the highest taken one: 48 names for a million copies. The
 /// first copies can be missing. After a later gap, the series continues in the gap.
-pub(crate) fn taken_numbers(mut is_taken: impl FnMut(u64) -> bool) -> Vec<u64> {
+fn taken_numbers(mut is_taken: impl FnMut(u64) -> bool) -> Vec<u64> {
     /// Consecutive free powers of two that end the search.
     const PATIENCE: u32 = 8;
     let (mut taken, mut bits) = (Vec::new(), 0);

@@ -95,6 +95,7 @@ impl OpenDestination {
                     temporary: Box::new(temporary),
                     name: decode_name(name),
                     existing: *existing,
+                    latest_numbers: Arc::clone(&with.latest_numbers),
                     attributes: announced.attributes,
                     scratch: Vec::new(),
                     crcs: BTreeMap::new(),
@@ -177,7 +178,7 @@ impl OpenDestination {
         self.store.set_keep(false);
         let digest = verified?;
         match self.store.target {
-            Target::File { temporary, name, existing, attributes, .. } => {
+            Target::File { temporary, name, existing, latest_numbers, attributes, .. } => {
                 let level = self.level.max(AckLevel::Verified);
                 let file = FileHandle::clone(temporary.file());
                 // An archived file stays private until it has its group and its ACL.
@@ -185,7 +186,8 @@ impl OpenDestination {
                     // After a crash, a later transfer or a sweep has to open the partial file.
                     set_attributes(&file, &temporary.dir().join(&name), mode | OWNER_ACCESS, modified);
                 }
-                let path = temporary.publish(&name, existing, level == AckLevel::Durable)?;
+                let path =
+                    temporary.publish(&name, (existing, &latest_numbers), level == AckLevel::Durable)?;
                 if let Some(archived) = &self.archived {
                     set_archived(&file, &path, archived, attributes);
                     if level == AckLevel::Durable {

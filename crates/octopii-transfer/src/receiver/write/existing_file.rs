@@ -13,9 +13,10 @@ use crate::digest::PrefixHasher;
 use crate::protocol::Extension;
 use crate::protocol::blocks::references::COVERED;
 use crate::protocol::sample::sample;
-use crate::receiver::policy::file_name::{numbered, taken_numbers};
+use crate::receiver::policy::file_name::numbered;
 use crate::receiver::write::archived::Archived;
 use crate::receiver::write::destination::{Finished, set_archived, set_attributes};
+use crate::receiver::write::storage::Resources;
 use crate::{AckLevel, Digest, Existing, FailureCode, Location, TransferError};
 
 /// Bytes that are hashed per call on a blocking thread.
@@ -71,7 +72,7 @@ impl ExistingFile {
     /// digest.
     pub(crate) async fn find(
         executor: &Executor,
-        vfs: &Arc<dyn Vfs>,
+        with: &Resources,
         (dir, name, existing): (&Path, &OsStr, Existing),
         (size, offered): (u64, Extension),
         archived: Option<Arc<Archived>>,
@@ -80,14 +81,15 @@ impl ExistingFile {
         let sample = offered.sample?;
         let attributes = offered.attributes.filter(|_| existing == Existing::Replace);
         let archived = archived.filter(|_| existing == Existing::Replace);
-        let (vfs, dir, name) = (Arc::clone(vfs), dir.to_owned(), name.to_owned());
+        let (vfs, dir, name) = (Arc::clone(&with.vfs), dir.to_owned(), name.to_owned());
+        let latest_numbers = Arc::clone(&with.latest_numbers);
         let searching = move || {
             let path = |n| dir.join(numbered(&name, n));
             let mut numbers = BTreeSet::from([0]);
             if existing == Existing::KeepBoth {
                 // A free name gets the file.
                 vfs.metadata(&path(0)).ok()?;
-                numbers.extend(taken_numbers(|n| vfs.metadata(&path(n)).is_ok()));
+                numbers.extend(latest_numbers.taken(&path(0), |n| vfs.metadata(&path(n)).is_ok()));
                 let last = numbers.last().copied().unwrap_or(0);
                 numbers.extend((0..last.min(COMPARED + 1)).chain(last.saturating_sub(COMPARED)..last));
             }

@@ -15,6 +15,7 @@ use crate::protocol::blocks::zero_pages::{Run, ZeroPageMap};
 use crate::protocol::{Span, Tag};
 use crate::receiver::partial::partial_file::PartialFile;
 use crate::receiver::pipe::OpenPipe;
+use crate::receiver::policy::file_name::LatestNumbers;
 use crate::receiver::write::memory_budget::{MemoryBudget, Reservation};
 use crate::{Digest, Existing, FailureCode, Refusal, TransferError};
 
@@ -80,6 +81,7 @@ pub(crate) struct Announced {
 pub(crate) struct Resources {
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) memory: Arc<MemoryBudget>,
+    pub(crate) latest_numbers: Arc<LatestNumbers>,
     /// Minimum free space on the disk, in bytes.
     pub(crate) min_free_space: u64,
     /// Maximum size of a file with holes that would not fit on the disk without them, in bytes.
@@ -102,6 +104,7 @@ pub(crate) enum Target {
         temporary: Box<PartialFile>,
         name: OsString,
         existing: Existing,
+        latest_numbers: Arc<LatestNumbers>,
         /// Permission bits and modification time, if the sender has stated them.
         attributes: Option<(u16, Timestamp)>,
         scratch: Vec<u8>,
