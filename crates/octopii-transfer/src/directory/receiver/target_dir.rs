@@ -313,7 +313,17 @@ impl Opening<'_> {
             _ if (claim.uses_empty || found.is_none() && record.is_announced()) && is_empty(base, path) => {
                 Owner::new(claim)
             }
-            (Existing::Replace, Err(_)) => return Ok(Ok(found)),
+            // Another node has sent the same named source, which stays with its first node.
+            (Existing::Replace, Err(_))
+                if found.is_some_and(|it| it.source == claim.source && it.node != claim.peer.node_id) =>
+            {
+                return Ok(Ok(found));
+            }
+            // The earlier source loses the directory. Otherwise, it could remove the new content under another policy.
+            (Existing::Replace, Err(_)) => {
+                let (source, origin, node) = (claim.source, claim.origin, claim.peer.node_id);
+                return Ok(Ok(found.map(|earlier| Owner { source, origin, node, ..earlier })));
+            }
             (Existing::Skip | Existing::Refuse, _) => return Err(to.existing.refusal()),
             (Existing::KeepBoth, ours) => return Ok(Err(ours.err().unwrap_or("it is complete"))),
         };

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
 
-use octopii_transfer::{Digest, TransferError, TransferOptions, TreeInbox, TreeOptions, TreeReport};
+use octopii_transfer::{
+    Digest, Existing, TransferError, TransferOptions, TreeInbox, TreeOptions, TreeReport,
+};
 use octopii_vfs::{FileHandle, OpenMode, RealVfs, Vfs, VfsLayer};
 
 use super::limited_dir::Limited;
@@ -97,6 +99,20 @@ async fn switched_link_updates_the_same_directory() {
     let error = mirror(&a, &a.dir.path().join("other/current"), &b).await.unwrap_err();
     assert!(error.to_string().contains("it came from another source"), "{error}");
     assert_eq!(names(&b.inbox()), ["current"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn directory_belongs_to_the_source_that_has_replaced_it() {
+    let (first, second, b) = (Node::new(1), Node::new(3), Node::new(2));
+    b.open_trees(|inbox| inbox.existing(Existing::Replace).delete(true));
+    for (sender, name) in [(&first, "first"), (&second, "second")] {
+        put(&sender.tree(), name, b"");
+        mirror(sender, &sender.tree(), &b).await.unwrap();
+    }
+    b.open_trees(|inbox| inbox.delete(true));
+    let error = mirror(&first, &first.tree(), &b).await.unwrap_err();
+    assert!(error.to_string().contains("it came from another"), "{error}");
+    assert_eq!(mirror(&second, &second.tree(), &b).await.unwrap().unchanged, 1);
 }
 
 /// A machine with the machine id in this file.
