@@ -24,7 +24,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let compared = [&archived(&file, 3)[..], &[7; 32]].concat();
     let hard_link = [&[7, 1, b'h'][..], &entry, &[3, 0], b"d/f"].concat();
     let device = [&[8, 1, b'n', 3][..], &[1; 8], &inode].concat();
-    let messages: [(u8, Vec<u8>); 17] = [
+    let messages: [(u8, Vec<u8>); 18] = [
+        (17, [entry, entry].concat()),
         (16, page(&[&directory, &compared, &archived(&end, 3), &hard_link, &archived(&link, 1), &device])),
         (20, [&[1, 0][..], b"f", &reason].concat()),
         (1, open),

@@ -63,6 +63,11 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
                 assert_eq!(protocol::decode_results(&again[HEADER_LEN..]).ok(), Some(outcomes));
             }
         }
+        Tag::Grown => {
+            if let Ok((entry, size)) = protocol::decode_grown(body) {
+                assert_eq!(&protocol::grown(entry, size)[..], message);
+            }
+        }
         Tag::End => {
             if let Ok((entries, manifest, is_complete)) = protocol::decode_end(body) {
                 assert_eq!(&protocol::end(entries, manifest, is_complete)[..], message);

@@ -83,6 +83,7 @@ messages! {
         Unpack = 14: UNPACK_FIXED..=UNPACK_FIXED + RECORDS * 8,
         Exclude = 15: 1..=Exclude::MAX_LEN,
         ExtendedPage = 16: 3..=2 + PAGE_BYTES + MAX_EXTENDED_ENTRY,
+        Grown = 17: 16..=16,
         Warning = 20: 5..=2 + MAX_REMOVED + MAX_NOT_DONE,
     }
 }
@@ -96,7 +97,7 @@ pub(crate) struct Open {
     pub(crate) id: TransferId,
     /// Identifies the source. By default, a sender can update only directories from the same source.
     pub(crate) source: [u8; 32],
-    /// Receivers of version 0.1.0 refuse its flag. With it, both sides know warnings and deep directories.
+    /// Receivers of version 0.1.0 refuse its flag. With it, both sides know warnings, growth and deep directories.
     pub(crate) origin: Option<Origin>,
     /// Whether file entries contain digests.
     pub(crate) checksum: bool,
@@ -249,6 +250,11 @@ pub(crate) fn results(outcomes: &[EntryResult]) -> Bytes {
             }
         }
     })
+}
+
+/// Encodes the new length of a wanted file.
+pub(crate) fn grown(entry: u64, size: u64) -> Bytes {
+    message(Tag::Grown, |out| out.extend([entry, size].iter().flat_map(|n| n.to_le_bytes())))
 }
 
 /// Encodes the end of the manifest. `is_complete` is whether the manifest is complete.
@@ -404,6 +410,14 @@ pub(crate) fn decode_results(body: &[u8]) -> Result<Vec<EntryResult>, Malformed>
     }
     r.end()?;
     Ok(outcomes)
+}
+
+/// Returns the entry and its new length.
+pub(crate) fn decode_grown(body: &[u8]) -> Result<(u64, u64), Malformed> {
+    let mut r = Reader(body);
+    let (entry, size) = (r.u64()?, r.u64()?);
+    r.end()?;
+    if i64::try_from(size).is_ok() { Ok((entry, size)) } else { Err(Malformed("a file is too long")) }
 }
 
 pub(crate) fn decode_end(body: &[u8]) -> Result<(u64, Digest, bool), Malformed> {

@@ -154,7 +154,7 @@ async fn prepare(
         };
         shared.executor.blocking(deciding).await?
     };
-    let level = level(&destination, body.ack, policy.least_ack())?;
+    let level = level(&destination, body.ack, policy.least_ack(), policy.syncs_later(offer))?;
     let admit =
         |inode| ArchiveRules::new(is_privileged, 0o777, Arc::clone(warnings)).admit(inode, "".as_ref());
     let archived = body.inode.clone().map(admit);
@@ -230,10 +230,15 @@ async fn prepare(
 }
 
 /// Returns the acknowledgement level of a chunk: the requested level or a higher one.
-fn level(destination: &Destination, wanted: Option<AckLevel>, least: AckLevel) -> Result<AckLevel, Refusal> {
+fn level(
+    destination: &Destination,
+    wanted: Option<AckLevel>,
+    least: AckLevel,
+    syncs_later: bool,
+) -> Result<AckLevel, Refusal> {
     match destination {
         // If the new content is not durable, a power cut can lose both the old and the new file.
-        Destination::File { existing: Existing::Replace, .. } => Ok(AckLevel::Durable),
+        Destination::File { existing: Existing::Replace, .. } if !syncs_later => Ok(AckLevel::Durable),
         Destination::File { .. } => Ok(wanted.unwrap_or(AckLevel::Durable).max(least)),
         Destination::Memory { .. } if wanted == Some(AckLevel::Durable) => Err(Refusal::new(
             FailureCode::AckLevel,

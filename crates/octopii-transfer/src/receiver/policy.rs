@@ -49,7 +49,8 @@ pub enum Destination {
         name: String,
         /// Treatment of an existing file with this name. [`ReceivedChunk::location`] contains the final name.
         ///
-        /// A file that replaces another is always durable, even if the sender requested less.
+        /// A file that replaces another is durable, even if the sender requested less (but see
+        /// [`ReceivePolicy::syncs_later`]).
         existing: Existing,
     },
     /// Memory. Chunks above the limit are refused, or fail when they exceed it.
@@ -128,6 +129,15 @@ pub trait ReceivePolicy: Send + Sync + 'static {
     /// Default: no minimum. Senders that request no level get [durable](AckLevel::Durable) files.
     fn least_ack(&self) -> AckLevel {
         AckLevel::Received
+    }
+
+    /// Returns whether the policy syncs an accepted file itself, before anything depends on it. A file with
+    /// [`Existing::Replace`] is then only as durable as its sender requests. Default: no.
+    ///
+    /// Like `progress`, it runs on a thread of the network and must return quickly.
+    fn syncs_later(&self, offer: &Offer) -> bool {
+        let _ = offer;
+        false
     }
 
     /// Returns an older version of an accepted file. The sender then sends only the changes, if the file has more

@@ -61,7 +61,7 @@ pub(crate) struct DirFile {
     /// Length and time of modification in the manifest.
     pub(crate) len: u64,
     pub(crate) modified_ns: i128,
-    /// Sample of the content that the manifest lists. Without it, a listed file must not grow.
+    /// Sample of the content that the receiver expects. Without it, a listed file must not grow.
     pub(crate) sample: Option<Digest>,
     /// Whether the manifest of a directory contains the attributes of the file. Its offer then omits them.
     pub(crate) is_listed: bool,
@@ -419,7 +419,7 @@ impl BlockReader {
 }
 
 /// Returns the time since a modification. It is zero for a time in the future.
-pub(crate) fn age(modified: Timestamp) -> Duration {
+fn age(modified: Timestamp) -> Duration {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     now.saturating_sub(Duration::new(modified.seconds.try_into().unwrap_or(0), modified.nanoseconds))
 }

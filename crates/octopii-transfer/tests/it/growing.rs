@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use octopii_transfer::{
-    ChunkSource, Distribution, FailureReason, SendOptions, SharedDir, Topology, TransferError, TreeOptions,
+    ChunkSource, Distribution, FailureReason, SendOptions, SharedDir, Topology, TransferError, TreeLimits,
+    TreeOptions,
 };
 use octopii_vfs::{DirHandle, FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
 
@@ -147,43 +148,87 @@ async fn rewrite_within_a_coarse_time_is_detected() {
     assert_is_not_stored(&a, path).await;
 }
 
-/// Returns a sender whose directory has the files `large` and `small`. They change after the walk.
+/// Returns a sender whose directory has three files that were idle for a day. They change after the walk.
 fn tree_sender(change: fn(&Path)) -> Node {
     let vfs = Interfering::default();
     let node = Node::with(1, Arc::new(vfs.clone()), quick());
     let tree = node.tree();
-    put(&tree, "large", &content(SIZE));
-    put(&tree, "small", &content(100));
+    for (name, len) in LOGS {
+        put(&tree, name, &content(len));
+        let yesterday = SystemTime::now() - Duration::from_secs(86_400);
+        File::open(tree.join(name)).unwrap().set_modified(yesterday).unwrap();
+    }
     // The first call opens the directory. The second one checks it at the end of the walk.
-    let second = move || ["large", "small"].into_iter().for_each(|name| change(&tree.join(name)));
+    let second = move || LOGS.into_iter().for_each(|(name, _)| change(&tree.join(name)));
     vfs.0.lock().unwrap().extend([Box::new(second) as Change, Box::new(|| ())]);
     node
 }
 
+/// The second one outgrows a pack.
+const LOGS: [(&str, usize); 3] = [("large", 2 * BLOCK + 5), ("limit", BLOCK), ("small", 100)];
+
+/// The beginning of a rewritten file would be a damaged one.
 #[tokio::test(flavor = "multi_thread")]
-async fn growing_files_of_a_directory_arrive_and_the_next_transfer_sends_the_rest() {
-    for checksum in [false, true] {
-        let (a, b) = (tree_sender(append), Node::new(2));
+async fn idle_files_of_a_directory_that_become_longer_arrive_whole() {
+    let rewrite = |path: &Path| fs::write(path, content(read(path).len() + 20)).unwrap();
+    for (change, checksum) in [(append as fn(&Path), false), (append, true), (rewrite, false)] {
+        let (a, b) = (tree_sender(change), Node::new(2));
         let _trees = b.open_trees(|inbox| inbox);
         let options = TreeOptions { checksum, ..TreeOptions::new("tree") };
         let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
-        assert_eq!(report.stored, 2, "{:?}", report.failures);
-        let copy = |name| read(&b.inbox().join("tree").join(name));
-        assert!(copy("large") == content(SIZE) && copy("small") == content(100));
-        assert_eq!(a.send_tree(&b).await.unwrap().stored, 2);
-        assert!(["large", "small"].into_iter().all(|name| copy(name) == read(&a.tree().join(name))));
+        assert_eq!(report.stored, 3, "{:?}", report.failures);
+        for (name, len) in LOGS {
+            let copy = read(&b.inbox().join("tree").join(name));
+            assert!(copy.len() > len && copy == read(&a.tree().join(name)), "{name}");
+        }
+        // They have the listed time, so the next transfer does not take them for unchanged.
+        assert_eq!(a.send_tree(&b).await.unwrap().stored, 3);
     }
 }
 
-/// The beginning of the new version would be a damaged file.
 #[tokio::test(flavor = "multi_thread")]
-async fn longer_version_of_a_listed_file_is_not_cut() {
-    let a = tree_sender(|path| fs::write(path, content(read(path).len() + 20)).unwrap());
-    let b = Node::new(2);
+async fn shorter_version_of_a_listed_file_fails() {
+    let (a, b) = (tree_sender(|path| fs::write(path, "short").unwrap()), Node::new(2));
     let _trees = b.open_trees(|inbox| inbox);
+    let mut failed = failures(&a.send_tree(&b).await.unwrap());
+    failed.sort_by_key(|(name, _)| name.clone());
+    assert_eq!(failed, LOGS.map(|(name, _)| (name.to_owned(), FailureReason::Changed)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn growth_counts_for_the_limit_of_the_receiver() {
+    let (a, b) = (tree_sender(append), Node::new(2));
+    let bytes = LOGS.iter().map(|(_, len)| *len as u64).sum();
+    let _trees = b.open_trees(|inbox| inbox.limits(TreeLimits { bytes, ..TreeLimits::default() }));
     let report = a.send_tree(&b).await.unwrap();
-    assert_eq!(failures(&report), ["large", "small"].map(|name| (name.to_owned(), FailureReason::Changed)));
-    assert_eq!(report.stored, 0);
+    // The refused file makes room for the others.
+    assert_eq!((report.stored, report.failed, failures(&report)[0].1), (2, 1, FailureReason::Limit));
+}
+
+/// The peers share a chunk of packs, which lacks one of their files.
+#[tokio::test(flavor = "multi_thread")]
+async fn file_that_grows_among_shared_ones_reaches_every_peer() {
+    let vfs = Interfering::default();
+    let (a, peers) = (Node::with(1, Arc::new(vfs.clone()), quick()), [Node::new(2), Node::new(3)]);
+    let _trees = peers.each_ref().map(|peer| peer.open_trees(|inbox| inbox));
+    let files = ["a", "b", "c"];
+    files.iter().zip(600_000..).for_each(|(name, len)| put(&a.tree(), name, &content(len)));
+    // The third call ends the walk for the second peer.
+    let log = a.tree().join("b");
+    vfs.0.lock().unwrap().extend([
+        Box::new(move || append(&log)) as Change,
+        Box::new(|| ()),
+        Box::new(|| ()),
+    ]);
+    let to: Vec<_> = peers.iter().map(|peer| (peer.addr(), TreeOptions::new("tree"))).collect();
+    for result in a.transfer.send_tree_to_all(a.tree(), to).await {
+        assert_eq!(failures(&result.unwrap()), []);
+    }
+    assert!(read(&a.tree().join("b")).len() > 600_001);
+    for (peer, name) in peers.iter().flat_map(|peer| files.map(|name| (peer, name))) {
+        let copy = read(&peer.inbox().join("tree").join(name));
+        assert!(copy.len() >= 600_000 && read(&a.tree().join(name)).starts_with(&copy), "{name}");
+    }
 }
 
 /// A thread appends all the time, so each peer gets its own length.

@@ -24,7 +24,7 @@ use crate::fanout::chain;
 use crate::sender::SendOutcome;
 use crate::sender::block_source::SendSource;
 use crate::shared::Shared;
-use crate::{Progress, SendOptions, TransferId};
+use crate::{AckLevel, Progress, SendOptions, TransferId};
 
 /// Maximum time to wait until it is known which peers need a requested file. A shorter idle timeout also limits it.
 ///
@@ -174,6 +174,8 @@ async fn relay_large(shared: Arc<Shared>, tree: TransferId, file: SharedFile, pe
     let options = SendOptions {
         meta: chunk_meta(tree, file.entry),
         compress: peers.iter().filter_map(|peer| peer.compress).min(),
+        // The receivers sync the file together with the others.
+        ack: Some(AckLevel::Verified),
         rate_limit: peers.iter().filter_map(|peer| peer.rate_limit).min(),
         idle_timeout: peers.iter().map(|peer| peer.idle_timeout).fold(first.idle_timeout, Duration::min),
         progress: Some(Arc::new(progress)),

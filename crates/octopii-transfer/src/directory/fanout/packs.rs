@@ -30,6 +30,9 @@ const GRACE: Duration = Duration::from_secs(5);
 struct Chunk {
     bytes: Bytes,
     parts: Vec<Part>,
+    files: Vec<SharedFile>,
+    /// Files that the chunk omits, because they differ from the manifest.
+    changed: Vec<SharedFile>,
 }
 
 #[derive(Debug)]
@@ -51,9 +54,8 @@ pub(super) async fn relay(
     let fixed = compress.filter(|level| *level != AUTOMATIC);
     let Some(idle) = peers.iter().map(|(_, attempt)| attempt.idle_timeout).min() else { return Vec::new() };
     let source = Arc::clone(&peers[0].1.source);
-    let requests = files.iter().map(|shared| shared.file.clone()).collect();
-    let Chunk { bytes, parts } =
-        shared.executor.blocking(move || pack(&source.packer(), requests, fixed)).await;
+    let Chunk { bytes, parts, files, changed } =
+        shared.executor.blocking(move || pack(&source.packer(), files, fixed)).await;
     let number: u64 = rand::random();
     tracing::debug!(files = files.len(), bytes = bytes.len(), peers = peers.len(), "packs are relayed");
     let options = SendOptions {
@@ -72,9 +74,9 @@ pub(super) async fn relay(
     let source = SendSource::Chunk(ChunkSource::Memory(bytes));
     let executor = shared.executor.clone();
     let sending = AbortOnDropHandle::new(executor.spawn(chain(shared, source, addrs, options, tx)));
-    let mut left: BTreeMap<_, _> = peers.into_iter().enumerate().collect();
+    let mut left: BTreeMap<_, _> = peers.iter().cloned().enumerate().collect();
     let (queued_guard, mut all_queued) = mpsc::channel(1);
-    let direct = |peer, sent_bytes| {
+    let direct = |files: &[SharedFile], peer, sent_bytes| {
         let own = files.iter().filter(|shared| shared.by.contains(&peer));
         Delivery::Direct { files: own.map(|shared| shared.file.clone()).collect(), sent_bytes }
     };
@@ -96,7 +98,7 @@ pub(super) async fn relay(
             }
             Err(error) => {
                 tracing::debug!(peer = %attempt.addr, "sending the packs of this peer directly: {error}");
-                direct(peer, outcome.sent_bytes)
+                direct(&files, peer, outcome.sent_bytes)
             }
         };
         // An error means that the attempt has ended.
@@ -105,7 +107,10 @@ pub(super) async fn relay(
     drop(sending);
     for (peer, attempt) in left.values() {
         tracing::info!(peer = %attempt.addr, "this peer is slower than the others: sending its files directly");
-        let _ = attempt.deliveries.send(direct(*peer, 0));
+        let _ = attempt.deliveries.send(direct(&files, *peer, 0));
+    }
+    for (peer, attempt) in peers.iter().filter(|_| !changed.is_empty()) {
+        let _ = attempt.deliveries.send(direct(&changed, *peer, 0));
     }
     // Wait until the peers have unpacked this chunk, because they would refuse the next one. A slow disk
     // delays it only until `until`.
@@ -117,22 +122,27 @@ pub(super) async fn relay(
 }
 
 /// Packs files into a chunk. Blocks.
-fn pack(packer: &Packer, files: Vec<FileRequest>, level: Option<i32>) -> Chunk {
+fn pack(packer: &Packer, requested: Vec<SharedFile>, level: Option<i32>) -> Chunk {
     let mut compressor = level.and_then(Compressor::new);
-    let (mut bytes, mut parts, mut begin) = (BytesMut::new(), Vec::new(), 0);
-    while begin < files.len() {
+    let (mut bytes, mut parts, mut files, mut changed) =
+        (BytesMut::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut rest = requested.into_iter();
+    while !rest.as_slice().is_empty() {
         let (mut together, mut size) = (Vec::new(), 0);
-        while let Some(file) =
-            files.get(begin + together.len()).filter(|_| size < SMALL && together.len() < RECORDS)
+        while let Some(SharedFile { file, .. }) =
+            rest.as_slice().get(together.len()).filter(|_| size < SMALL && together.len() < RECORDS)
         {
             size += file.size + RECORD_COST;
             together.push(FileRequest { entry: together.len() as u64, ..file.clone() });
         }
-        parts.push(Part { offset: bytes.len() as u64, files: begin..begin + together.len() });
-        begin += together.len();
-        bytes.extend_from_slice(&packer.pack(&together, compressor.as_mut()).0);
+        let (pack, begin) = (packer.pack(&together, compressor.as_mut()), files.len());
+        for (at, file) in rest.by_ref().take(together.len()).enumerate() {
+            if pack.changed.binary_search(&at).is_ok() { changed.push(file) } else { files.push(file) }
+        }
+        parts.push(Part { offset: bytes.len() as u64, files: begin..files.len() });
+        bytes.extend_from_slice(&pack.message);
     }
-    Chunk { bytes: bytes.freeze(), parts }
+    Chunk { bytes: bytes.freeze(), parts, files, changed }
 }
 
 /// Returns the unpack messages for a peer, and the number of files that it has requested.

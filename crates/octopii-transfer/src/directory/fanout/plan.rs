@@ -229,7 +229,15 @@ mod tests {
 
     fn file(entry: u64) -> FileRequest {
         let modified = Timestamp { seconds: 1, nanoseconds: 2 };
-        FileRequest { entry, path: entry.to_string().into(), size: FILE, modified, digest: None }
+        FileRequest {
+            entry,
+            path: entry.to_string().into(),
+            size: FILE,
+            mode: 0o644,
+            modified,
+            digest: None,
+            sample: None,
+        }
     }
 
     /// Entries of shared files with their peers, and peers with their direct entries.

@@ -146,6 +146,7 @@ async fn accept(
             awaited: Arc::clone(&awaited),
             base: Arc::clone(&root.base),
             staging: Arc::clone(&root.staging),
+            syncs_each: Arc::clone(&root.syncs_each),
             arrived,
             superseded: Notify::new(),
             places: Arc::new(Semaphore::new(LARGE_AT_ONCE)),

@@ -229,10 +229,17 @@ pub(crate) fn commit(
     }
     let mut synced = BTreeSet::new();
     let closing = create_hard_links(base, deferred, &mut settled);
-    for Closing { entry, path, mode, modified, archived } in closing {
+    for Closing { entry, path, mode, modified, archived, is_existing } in closing {
         staging.release(&path);
         let set = match set_archived(base, archived.as_deref(), &path, &path) {
             true => Ok(()),
+            // A change would give the sync something to write.
+            false
+                if is_existing
+                    && base.attributes(&path).is_ok_and(|it| (it.mode, it.modified) == (mode, modified)) =>
+            {
+                Ok(())
+            }
             false => warnings.set_attributes_at(&**base, &path, mode, modified),
         };
         // At once, because the mode of the directory above can forbid access later.

@@ -1,6 +1,7 @@
 //! Checks each entry of a manifest against the rules of the policy and the disk of the receiver.
 
 mod existing;
+mod files;
 mod links;
 
 use std::ffi::OsStr;
@@ -9,7 +10,6 @@ use std::iter::Peekable;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use octopii_vfs::{EntryKind, Names, Timestamp, Vfs};
 
@@ -110,6 +110,15 @@ pub(crate) struct Closing {
     pub(crate) mode: u32,
     pub(crate) modified: Timestamp,
     pub(crate) archived: Option<Arc<Archived>>,
+    /// Whether it has existed before, and so can have its mode and time already.
+    pub(crate) is_existing: bool,
+}
+
+/// A directory that a wanted entry replaces.
+#[derive(Debug)]
+pub(crate) struct Replaced {
+    pub(crate) path: PathBuf,
+    pub(crate) is_empty: bool,
 }
 
 /// Work for an entry after its verdict.
@@ -131,8 +140,8 @@ pub(crate) struct PageResult {
     pub(crate) tasks: Vec<Task>,
     /// Numbers of the directory ends and hard links in the page.
     pub(crate) closing: Vec<u64>,
-    /// Directories with content that wanted entries replace.
-    pub(crate) in_the_way: Vec<PathBuf>,
+    /// Directories that wanted entries replace, by the number of the entry.
+    pub(crate) in_the_way: Vec<(u64, Replaced)>,
     /// Entries that already have an outcome.
     pub(crate) settled: Vec<(PathBuf, EntryOutcome)>,
 }
@@ -271,14 +280,21 @@ impl Checker {
                     return Ok(Verdict::Noted);
                 }
                 if self.dry_run {
-                    let path = self.shown(root, &level.path);
+                    let path = root.within(&level.path).to_owned();
                     checked.settled.push((path, EntryOutcome::Directory));
                     return Ok(Verdict::Wanted);
                 }
                 let mode = (u32::from(*mode) & self.to.mode_mask) | level.special;
                 let archived = inode.clone().map(|inode| self.rules.admit(inode, &level.path));
-                let closing =
-                    Closing { entry: number, path: level.path, mode, modified: *modified, archived };
+                let is_existing = level.state == DirState::Existing;
+                let closing = Closing {
+                    entry: number,
+                    path: level.path,
+                    mode,
+                    modified: *modified,
+                    archived,
+                    is_existing,
+                };
                 checked.tasks.push(Task::Close(closing));
                 return Ok(Verdict::Wanted);
             }
@@ -297,19 +313,18 @@ impl Checker {
         }
         level.last.clone_from(name);
         let is_listed = level.collect_unlisted(Some(name), &mut self.extras)?;
-        let path = level.path.join(OsStr::from_bytes(&name.clone()));
+        let path = level.path.join(OsStr::from_bytes(name));
         let is_folded = level.upper_case.add(name) && root.probe.folds_case(&path);
         let (parent, is_directory) = (level.state, matches!(entry, Entry::Directory { .. }));
         // A correct sender omits such a directory. The limit also applies to refused directories, because
         // they take memory too.
         if is_directory
-            && (self.levels.len() > MAX_DEPTH
-                || self.shown(root, &path).as_os_str().len() > MAX_DIRECTORY_PATH)
+            && (self.levels.len() > MAX_DEPTH || root.within(&path).as_os_str().len() > MAX_DIRECTORY_PATH)
         {
             return Err(Malformed("directories are nested too deeply").into());
         }
         let is_written = !matches!(entry, Entry::Kept { .. } | Entry::LeftOut { .. });
-        if is_written && self.exclude.matches(path.strip_prefix(&root.path).unwrap_or(&path), is_directory) {
+        if is_written && self.exclude.matches(root.within(&path), is_directory) {
             return Err(Malformed("the sender lists an entry that the receiver has excluded").into());
         }
         if matches!(entry, Entry::Kept { .. }) && parent != DirState::Refused {
@@ -329,7 +344,15 @@ impl Checker {
             Entry::File { name: _, size, mode, modified, digest, inode } => {
                 let mode = u32::from(mode) & self.to.mode_mask;
                 let archived = inode.map(|inode| self.rules.admit(inode, &path));
-                let wanted = RequestedFile { path: path.clone(), size, mode, modified, digest, archived };
+                let wanted = RequestedFile {
+                    path: path.clone(),
+                    size,
+                    mode,
+                    modified,
+                    digest,
+                    archived,
+                    has_grown: false,
+                };
                 self.file(root, wanted, free, checked)
             }
             Entry::Directory { .. } => self.directory(root, &path),
@@ -349,28 +372,23 @@ impl Checker {
         });
         match outcome {
             Ok(Verdict::Unchanged) => {
-                checked.settled.push((self.shown(root, &path), EntryOutcome::Unchanged));
+                checked.settled.push((root.within(&path).to_owned(), EntryOutcome::Unchanged));
                 Ok(Verdict::Unchanged)
             }
             Ok(Verdict::Wanted) if self.dry_run => {
-                checked.settled.push((self.shown(root, &path), EntryOutcome::Stored { bytes }));
+                checked.settled.push((root.within(&path).to_owned(), EntryOutcome::Stored { bytes }));
                 Ok(Verdict::Wanted)
             }
             Ok(verdict) => Ok(verdict),
             Err(why) => {
-                checked.in_the_way.pop_if(|dir| *dir == path);
+                checked.in_the_way.pop_if(|(entry, _)| *entry == number);
                 if is_directory {
                     self.levels.push(OpenDir::new(path.clone(), DirState::Refused, None, &self.extras));
                 }
-                checked.settled.push((self.shown(root, &path), EntryOutcome::Failed(why.clone())));
+                checked.settled.push((root.within(&path).to_owned(), EntryOutcome::Failed(why.clone())));
                 Ok(Verdict::Refused(why))
             }
         }
-    }
-
-    /// Returns the path inside the root, for reports.
-    fn shown(&self, root: &Root, path: &Path) -> PathBuf {
-        path.strip_prefix(&root.path).unwrap_or(path).to_owned()
     }
 
     fn allowed(&self, parent: DirState, name: &[u8]) -> Result<(), EntryError> {
@@ -418,47 +436,6 @@ impl Checker {
         };
         self.levels.push(OpenDir { special, ..OpenDir::new(path.to_owned(), state, present, &self.extras) });
         Ok(Verdict::Noted)
-    }
-
-    fn file(
-        &mut self,
-        root: &Root,
-        wanted: RequestedFile,
-        free: &mut Option<(Option<PathBuf>, u64)>,
-        checked: &mut PageResult,
-    ) -> Result<Verdict, EntryError> {
-        if let Some(found) = self.existing(root, &wanted.path, checked)?
-            && self.is_unchanged(root, &wanted, &found)?
-        {
-            return Ok(Verdict::Unchanged);
-        }
-        let total = self.wanted_bytes.checked_add(wanted.size).filter(|sum| *sum <= self.to.limits.bytes);
-        let Some(total) = total else {
-            let why = format!("the receiver accepts at most {} bytes", self.to.limits.bytes);
-            return Err(EntryError::new(FailureReason::Limit, why));
-        };
-        let mount = root.staging.mount_of(&wanted.path);
-        let free = match free {
-            Some((asked, free)) if *asked == mount => *free,
-            _ => {
-                let dir = root.base_path.join(mount.as_deref().unwrap_or(Path::new("")));
-                free.insert((mount, self.vfs.free_space(&dir).map_err(failed("asking the free space"))?)).1
-            }
-        };
-        // With several file systems, the requested files can be for another one.
-        let requested_bytes = self.awaited.requested_bytes.load(Ordering::Relaxed);
-        let requested_bytes = if root.staging.has_inner_mounts() { 0 } else { requested_bytes };
-        let room = free.saturating_sub(self.min_free_space).saturating_sub(requested_bytes);
-        if wanted.size > room {
-            let why = crate::error::lack_of_space(wanted.size, room, self.min_free_space);
-            return Err(EntryError::new(FailureReason::StorageFull, why));
-        }
-        self.wanted_bytes = total;
-        match self.dry_run {
-            true => drop(self.awaited.requested_bytes.fetch_add(wanted.size, Ordering::Relaxed)),
-            false => self.awaited.add(self.next, wanted),
-        }
-        Ok(Verdict::Wanted)
     }
 }
 

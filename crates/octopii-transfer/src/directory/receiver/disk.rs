@@ -83,11 +83,7 @@ impl ReceiverDisk {
                                 archived,
                             });
                         }
-                        Err(why) => {
-                            // A failed entry replaces nothing.
-                            checked.in_the_way.retain(|dir| *dir != path);
-                            failed.push(Settled::failed(entry, path, why));
-                        }
+                        Err(why) => failed.push(Settled::failed(entry, path, why)),
                     }
                 }
                 Task::Close(closing) => {
@@ -102,6 +98,17 @@ impl ReceiverDisk {
             }
         }
         Ok((checked, failed))
+    }
+
+    /// Requests a file with its new length. Returns `None` if it has arrived meanwhile.
+    pub(super) fn grow(&mut self, entry: u64, size: u64) -> Result<Option<Result<(), Settled>>, Malformed> {
+        let Some(listed) = self.awaited.take(entry) else { return Ok(None) };
+        if listed.has_grown || size <= listed.size {
+            return Err(Malformed("a file has grown twice, or is not longer"));
+        }
+        let path = listed.path.clone();
+        let requested = self.checker.grow(&self.root, entry, listed, size);
+        Ok(Some(requested.map_err(|why| Settled::failed(entry, path, why))))
     }
 
     pub(super) fn stage(&mut self, pack: Vec<Packed>) -> Result<Vec<Settled>, TransferError> {
@@ -185,7 +192,7 @@ impl ReceiverDisk {
 
     pub(super) fn arrived(&mut self, Arrival { entry, wanted, digest }: Arrival) -> Option<Settled> {
         let at = self.root.staging.large(&wanted);
-        let RequestedFile { path, size, mode, modified, digest: told, archived } = wanted;
+        let RequestedFile { path, size, mode, modified, digest: told, archived, .. } = wanted;
         if told.is_some_and(|told| told != digest) {
             // If this fails, the next transfer to the same directory removes the file.
             let _ = self.root.base.remove_file(&at);
@@ -256,9 +263,7 @@ impl ReceiverDisk {
         mut outcomes: Vec<(PathBuf, EntryOutcome)>,
     ) -> Vec<(PathBuf, EntryOutcome)> {
         for (path, outcome) in &mut outcomes {
-            if let Ok(within) = path.strip_prefix(&self.root.path) {
-                *path = within.to_owned();
-            }
+            *path = self.root.within(path).to_owned();
             self.record(path, outcome);
         }
         outcomes
@@ -270,9 +275,7 @@ impl ReceiverDisk {
             if matches!(outcome, EntryOutcome::Failed(_)) {
                 self.checker.originals.set_failed(*entry);
             }
-            if let Ok(within) = path.strip_prefix(&self.root.path) {
-                *path = within.to_owned();
-            }
+            *path = self.root.within(path).to_owned();
             self.record(path, outcome);
         }
         settled

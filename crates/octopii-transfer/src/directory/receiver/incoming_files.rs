@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use octopii_transport::NodeId;
@@ -27,6 +28,8 @@ pub(crate) struct Session {
     /// Directory that contains the received one.
     pub(crate) base: DirHandle,
     pub(crate) staging: Arc<Staging>,
+    /// Whether each file needs a sync of its own.
+    pub(crate) syncs_each: Arc<AtomicBool>,
     /// Receives each large file that has arrived.
     pub(crate) arrived: mpsc::UnboundedSender<Arrival>,
     /// Signals that the sender has started the transfer again.
@@ -88,7 +91,7 @@ impl ReceivedPacks {
     }
 }
 
-/// A large file that is verified and durable under its hidden name.
+/// A large file that is verified under its hidden name.
 #[derive(Debug)]
 pub(crate) struct Arrival {
     pub(crate) entry: u64,
@@ -194,6 +197,11 @@ impl ReceivePolicy for LargeFiles {
             name: wanted.hidden_name(),
             existing: Existing::Replace,
         })
+    }
+
+    fn syncs_later(&self, offer: &Offer) -> bool {
+        // Some file systems report a failed write only to the handle that has made it.
+        self.0.find(offer).is_some_and(|(session, _)| !session.syncs_each.load(Ordering::Relaxed))
     }
 
     fn older_version(&self, offer: &Offer) -> Option<FileHandle> {

@@ -22,6 +22,8 @@ pub(crate) struct RequestedFile {
     pub(crate) digest: Option<Digest>,
     /// Further metadata, in an archive transfer.
     pub(crate) archived: Option<Arc<Archived>>,
+    /// Whether `size` is a new length. A file gets only one, because each can leave a hidden file.
+    pub(crate) has_grown: bool,
 }
 
 impl RequestedFile {

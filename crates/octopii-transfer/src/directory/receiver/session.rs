@@ -5,7 +5,7 @@
 
 mod removing;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::commit::{self, Settled};
-use super::compare::PageResult;
+use super::compare::{PageResult, Replaced};
 use super::disk::ReceiverDisk;
 use super::incoming_files::{Arrival, Registered};
 use super::unlisted::UnlistedPaths;
@@ -93,6 +93,7 @@ pub(in crate::directory) async fn receive(
         manifest: Sha256::new(),
         open: BTreeSet::new(),
         unclosed: BTreeSet::new(),
+        in_the_way: BTreeMap::new(),
         committing: None,
         ended: None,
         exclude: Exclude::default(),
@@ -160,6 +161,8 @@ struct TreeReceiver<'a> {
     open: BTreeSet<u64>,
     /// Numbers of hard links and ends of directories without an outcome.
     unclosed: BTreeSet<u64>,
+    /// Directories that stay until the entry with this number has arrived.
+    in_the_way: BTreeMap<u64, Replaced>,
     committing: Option<AbortOnDropHandle<Result<Vec<Settled>, TransferError>>>,
     /// Digest of the manifest, after its end has arrived.
     ended: Option<Digest>,
@@ -197,7 +200,7 @@ impl TreeReceiver<'_> {
                 (full, closable || !work.staged.is_empty(), self.ended.is_some() && work.awaited.is_empty())
             };
             if self.committing.is_none() && has_work && (full || nothing_awaited) {
-                self.start_commit();
+                self.start_commit().await?;
             }
             let idle = has_work && self.committing.is_none();
             tokio::select! {
@@ -212,7 +215,7 @@ impl TreeReceiver<'_> {
                     // The reader has failed. Its future returns the error.
                     None => std::future::pending().await,
                 },
-                () = sleep(COMMIT_IDLE), if idle => self.start_commit(),
+                () = sleep(COMMIT_IDLE), if idle => self.start_commit().await?,
             }
         }
     }
@@ -237,6 +240,14 @@ impl TreeReceiver<'_> {
                 let unpack = protocol::decode_unpack(&body)?;
                 let settled = self.with_disk(move |work| work.unpack(unpack)).await?;
                 self.report_outcomes(settled).await
+            }
+            Tag::Grown => {
+                let (entry, size) = protocol::decode_grown(&body)?;
+                match self.with_disk(move |work| work.grow(entry, size)).await? {
+                    Some(Ok(())) => enqueue(self.out, protocol::verdicts(entry, &[Verdict::Wanted])).await,
+                    Some(Err(refused)) => self.report_outcomes(vec![refused]).await,
+                    None => Ok(()),
+                }
             }
             Tag::End if self.ended.is_none() => {
                 let (entries, manifest, is_complete) = protocol::decode_end(&body)?;
@@ -285,25 +296,29 @@ impl TreeReceiver<'_> {
             self.unclosed.insert(end);
         }
         enqueue(self.out, protocol::verdicts(first, &verdicts)).await?;
-        self.remove_replaced(in_the_way).await?;
+        match self.dry_run {
+            true => self.remove_replaced(in_the_way.into_iter().map(|(_, dir)| dir).collect()).await?,
+            false => self.in_the_way.extend(in_the_way),
+        }
         self.report_outcomes(settled).await
     }
 
-    /// Processes a large file that is verified and durable under its hidden name.
+    /// Processes a large file that is verified under its hidden name.
     async fn arrived(&mut self, arrival: Arrival) -> Result<(), TransferError> {
         let settled = self.with_disk(move |work| work.arrived(arrival)).await;
         self.report_outcomes(settled.into_iter().collect()).await
     }
 
     /// Starts to make written files durable, as a separate task.
-    fn start_commit(&mut self) {
+    async fn start_commit(&mut self) -> Result<(), TransferError> {
+        // A directory gets its attributes after all files before its end have an outcome. This commit renames
+        // its own files first, so they do not count here.
+        let own: BTreeSet<u64> = lock(&self.work).staged.iter().map(|file| file.entry).collect();
+        let earliest = self.open.iter().find(|entry| !own.contains(entry)).copied().unwrap_or(u64::MAX);
+        self.make_room(&own, earliest).await?;
         let mut work = lock(&self.work);
         let staged = std::mem::take(&mut work.staged);
         work.staged_bytes = 0;
-        // A directory gets its attributes after all files before its end have an outcome. This commit renames
-        // its own files first, so they do not count here.
-        let own: BTreeSet<u64> = staged.iter().map(|file| file.entry).collect();
-        let earliest = self.open.iter().find(|entry| !own.contains(entry)).copied().unwrap_or(u64::MAX);
         let mut closing = Vec::new();
         while let Some(first) = work.closing.pop_front_if(|first| first.entry() < earliest) {
             closing.push(first);
@@ -327,6 +342,7 @@ impl TreeReceiver<'_> {
             drop(working);
             settled
         })));
+        Ok(())
     }
 
     /// Reports outcomes to the policy and the sender.
@@ -339,6 +355,7 @@ impl TreeReceiver<'_> {
         for entry in &settled {
             self.open.remove(&entry.entry);
             self.unclosed.remove(&entry.entry);
+            self.in_the_way.remove(&entry.entry);
         }
         for some in settled.chunks(RECORDS) {
             let results: Vec<_> = some.iter().map(Settled::to_wire).collect();

@@ -3,6 +3,7 @@
 //! This module selects the name of the root, locks it and records its owner. Only a new root needs a right to its
 //! parent.
 
+use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -38,7 +39,8 @@ pub(crate) struct Root {
     pub(crate) staging: Arc<Staging>,
     pub(crate) probe: Probe,
     pub(crate) warnings: Arc<Warnings>,
-    syncs_each: AtomicBool,
+    /// Shared with the policy for large files.
+    pub(crate) syncs_each: Arc<AtomicBool>,
     record: Record,
     /// `None` if another program has created the root, and in a dry run.
     owner: Option<Owner>,
@@ -106,6 +108,14 @@ impl Root {
         }
         let message = "all numbered names of the directory exist; send it under another name";
         Err(TransferError::unacceptable(FailureCode::Rejected, message))
+    }
+
+    /// Returns the part of a path behind the root. Compares bytes, because it runs for each entry.
+    pub(crate) fn within<'a>(&self, path: &'a Path) -> &'a Path {
+        match path.as_os_str().as_bytes().strip_prefix(self.path.as_os_str().as_bytes()) {
+            Some(rest @ [] | [b'/', rest @ ..]) => Path::new(OsStr::from_bytes(rest)),
+            _ => path,
+        }
     }
 
     /// Returns whether each file and directory needs a sync of its own.
@@ -224,7 +234,7 @@ impl Opening<'_> {
         };
         let mut root = self.root(path, fresh, record, owner, locks);
         let is_mount = root.staging.enter(path).map_err(|e| store("opening", e))?;
-        *root.syncs_each.get_mut() = !base.is_file_system_sync_reliable();
+        root.syncs_each.store(!base.is_file_system_sync_reliable(), Ordering::Relaxed);
         let found = base.attributes(path).map_err(|e| store("looking at", e))?;
         root.enter(path, &found).map_err(|e| store("opening", e))?;
         if claim.dry_run {
@@ -271,7 +281,7 @@ impl Opening<'_> {
             probe: Probe::new(base, &staging, claim.dry_run),
             staging,
             warnings: Arc::default(),
-            syncs_each: AtomicBool::new(false),
+            syncs_each: Arc::default(),
             record,
             owner: owner.filter(|_| !claim.dry_run).map(started),
             locks: Arc::new(locks),

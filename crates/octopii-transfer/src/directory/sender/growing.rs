@@ -1,90 +1,112 @@
-//! Files that grow between their entry in the manifest and their transfer.
+//! Requested files, which can grow between their entry in the manifest and their transfer.
 //!
 //! Length and time cannot tell a file that has grown from a longer one that has replaced it. The beginning of the
-//! longer one would be a damaged file. The walk therefore takes a sample of the files that are likely to grow.
+//! longer one would be a damaged file. The sender therefore announces the new length, and takes a sample. The sample
+//! shows whether any further change is growth.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::Arc;
 
-use octopii_vfs::{Attributes, DirHandle, OpenMode, Timestamp};
+use octopii_vfs::{DirHandle, OpenMode, Timestamp};
 
+use super::walk::nanoseconds;
 use crate::Digest;
-use crate::directory::protocol::chunk::is_small;
 use crate::protocol::MAX_BLOCK;
 use crate::protocol::sample::sample;
 use crate::sender::checkpoints::Checkpoints;
-use crate::sender::source::{BlockReader, DirFile, OpenSource, age};
+use crate::sender::source::{BlockReader, DirFile, OpenSource};
 
-/// Files that were modified within this time get a sample.
-const RECENT: Duration = Duration::from_secs(3600);
+/// A file that the receiver has requested.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FileRequest {
+    pub(crate) entry: u64,
+    pub(crate) path: PathBuf,
+    pub(crate) size: u64,
+    pub(crate) mode: u16,
+    pub(crate) modified: Timestamp,
+    pub(crate) digest: Option<Digest>,
+    /// Sample of the content, if the file is longer than in the manifest. Only such a file can grow further.
+    pub(crate) sample: Option<Digest>,
+}
 
-/// After this number of samples, a small file gets one only if it is [`ACTIVE`]. A new tree would otherwise be read
-/// twice.
-const MANY: usize = 1024;
-const ACTIVE: Duration = Duration::from_secs(1);
-
-/// Maximum number of samples of one directory.
-const MAX_SAMPLES: usize = 8192;
-
-type ByEntry = BTreeMap<(PathBuf, u64, Timestamp), Digest>;
-
-/// Samples of recently modified files, by path, length and time.
-#[derive(Debug, Default)]
-pub(crate) struct Samples(Mutex<ByEntry>);
-
-impl Samples {
-    /// Takes a sample of a file that the walk has just found, if the file is likely to grow. Blocks.
-    pub(crate) fn take(&self, root: &DirHandle, path: &Path, found: &Attributes) {
-        let (age, taken) = (age(found.modified), self.lock().len());
-        let limit = if taken >= MANY && is_small(found.len) { ACTIVE } else { RECENT };
-        if age > limit || taken >= MAX_SAMPLES {
-            return;
+impl FileRequest {
+    /// Returns the source of the content. `root` is the directory at `root_path`.
+    pub(crate) fn source(&self, root: &DirHandle, root_path: &Path) -> DirFile {
+        DirFile {
+            root: Arc::clone(root),
+            root_path: root_path.to_owned(),
+            path: self.path.clone(),
+            len: self.size,
+            modified_ns: nanoseconds(self.modified),
+            sample: self.sample,
+            is_listed: true,
         }
-        // An unreadable file fails when it is sent.
-        let Ok(file) = root.open(path, OpenMode::Read) else { return };
+    }
+
+    /// Returns the request for the file as it is now, if it has become longer for the first time. Blocks.
+    pub(crate) fn grown(&self, root: &DirHandle) -> Option<Self> {
+        let file = root.open(&self.path, OpenMode::Read).ok()?;
+        let now = file.version().ok()?;
+        // The receiver sets the listed mode, which must not disclose a private file that has taken the name.
+        let has_mode = file.mode().ok()?.is_none_or(|mode| mode & 0o777 == u32::from(self.mode));
+        if self.sample.is_some() || now.len <= self.size || !has_mode {
+            return None;
+        }
         let read = |offset, len| {
             let mut part = vec![0; len];
             file.read_exact_at(&mut part, offset).map(|()| part)
         };
-        if let Ok(sample) = sample(found.len, read) {
-            self.lock().entry((path.to_owned(), found.len, found.modified)).or_insert(sample);
-        }
+        let (sample, modified) = (Some(sample(now.len, read).ok()?), Timestamp::from_nanos(now.modified_ns));
+        Some(Self { size: now.len, modified, digest: None, sample, ..self.clone() })
     }
 
-    pub(crate) fn get(&self, path: &Path, len: u64, modified: Timestamp) -> Option<Digest> {
-        self.lock().get(&(path.to_owned(), len, modified)).copied()
-    }
-
-    /// Reads the listed part of a small file that has grown into `content`, and returns its digest. Returns `None`
-    /// after any other change. Blocks.
-    pub(crate) fn read_grown(
-        &self,
-        root: &DirHandle,
-        path: &Path,
-        (len, modified): (u64, Timestamp),
-        content: &mut Vec<u8>,
-    ) -> Option<Digest> {
-        let file = DirFile {
-            root: Arc::clone(root),
-            root_path: PathBuf::new(),
-            path: path.to_owned(),
-            len,
-            modified_ns: i128::from(modified.seconds) * 1_000_000_000 + i128::from(modified.nanoseconds),
-            sample: Some(self.get(path, len, modified)?),
-            is_listed: true,
-        };
-        let source = Arc::new(OpenSource::beneath(&file).ok()?);
+    /// Reads the announced part of a small file that has grown further into `content`, and returns its digest.
+    /// Returns `None` after any other change. Blocks.
+    pub(crate) fn read_grown(&self, root: &DirHandle, content: &mut Vec<u8>) -> Option<Digest> {
+        self.sample?;
+        let source = Arc::new(OpenSource::beneath(&self.source(root, Path::new(""))).ok()?);
         let mut reader = BlockReader::new(source, Arc::new(Checkpoints::in_memory()));
         // The read behind the last block completes the check of the source.
-        let blocks = reader.next_blocks(MAX_BLOCK, len.div_ceil(MAX_BLOCK.into()) as usize + 1).ok()?;
+        let blocks = reader.next_blocks(MAX_BLOCK, self.size.div_ceil(MAX_BLOCK.into()) as usize + 1).ok()?;
         content.clear();
         blocks.iter().for_each(|block| content.extend_from_slice(&block.content));
         Some(reader.digest())
     }
+}
 
-    fn lock(&self) -> MutexGuard<'_, ByEntry> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "changes the real thing from beside")]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+
+    use octopii_vfs::{RealVfs, Vfs};
+
+    use super::*;
+
+    /// The beginning of a longer version would be a damaged file.
+    #[test]
+    fn only_growth_follows_the_new_length() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, path) = (RealVfs.open_dir(dir.path()).unwrap(), dir.path().join("log"));
+        let listed = FileRequest {
+            entry: 0,
+            path: "log".into(),
+            size: 2,
+            mode: 0o644,
+            modified: Timestamp::default(),
+            digest: None,
+            sample: None,
+        };
+        fs::write(&path, "one").unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+        assert_eq!(listed.grown(&root), None);
+        let grown = FileRequest { mode: 0o600, ..listed }.grown(&root).unwrap();
+        fs::write(&path, "one two").unwrap();
+        let mut content = Vec::new();
+        assert_eq!(grown.read_grown(&root, &mut content), Some(Digest::of(b"one")));
+        assert_eq!((&content[..], grown.grown(&root)), (&b"one"[..], None));
+        fs::write(&path, "another").unwrap();
+        assert_eq!(grown.read_grown(&root, &mut content), None);
     }
 }

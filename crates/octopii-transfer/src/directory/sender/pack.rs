@@ -1,13 +1,12 @@
 //! Sends the content of requested files: small files in packs, large files as chunks.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use octopii_vfs::{DirHandle, Timestamp};
+use octopii_vfs::DirHandle;
 
-use super::growing::Samples;
+pub(crate) use super::growing::FileRequest;
 use super::walk::{changed, read_small, vanished};
 use crate::directory::protocol;
 use crate::protocol::blocks::compression::Compressor;
@@ -15,20 +14,10 @@ use crate::protocol::framing::HEADER_LEN;
 use crate::sender::block_source::SendSource;
 use crate::sender::source::DirFile;
 use crate::shared::Shared;
-use crate::{Digest, EntryError, FailureReason, SendOptions, SourceError, TransferError};
+use crate::{EntryError, FailureReason, SendOptions, SourceError, TransferError};
 
 /// Estimated size of a record in a pack, without the content, in bytes.
 pub(crate) const RECORD_COST: u64 = 64;
-
-/// A file that the receiver has requested.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct FileRequest {
-    pub(crate) entry: u64,
-    pub(crate) path: PathBuf,
-    pub(crate) size: u64,
-    pub(crate) modified: Timestamp,
-    pub(crate) digest: Option<Digest>,
-}
 
 /// Statistics of a sent large file.
 #[derive(Debug, Clone, Copy)]
@@ -39,43 +28,52 @@ pub(crate) struct SentFile {
     pub(crate) sent_bytes: u64,
 }
 
+/// A pack message.
+pub(crate) struct Pack {
+    pub(crate) message: Bytes,
+    /// Number of content bytes in the message, possibly compressed.
+    pub(crate) bytes: u64,
+    /// Positions of the files that the message omits, in ascending order. They differ from the manifest, and can have
+    /// grown.
+    pub(crate) changed: Vec<usize>,
+}
+
 /// Creates packs. All methods block.
 pub(crate) struct Packer {
     root: DirHandle,
-    samples: Arc<Samples>,
 }
 
 impl Packer {
     /// Creates a packer.
-    pub(crate) fn new(root: DirHandle, samples: Arc<Samples>) -> Self {
-        Self { root, samples }
+    pub(crate) fn new(root: DirHandle) -> Self {
+        Self { root }
     }
 
-    /// Reads small files into one pack message. Also returns the number of content bytes in the message,
-    /// possibly compressed.
-    pub(crate) fn pack(&self, jobs: &[FileRequest], compressor: Option<&mut Compressor>) -> (Bytes, u64) {
+    /// Reads small files into one pack message.
+    pub(crate) fn pack(&self, jobs: &[FileRequest], compressor: Option<&mut Compressor>) -> Pack {
         let mut pack = protocol::begin_pack();
-        let (mut content, mut bytes) = (Vec::new(), 0);
-        for FileRequest { entry, path, size, modified, digest } in jobs {
+        pack.reserve(jobs.iter().map(|job| job.size + RECORD_COST).sum::<u64>() as usize);
+        let (mut content, mut bytes, mut omitted) = (Vec::new(), 0, Vec::new());
+        for (at, job) in jobs.iter().enumerate() {
             content.clear();
-            let read = read_small(&self.root, path, *size, *modified, &mut content).or_else(|why| {
-                self.samples.read_grown(&self.root, path, (*size, *modified), &mut content).ok_or(why)
-            });
+            let read = read_small(&self.root, &job.path, job.size, job.modified, &mut content)
+                .or_else(|why| job.read_grown(&self.root, &mut content).ok_or(why));
             match read {
-                Ok(own) if digest.is_none_or(|told| told == own) => {
+                Ok(own) if job.digest.is_none_or(|told| told == own) => {
                     bytes += content.len() as u64;
-                    protocol::put_packed(&mut pack, *entry, Ok((own, &content)));
+                    protocol::put_packed(&mut pack, job.entry, Ok((own, &content)));
                 }
-                Ok(_) => protocol::put_packed(&mut pack, *entry, Err(&changed())),
-                Err(why) => protocol::put_packed(&mut pack, *entry, Err(&why)),
+                Ok(_) => protocol::put_packed(&mut pack, job.entry, Err(&changed())),
+                Err(why) if why.reason == FailureReason::Changed => omitted.push(at),
+                Err(why) => protocol::put_packed(&mut pack, job.entry, Err(&why)),
             }
         }
-        let pack = protocol::finish_pack(pack, jobs.len());
-        let frame = compressor.and_then(|small| small.compress(&pack[HEADER_LEN..]));
-        match frame {
+        let pack = protocol::finish_pack(pack, jobs.len() - omitted.len());
+        let (message, bytes) = match compressor.and_then(|c| c.compress(&pack[HEADER_LEN..])) {
             Some(frame) => (protocol::compressed_pack(&pack, &frame), frame.len() as u64),
             None => (pack, bytes),
-        }
+        };
+        Pack { message, bytes, changed: omitted }
     }
 }
 

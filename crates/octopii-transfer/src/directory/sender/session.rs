@@ -87,7 +87,7 @@ impl TreeSender {
         settled: Arc<AtomicU64>,
         tracked: Arc<Tracked>,
     ) -> Self {
-        let state = SenderState { dry_run: options.dry_run, ..SenderState::default() };
+        let state = SenderState::new(options.dry_run);
         Self {
             shared,
             addr,
@@ -182,6 +182,7 @@ impl TreeSender {
         }
         let format = open.format();
         self.lock().is_extended = open.is_extended;
+        self.lock().accepts_growth = open.origin.is_some();
         let Message { tag, body } = answer;
         let Ready { decompresses, name } = match tag {
             Tag::Ready => protocol::decode_ready(&body)?,

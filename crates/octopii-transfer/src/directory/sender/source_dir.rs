@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use octopii_vfs::{Attributes, DirHandle, Vfs};
 
-use super::growing::Samples;
 use super::pack::{FileRequest, Packer};
 use super::source_id::{SourceId, typed_path};
 use super::walk::{Rules, Walk, nanoseconds};
@@ -25,8 +24,6 @@ pub(crate) struct SourceDir {
     /// Absolute path with its symbolic links.
     typed: PathBuf,
     vfs: Arc<dyn Vfs>,
-    /// Shared by the walks for all peers, which receive small files together.
-    samples: Arc<Samples>,
 }
 
 /// An open directory with the rules for reading it.
@@ -51,14 +48,7 @@ impl SourceDir {
         let target = vfs.canonicalize(&path).map_err(unreadable)?;
         let root = vfs.open_dir(&target).map_err(unreadable)?;
         let name = path.file_name().or(target.file_name()).map(OsStr::to_owned);
-        Ok(Self {
-            root,
-            name,
-            path: target,
-            typed: typed_path(&**vfs, &path),
-            vfs: Arc::clone(vfs),
-            samples: Arc::default(),
-        })
+        Ok(Self { root, name, path: target, typed: typed_path(&**vfs, &path), vfs: Arc::clone(vfs) })
     }
 
     /// Returns the handle of the directory.
@@ -70,7 +60,7 @@ impl SourceDir {
     /// directory meanwhile. Blocks.
     pub(crate) fn open_beneath(&self, path: &Path) -> Result<Self, SourceError> {
         if path.as_os_str().is_empty() {
-            return Ok(Self { samples: Arc::default(), ..self.clone() });
+            return Ok(self.clone());
         }
         let full = self.path.join(path);
         let unreadable = |error| unreadable(full.clone(), error);
@@ -81,14 +71,7 @@ impl SourceDir {
             return Err(SourceError::Replaced(full));
         }
         let name = path.file_name().map(OsStr::to_owned);
-        Ok(Self {
-            root,
-            name,
-            path: full,
-            typed: self.typed.join(path),
-            vfs: Arc::clone(&self.vfs),
-            samples: Arc::default(),
-        })
+        Ok(Self { root, name, path: full, typed: self.typed.join(path), vfs: Arc::clone(&self.vfs) })
     }
 
     /// Returns the file at `path` below this directory.
@@ -108,33 +91,29 @@ impl SourceDir {
 impl Source {
     /// Blocks.
     pub(crate) fn new(shared: &Shared, dir: SourceDir, request: &TreeRequest) -> Self {
-        let (SourceDir { root, name, path, typed, vfs, samples }, options) = (dir, &request.options);
+        let (SourceDir { root, name, path, typed, vfs }, options) = (dir, &request.options);
         let id = SourceId::new(shared, &*root, (&path, &typed), request);
         let TreeOptions { links, checksum, strict, delete, .. } = *options;
         let (exclude, changed) = (options.exclude.clone(), options.changed.clone());
         let archive = request.archive;
         let is_extended = links != Links::Skip || delete || archive || changed.has_replaced();
-        let rules =
-            Rules { links, checksum, strict, delete, archive, is_extended, exclude, changed, samples };
+        let rules = Rules { links, checksum, strict, delete, archive, is_extended, exclude, changed };
         Self { root, name, path, id, vfs, rules, device: options.device }
     }
 
     /// Returns the source of a requested file.
     pub(crate) fn file(&self, request: &FileRequest) -> DirFile {
-        DirFile {
-            root: Arc::clone(&self.root),
-            root_path: self.path.clone(),
-            path: request.path.clone(),
-            len: request.size,
-            modified_ns: nanoseconds(request.modified),
-            sample: self.rules.samples.get(&request.path, request.size, request.modified),
-            is_listed: true,
-        }
+        request.source(&self.root, &self.path)
+    }
+
+    /// Returns the request for a file as it is now, if it has become longer for the first time. Blocks.
+    pub(crate) fn grown(&self, request: &FileRequest) -> Option<FileRequest> {
+        request.grown(&self.root)
     }
 
     /// Returns a packer for the requested small files.
     pub(crate) fn packer(&self) -> Packer {
-        Packer::new(Arc::clone(&self.root), Arc::clone(&self.rules.samples))
+        Packer::new(Arc::clone(&self.root))
     }
 
     /// Starts to read the directory from the beginning. Blocks.

@@ -16,7 +16,6 @@ use std::sync::Arc;
 use octopii_vfs::{Attributes, ChangedDirs, DirHandle, EntryKind, Names, OpenMode, Status, Timestamp, Vfs};
 
 use self::hard_links::FirstNames;
-use super::growing::Samples;
 use crate::directory::exclude::Exclude;
 use crate::directory::hash::hash_file;
 use crate::directory::options::Links;
@@ -54,7 +53,6 @@ pub(crate) struct Rules {
     pub(crate) exclude: Exclude,
     /// Directories to read. All others have not changed since the last transfer.
     pub(crate) changed: ChangedDirs,
-    pub(crate) samples: Arc<Samples>,
 }
 
 /// A walk in progress. All methods block.
@@ -271,7 +269,6 @@ impl Walk {
         let attributes = status.attributes;
         match attributes.kind {
             EntryKind::File => {
-                self.rules.samples.take(&self.root, path, &attributes);
                 let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
                 let digest = match self.rules.checksum || self.rules.changed.is_replaced(path) {
                     true => Some(
@@ -394,7 +391,6 @@ mod tests {
             delete,
             archive: false,
             is_extended: true,
-            samples: Arc::default(),
             exclude,
             changed,
         };

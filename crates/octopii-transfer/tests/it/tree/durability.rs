@@ -42,7 +42,7 @@ impl TreePolicy for Noting {
 #[tokio::test(flavor = "multi_thread")]
 async fn ack_follows_the_sync() {
     let small = [Op::TreeWrite];
-    let large = [Op::Allocate, Op::Write, Op::SyncData, Op::Rename, Op::SyncDir];
+    let large = [Op::Allocate, Op::Write, Op::Rename];
     for (size, writing) in [(4096, &small[..]), (3_000_000, &large[..])] {
         let vfs = RecordingVfs::default();
         let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));

@@ -10,7 +10,7 @@ use octopii_transfer::{FailureReason, TreeOptions};
 use super::limited_dir::Limited;
 use super::{counts, failures, put};
 use crate::nodes::{Node, content, quick};
-use crate::recording::RecordingVfs;
+use crate::recording::{Op, RecordingVfs};
 
 fn nodes(vfs: &Limited) -> (Node, Node) {
     let (a, b) = (Node::new(1), Node::with(2, Arc::new(vfs.clone()), quick()));
@@ -88,4 +88,29 @@ async fn name_in_another_case_does_not_overwrite() {
     }
     exact.open_trees(|inbox| inbox);
     assert_eq!((counts(&a.send_tree(&exact).await.unwrap()), exact.hidden(true)), ((4, 0, 1, 0), vec![]));
+}
+
+/// The probe for `A` and `a` fails.
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_probe_is_repeated() {
+    let (a, vfs) = (Node::new(1), RecordingVfs::default());
+    vfs.set_folding();
+    vfs.fail(Op::TreeAttributes, 0, 1, ErrorKind::Other);
+    let b = Node::with(2, vfs.shared(), quick());
+    b.open_trees(|inbox| inbox);
+    ["d/A", "d/a", "e/B", "e/b"].iter().for_each(|name| put(&a.tree(), name, name.as_bytes()));
+    let report = a.send_tree(&b).await.unwrap();
+    assert_eq!(failures(&report), [("e/b".to_owned(), FailureReason::NameConflict)]);
+    assert_eq!(fs::read(b.inbox().join("tree/e/B")).unwrap(), b"e/B");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unchanged_directories_are_not_written() {
+    let (a, vfs) = (Node::new(1), RecordingVfs::default());
+    let b = Node::with(2, vfs.shared(), quick());
+    b.open_trees(|inbox| inbox);
+    put(&a.tree(), "d/f", b"");
+    a.send_tree(&b).await.unwrap();
+    vfs.fail(Op::TreeAttributes, 0, usize::MAX, ErrorKind::Other);
+    assert_eq!(counts(&a.send_tree(&b).await.unwrap()), (0, 1, 2, 0));
 }

@@ -409,3 +409,17 @@ async fn contradictory_answers_are_rejected() {
         assert!(matches!(error, TransferError::Protocol(_)), "{answer:?}: {error}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn file_grows_only_once() {
+    let (a, b) = (Node::new(1), Node::new(2));
+    b.open_trees(|inbox| inbox);
+    for sizes in [&[3][..], &[u64::MAX], &[4, 5]] {
+        let mut hand = RawTree::open(&a, &b).await;
+        hand.page(&[file(b"f", 3)]).await;
+        for size in sizes {
+            hand.write(&message(17, &[[0; 8], size.to_le_bytes()].concat())).await;
+        }
+        hand.expect_fail(7).await;
+    }
+}

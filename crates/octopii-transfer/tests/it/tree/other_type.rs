@@ -95,3 +95,27 @@ async fn file_that_vanishes_after_the_listing_is_omitted() {
     let report = report.unwrap();
     assert_eq!((report.failed, report.omitted), (2, 2), "{report:?}");
 }
+
+/// The receiver can store neither files nor links. The hard link depends on `file`.
+#[tokio::test(flavor = "multi_thread")]
+async fn directory_stays_if_its_replacement_does_not_arrive() {
+    let vfs = RecordingVfs::default();
+    let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
+    b.open_trees(|inbox| inbox.delete(true).links(true));
+    let (tree, copy) = (a.tree(), b.inbox().join("tree"));
+    ["file/old", "hard/old", "link/old"].iter().for_each(|path| put(&tree, path, b""));
+    fs::create_dir(tree.join("empty")).unwrap();
+    a.send_tree(&b).await.unwrap();
+    let before = snapshot(&copy);
+    fs::remove_dir_all(&tree).unwrap();
+    ["empty", "file"].iter().for_each(|path| put(&tree, path, b"new"));
+    fs::hard_link(tree.join("file"), tree.join("hard")).unwrap();
+    symlink("file", tree.join("link")).unwrap();
+    vfs.fail(Op::TreeWrite, 0, usize::MAX, std::io::ErrorKind::StorageFull);
+    let report = a.send_archive(&b, |_| ()).await.unwrap();
+    assert_eq!((report.stored, report.removed, report.failed), (0, 0, 4));
+    assert!(snapshot(&copy).keys().eq(before.keys()) && copy.join("empty").is_dir());
+    vfs.fail(Op::TreeWrite, 0, 0, std::io::ErrorKind::StorageFull);
+    let report = a.send_archive(&b, |_| ()).await.unwrap();
+    assert_eq!((report.stored, report.removed, report.failed), (4, 6, 0));
+}

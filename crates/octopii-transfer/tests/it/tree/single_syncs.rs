@@ -109,3 +109,13 @@ async fn failed_syncs_are_not_acknowledged() {
 fn is_io(error: &TransferError) -> bool {
     matches!(error, TransferError::PeerFailed { refusal, .. } if refusal.code == FailureCode::Io)
 }
+
+/// Such a file system can report a failed write only to the handle that has made it.
+#[tokio::test(flavor = "multi_thread")]
+async fn large_file_is_synced_through_its_own_handle() {
+    let (a, b, vfs) = nodes();
+    put(&a.tree(), "large", &bytes(2 << 20));
+    vfs.fail(Op::SyncData, 0, usize::MAX, ErrorKind::Other);
+    let report = a.send_tree(&b).await.unwrap();
+    assert_eq!((report.stored, report.failed), (0, 1));
+}

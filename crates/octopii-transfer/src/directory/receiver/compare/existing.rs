@@ -5,7 +5,7 @@ use std::path::Path;
 
 use octopii_vfs::{EntryKind, Status};
 
-use super::{Checker, DirState, PageResult};
+use super::{Checker, DirState, PageResult, Replaced};
 use crate::directory::hash::hash_file;
 use crate::directory::receiver::requested::RequestedFile;
 use crate::directory::receiver::target_dir::Root;
@@ -13,8 +13,8 @@ use crate::directory::report::failed;
 use crate::{EntryError, FailureReason};
 
 impl Checker {
-    /// Returns the file, link or special file at `path`. A rename can replace each of them. Removes a directory
-    /// at `path`, or has it removed.
+    /// Returns the file, link or special file at `path`. A rename can replace each of them. Notes a directory
+    /// at `path`, which stays until the entry has arrived.
     pub(super) fn existing(
         &self,
         root: &Root,
@@ -32,15 +32,13 @@ impl Checker {
         if found.attributes.kind != EntryKind::Directory {
             return Ok(Some(found));
         }
-        if root.base.list(path).is_ok_and(|mut names| names.next().is_none()) {
-            root.base.remove_dir(path).map_err(failed("removing the directory with this name"))?;
-        } else if self.delete && self.is_extended {
-            checked.in_the_way.push(path.to_owned());
-        } else {
+        let is_empty = root.base.list(path).is_ok_and(|mut names| names.next().is_none());
+        if !(is_empty || self.delete && self.is_extended) {
             let why =
                 "a directory with this name exists and is not empty: only the option `delete` replaces it";
             return Err(EntryError::new(FailureReason::NameConflict, why));
         }
+        checked.in_the_way.push((self.next, Replaced { path: path.to_owned(), is_empty }));
         Ok(None)
     }
 

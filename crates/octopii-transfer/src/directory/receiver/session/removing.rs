@@ -1,11 +1,14 @@
 //! Removes entries within the limits of sender and policy, and reports each removal.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::{TreeReceiver, lock};
 use crate::directory::messages::enqueue;
 use crate::directory::protocol::{self, Format};
+use crate::directory::receiver::commit::Deferred;
+use crate::directory::receiver::compare::Replaced;
 use crate::directory::receiver::disk::ReceiverDisk;
 use crate::directory::receiver::removal::Removal;
 use crate::directory::receiver::unlisted::UnlistedPaths;
@@ -15,17 +18,44 @@ use crate::{EntryOutcome, FailureCode, TransferError};
 const REMOVED_AT_ONCE: usize = 1024;
 
 impl TreeReceiver<'_> {
+    /// Removes the directories in the way of the next commit. It renames the entries in `staged`, and creates the
+    /// hard links before `earliest`.
+    pub(super) async fn make_room(
+        &mut self,
+        staged: &BTreeSet<u64>,
+        earliest: u64,
+    ) -> Result<(), TransferError> {
+        if self.in_the_way.is_empty() {
+            return Ok(());
+        }
+        let has_original = |work: &Deferred| match work {
+            Deferred::HardLink(link, _) => link.entry < earliest && link.originals.check(link.first).is_ok(),
+            Deferred::Close(_) => false,
+        };
+        let links: Vec<_> =
+            lock(&self.work).closing.iter().filter(|work| has_original(work)).map(Deferred::entry).collect();
+        let dirs = staged.iter().chain(&links).filter_map(|entry| self.in_the_way.remove(entry)).collect();
+        self.remove_replaced(dirs).await
+    }
+
     /// Removes directories that entries of another type replace.
     ///
     /// This cannot wait for the end of the manifest, because the window of the sender waits for these entries. Over
     /// the limit, the directories stay and the entries fail.
-    pub(super) async fn remove_replaced(&mut self, dirs: Vec<PathBuf>) -> Result<(), TransferError> {
+    pub(super) async fn remove_replaced(&mut self, dirs: Vec<Replaced>) -> Result<(), TransferError> {
+        let (empty, dirs): (Vec<_>, Vec<_>) = dirs.into_iter().partition(|dir| dir.is_empty);
+        for Replaced { path, .. } in empty {
+            // If the directory stays, the rename fails and reports the entry.
+            if let Err(e) = self.with_disk(move |work| work.root.base.remove_dir(&path)).await {
+                tracing::debug!("cannot remove a directory that an entry replaces: {e}");
+            }
+        }
         if dirs.is_empty() || self.over_limit.is_some() {
             return Ok(());
         }
         if self.max_delete.is_some() {
             let mut known = lock(&self.work).checker.extras.clone();
-            dirs.iter().try_for_each(|dir| known.add(dir))?;
+            dirs.iter().try_for_each(|dir| known.add(&dir.path))?;
             match self.prepare(known).await {
                 Err(TransferError::Unacceptable(refusal)) if refusal.code == FailureCode::TooLarge => {
                     self.over_limit = Some(TransferError::Unacceptable(refusal));
@@ -35,7 +65,7 @@ impl TreeReceiver<'_> {
             }
         }
         let mut paths = UnlistedPaths::default();
-        dirs.iter().try_for_each(|dir| paths.add(dir))?;
+        dirs.iter().try_for_each(|dir| paths.add(&dir.path))?;
         self.remove(paths).await
     }
 

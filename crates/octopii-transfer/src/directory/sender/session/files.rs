@@ -9,15 +9,17 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::TreeSender;
+use super::pending::Jobs;
 use crate::directory::messages::enqueue;
 use crate::directory::protocol::chunk::{LARGE, LARGE_AT_ONCE, chunk_meta, is_small};
 use crate::directory::protocol::{self, RECORDS, SMALL};
 use crate::directory::sender::group::{Delivery, GroupAttempt, GroupEvent, GroupLink, UnpackMessages};
 use crate::directory::sender::pack::{FileRequest, RECORD_COST, SentFile, send_large};
+use crate::directory::sender::walk::changed;
 use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::transfer_activity::StallGuard;
 use crate::sender::session::rate_limit::RateLimiter;
-use crate::{EntryError, SendOptions, TransferError};
+use crate::{AckLevel, EntryError, FailureReason, SendOptions, TransferError};
 
 /// Total size of small files in one request to the group, in bytes.
 const TOGETHER: u64 = 16 << 20;
@@ -31,7 +33,7 @@ pub(super) struct FileSender<'a> {
     compressor: Option<Compressor>,
     pace: RateLimiter,
     /// Large files that are sent to this peer only.
-    large: JoinSet<(u64, Result<SentFile, EntryError>)>,
+    large: JoinSet<(FileRequest, Result<SentFile, EntryError>)>,
     group: Option<GroupRequests>,
 }
 
@@ -98,40 +100,46 @@ impl<'a> FileSender<'a> {
         let portion = self.pace.step(SMALL as usize) as u64;
         loop {
             let changed = sending.changed.notified();
+            while let Some(ended) = self.large.try_join_next() {
+                self.large_ended(ended.map_err(|_| TransferError::ShuttingDown)?).await?;
+            }
             let is_waiting =
                 !self.large.is_empty() || self.group.as_ref().is_some_and(GroupRequests::is_waiting);
-            // With a rate limit, only one transfer runs at a time.
-            let (small, large, at_end) = match sending.options.send.rate_limit.is_some() && is_waiting {
-                true => (Vec::new(), None, false),
-                false => sending.lock().take_jobs(if self.group.is_some() { TOGETHER } else { portion }),
-            };
-            if !small.is_empty() {
-                match self.group {
-                    Some(_) => self.request(small).await,
-                    None => self.pack(small).await?,
+            let (has_group, is_limited) = (self.group.is_some(), sending.options.send.rate_limit.is_some());
+            let has_room =
+                self.large.len() + self.group.as_ref().map_or(0, |group| group.large) < LARGE_AT_ONCE;
+            // With a rate limit, only one transfer runs at a time. A group needs the requests in order.
+            let jobs = match is_limited && is_waiting {
+                true => Jobs::NotNow,
+                false => {
+                    let portion = if has_group { TOGETHER } else { portion };
+                    sending.lock().take_jobs(portion, has_room, has_group || is_limited)
                 }
-                continue;
-            }
-            if let Some(file) = large {
-                let in_group = self.group.as_ref().map_or(0, |group| group.large);
-                if self.large.len() + in_group < LARGE_AT_ONCE {
-                    match self.group.is_some() {
+            };
+            // Each peer has its own length of a file that grows.
+            let is_shared = |file: &FileRequest| has_group && file.sample.is_none();
+            match jobs {
+                Jobs::Small(files) => {
+                    let (shared, own) = files.into_iter().partition(is_shared);
+                    self.request(shared).await;
+                    self.send_directly(own, portion).await?;
+                    continue;
+                }
+                Jobs::Large(file) => {
+                    match is_shared(&file) {
                         true => self.request(vec![file]).await,
                         false => self.send_large(file),
                     }
                     continue;
                 }
-                sending.lock().jobs.push_front(file);
-            }
-            if at_end && !is_waiting {
-                return Ok(());
+                Jobs::End if !is_waiting => return Ok(()),
+                Jobs::End | Jobs::NotNow => {}
             }
             self.request(Vec::new()).await;
             tokio::select! {
                 biased;
                 Some(ended) = self.large.join_next() => {
-                    let (entry, outcome) = ended.map_err(|_| TransferError::ShuttingDown)?;
-                    self.large_ended(entry, outcome).await?;
+                    self.large_ended(ended.map_err(|_| TransferError::ShuttingDown)?).await?;
                 }
                 Some(delivery) = next_delivery(&mut self.group) => self.deliver(delivery, portion).await?,
                 () = changed => {}
@@ -167,13 +175,38 @@ impl<'a> FileSender<'a> {
         let mut compressor =
             self.compressor.take_if(|compressor| compressor.tune(len, self.connection, rate_limit));
         let packer = sending.source.packer();
-        let packing = move || (packer.pack(&files, compressor.as_mut()), compressor);
-        let ((pack, travels), compressor) = sending.shared.executor.blocking(packing).await;
+        let packing = move || (packer.pack(&files, compressor.as_mut()), compressor, files);
+        let (pack, compressor, files) = sending.shared.executor.blocking(packing).await;
         self.compressor = compressor.or(self.compressor.take());
-        self.pace.take(travels as usize).await;
-        sending.lock().ledger.sent_bytes += travels;
+        self.pace.take(pack.bytes as usize).await;
+        sending.lock().ledger.sent_bytes += pack.bytes;
         drop(working);
-        enqueue(&self.out, pack).await
+        enqueue(&self.out, pack.message).await?;
+        for at in pack.changed {
+            self.announce_growth(files[at].clone()).await?;
+        }
+        Ok(())
+    }
+
+    /// Announces the new length of a file that differs from the manifest. Gives it up after any other change.
+    async fn announce_growth(&self, file: FileRequest) -> Result<(), TransferError> {
+        let (source, entry) = (Arc::clone(&self.sending.source), file.entry);
+        let accepts_growth = self.sending.lock().accepts_growth;
+        let looking = move || accepts_growth.then(|| source.grown(&file)).flatten();
+        let Some(grown) = self.sending.shared.executor.blocking(looking).await else {
+            return self.give_up(entry, &changed()).await;
+        };
+        let message = protocol::grown(entry, grown.size);
+        self.sending.lock().announce(grown);
+        self.sending.pulse.work();
+        enqueue(&self.out, message).await
+    }
+
+    async fn give_up(&self, entry: u64, why: &EntryError) -> Result<(), TransferError> {
+        self.sending.pulse.work();
+        let mut pack = protocol::begin_pack();
+        protocol::put_packed(&mut pack, entry, Err(why));
+        enqueue(&self.out, protocol::finish_pack(pack, 1)).await
     }
 
     /// Processes a delivery of the group.
@@ -204,25 +237,28 @@ impl<'a> FileSender<'a> {
             Delivery::Large(sent) => self.large_sent(sent),
             Delivery::Direct { files, sent_bytes } => {
                 self.sending.lock().ledger.sent_bytes += sent_bytes;
-                let (mut pack, mut bytes) = (Vec::new(), 0);
-                for file in files {
-                    if !is_small(file.size) {
-                        self.send_large(file);
-                        continue;
-                    }
-                    bytes += file.size + RECORD_COST;
-                    pack.push(file);
-                    if bytes >= portion || pack.len() == RECORDS {
-                        self.pack(std::mem::take(&mut pack)).await?;
-                        bytes = 0;
-                    }
-                }
-                if !pack.is_empty() {
-                    self.pack(pack).await?;
-                }
+                self.send_directly(files, portion).await?;
             }
         }
         Ok(())
+    }
+
+    /// Sends files to this peer only, in packs of about `portion` bytes.
+    async fn send_directly(&mut self, files: Vec<FileRequest>, portion: u64) -> Result<(), TransferError> {
+        let (mut pack, mut bytes) = (Vec::new(), 0);
+        for file in files {
+            if !is_small(file.size) {
+                self.send_large(file);
+                continue;
+            }
+            bytes += file.size + RECORD_COST;
+            pack.push(file);
+            if bytes >= portion || pack.len() == RECORDS {
+                self.pack(std::mem::take(&mut pack)).await?;
+                bytes = 0;
+            }
+        }
+        if pack.is_empty() { Ok(()) } else { self.pack(pack).await }
     }
 
     /// Starts to send a large file to this peer only.
@@ -231,6 +267,8 @@ impl<'a> FileSender<'a> {
         let (verified, options) = (Arc::clone(&sending.verified), &sending.options.send);
         let options = SendOptions {
             meta: chunk_meta(sending.id, file.entry),
+            // The receiver syncs the file together with the others.
+            ack: Some(AckLevel::Verified),
             node: options.node,
             compress: options.compress,
             rate_limit: options.rate_limit,
@@ -249,7 +287,7 @@ impl<'a> FileSender<'a> {
         let sent = async move {
             let sent = sent.await;
             drop(working);
-            (file.entry, sent)
+            (file, sent)
         };
         self.large.spawn_on(sent, sending.shared.executor.handle());
     }
@@ -264,20 +302,15 @@ impl<'a> FileSender<'a> {
 
     async fn large_ended(
         &self,
-        entry: u64,
-        outcome: Result<SentFile, EntryError>,
+        (file, outcome): (FileRequest, Result<SentFile, EntryError>),
     ) -> Result<(), TransferError> {
         match outcome {
             Ok(sent) => {
                 self.large_sent(sent);
                 Ok(())
             }
-            Err(why) => {
-                self.sending.pulse.work();
-                let mut pack = protocol::begin_pack();
-                protocol::put_packed(&mut pack, entry, Err(&why));
-                enqueue(&self.out, protocol::finish_pack(pack, 1)).await
-            }
+            Err(why) if why.reason == FailureReason::Changed => self.announce_growth(file).await,
+            Err(why) => self.give_up(file.entry, &why).await,
         }
     }
 }

@@ -37,6 +37,7 @@ enum Stage {
 enum PendingKind {
     File {
         size: u64,
+        mode: u16,
         modified: Timestamp,
         digest: Option<Digest>,
     },
@@ -62,7 +63,13 @@ pub(super) struct SenderState {
     pub(super) next: u64,
     /// All entries below this number have a verdict.
     pub(super) judged: u64,
-    pub(super) jobs: VecDeque<FileRequest>,
+    /// Whether the receiver accepts a new length for a file.
+    pub(super) accepts_growth: bool,
+    /// Wanted files that are not sent yet.
+    small: VecDeque<FileRequest>,
+    large: VecDeque<FileRequest>,
+    /// Files that wait for the verdict on their new length.
+    grown: BTreeMap<u64, FileRequest>,
     /// Reasons for omitted entries. They are more precise than those in the manifest.
     pub(super) left_out: BTreeMap<u64, EntryError>,
     pub(super) ledger: OutcomeLog,
@@ -71,16 +78,29 @@ pub(super) struct SenderState {
     pub(super) manifest: Option<Digest>,
 }
 
+/// The next files to send.
+pub(super) enum Jobs {
+    Small(Vec<FileRequest>),
+    Large(FileRequest),
+    NotNow,
+    /// No more files can follow.
+    End,
+}
+
 impl SenderState {
+    pub(super) fn new(dry_run: bool) -> Self {
+        Self { dry_run, ..Self::default() }
+    }
+
     pub(super) fn add(&mut self, steps: Vec<ListedEntry>) {
         for ListedEntry { entry, path, left_out } in steps {
             let cost = entry.cost() as u32;
             self.cost += cost as usize;
             let what = match entry {
-                Entry::File { size, modified, digest, .. } => {
+                Entry::File { size, mode, modified, digest, .. } => {
                     self.progress.found += 1;
                     self.progress.found_bytes += size;
-                    PendingKind::File { size, modified, digest }
+                    PendingKind::File { size, mode, modified, digest }
                 }
                 Entry::Link { .. } | Entry::HardLink { .. } | Entry::Special { .. } => PendingKind::Link,
                 Entry::End { .. } => PendingKind::Directory,
@@ -108,6 +128,13 @@ impl SenderState {
             let Some(PendingEntry { what, path, stage, .. }) = self.unsettled.get_mut(&entry) else {
                 return Err(TransferError::Protocol("the receiver sent a verdict for an unknown entry"));
             };
+            if let (Verdict::Wanted, PendingKind::File { size, .. }) = (&verdict, &mut *what)
+                && let Some(file) = self.grown.remove(&entry)
+            {
+                self.progress.found_bytes += file.size - std::mem::replace(size, file.size);
+                self.queue(file.size).push_front(file);
+                continue;
+            }
             // Jobs remain in memory until they are sent. With one verdict per entry, the window limits their
             // number.
             if *stage != Stage::Told {
@@ -126,8 +153,10 @@ impl SenderState {
                 (Verdict::Wanted, PendingKind::Directory) if self.dry_run => {
                     settled.extend(self.settle(entry, EntryOutcome::Directory));
                 }
-                (Verdict::Wanted, PendingKind::File { size, modified, digest }) => {
-                    self.jobs.push_back(FileRequest { entry, path: path.clone(), size, modified, digest });
+                (Verdict::Wanted, PendingKind::File { size, mode, modified, digest }) => {
+                    let file =
+                        FileRequest { entry, path: path.clone(), size, mode, modified, digest, sample: None };
+                    self.queue(size).push_back(file);
                 }
                 (Verdict::Wanted, PendingKind::Link | PendingKind::Directory) => {}
                 (Verdict::Noted, PendingKind::Beginning | PendingKind::Directory) => {
@@ -215,6 +244,7 @@ impl SenderState {
     }
 
     fn remove(&mut self, entry: u64) -> Option<PendingEntry> {
+        self.grown.remove(&entry);
         self.unsettled.remove(&entry).inspect(|pending| self.cost -= pending.cost as usize)
     }
 
@@ -228,38 +258,63 @@ impl SenderState {
         Some((path, outcome))
     }
 
-    /// Returns small files for one pack of about `portion` bytes, or one large file. The last value is
-    /// whether no more files can follow.
-    pub(super) fn take_jobs(&mut self, portion: u64) -> (Vec<FileRequest>, Option<FileRequest>, bool) {
-        let mut small = Vec::new();
-        let mut bytes = 0;
-        while let Some(job) = self.jobs.pop_front_if(|job| is_small(job.size)) {
+    fn queue(&mut self, size: u64) -> &mut VecDeque<FileRequest> {
+        if is_small(size) { &mut self.small } else { &mut self.large }
+    }
+
+    /// Notes that the receiver gets a new length for a file. Its verdict queues the file again.
+    pub(super) fn announce(&mut self, file: FileRequest) {
+        if self.unsettled.contains_key(&file.entry) {
+            self.grown.insert(file.entry, file);
+        }
+    }
+
+    /// Returns small files for one pack of about `portion` bytes, or one large file if it `has_room`. Without
+    /// `keeps_order`, neither kind waits for the other.
+    pub(super) fn take_jobs(&mut self, portion: u64, has_room: bool, keeps_order: bool) -> Jobs {
+        let first = |jobs: &VecDeque<FileRequest>| {
+            jobs.front().filter(|_| keeps_order).map_or(u64::MAX, |job| job.entry)
+        };
+        let (first_small, first_large) = (first(&self.small), first(&self.large));
+        if let Some(job) = self.large.pop_front_if(|job| has_room && job.entry < first_small) {
+            self.sent(job.entry);
+            return Jobs::Large(job);
+        }
+        let (mut small, mut bytes) = (Vec::new(), 0);
+        while let Some(job) = self.small.pop_front_if(|job| job.entry < first_large) {
             bytes += job.size + RECORD_COST;
             self.sent(job.entry);
             small.push(job);
             if bytes >= portion || small.len() == RECORDS {
-                return (small, None, false);
+                break;
             }
         }
         if !small.is_empty() {
-            return (small, None, false);
+            return Jobs::Small(small);
         }
         // Only files need more data from the sender.
-        let at_end = self.manifest.is_some()
-            && self.jobs.is_empty()
-            && !self.unsettled.values().any(|unsettled| matches!(unsettled.what, PendingKind::File { .. }));
-        let large = self.jobs.pop_front();
-        large.iter().for_each(|job| self.sent(job.entry));
-        (small, large, at_end)
+        let is_file = |unsettled: &PendingEntry| matches!(unsettled.what, PendingKind::File { .. });
+        if self.manifest.is_some() && !self.unsettled.values().any(is_file) {
+            Jobs::End
+        } else {
+            Jobs::NotNow
+        }
     }
 
-    /// Returns a number below which all wanted files have been taken.
+    /// Returns a number below which all wanted files have been taken once.
     pub(super) fn taken(&self) -> u64 {
         let judged = match self.manifest {
             Some(_) if self.judged >= self.next => u64::MAX,
             _ => self.judged,
         };
-        self.jobs.iter().map(|job| job.entry).min().unwrap_or(judged).min(judged)
+        self.small
+            .iter()
+            .chain(&self.large)
+            .filter(|job| job.sample.is_none())
+            .map(|job| job.entry)
+            .min()
+            .unwrap_or(judged)
+            .min(judged)
     }
 
     fn sent(&mut self, entry: u64) {
