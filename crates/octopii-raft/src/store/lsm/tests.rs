@@ -166,6 +166,20 @@ fn full_compaction_waits_for_an_old_view() {
 }
 
 #[test]
+fn collector_moves_only_current_values() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut store, value) = (open(dir.path()), |n| Bytes::from(vec![n; 300]));
+    // Only the first file has garbage.
+    store.apply(&(1..5).map(|n| (Key::from([n]), Some(value(0)))).collect()).unwrap();
+    store.apply(&Changes::unit([1].into(), Some(value(1))).update([2].into(), None)).unwrap();
+    store.compactor.join().unwrap();
+    store.keyspace.tree.major_compact(1 << 20, SeqNo::MAX).unwrap();
+    store.collect_garbage(u64::MAX, 0, 1).unwrap();
+    assert_ne!(store.collector.emptied_bytes(&store.keyspace.tree), 0);
+    assert_eq!(Vec::from_iter(content(&store).into_values()), [value(1), value(0), value(0)]);
+}
+
+#[test]
 fn damaged_value_is_neither_moved_nor_returned() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, value) = (open(dir.path()), Some(Bytes::from(vec![7; 300])));
