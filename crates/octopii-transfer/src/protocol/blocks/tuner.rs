@@ -22,7 +22,7 @@ const TRIALS: f64 = 0.01;
 /// A new connection counts as slow enough for the first level, until it has delivered this number of bytes. The
 /// transport queues several MiB at once, which take long on a slow link.
 const UNKNOWN_BYTES: u64 = 2 << 20;
-const UNKNOWN_WAIT: f64 = 16e-9;
+const UNKNOWN_WAIT: f64 = 200e-9;
 
 /// Time of the first level and size of its result, until they are measured.
 const USUAL_COST: f64 = 3e-9;
@@ -33,14 +33,19 @@ const MEMORY: f64 = (2 << 20) as f64;
 
 /// Time that the sender waits for the link, for each byte that it sends.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct LinkWait(f64);
+pub(crate) struct LinkWait {
+    measured: f64,
+    /// At least as long. It differs while the link is unknown.
+    feared: f64,
+}
 
 impl LinkWait {
     /// `delivered` and `waited` describe the recent traffic. A rate limit counts like a slow link.
     pub(crate) fn new(delivered: u64, waited: Duration, rate_limit: Option<NonZeroU64>) -> Self {
-        let unknown = UNKNOWN_BYTES.saturating_sub(delivered);
-        let measured = (waited.as_secs_f64() + unknown as f64 * UNKNOWN_WAIT) / (delivered + unknown) as f64;
-        Self(measured.max(rate_limit.map_or(0.0, |rate| 1.0 / rate.get() as f64)))
+        let limited = rate_limit.map_or(0.0, |rate| 1.0 / rate.get() as f64);
+        let measured = limited.max(waited.as_secs_f64() / delivered.max(UNKNOWN_BYTES) as f64);
+        let is_known = delivered >= UNKNOWN_BYTES;
+        Self { measured, feared: if is_known { measured } else { measured.max(UNKNOWN_WAIT) } }
     }
 }
 
@@ -66,13 +71,14 @@ impl Tuner {
     }
 
     /// Returns the level for the next `len` bytes, or `None` to send them as they are.
-    pub(crate) fn level(&mut self, len: usize, LinkWait(wait): LinkWait) -> Option<i32> {
+    pub(crate) fn level(&mut self, len: usize, LinkWait { measured: wait, feared }: LinkWait) -> Option<i32> {
         self.debt = (self.debt - TRIALS * wait * len as f64).max(0.0);
         let (cost, ratio) = (self.seconds / self.content, self.compressed / self.content);
-        self.is_trial = MARGIN * cost >= (1.0 - ratio) * wait;
+        self.is_trial = MARGIN * cost >= (1.0 - ratio) * feared;
         if self.is_trial {
             return (self.debt == 0.0).then_some(LEVELS[0].0);
         }
+        self.debt = 0.0;
         let is_hidden = |(_, factor): &(i32, f64)| factor * cost <= HIDDEN * ratio * wait;
         Some(LEVELS.into_iter().rfind(is_hidden).unwrap_or(LEVELS[0]).0)
     }
@@ -162,7 +168,9 @@ mod tests {
 
     #[test]
     fn new_connections_and_rate_limits_compress_at_once() {
-        assert_eq!(Tuner::new().level(BLOCK, LinkWait::new(5000, Duration::ZERO, None)), Some(1));
+        // The first blocks are slow, because caches are cold.
+        let unknown = LinkWait::new(300_000, Duration::ZERO, None);
+        assert_eq!(run(&mut Tuner::new(), 8, unknown, (30.0, 0.3)).0, [Some(1); 8]);
         let limited = LinkWait::new(30 << 20, Duration::ZERO, NonZeroU64::new(1_000_000));
         assert_eq!(Tuner::new().level(BLOCK, limited), Some(9));
     }
