@@ -19,7 +19,7 @@ use octopii_bench::Outcome;
 
 use crate::workload::file_tools::network;
 use crate::workload::{
-    beside, distribute, file_tools, large, limited, propose, rpc, store, transfer, trees, wal,
+    beside, distribute, file_tools, fleet, large, limited, propose, rpc, store, transfer, trees, wal,
 };
 
 /// Compare Octopii's layers with raw references.
@@ -104,6 +104,8 @@ enum Layer {
     Distant,
     /// One file for many receivers; needs root; not measured by default
     Distribute,
+    /// A file of `--mib` with 1 % changed for `--receivers`, compared with rsync; needs root; not measured by default
+    Fleet,
     /// Writes and reads of three processes, compared with etcd, which it installs; not measured by default
     Etcd,
     /// Idle leases and a contended lock for five times `--seconds`, compared with etcd; not measured by default
@@ -157,6 +159,7 @@ fn main() -> Outcome<()> {
             Layer::Ssh => file_tools::over_ssh(dir, rounds, args.mib)?,
             Layer::Changed => file_tools::changed(dir, args.mib, &args.versions)?,
             Layer::Distant => file_tools::distant(dir, args.mib, args.mbit)?,
+            Layer::Fleet => fleet::measure(dir, args.mib, args.receivers, args.mbit)?,
             Layer::Distribute => distribute::measure(dir, rounds, args.mib, args.receivers, args.mbit)?,
         }
     }

@@ -3,6 +3,7 @@
 pub(crate) mod beside;
 pub(crate) mod distribute;
 pub(crate) mod file_tools;
+pub(crate) mod fleet;
 pub(crate) mod large;
 pub(crate) mod limited;
 pub(crate) mod propose;

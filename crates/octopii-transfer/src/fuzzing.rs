@@ -286,6 +286,7 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
         exists: false,
         lists_older: true,
         older_len: Some(9),
+        older_sample: Some(digest),
         have,
     };
     let pieces = [7, 70_000].map(|at| Piece { at, len: 4000, hash: Some(1) });

@@ -14,13 +14,13 @@ use crate::hosts::Host;
 use crate::process::{Receiving, Sent};
 
 /// Network namespaces that a bridge connects.
-struct LimitedNetwork {
-    nodes: Vec<Host>,
+pub(super) struct LimitedNetwork {
+    pub(super) nodes: Vec<Host>,
     _hub: Host,
 }
 
 impl LimitedNetwork {
-    fn make(nodes: usize, mbit: u32) -> Outcome<Self> {
+    pub(super) fn make(nodes: usize, mbit: u32) -> Outcome<Self> {
         let hub = Host::new("hub")?;
         hub.run("ip link add bridge up type bridge")?;
         let connect = |i: usize| -> Outcome<Host> {
@@ -34,7 +34,7 @@ impl LimitedNetwork {
         Ok(Self { nodes: (0..nodes).map(connect).collect::<Outcome<_>>()?, _hub: hub })
     }
 
-    fn ip(i: usize) -> String {
+    pub(super) fn ip(i: usize) -> String {
         format!("10.77.{}.{}", i / 250, i % 250 + 1)
     }
 

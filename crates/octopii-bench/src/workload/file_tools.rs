@@ -134,7 +134,7 @@ pub(crate) fn distant(dir: &Path, mib: usize, mbit: u32) -> Outcome<()> {
     Ok(())
 }
 
-fn write_random(path: &Path, len: usize) -> Outcome<File> {
+pub(super) fn write_random(path: &Path, len: usize) -> Outcome<File> {
     let (mut file, mut random, mut block) =
         (File::create(path)?, SmallRng::from_os_rng(), vec![0; len.min(MIB)]);
     for at in (0..len).step_by(MIB) {

@@ -12,9 +12,10 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::TransferError;
 use crate::fanout::block_digests::BlockDigests;
 use crate::fanout::supplier_plan::{SupplierPlan, Upstream};
-use crate::protocol::relay::RelayKey;
-use crate::protocol::{MAX_BLOCK, ResumePoint};
+use crate::protocol::relay::{RelayKey, Vouched};
+use crate::protocol::{MAX_BLOCK, ResumePoint, Span};
 use crate::sender::block_source::StoredSource;
+use crate::sender::encoding::Block;
 
 /// Block size of relayed chunks. Each receiver in a chain adds a delay of one block, so blocks are smaller
 /// than usual. Chunks with more than [`MANY_BLOCKS`] of them use the largest size instead.
@@ -105,6 +106,22 @@ impl DistributionContext {
         hashing.retain(|task| !task.is_finished());
         hashing.push(AbortOnDropHandle::new(task));
         Ok(true)
+    }
+
+    /// Reads a block that the sender supplies.
+    pub(super) async fn read(&self, block: Vouched, is_repair: bool) -> Result<Block, TransferError> {
+        let (source, Vouched { offset, len, prefix }) = (Arc::clone(&self.stored.source), block);
+        let reading = move || {
+            let content = match is_repair {
+                // The source can have changed since it was hashed. This call checks that.
+                true => source.reread(Span { offset, len }),
+                false => source.content_at(offset, len as usize),
+            }?;
+            Ok::<_, TransferError>(Block::new(offset, content, prefix))
+        };
+        let block = self.executor.blocking(reading).await?;
+        self.digests.record_sent(block.end());
+        Ok(block)
     }
 
     /// Returns the name of a supplier for log messages.

@@ -2,6 +2,7 @@
 
 pub(crate) mod block_digests;
 pub(crate) mod context;
+mod differences;
 pub(crate) mod distribute;
 pub(crate) mod relayed_content;
 pub(crate) mod supplier_plan;
@@ -67,6 +68,8 @@ pub enum Topology {
     /// The node uploads the chunk about once, and all transfers together take about as long as one. Peers
     /// that are lost, slow or send wrong bytes are bypassed. The sender vouches for every block, so peers
     /// need not trust each other.
+    ///
+    /// Peers that replace the same older version get one difference, and relay it.
     ///
     /// Peers relay chunks that they store in files, but not chunks in memory. Compressed blocks stay
     /// compressed. Peers must reach each other under the addresses in the list. This node supplies the peers

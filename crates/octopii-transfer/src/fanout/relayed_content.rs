@@ -12,11 +12,13 @@ use tokio::sync::watch;
 
 use crate::fanout::block_digests::Hashed;
 use crate::fanout::context::{DistributionContext, SupplierChange};
+use crate::fanout::differences::Differences;
 use crate::fanout::supplier_plan::Upstream;
-use crate::protocol::relay::{self, Need, Supplier, Vouched};
-use crate::protocol::{Acceptance, OfferBody, Span, Tag};
+use crate::protocol::relay::{self, Need, Supplier};
+use crate::protocol::{Acceptance, OfferBody, Span, Tag, WORTHWHILE};
 use crate::receiver::relay::assembler::MAX_NEEDS;
 use crate::sender::content::{Content, Feed, Next};
+use crate::sender::difference::Differ;
 use crate::sender::encoding::Block;
 use crate::{FailureCode, TransferError};
 
@@ -41,11 +43,13 @@ pub(super) struct RelayedContent {
     needs: u32,
     /// Offset of the latest damaged block, and how often it was damaged.
     damaged: (u64, u32),
+    /// Present if the receiver has an older version.
+    differ: Option<Arc<Differ>>,
 }
 
 impl RelayedContent {
     pub(super) fn new(context: Arc<DistributionContext>, i: usize) -> Self {
-        Self { context, i, resumes: true, needs: 0, damaged: (0, 0) }
+        Self { context, i, resumes: true, needs: 0, damaged: (0, 0), differ: None }
     }
 
     /// Selects another supplier for the content from `offset` on.
@@ -75,6 +79,8 @@ impl RelayedContent {
             }
         }
         context.peers[i].supply(SupplierChange { supplier, from: Some(offset), is_repair });
+        let moves = context.plan().regroup(context.now());
+        context.apply_moves(moves);
         Ok(())
     }
 }
@@ -89,6 +95,9 @@ impl Content for RelayedContent {
         context.stored.describe(receiver, offer);
         offer.block_size = context.block_size;
         offer.relay = Some(context.key);
+        if let Some(extension) = &mut offer.extension {
+            extension.differences = context.digests.size() > WORTHWHILE;
+        }
         // If a node appears under several addresses, it cannot resume: each of its transfers would replace the
         // others.
         let is_listed_once = context.plan().connected(self.i, receiver);
@@ -97,7 +106,7 @@ impl Content for RelayedContent {
 
     async fn start(
         &mut self,
-        Acceptance { have, shares, decompresses, .. }: Acceptance,
+        Acceptance { have, shares, decompresses, older_len, older_sample, .. }: Acceptance,
         verified: watch::Receiver<u64>,
     ) -> Result<Option<RelayFeed>, TransferError> {
         let (context, i) = (&self.context, self.i);
@@ -107,7 +116,9 @@ impl Content for RelayedContent {
         (self.needs, self.damaged) = (0, (0, 0));
         context.digests.record_sent(have.bytes);
         let changes = context.peers[i].changes.subscribe();
-        context.plan().decodes(i, decompresses);
+        context.plan().decodes(i, decompresses, older_sample);
+        let differences;
+        (differences, self.differ) = older_len.map(Differences::new).unzip();
         let supplier = context.plan().accepted(i, shares, have.bytes, context.now());
         tracing::debug!(peer = %context.peers[i].addr, have = have.bytes, "is supplied by {}", context.name(supplier));
         context.peers[i].supply(SupplierChange { supplier, from: Some(have.bytes), is_repair: false });
@@ -119,6 +130,7 @@ impl Content for RelayedContent {
             hashed: context.digests.watch(),
             vouched: have.bytes,
             direct: None,
+            differences,
             is_repair: false,
             is_done: false,
         }))
@@ -134,8 +146,9 @@ impl Content for RelayedContent {
     }
 
     fn handle(&mut self, tag: Tag, body: &[u8]) -> Result<(), TransferError> {
-        match tag {
-            Tag::Need => self.change_supplier(relay::decode_need(body)?),
+        match (tag, &self.differ) {
+            (Tag::Signatures, Some(differ)) => differ.answer(body),
+            (Tag::Need, _) => self.change_supplier(relay::decode_need(body)?),
             _ => Err(TransferError::Protocol("unexpected message from the receiver")),
         }
     }
@@ -163,6 +176,8 @@ pub(super) struct RelayFeed {
     vouched: u64,
     /// Content to send, if the sender supplies the receiver.
     direct: Option<Range<u64>>,
+    /// Present if the receiver has an older version.
+    differences: Option<Differences>,
     /// The receiver reported a damaged block at the start of `direct`.
     is_repair: bool,
     is_done: bool,
@@ -185,14 +200,29 @@ impl Feed for RelayFeed {
             }
             match self.direct.clone() {
                 Some(rest) if !rest.is_empty() => {
+                    if let Some(differences) = self.differences.as_mut().filter(|_| !self.is_repair) {
+                        let next = tokio::select! {
+                            biased;
+                            _ = self.changes.changed() => {
+                                self.changes.mark_changed();
+                                continue;
+                            }
+                            next = differences.next(&context, rest.start, self.verified.clone()) => next?,
+                        };
+                        if let Next::Block(block) = &next {
+                            self.supplying(block, rest.end);
+                        }
+                        return Ok(next);
+                    }
                     if let Some(block) = context.digests.block(rest.start) {
-                        return self.read(block, rest.end).await.map(Next::Block);
+                        let block = context.read(block, self.is_repair).await?;
+                        self.supplying(&block, rest.end);
+                        return Ok(Next::Block(block));
                     }
                 }
                 // The sender has replaced the damaged block. Another supplier continues.
                 Some(rest) if rest.end < size => {
-                    let supplier =
-                        context.plan().next_supplier(self.i, FailureCode::Cancelled, context.now());
+                    let supplier = context.plan().supplier(self.i);
                     let change = SupplierChange { supplier, from: Some(rest.end), is_repair: false };
                     context.peers[self.i].supply(change);
                     continue;
@@ -233,6 +263,7 @@ impl RelayFeed {
     fn change_supplier(&mut self, change: SupplierChange) -> Option<Vec<u8>> {
         let size = self.context.digests.size();
         self.is_repair = change.is_repair;
+        self.differences.iter_mut().for_each(Differences::pause);
         self.direct = match (change.supplier, change.from) {
             (_, Some(from)) if change.is_repair => {
                 Some(from..(from + u64::from(self.context.block_size)).min(size))
@@ -254,24 +285,13 @@ impl RelayFeed {
         Some(relay::supplier(&supplier))
     }
 
-    /// Reads the next block that the sender supplies.
-    async fn read(&mut self, block: Vouched, end: u64) -> Result<Block, TransferError> {
-        let (source, is_repair) = (Arc::clone(&self.context.stored.source), self.is_repair);
-        let Vouched { offset, len, prefix } = block;
-        let reading = move || {
-            let content = match is_repair {
-                // The source can have changed since it was hashed. This call checks that.
-                true => source.reread(Span { offset, len }),
-                false => source.content_at(offset, len as usize),
-            }?;
-            Ok::<_, TransferError>(Block::new(offset, content, prefix))
-        };
-        let block = self.context.executor.blocking(reading).await?;
-        let next = offset + u64::from(len);
-        self.direct = Some(next..end);
-        self.vouched = self.vouched.max(next);
-        self.context.digests.record_sent(next);
-        Ok(block)
+    /// Records that the sender supplies this block now, and the content behind it up to `end`.
+    fn supplying(&mut self, block: &Block, end: u64) {
+        self.direct = Some(block.end()..end);
+        self.vouched = self.vouched.max(block.end());
+        if !self.is_repair {
+            self.context.plan().supplied(self.i, block.content.len() as u64, block.sent_len() as u64);
+        }
     }
 
     /// Returns the digests of the next blocks, if they are known and the receiver is not too far behind.

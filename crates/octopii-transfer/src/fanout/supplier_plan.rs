@@ -6,13 +6,17 @@
 //!
 //! A receiver that loses its supplier moves to another receiver with more content, or to the
 //! sender if there is none.
+//!
+//! Receivers with an older version of the file form a chain for each version: see [`versions`].
+
+mod versions;
 
 use std::time::Duration;
 
 use octopii_transport::NodeId;
 
+use self::versions::{Supplied, Version};
 use crate::FailureCode;
-use crate::protocol::relay::Encodings;
 
 /// Maximum time without new content from a supplier that has more. Then the receiver moves.
 const STALL: Duration = Duration::from_secs(3);
@@ -63,6 +67,11 @@ struct Receiver {
     node: Option<NodeId>,
     shares: bool,
     decompresses: bool,
+    /// Present if it gets a difference from this version.
+    older: Option<Version>,
+    supplied: Supplied,
+    /// Whether the sender keeps supplying it, even if another chain could.
+    stays_with_sender: bool,
     verified: u64,
     /// Time at which `verified` last grew or the supplier last changed.
     last_progress: Duration,
@@ -97,6 +106,9 @@ impl SupplierPlan {
             node: None,
             shares: false,
             decompresses: false,
+            older: None,
+            supplied: Supplied::default(),
+            stays_with_sender: false,
             verified: 0,
             last_progress: Duration::ZERO,
             last_report: Duration::ZERO,
@@ -125,15 +137,9 @@ impl SupplierPlan {
         self.receivers[i].node
     }
 
-    /// Records what a receiver can decode. The caller does this before [`accepted`](Self::accepted).
-    pub(crate) fn decodes(&mut self, i: usize, decompresses: bool) {
-        self.receivers[i].decompresses = decompresses;
-    }
-
-    /// Returns the encodings in which `from` can supply `to`.
-    pub(crate) fn encodings(&self, from: usize, to: usize) -> Encodings {
-        let (from, to) = (&self.receivers[from], &self.receivers[to]);
-        Encodings { compressed: from.decompresses && to.decompresses, references: false }
+    /// Returns the current supplier of a receiver.
+    pub(crate) fn supplier(&self, i: usize) -> Upstream {
+        self.receivers[i].supply
     }
 
     /// Adds a receiver that has accepted the offer. Returns its supplier.
@@ -141,8 +147,11 @@ impl SupplierPlan {
         let receiver = &mut self.receivers[i];
         receiver.phase = ReceiverPhase::Receiving;
         (receiver.shares, receiver.verified, receiver.last_report) = (shares, have, now);
-        let behind = self.tail.filter(|&tail| self.may_supply(tail, i, have, now));
-        let supply = behind.map_or(Upstream::Sender, Upstream::Receiver);
+        receiver.supply = Upstream::Sender;
+        let supply = self.supplier_of_difference(i, have, now).unwrap_or_else(|| {
+            let behind = self.tail.filter(|&tail| self.may_supply(tail, i, have, now));
+            behind.map_or(Upstream::Sender, Upstream::Receiver)
+        });
         self.supply(i, supply, now);
         if shares {
             self.tail = Some(i);
@@ -178,6 +187,10 @@ impl SupplierPlan {
     /// Records that a receiver needs another supplier. Returns the new one.
     pub(crate) fn next_supplier(&mut self, i: usize, why: FailureCode, now: Duration) -> Upstream {
         if let Upstream::Receiver(from) = self.receivers[i].supply {
+            self.receivers[i].stays_with_sender = true;
+            if why == FailureCode::DigestMismatch && self.split(i) {
+                return self.change_supplier(i, now);
+            }
             self.receivers[from].failed_fetches += match why {
                 // A relay that sends wrong bytes is not used again.
                 FailureCode::DigestMismatch | FailureCode::Protocol => STRIKES,
@@ -191,7 +204,8 @@ impl SupplierPlan {
     /// Reviews all receivers. Returns those that move, with their new suppliers. The caller
     /// does this twice a second.
     pub(crate) fn review(&mut self, now: Duration) -> Vec<(usize, Upstream)> {
-        let mut moves = Vec::new();
+        let mut moves = self.merge_costly(now);
+        moves.extend(self.regroup(now));
         // Receivers with a bad supplier come first. Their move also helps the receivers behind them.
         for i in 0..self.receivers.len() {
             let Some(from) = self.settled_supplier(i, now) else { continue };
@@ -210,6 +224,7 @@ impl SupplierPlan {
             if is_settled && self.is_held_up(i, from, now) {
                 moves.push((i, self.move_ahead(i, now)));
             } else if is_settled && self.is_behind_a_slow_head(i, from, now) {
+                self.receivers[i].stays_with_sender = true;
                 self.supply(i, Upstream::Sender, now);
                 moves.push((i, Upstream::Sender));
             }
@@ -233,7 +248,9 @@ impl SupplierPlan {
     /// Returns whether `i` gets no content although its supplier has more.
     fn is_starved(&self, i: usize, from: usize, now: Duration) -> bool {
         let (own, supplier) = (&self.receivers[i], &self.receivers[from]);
-        now > own.last_progress + STALL && supplier.verified > own.verified
+        // With a small difference, the disk of the receiver is the more likely cause.
+        let stall = STALL * self.expansion(i).min(3) as u32;
+        now > own.last_progress + stall && supplier.verified > own.verified
     }
 
     /// Returns whether a receiver has stopped reporting before it has finished.
@@ -245,17 +262,17 @@ impl SupplierPlan {
     /// Returns whether `i` has nearly all content of its supplier, and another receiver is far ahead of both.
     fn is_held_up(&self, i: usize, from: usize, now: Duration) -> bool {
         let (own, supplier) = (self.receivers[i].verified, self.receivers[from].verified);
-        supplier.saturating_sub(own) <= CRAWL / 2 && self.best(i, supplier + self.far(), now).is_some()
+        supplier.saturating_sub(own) <= CRAWL / 2 && self.best(i, supplier + self.far(i), now).is_some()
     }
 
-    fn far(&self) -> u64 {
-        CRAWL + CRAWL_PER_RECEIVER * self.block_size * self.receivers.len() as u64
+    fn far(&self, i: usize) -> u64 {
+        (CRAWL + CRAWL_PER_RECEIVER * self.block_size * self.receivers.len() as u64) * self.expansion(i)
     }
 
     /// Returns whether `i` has fallen far behind its supplier, and can still try others.
     fn is_left_behind(&self, i: usize, from: usize) -> bool {
         let (own, supplier) = (&self.receivers[i], &self.receivers[from]);
-        own.lag_moves < TRIES && supplier.verified > own.verified + own.behind_then + self.far()
+        own.lag_moves < TRIES && supplier.verified > own.verified + own.behind_then + self.far(i)
     }
 
     /// Returns whether the supplier of `i` is slow although it gets content from the sender, and the sender
@@ -263,14 +280,13 @@ impl SupplierPlan {
     fn is_behind_a_slow_head(&self, i: usize, from: usize, now: Duration) -> bool {
         let head = &self.receivers[from];
         let time = now.saturating_sub(head.supplier_since.max(self.receivers[i].supplier_since));
-        let direct = |r: &&Receiver| r.phase == ReceiverPhase::Receiving && r.supply == Upstream::Sender;
         head.supply == Upstream::Sender
             && head.phase == ReceiverPhase::Receiving
             && time >= SLOW_FOR
             && head.verified.saturating_sub(head.verified_then)
                 < (SLOW as f64 * now.saturating_sub(head.supplier_since).as_secs_f64()) as u64
             && head.verified.saturating_sub(self.receivers[i].verified) <= CRAWL / 2
-            && self.receivers.iter().filter(direct).count() < 2
+            && self.heads().count() < 2
     }
 
     /// Moves a receiver to another supplier that has the content it needs, or will probably have it soon.
@@ -282,11 +298,13 @@ impl SupplierPlan {
 
     /// Moves a receiver to another supplier that is far ahead.
     fn move_ahead(&mut self, i: usize, now: Duration) -> Upstream {
-        self.move_to(i, self.receivers[i].verified + self.far(), now)
+        self.move_to(i, self.receivers[i].verified + self.far(i), now)
     }
 
     fn move_to(&mut self, i: usize, needed: u64, now: Duration) -> Upstream {
-        let supply = self.best(i, needed, now).map_or(Upstream::Sender, Upstream::Receiver);
+        let supply = self.supplier_of_difference(i, needed, now);
+        let supply =
+            supply.unwrap_or_else(|| self.best(i, needed, now).map_or(Upstream::Sender, Upstream::Receiver));
         self.supply(i, supply, now);
         supply
     }
@@ -303,11 +321,12 @@ impl SupplierPlan {
     }
 
     /// Returns the best other supplier with at least `needed` bytes. It supplies the fewest receivers and,
-    /// among equals, has the most content.
+    /// among equals, has the most content. For a difference, it has the same older version.
     fn best(&self, i: usize, needed: u64, now: Duration) -> Option<usize> {
         let own = &self.receivers[i];
         (0..self.receivers.len())
             .filter(|&c| own.supply != Upstream::Receiver(c) && self.may_supply(c, i, needed, now))
+            .filter(|&c| own.older.is_none() || own.older == self.receivers[c].older)
             .min_by_key(|&c| {
                 (
                     self.supplied_by(c).filter(|&s| s != i).count(),

@@ -33,6 +33,8 @@ const FLAG_EXISTS: u8 = 4;
 const FLAG_OLDER: u8 = 8;
 /// Flag of the acceptance: the receiver signs an older version on request. Its length follows.
 const FLAG_SIGNS: u8 = 16;
+/// Flag of the acceptance: the sample of that version follows.
+const FLAG_OLDER_SAMPLE: u8 = 32;
 /// Maximum length of an older version. The distance between two offsets must fit into an `i64`.
 const MAX_OLDER_LEN: u64 = 1 << 62;
 /// Flags of the extension.
@@ -111,6 +113,8 @@ pub(crate) struct Acceptance {
     pub(crate) lists_older: bool,
     /// Length of an older version, if blocks can be differences from it.
     pub(crate) older_len: Option<u64>,
+    /// [`sample`](super::sample::sample) of that version, if the chunk is relayed.
+    pub(crate) older_sample: Option<Digest>,
     pub(crate) have: ResumePoint,
 }
 
@@ -179,12 +183,14 @@ pub(crate) fn accept(acceptance: &Acceptance) -> Vec<u8> {
         flags |= if acceptance.exists { FLAG_EXISTS } else { 0 };
         flags |= if acceptance.lists_older { FLAG_OLDER } else { 0 };
         flags |= if acceptance.older_len.is_some() { FLAG_SIGNS } else { 0 };
+        flags |= if acceptance.older_sample.is_some() { FLAG_OLDER_SAMPLE } else { 0 };
         out.push(flags);
         out.extend_from_slice(&acceptance.have.bytes.to_le_bytes());
         if acceptance.have.bytes > 0 {
             out.extend_from_slice(&acceptance.have.prefix.0);
         }
         out.extend(acceptance.older_len.iter().flat_map(|len| len.to_le_bytes()));
+        out.extend(acceptance.older_sample.iter().flat_map(|sample| sample.0));
     })
 }
 
@@ -264,7 +270,9 @@ fn decode_extension(r: &mut Reader<'_>) -> Result<(Extension, Option<Inode>), Ma
 pub(crate) fn decode_accept(body: &[u8]) -> Result<Acceptance, Malformed> {
     let mut r = Reader(body);
     let flags = r.u8()?;
-    if flags & !(FLAG_SHARES | FLAG_DECOMPRESSES | FLAG_EXISTS | FLAG_OLDER | FLAG_SIGNS) != 0 {
+    if flags & !(FLAG_SHARES | FLAG_DECOMPRESSES | FLAG_EXISTS | FLAG_OLDER | FLAG_SIGNS | FLAG_OLDER_SAMPLE)
+        != 0
+    {
         return Err(Malformed("reserved flags are set in the acceptance"));
     }
     let have = match u64::from_le_bytes(r.array()?) {
@@ -275,11 +283,23 @@ pub(crate) fn decode_accept(body: &[u8]) -> Result<Acceptance, Malformed> {
     if older_len.is_some_and(|len| !(1..=MAX_OLDER_LEN).contains(&len)) {
         return Err(Malformed("the length of the older version is out of range"));
     }
+    let older_sample = (flags & FLAG_OLDER_SAMPLE != 0).then(|| r.array().map(Digest)).transpose()?;
+    if older_sample.is_some() && older_len.is_none() {
+        return Err(Malformed("the acceptance has a sample without an older version"));
+    }
     r.end()?;
     let exists = flags & FLAG_EXISTS != 0;
     if !exists && !have.bytes.is_multiple_of(CHECKPOINT) {
         return Err(Malformed("the resume offset is not a multiple of 4 MiB"));
     }
     let (shares, decompresses) = (flags & FLAG_SHARES != 0, flags & FLAG_DECOMPRESSES != 0);
-    Ok(Acceptance { shares, decompresses, exists, lists_older: flags & FLAG_OLDER != 0, older_len, have })
+    Ok(Acceptance {
+        shares,
+        decompresses,
+        exists,
+        lists_older: flags & FLAG_OLDER != 0,
+        older_len,
+        older_sample,
+        have,
+    })
 }

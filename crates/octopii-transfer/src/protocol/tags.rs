@@ -64,7 +64,7 @@ messages! {
     /// Types of messages.
     Tag {
         Offer = 1: OFFER_FIXED..=OFFER_FIXED + MAX_PURPOSE + MAX_NAME_FIELD + MAX_META + OFFER_OPTIONAL,
-        Accept = 2: 9..=49,
+        Accept = 2: 9..=81,
         Refuse = 3: 4..=4 + MAX_MESSAGE,
         Data = 4: DATA_PREFIX + 1 + DATA_SUFFIX..=BLOCK + DATA_SUFFIX,
         Done = 5: 40..=40,

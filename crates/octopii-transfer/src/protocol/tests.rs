@@ -98,6 +98,7 @@ fn messages_survive_their_encoding() {
                 exists: false,
                 lists_older: shares,
                 older_len: (!shares).then_some(9),
+                older_sample: (!shares && have.bytes > 0).then_some(have.prefix),
                 have,
             };
             assert_eq!(decode_accept(split(&accept(&acceptance)).1), Ok(acceptance));
@@ -110,6 +111,7 @@ fn messages_survive_their_encoding() {
         exists: false,
         lists_older: false,
         older_len: None,
+        older_sample: None,
         have: between,
     };
     assert!(decode_accept(split(&accept(&between)).1).is_err());

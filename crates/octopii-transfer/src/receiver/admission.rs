@@ -182,6 +182,7 @@ async fn prepare(
                 exists: true,
                 lists_older: false,
                 older_len: None,
+                older_sample: None,
                 have,
             };
             return Ok((Content::Existing(Box::new(file), level), acceptance, None));
@@ -222,10 +223,21 @@ async fn prepare(
     older.iter_mut().for_each(|older| older.is_signed = is_signed);
     let (shares, lists_older) = (relay_offer.is_some(), older.is_some() && !is_signed);
     let older_len = older.as_ref().filter(|_| is_signed).map(|older| older.len);
+    let older_sample = match older.clone().filter(|_| is_signed && body.relay.is_some()) {
+        Some(older) => shared.executor.blocking(move || older.sample()).await,
+        None => None,
+    };
     sink.checker.older = older;
     sink.archived = archived;
-    let acceptance =
-        Acceptance { shares, decompresses, exists: false, lists_older, older_len, have: sink.have };
+    let acceptance = Acceptance {
+        shares,
+        decompresses,
+        exists: false,
+        lists_older,
+        older_len,
+        older_sample,
+        have: sink.have,
+    };
     Ok((Content::New(sink), acceptance, relay_offer))
 }
 

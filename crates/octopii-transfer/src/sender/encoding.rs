@@ -119,7 +119,12 @@ impl BlockCompressor {
         mut block: Block,
     ) -> Block {
         let len = block.sent_len();
-        let pays = |compressor: &mut Compressor| len > 0 && compressor.tune(len, connection, self.rate_limit);
+        // The few new bytes of a block cost little beside its digest.
+        let is_cheap =
+            matches!(block.encoding, BlockEncoding::Difference(_)) && len <= block.content.len() / 8;
+        let pays = |compressor: &mut Compressor| {
+            len > 0 && (compressor.tune(len, connection, self.rate_limit) || is_cheap)
+        };
         let Some(mut compressor) = self.compressor.take_if(pays) else { return block };
         let compressing = move || {
             block.compress(&mut compressor);

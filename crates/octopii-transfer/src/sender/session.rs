@@ -73,9 +73,6 @@ pub(crate) struct SendSession {
     /// Whether the latest offer had a field that version 0.1.0 lacks, and whether the receiver has refused one.
     has_new_field: AtomicBool,
     is_released: AtomicBool,
-    /// Whether the latest offer was for a relayed chunk with encoded blocks, and whether the receiver has refused one.
-    relays_encoded: AtomicBool,
-    relays_plain: AtomicBool,
     /// Number of times that the receiver had other content than this. After that, it is not asked to compare existing
     /// files.
     other_content: AtomicU32,
@@ -121,8 +118,6 @@ impl SendSession {
             has_inode: AtomicBool::new(false),
             has_new_field: AtomicBool::new(false),
             is_released: AtomicBool::new(false),
-            relays_encoded: AtomicBool::new(false),
-            relays_plain: AtomicBool::new(false),
             other_content: AtomicU32::new(0),
             attempt: Mutex::default(),
             meter: Meter::default(),
@@ -276,14 +271,6 @@ impl SendSession {
             let is_older = self.is_older.load(Ordering::Relaxed);
             let opening = vec![if is_older { protocol::VERSION } else { protocol::EXTENDED_VERSION }];
             let refused = match self.converse(&connection, (send, recv), opening, content).await {
-                // Version 0.1.0 relays only plain blocks.
-                Err(TransferError::Refused { refusal, .. })
-                    if refusal.code == FailureCode::Protocol
-                        && self.relays_encoded.load(Ordering::Relaxed) =>
-                {
-                    self.relays_plain.store(true, Ordering::Relaxed);
-                    continue;
-                }
                 Err(TransferError::Refused { peer, refusal })
                     if matches!(refusal.code, FailureCode::Protocol | FailureCode::UnsupportedVersion)
                         && self.has_new_field.load(Ordering::Relaxed) =>

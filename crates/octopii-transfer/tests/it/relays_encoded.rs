@@ -2,6 +2,8 @@
 
 use std::fs;
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::sync::{Arc, Mutex};
 
 use octopii_transfer::{
     ChunkSource, Digest, Distribution, Existing, InboxPolicy, SendOptions, Topology, TransferOptions,
@@ -10,7 +12,7 @@ use octopii_transport::StreamKind;
 use octopii_vfs::RealVfs;
 
 use crate::compressed::text;
-use crate::nodes::{BLOCK, Node, endpoint, names, quick, read};
+use crate::nodes::{BLOCK, Node, content, endpoint, names, quick, read};
 use crate::raw::{ACCEPT, ACK, REFUSE, Raw, accept_body, ack_body, message};
 use crate::tree::{put, read_tree};
 
@@ -76,7 +78,7 @@ async fn directory_is_compressed_and_uploaded_once() {
     let data = text(3 * BLOCK);
     put(&a.tree(), "large", &data);
     data.chunks(50_000).enumerate().for_each(|(n, small)| put(&a.tree(), &n.to_string(), small));
-    let (compress, rate_limit) = (Some(SendOptions::COMPRESS_AUTO), std::num::NonZeroU64::new(BLOCK as u64));
+    let (compress, rate_limit) = (Some(SendOptions::COMPRESS_AUTO), NonZeroU64::new(BLOCK as u64));
     let options = SendOptions { compress, rate_limit, ..SendOptions::new("tree") };
     let to = peers.iter().map(|peer| (peer.addr(), options.clone().into())).collect();
     let results = a.transfer.send_tree_to_all(a.tree(), to).await;
@@ -112,4 +114,120 @@ async fn released_receiver_gets_a_plain_offer() {
     let (results, _raw) =
         tokio::join!(a.transfer.send_to_all(&source, vec![receiver.local_addr()], how), receiving);
     assert!(results[0].success, "{results:?}");
+}
+
+/// Bytes that [`changed`] replaces in each MiB.
+const CHANGE: usize = 40_000;
+
+/// Returns `old` with a part of `new` in each MiB.
+fn changed(old: &[u8], new: &[u8]) -> Vec<u8> {
+    let mut content = old.to_vec();
+    for (block, part) in content.chunks_exact_mut(BLOCK).zip(new.chunks(CHANGE)) {
+        block[300_123..][..CHANGE].copy_from_slice(part);
+    }
+    content
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn peers_with_the_same_version_share_one_difference() {
+    let old = content(12 * BLOCK + 9);
+    for (compress, most) in [(None, 18 * CHANGE), (Some(SendOptions::COMPRESS_AUTO), 12 * CHANGE)] {
+        let new = [b"moved", &changed(&old, &text(BLOCK))[..]].concat();
+        let peers = [2, 3, 4, 5].map(|id| peer(id, Some(&old)));
+        let uploaded = distribute(&Node::new(1), &peers, &new, options(compress)).await;
+        assert!(uploaded < most, "{compress:?}: {uploaded}");
+        assert!(relayed(&peers) < 4 * most, "{compress:?}: {}", relayed(&peers));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_files_of_a_directory_share_one_difference() {
+    let (a, peers) = (Node::new(1), [2, 3, 4].map(Node::new));
+    peers.iter().for_each(|peer| drop(peer.open_trees(|inbox| inbox)));
+    let old = content(4 * BLOCK);
+    let new = [&changed(&old, &content(BLOCK))[..], b"longer"].concat();
+    for (data, most) in [(&old, 5 * BLOCK), (&new, 6 * CHANGE)] {
+        put(&a.tree(), "sub/large", data);
+        let to = peers.iter().map(|peer| (peer.addr(), SendOptions::new("tree").into())).collect();
+        let results = a.transfer.send_tree_to_all(a.tree(), to).await;
+        let uploaded: u64 = results.into_iter().map(|result| result.unwrap().sent_bytes).sum();
+        assert!(uploaded < most as u64, "{uploaded}");
+        peers.iter().for_each(|peer| assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree())));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn peers_with_other_versions_get_the_right_file() {
+    let old = content(9 * BLOCK);
+    let (new, unrelated) = (changed(&old, &content(BLOCK)), content(9 * BLOCK + 1));
+    let versions =
+        [Some(&old[..]), None, Some(&old[BLOCK..]), Some(&unrelated), Some(&new), Some(&old), Some(b"x")];
+    let peers: Vec<_> = (2..).zip(versions).map(|(id, old)| peer(id, old)).collect();
+    let uploaded = distribute(&Node::new(1), &peers, &new, options(Some(1))).await;
+    assert!(uploaded < 3 * new.len(), "{uploaded}");
+}
+
+/// Both versions have the same length and sample. Each differs from the new one where the other does not, so
+/// neither can use the difference of the other.
+#[tokio::test(flavor = "multi_thread")]
+async fn versions_that_look_equal_get_a_difference_each() {
+    let new = content(12 * BLOCK);
+    let version = |first: usize| {
+        let mut old = new.clone();
+        old.chunks_mut(BLOCK).skip(first).step_by(2).for_each(|block| block[100_000] ^= 1);
+        old
+    };
+    let peers = [2, 3, 4, 5].map(|id| peer(id, Some(&version(id as usize % 2))));
+    for peer in &peers {
+        // With the time of the source, a peer would compare its whole file first.
+        let file = fs::File::options().write(true).open(peer.inbox().join("f")).unwrap();
+        file.set_modified(std::time::UNIX_EPOCH).unwrap();
+    }
+    let uploaded = distribute(&Node::new(1), &peers, &new, options(None)).await;
+    assert!((BLOCK / 4..3 * BLOCK).contains(&uploaded), "{uploaded}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn difference_passes_a_lost_relay() {
+    let old = content(12 * BLOCK);
+    let new = changed(&old, &content(BLOCK));
+    for victim in 0..3 {
+        let (a, mut peers) = (Node::new(1), Vec::from([2, 3, 4].map(|id| peer(id, Some(&old)))));
+        let to = addrs(&peers);
+        let (addr, doomed) = (to[victim], Mutex::new(Some(peers.remove(victim))));
+        let progress = Arc::new(move |now: octopii_transfer::Progress| {
+            if now.peer == addr && now.verified > 0 {
+                drop(doomed.lock().unwrap().take());
+            }
+        });
+        let options =
+            SendOptions { progress: Some(progress), rate_limit: NonZeroU64::new(400_000), ..options(None) };
+        let mut results = a.transfer.send_to_all(&ChunkSource::File(a.source("f", &new)), to, options).await;
+        let uploaded: u64 = results.iter().map(|result| result.sent_bytes).sum();
+        assert!(uploaded < 2 * BLOCK as u64, "{uploaded}");
+        results.remove(victim);
+        assert!(results.iter().all(|result| result.success), "{results:?}");
+        assert!(peers.iter().all(|peer| read(&peer.inbox().join("f")) == new));
+    }
+}
+
+/// The receiver has signed its file before the change, so the sender must search again behind the damaged block.
+#[tokio::test(flavor = "multi_thread")]
+async fn older_version_can_change_while_its_difference_is_relayed() {
+    let old = content(12 * BLOCK);
+    let new = changed(&old, &content(BLOCK));
+    let peers = [2, 3].map(|id| peer(id, Some(&old)));
+    let files =
+        peers.each_ref().map(|peer| fs::File::options().write(true).open(peer.inbox().join("f")).unwrap());
+    let progress = Arc::new(move |now: octopii_transfer::Progress| {
+        if now.sent > 0 {
+            let write =
+                |file| std::os::unix::fs::FileExt::write_all_at(file, b"other", 6 * BLOCK as u64).unwrap();
+            files.iter().for_each(write);
+        }
+    });
+    let options =
+        SendOptions { progress: Some(progress), rate_limit: NonZeroU64::new(1_000_000), ..options(None) };
+    let uploaded = distribute(&Node::new(1), &peers, &new, options).await;
+    assert!((BLOCK / 4 + 11 * CHANGE..2 * BLOCK).contains(&uploaded), "{uploaded}");
 }

@@ -16,6 +16,7 @@ use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, Tag};
 use crate::receiver::relay::fetch::{FetchRequest, RelayFetch, read_encoded};
 use crate::receiver::write::content_reader::{BLOCK_PATIENCE, read_block, read_offset, size_mismatch};
+use crate::receiver::write::signer::Signer;
 use crate::receiver::write::storage::{IncomingBlock, ReceivedItem};
 use crate::shared::Shared;
 use crate::{Digest, FailureCode, TransferError};
@@ -56,12 +57,13 @@ pub(crate) async fn read_sender_messages(
     recv: &mut MessageReader,
     orders: mpsc::Sender<Result<SenderMessage, TransferError>>,
     terms: &Terms,
+    mut signer: Option<Signer>,
     activity: &TransferActivity,
     idle: Duration,
 ) {
     let mut open = true;
     while open {
-        let order = read_order(recv, terms, activity, idle).await;
+        let order = read_order(recv, terms, &mut signer, activity, idle).await;
         activity.advance();
         open = order.is_ok();
         open &= orders.send(order).await.is_ok();
@@ -71,10 +73,16 @@ pub(crate) async fn read_sender_messages(
 async fn read_order(
     recv: &mut MessageReader,
     terms: &Terms,
+    signer: &mut Option<Signer>,
     activity: &TransferActivity,
     idle: Duration,
 ) -> Result<SenderMessage, TransferError> {
-    let header = recv.header().await?;
+    let mut header = recv.header().await?;
+    while let (Tag::Sign, Some(signer)) = (header.tag, signer.as_mut()) {
+        signer.request(&recv.body(header).await?).await?;
+        activity.advance();
+        header = recv.header().await?;
+    }
     let message = async {
         match header.tag {
             Tag::Vouch => Ok(SenderMessage::Vouch(decode_vouch(&recv.body(header).await?)?)),

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::protocol::relay::{self, Fetch};
+use crate::protocol::relay::{self, Encodings, Fetch};
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, DATA_PREFIX, Header, Tag};
@@ -160,6 +160,12 @@ pub(super) async fn read_encoded(
 ) -> Result<IncomingBlock, TransferError> {
     recv.start_copy(header);
     let block = read_block(recv, header, older_len, activity).await;
-    let message = recv.take_copy().map(|message| (header.tag, message));
-    Ok(IncomingBlock { message, ..block? })
+    let (message, block) = (recv.take_copy(), block?);
+    let needs = match &block.encoding {
+        ReceivedEncoding::Difference(difference) => {
+            Encodings { compressed: difference.is_compressed(), references: true }
+        }
+        _ => Encodings { compressed: true, references: false },
+    };
+    Ok(IncomingBlock { message: message.map(|message| (needs, message)), ..block })
 }

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use octopii_vfs::FileHandle;
 use tokio::sync::{Semaphore, watch};
 
-use crate::protocol::Tag;
 use crate::protocol::relay::{Encodings, RelayKey};
 use crate::receiver::write::storage::IncomingBlock;
 
@@ -131,10 +130,8 @@ impl RelayOffer {
     pub(crate) fn keep(&self, blocks: &[IncomingBlock]) {
         let mut encoded = self.held.encoded.lock().unwrap_or_else(PoisonError::into_inner);
         for block in blocks {
-            if let Some((tag, message)) = &block.message {
-                let needs =
-                    Encodings { compressed: self.held.compresses, references: *tag != Tag::Compressed };
-                encoded.insert(block.offset, needs, message.clone());
+            if let Some((needs, message)) = &block.message {
+                encoded.insert(block.offset, *needs, message.clone());
             }
         }
     }

@@ -107,7 +107,7 @@ impl Receiving<'_> {
             biased;
             gathered = &mut gathering => gathered,
             // The sender sends no more messages. Store the blocks that have arrived, and end.
-            () = read_sender_messages(recv, tx, &terms, activity, idle) => gathering.await,
+            () = read_sender_messages(recv, tx, &terms, signer, activity, idle) => gathering.await,
         }
     }
 

@@ -11,13 +11,13 @@ use octopii_transport::Executor;
 use octopii_vfs::{FileHandle, FileKind, OpenMode, Vfs};
 use tokio::sync::{mpsc, watch};
 
-use crate::TransferError;
 use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::blocks::difference::{Difference, page_hashes};
 use crate::protocol::blocks::references::{self, MAX_PIECES};
 use crate::protocol::blocks::signatures::{PieceCutter, PieceSize};
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, MAX_BLOCK, PIECES_AT_ONCE, Span, WORTHWHILE};
+use crate::{Digest, TransferError};
 
 /// Bytes that are cut into pieces per call on a blocking thread.
 const STEP: u64 = 4 << 20;
@@ -64,6 +64,15 @@ impl OlderVersion {
         let len = file.len().ok().filter(|len| *len > WORTHWHILE)?;
         let (omitted, damaged, buffers) = Default::default();
         Some(Self { file, len, is_signed: false, omitted, damaged, buffers })
+    }
+
+    /// Returns the sample of the file, or `None` if it cannot be read. Blocks the thread.
+    pub(crate) fn sample(&self) -> Option<Digest> {
+        let read = |offset, len| {
+            let mut part = vec![0; len];
+            self.file.read_exact_at(&mut part, offset).map(|()| part)
+        };
+        protocol::sample::sample(self.len, read).ok()
     }
 
     /// Returns the content of a block, or `None` if the older version cannot be read. Blocks the thread.

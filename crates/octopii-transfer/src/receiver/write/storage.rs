@@ -9,10 +9,11 @@ use bytes::Bytes;
 use octopii_vfs::{Timestamp, Vfs, VfsFile};
 
 use crate::error::lack_of_space;
+use crate::protocol::Span;
 use crate::protocol::blocks::buffer_pool::ALIGNMENT;
 use crate::protocol::blocks::difference::Difference;
 use crate::protocol::blocks::zero_pages::{Run, ZeroPageMap};
-use crate::protocol::{Span, Tag};
+use crate::protocol::relay::Encodings;
 use crate::receiver::partial::partial_file::PartialFile;
 use crate::receiver::pipe::OpenPipe;
 use crate::receiver::policy::file_name::LatestNumbers;
@@ -39,8 +40,8 @@ pub(crate) struct IncomingBlock {
     pub(crate) wire_len: usize,
     /// Digest of the whole content up to the end of this block, as stated by the sender.
     pub(crate) prefix: Digest,
-    /// The message with this block, if it is encoded and other receivers can fetch it.
-    pub(crate) message: Option<(Tag, Bytes)>,
+    /// The message with this block, and the encodings in it. Present if this node can relay it.
+    pub(crate) message: Option<(Encodings, Bytes)>,
 }
 
 /// Encoding of the parts of a block. The verifier decodes them.

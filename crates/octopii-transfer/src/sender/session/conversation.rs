@@ -51,15 +51,14 @@ impl SendSession {
             content.describe(connection.peer().node_id, &mut offer);
             if self.is_released.load(Ordering::Relaxed) {
                 offer.inode = None;
+                offer.compressed &= offer.relay.is_none();
                 offer.extension.iter_mut().for_each(|extension| extension.differences = false);
             }
             let has_differences = offer.extension.is_some_and(|extension| extension.differences);
-            self.has_new_field.store(offer.inode.is_some() || has_differences, Ordering::Relaxed);
+            let relays_compressed = offer.relay.is_some() && offer.compressed;
+            self.has_new_field
+                .store(offer.inode.is_some() || has_differences || relays_compressed, Ordering::Relaxed);
             self.has_inode.store(offer.inode.is_some(), Ordering::Relaxed);
-            if offer.relay.is_some() && self.relays_plain.load(Ordering::Relaxed) {
-                offer.compressed = false;
-            }
-            self.relays_encoded.store(offer.relay.is_some() && offer.compressed, Ordering::Relaxed);
             offer.extension = match self.is_older.load(Ordering::Relaxed) {
                 true => None,
                 false => Some(offer.extension.unwrap_or_default()),
