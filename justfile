@@ -30,6 +30,11 @@ ssh *cases:
     cargo build -p octopii-cli
     bash .ci/ssh "${CARGO_TARGET_DIR:-target}/debug/octopii" {{cases}}
 
+# Test metrics and alerts with Prometheus, and the status page with Chromium. Starts no service
+monitoring: (_needs "python3" "python3") (_needs "chromium" "chromium")
+    cargo build -p octopii-cli
+    .ci/monitoring "${CARGO_TARGET_DIR:-target}/debug/octopii"
+
 # Simulate many more seeds: `just simulate 0..500`
 simulate seeds="0..200":
     OCTOPII_SEEDS={{seeds}} cargo test --release -p octopii-sim

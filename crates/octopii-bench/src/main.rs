@@ -89,6 +89,8 @@ enum Layer {
     Propose,
     /// Calls and heartbeats during a transfer
     Beside,
+    /// Share of the metrics in calls and puts; not measured by default
+    Metrics,
     /// Accuracy of a rate limit; not measured by default
     Limited,
     /// A file of `--gib` between two processes; not measured by default
@@ -146,6 +148,7 @@ fn main() -> Outcome<()> {
             Layer::Transfer => transfer::measure(dir, rounds, args.mib)?,
             Layer::Beside => beside::measure(dir, rounds, args.mib, time, args.window)?,
             Layer::Limited => limited::measure(dir, rounds, time)?,
+            Layer::Metrics => workload::metrics::measure(rounds, time)?,
             Layer::Large => large::measure(dir, args.gib)?,
             Layer::Trees => trees::measure(dir, rounds)?,
             Layer::Etcd => store::compare(dir, rounds, time)?,

@@ -6,6 +6,7 @@ pub(crate) mod file_tools;
 pub(crate) mod fleet;
 pub(crate) mod large;
 pub(crate) mod limited;
+pub(crate) mod metrics;
 pub(crate) mod propose;
 pub(crate) mod rpc;
 pub(crate) mod store;

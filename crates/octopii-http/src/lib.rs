@@ -1,4 +1,5 @@
-//! The HTTP port of an Octopii node: a JSON gateway to the store, the methods and the files of the node.
+//! The HTTP port of an Octopii node: a JSON gateway to the store, the methods and the files of the node, and its
+//! metrics, health checks and status page.
 //!
 //! ```no_run
 //! use octopii::{HttpSettings, OctopiiNode};
@@ -19,8 +20,10 @@
 mod access;
 mod app;
 mod error;
+mod monitoring;
 mod routes;
 mod server;
 
 pub use error::HttpError;
+pub use monitoring::prometheus::prometheus_text;
 pub use server::HttpServer;

@@ -16,6 +16,7 @@ use crate::error::ApiError;
 pub(crate) fn router(app: Arc<App>) -> Router {
     Router::new()
         .route("/v1/token", get(token))
+        .merge(crate::monitoring::routes())
         .fallback(async || {
             ApiError::of(Code::NotFound, "there is no such route: /v1/openapi.json lists them")
         })

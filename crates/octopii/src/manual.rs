@@ -12,6 +12,9 @@ struct Configuration;
 #[doc = include_str!("../../../docs/KV.md")]
 struct Kv;
 
+#[doc = include_str!("../../../docs/MONITORING.md")]
+struct Monitoring;
+
 #[doc = include_str!("../../../docs/RAFT.md")]
 struct Raft;
 

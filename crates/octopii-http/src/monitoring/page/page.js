@@ -1,0 +1,293 @@
+// Polls status.json and shows it. Text from the node enters the page only as text nodes.
+
+const POLL_MS = 400;
+const REQUEST_TIMEOUT_MS = 5000;
+/** Longest time that a plot covers, and the time over which each of its points is averaged. */
+const PLOT_MS = 60_000;
+const WINDOW_MS = 2000;
+const SHOWN_EVENTS = 20;
+
+const rate = (counter) => (now, before) => Math.max(0, counter(now) - counter(before)) * 1000 / (now.at - before.at);
+const perSecond = (value) => `${scaled(value, 1000, ["", " k", " M"])}/s`;
+const latencies = (histogram) => ({
+  median: (now, before) => quantile(0.5, histogram(now), histogram(before)),
+  p99: (now, before) => quantile(0.99, histogram(now), histogram(before)),
+});
+
+const PLOTS = [
+  {
+    title: "Store", needsCluster: true, format: perSecond,
+    lines: { "writes": rate((s) => s.cluster.revision), "reads here": rate((s) => s.cluster.reads) },
+  },
+  { title: "Calls", format: perSecond, lines: { served: rate((s) => s.calls) } },
+  {
+    title: "Transfer rate", format: (value) => `${bytes(value)}/s`,
+    lines: { in: rate((s) => s.received_bytes), out: rate((s) => s.sent_bytes) },
+  },
+  { title: "Write latency", needsCluster: true, format: seconds, lines: latencies((s) => s.cluster.write_latency) },
+  { title: "Call latency", format: seconds, lines: latencies((s) => s.call_latency) },
+  { title: "Sync latency", needsCluster: true, format: seconds, lines: latencies((s) => s.cluster.sync_latency) },
+];
+
+const $ = (id) => document.getElementById(id);
+/** The answers of the last minute, the oldest first. */
+let samples = [];
+/** Aborting it ends the polling. */
+let polling = new AbortController();
+let token = storage((items) => items.getItem("token"));
+
+$("sign-in").addEventListener("submit", (event) => {
+  event.preventDefault();
+  token = $("token").value.trim();
+  $("token").value = "";
+  storage((items) => items.setItem("token", token));
+  poll();
+});
+$("sign-out").addEventListener("click", () => signOut(""));
+$("pause").addEventListener("click", () => {
+  if (polling.signal.aborted) return poll();
+  polling.abort();
+  $("pause").textContent = "Resume";
+  setState("Paused", "");
+});
+if (token) poll(); else signOut("");
+
+/** A browser can forbid storage. The token then lasts until a reload. */
+function storage(use) {
+  try {
+    return use(sessionStorage);
+  } catch {
+    return null;
+  }
+}
+
+function signOut(reason) {
+  polling.abort();
+  storage((items) => items.removeItem("token"));
+  [token, samples] = [null, []];
+  for (const id of ["node", "facts", "members", "transfers", "plots", "events"]) $(id).replaceChildren();
+  document.title = "Octopii";
+  setState("", "");
+  showSignIn(true);
+  $("refusal").textContent = reason;
+  $("token").focus();
+}
+
+function showSignIn(isShown) {
+  $("sign-in").hidden = !isShown;
+  $("status").hidden = $("actions").hidden = isShown;
+}
+
+async function poll() {
+  polling.abort();
+  const { signal } = (polling = new AbortController());
+  $("pause").textContent = "Pause";
+  while (!signal.aborted) {
+    const next = new Promise((resolve) => setTimeout(resolve, POLL_MS));
+    const answer = document.hidden ? {} : await request();
+    if (signal.aborted) return;
+    if (answer.refusal) return signOut(answer.refusal);
+    if (answer.status) show(answer.status);
+    if (answer.failure) {
+      setState(answer.failure, "bad");
+      $("status").classList.add("stale");
+    }
+    await next;
+  }
+}
+
+async function request() {
+  try {
+    const headers = { Authorization: `Bearer ${token}` };
+    const response = await fetch("status.json", { headers, signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+    const body = await response.json();
+    if (response.ok) return { status: body };
+    return [401, 403].includes(response.status) ? { refusal: body.message } : { failure: body.message };
+  } catch {
+    return { failure: "This node does not answer" };
+  }
+}
+
+function show(status) {
+  const at = performance.now();
+  // A restart resets the counters.
+  samples = samples.filter((old) => old.started === status.started && old.at > at - PLOT_MS - WINDOW_MS);
+  samples.push(Object.assign(status, { at }));
+  const { cluster } = status;
+  showSignIn(false);
+  $("status").classList.remove("stale");
+  $("cluster").hidden = !cluster;
+  document.title = `Octopii node ${status.node}`;
+  fill("node", [new Text(`node ${status.node}`)]);
+  setState(...state(status));
+  fill("facts", facts(status));
+  fill("members", cluster?.members.map((member) => memberRow(member, status)) ?? []);
+  fill("transfers", transfers(status));
+  fill("plots", PLOTS.filter((plot) => cluster || !plot.needsCluster).map(figure));
+  const events = status.events.slice(-SHOWN_EVENTS).reverse().map(eventItem);
+  fill("events", events.length ? events : [element("li", { class: "muted" }, "None since the start")]);
+}
+
+function setState(text, kind) {
+  fill("state", text ? [new Text(text)] : []);
+  $("state").className = kind;
+}
+
+/** Returns the most important fact and its class. */
+function state({ cluster, node }) {
+  if (!cluster) return ["Running", "good"];
+  if (cluster.stopped) return [`Consensus has stopped: ${cluster.stopped}`, "bad"];
+  if (cluster.is_removed) return ["Removed from the cluster", "bad"];
+  if (!cluster.members.some((member) => member.id === node)) return ["Not in a cluster yet", "bad"];
+  const voters = cluster.members.filter((member) => member.voter);
+  const answering = voters.filter((member) => member.answers).length;
+  if (!cluster.has_quorum) return [`No quorum: ${answering} of ${voters.length} voters answer`, "bad"];
+  if (cluster.leader === null) return ["Electing a leader", "bad"];
+  if (cluster.is_full) return ["The disk is full, so the store cannot grow", "bad"];
+  const silent = cluster.members.filter((member) => !member.answers).map((member) => member.id);
+  if (silent.length === 0) return [`Healthy, node ${cluster.leader} leads`, "good"];
+  return [`No answer from node ${silent.join(", ")}`, "bad"];
+}
+
+function facts({ cluster, ...status }) {
+  const optional = (format, value) => (value ?? null) === null ? null : format(value);
+  return Object.entries({
+    "Address": status.addr,
+    "Version": status.version,
+    "Up for": uptime((status.now - status.started) / 1000),
+    "Connections": status.connections,
+    "Term": cluster?.term,
+    "Revision": cluster?.revision.toLocaleString(),
+    "Store": optional(bytes, cluster?.store_bytes),
+    "Free disk": optional(bytes, status.disk_free) ?? "unknown",
+  })
+    .filter(([, value]) => (value ?? null) !== null)
+    .map(([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value)));
+}
+
+function memberRow(member, { cluster, node }) {
+  let role = member.voter ? "follower" : "learner";
+  if (member.id === cluster.leader && cluster.has_quorum) role = "leader";
+  if (!member.answers) role = "no answer";
+  return element("tr", {},
+    element("th", { scope: "row" }, member.id, element("span", { class: "muted" }, member.id === node ? " this" : "")),
+    element("td", { class: { "leader": "leader good", "no answer": "bad" }[role] ?? "" }, role),
+    element("td", { class: "address" }, member.addr),
+    element("td", { class: "wide" }, member.version ?? "–"),
+    element("td", { class: "number" }, member.lag?.toLocaleString() ?? "–"));
+}
+
+function transfers(status) {
+  const before = earlier(samples.length - 1);
+  const items = status.transfers.map((transfer) => {
+    const name = (transfer.name ?? transfer.purpose) + (transfer.is_directory ? "/" : "");
+    const old = before?.transfers.find((old) => old.number === transfer.number);
+    const details = [
+      `${transfer.is_incoming ? "from" : "to"} ${transfer.peer}`,
+      bytes(transfer.bytes) + (transfer.total === null ? "" : ` of ${bytes(transfer.total)}`),
+      ...(old ? [`${bytes(Math.max(0, transfer.bytes - old.bytes) * 1000 / (status.at - before.at))}/s`] : []),
+    ];
+    const position = transfer.total ? { max: transfer.total, value: transfer.bytes } : {};
+    return element("li", {},
+      element("span", { class: "name" }, name),
+      element("progress", { "aria-label": name, ...position }),
+      element("p", { class: "muted" }, details.join(" · ")));
+  });
+  const more = status.running - items.length;
+  if (more > 0) items.push(element("li", { class: "muted" }, `and ${more} more`));
+  return items.length ? items : [element("li", { class: "muted" }, "None in progress")];
+}
+
+function eventItem(event) {
+  const time = new Date(event.time);
+  const isToday = time.toDateString() === new Date().toDateString();
+  const format = { timeStyle: "medium", hourCycle: "h23", ...(isToday ? {} : { dateStyle: "short" }) };
+  return element("li", {},
+    element("time", { datetime: time.toISOString() }, time.toLocaleString([], format)),
+    element("span", { class: event.is_warning ? "bad" : "" }, event.message));
+}
+
+/** Returns the sample at the start of the window that ends with `samples[index]`. */
+function earlier(index) {
+  const first = samples.findIndex((sample) => sample.at >= samples[index].at - WINDOW_MS);
+  return samples[Math.min(first, index - 1)];
+}
+
+function figure({ title, format, lines }) {
+  const end = samples.at(-1).at;
+  const windows = samples.map((now, index) => [now, earlier(index)]).filter(([now, before]) => before && now.at >= end - PLOT_MS);
+  const span = Math.max(end - (windows[0]?.[0].at ?? end), 10_000);
+  const series = Object.entries(lines).map(([name, measure], index) => ({
+    name,
+    kind: index === 0 ? "first" : "second",
+    points: windows.map(([now, before]) => ({ x: 100 - 100 * (end - now.at) / span, value: measure(now, before) })),
+  }));
+  const peak = Math.max(0, ...series.flatMap(({ points }) => points.map(({ value }) => value ?? 0)));
+  const legend = series.map(({ name, kind, points }) => {
+    const latest = points.at(-1)?.value ?? null;
+    return element("span", { class: kind }, `${name} ${latest === null ? "–" : format(latest)}`);
+  });
+  const paths = series.map(({ kind, points }) => element("path", { class: kind, d: outline(points, peak || 1) }));
+  return element("figure", { class: "card" },
+    element("figcaption", {}, element("h2", {}, title), element("p", {}, ...legend)),
+    element("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": "true" }, ...paths),
+    element("p", { class: "axis muted" }, element("span", {}, `${Math.round(span / 1000)} s`), element("span", {}, peak ? `peak ${format(peak)}` : "")));
+}
+
+/** A latency has no value while there are no requests. The line then has a gap. */
+function outline(points, peak) {
+  return points.map(({ x, value }, index) => {
+    if (value === null) return "";
+    const position = `${x.toFixed(2)} ${(100 - 100 * value / peak).toFixed(2)}`;
+    return (points[index - 1]?.value ?? null) === null ? `M${position}h0` : `L${position}`;
+  }).join("");
+}
+
+/** Estimates a quantile of the durations between two states of a histogram, as Prometheus does. */
+function quantile(share, now, before) {
+  const rank = share * (now.count - before.count);
+  if (rank <= 0) return null;
+  const counts = now.counts.map((count, index) => count - before.counts[index]);
+  const bucket = counts.findIndex((count) => count >= rank);
+  if (bucket < 0) return now.bounds.at(-1);
+  const [low, below] = [now.bounds[bucket - 1] ?? 0, counts[bucket - 1] ?? 0];
+  return low + (now.bounds[bucket] - low) * (rank - below) / (counts[bucket] - below);
+}
+
+function scaled(value, step, units) {
+  let unit = 0;
+  for (; value >= step && unit < units.length - 1; unit++) value /= step;
+  return (value < 10 && value > 0 ? value.toFixed(1) : Math.round(value)) + units[unit];
+}
+
+function bytes(value) {
+  return scaled(value, 1024, [" B", " KiB", " MiB", " GiB", " TiB", " PiB"]);
+}
+
+function seconds(value) {
+  return scaled(value * 1e6, 1000, [" µs", " ms", " s"]);
+}
+
+function uptime(value) {
+  const [length, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([length]) => value >= 2 * length) ?? [1, "s"];
+  return `${Math.floor(value / length)} ${unit}`;
+}
+
+function element(tag, attributes, ...children) {
+  const isSvg = tag === "svg" || tag === "path";
+  const node = isSvg ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
+  for (const [name, value] of Object.entries(attributes)) node.setAttribute(name, value);
+  node.append(...children);
+  return node;
+}
+
+/** Replaces only the children that differ, so that a selection and the position of a screen reader stay. */
+function fill(id, children) {
+  const parent = $(id);
+  children.forEach((child, index) => {
+    const old = parent.childNodes[index];
+    if (!old) parent.append(child);
+    else if (!old.isEqualNode(child)) old.replaceWith(child);
+  });
+  while (parent.childNodes.length > children.length) parent.lastChild.remove();
+}

@@ -1,0 +1,178 @@
+//! The figures of a node in the text format of Prometheus.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::time::UNIX_EPOCH;
+
+use octopii::metrics::{ConsensusMetrics, Histogram, Metrics};
+use octopii::raft::Role;
+
+/// Formats the figures of a node like the route `/metrics`, for a program with its own HTTP server.
+pub fn prometheus_text(metrics: &Metrics) -> String {
+    let mut text = Text::default();
+    text.node(metrics);
+    text.transfers(metrics);
+    text.disk(metrics);
+    if let Some(consensus) = &metrics.consensus {
+        text.consensus(consensus);
+        text.members(metrics, consensus);
+        text.store(consensus);
+    }
+    text.out
+}
+
+#[derive(Default)]
+struct Text {
+    out: String,
+    /// Name of the metric to which the next samples belong.
+    name: &'static str,
+}
+
+impl Text {
+    fn node(&mut self, metrics: &Metrics) {
+        let Metrics { node_id, cluster, calls, .. } = metrics;
+        let identity: [(_, &dyn Display); 3] =
+            [("node", node_id), ("cluster", cluster), ("version", &env!("CARGO_PKG_VERSION"))];
+        self.gauge("node_info", "Identity and version of the node.").sample("", &identity, 1);
+        let started = metrics.started.duration_since(UNIX_EPOCH).unwrap_or_default();
+        self.gauge("start_time_seconds", "Start of the node, since 1970.").value(started.as_secs());
+        self.gauge("connections", "Open QUIC connections.").value(metrics.connections.len());
+        self.gauge("revocations", "Revocations in force.").value(metrics.revocations);
+        self.counter("limit_hits_total", "Requests that a limit has refused or delayed.")
+            .by("limit", &metrics.limit_hits);
+        self.counter("calls_total", "Calls that the node has admitted.").value(calls.total);
+        self.counter("calls_failed_total", "Admitted calls that have ended with an error.")
+            .value(calls.failed);
+        let active = [("unary", calls.active - calls.streams), ("stream", calls.streams)];
+        self.gauge("calls_active", "Calls in progress.").by("shape", active);
+        self.histogram("call_duration_seconds", "Time to serve a unary call.", &calls.latency);
+    }
+
+    fn transfers(&mut self, Metrics { transfers, .. }: &Metrics) {
+        let directions = [("sent", transfers.sent), ("received", transfers.received)];
+        self.counter("transfers_total", "Transfers of files, directories and bytes that have ended.");
+        for (direction, totals) in directions {
+            for (result, count) in [("completed", totals.completed), ("failed", totals.failed)] {
+                self.sample("", &[("direction", &direction), ("result", &result)], count);
+            }
+        }
+        self.counter("transfer_bytes_total", "Content of transfers before compression.")
+            .by("direction", directions.map(|(direction, totals)| (direction, totals.bytes)));
+        let incoming = transfers.running.iter().filter(|transfer| transfer.is_incoming).count();
+        self.gauge("transfers_running", "Transfers in progress.")
+            .by("direction", [("sent", transfers.running.len() - incoming), ("received", incoming)]);
+    }
+
+    fn disk(&mut self, Metrics { disk, .. }: &Metrics) {
+        self.gauge("disk_answers", "Whether the disk has answered this scrape within 500 ms.")
+            .value(u8::from(disk.is_some()));
+        let Some(disk) = disk else { return };
+        let free = [("data", disk.data_free), ("inbox", disk.inbox_free)];
+        self.gauge("disk_free_bytes", "Free space for the data directory and for received files.")
+            .by("directory", free.into_iter().filter_map(|(directory, bytes)| Some((directory, bytes?))));
+        let Some(log) = disk.log else { return };
+        self.counter("wal_syncs_total", "Syncs of the write-ahead log.").value(log.syncs);
+        self.counter("wal_written_bytes_total", "Bytes written to the write-ahead log.")
+            .value(log.bytes_written);
+        self.gauge("wal_pending_bytes", "Bytes that wait for the write-ahead log.").value(log.pending_bytes);
+        self.gauge("wal_segments", "Segment files of the write-ahead log.").value(log.segments);
+    }
+
+    fn consensus(&mut self, ConsensusMetrics { status, stats, .. }: &ConsensusMetrics) {
+        self.gauge("has_quorum", "Whether a majority answers this leader, or a leader calls this follower.")
+            .value(u8::from(stats.has_quorum));
+        self.gauge("is_leader", "Whether this node is the leader.")
+            .value(u8::from(status.role == Role::Leader));
+        self.gauge("term", "Current term.").value(status.term);
+        self.gauge("cluster_version", "Version of the formats that the cluster uses.")
+            .value(status.cluster_version);
+        self.counter("leader_changes_total", "Leaders that this node has seen.").value(stats.leader_changes);
+        let lag = status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));
+        self.gauge("apply_lag_entries", "Committed entries that this node has not applied.").value(lag);
+        self.histogram(
+            "sync_duration_seconds",
+            "Time until appended entries are durable on this node.",
+            &stats.syncs,
+        );
+        self.histogram(
+            "proposal_duration_seconds",
+            "Time for a write through this node.",
+            &stats.proposals.latency,
+        );
+        self.counter("proposals_failed_total", "Writes without an answer of the cluster.")
+            .value(stats.proposals.failed);
+        self.histogram(
+            "query_duration_seconds",
+            "Time for a linearizable read on this node.",
+            &stats.queries.latency,
+        );
+        self.counter("queries_failed_total", "Reads without an answer of the cluster.")
+            .value(stats.queries.failed);
+    }
+
+    fn members(&mut self, metrics: &Metrics, ConsensusMetrics { status, progress, .. }: &ConsensusMetrics) {
+        let voters = status.members.iter().filter(|member| member.voter).count();
+        self.gauge("members", "Members of the cluster.")
+            .by("role", [("voter", voters), ("learner", status.members.len() - voters)]);
+        self.gauge("member_lag_entries", "Entries that a member lacks. Only the leader reports them.")
+            .by("member", progress.iter().map(|member| (member.id, member.lag)));
+        // Clients get no series, because their number has no small limit. A member can have several connections.
+        let round_trips: BTreeMap<_, _> = (metrics.connections.iter())
+            .filter(|connection| status.members.iter().any(|member| member.id == connection.peer.node_id))
+            .map(|connection| (connection.peer.node_id, connection.rtt.as_secs_f64()))
+            .collect();
+        self.gauge("member_round_trip_seconds", "Round trip to a connected member.")
+            .by("member", round_trips);
+    }
+
+    fn store(&mut self, ConsensusMetrics { stats, .. }: &ConsensusMetrics) {
+        self.gauge("revision", "Revision of the state on this node.").value(stats.revision);
+        let (Some(bytes), Some(room)) = (stats.store_bytes, stats.store_room) else { return };
+        self.gauge("store_bytes", "Disk space of the store, without the write-ahead log.").value(bytes);
+        self.gauge("store_room_bytes", "Free space beyond the reserve. At 0, the store refuses to grow.")
+            .value(room);
+    }
+
+    fn gauge(&mut self, name: &'static str, help: &str) -> &mut Self {
+        self.begin("gauge", name, help)
+    }
+
+    fn counter(&mut self, name: &'static str, help: &str) -> &mut Self {
+        self.begin("counter", name, help)
+    }
+
+    fn histogram(&mut self, name: &'static str, help: &str, histogram: &Histogram) {
+        self.begin("histogram", name, help);
+        for (bound, count) in histogram.buckets() {
+            self.sample("_bucket", &[("le", &bound.as_secs_f64())], count);
+        }
+        self.sample("_bucket", &[("le", &"+Inf")], histogram.count());
+        self.sample("_sum", &[], histogram.sum().as_secs_f64());
+        self.sample("_count", &[], histogram.count());
+    }
+
+    fn begin(&mut self, kind: &str, name: &'static str, help: &str) -> &mut Self {
+        self.name = name;
+        self.out += &format!("# HELP octopii_{name} {help}\n# TYPE octopii_{name} {kind}\n");
+        self
+    }
+
+    fn value(&mut self, value: impl Display) {
+        self.sample("", &[], value);
+    }
+
+    fn by(&mut self, label: &str, samples: impl IntoIterator<Item = (impl Display, impl Display)>) {
+        for (key, value) in samples {
+            self.sample("", &[(label, &key)], value);
+        }
+    }
+
+    fn sample(&mut self, suffix: &str, labels: &[(&str, &dyn Display)], value: impl Display) {
+        // An application can choose the names of its limits.
+        let escape = |value: String| value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+        let labels: Vec<_> =
+            labels.iter().map(|(name, value)| format!("{name}=\"{}\"", escape(value.to_string()))).collect();
+        let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
+        self.out += &format!("octopii_{}{suffix}{labels} {value}\n", self.name);
+    }
+}

@@ -1,0 +1,64 @@
+# Tests of the rules: promtool test rules alerts.test.yml
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: a leader without a majority has no quorum, although its follower still hears it
+    interval: 1m
+    input_series:
+      - { series: 'octopii_has_quorum{job="octopii",instance="a"}', values: 1 0 0 }
+      - { series: 'octopii_is_leader{job="octopii",instance="a"}', values: 1 1 1 }
+      - { series: 'octopii_has_quorum{job="octopii",instance="b"}', values: 1 1 1 }
+      - { series: 'octopii_is_leader{job="octopii",instance="b"}', values: 0 0 0 }
+    promql_expr_test:
+      - { expr: ALERTS, eval_time: 0m, exp_samples: [] }
+      - expr: count by (job) (ALERTS{alertname="OctopiiNoQuorum",alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{ labels: '{job="octopii"}', value: 1 }]
+
+  - name: a former leader behind a partition is only cut off
+    interval: 1m
+    input_series:
+      - { series: 'octopii_has_quorum{job="octopii",instance="a"}', values: 0x5 }
+      - { series: 'octopii_is_leader{job="octopii",instance="a"}', values: 1x5 }
+      - { series: 'octopii_has_quorum{job="octopii",instance="b"}', values: 1x5 }
+      - { series: 'octopii_is_leader{job="octopii",instance="b"}', values: 1x5 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS)
+        eval_time: 5m
+        exp_samples: [{ labels: '{alertname="OctopiiNodeCutOff",instance="a"}', value: 1 }]
+
+  - name: each other rule fires for a sick node, and none for a healthy one
+    interval: 1m
+    input_series:
+      - { series: 'up{job="octopii",instance="sick"}', values: 0x40 }
+      - { series: 'up{job="other",instance="healthy"}', values: 0x40 }
+      - { series: 'octopii_leader_changes_total{job="octopii-sick"}', values: 0+1x40 }
+      - { series: 'octopii_leader_changes_total{job="octopii-healthy"}', values: 7x40 }
+      - { series: 'octopii_member_lag_entries{instance="sick"}', values: 20000x40 }
+      - { series: 'octopii_member_lag_entries{instance="healthy"}', values: 30x40 }
+      - { series: 'octopii_store_room_bytes{instance="sick"}', values: 0x40 }
+      - { series: 'octopii_store_room_bytes{instance="healthy"}', values: 1e9x40 }
+      - { series: 'octopii_disk_free_bytes{instance="sick"}', values: 5e10-1e9x40 }
+      - { series: 'octopii_disk_free_bytes{instance="healthy"}', values: 5e10-1e6x40 }
+      - { series: 'octopii_sync_duration_seconds_bucket{instance="sick",le="0.5"}', values: 0+10x40 }
+      - { series: 'octopii_sync_duration_seconds_bucket{instance="sick",le="1"}', values: 0+20x40 }
+      - { series: 'octopii_sync_duration_seconds_bucket{instance="sick",le="+Inf"}', values: 0+20x40 }
+      - { series: 'octopii_disk_answers{instance="healthy"}', values: 1x40 }
+      - { series: 'octopii_transfers_total{instance="sick",result="failed"}', values: 0+1x40 }
+      - { series: 'octopii_transfers_total{instance="sick",result="completed"}', values: 0+1x40 }
+      - { series: 'octopii_transfers_total{instance="healthy",result="failed"}', values: 0+1x40 }
+      - { series: 'octopii_transfers_total{instance="healthy",result="completed"}', values: 0+100x40 }
+      - { series: 'octopii_limit_hits_total{instance="sick"}', values: 0+1x40 }
+      - { series: 'octopii_limit_hits_total{instance="healthy"}', values: 9x40 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - { labels: '{alertname="OctopiiNodeDown",instance="sick"}', value: 1 }
+          - { labels: '{alertname="OctopiiFrequentElections"}', value: 1 }
+          - { labels: '{alertname="OctopiiMemberLags",instance="sick"}', value: 1 }
+          - { labels: '{alertname="OctopiiStoreFull",instance="sick"}', value: 1 }
+          - { labels: '{alertname="OctopiiDiskLow",instance="sick"}', value: 1 }
+          - { labels: '{alertname="OctopiiSlowDisk",instance="sick"}', value: 1 }
+          - { labels: '{alertname="OctopiiTransfersFail",instance="sick"}', value: 1 }
+          - { labels: '{alertname="OctopiiLimitReached",instance="sick"}', value: 1 }

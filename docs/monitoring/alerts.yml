@@ -1,0 +1,88 @@
+# Alert rules for Prometheus; see ../MONITORING.md. Give each cluster a job with a name that begins with "octopii".
+groups:
+  - name: octopii
+    rules:
+      # A leader without a majority still calls its followers. Its own view therefore comes first.
+      - alert: OctopiiNoQuorum
+        expr: >
+          (max by (job) (octopii_has_quorum and octopii_is_leader == 1) or max by (job) (octopii_has_quorum)) == 0
+        for: 10s
+        labels: { severity: critical }
+        annotations:
+          summary: "The cluster {{ $labels.job }} has no quorum, so reads and writes fail."
+          description: "Run `octopii cluster status`, and start the voters that do not answer."
+
+      - alert: OctopiiNodeDown
+        expr: up{job=~"octopii.*"} == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The node {{ $labels.instance }} does not answer."
+          description: "Start it again, or replace it with `octopii cluster replace`."
+
+      - alert: OctopiiNodeCutOff
+        expr: octopii_has_quorum == 0 and on (job) max by (job) (octopii_has_quorum) == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The node {{ $labels.instance }} runs, but reaches no leader."
+          description: "Its route /ready names the reason. Check the UDP path to the other members."
+
+      - alert: OctopiiFrequentElections
+        expr: max by (job) (increase(octopii_leader_changes_total[15m])) > 5
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster {{ $labels.job }} has changed its leader more than 5 times in 15 minutes."
+          description: "Check the load, the disks and the round trips of the members."
+
+      - alert: OctopiiMemberLags
+        expr: octopii_member_lag_entries > 10000
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The member {{ $labels.member }} of {{ $labels.job }} lacks more than 10,000 entries."
+          description: "Check that it runs, and that its disk and its network keep up."
+
+      - alert: OctopiiStoreFull
+        expr: octopii_store_room_bytes == 0
+        for: 10s
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full, so the store refuses to grow."
+          description: "Delete keys, or free some disk space."
+
+      - alert: OctopiiDiskLow
+        expr: >
+          octopii_disk_free_bytes < 2 ^ 30
+          or (octopii_disk_free_bytes and predict_linear(octopii_disk_free_bytes[1h], 4 * 3600) < 0)
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The {{ $labels.directory }} directory of {{ $labels.instance }} has under 1 GiB free, or fills within 4 hours."
+          description: "Free some disk space."
+
+      - alert: OctopiiSlowDisk
+        expr: histogram_quantile(0.99, rate(octopii_sync_duration_seconds_bucket[5m])) > 0.5 or octopii_disk_answers == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} takes more than 500 ms."
+          description: "Writes wait for it. Check the disk, and other programs that use it."
+
+      - alert: OctopiiTransfersFail
+        expr: >
+          sum without (result) (rate(octopii_transfers_total{result="failed"}[15m]))
+          / sum without (result) (rate(octopii_transfers_total[15m])) > 0.25
+        for: 20m
+        labels: { severity: warning }
+        annotations:
+          summary: "More than a quarter of the transfers {{ $labels.direction }} by {{ $labels.instance }} fail."
+          description: "The senders print the causes."
+
+      - alert: OctopiiLimitReached
+        expr: rate(octopii_limit_hits_total[5m]) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The node {{ $labels.instance }} keeps reaching its limit {{ $labels.limit }}."
+          description: "MONITORING.md names the setting for each limit."
