@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 
 use octopii_transport::Executor;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use self::batch::{Batch, Gap};
 use self::requests::{Answer, Requests};
@@ -61,6 +61,8 @@ struct Waiting {
     gaps: Vec<Gap>,
     size: PieceSize,
     answer: Answer,
+    /// Gets the number of bytes found, if the search waits for it.
+    verdict: Option<oneshot::Sender<u64>>,
 }
 
 impl Differ {
@@ -130,9 +132,20 @@ impl Differ {
             }
             let is_last = len < BATCH;
             let batch = search.push(read, is_last).await;
-            let gaps = batch.gaps(2 * PieceSize::MEDIUM.average());
-            if next.send(self.request(batch, gaps, PieceSize::MEDIUM).await).await.is_err() || is_last {
+            let (gaps, was_compared) = (batch.gaps(2 * PieceSize::MEDIUM.average()), batch.shifts.is_some());
+            let (verdict, found) = oneshot::channel();
+            let waiting =
+                Waiting { verdict: Some(verdict), ..self.request(batch, gaps, PieceSize::MEDIUM).await };
+            if next.send(waiting).await.is_err() || is_last {
                 return;
+            }
+            // Dense changes leave no long piece intact, and can miss the samples too.
+            if was_compared
+                && search.is_lost()
+                && let Ok(found) = found.await
+                && found.cast_signed() * REWARD >= BATCH as i64
+            {
+                search.resume(found);
             }
         }
     }
@@ -182,7 +195,9 @@ impl Differ {
             if left <= 0 {
                 break;
             }
-            let parts = if gap.len().cast_signed() <= left / 4 { vec![gap] } else { gap.ends() };
+            // Half of the first allowance is reserved for the ends.
+            let parts =
+                if gap.len().cast_signed() <= (left - ALLOWANCE / 2) / 2 { vec![gap] } else { gap.ends() };
             left -= parts.iter().map(Gap::len).sum::<u64>().cast_signed();
             selected.extend(parts);
         }
@@ -192,17 +207,19 @@ impl Differ {
 
     async fn request(&self, batch: Batch, gaps: Vec<Gap>, size: PieceSize) -> Waiting {
         let ranges = gaps.iter().flat_map(|gap| gap.older_ranges(size)).collect();
-        Waiting { batch, gaps, size, answer: self.requests.sign(size, ranges, false).await }
+        Waiting { batch, gaps, size, answer: self.requests.sign(size, ranges, false).await, verdict: None }
     }
 
     /// Waits for the signatures, and searches them in the gaps. Also returns the number of bytes found.
     async fn refine(&self, executor: &Executor, waiting: Waiting) -> (Batch, u64) {
-        let Waiting { mut batch, gaps, size, answer } = waiting;
+        let Waiting { mut batch, gaps, size, answer, verdict } = waiting;
         // An error means that no answer will come.
         let Ok(pieces) = answer.await else { return (batch, 0) };
         let seed = self.requests.seed;
         let refining = move || {
             let found = batch.refine(&gaps, size, seed, pieces);
+            // An error means that the search has continued.
+            let _ = verdict.map(|verdict| verdict.send(found));
             (batch, found)
         };
         executor.blocking(refining).await

@@ -8,8 +8,8 @@ use super::requests::Answer;
 use crate::protocol::blocks::difference::Source;
 use crate::protocol::blocks::signatures::Piece;
 
-/// Number of pieces at which a catalog begins again. They take about 20 MiB.
-const MAX_PIECES: usize = if cfg!(test) { 1 << 9 } else { 1 << 19 };
+/// Number of pieces at which a catalog begins again. They take about 20 MiB. Unit tests reach a lower limit.
+const MAX_PIECES: usize = if cfg!(test) { 1 << 11 } else { 1 << 19 };
 
 /// Content that need not be sent.
 #[derive(Debug, Clone, Copy)]

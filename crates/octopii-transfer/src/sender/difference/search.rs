@@ -52,6 +52,8 @@ pub(super) struct Search<'a> {
     sampled: Option<u64>,
     /// `None` while the search is lost.
     cutter: Option<PieceCutter>,
+    /// End of the blocks so far.
+    end: u64,
     /// Blocks with a piece that ends in a later block, and their matches.
     open: Vec<Block>,
     matches: Vec<Match>,
@@ -81,6 +83,7 @@ impl<'a> Search<'a> {
             samples: Catalog::default(),
             sampled: None,
             cutter: Some(PieceCutter::new(size, from)),
+            end: from,
             open: Vec::new(),
             matches: Vec::new(),
             position: Position { anchor: from, ..Position::default() },
@@ -91,11 +94,11 @@ impl<'a> Search<'a> {
 
     /// Compares the next blocks. Returns all blocks without an open end.
     pub(super) async fn push(&mut self, mut blocks: Vec<Block>, is_last: bool) -> Batch {
-        let start =
-            blocks.first().map(|block| block.offset).or(self.open.last().map(Block::end)).unwrap_or(0);
+        let start = self.end;
         let range = start..blocks.last().map_or(start, Block::end);
+        self.end = range.end;
         let first_shift = self.position.shift;
-        let mut hit = if self.cutter.is_none() { self.probe(&blocks).await } else { None };
+        let mut hit = if self.is_lost() { self.probe(&blocks).await } else { None };
         let cutter = self.cutter.take().or_else(|| hit.map(|_| PieceCutter::new(self.size, start)));
         let Some(cutter) = cutter.filter(|_| !self.requests.is_stopped()) else {
             blocks.splice(..0, self.open.drain(..));
@@ -124,6 +127,16 @@ impl<'a> Search<'a> {
             hit.is_none() && position.missed >= within(position.matched.saturating_mul(8), PATIENCE);
         self.cutter = Some(cutter).filter(|_| !is_lost);
         self.take_batch([first_shift, position.shift])
+    }
+
+    pub(super) fn is_lost(&self) -> bool {
+        self.cutter.is_none()
+    }
+
+    /// Continues a lost search, because shorter pieces have matched this number of bytes in the latest batch.
+    pub(super) fn resume(&mut self, matched: u64) {
+        self.position = Position { missed: 0, matched: self.position.matched + matched, ..self.position };
+        self.cutter = Some(PieceCutter::new(self.size, self.end));
     }
 
     fn take_batch(&mut self, shifts: [i64; 2]) -> Batch {

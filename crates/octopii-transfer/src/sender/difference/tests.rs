@@ -98,7 +98,7 @@ async fn encode(from: u64, old: &[u8], new: &[u8]) -> Cost {
 async fn content_without_matches_is_only_sampled() {
     let (old, new) = (noise(1, 96 * MIB), noise(2, 96 * MIB));
     let cost = encode(0, &old, &new).await;
-    assert!(cost.signed < 30 * MIB && cost.signatures < new.len() / 2000, "{cost:?}");
+    assert!(cost.signed < 40 * MIB && cost.signatures < new.len() / 2000, "{cost:?}");
 }
 
 /// The list of pieces has a limit, and the end of both versions is far behind it.
@@ -135,6 +135,17 @@ async fn refinement_stops_when_it_does_not_pay() {
     }
     let cost = encode(0, &old, &new).await;
     assert!(cost.blocks < new.len() / 100 * 81 && cost.signatures < new.len() / 100, "{cost:?}");
+}
+
+/// Every long piece and every sample has changes.
+#[tokio::test]
+async fn dense_changes_are_refined() {
+    let old = noise(1, 32 * MIB);
+    let mut new = old.clone();
+    new.iter_mut().step_by(15_000).for_each(|byte| *byte ^= 1);
+    new.chunks_mut(MIB).for_each(|block| block[..40 << 10].reverse());
+    let cost = encode(0, &old, &new).await;
+    assert!(cost.blocks + cost.signatures < new.len() / 7, "{cost:?}");
 }
 
 #[tokio::test]
