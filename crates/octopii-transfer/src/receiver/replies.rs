@@ -22,7 +22,7 @@ const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
 const PROGRESS_STEP: u64 = 2 << 20;
 
 /// Bytes from an older version that delay such a message, at most. They take no room between both sides.
-const OMITTED_STEP: u64 = 30 << 20;
+const OMITTED_STEP: u64 = 62 << 20;
 
 /// Blocks in the queue between network and disk. With the blocks that are read, verified or written, a
 /// transfer holds up to 13 blocks.

@@ -27,8 +27,8 @@ const REPAIRS: usize = 2;
 
 /// Messages of unchanged blocks wait for each other, up to this length and this time. A packet for each one would
 /// cost more than its message.
-const GATHERED: usize = 1000;
-const GATHERING: Duration = Duration::from_millis(50);
+const GATHERED: usize = 2000;
+const GATHERING: Duration = Duration::from_millis(200);
 
 /// The start of the message for a repair, and its content.
 type Repair = (Vec<u8>, Bytes);
