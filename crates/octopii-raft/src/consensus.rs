@@ -187,7 +187,26 @@ impl Consensus {
         }
     }
 
+    /// Proposes a command that [`propose`](Self::propose) refuses, because any client can send its bytes.
+    pub(crate) async fn propose_reserved(&self, command: Bytes) -> Result<Bytes, ConsensusError> {
+        let open = self.inner.proposer.open();
+        self.submit_any(Command::new(open.id(), command), Some(open)).await
+    }
+
     async fn submit(&self, command: Command, open: Option<OpenProposal>) -> Result<Bytes, ConsensusError> {
+        if self.inner.machine.is_reserved(&command.payload) {
+            return Err(
+                Rejected::new("this command is reserved for HTTP tokens: use `octopii http-token`").into()
+            );
+        }
+        self.submit_any(command, open).await
+    }
+
+    async fn submit_any(
+        &self,
+        command: Command,
+        open: Option<OpenProposal>,
+    ) -> Result<Bytes, ConsensusError> {
         let (size, limit) = (command.payload.len(), self.inner.config.max_command);
         if size > limit {
             self.inner.leader.network.endpoint.monitor().hit(stats::COMMAND_SIZE);

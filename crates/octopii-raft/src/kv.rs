@@ -1,6 +1,8 @@
 //! Built-in state machine: a sorted key-value store on disk, with transactions, leases, locks and watches.
 
+pub(crate) mod access;
 pub(crate) mod command;
+mod guard;
 mod keys;
 mod leases;
 mod locks;
@@ -8,3 +10,4 @@ pub(crate) mod machine;
 pub(crate) mod message;
 mod renewals;
 mod streams;
+mod token_requests;

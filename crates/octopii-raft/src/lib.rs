@@ -42,6 +42,7 @@ pub use consensus::status::{MemberStatus, PeerProgress, Role, Status};
 pub use consensus::{Consensus, ConsensusOptions};
 pub use error::{BootstrapError, ConsensusError, SnapshotError, StartError, UnreachableMember};
 #[doc(hidden)]
+pub use kv::access::message::{HttpToken, Idempotency, TokenRefusal};
 pub use kv::command::{LockCommand, LockLease, LockReply, LockState};
 pub use kv::machine::KvStore;
 pub use kv::message::{

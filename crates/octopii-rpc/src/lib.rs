@@ -45,6 +45,7 @@ pub use octopii_transport::{Address, StreamKind};
 pub use reflection::describe;
 pub use reflection::{METHODS, MethodInfo};
 pub use router::Router;
+pub use server::local::LocalCall;
 pub use server::{Server, ServerOptions, ServerStats};
 pub use shape::Shape;
 pub use status::{Advice, Code, Status};

@@ -4,8 +4,9 @@ mod admission;
 mod call;
 mod handler;
 mod lane;
+pub(crate) mod local;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use octopii_transport::{Acceptor, AcceptorTaken, Endpoint, Executor, StreamKind};
@@ -81,6 +82,8 @@ impl Default for ServerOptions {
 pub struct Server {
     accepting: AbortHandle,
     admission: Arc<Admission>,
+    /// Weak, because a handler can own this server.
+    shared: Weak<ServerShared>,
     // The tasks of the server hold no handle. Otherwise, a slow call would keep the endpoint open after its
     // owner has dropped it.
     endpoint: Endpoint,
@@ -113,8 +116,8 @@ impl Server {
         let admission = Arc::new(Admission::new(&options, Arc::clone(endpoint.monitor())));
         let executor = endpoint.executor().clone();
         let shared = Arc::new(ServerShared { executor, router, options, admission: Arc::clone(&admission) });
-        let accepting = endpoint.executor().spawn(accept(acceptor, shared)).abort_handle();
-        Ok(Self { accepting, admission, endpoint: endpoint.clone() })
+        let accepting = endpoint.executor().spawn(accept(acceptor, Arc::clone(&shared))).abort_handle();
+        Ok(Self { accepting, admission, shared: Arc::downgrade(&shared), endpoint: endpoint.clone() })
     }
 
     /// Returns the number of calls in progress.

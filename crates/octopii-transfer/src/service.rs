@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
 use octopii_transport::{Acceptor, Endpoint, Executor, StreamKind};
 use octopii_vfs::{FileKind, Vfs};
 use tokio::io::AsyncRead;
@@ -16,17 +18,18 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::directory::{self, SharedDir, TreeOptions, TreePolicy, TreeRequest, Trees};
 use crate::fanout::{self, Distribution, TransferResult};
-use crate::receiver::session;
 use crate::receiver::state::ReceiverState;
+use crate::receiver::{local, session};
 use crate::sender::block_source::SendSource;
 use crate::sender::checkpoints;
 use crate::sender::options::SendOptions;
 use crate::sender::session::status_query;
 use crate::sender::{self, SendOutcome};
 use crate::shared::{OptionalDirSync, Shared, TransferOptions};
-use crate::tracker::{self, TransferStats};
+use crate::tracker::{self, TransferStats, count_refusal};
 use crate::{
-    ChunkSource, Receipt, ReceivePolicy, StartError, TransferError, TransferId, TransferStatus, TreeReport,
+    ChunkSource, Digest, FailureCode, Offer, Receipt, ReceivePolicy, ReceivedChunk, Refusal, StartError,
+    TransferError, TransferId, TransferStatus, TreeReport,
 };
 
 /// Sends and receives chunks and directories over one endpoint.
@@ -119,6 +122,30 @@ impl Transfer {
         self.sweep_in_background(move || {
             policy.directories().iter().for_each(|dir| receiver.sweep_once(dir));
         });
+    }
+
+    /// Receives a chunk from this process, under the policy of its purpose and within the limits of the service. The caller
+    /// must have authenticated [`Offer::peer`]. A file is durable on return.
+    ///
+    /// Discards content that differs from the size in the offer, or from `digest`. If the future is dropped, the transfer
+    /// continues until `content` ends.
+    pub async fn receive_local(
+        &self,
+        offer: Offer,
+        digest: Option<Digest>,
+        content: BoxStream<'static, Result<Bytes, Refusal>>,
+    ) -> Result<ReceivedChunk, Refusal> {
+        let stopped = || Refusal::new(FailureCode::ShuttingDown, "the receiver is shutting down");
+        if *self.service.phase.borrow() != ServicePhase::Serving {
+            return Err(stopped());
+        }
+        let receiving = local::receive(Arc::clone(&self.service.receiver), offer, digest, content);
+        let received =
+            self.service.shared.executor.spawn(receiving).await.unwrap_or_else(|e| match e.is_panic() {
+                true => Err(Refusal::new(FailureCode::Io, "the receive policy has panicked")),
+                false => Err(stopped()),
+            });
+        received.inspect_err(|refusal| count_refusal(self.service.shared.endpoint.monitor(), refusal))
     }
 
     /// Sends a chunk to the node at `addr` and waits for the acknowledgement. After `Ok`, the receiver has

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use octopii_raft::{KeyRange, KvReply, Proposer};
+use octopii_raft::{HttpToken, KeyRange, KvReply, Proposer};
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Status, StreamKind};
 use octopii_transport::{
     Address, BindError, Endpoint, EndpointOptions, Executor, Identity, JoinToken, NodeId,
@@ -23,6 +23,7 @@ use crate::certificates::issuing::{
 };
 use crate::certificates::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, RevokedSummary};
 use crate::certificates::rotation::ROTATE;
+use crate::http_tokens::{self, HttpTokenRequest};
 use crate::service::renewals::{RENEW, Renewals};
 use crate::service::streams::{LongRead, Part, WATCH};
 use crate::service::{
@@ -179,6 +180,24 @@ impl Client {
     /// `operator`.
     pub async fn revoke_token(&self, id: &str) -> Result<bool, Status> {
         self.ask_typed(REVOKE_TOKEN, &id, RetryRule::Idempotent).await
+    }
+
+    /// Creates a token for the HTTP gateway, and returns it with its secret. The cluster receives only the hash of the
+    /// secret. Requires the role `operator`.
+    pub async fn create_http_token(&self, request: &HttpTokenRequest) -> Result<(String, HttpToken), Status> {
+        let (secret, token) = request.generate();
+        let () = self.ask_typed(http_tokens::CREATE, &token, RetryRule::Idempotent).await?;
+        Ok((secret, token))
+    }
+
+    /// Returns the tokens of the HTTP gateway, also expired ones. Requires the role `operator`.
+    pub async fn http_tokens(&self) -> Result<Vec<HttpToken>, Status> {
+        self.ask_typed(http_tokens::LIST, &(), RetryRule::ReadOnly).await
+    }
+
+    /// Revokes the HTTP token with this id. Returns whether it existed. Requires the role `operator`.
+    pub async fn revoke_http_token(&self, id: u64) -> Result<bool, Status> {
+        self.ask_typed(http_tokens::REVOKE, &id, RetryRule::OnlyIfNotExecuted).await
     }
 
     /// Revokes a node or a certificate. On return, the revocation is durable and in force on the node that

@@ -16,6 +16,7 @@
 //! ```
 
 mod delete;
+mod holder;
 mod lease;
 mod list;
 mod lock;
@@ -24,7 +25,7 @@ mod transaction;
 mod watch;
 
 use bytes::Bytes;
-pub use octopii_raft::{Condition, KeyRange, KvChange, KvEntry, KvEvent, Operation};
+pub use octopii_raft::{Condition, KeyRange, KvChange, KvEntry, KvEvent, Operation, TokenRefusal};
 use octopii_raft::{KvCommand, KvQuery, KvReply, KvResponse, Role};
 use octopii_rpc::{Code, Status};
 use octopii_transport::Executor;
@@ -49,6 +50,8 @@ use crate::{Client, OctopiiNode};
 #[derive(Debug, Clone)]
 pub struct Kv {
     store: Store,
+    /// Present if the changes are for an HTTP token.
+    holder: Option<std::sync::Arc<holder::Holder>>,
 }
 
 #[derive(Debug, Clone)]
@@ -138,7 +141,10 @@ impl Kv {
 
     async fn propose_encoded(&self, command: Bytes) -> Result<Bytes, Status> {
         match &self.store {
-            Store::Node(node) => Ok(node.propose(command).await?),
+            Store::Node(node) => match &self.holder {
+                Some(holder) => holder.propose(node, command).await,
+                None => Ok(node.propose(command).await?),
+            },
             Store::Remote(client) => client.propose(command).await,
         }
     }
@@ -156,7 +162,7 @@ impl OctopiiNode {
     /// Returns a handle to the replicated key-value store. Its methods fail if the cluster replicates another
     /// state machine.
     pub fn kv(&self) -> Kv {
-        Kv { store: Store::Node(self.clone()) }
+        Kv { store: Store::Node(self.clone()), holder: None }
     }
 }
 
@@ -164,7 +170,7 @@ impl Client {
     /// Returns a handle to the replicated key-value store. Its methods fail if the cluster replicates another
     /// state machine.
     pub fn kv(&self) -> Kv {
-        Kv { store: Store::Remote(self.clone()) }
+        Kv { store: Store::Remote(self.clone()), holder: None }
     }
 
     /// Sets a key and returns its previous value.

@@ -88,6 +88,8 @@ mod compat;
 mod config;
 mod data_dir;
 mod error;
+mod guest;
+mod http_tokens;
 pub mod kv;
 #[cfg(doctest)]
 mod manual;
@@ -113,6 +115,7 @@ pub use config::{
     parse_size,
 };
 pub use error::{DataDirError, StartError};
+pub use guest::Guest;
 pub use kv::Kv;
 pub use node::peer::Peer;
 pub use node::{NodeBuilder, OctopiiNode};
@@ -155,8 +158,8 @@ pub use sharing::fuzzing;
 pub mod rpc {
     pub use octopii_rpc::{
         Advice, Bincode, CallOptions, Client as RpcClient, ClientOptions, Code, Codec, CodecError, Context,
-        Encoding, FieldInfo, Json, METHODS, MessengerOptions, Metadata, MetadataError, MethodInfo, Requests,
-        ResponseMetadata, ResponseStream, Responses, RetryPolicy, Router, SelfDescribing, Sender,
+        Encoding, FieldInfo, Json, LocalCall, METHODS, MessengerOptions, Metadata, MetadataError, MethodInfo,
+        Requests, ResponseMetadata, ResponseStream, Responses, RetryPolicy, Router, SelfDescribing, Sender,
         ServerOptions, Status, TraceContext, TypeInfo, Upload, VariantContent, VariantInfo, service,
     };
 
@@ -195,6 +198,7 @@ pub mod raft {
 /// Certificates, join tokens, revocation and renewal. The program `examples/join_and_revoke.rs` shows all of
 /// them.
 pub mod identity {
+    pub use octopii_raft::HttpToken;
     pub use octopii_transport::{
         CertificateHash, ClusterAuthority, ClusterId, Identity, IdentityError, JoinError, JoinRefusal,
         JoinToken, NameRules, PeerIdentity, PeerRole, Revocation, RevocationSubject, RevokeError, TokenError,
@@ -209,6 +213,7 @@ pub mod identity {
     pub use crate::data_dir::identity_files::{read_authority, read_identity};
     pub use crate::data_dir::local_authority::{local_authority, state_dir};
     pub use crate::error::JoinClusterError;
+    pub use crate::http_tokens::HttpTokenRequest;
 }
 
 /// Connections: addresses, limits, profiles, statistics, and the parts that a test can replace.

@@ -27,7 +27,7 @@ use crate::data_dir::DataDir;
 use crate::error::StartError;
 use crate::node::inbox::Inbox;
 use crate::service::renewals::Renewals;
-use crate::sharing::Arrivals;
+use crate::sharing::{Arrivals, ShareServer};
 use crate::{Config, OctopiiRuntime};
 
 /// Handle to a running node. Clones refer to the same node.
@@ -53,6 +53,7 @@ pub(crate) struct Parts {
     joining: AbortHandle,
     joined: watch::Receiver<Option<Result<(), BootstrapError>>>,
     pub(crate) server: Server,
+    pub(crate) shares: Arc<ShareServer>,
     consensus: Option<Consensus>,
     pub(crate) messenger: Messenger,
     pub(crate) rpc: RpcClient,

@@ -9,6 +9,7 @@
 mod arrivals;
 mod changes;
 mod digests;
+mod download;
 #[cfg(any(test, feature = "fuzzing"))]
 #[cfg_attr(not(feature = "fuzzing"), expect(unreachable_pub, reason = "only the feature exports it"))]
 pub mod fuzzing;
@@ -18,9 +19,10 @@ mod serve;
 mod shares;
 
 pub(crate) use self::arrivals::{ArrivalState, Arrivals, Arrived, History, Target};
+pub use self::download::Download;
 pub(crate) use self::message::{FETCH, FetchPhase, FetchProgress, FetchRequest, LIST, Requested, refusal_of};
 pub use self::message::{SharedFile, SharedKind};
 pub(crate) use self::pull::{Changes, PULL, PullEvent, PullRequest, Selected, Summary, WATCH, WatchRequest};
-pub(crate) use self::serve::register;
+pub(crate) use self::serve::{ShareServer, register};
 pub use self::shares::SharedPath;
 pub(crate) use self::shares::Shares;

@@ -47,4 +47,4 @@ pub use self::pairing::{Pairing, PairingError, PairingOptions};
 pub use self::source::Source;
 pub use self::watch::{Watch, WatchEvent};
 pub use crate::node::inbox::INBOX;
-pub use crate::sharing::{SharedFile, SharedKind, SharedPath};
+pub use crate::sharing::{Download, SharedFile, SharedKind, SharedPath};

@@ -154,6 +154,10 @@ impl SharedMachine {
         self.applied.subscribe()
     }
 
+    pub(crate) fn is_reserved(&self, command: &[u8]) -> bool {
+        self.disk_machine.as_ref().is_some_and(|machine| machine.is_reserved(command))
+    }
+
     pub(crate) fn growth(&self) -> MutexGuard<'_, LogGrowth> {
         lock(&self.growth)
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::kv::access::message::{ACCESS, AccessCommand};
 use crate::kv::message::KvCommand;
 use crate::protocol::wire;
 use crate::state_machine::Rejected;
@@ -21,6 +22,7 @@ const LOCK: u8 = LATER + 3;
 
 pub(super) enum StoreCommand {
     Public(KvCommand),
+    Access(AccessCommand),
     Lock(LockCommand),
 }
 
@@ -33,6 +35,9 @@ impl StoreCommand {
                     "the command needs cluster version {}, which is newer than {cluster_version}: upgrade every member",
                     tag - LATER
                 )))
+            }
+            _ if bytes.starts_with(ACCESS) => {
+                wire::decode(&bytes[ACCESS.len()..]).map(Self::Access).map_err(Rejected::new)
             }
             Some(&LOCK) => wire::decode(&bytes[1..]).map(Self::Lock).map_err(Rejected::new),
             _ => KvCommand::decode(bytes).map(Self::Public).map_err(Rejected::new),

@@ -9,7 +9,7 @@ use std::io;
 use bytes::{Buf, Bytes};
 
 use crate::kv::leases::Lease;
-use crate::kv::message::{KeyRange, KvChange, KvEntry, KvEvent, KvResponse};
+use crate::kv::message::{Condition, KeyRange, KvChange, KvEntry, KvEvent, KvResponse};
 use crate::snapshot::header::FIRST_REVISION;
 use crate::store::damaged;
 use crate::store::disk_machine::MachineError;
@@ -61,6 +61,20 @@ pub(super) fn page(mut entries: impl Iterator<Item = io::Result<KvEntry>>) -> io
         page.push(entry);
     }
     Ok(page)
+}
+
+/// Returns whether all conditions of a transaction hold.
+pub(super) fn all_hold(state: &StateView, conditions: &[Condition]) -> io::Result<bool> {
+    let mut holds = true;
+    for condition in conditions {
+        holds &= match condition {
+            Condition::Revision { key, revision } => {
+                get(state, key)?.map_or(0, |entry| entry.modified) == *revision
+            }
+            Condition::Value { key, value } => get(state, key)?.is_some_and(|entry| entry.value == *value),
+        };
+    }
+    Ok(holds)
 }
 
 /// Sets or removes a key, and returns its previous value.

@@ -4,12 +4,12 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 
+use crate::kv::access::message::{ACCESS, AccessCommand};
+use crate::kv::access::owners;
 use crate::kv::command::{LockCommand, StoreCommand};
 use crate::kv::leases::{Lease, MAX_WEIGHT, weight};
-use crate::kv::message::{
-    Condition, KeyRange, KvCommand, KvQuery, KvReply, KvResponse, KvTransaction, Operation,
-};
-use crate::kv::{keys, locks};
+use crate::kv::message::{KeyRange, KvCommand, KvQuery, KvReply, KvResponse, KvTransaction, Operation};
+use crate::kv::{guard, keys, locks};
 use crate::protocol::wire::{read_array, read_bytes};
 use crate::snapshot::header::FIRST_REVISION;
 use crate::state_machine::Rejected;
@@ -27,43 +27,9 @@ impl KvStore {
     pub const KEY_LIMIT: usize = keys::KEY_LIMIT;
 }
 
-/// Maximum number of conditions and operations in a transaction. Each can read the disk while all writes wait.
-const MAX_STEPS: usize = 4096;
-
-/// Maximum number of removed ranges in a transaction. Each search also passes the keys that were removed before.
-const MAX_RANGES: usize = 16;
-
 impl DiskStateMachine for KvStore {
     fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError> {
-        let command = match StoreCommand::decode(command, state.cluster_version)? {
-            StoreCommand::Public(command) => command,
-            StoreCommand::Lock(command) => return locks::apply(state, command),
-        };
-        let response = match command {
-            KvCommand::Put { key, value } => {
-                KvResponse::Previous(keys::set(state, &key, Some(&value), None)?)
-            }
-            KvCommand::Delete { key } => KvResponse::Previous(keys::set(state, &key, None, None)?),
-            KvCommand::CompareAndSet { key, expected, value } => {
-                let previous = keys::get(state, &key)?.map(|entry| entry.value);
-                let swapped = previous == expected;
-                if swapped {
-                    keys::set(state, &key, value.as_deref(), None)?;
-                }
-                KvResponse::Swapped { swapped, previous }
-            }
-            KvCommand::Transaction(transaction) => commit(state, transaction)?,
-            KvCommand::GrantLease(ttl) => Lease::grant(state, ttl).map(|()| KvResponse::Done)?,
-            KvCommand::RenewLease(id) => {
-                Lease::require(state, id)?.renew(state).map(|()| KvResponse::Done)?
-            }
-            KvCommand::RevokeLease(id) => end_lease(Lease::find(state, id)?, state)?,
-            KvCommand::ExpireLease { lease, renewed } => {
-                end_lease(Lease::find(state, lease)?.filter(|lease| lease.renewed == renewed), state)?
-            }
-        };
-        locks::hand_over(state)?;
-        Ok(KvReply { revision: state.revision(), response }.encode())
+        apply(state, StoreCommand::decode(command, state.cluster_version)?)
     }
 
     fn validate(&self, command: &[u8]) -> Result<(), Rejected> {
@@ -74,6 +40,10 @@ impl DiskStateMachine for KvStore {
         let command = match StoreCommand::decode(command, version::LATEST) {
             Ok(StoreCommand::Public(command)) => command,
             Ok(StoreCommand::Lock(command)) => return matches!(command, LockCommand::Acquire { .. }),
+            Ok(StoreCommand::Access(AccessCommand::ForToken { command, .. })) => {
+                return self.is_reserved(&command) || self.needs_space(&command);
+            }
+            Ok(StoreCommand::Access(command)) => return matches!(command, AccessCommand::Create { .. }),
             Err(_) => return true,
         };
         match command {
@@ -87,6 +57,10 @@ impl DiskStateMachine for KvStore {
             | KvCommand::RevokeLease(_)
             | KvCommand::ExpireLease { .. } => false,
         }
+    }
+
+    fn is_reserved(&self, command: &[u8]) -> bool {
+        command.starts_with(ACCESS)
     }
 
     fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
@@ -123,31 +97,39 @@ impl DiskStateMachine for KvStore {
     }
 }
 
+fn apply(state: &mut StateWriter<'_>, command: StoreCommand) -> Result<Bytes, MachineError> {
+    let command = match command {
+        StoreCommand::Public(command) => command,
+        StoreCommand::Access(command) => return guard::apply(state, command, apply),
+        StoreCommand::Lock(command) => return locks::apply(state, command),
+    };
+    let response = match command {
+        KvCommand::Put { key, value } => KvResponse::Previous(keys::set(state, &key, Some(&value), None)?),
+        KvCommand::Delete { key } => KvResponse::Previous(keys::set(state, &key, None, None)?),
+        KvCommand::CompareAndSet { key, expected, value } => {
+            let previous = keys::get(state, &key)?.map(|entry| entry.value);
+            let swapped = previous == expected;
+            if swapped {
+                keys::set(state, &key, value.as_deref(), None)?;
+            }
+            KvResponse::Swapped { swapped, previous }
+        }
+        KvCommand::Transaction(transaction) => commit(state, transaction)?,
+        KvCommand::GrantLease(ttl) => Lease::grant(state, ttl).map(|()| KvResponse::Done)?,
+        KvCommand::RenewLease(id) => Lease::require(state, id)?.renew(state).map(|()| KvResponse::Done)?,
+        KvCommand::RevokeLease(id) => end_lease(Lease::find(state, id)?, state)?,
+        KvCommand::ExpireLease { lease, renewed } => {
+            end_lease(Lease::find(state, lease)?.filter(|lease| lease.renewed == renewed), state)?
+        }
+    };
+    locks::hand_over(state)?;
+    Ok(KvReply { revision: state.revision(), response }.encode())
+}
+
 fn commit(state: &mut StateWriter<'_>, transaction: KvTransaction) -> Result<KvResponse, MachineError> {
+    transaction.check_size()?;
     let KvTransaction { conditions, then, otherwise } = transaction;
-    if conditions.len() + then.len().max(otherwise.len()) > MAX_STEPS {
-        return Err(
-            Rejected::new(format_args!("a transaction has at most {MAX_STEPS} steps: split it")).into()
-        );
-    }
-    let is_range = |step: &&Operation| matches!(step, Operation::Delete(keys) if !keys.is_one_key());
-    if then.iter().chain(&otherwise).filter(is_range).count() > MAX_RANGES {
-        return Err(Rejected::new(format_args!(
-            "a transaction removes at most {MAX_RANGES} ranges: split it"
-        ))
-        .into());
-    }
-    let mut succeeded = true;
-    for condition in conditions {
-        succeeded &= match condition {
-            Condition::Revision { key, revision } => {
-                keys::get(state, &key)?.map_or(0, |entry| entry.modified) == revision
-            }
-            Condition::Value { key, value } => {
-                keys::get(state, &key)?.is_some_and(|entry| entry.value == value)
-            }
-        };
-    }
+    let succeeded = keys::all_hold(state, &conditions)?;
     let (mut deleted, mut entries, mut total) = (0, Vec::new(), 0);
     let mut add_weight = |bytes| {
         let fits = total < MAX_WEIGHT;
@@ -189,7 +171,9 @@ fn end_lease(lease: Option<Lease>, state: &mut StateWriter<'_>) -> Result<KvResp
         for key in Lease::keys(state, lease.id, &KeyRange::prefix("")) {
             keys::set(state, &key?, None, None)?;
         }
+        let id = lease.id;
         lease.remove(state);
+        owners::remove(state, id)?;
     }
     Ok(KvResponse::Done)
 }

@@ -7,6 +7,8 @@ use bytes::Bytes;
 use octopii_rpc::{Bincode, Codec};
 use serde::{Deserialize, Serialize};
 
+use crate::state_machine::Rejected;
+
 /// A change to the key-value store. Call [`encode`](KvCommand::encode) and propose the result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KvCommand {
@@ -63,6 +65,28 @@ pub struct KvTransaction {
     pub then: Vec<Operation>,
     /// Operations to run if they do not.
     pub otherwise: Vec<Operation>,
+}
+
+/// Maximum number of conditions and operations in a transaction. Each can read the disk while all writes wait.
+const MAX_STEPS: usize = 4096;
+
+/// Maximum number of removed ranges in a transaction. Each search also passes the keys that were removed before.
+const MAX_RANGES: usize = 16;
+
+impl KvTransaction {
+    pub(super) fn check_size(&self) -> Result<(), Rejected> {
+        let Self { conditions, then, otherwise } = self;
+        if conditions.len() + then.len().max(otherwise.len()) > MAX_STEPS {
+            return Err(Rejected::new(format_args!("a transaction has at most {MAX_STEPS} steps: split it")));
+        }
+        let is_range = |step: &&Operation| matches!(step, Operation::Delete(keys) if !keys.is_one_key());
+        if then.iter().chain(otherwise).filter(is_range).count() > MAX_RANGES {
+            return Err(Rejected::new(format_args!(
+                "a transaction removes at most {MAX_RANGES} ranges: split it"
+            )));
+        }
+        Ok(())
+    }
 }
 
 /// Condition of a transaction.

@@ -38,6 +38,13 @@ pub trait DiskStateMachine: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether only Octopii itself can propose a command. The store reserves those for tokens.
+    #[doc(hidden)]
+    fn is_reserved(&self, command: &[u8]) -> bool {
+        let _ = command;
+        false
+    }
+
     /// Converts the snapshot of a [`StateMachine`] that the application used before. By default, this fails.
     fn import<'a>(&self, snapshot: &'a mut (dyn Read + Send)) -> io::Result<Entries<'a>> {
         let _ = snapshot;

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{Attributes, EntryKind, Vfs};
+use octopii_vfs::{Attributes, EntryKind, FileHandle, OpenMode, Vfs};
 
 use super::hash::hash_file;
 use super::options::TreeRequest;
@@ -43,6 +43,12 @@ impl SharedDir {
         let mut names = self.0.root().names(path)?;
         names.retain(|name| check_entry_name(name.as_bytes()).is_ok());
         Ok(names)
+    }
+
+    /// Opens a regular file for reading.
+    pub fn open_file(&self, path: &Path) -> io::Result<FileHandle> {
+        check(path)?;
+        self.0.root().open(path, OpenMode::Read)
     }
 
     /// Reads a file of `len` bytes and returns its SHA-256. Calls `advance` for each 1 MiB, and fails if it

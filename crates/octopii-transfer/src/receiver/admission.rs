@@ -123,7 +123,7 @@ pub(crate) async fn accept(
     }
 }
 
-fn track(shared: &ReceiverState, offer: &Offer) -> Tracked {
+pub(crate) fn track(shared: &ReceiverState, offer: &Offer) -> Tracked {
     let name = offer.name.as_deref().map(decode_name);
     let name = name.as_deref().map(std::path::Path::new);
     let subject = Subject { is_incoming: true, peer: offer.remote_addr, purpose: &offer.purpose, name };

@@ -2,6 +2,7 @@
 //! receivers, and serves them.
 
 pub(crate) mod admission;
+pub(crate) mod local;
 pub(crate) mod partial;
 pub(crate) mod pipe;
 pub(crate) mod pipeline;

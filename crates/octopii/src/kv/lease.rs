@@ -34,7 +34,7 @@ impl Kv {
     pub async fn renew_lease(&self, id: u64) -> Result<(), Status> {
         let kv = self.clone();
         let send = move |leases| async move { kv.renew_in_memory(leases).await };
-        if !self.renewals().renew(self.executor(), id, send).await? {
+        if !self.may_renew_in_memory(id).await? || !self.renewals().renew(self.executor(), id, send).await? {
             self.propose(&KvCommand::RenewLease(id)).await?;
         }
         Ok(())

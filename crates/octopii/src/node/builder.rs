@@ -31,7 +31,7 @@ use crate::data_dir::DataDir;
 use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
 use crate::node::inbox::{INBOX, Inbox};
 use crate::sharing::{self, Arrivals, SharedPath, Shares};
-use crate::{Config, IdentitySource, OctopiiRuntime, Settings, service};
+use crate::{Config, IdentitySource, OctopiiRuntime, Settings, http_tokens, service};
 
 /// Builds a node with options beyond its [`Config`]: [`Settings`], RPC handlers, a state machine, receive
 /// policies and replaced system interfaces.
@@ -297,7 +297,7 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
         install(&transfer);
     }
     let arrivals = Arrivals::install(&transfer, &vfs);
-    sharing::register(&mut router, &endpoint, &transfer, &vfs, shares);
+    let shares = sharing::register(&mut router, &endpoint, &transfer, &vfs, shares);
     let messenger = Messenger::start(&endpoint, config.messages.clone()).expect(FRESH);
     let started = match &wal {
         Some(wal) => Some(
@@ -358,6 +358,7 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
         }
     };
     service::register(&mut router, &endpoint, consensus.as_ref());
+    http_tokens::register(&mut router, consensus.as_ref());
     revocation::register(&mut router, &endpoint, issuer.as_ref());
     issuing::register(&mut router, &endpoint, consensus.as_ref(), issuer.as_ref());
     let rotation =
@@ -398,6 +399,7 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
         joining: joining.abort_handle(),
         joined,
         server,
+        shares,
         consensus,
         messenger,
         rpc,

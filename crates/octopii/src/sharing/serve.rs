@@ -14,13 +14,14 @@ use octopii_transfer::{
     ChunkSource, Digest, FailureCode, Progress, Refusal, SendOptions, SharedDir, Transfer, TransferError,
     TransferId, TreeRequest, encode_name,
 };
-use octopii_transport::Endpoint;
+use octopii_transport::{Endpoint, PeerIdentity};
 use octopii_vfs::{Attributes, EntryKind, OpenMode, Timestamp, Vfs};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::changes;
 use super::digests::Digests;
+use super::download::Download;
 use super::message::{
     FETCH, FetchProgress, FetchRequest, LIST, PURPOSE, Requested, SharedFile, SharedKind, refusal_status,
 };
@@ -49,7 +50,7 @@ const NAME: &str = "shared";
 const PAGE: usize = 256;
 
 /// Serves the shared directories of a node.
-struct ShareServer {
+pub(crate) struct ShareServer {
     endpoint: Endpoint,
     transfer: Transfer,
     vfs: Arc<dyn Vfs>,
@@ -68,7 +69,7 @@ pub(crate) fn register(
     transfer: &Transfer,
     vfs: &Arc<dyn Vfs>,
     shares: Shares,
-) {
+) -> Arc<ShareServer> {
     let server = Arc::new(ShareServer {
         endpoint: endpoint.clone(),
         transfer: transfer.clone(),
@@ -79,10 +80,10 @@ pub(crate) fn register(
         lists: Slots::new(),
         watches: Slots::new(),
     });
-    let [pulling, watching, listing] = [(); 3].map(|()| Arc::clone(&server));
+    let [fetching, pulling, watching, listing] = [(); 4].map(|()| Arc::clone(&server));
     router.register_server_stream(FETCH, move |context: Context, fetch: FetchRequest| {
         let events =
-            Arc::clone(&server).pull(context, PullRequest { fetch, options: PullOptions::default() });
+            Arc::clone(&fetching).pull(context, PullRequest { fetch, options: PullOptions::default() });
         ready(Ok(events.try_filter_map(|event| match event {
             PullEvent::Progress(progress) => ready(Ok(Some(progress))),
             PullEvent::Sent(_) | PullEvent::WouldSend(..) => ready(Ok(None)),
@@ -101,7 +102,7 @@ pub(crate) fn register(
         }
     });
     router.register_server_stream(LIST, move |context: Context, path: String| {
-        Arc::clone(&listing).list(context, path)
+        Arc::clone(&listing).list(context.peer, path)
     });
     router
         .describe(
@@ -120,6 +121,7 @@ pub(crate) fn register(
         .allow_any_deadline(WATCH)
         .describe(LIST, "(path: String) -> stream Vec<SharedFile>", "Lists a shared directory.", true)
         .describe_response::<Vec<SharedFile>>(LIST);
+    server
 }
 
 /// Returns the latest report in regular intervals, until `sending` ends. Dropping the stream cancels it.
@@ -283,6 +285,31 @@ impl ShareServer {
         })
     }
 
+    /// Opens a regular file for a reader in this process.
+    pub(crate) async fn download(&self, peer: PeerIdentity, path: String) -> Result<Download, Status> {
+        let (share, below) = self.shares.find(&peer, &path)?;
+        let _slot = self.fetches.acquire(peer.node_id).await?;
+        let (vfs, executor) = (Arc::clone(&self.vfs), self.transfer.executor().clone());
+        let opening = self.transfer.executor().blocking(move || {
+            let unreadable = |e: std::io::Error| io_status(&e, &path);
+            let file = match share.open(&vfs, below).map_err(|e| source_status(&e, &path))? {
+                Opened::File(file) => vfs.open(&file, OpenMode::Read),
+                Opened::Directory(dir, below)
+                    if dir.attributes(&below).map_err(unreadable)?.kind == EntryKind::File =>
+                {
+                    dir.open_file(&below)
+                }
+                Opened::Directory(..) => {
+                    let message = format!("{path:?} is not a regular file: list it, or its directory");
+                    return Err(Status::new(Code::FailedPrecondition, message));
+                }
+            };
+            let file = file.map_err(unreadable)?;
+            Ok(Download { version: file.version().map_err(unreadable)?, file, path, executor, _slot })
+        });
+        opening.await
+    }
+
     /// Returns the entry for a share itself. Blocks.
     fn describe(&self, share: &Share) -> Result<SharedFile, Status> {
         let name = share.name.clone();
@@ -299,23 +326,23 @@ impl ShareServer {
     }
 
     /// Lists a shared directory, or all of them for the empty path. A file is listed alone.
-    async fn list(
+    pub(crate) async fn list(
         self: Arc<Self>,
-        context: Context,
+        peer: PeerIdentity,
         path: String,
     ) -> Result<impl Stream<Item = Result<Vec<SharedFile>, Status>> + Send + 'static, Status> {
-        let slot = self.lists.acquire(context.peer.node_id).await?;
+        let slot = self.lists.acquire(peer.node_id).await?;
         let server = Arc::clone(&self);
         let listing = move || {
             if path.trim_matches('/').is_empty() {
-                let shares = server.shares.permitted(&context.peer);
+                let shares = server.shares.permitted(&peer);
                 if shares.is_empty() {
-                    return Err(nothing_shared(&context.peer));
+                    return Err(nothing_shared(&peer));
                 }
                 let shares = shares.iter().filter_map(|share| server.describe(share).ok());
                 return Ok(Listing::Complete(shares.collect()));
             }
-            let (share, below) = server.shares.find(&context.peer, &path)?;
+            let (share, below) = server.shares.find(&peer, &path)?;
             let (dir, below) = match share.open(&server.vfs, below).map_err(|e| source_status(&e, &path))? {
                 Opened::Directory(dir, below) => (dir, below),
                 Opened::File(_) => return Ok(Listing::Complete(vec![server.describe(&share)?])),

@@ -1,0 +1,8 @@
+//! State of the HTTP gateway: tokens, owners of leases, and idempotency keys.
+//!
+//! All its entries in the map begin with `h`, so they are outside the key space.
+
+pub(super) mod idempotency;
+pub(crate) mod message;
+pub(super) mod owners;
+pub(super) mod tokens;

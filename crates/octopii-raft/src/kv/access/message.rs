@@ -1,0 +1,139 @@
+//! Tokens, commands and replies. The log and the store contain them, so their variants and fields keep their order.
+
+use bytes::Bytes;
+use octopii_rpc::{Code, Status};
+use serde::{Deserialize, Serialize};
+
+use crate::protocol::wire;
+
+/// A bearer token of the HTTP gateway, without its secret.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct HttpToken {
+    /// SHA-256 of the secret.
+    pub hash: [u8; 32],
+    /// Name for people. It need not be unique.
+    pub name: String,
+    /// Whether the role is `operator` instead of `client`.
+    pub is_operator: bool,
+    /// End of its validity, in seconds since 1970.
+    pub expires: u64,
+    /// Whether the token can only read.
+    pub is_read_only: bool,
+    /// Prefixes of the keys that the token can use. Without any, it can use all keys.
+    pub prefixes: Vec<Vec<u8>>,
+}
+
+impl HttpToken {
+    /// Returns the id: the first eight bytes of the hash.
+    pub fn id(&self) -> u64 {
+        id_of(&self.hash)
+    }
+}
+
+pub(crate) fn id_of(hash: &[u8; 32]) -> u64 {
+    u64::from_be_bytes(std::array::from_fn(|at| hash[at]))
+}
+
+/// Marks the copies of one request. Both parts are hashes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Idempotency {
+    pub(crate) key: [u8; 16],
+    pub(crate) command: [u8; 16],
+}
+
+impl Idempotency {
+    /// Creates the mark for `command` with the key that its sender has chosen.
+    pub fn new(key: &[u8], command: &[u8]) -> Self {
+        let hash = |bytes| {
+            let digest = octopii_transfer::Digest::of(bytes).0;
+            std::array::from_fn(|at| digest[at])
+        };
+        Self { key: hash(key), command: hash(command) }
+    }
+}
+
+/// Reason why the store has refused the command of a token. The command has changed nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum TokenRefusal {
+    /// The token is revoked.
+    Revoked,
+    /// The command names a lease of another holder.
+    ForeignLease,
+    /// The command changes a key with a lease of another holder.
+    ForeignKey,
+    /// The command names a lease that has ended.
+    LeaseEnded,
+    /// The idempotency key belongs to another command.
+    KeyReused,
+    /// The table of idempotency keys is full.
+    TableFull,
+}
+
+impl TokenRefusal {
+    /// Returns whether `status` is this refusal.
+    pub fn is(self, status: &Status) -> bool {
+        let (code, message) = self.describe();
+        status.code == code && status.message == message
+    }
+
+    fn describe(self) -> (Code, &'static str) {
+        match self {
+            Self::Revoked => (Code::PermissionDenied, "the token is revoked"),
+            Self::ForeignLease => {
+                (Code::PermissionDenied, "the lease does not belong to this token: request one of your own")
+            }
+            Self::ForeignKey => (
+                Code::PermissionDenied,
+                "a key has a lease that does not belong to this token: wait for its end, or use the token of an operator",
+            ),
+            Self::LeaseEnded => (Code::NotFound, "the lease has ended: request a new one"),
+            Self::KeyReused => (
+                Code::InvalidArgument,
+                "another request has used this idempotency key: choose a new one for each request",
+            ),
+            Self::TableFull => (
+                Code::ResourceExhausted,
+                "the table of idempotency keys is full: try again in a few minutes, or send fewer requests with a key",
+            ),
+        }
+    }
+}
+
+impl From<TokenRefusal> for Status {
+    fn from(refusal: TokenRefusal) -> Self {
+        let (code, message) = refusal.describe();
+        Self::new(code, message).nested()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum AccessCommand {
+    /// Stores a token. If there are too many, first removes those that have expired at `now`.
+    Create { token: HttpToken, now: u64 },
+    /// Removes the token with this id. Replies whether it existed.
+    Revoke(u64),
+    /// Applies a command for the token with this id. Replies with a [`Guarded`].
+    ForToken {
+        token: u64,
+        idempotency: Option<Idempotency>,
+        #[serde(with = "serde_bytes")]
+        command: Vec<u8>,
+    },
+    /// Removes idempotency keys up to the revision `until`. The leader proposes it for the timer of the revision `timer`.
+    Forget { timer: u64, until: u64 },
+}
+
+/// Start of an [`AccessCommand`]: the tag of cluster version 3, and a byte that its other commands do not use.
+pub(crate) const ACCESS: &[u8] = &[131, 128];
+
+impl AccessCommand {
+    pub(crate) fn encode(&self) -> Bytes {
+        [ACCESS, &wire::encode(self)].concat().into()
+    }
+}
+
+/// The reply to the command of a token, or its refusal.
+pub(crate) type Guarded = Result<serde_bytes::ByteBuf, TokenRefusal>;

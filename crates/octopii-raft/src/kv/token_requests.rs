@@ -1,0 +1,89 @@
+//! Methods of a member for tokens. The caller decides who can use them.
+
+use std::io;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+
+use super::access::message::{ACCESS, AccessCommand, Guarded, HttpToken, Idempotency, TokenRefusal, id_of};
+use super::access::{owners, tokens};
+use crate::consensus::Consensus;
+use crate::error::ConsensusError;
+use crate::protocol::wire;
+use crate::state_machine::Rejected;
+use crate::store::state::StateView;
+
+impl Consensus {
+    /// Stores a token in a [`KvStore`](crate::KvStore). `now` is the time in seconds since 1970. Safe to repeat.
+    ///
+    /// Fails with [`ConsensusError::Refused`] if a member runs an older release.
+    pub async fn create_http_token(&self, token: HttpToken, now: u64) -> Result<(), ConsensusError> {
+        self.require_store()?;
+        self.upgrade().await?;
+        self.propose_access(&AccessCommand::Create { token, now }).await
+    }
+
+    /// Removes the token with this id, and returns whether it existed.
+    pub async fn revoke_http_token(&self, id: u64) -> Result<bool, ConsensusError> {
+        self.propose_access(&AccessCommand::Revoke(id)).await
+    }
+
+    /// Returns all tokens, linearizably.
+    pub async fn http_tokens(&self) -> Result<Vec<HttpToken>, ConsensusError> {
+        self.current_revision().await?;
+        self.read_access(tokens::list).await
+    }
+
+    /// Returns the token with this hash from the state of this node, which can be outdated. The token may have expired.
+    pub async fn find_http_token(&self, hash: [u8; 32]) -> Result<Option<HttpToken>, ConsensusError> {
+        let found = self.read_access(move |state| tokens::find(state, id_of(&hash))).await?;
+        Ok(found.filter(|token| token.hash == hash))
+    }
+
+    /// Returns the id of the token that owns a lease, from the state of this node. The owner never changes.
+    pub async fn lease_owner(&self, lease: u64) -> Result<Option<u64>, ConsensusError> {
+        self.read_access(move |state| owners::find(state, lease)).await
+    }
+
+    /// Proposes a transaction, or a command for a lease or a lock, for the token with this id. The caller must check
+    /// the expiry and the limits of the token.
+    ///
+    /// For at least five minutes, a command with the same `idempotency` returns the same reply and changes nothing.
+    pub async fn propose_for_token(
+        &self,
+        token: u64,
+        idempotency: Option<Idempotency>,
+        command: Bytes,
+    ) -> Result<Result<Bytes, TokenRefusal>, ConsensusError> {
+        let command = AccessCommand::ForToken { token, idempotency, command: command.into() };
+        let reply: Guarded = self.propose_access(&command).await?;
+        Ok(reply.map(|reply| reply.into_vec().into()))
+    }
+
+    async fn propose_access<T: DeserializeOwned>(
+        &self,
+        command: &AccessCommand,
+    ) -> Result<T, ConsensusError> {
+        self.require_store()?;
+        let reply = self.propose_reserved(command.encode()).await?;
+        wire::decode(&reply).map_err(|e| ConsensusError::Unreadable(e.to_string()))
+    }
+
+    async fn read_access<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&StateView) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, ConsensusError> {
+        self.require_store()?;
+        self.machine().read(read).await
+    }
+
+    /// In another state machine, clients may be able to write any entry of the map.
+    fn require_store(&self) -> Result<(), Rejected> {
+        match self.machine().is_reserved(ACCESS) {
+            true => Ok(()),
+            false => Err(Rejected::new(
+                "only the key-value store has tokens, but this cluster replicates another state machine: set http.token_file",
+            )),
+        }
+    }
+}

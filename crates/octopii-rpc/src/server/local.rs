@@ -1,0 +1,129 @@
+//! Calls from this process, for a caller without a certificate.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use octopii_transport::PeerIdentity;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
+
+use crate::call::context::EndOnDrop;
+use crate::server::handler::{catch_panic, handle, late};
+use crate::server::{Server, ServerShared};
+use crate::{
+    Body, Cancellation, Code, Context, Encoding, Metadata, MethodInfo, Reply, Request, ResponseStream, Shape,
+    Status,
+};
+
+/// A call in JSON for [`Server::call_local`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct LocalCall {
+    /// Name of the method.
+    pub method: String,
+    /// Shape of the method.
+    pub shape: Shape,
+    /// One request, or any number for a method with a stream of requests.
+    pub requests: Vec<Bytes>,
+    /// Time limit of the whole call.
+    pub timeout: Duration,
+}
+
+impl LocalCall {
+    /// Creates a call of `method`.
+    pub fn new(method: &MethodInfo, requests: Vec<Bytes>, timeout: Duration) -> Self {
+        Self { method: method.name.clone(), shape: method.shape(), requests, timeout }
+    }
+}
+
+/// `None` is the regular end. Without it, the runtime has shut down.
+type Responses = mpsc::Sender<Option<Result<Bytes, Status>>>;
+
+impl Server {
+    /// Returns the descriptions of all methods. Can take tens of milliseconds.
+    pub fn methods(&self) -> Vec<MethodInfo> {
+        self.shared.upgrade().map(|shared| shared.router.infos()).unwrap_or_default()
+    }
+
+    /// Runs a handler, with its middleware and within the limits of this server, as if `peer` had called it from `addr`.
+    /// The caller must have authenticated `peer`.
+    ///
+    /// Returns the responses. An error ends them. Dropping the stream cancels the call.
+    pub fn call_local(&self, peer: PeerIdentity, addr: SocketAddr, call: LocalCall) -> ResponseStream<Bytes> {
+        let Some(shared) = self.shared.upgrade() else {
+            return stream::iter([Err(Status::new(Code::Unavailable, "this node has shut down"))]).boxed();
+        };
+        let (responses, received) = mpsc::channel(1);
+        self.endpoint.executor().spawn(async move {
+            let outcome = tokio::select! {
+                biased;
+                () = responses.closed() => return,
+                outcome = run(&shared, peer, addr, call, &responses) => outcome,
+            };
+            // An error means that the caller has given up.
+            let _ = responses.send(outcome.err().map(Err)).await;
+        });
+        let next = async |received: Option<mpsc::Receiver<Option<Result<Bytes, Status>>>>| {
+            let mut received = received?;
+            let cut_off = || Some(Err(Status::new(Code::Unknown, "this node has shut down during the call")));
+            let item = received.recv().await.unwrap_or_else(cut_off)?;
+            let rest = item.is_ok().then_some(received);
+            Some((item, rest))
+        };
+        stream::unfold(Some(received), next).boxed()
+    }
+}
+
+async fn run(
+    shared: &Arc<ServerShared>,
+    peer: PeerIdentity,
+    remote_addr: SocketAddr,
+    LocalCall { method: name, shape, mut requests, timeout }: LocalCall,
+    responses: &Responses,
+) -> Result<(), Status> {
+    let (method, options) = (shared.router.method(&name, shape)?, &shared.options);
+    if requests.iter().any(|request| request.len() > options.max_request) {
+        let message = format!("a request has at most {} bytes: send less", options.max_request);
+        return Err(Status::new(Code::InvalidArgument, message));
+    }
+    let body = match requests.len() {
+        _ if shape.streams_requests() => Body::Stream(stream::iter(requests).map(Ok).boxed()),
+        1 => Body::Whole(requests.remove(0)),
+        _ => return Err(Status::new(Code::InvalidArgument, "this method takes exactly one request")),
+    };
+    let (mut permit, longest) = match shape {
+        Shape::Unary => (shared.admission.begin(peer.node_id)?, options.max_deadline),
+        _ => (shared.admission.begin_stream(peer.node_id)?, options.max_stream_deadline),
+    };
+    let (deadline, ended) = (Instant::now() + timeout.min(longest), EndOnDrop(Cancellation::default()));
+    let context = Context {
+        peer,
+        remote_addr,
+        deadline,
+        method: name,
+        shape,
+        encoding: Encoding::Json,
+        metadata: Metadata::default(),
+        trace: None,
+        reader: None,
+        cancellation: ended.0.clone(),
+    };
+    let inherited = context.inherited();
+    let answering = async {
+        let mut replies = match handle(&method.handler, Request { context, body }).await? {
+            Reply::Whole(reply) => stream::iter([Ok(reply)]).boxed(),
+            Reply::Stream(replies) => replies,
+        };
+        while let Some(reply) = catch_panic(replies.next()).await? {
+            if responses.send(Some(Ok(reply.map_err(Status::after_start)?))).await.is_err() {
+                break;
+            }
+        }
+        Ok(())
+    };
+    let outcome = timeout_at(deadline, inherited.scope(answering)).await.unwrap_or_else(|_| Err(late()));
+    outcome.inspect_err(|_| permit.fail())
+}

@@ -1,0 +1,174 @@
+//! Receives a chunk from this process, for a sender without a certificate.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use tokio::time::timeout;
+
+use crate::digest::PrefixHasher;
+use crate::receiver::admission::track;
+use crate::receiver::partial::partial_file::{check_destination_name, check_name_is_free};
+use crate::receiver::state::ReceiverState;
+use crate::receiver::write::destination::{Finished, OpenDestination, Opened};
+use crate::receiver::write::storage::{Announced, Resources};
+use crate::receiver::write::verifier::BlockVerifier;
+use crate::{
+    AckLevel, Destination, Digest, FailureCode, Offer, ReceivePolicy, ReceivedChunk, Refusal, TransferError,
+    decode_name,
+};
+
+/// Size of a block in bytes. A transfer holds three: one arrives, one is hashed and written, and its aligned copy.
+const BLOCK: usize = 1 << 20;
+
+/// Content of a chunk. An error ends the transfer.
+pub(crate) type Content = BoxStream<'static, Result<Bytes, Refusal>>;
+
+pub(crate) async fn receive(
+    shared: Arc<ReceiverState>,
+    offer: Offer,
+    expected: Option<Digest>,
+    content: Content,
+) -> Result<ReceivedChunk, Refusal> {
+    let unknown = || Refusal::new(FailureCode::UnknownPurpose, "no policy here accepts this purpose");
+    let (policy, offer) = (shared.policy(&offer.purpose).ok_or_else(unknown)?, Arc::new(offer));
+    let busy = format!("{} transfers are being received; try again later", shared.options.max_incoming);
+    let _slot =
+        shared.slots(&offer)?.try_acquire_owned().map_err(|_| Refusal::new(FailureCode::Busy, busy))?;
+    let (state, deciding, offered) = (Arc::clone(&shared), Arc::clone(&policy), Arc::clone(&offer));
+    let sink = shared.executor.blocking(move || open(&state, &*deciding, &offered)).await?;
+    let tracked = track(&shared, &offer);
+    let report = |size| {
+        policy.progress(&offer, size);
+        tracked.advance(size, 0);
+    };
+    let (sink, stored) = store(&shared, report, &offer, sink, content).await;
+    // Dropping the sink removes its file, which blocks too.
+    let finishing = shared.executor.blocking(move || {
+        let finished = stored.and_then(|()| {
+            let digest = sink.checker.hasher.prefix();
+            match [expected, policy.required_digest(&offer)]
+                .into_iter()
+                .flatten()
+                .find(|other| *other != digest)
+            {
+                Some(other) => Err(TransferError::DigestMismatch(format!(
+                    "the content has the SHA-256 {digest}, not {other}"
+                ))),
+                None => sink.finish(digest),
+            }
+        });
+        let Finished { location, digest, level, size } =
+            finished.inspect_err(|error| policy.failed(&offer, error))?;
+        let received = ReceivedChunk { offer: Offer::clone(&offer), location, digest, level, size };
+        if catch_unwind(AssertUnwindSafe(|| policy.received(received.clone()))).is_err() {
+            tracing::error!(id = %offer.id, "a receive policy panicked after a chunk had arrived");
+        }
+        Ok::<_, TransferError>(received)
+    });
+    finishing.await.inspect(|_| tracked.end(true)).map_err(|error| error.to_peer())
+}
+
+/// Asks the policy for the destination, and opens it. Blocks.
+fn open(
+    shared: &ReceiverState,
+    policy: &dyn ReceivePolicy,
+    offer: &Offer,
+) -> Result<Box<OpenDestination>, Refusal> {
+    let destination = policy.accept(offer)?;
+    let opening = || {
+        match &destination {
+            Destination::File { dir, name, existing } => {
+                check_destination_name(name)?;
+                shared.sweep_once(dir);
+                check_name_is_free(&*shared.vfs, &dir.join(decode_name(name)), *existing)?;
+            }
+            Destination::Memory { .. } if policy.pipe(offer).is_some() => {
+                let message = "the receiver writes to a pipe: send the file with `octopii send`";
+                return Err(TransferError::unacceptable(FailureCode::Rejected, message));
+            }
+            Destination::Memory { .. } => {}
+        }
+        let min_free_space = policy.min_free_space().unwrap_or(shared.resources.min_free_space);
+        let resources = Resources { min_free_space, ..(*shared.resources).clone() };
+        let announced =
+            Announced { size: offer.size, stored: None, block_size: BLOCK as u32, attributes: None };
+        match OpenDestination::open(&resources, &destination, announced, None, AckLevel::Durable)? {
+            Opened::Sink(sink) => Ok(sink),
+            Opened::InUse => {
+                Err(TransferError::unacceptable(FailureCode::Busy, "the file is in use; try again later"))
+            }
+        }
+    };
+    opening().inspect_err(|error| policy.failed(offer, error)).map_err(|error| error.to_peer())
+}
+
+/// Hashes and writes each block while the next one arrives.
+async fn store(
+    shared: &ReceiverState,
+    report: impl Fn(u64),
+    offer: &Offer,
+    mut sink: Box<OpenDestination>,
+    content: Content,
+) -> (Box<OpenDestination>, Result<(), TransferError>) {
+    let mut blocks = Blocks { content: content.fuse(), rest: Bytes::new(), shared };
+    let (mut hasher, mut size, mut next) = (PrefixHasher::default(), 0, blocks.next().await);
+    loop {
+        let block = match next {
+            Ok(block) if block.is_empty() => break,
+            Ok(block) => block,
+            Err(error) => return (sink, Err(error)),
+        };
+        let (offset, hashed) = (size, block.clone());
+        size += block.len() as u64;
+        if offer.size.is_some_and(|announced| size > announced) {
+            break;
+        }
+        let hashing = shared.executor.blocking(move || {
+            hasher.update(&hashed);
+            hasher
+        });
+        let writing = shared.executor.blocking(move || {
+            let written = sink.store.write_at(offset, &[block]);
+            (sink, written)
+        });
+        let written;
+        (hasher, (sink, written), next) = tokio::join!(hashing, writing, blocks.next());
+        if written.is_err() {
+            return (sink, written);
+        }
+        report(size);
+    }
+    if offer.size.is_some_and(|announced| size != announced) {
+        let message = "the content has another size than the announced one";
+        return (sink, Err(TransferError::unacceptable(FailureCode::SizeMismatch, message)));
+    }
+    sink.checker = BlockVerifier::new(hasher, size, BLOCK as u32);
+    (sink, Ok(()))
+}
+
+struct Blocks<'a> {
+    content: futures_util::stream::Fuse<Content>,
+    rest: Bytes,
+    shared: &'a ReceiverState,
+}
+
+impl Blocks<'_> {
+    /// Returns the next block, which is empty at the end. It copies, because a short piece can hold a large buffer.
+    async fn next(&mut self) -> Result<Bytes, TransferError> {
+        let (mut block, idle) = (BytesMut::new(), self.shared.options.idle_timeout);
+        while block.len() < BLOCK {
+            if self.rest.is_empty() {
+                match timeout(idle, self.content.next()).await.map_err(|_| TransferError::Stalled { idle })? {
+                    Some(piece) => self.rest = piece.map_err(TransferError::Unacceptable)?,
+                    None => break,
+                }
+            }
+            block.reserve(BLOCK - block.len());
+            block.extend_from_slice(&self.rest.split_to(self.rest.len().min(BLOCK - block.len())));
+        }
+        Ok(block.freeze())
+    }
+}

@@ -1,0 +1,102 @@
+//! Calls and files for callers without a certificate.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+use futures_util::{Stream, StreamExt};
+use octopii_rpc::{Code, LocalCall, MethodInfo, ResponseStream, Status};
+use octopii_transfer::{Digest, Offer, ReceivedChunk, Refusal, TransferId};
+use octopii_transport::{NodeId, PeerIdentity, PeerRole};
+
+use crate::OctopiiNode;
+use crate::node::inbox::INBOX;
+use crate::sharing::{Download, SharedFile};
+
+/// Prefix of the methods of the node itself.
+const RESERVED: &str = "octopii.";
+
+/// A caller that this process has authenticated, such as the holder of an HTTP token. Handlers, receive policies and
+/// shares treat it like a peer. It never has the rights of the node.
+#[derive(Debug, Clone)]
+pub struct Guest {
+    node: OctopiiNode,
+    peer: PeerIdentity,
+    addr: SocketAddr,
+}
+
+impl OctopiiNode {
+    /// Returns a guest at `addr` with the role `client` or `operator`. Its node id contains the lower 48 bits of `id`, and is
+    /// far above the usual ids of nodes.
+    pub fn guest(&self, id: u64, is_operator: bool, addr: SocketAddr) -> Guest {
+        let node_id: NodeId = (1 << 62) | (1 << 50) | (id & ((1 << 48) - 1));
+        let role = if is_operator { PeerRole::Operator } else { PeerRole::Client };
+        Guest {
+            node: self.clone(),
+            peer: PeerIdentity { node_id, role, cluster: self.identity().cluster() },
+            addr,
+        }
+    }
+}
+
+impl Guest {
+    /// Returns the methods of the application. Can take tens of milliseconds.
+    pub fn methods(&self) -> Vec<MethodInfo> {
+        let mut methods = self.node.parts.server.methods();
+        methods.retain(|method| Self::check_method(&method.name).is_ok());
+        methods
+    }
+
+    /// Fails for the methods of the node itself, whose names begin with `octopii.`.
+    pub fn check_method(name: &str) -> Result<(), Status> {
+        match name.starts_with(RESERVED) {
+            true => Err(Status::new(
+                Code::PermissionDenied,
+                "the methods `octopii.*` need a certificate: use `octopii call`",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Calls a method of the application in JSON, and returns its responses. Dropping the stream cancels the call.
+    pub fn call(&self, call: LocalCall) -> Result<ResponseStream<Bytes>, Status> {
+        Self::check_method(&call.method)?;
+        Ok(self.node.parts.server.call_local(self.peer, self.addr, call))
+    }
+
+    /// Offers a file to the policy of the inbox, and returns when it is durable. With a `size` or a `digest`, the node discards
+    /// other content. An error in `content` ends the transfer, and leaves no file.
+    ///
+    /// If the future is dropped, the transfer continues until `content` ends.
+    pub async fn upload(
+        &self,
+        name: String,
+        size: Option<u64>,
+        digest: Option<Digest>,
+        content: impl Stream<Item = Result<Bytes, Refusal>> + Send + 'static,
+    ) -> Result<ReceivedChunk, Refusal> {
+        let offer = Offer {
+            id: TransferId::random(),
+            purpose: INBOX.to_owned(),
+            name: Some(name),
+            size,
+            meta: Bytes::new(),
+            peer: self.peer,
+            remote_addr: self.addr,
+        };
+        self.node.parts.transfer.receive_local(offer, digest, content.boxed()).await
+    }
+
+    /// Lists a shared directory page by page, or all shares for the empty path.
+    pub async fn list_shared(
+        &self,
+        path: String,
+    ) -> Result<BoxStream<'static, Result<Vec<SharedFile>, Status>>, Status> {
+        Ok(self.node.parts.shares.clone().list(self.peer, path).await?.boxed())
+    }
+
+    /// Opens a shared file. It counts as a fetch, so this can wait up to 20 s for a slot. Needs a tokio runtime.
+    pub async fn open_shared(&self, path: String) -> Result<Download, Status> {
+        self.node.parts.shares.download(self.peer, path).await
+    }
+}

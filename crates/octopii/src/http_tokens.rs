@@ -1,0 +1,105 @@
+//! Bearer tokens of the HTTP gateway.
+
+use std::time::{Duration, SystemTime};
+
+use data_encoding::HEXLOWER;
+use octopii_raft::{Consensus, HttpToken};
+use octopii_rpc::{Code, Context, Router, Status};
+use octopii_transfer::Digest;
+use octopii_transport::PeerRole;
+
+use crate::service::{change_status, query_status};
+
+pub(crate) const CREATE: &str = "octopii.create_http_token";
+pub(crate) const LIST: &str = "octopii.list_http_tokens";
+pub(crate) const REVOKE: &str = "octopii.revoke_http_token";
+
+/// Start of every secret. Scanners for leaked secrets can search for it.
+const PREFIX: &str = "octopii_http_";
+
+/// Properties of a new [`HttpToken`]. Start with the default and change its fields.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HttpTokenRequest {
+    /// Name for people. Default: empty.
+    pub name: String,
+    /// Whether the role is `operator` instead of `client`. Default: false.
+    pub is_operator: bool,
+    /// Time until the token expires. Default: 30 days.
+    pub ttl: Duration,
+    /// Whether the token can only read. Default: false.
+    pub is_read_only: bool,
+    /// Prefixes of the keys that the token can use. With any, it can use neither methods nor files. Default: none.
+    pub prefixes: Vec<Vec<u8>>,
+}
+
+impl Default for HttpTokenRequest {
+    fn default() -> Self {
+        let ttl = Duration::from_secs(30 * 24 * 3600);
+        Self { name: String::new(), is_operator: false, ttl, is_read_only: false, prefixes: Vec::new() }
+    }
+}
+
+impl HttpTokenRequest {
+    /// Returns a random secret and its token. The secret never reaches the cluster.
+    pub(crate) fn generate(&self) -> (String, HttpToken) {
+        let secret = format!("{PREFIX}{}", HEXLOWER.encode(&rand::random::<[u8; 32]>()));
+        let mut token = HttpToken::default();
+        token.hash = Digest::of(secret.as_bytes()).0;
+        token.name.clone_from(&self.name);
+        token.prefixes.clone_from(&self.prefixes);
+        (token.is_operator, token.is_read_only) = (self.is_operator, self.is_read_only);
+        token.expires = now().saturating_add(self.ttl.as_secs());
+        (secret, token)
+    }
+}
+
+/// Returns whether a text has the form of a secret.
+pub(crate) fn is_secret(text: &str) -> bool {
+    text.strip_prefix(PREFIX).is_some_and(|random| random.len() == 64)
+}
+
+pub(crate) fn now() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
+
+pub(crate) fn register(router: &mut Router, consensus: Option<&Consensus>) {
+    let Some(consensus) = consensus else { return };
+    let [creating, listing, revoking] = [(); 3].map(|()| consensus.clone());
+    router.register(CREATE, move |context: Context, token: HttpToken| {
+        let consensus = creating.clone();
+        async move {
+            require_operator(&context)?;
+            consensus.create_http_token(token, now()).await.map_err(change_status)
+        }
+    });
+    router.register(LIST, move |context: Context, (): ()| {
+        let consensus = listing.clone();
+        async move {
+            require_operator(&context)?;
+            consensus.http_tokens().await.map_err(query_status)
+        }
+    });
+    router.register(REVOKE, move |context: Context, id: u64| {
+        let consensus = revoking.clone();
+        async move {
+            require_operator(&context)?;
+            consensus.revoke_http_token(id).await.map_err(change_status)
+        }
+    });
+    router
+        .describe_response::<()>(CREATE)
+        .describe_response::<Vec<HttpToken>>(LIST)
+        .describe_response::<bool>(REVOKE);
+}
+
+fn require_operator(context: &Context) -> Result<(), Status> {
+    if context.peer.role == PeerRole::Operator {
+        return Ok(());
+    }
+    let message = format!(
+        "this identity has the role {}, but HTTP tokens require the role operator (`octopii cluster issue --role operator`)",
+        context.peer.role
+    );
+    Err(Status::new(Code::PermissionDenied, message))
+}
