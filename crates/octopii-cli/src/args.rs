@@ -22,6 +22,7 @@ use octopii::Address;
 pub(crate) use self::client::{Call, Kv, KvCommand};
 pub(crate) use self::cluster::{Cluster, ClusterCommand, MemberName, Token, TokenCommand};
 pub(crate) use self::fetch::{Get, GetFrom, Ls, Share};
+pub(crate) use self::http::{HttpTokenCommand, HttpTokens};
 pub(crate) use self::node::{DEFAULT_PORT, Demo, Node, Sabotage, Up};
 pub(crate) use self::patterns::PatternArg;
 pub(crate) use self::ssh::{Remote, SshArgs, names_peer};
@@ -67,6 +68,8 @@ pub(crate) enum Command {
     Cluster(Cluster),
     /// Create, list and revoke join tokens
     Token(Token),
+    /// Create, list and revoke the bearer tokens of the HTTP gateway
+    HttpToken(HttpTokens),
     /// Inspect, verify and salvage write-ahead logs
     Wal(Wal),
     /// The side of `send`, `get` and `ls` that ssh starts on a host

@@ -4,6 +4,7 @@ pub(crate) mod call;
 pub(crate) mod cluster;
 pub(crate) mod demo;
 pub(crate) mod get;
+pub(crate) mod http_token;
 pub(crate) mod kv;
 pub(crate) mod ls;
 pub(crate) mod node;

@@ -25,7 +25,7 @@ use std::process::ExitCode;
 use octopii::OctopiiRuntime;
 
 use crate::args::{Args, Command};
-use crate::command::{call, cluster, demo, get, kv, ls, node, recv, send, share, token, up, wal};
+use crate::command::{call, cluster, demo, get, http_token, kv, ls, node, recv, send, share, token, up, wal};
 use crate::exit::Failure;
 use crate::output::{Output, log};
 use crate::process::huge_pages;
@@ -98,6 +98,7 @@ async fn run(runtime: &OctopiiRuntime, output: &Output, args: Args) -> Result<()
         Command::Call(call) => Box::pin(call::run(runtime, output, call)).await,
         Command::Cluster(cluster) => Box::pin(cluster::run(runtime, output, cluster)).await,
         Command::Token(token) => Box::pin(token::run(runtime, output, token)).await,
+        Command::HttpToken(token) => Box::pin(http_token::run(runtime, output, token)).await,
         Command::Remote(remote) => Box::pin(ssh::remote::run(runtime, remote)).await,
         Command::Wal(wal) => wal::run(output, &wal),
     }

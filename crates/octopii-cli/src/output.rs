@@ -18,7 +18,7 @@ use octopii::transfer::{display_path, display_text};
 use serde_json::{Value, json};
 
 use crate::exit::Failure;
-pub(crate) use crate::output::command_line::CommandLine;
+pub(crate) use crate::output::command_line::{CommandLine, quoted};
 use crate::output::log::{STDERR, STDOUT};
 
 /// Prints results on standard output. Errors and progress go to standard error.

@@ -1,51 +1,132 @@
-//! Bearer tokens.
+//! Bearer tokens and their limits.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, SystemTime};
 
-use axum::extract::FromRequestParts;
-use axum::http::header;
-use axum::http::request::Parts;
 use data_encoding::HEXLOWER;
+use octopii::identity::HttpToken;
+use octopii::kv::KeyRange;
 use octopii::vfs::{RealVfs, create_file_durable, decode_text, read_private_file};
+use octopii::{Code, OctopiiNode};
 use sha2::{Digest, Sha256};
+use tokio::time::{Instant, timeout};
 
-use crate::app::App;
 use crate::error::{ApiError, HttpError};
 
-/// The holder of a valid token. As an argument of a handler, it refuses all other requests.
-pub(crate) struct Caller;
+/// Time for which the gateway reuses a token for writes, without a lookup.
+const REUSE: Duration = Duration::from_secs(1);
 
-/// Whether a connection has shown a valid token. Each of its requests has this extension.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Trust(Arc<AtomicBool>);
+/// Maximum number of tokens to reuse.
+const MAX_RECENT: usize = 4096;
 
-impl Trust {
+/// Longest wait for the cluster to confirm that a token is unknown.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The other end of a connection. Each of its requests has this extension.
+#[derive(Debug, Clone)]
+pub(crate) struct Remote {
+    pub(crate) addr: SocketAddr,
+    is_trusted: Arc<AtomicBool>,
+}
+
+impl Remote {
+    pub(crate) fn new(addr: SocketAddr) -> Self {
+        Self { addr, is_trusted: Arc::default() }
+    }
+
+    /// Returns whether the connection has shown a valid token.
     pub(crate) fn is_trusted(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+        self.is_trusted.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn trust(&self) {
+        self.is_trusted.store(true, Ordering::Relaxed);
     }
 }
 
-impl FromRequestParts<Arc<App>> for Caller {
-    type Rejection = ApiError;
+/// The tokens that a server accepts.
+pub(crate) struct Tokens {
+    node: OctopiiNode,
+    /// The token in `http.token_file`.
+    of_file: Option<Arc<HttpToken>>,
+    recent: Mutex<BTreeMap<[u8; 32], LookedUp>>,
+}
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiError> {
-        let value = parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let secret = match value.and_then(|value| value.split_once(' ')) {
-            Some((scheme, secret)) if scheme.eq_ignore_ascii_case("bearer") => secret.trim(),
-            _ => return Err(ApiError::unauthenticated("add the header `Authorization: Bearer TOKEN`")),
-        };
-        // The time of the comparison shows only bytes of the hash.
-        if app.file_token != Some(Sha256::digest(secret).into()) {
-            return Err(ApiError::unauthenticated("the token is unknown or revoked"));
-        }
-        if let Some(trust) = parts.extensions.get::<Trust>() {
-            trust.0.store(true, Ordering::Relaxed);
-        }
-        Ok(Self)
+/// A token, and the time of its lookup.
+type LookedUp = (Instant, Arc<HttpToken>);
+
+impl Tokens {
+    pub(crate) fn new(node: OctopiiNode, file_hash: Option<[u8; 32]>) -> Self {
+        let of_file = file_hash.map(|hash| {
+            let mut token = HttpToken::default();
+            (token.hash, token.expires) = (hash, u64::MAX);
+            Arc::new(token)
+        });
+        Self { node, of_file, recent: Mutex::default() }
     }
+
+    /// Returns the valid token with this secret. `is_checked_again` states that the store checks the token when it applies
+    /// the request, so a recent lookup is enough.
+    pub(crate) async fn find(
+        &self,
+        secret: &str,
+        is_checked_again: bool,
+    ) -> Result<Arc<HttpToken>, ApiError> {
+        // The time of a comparison can show only bytes of the hash.
+        let hash: [u8; 32] = Sha256::digest(secret).into();
+        let of_file = self.of_file.clone().filter(|token| token.hash == hash);
+        let token = match of_file.or_else(|| self.recent(&hash).filter(|_| is_checked_again)) {
+            Some(token) => token,
+            None => self.look_up(secret).await?,
+        };
+        if token.expires <= SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs()) {
+            return Err(ApiError::unauthenticated(
+                "the token has expired: `octopii http-token create` makes a new one",
+            ));
+        }
+        Ok(token)
+    }
+
+    pub(crate) fn is_of_file(&self, token: &HttpToken) -> bool {
+        self.of_file.as_ref().is_some_and(|of_file| of_file.hash == token.hash)
+    }
+
+    fn recent(&self, hash: &[u8; 32]) -> Option<Arc<HttpToken>> {
+        let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        recent.get(hash).filter(|(at, _)| at.elapsed() < REUSE).map(|(_, token)| Arc::clone(token))
+    }
+
+    async fn look_up(&self, secret: &str) -> Result<Arc<HttpToken>, ApiError> {
+        let late = |_| {
+            ApiError::of(
+                Code::Unavailable,
+                "this node does not know the token, and reaches no quorum: try another node",
+            )
+        };
+        let found = timeout(LOOKUP_TIMEOUT, self.node.find_http_token(secret)).await.map_err(late)??;
+        let token =
+            Arc::new(found.ok_or_else(|| ApiError::unauthenticated("the token is unknown or revoked"))?);
+        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        if recent.len() >= MAX_RECENT {
+            recent.clear();
+        }
+        recent.insert(token.hash, (Instant::now(), Arc::clone(&token)));
+        Ok(token)
+    }
+}
+
+/// Returns whether all `keys` begin with one of the prefixes of a token.
+pub(crate) fn covers(token: &HttpToken, keys: &KeyRange) -> bool {
+    let contains = |allowed: KeyRange| {
+        allowed.start <= keys.start
+            && allowed.end.is_none_or(|limit| keys.end.as_ref().is_some_and(|end| *end <= limit))
+    };
+    token.prefixes.is_empty() || token.prefixes.iter().map(KeyRange::prefix).any(contains)
 }
 
 /// Returns the hash of the token in a file. Creates the file if it is missing. Blocks.
@@ -65,4 +146,24 @@ pub(crate) fn read_token_file(path: &Path) -> Result<[u8; 32], HttpError> {
         return Err(failed(reason.to_owned()));
     }
     Ok(Sha256::digest(secret).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_covers_exactly_the_keys_and_prefixes_that_begin_with_it() {
+        let mut words = vec![Vec::new()];
+        for at in 0..21 {
+            words.extend([0, 1, 254, 255].map(|byte| [&words[at][..], &[byte]].concat()));
+        }
+        for (prefix, word) in words.iter().flat_map(|prefix| words.iter().map(move |word| (prefix, word))) {
+            let mut token = HttpToken::default();
+            token.prefixes = vec![prefix.clone()];
+            for keys in [KeyRange::key(word), KeyRange::prefix(word)] {
+                assert_eq!(covers(&token, &keys), word.starts_with(prefix), "{prefix:?} {keys:?}");
+            }
+        }
+    }
 }

@@ -1,13 +1,26 @@
 //! State that all routes share.
 
+use std::sync::{Arc, OnceLock};
+
 use octopii::OctopiiNode;
+use octopii::rpc::MethodInfo;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+
+use crate::access::Tokens;
+use crate::memory::Memory;
+
+/// Maximum number of lists of keys at once. Each holds a page, and keeps the store from freeing space.
+pub(crate) const LISTS: usize = 32;
 
 /// Routes take it as `State<Arc<App>>`.
 pub(crate) struct App {
     pub(crate) node: OctopiiNode,
-    /// SHA-256 of the token in `http.token_file`.
-    pub(crate) file_token: Option<[u8; 32]>,
+    pub(crate) tokens: Tokens,
+    pub(crate) memory: Memory,
+    pub(crate) lists: Arc<Semaphore>,
+    /// The methods of the application, which never change.
+    pub(crate) methods: OnceLock<Vec<MethodInfo>>,
     /// Cancelled when the server stops. Endless responses must end then.
     pub(crate) stopping: CancellationToken,
 }

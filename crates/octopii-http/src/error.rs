@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use octopii::kv::TokenRefusal;
 use octopii::{Code, Status};
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -46,7 +47,8 @@ pub enum HttpError {
 }
 
 /// Failure of a request.
-#[derive(Debug, Clone, Serialize, ToSchema)]
+#[derive(Debug, Clone, Serialize, ToSchema, thiserror::Error)]
+#[error("{message}")]
 #[schema(as = Error)]
 pub(crate) struct ApiError {
     #[serde(skip)]
@@ -84,6 +86,14 @@ impl ApiError {
         Self::of(Code::InvalidArgument, message)
     }
 
+    pub(crate) fn denied(message: impl Into<String>) -> Self {
+        Self::of(Code::PermissionDenied, message)
+    }
+
+    pub(crate) fn stopping() -> Self {
+        Self::of(Code::Unavailable, "this node is shutting down: use another one")
+    }
+
     pub(crate) fn unauthenticated(message: impl Into<String>) -> Self {
         Self::new(StatusCode::UNAUTHORIZED, "unauthenticated", message)
     }
@@ -91,7 +101,13 @@ impl ApiError {
 
 impl From<Status> for ApiError {
     fn from(status: Status) -> Self {
-        Self::of(status.code, status.message)
+        if TokenRefusal::Revoked.is(&status) {
+            Self::unauthenticated(status.message)
+        } else if TokenRefusal::KeyReused.is(&status) {
+            Self::new(StatusCode::UNPROCESSABLE_ENTITY, "idempotency_key_reused", status.message)
+        } else {
+            Self::of(status.code, status.message)
+        }
     }
 }
 

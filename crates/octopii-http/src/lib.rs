@@ -18,12 +18,18 @@
 //! The server has a thread of its own, so its clients cannot delay the heartbeats of consensus.
 
 mod access;
+mod api;
 mod app;
+mod caller;
 mod error;
+mod memory;
 mod monitoring;
 mod routes;
 mod server;
 
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub use api::fuzzing;
 pub use error::HttpError;
 pub use monitoring::prometheus::prometheus_text;
 pub use server::HttpServer;

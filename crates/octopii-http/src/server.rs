@@ -7,19 +7,21 @@ mod tls;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use octopii::{HttpSettings, OctopiiNode, OctopiiRuntime, RuntimeOptions};
 use tokio::net::{TcpListener, TcpSocket};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::connection::{Connections, Shared};
 use self::tls::Tls;
-use crate::access::read_token_file;
-use crate::app::App;
+use crate::access::{Tokens, read_token_file};
+use crate::app::{App, LISTS};
 use crate::error::HttpError;
+use crate::memory::Memory;
 use crate::routes::router;
 
 /// Time for requests in progress to end at a shutdown.
@@ -66,7 +68,14 @@ impl HttpServer {
         let listener = runtime.block_on(async { listen(addr) }).map_err(failed)?;
         let addr = listener.local_addr().map_err(failed)?;
         let stopping = CancellationToken::new();
-        let app = Arc::new(App { node: node.clone(), file_token, stopping });
+        let app = Arc::new(App {
+            node: node.clone(),
+            tokens: Tokens::new(node.clone(), file_token),
+            memory: Memory::new(),
+            lists: Arc::new(Semaphore::new(LISTS)),
+            methods: OnceLock::new(),
+            stopping,
+        });
         let shared =
             Arc::new(Shared { router: router(Arc::clone(&app)), app, tls, hosts: settings.hosts.clone() });
         let connections = Connections::new(Arc::clone(&shared), settings.connections);
@@ -133,9 +142,9 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, mut connections: Con
             () = shared.app.stopping.cancelled() => break,
             Some(()) = connections.next_closed() => {}
             accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => {
+                Ok((stream, addr)) => {
                     has_warned = false;
-                    connections.serve(stream).await;
+                    connections.serve(stream, addr).await;
                 }
                 Err(e) => {
                     if !std::mem::replace(&mut has_warned, true) {

@@ -1,12 +1,15 @@
 //! Options of the HTTP port.
 
+use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use octopii::HttpSettings;
+use octopii::identity::PeerRole;
 
-use super::parse;
+use super::{Target, parse};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "HTTP")]
@@ -35,4 +38,42 @@ impl HttpArgs {
         settings.token_file = self.http_token_file.clone().or(settings.token_file);
         settings
     }
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "Example:\n  TOKEN=$(octopii http-token create --name billing --prefix billing/)")]
+pub(crate) struct HttpTokens {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    #[command(subcommand)]
+    pub(crate) command: HttpTokenCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum HttpTokenCommand {
+    /// Print a new token, which works at every node. Keep it secret like a password
+    Create {
+        /// Name in the list
+        #[arg(long, default_value = "")]
+        name: String,
+        /// Role that handlers see: client or operator. An operator can also change keys with the lease of another token
+        #[arg(long, default_value_t = PeerRole::Client)]
+        role: PeerRole,
+        /// Validity period
+        #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "30d")]
+        ttl: Duration,
+        /// Allow no writes, calls or uploads
+        #[arg(long)]
+        read_only: bool,
+        /// Allow only keys with this prefix, and neither calls nor files; repeatable. A lock is the key locks/NAME
+        #[arg(long = "prefix", value_name = "PREFIX")]
+        prefixes: Vec<OsString>,
+    },
+    /// List the tokens
+    List,
+    /// Revoke a token
+    Revoke {
+        /// Id of the token, as printed by `octopii http-token list`
+        id: String,
+    },
 }

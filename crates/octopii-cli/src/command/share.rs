@@ -1,6 +1,6 @@
 //! `octopii share`.
 
-use octopii::transfer::SharedPath;
+use octopii::transfer::{FailureCode, INBOX, Offer, Refusal, SharedPath};
 use octopii::{HttpSettings, NodeBuilder, OctopiiRuntime};
 use serde_json::json;
 
@@ -16,6 +16,11 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Share) 
     check_bind("share", &args.dirs, args.bind, identity)?;
     let stop = stop_signal(false)?;
     let (node, _dir) = start_temporary_node(runtime, args.bind, identity, |builder| {
+        // The default inbox is in a temporary directory, so an upload would be lost.
+        let refuse = |_: &Offer| {
+            Err(Refusal::new(FailureCode::Rejected, "`octopii share` accepts no files: use `octopii recv`"))
+        };
+        let builder = builder.receive(INBOX, refuse);
         let shared = args.dirs.iter().map(SharedPath::new);
         shared
             .map(|dir| if args.archive { dir.archive() } else { dir })

@@ -1,19 +1,23 @@
 //! `octopii up`.
 
 use std::net::{SocketAddr, TcpListener};
-use std::time::Duration;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
 
+use octopii::identity::HttpTokenRequest;
 use octopii::raft::KvCommand;
 use octopii::transfer::display_path;
+use octopii::vfs::{RealVfs, create_file_durable};
 use octopii::{Client, OctopiiRuntime};
 use serde_json::json;
+use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
 
 use crate::args::Up;
 use crate::exit::Failure;
 use crate::identity;
 use crate::local_cluster::{LocalCluster, NodeProcess, START_TIMEOUT};
-use crate::output::{Output, WithName};
+use crate::output::{Output, WithName, quoted, unix_seconds};
 use crate::process::signals::stop_signal;
 
 pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Up) -> Result<(), Failure> {
@@ -81,6 +85,37 @@ async fn ready(
         }
         sleep(Duration::from_millis(50)).await;
     }
+    // Tokens need a cluster version, which rises only when all nodes answer.
+    loop {
+        match provide_token(&cluster.dir.join(TOKEN_FILE), client).await {
+            Err(failure) if Instant::now() > end => return Err(failure),
+            Err(_) => sleep(Duration::from_millis(200)).await,
+            Ok(()) => return Ok(()),
+        }
+    }
+}
+
+/// Name of the file with the HTTP token, in the directory of the cluster.
+const TOKEN_FILE: &str = "http-token";
+
+/// Stores a new HTTP token in the file, unless its token is valid for another day.
+async fn provide_token(path: &Path, client: &Client) -> Result<(), Failure> {
+    let known: Option<[u8; 32]> =
+        std::fs::read_to_string(path).ok().map(|text| Sha256::digest(text.trim()).into());
+    let tomorrow = unix_seconds(SystemTime::now()) + 24 * 3600;
+    if client.http_tokens().await?.iter().any(|token| Some(token.hash) == known && token.expires > tomorrow) {
+        return Ok(());
+    }
+    let mut request = HttpTokenRequest::default();
+    request.name = "octopii up".to_owned();
+    let (secret, token) = client.create_http_token(&request).await?;
+    let removed = if path.exists() { std::fs::remove_file(path) } else { Ok(()) };
+    if let Err(e) =
+        removed.and_then(|()| create_file_durable(&RealVfs, path, format!("{secret}\n").as_bytes()))
+    {
+        client.revoke_http_token(token.id()).await?;
+        return Err(Failure::failed(format!("cannot write {}: {e}", display_path(path))));
+    }
     Ok(())
 }
 
@@ -96,7 +131,8 @@ fn describe(output: Output, cluster: &LocalCluster, processes: &[NodeProcess]) {
                 display_path(&process.data_dir)
             ),
             &json!({ "node": process.id, "addr": process.addr, "url": url, "pid": process.pid() })
-                .with_name("data_dir", &process.data_dir),
+                .with_name("data_dir", &process.data_dir)
+                .with_name("token_file", cluster.dir.join(TOKEN_FILE)),
         );
     }
     let nodes: Vec<_> = cluster.members.values().map(ToString::to_string).collect();
@@ -108,7 +144,9 @@ fn describe(output: Output, cluster: &LocalCluster, processes: &[NodeProcess]) {
     };
     output.line(format_args!(
         "Try, in another terminal:\n  octopii kv{hint} put greeting hello\n  octopii kv{hint} get greeting\n  \
-         octopii cluster{hint} status\nCtrl-C stops the nodes. Their data stays in {}.",
+         octopii cluster{hint} status\n  curl -H \"Authorization: Bearer $(cat {})\" http://{}/v1/kv/greeting\nCtrl-C stops the nodes. Their data stays in {}.",
+        quoted(cluster.dir.join(TOKEN_FILE).as_os_str()),
+        cluster.http[&1],
         display_path(&cluster.dir)
     ));
 }

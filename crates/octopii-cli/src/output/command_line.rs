@@ -69,7 +69,7 @@ impl fmt::Display for CommandLine {
 }
 
 /// Quotes one word. Bytes that a terminal must not receive are escaped in `$'…'`.
-fn quoted(word: &OsStr) -> String {
+pub(crate) fn quoted(word: &OsStr) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "/._-+:,@%".contains(c);
     match word.to_str().filter(|text| display_text(text) == *text) {
         Some(text) if !text.is_empty() && text.chars().all(is_plain) => text.to_owned(),

@@ -12,6 +12,7 @@ mod delete;
 mod demo;
 mod drills;
 mod excluding;
+mod gateway;
 mod interrupted;
 mod joining;
 mod kv;

@@ -12,8 +12,8 @@ use octopii::{Address, NodeId, OctopiiNode};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::access::Caller;
 use crate::app::App;
+use crate::caller::Caller;
 use crate::error::ApiError;
 
 /// Time for the answer of a member, in addition to two round trips. A dead member delays the page by this much.
@@ -22,7 +22,9 @@ const MEMBER_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum number of transfers that the page lists.
 const MAX_TRANSFERS: usize = 50;
 
-pub(super) async fn status(_: Caller, app: State<Arc<App>>) -> Result<Json<Value>, ApiError> {
+pub(super) async fn status(caller: Caller, app: State<Arc<App>>) -> Result<Json<Value>, ApiError> {
+    // The page shows the names of files.
+    caller.reading_guest()?;
     let node = &app.node;
     let members = node.consensus_status().map(|status| status.members).unwrap_or_default();
     let others = members.iter().filter(|member| member.id != node.node_id());

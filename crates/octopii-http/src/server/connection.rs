@@ -2,12 +2,13 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::{HeaderValue, Request, header};
+use axum::http::{HeaderValue, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -24,7 +25,7 @@ use tokio::time::timeout;
 use super::guard;
 use super::stall::StallLimit;
 use super::tls::Tls;
-use crate::access::Trust;
+use crate::access::Remote;
 use crate::app::App;
 use crate::error::ApiError;
 
@@ -40,6 +41,11 @@ const REFUSALS: usize = 16;
 /// Time for which a closed connection discards input.
 const LINGER: Duration = Duration::from_secs(1);
 
+/// Names of the limits in the metrics.
+const CONNECTIONS: &str = "http_connections";
+const REQUEST: &str = "http_request";
+const BUSY: &str = "http_busy";
+
 /// State that all connections share.
 pub(super) struct Shared {
     pub(super) app: Arc<App>,
@@ -53,27 +59,31 @@ pub(super) struct Connections {
     limit: usize,
     tasks: JoinSet<()>,
     /// The connections that had shown no token when they were last checked, oldest first.
-    anonymous: VecDeque<(Trust, AbortHandle)>,
+    anonymous: VecDeque<(Remote, AbortHandle)>,
 }
 
 impl Connections {
     pub(super) fn new(shared: Arc<Shared>, limit: usize) -> Self {
+        shared.app.node.monitor().declare_limits(&[CONNECTIONS, REQUEST, BUSY]);
         Self { shared, limit, tasks: JoinSet::new(), anonymous: VecDeque::new() }
     }
 
     /// Serves a new connection. At the limit, it replaces the oldest one without a token, so that strangers cannot keep
     /// the clients out.
-    pub(super) async fn serve(&mut self, stream: TcpStream) {
-        self.anonymous.retain(|(trust, task)| !trust.is_trusted() && !task.is_finished());
+    pub(super) async fn serve(&mut self, stream: TcpStream, addr: SocketAddr) {
+        self.anonymous.retain(|(remote, task)| !remote.is_trusted() && !task.is_finished());
         let is_full = self.tasks.len() - self.anonymous.len() >= self.limit;
+        if self.tasks.len() >= self.limit {
+            self.shared.app.node.monitor().hit(CONNECTIONS);
+        }
         if self.tasks.len() >= self.limit + if is_full { REFUSALS } else { 0 } {
             let Some((_, oldest)) = self.anonymous.pop_front() else { return };
             oldest.abort();
             self.next_closed().await;
         }
-        let trust = Trust::default();
-        let serving = handshake(stream, Arc::clone(&self.shared), trust.clone(), is_full);
-        self.anonymous.push_back((trust, self.tasks.spawn_on(serving, &Handle::current())));
+        let remote = Remote::new(addr);
+        let serving = handshake(stream, Arc::clone(&self.shared), remote.clone(), is_full);
+        self.anonymous.push_back((remote, self.tasks.spawn_on(serving, &Handle::current())));
     }
 
     /// Waits for the end of a connection. Returns `None` if there is none. Cancel-safe.
@@ -89,21 +99,21 @@ impl Connections {
     }
 }
 
-async fn handshake(stream: TcpStream, shared: Arc<Shared>, trust: Trust, is_full: bool) {
+async fn handshake(stream: TcpStream, shared: Arc<Shared>, remote: Remote, is_full: bool) {
     // An error means that the client is gone, which the first read shows too.
     let _ = stream.set_nodelay(true);
     let stream = StallLimit::new(stream);
     match shared.tls.as_ref().map(Tls::acceptor) {
-        None => serve(stream, shared, trust, is_full).await,
+        None => serve(stream, shared, remote, is_full).await,
         Some(acceptor) => match timeout(HEAD_TIMEOUT, acceptor.accept(stream)).await {
-            Ok(Ok(stream)) => serve(stream, shared, trust, is_full).await,
+            Ok(Ok(stream)) => serve(stream, shared, remote, is_full).await,
             Ok(Err(e)) => tracing::debug!("a TLS handshake of HTTP has failed: {e}"),
             Err(_) => {}
         },
     }
 }
 
-async fn serve<S>(stream: S, shared: Arc<Shared>, trust: Trust, is_full: bool)
+async fn serve<S>(stream: S, shared: Arc<Shared>, remote: Remote, is_full: bool)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -117,13 +127,20 @@ where
             )),
             false => guard::check(&request, &shared.hosts, shared.tls.as_ref()),
         };
-        request.extensions_mut().insert(trust.clone());
+        request.extensions_mut().insert(remote.clone());
         let responding = checked.map(|()| router.call(request));
+        let monitor = Arc::clone(shared.app.node.monitor());
         async move {
-            Ok::<_, Infallible>(protect(match responding {
+            let response = match responding {
                 Ok(responding) => responding.await?,
                 Err(refusal) => refusal.into_response(),
-            }))
+            };
+            match response.status() {
+                StatusCode::REQUEST_TIMEOUT | StatusCode::PAYLOAD_TOO_LARGE => monitor.hit(REQUEST),
+                StatusCode::TOO_MANY_REQUESTS => monitor.hit(BUSY),
+                _ => {}
+            }
+            Ok::<_, Infallible>(protect(response))
         }
     });
     let mut stream = TokioIo::new(stream);

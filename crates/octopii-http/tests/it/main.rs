@@ -1,8 +1,15 @@
-//! Integration tests of the HTTP port on loopback.
+//! Tests of the HTTP port, with real nodes on loopback.
 #![allow(
     clippy::unwrap_used,
     clippy::disallowed_methods,
-    reason = "tests fail by panicking and use real time"
+    reason = "tests fail by panicking and use real files"
 )]
 
+mod access;
+mod calls;
+mod files;
+mod hostile;
 mod monitoring;
+mod retries;
+mod store;
+mod support;

@@ -1,0 +1,82 @@
+//! `octopii http-token`.
+
+use std::os::unix::ffi::OsStringExt;
+
+use octopii::identity::{HttpToken, HttpTokenRequest, PeerRole};
+use octopii::{Client, OctopiiRuntime};
+use serde_json::{Value, json};
+
+use crate::args::{HttpTokenCommand, HttpTokens};
+use crate::exit::Failure;
+use crate::identity::client;
+use crate::output::{CommandLine, Output, display_name, relative_time};
+
+pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: HttpTokens) -> Result<(), Failure> {
+    let client = client(runtime, args.target)?;
+    let outcome = ask(&client, *output, args.command).await;
+    client.close().await;
+    outcome
+}
+
+async fn ask(client: &Client, output: Output, command: HttpTokenCommand) -> Result<(), Failure> {
+    match command {
+        HttpTokenCommand::Create { name, role, ttl, read_only, prefixes } => {
+            if role == PeerRole::Member {
+                return Err(Failure::failed(
+                    "a token cannot have the rights of a node: use --role client or operator",
+                ));
+            }
+            let mut request = HttpTokenRequest::default();
+            (request.name, request.ttl, request.is_read_only) = (name, ttl, read_only);
+            request.is_operator = role == PeerRole::Operator;
+            request.prefixes = prefixes.into_iter().map(OsStringExt::into_vec).collect();
+            let (secret, token) = client.create_http_token(&request).await?;
+            let mut object = describe(&token);
+            object["token"] = secret.clone().into();
+            output.result(secret, &object);
+        }
+        HttpTokenCommand::List => {
+            let tokens = client.http_tokens().await?;
+            output.line(format_args!("{:<16} {:<16} {:<8} {:<14} ACCESS", "ID", "NAME", "ROLE", "EXPIRES"));
+            for token in tokens {
+                let prefixes: Vec<_> = token.prefixes.iter().map(display_name).collect();
+                let line = format!(
+                    "{:016x} {:<16} {:<8} {:<14} {} {}",
+                    token.id(),
+                    display_name(&token.name),
+                    role(&token),
+                    relative_time(token.expires),
+                    if token.is_read_only { "read" } else { "write" },
+                    if prefixes.is_empty() { "everything".to_owned() } else { prefixes.join(" ") },
+                );
+                output.result(line, &describe(&token));
+            }
+        }
+        HttpTokenCommand::Revoke { id } => {
+            // The message does not repeat the argument, which can be the secret by mistake.
+            let list = CommandLine::new("http-token list").same_peers();
+            let missing =
+                || Failure::failed(format!("there is no token with this id; `{list}` shows all ids"));
+            if !client.revoke_http_token(u64::from_str_radix(&id, 16).map_err(|_| missing())?).await? {
+                return Err(missing());
+            }
+            output.result("ok", &json!({ "ok": true }));
+        }
+    }
+    Ok(())
+}
+
+fn role(token: &HttpToken) -> &'static str {
+    if token.is_operator { "operator" } else { "client" }
+}
+
+fn describe(token: &HttpToken) -> Value {
+    json!({
+        "id": format!("{:016x}", token.id()),
+        "name": token.name,
+        "role": role(token),
+        "expires": token.expires,
+        "read_only": token.is_read_only,
+        "prefixes": token.prefixes.iter().map(|prefix| String::from_utf8_lossy(prefix)).collect::<Vec<_>>(),
+    })
+}

@@ -1,0 +1,108 @@
+//! The routes under `/v1`, and their OpenAPI document.
+
+mod calls;
+mod files;
+#[cfg(any(test, feature = "fuzzing"))]
+#[cfg_attr(not(feature = "fuzzing"), expect(unreachable_pub, reason = "only the feature exports it"))]
+pub mod fuzzing;
+mod json;
+mod keys;
+mod leases;
+mod response;
+mod transaction;
+mod url;
+mod watch;
+
+use std::sync::{Arc, LazyLock};
+
+use axum::routing::{delete, get, post, put};
+use axum::{Json, Router};
+use serde::Serialize;
+use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
+use utoipa::openapi::{ContentBuilder, Ref, ResponseBuilder};
+use utoipa::{OpenApi, ToSchema};
+
+use self::json::Data;
+use crate::app::App;
+use crate::caller::Caller;
+use crate::error::ApiError;
+
+pub(crate) fn routes() -> Router<Arc<App>> {
+    Router::new()
+        .route("/v1/kv", get(keys::list).delete(keys::delete_prefix))
+        .route("/v1/kv/{*key}", get(keys::get).put(keys::put).delete(keys::delete))
+        .route("/v1/txn", post(transaction::commit))
+        .route("/v1/watch", get(watch::watch))
+        .route("/v1/leases", post(leases::grant))
+        .route("/v1/leases/{id}", delete(leases::revoke))
+        .route("/v1/leases/{id}/renew", post(leases::renew))
+        .route("/v1/locks/{*name}", post(leases::lock).delete(leases::unlock))
+        .route("/v1/methods", get(calls::methods))
+        .route("/v1/call/{*method}", post(calls::call))
+        .route("/v1/inbox/{*name}", put(files::upload))
+        .route("/v1/ls", get(files::ls))
+        .route("/v1/files/{*path}", get(files::download))
+        .route("/v1/sha256/{*path}", get(files::sha256))
+        .route("/v1/token", get(token))
+        .route("/v1/openapi.json", get(openapi))
+}
+
+#[derive(OpenApi)]
+#[openapi(
+    info(title = "Octopii", description = "The store, the methods and the files of an Octopii node."),
+    paths(
+        keys::get, keys::put, keys::delete, keys::list, keys::delete_prefix, transaction::commit, watch::watch,
+        leases::grant, leases::renew, leases::revoke, leases::lock, leases::unlock, calls::methods, calls::call,
+        files::upload, files::ls, files::download, files::sha256, token
+    ),
+    components(schemas(ApiError, json::Id, watch::Change)),
+    security(("token" = []))
+)]
+struct Document;
+
+async fn openapi(_: Caller) -> Json<&'static utoipa::openapi::OpenApi> {
+    static DOCUMENT: LazyLock<utoipa::openapi::OpenApi> = LazyLock::new(|| {
+        let mut document = Document::openapi();
+        let bearer = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
+        document.components.get_or_insert_default().add_security_scheme("token", bearer);
+        let error = ContentBuilder::new().schema(Some(Ref::from_schema_name("Error"))).build();
+        let error = ResponseBuilder::new().description("An error").content("application/json", error).build();
+        for item in document.paths.paths.values_mut() {
+            for operation in
+                [&mut item.get, &mut item.put, &mut item.post, &mut item.delete].into_iter().flatten()
+            {
+                operation.responses.responses.insert("default".to_owned(), error.clone().into());
+            }
+        }
+        document
+    });
+    Json(&DOCUMENT)
+}
+
+#[derive(Serialize, ToSchema)]
+struct Token {
+    /// Id for `octopii http-token revoke`.
+    id: String,
+    name: String,
+    /// `client` or `operator`.
+    role: &'static str,
+    /// Seconds since 1970. Null for the token of a file.
+    expires: Option<u64>,
+    read_only: bool,
+    /// Without any, the token can use all keys.
+    prefixes: Vec<Data>,
+}
+
+/// Describes the token of the request
+#[utoipa::path(get, path = "/v1/token", tag = "access", responses((status = 200, description = "The token", body = Token)))]
+async fn token(caller: Caller) -> Json<Token> {
+    let token = &caller.token;
+    Json(Token {
+        id: format!("{:016x}", token.id()),
+        name: token.name.clone(),
+        role: if token.is_operator { "operator" } else { "client" },
+        expires: Some(token.expires).filter(|expires| *expires < u64::MAX),
+        read_only: token.is_read_only,
+        prefixes: token.prefixes.iter().cloned().map(Data).collect(),
+    })
+}

@@ -1,0 +1,122 @@
+//! The methods of the application.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::http::Uri;
+use axum::response::Response;
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use octopii::rpc::{LocalCall, MethodInfo};
+use octopii::{Code, Guest};
+use serde::Serialize;
+use serde::de::IgnoredAny;
+use utoipa::ToSchema;
+
+use super::json::invalid_json;
+use super::response::{EVENTS, JSON, error_event, event, streamed, whole};
+use super::url::{query, text_tail};
+use crate::app::App;
+use crate::caller::Caller;
+use crate::error::ApiError;
+
+const DEFAULT_TIMEOUT_MS: u64 = 10_000;
+
+/// Maximum number of requests in a stream. Each takes memory, however short it is.
+const MAX_REQUESTS: usize = 65_536;
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Methods {
+    methods: Vec<Method>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Method {
+    name: String,
+    /// Request and response in terms of JSON.
+    signature: String,
+    /// Definitions of the types in the signature.
+    types: Vec<String>,
+    doc: String,
+    /// Whether a second execution does no harm.
+    idempotent: bool,
+    streams_requests: bool,
+    streams_responses: bool,
+}
+
+/// Lists the methods of the application that take JSON
+#[utoipa::path(get, path = "/v1/methods", tag = "calls", responses((status = 200, description = "The methods", body = Methods)))]
+pub(super) async fn methods(caller: Caller) -> Result<Json<Methods>, ApiError> {
+    let methods =
+        infos(&caller.app, &caller.reading_guest()?).iter().filter(|info| info.json).map(|info| Method {
+            name: info.name.clone(),
+            signature: info.json_signature(),
+            types: info.json_types(),
+            doc: info.doc.clone(),
+            idempotent: info.idempotent,
+            streams_requests: info.streams_requests,
+            streams_responses: info.streams_responses,
+        });
+    Ok(Json(Methods { methods: methods.collect() }))
+}
+
+fn infos<'a>(app: &'a App, guest: &Guest) -> &'a [MethodInfo] {
+    app.methods.get_or_init(|| guest.methods())
+}
+
+/// Calls a method
+///
+/// A stream of requests has one value per line. A stream of responses has the events `message`, and then `end` or `error`.
+#[utoipa::path(
+    post, path = "/v1/call/{method}", tag = "calls",
+    params(("method" = String, Path, min_length = 1), ("timeout_ms" = Option<u32>, Query, description = "Default: 10000")),
+    request_body(content((serde_json::Value = "application/json"))),
+    responses((status = 200, description = "The response", content((serde_json::Value = "application/json"), ("text/event-stream"))))
+)]
+pub(super) async fn call(caller: Caller, uri: Uri, body: Body) -> Result<Response, ApiError> {
+    let (guest, name, [timeout]) = (caller.guest()?, text_tail(&uri)?, query(&uri, ["timeout_ms"])?);
+    let (app, timeout) = (caller.app, Duration::from_millis(timeout.number()?.unwrap_or(DEFAULT_TIMEOUT_MS)));
+    Guest::check_method(&name)?;
+    let info = infos(&app, &guest).iter().find(|info| info.name == name);
+    let info =
+        info.ok_or_else(|| ApiError::of(Code::NotFound, "there is no such method: /v1/methods lists them"))?;
+    let mut requests = split(&app.memory.read(body).await?)?;
+    if requests.is_empty() && !info.streams_requests {
+        requests.push(Bytes::from_static(b"null"));
+    }
+    let mut responses = guest.call(LocalCall::new(info, requests, timeout))?;
+    if !info.streams_responses {
+        let response = responses.next().await.transpose()?.unwrap_or_default();
+        let lost = |error| ApiError::of(Code::Unknown, format!("the handler has run, but {error}"));
+        return whole(&app, JSON, response).map_err(lost);
+    }
+    let events = stream::unfold(Some((app, responses)), async |state| {
+        let (app, mut responses) = state?;
+        let next = tokio::select! {
+            next = responses.next() => next.transpose().map_err(ApiError::from),
+            () = app.stopping.cancelled() => Err(ApiError::of(Code::Unknown, "this node has shut down during the call")),
+        };
+        let hold = |response: Bytes| app.memory.hold(event("message", None, &response));
+        Some(match next.and_then(|next| next.map(hold).transpose()) {
+            Ok(Some(message)) => (message, Some((app, responses))),
+            Ok(None) => (event("end", None, b"null").into(), None),
+            Err(error) => (error_event(&error), None),
+        })
+    });
+    Ok(streamed(EVENTS, events.map(Ok)))
+}
+
+/// Returns the JSON values in a body. The decoder of the handler limits their depth.
+pub(super) fn split(body: &Bytes) -> Result<Vec<Bytes>, ApiError> {
+    let (mut values, mut requests, mut start) =
+        (serde_json::Deserializer::from_slice(body).into_iter::<IgnoredAny>(), Vec::new(), 0);
+    while values.next().transpose().map_err(|e| invalid_json(&e))?.is_some() {
+        if requests.len() == MAX_REQUESTS {
+            return Err(ApiError::invalid(format!("a call has at most {MAX_REQUESTS} requests: split it")));
+        }
+        requests.push(body.slice(start..values.byte_offset()));
+        start = values.byte_offset();
+    }
+    Ok(requests)
+}

@@ -1,0 +1,226 @@
+//! Uploads to the inbox, and downloads of shared files.
+
+use std::ffi::OsStr;
+use std::ops::Range;
+use std::os::unix::ffi::OsStrExt;
+
+use axum::Json;
+use axum::body::{Body, HttpBody};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::response::{AppendHeaders, IntoResponse, Response};
+use bytes::Bytes;
+use data_encoding::HEXLOWER_PERMISSIVE;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use octopii::Code;
+use octopii::transfer::{
+    Digest, Download, FailureCode, Location, Refusal, SharedFile, SharedKind, decode_name, encode_name,
+};
+use serde::Serialize;
+use sha2::{Digest as _, Sha256};
+use utoipa::ToSchema;
+
+use super::json::{Data, parse_number};
+use super::response::{BINARY, JSON, encode, streamed};
+use super::url::{query, tail};
+use crate::caller::Caller;
+use crate::error::ApiError;
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Uploaded {
+    /// Name under which the node has stored the file.
+    name: Data,
+    size: u64,
+    sha256: String,
+}
+
+/// Uploads a file to the inbox
+#[utoipa::path(
+    put, path = "/v1/inbox/{name}", tag = "files",
+    params(
+        ("name" = String, Path, min_length = 1),
+        ("sha256" = Option<String>, Query, pattern = "^[0-9a-fA-F]{64}$", description = "Discard other content"),
+    ),
+    request_body(content(("application/octet-stream"))),
+    responses((status = 201, description = "The file is durable", body = Uploaded))
+)]
+pub(super) async fn upload(
+    caller: Caller,
+    uri: Uri,
+    body: Body,
+) -> Result<(StatusCode, Json<Uploaded>), ApiError> {
+    let (guest, name, [sha256]) = (caller.guest()?, tail(&uri), query(&uri, ["sha256"])?);
+    let parse = |hex: Vec<u8>| Some(Digest(HEXLOWER_PERMISSIVE.decode(&hex).ok()?.try_into().ok()?));
+    let parse = |hex| parse(hex).ok_or_else(|| ApiError::invalid("sha256 must have 64 hexadecimal digits"));
+    let (digest, size) = (sha256.bytes.map(parse).transpose()?, body.size_hint().exact());
+    let incomplete = |e| Refusal::new(FailureCode::SizeMismatch, format!("the body is incomplete: {e}"));
+    let content = body.into_data_stream().map_err(incomplete);
+    let received = guest.upload(to_path(&name)?, size, digest, content).await.map_err(refused)?;
+    let name = match &received.location {
+        Location::File(path) => path.file_name().unwrap_or_default().as_bytes().to_vec(),
+        Location::Memory(_) => name,
+    };
+    Ok((
+        StatusCode::CREATED,
+        Json(Uploaded { name: Data(name), size: received.size, sha256: received.digest.to_string() }),
+    ))
+}
+
+fn refused(Refusal { code, message }: Refusal) -> ApiError {
+    let code = match code {
+        FailureCode::TooLarge => return ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message),
+        FailureCode::StorageFull => {
+            return ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "storage_full", message);
+        }
+        FailureCode::DigestMismatch => {
+            return ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "digest_mismatch", message);
+        }
+        FailureCode::Stalled => return ApiError::new(StatusCode::REQUEST_TIMEOUT, "timeout", message),
+        FailureCode::BadName | FailureCode::SizeMismatch => Code::InvalidArgument,
+        FailureCode::Exists | FailureCode::Skipped => Code::AlreadyExists,
+        FailureCode::Busy => Code::ResourceExhausted,
+        FailureCode::ShuttingDown => Code::Unavailable,
+        FailureCode::Io => Code::Internal,
+        _ => Code::PermissionDenied,
+    };
+    ApiError::of(code, message)
+}
+
+/// Converts a path to the form of [`encode_name`]. The node checks it again, and follows no links.
+fn to_path(path: &[u8]) -> Result<String, ApiError> {
+    if path.split(|byte| *byte == b'/').any(|name| name == b".." || name.len() > 255)
+        || path.contains(&0)
+        || path.len() > 4000
+    {
+        return Err(ApiError::invalid(
+            "a path has no `..`, no NUL, at most 255 bytes in a name and 4000 in all",
+        ));
+    }
+    Ok(encode_name(OsStr::from_bytes(path)))
+}
+
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "describes the JSON that `ls` writes piece by piece")]
+pub(super) struct Files {
+    entries: Vec<File>,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct File {
+    name: Data,
+    /// `file`, `directory`, `link` or `special`.
+    kind: &'static str,
+    size: u64,
+    /// Seconds since 1970.
+    modified: i64,
+}
+
+impl From<SharedFile> for File {
+    fn from(SharedFile { name, kind, size, modified }: SharedFile) -> Self {
+        let kind = match kind {
+            SharedKind::File => "file",
+            SharedKind::Directory => "directory",
+            SharedKind::Link => "link",
+            SharedKind::Special => "special",
+        };
+        Self { name: Data(decode_name(&name).as_bytes().to_vec()), kind, size, modified }
+    }
+}
+
+/// Lists a shared directory, or all shares
+#[utoipa::path(
+    get, path = "/v1/ls", tag = "files", params(("path" = Option<String>, Query)),
+    responses((status = 200, description = "The entries", body = Files))
+)]
+pub(super) async fn ls(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
+    let [path] = query(&uri, ["path"])?;
+    let pages = caller.reading_guest()?.list_shared(to_path(&path.bytes.unwrap_or_default())?).await?;
+    let mut separator = &b""[..];
+    let pages = pages.err_into().map_ok(move |page| {
+        let entry = |file| [std::mem::replace(&mut separator, b","), &encode(&File::from(file))].concat();
+        page.into_iter().flat_map(entry).collect::<Bytes>()
+    });
+    let text = |text: &'static str| stream::iter([Ok(Bytes::from(text))]);
+    Ok(streamed(JSON, text(r#"{"entries":["#).chain(pages).chain(text("]}"))))
+}
+
+async fn open(caller: &Caller, uri: &Uri) -> Result<(Download, String), ApiError> {
+    let ([], guest) = (query(uri, [])?, caller.reading_guest()?);
+    let file = guest.open_shared(to_path(&tail(uri))?).await?;
+    let etag = format!("\"{}\"", file.version());
+    Ok((file, etag))
+}
+
+/// Downloads a shared file
+#[utoipa::path(
+    get, path = "/v1/files/{path}", tag = "files",
+    params(
+        ("path" = String, Path, min_length = 1),
+        ("Range" = Option<String>, Header, nullable = false, description = "One range, such as bytes=100-"),
+        ("If-Range" = Option<String>, Header, nullable = false, description = "Ignore Range unless the file has this ETag"),
+    ),
+    responses(
+        (status = 200, description = "The file", content(("application/octet-stream"))),
+        (status = 206, description = "The range", content(("application/octet-stream"))),
+    )
+)]
+pub(super) async fn download(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
+    let (file, etag) = open(&caller, &uri).await?;
+    let (size, is_same) = (file.size(), headers.get(header::IF_RANGE).is_none_or(|known| *known == etag));
+    let part = headers
+        .get(header::RANGE)
+        .filter(|_| is_same)
+        .and_then(|range| parse_range(range.to_str().ok()?, size));
+    if part.as_ref().is_some_and(Range::is_empty) {
+        let error = ApiError::new(
+            StatusCode::RANGE_NOT_SATISFIABLE,
+            "invalid_range",
+            format!("the file has {size} bytes"),
+        );
+        return Ok(([(header::CONTENT_RANGE, format!("bytes */{size}"))], error).into_response());
+    }
+    let status = if part.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+    let described = part
+        .as_ref()
+        .map(|part| (header::CONTENT_RANGE, format!("bytes {}-{}/{size}", part.start, part.end - 1)));
+    let range = part.unwrap_or(0..size);
+    let length = (header::CONTENT_LENGTH, (range.end - range.start).to_string());
+    let headers = [(header::ETAG, etag), (header::ACCEPT_RANGES, "bytes".to_owned()), length]
+        .into_iter()
+        .chain(described);
+    Ok((status, AppendHeaders(headers), streamed(BINARY, file.read(range).err_into())).into_response())
+}
+
+/// Returns `None` for several ranges and for a malformed one. HTTP then requires the whole file.
+pub(super) fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
+    let number = |digits: &str| parse_number(digits.as_bytes());
+    match header.strip_prefix("bytes=")?.split_once('-')? {
+        ("", suffix) => Some(size.saturating_sub(number(suffix)?)..size),
+        (first, "") => Some(number(first)?..size),
+        (first, last) => {
+            let (first, last) = (number(first)?, number(last)?);
+            (first <= last).then(|| first..last.saturating_add(1).min(size))
+        }
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Hashed {
+    size: u64,
+    sha256: String,
+}
+
+/// Computes the SHA-256 of a shared file
+#[utoipa::path(
+    get, path = "/v1/sha256/{path}", tag = "files", params(("path" = String, Path, min_length = 1)),
+    responses((status = 200, description = "The digest of the file with the ETag of this response", body = Hashed))
+)]
+pub(super) async fn sha256(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
+    let (file, etag) = open(&caller, &uri).await?;
+    let size = file.size();
+    let hash = |hasher: Sha256, piece: Bytes| {
+        let executor = caller.app.node.executor().clone();
+        async move { Ok(executor.blocking(move || hasher.chain_update(piece)).await) }
+    };
+    let digest = Digest(file.read(0..size).try_fold(Sha256::new(), hash).await?.finalize().into());
+    Ok(([(header::ETAG, etag)], Json(Hashed { size, sha256: digest.to_string() })).into_response())
+}

@@ -1,0 +1,210 @@
+//! Single keys and lists.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::Body;
+use axum::http::{StatusCode, Uri};
+use axum::response::Response;
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use octopii::Code;
+use octopii::kv::{Committed, KeyRange, List, Transaction};
+use serde::Serialize;
+use tokio::sync::OwnedSemaphorePermit;
+use utoipa::ToSchema;
+
+use super::json::{Entry, Id};
+use super::response::{BINARY, JSON, PIECE, encode, streamed, whole};
+use super::url::{query, tail};
+use crate::app::App;
+use crate::caller::Caller;
+use crate::error::ApiError;
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Found {
+    /// Revision of the store.
+    revision: Id,
+    #[serde(flatten)]
+    entry: Entry,
+}
+
+/// Reads a key
+#[utoipa::path(
+    get, path = "/v1/kv/{key}", tag = "keys", operation_id = "get_key",
+    params(("key" = String, Path, min_length = 1), ("raw" = Option<bool>, Query, description = "Return only the bytes of the value")),
+    responses((status = 200, description = "The key", content((Found = "application/json"), ("application/octet-stream"))))
+)]
+pub(super) async fn get(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
+    let (key, [raw]) = (tail(&uri), query(&uri, ["raw"])?);
+    let (is_raw, (revision, entry)) = (raw.flag()?, caller.reader(&[KeyRange::key(&key)])?.entry(key).await?);
+    match entry.ok_or_else(|| ApiError::of(Code::NotFound, "there is no such key"))? {
+        entry if is_raw => whole(&caller.app, BINARY, entry.value),
+        entry => whole(&caller.app, JSON, encode(&Found { revision: Id(revision), entry: entry.into() })),
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Written {
+    revision: Id,
+}
+
+/// Sets a key to the body
+#[utoipa::path(
+    put, path = "/v1/kv/{key}", tag = "keys", operation_id = "put_key",
+    params(
+        ("key" = String, Path, min_length = 1),
+        ("lease" = Option<Id>, Query, description = "Lease that removes the key when it ends"),
+        ("if_revision" = Option<Id>, Query, description = "Required revision of the last change; 0 requires a new key"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255),
+    ),
+    request_body(content(("application/octet-stream"))),
+    responses((status = 200, description = "The key is set", body = Written))
+)]
+pub(super) async fn put(caller: Caller, uri: Uri, body: Body) -> Result<Json<Written>, ApiError> {
+    let (key, [lease, if_revision]) = (tail(&uri), query(&uri, ["lease", "if_revision"])?);
+    let (lease, if_revision, kv) =
+        (lease.number()?, if_revision.number()?, caller.writer(&[KeyRange::key(&key)])?);
+    let value = caller.app.memory.read(body).await?;
+    let change = match lease {
+        Some(lease) => kv.transaction().put_leased(&key, &*value, lease),
+        None => kv.transaction().put(&key, &*value),
+    };
+    Ok(Json(Written { revision: Id(commit_if(change, &key, if_revision).await?.revision) }))
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Deleted {
+    revision: Id,
+    /// Number of removed keys.
+    deleted: u64,
+}
+
+impl From<Committed> for Deleted {
+    fn from(committed: Committed) -> Self {
+        Self { revision: Id(committed.revision), deleted: committed.deleted }
+    }
+}
+
+/// Removes a key if it exists
+#[utoipa::path(
+    delete, path = "/v1/kv/{key}", tag = "keys", operation_id = "delete_key",
+    params(
+        ("key" = String, Path, min_length = 1),
+        ("if_revision" = Option<Id>, Query, description = "Required revision of the last change"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255),
+    ),
+    responses((status = 200, description = "The key does not exist any more", body = Deleted))
+)]
+pub(super) async fn delete(caller: Caller, uri: Uri) -> Result<Json<Deleted>, ApiError> {
+    let (key, [if_revision]) = (tail(&uri), query(&uri, ["if_revision"])?);
+    let kv = caller.writer(&[KeyRange::key(&key)])?;
+    Ok(Json(commit_if(kv.transaction().delete(&key), &key, if_revision.number()?).await?.into()))
+}
+
+async fn commit_if(
+    change: Transaction<'_>,
+    key: &[u8],
+    revision: Option<u64>,
+) -> Result<Committed, ApiError> {
+    let change = revision.into_iter().fold(change, |change, revision| change.when_revision(key, revision));
+    let failed = || {
+        ApiError::new(
+            StatusCode::PRECONDITION_FAILED,
+            "condition_failed",
+            "the key has another revision: read it again",
+        )
+    };
+    Some(change.commit().await?).filter(|committed| committed.succeeded).ok_or_else(failed)
+}
+
+/// Removes all keys with a prefix
+///
+/// More keys than a transaction takes are removed in steps. With an Idempotency-Key, they are refused.
+#[utoipa::path(
+    delete, path = "/v1/kv", tag = "keys",
+    params(
+        ("prefix" = String, Query),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255),
+    ),
+    responses((status = 200, description = "The keys are removed", body = Deleted))
+)]
+pub(super) async fn delete_prefix(caller: Caller, uri: Uri) -> Result<Json<Deleted>, ApiError> {
+    let [prefix] = query(&uri, ["prefix"])?;
+    let missing = || ApiError::invalid("name a key, or add ?prefix=; the empty prefix removes all keys");
+    let keys = KeyRange::prefix(prefix.bytes.ok_or_else(missing)?);
+    let kv = caller.writer(std::slice::from_ref(&keys))?;
+    if caller.has_idempotency_key() {
+        return Ok(Json(kv.transaction().delete_range(keys).commit().await?.into()));
+    }
+    let done = kv.delete_range(keys).await?;
+    Ok(Json(Deleted { revision: Id(done.revision), deleted: done.deleted }))
+}
+
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "describes the JSON that `Listing` writes piece by piece")]
+pub(super) struct Entries {
+    revision: Id,
+    entries: Vec<Entry>,
+    /// Whether `limit` has cut the list short.
+    more: bool,
+}
+
+/// Lists keys in their order, at one revision
+#[utoipa::path(
+    get, path = "/v1/kv", tag = "keys", operation_id = "list_keys",
+    params(
+        ("prefix" = Option<String>, Query),
+        ("after" = Option<String>, Query, description = "Begin behind this key"),
+        ("limit" = Option<u32>, Query, description = "Maximum number of keys"),
+    ),
+    responses((status = 200, description = "The keys", body = Entries))
+)]
+pub(super) async fn list(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
+    let [prefix, after, limit] = query(&uri, ["prefix", "after", "limit"])?;
+    let (mut keys, left) =
+        (KeyRange::prefix(prefix.bytes.unwrap_or_default()), limit.number()?.unwrap_or(u64::MAX));
+    let kv = caller.reader(std::slice::from_ref(&keys))?;
+    if let Some(next) = after.bytes.and_then(|after| KeyRange::key(after).end) {
+        keys.start = keys.start.max(next);
+    }
+    let busy = |_| ApiError::of(Code::ResourceExhausted, "this node sends too many lists: try again later");
+    let _slot = Arc::clone(&caller.app.lists).try_acquire_owned().map_err(busy)?;
+    let list = kv.list(keys).await?;
+    let head = Bytes::from(format!(r#"{{"revision":"{}","entries":["#, list.revision()));
+    let listing = Listing { app: caller.app, list, left, separator: b"", _slot };
+    let pieces = stream::try_unfold(Some(listing), async |listing| match listing {
+        Some(listing) => listing.next_piece().await.map(Some),
+        None => Ok(None),
+    });
+    Ok(streamed(JSON, stream::iter([Ok(head)]).chain(pieces)))
+}
+
+struct Listing {
+    app: Arc<App>,
+    list: List,
+    left: u64,
+    separator: &'static [u8],
+    _slot: OwnedSemaphorePermit,
+}
+
+impl Listing {
+    /// Returns a piece of the response, and the rest if there is any.
+    async fn next_piece(mut self) -> Result<(Bytes, Option<Self>), ApiError> {
+        let mut piece = Vec::new();
+        while piece.len() < PIECE {
+            match self.list.next().await.transpose()? {
+                Some(entry) if self.left > 0 => {
+                    piece.extend(std::mem::replace(&mut self.separator, b","));
+                    piece.extend(encode(&Entry::from(entry)));
+                    self.left -= 1;
+                }
+                further => {
+                    piece.extend(format!(r#"],"more":{}}}"#, further.is_some()).as_bytes());
+                    return Ok((piece.into(), None));
+                }
+            }
+        }
+        Ok((self.app.memory.hold(piece)?, Some(self)))
+    }
+}

@@ -1,0 +1,149 @@
+//! Leases and locks.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::http::{StatusCode, Uri};
+use octopii::kv::KeyRange;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::json::{Id, parse, parse_number};
+use super::url::{query, tail, text_tail};
+use crate::caller::Caller;
+use crate::error::ApiError;
+
+/// Longest wait of one request for a lock, in milliseconds.
+const MAX_WAIT: u64 = 3_600_000;
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct LeaseRequest {
+    /// Time to live in milliseconds.
+    #[schema(minimum = 100, maximum = 86_400_000)]
+    ttl_ms: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct NewLease {
+    id: Id,
+    ttl_ms: u64,
+}
+
+/// Creates a lease that belongs to the token
+#[utoipa::path(
+    post, path = "/v1/leases", tag = "leases",
+    params(("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255)),
+    request_body = LeaseRequest,
+    responses((status = 200, description = "The lease", body = NewLease))
+)]
+pub(super) async fn grant(caller: Caller, uri: Uri, body: Body) -> Result<Json<NewLease>, ApiError> {
+    let ([], kv) = (query(&uri, [])?, caller.writer(&[])?);
+    let LeaseRequest { ttl_ms } = parse(&caller.app.memory.read(body).await?)?;
+    if !(100..=86_400_000).contains(&ttl_ms) {
+        return Err(ApiError::invalid("ttl_ms must be from 100 to 86400000"));
+    }
+    Ok(Json(NewLease { id: Id(kv.grant_lease(Duration::from_millis(ttl_ms)).await?), ttl_ms }))
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Lease {
+    id: Id,
+}
+
+/// Starts the time to live of a lease again
+#[utoipa::path(
+    post, path = "/v1/leases/{id}/renew", tag = "leases", params(("id" = Id, Path)),
+    responses((status = 200, description = "The lease is renewed", body = Lease))
+)]
+pub(super) async fn renew(caller: Caller, uri: Uri) -> Result<Json<Lease>, ApiError> {
+    let id = lease_id(&uri)?;
+    caller.repeatable_writer(&[])?.renew_lease(id).await?;
+    Ok(Json(Lease { id: Id(id) }))
+}
+
+/// Ends a lease, and removes its keys
+#[utoipa::path(
+    delete, path = "/v1/leases/{id}", tag = "leases", params(("id" = Id, Path)),
+    responses((status = 200, description = "The lease has ended", body = Lease))
+)]
+pub(super) async fn revoke(caller: Caller, uri: Uri) -> Result<Json<Lease>, ApiError> {
+    let id = lease_id(&uri)?;
+    caller.repeatable_writer(&[])?.revoke_lease(id).await?;
+    Ok(Json(Lease { id: Id(id) }))
+}
+
+fn lease_id(uri: &Uri) -> Result<u64, ApiError> {
+    let ([], tail) = (query(uri, [])?, tail(uri));
+    let id = parse_number(tail.strip_suffix(b"/renew").unwrap_or(&tail));
+    id.ok_or_else(|| ApiError::invalid("the id of a lease is a whole number"))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct LockRequest {
+    /// Lease that holds the lock.
+    lease: Id,
+    /// Longest wait in the queue, in milliseconds.
+    #[serde(default)]
+    #[schema(maximum = 3_600_000)]
+    wait_ms: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Lock {
+    key: String,
+    /// The fencing token: the revision of the key while the lease has the lock.
+    token: Id,
+}
+
+/// Takes a lock
+#[utoipa::path(
+    post, path = "/v1/locks/{name}", tag = "leases", params(("name" = String, Path, min_length = 1)),
+    request_body = LockRequest,
+    responses((status = 200, description = "The lease holds the lock", body = Lock))
+)]
+pub(super) async fn lock(caller: Caller, uri: Uri, body: Body) -> Result<Json<Lock>, ApiError> {
+    let ([], name) = (query(&uri, [])?, text_tail(&uri)?);
+    let key = format!("locks/{name}");
+    let kv = caller.repeatable_writer(&[KeyRange::key(&key)])?;
+    let LockRequest { lease, wait_ms } = parse(&caller.app.memory.read(body).await?)?;
+    if wait_ms > MAX_WAIT {
+        return Err(ApiError::invalid(format!(
+            "wait_ms must be at most {MAX_WAIT}: repeat the request to wait longer"
+        )));
+    }
+    let token = tokio::select! {
+        token = kv.lock_by_lease(&name, lease.0, Duration::from_millis(wait_ms)) => token?,
+        () = caller.app.stopping.cancelled() => return Err(ApiError::stopping()),
+    };
+    let held = || {
+        ApiError::new(
+            StatusCode::CONFLICT,
+            "lock_held",
+            "another lease has the lock: wait for it with wait_ms",
+        )
+    };
+    Ok(Json(Lock { key, token: Id(token.ok_or_else(held)?) }))
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Unlocked {
+    key: String,
+}
+
+/// Frees a lock if the lease holds it
+#[utoipa::path(
+    delete, path = "/v1/locks/{name}", tag = "leases",
+    params(("name" = String, Path, min_length = 1), ("lease" = Id, Query)),
+    responses((status = 200, description = "The lease does not hold the lock any more", body = Unlocked))
+)]
+pub(super) async fn unlock(caller: Caller, uri: Uri) -> Result<Json<Unlocked>, ApiError> {
+    let ([lease], name) = (query(&uri, ["lease"])?, text_tail(&uri)?);
+    let lease =
+        lease.number()?.ok_or_else(|| ApiError::invalid("add ?lease= with the lease that holds the lock"))?;
+    let key = format!("locks/{name}");
+    caller.repeatable_writer(&[KeyRange::key(&key)])?.unlock(&name, lease).await?;
+    Ok(Json(Unlocked { key }))
+}

@@ -1,0 +1,113 @@
+//! Transactions.
+
+use axum::body::Body;
+use axum::http::Uri;
+use axum::response::Response;
+use octopii::Code;
+use octopii::kv::{KeyRange, Transaction};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::json::{Data, Entry, Id, parse};
+use super::response::{JSON, encode, whole};
+use super::url::query;
+use crate::caller::Caller;
+use crate::error::ApiError;
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = Transaction)]
+pub(super) struct Steps {
+    /// Conditions that must all hold.
+    #[serde(default)]
+    when: Vec<Condition>,
+    /// Operations to run if they hold.
+    #[serde(default)]
+    then: Vec<Operation>,
+    /// Operations to run if they do not.
+    #[serde(default)]
+    otherwise: Vec<Operation>,
+}
+
+/// Has either a revision or a value.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Condition {
+    key: Data,
+    /// Revision of the last change of the key. 0 requires that it does not exist.
+    revision: Option<Id>,
+    value: Option<Data>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, rename_all = "snake_case")]
+pub(super) enum Operation {
+    Put { key: Data, value: Data, lease: Option<Id> },
+    Delete { key: Data },
+    DeletePrefix { prefix: Data },
+    Get { key: Data },
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Committed {
+    revision: Id,
+    /// Whether all conditions held.
+    succeeded: bool,
+    /// Number of removed keys.
+    deleted: u64,
+    /// Result of each `get` that has run.
+    entries: Vec<Option<Entry>>,
+}
+
+/// Runs conditions and operations at one revision
+#[utoipa::path(
+    post, path = "/v1/txn", tag = "keys",
+    params(("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255)),
+    request_body = Steps,
+    responses((status = 200, description = "The transaction has run", body = Committed))
+)]
+pub(super) async fn commit(caller: Caller, uri: Uri, body: Body) -> Result<Response, ApiError> {
+    let ([], body) = (query(&uri, [])?, caller.app.memory.read(body).await?);
+    let Steps { when, then, otherwise } = parse(&body)?;
+    let operations = || then.iter().chain(&otherwise);
+    let compared = when.iter().map(|condition| KeyRange::key(&condition.key.0));
+    let keys: Vec<_> = compared.chain(operations().map(Operation::keys)).collect();
+    let is_read = operations().all(|operation| matches!(operation, Operation::Get { .. }));
+    let kv = if is_read { caller.reader(&keys) } else { caller.writer(&keys) }?;
+    let transaction = when.into_iter().try_fold(kv.transaction(), require)?;
+    let transaction = otherwise.into_iter().fold(then.into_iter().fold(transaction, run).otherwise(), run);
+    let done = transaction.commit().await?;
+    let entries = done.entries.into_iter().map(|entry| entry.map(Entry::from)).collect();
+    let committed =
+        Committed { revision: Id(done.revision), succeeded: done.succeeded, deleted: done.deleted, entries };
+    whole(&caller.app, JSON, encode(&committed))
+        .map_err(|error| ApiError::of(Code::Unknown, format!("the transaction has run, but {error}")))
+}
+
+impl Operation {
+    fn keys(&self) -> KeyRange {
+        match self {
+            Self::Put { key, .. } | Self::Delete { key } | Self::Get { key } => KeyRange::key(&key.0),
+            Self::DeletePrefix { prefix } => KeyRange::prefix(&prefix.0),
+        }
+    }
+}
+
+fn require(transaction: Transaction<'_>, condition: Condition) -> Result<Transaction<'_>, ApiError> {
+    match (condition.revision, condition.value) {
+        (Some(revision), None) => Ok(transaction.when_revision(condition.key.0, revision.0)),
+        (None, Some(value)) => Ok(transaction.when_value(condition.key.0, value.0)),
+        _ => Err(ApiError::invalid("a condition has either `revision` or `value`")),
+    }
+}
+
+fn run(transaction: Transaction<'_>, operation: Operation) -> Transaction<'_> {
+    match operation {
+        Operation::Put { key, value, lease: None } => transaction.put(key.0, value.0),
+        Operation::Put { key, value, lease: Some(lease) } => transaction.put_leased(key.0, value.0, lease.0),
+        Operation::Delete { .. } | Operation::DeletePrefix { .. } => {
+            transaction.delete_range(operation.keys())
+        }
+        Operation::Get { key } => transaction.get(key.0),
+    }
+}

@@ -1,0 +1,123 @@
+//! The sender of a request, with its rights.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::http::{Method, header};
+use octopii::identity::HttpToken;
+use octopii::kv::KeyRange;
+use octopii::{Code, Guest, Kv};
+
+use crate::access::{Remote, covers};
+use crate::app::App;
+use crate::error::ApiError;
+
+/// The holder of a valid token. As an argument of a handler, it refuses all other requests.
+///
+/// Handlers reach the store, the methods and the files only through its methods, which check the limits of the token.
+pub(crate) struct Caller {
+    pub(crate) app: Arc<App>,
+    pub(crate) token: Arc<HttpToken>,
+    secret: String,
+    addr: SocketAddr,
+    idempotency_key: Option<Vec<u8>>,
+}
+
+impl FromRequestParts<Arc<App>> for Caller {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiError> {
+        let value = parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let secret = match value.and_then(|value| value.split_once(' ')) {
+            Some((scheme, secret)) if scheme.eq_ignore_ascii_case("bearer") => secret.trim().to_owned(),
+            _ => return Err(ApiError::unauthenticated("add the header `Authorization: Bearer TOKEN`")),
+        };
+        let path = parts.uri.path();
+        let is_command = path == "/v1/txn" || (parts.method == Method::PUT && path.starts_with("/v1/kv/"));
+        let token = app.tokens.find(&secret, is_command).await?;
+        let remote: &Remote = parts
+            .extensions
+            .get()
+            .ok_or_else(|| ApiError::of(Code::Internal, "the request has no connection"))?;
+        remote.trust();
+        let idempotency_key = parts.headers.get("idempotency-key").map(|key| key.as_bytes().to_vec());
+        if idempotency_key.as_ref().is_some_and(|key| !(1..=255).contains(&key.len())) {
+            return Err(ApiError::invalid("an Idempotency-Key has 1 to 255 characters"));
+        }
+        Ok(Self { app: Arc::clone(app), token, secret, addr: remote.addr, idempotency_key })
+    }
+}
+
+impl Caller {
+    /// Fails if the token has expired or was revoked since the start of the request.
+    pub(crate) async fn check_again(&self) -> Result<(), ApiError> {
+        self.app.tokens.find(&self.secret, false).await.map(drop)
+    }
+
+    pub(crate) fn has_idempotency_key(&self) -> bool {
+        self.idempotency_key.is_some()
+    }
+
+    /// Returns the store, for a request that only reads these keys.
+    pub(crate) fn reader(&self, keys: &[KeyRange]) -> Result<Kv, ApiError> {
+        self.check_keys(keys)?;
+        Ok(self.app.node.kv_for_token(&self.token, None))
+    }
+
+    /// Returns the store, for one command that reads or changes these keys.
+    pub(crate) fn writer(&self, keys: &[KeyRange]) -> Result<Kv, ApiError> {
+        self.repeatable_writer(keys)?;
+        Ok(self.app.node.kv_for_token(&self.token, self.idempotency_key.clone()))
+    }
+
+    /// Returns the store, for commands that are safe to repeat. It ignores the idempotency key.
+    pub(crate) fn repeatable_writer(&self, keys: &[KeyRange]) -> Result<Kv, ApiError> {
+        self.check_writable()?;
+        self.reader(keys)
+    }
+
+    /// Returns the access to the list of methods and to shared files.
+    pub(crate) fn reading_guest(&self) -> Result<Guest, ApiError> {
+        // A handler can use every key.
+        if !self.token.prefixes.is_empty() {
+            return Err(ApiError::denied(
+                "this token is limited to key prefixes, so it can use neither methods nor files",
+            ));
+        }
+        Ok(self.app.node.guest(self.token.id(), self.token.is_operator, self.addr))
+    }
+
+    /// Returns the access to calls and uploads.
+    pub(crate) fn guest(&self) -> Result<Guest, ApiError> {
+        self.check_writable()?;
+        if self.has_idempotency_key() {
+            return Err(ApiError::invalid(
+                "the cluster cannot make a call or an upload exactly-once: remove Idempotency-Key",
+            ));
+        }
+        self.reading_guest()
+    }
+
+    fn check_writable(&self) -> Result<(), ApiError> {
+        match self.token.is_read_only {
+            true => Err(ApiError::denied("this token can only read")),
+            false => Ok(()),
+        }
+    }
+
+    fn check_keys(&self, keys: &[KeyRange]) -> Result<(), ApiError> {
+        if self.app.tokens.is_of_file(&self.token) {
+            return Err(ApiError::denied(
+                "the store needs a token of a cluster, from `octopii http-token create`",
+            ));
+        }
+        if !keys.iter().all(|keys| covers(&self.token, keys)) {
+            return Err(ApiError::denied(
+                "the request names keys outside the prefixes of this token: /v1/token lists them",
+            ));
+        }
+        Ok(())
+    }
+}
