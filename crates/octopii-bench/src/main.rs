@@ -110,6 +110,8 @@ enum Layer {
     Fleet,
     /// Writes and reads of three processes, compared with etcd, which it installs; not measured by default
     Etcd,
+    /// Puts through the JSON gateway, compared with etcd, and the memory for an upload of `--mib`; not measured by default
+    Gateway,
     /// Idle leases and a contended lock for five times `--seconds`, compared with etcd; not measured by default
     Leases,
     /// A store that grows to `--millions` of keys and restarts; not measured by default
@@ -152,6 +154,7 @@ fn main() -> Outcome<()> {
             Layer::Large => large::measure(dir, args.gib)?,
             Layer::Trees => trees::measure(dir, rounds)?,
             Layer::Etcd => store::compare(dir, rounds, time)?,
+            Layer::Gateway => store::gateway::measure(dir, rounds, time, args.mib)?,
             Layer::Leases => store::leases::compare(dir, args.leases, args.rivals, 5 * time)?,
             Layer::Growth => store::grow(dir, args.millions)?,
             Layer::Join => store::join(dir, args.millions)?,

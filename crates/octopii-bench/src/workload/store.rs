@@ -1,6 +1,7 @@
 //! The key-value store in three processes, beside etcd. All clients share one connection to the leader.
 
 mod etcd;
+pub(crate) mod gateway;
 pub(crate) mod leases;
 mod load;
 mod nodes;

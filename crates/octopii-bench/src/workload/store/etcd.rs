@@ -17,7 +17,7 @@ use crate::hosts::{Daemon, output};
 
 /// A connection to the leader.
 #[derive(Clone)]
-pub(super) struct Etcd(h2::client::SendRequest<Bytes>);
+pub(super) struct Etcd(h2::client::SendRequest<Bytes>, SocketAddr);
 
 pub(super) async fn start(dir: &Path) -> Outcome<(Etcd, Vec<Daemon>)> {
     if output(Command::new("sh").args(["-c", "command -v etcd && command -v etcdctl"])).is_err() {
@@ -27,15 +27,15 @@ pub(super) async fn start(dir: &Path) -> Outcome<(Etcd, Vec<Daemon>)> {
     let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
     std::fs::write(dir.join("cert"), own.cert.pem())?;
     std::fs::write(dir.join("key"), own.signing_key.serialize_pem())?;
-    let sockets = (0..6).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
+    let sockets = (0..9).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
     let free: Vec<SocketAddr> =
         sockets.into_iter().map(|socket| socket.local_addr()).collect::<Result<_, _>>()?;
     let members = [0, 1, 2].map(|n| format!("etcd{n}=https://{}", free[3 + n])).join(",");
     let start = |n: usize| {
-        let (client, peer) = (free[n], free[3 + n]);
+        let (client, peer, plain) = (free[n], free[3 + n], free[6 + n]);
         let args = format!(
             "--name etcd{n} --initial-cluster {members} --quota-backend-bytes 8589934592 \
-             --listen-client-urls https://{client} --advertise-client-urls https://{client} \
+             --listen-client-urls https://{client},http://{plain} --advertise-client-urls https://{client} \
              --listen-peer-urls https://{peer} --initial-advertise-peer-urls https://{peer} \
              --client-cert-auth --trusted-ca-file cert --cert-file cert --key-file key \
              --peer-client-cert-auth --peer-trusted-ca-file cert --peer-cert-file cert --peer-key-file key"
@@ -51,6 +51,8 @@ pub(super) async fn start(dir: &Path) -> Outcome<(Etcd, Vec<Daemon>)> {
     };
     let leader = *free[..3].iter().find(leads).ok_or("etcd has no leader")?;
 
+    let plain = free[6 + free.iter().take_while(|addr| **addr != leader).count()];
+
     let mut roots = rustls::RootCertStore::empty();
     roots.add(own.cert.der().clone())?;
     let key = PrivateKeyDer::try_from(own.signing_key.serialize_der())?;
@@ -64,10 +66,15 @@ pub(super) async fn start(dir: &Path) -> Outcome<(Etcd, Vec<Daemon>)> {
     let (requests, connection) =
         h2::client::Builder::new().initial_connection_window_size(16 << 20).handshake(stream).await?;
     tokio::spawn(connection);
-    Ok((Etcd(requests), processes))
+    Ok((Etcd(requests, plain), processes))
 }
 
 impl Etcd {
+    /// Returns the address at which the leader serves clients without TLS.
+    pub(super) fn plain_addr(&self) -> SocketAddr {
+        self.1
+    }
+
     /// Calls a method with these bytes as the first fields of its request. Each has less than 16 KiB.
     async fn call(&self, uri: &'static str, fields: &[&[u8]]) -> Outcome<()> {
         let fields = fields.iter().zip(1..).map(|(field, number)| bytes_field(number, field));

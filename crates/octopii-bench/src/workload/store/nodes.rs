@@ -17,6 +17,8 @@ use crate::process::octopii_command;
 pub(super) struct Nodes {
     pub(super) processes: Vec<Daemon>,
     pub(super) addresses: Vec<SocketAddr>,
+    /// Addresses of the HTTP ports, for the nodes that have one.
+    http: Vec<SocketAddr>,
     authority: ClusterAuthority,
     runtime: OctopiiRuntime,
     dir: tempfile::TempDir,
@@ -24,6 +26,15 @@ pub(super) struct Nodes {
 
 impl Nodes {
     pub(super) fn start(runtime: &OctopiiRuntime, parent: &Path, count: usize) -> Outcome<Self> {
+        Self::start_with_http(runtime, parent, count, Vec::new())
+    }
+
+    pub(super) fn start_with_http(
+        runtime: &OctopiiRuntime,
+        parent: &Path,
+        count: usize,
+        http: Vec<SocketAddr>,
+    ) -> Outcome<Self> {
         let sockets = (0..=count).map(|_| UdpSocket::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
         let addresses = sockets.into_iter().map(|socket| socket.local_addr()).collect::<Result<_, _>>()?;
         let (authority, dir) = (ClusterAuthority::generate()?, tempfile::tempdir_in(parent)?);
@@ -34,7 +45,8 @@ impl Nodes {
                 authority.issue(id)?.to_pem().as_bytes(),
             )?;
         }
-        let mut nodes = Self { processes: Vec::new(), addresses, authority, runtime: runtime.clone(), dir };
+        let mut nodes =
+            Self { processes: Vec::new(), addresses, http, authority, runtime: runtime.clone(), dir };
         (0..count).try_for_each(|id| nodes.start_node(id))?;
         Ok(nodes)
     }
@@ -44,6 +56,7 @@ impl Nodes {
         command.args(
             format!("node --data-dir {id} --identity {id}.pem --bind {}", self.addresses[id]).split(' '),
         );
+        command.args(self.http.get(id).map(|addr| format!("--http={addr}")));
         if members.contains(&id) {
             command.args(members.map(|n| format!("--member={n}={}", self.addresses[n])));
         }
