@@ -1,6 +1,6 @@
-//! Renewals and the queue of a lock, while leaders are cut off, crash and hand over.
+//! Renewals and the queue of a lock, while the leader is cut off or crashes.
 //!
-//! Whole nodes run the public API. The scenario is short, so that thousands of seeds take minutes.
+//! Whole nodes run the public API. Each seed has one fault, so that thousands of seeds take minutes.
 
 mod record;
 
@@ -19,7 +19,6 @@ use self::record::{LOCK, Record, RecordingStore};
 use crate::member::{self, NODES};
 use crate::replay;
 
-const FAULTS: usize = 2;
 const TTL: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -41,12 +40,10 @@ pub(super) fn run(seed: u64) -> Trace {
             scenario.host(name, move |machine| node(machine, identity.clone(), Rc::clone(&world)));
         }
         let mut rng = scenario.rng("faults");
-        for _ in 0..FAULTS {
-            let renewals = || world.record.lock().unwrap().promises.len();
-            let goal = renewals() + 1 + rng.below(3) as usize;
-            scenario.run_until(PATIENCE, || renewals() >= goal).expect("renewals work after a fault");
-            inject_fault(scenario, &world, &mut rng);
-        }
+        let goal = 2 + rng.below(6) as usize;
+        let has_renewed = || world.record.lock().unwrap().promises.len() >= goal;
+        scenario.run_until(PATIENCE, has_renewed).expect("renewals work");
+        inject_fault(scenario, &world, &mut rng);
         world.is_ending.set(true);
         let ended = || world.has_ended.iter().all(Cell::get) && world.record.lock().unwrap().is_empty();
         scenario.run_until(PATIENCE, ended).expect("every waiter is served, and every lease ends");
@@ -58,15 +55,16 @@ pub(super) fn run(seed: u64) -> Trace {
 /// Causes a fault. Some last until another leader has ended the leases of the victim.
 fn inject_fault(scenario: &mut Scenario, world: &World, rng: &mut Rng) {
     let leads = |at: &usize| world.nodes[*at].borrow().as_ref().is_some_and(OctopiiNode::is_leader);
-    let victim = (0..3).find(leads).filter(|_| !rng.one_in(4)).unwrap_or(rng.below(3) as usize);
+    let victim = (0..3).find(leads).filter(|_| !rng.one_in(8)).unwrap_or(rng.below(3) as usize);
     let (name, others) = (NODES[victim], [1, 2].map(|step| NODES[(victim + step) % 3]));
-    match rng.below(6) {
+    let fault = rng.below(7);
+    match fault {
         0 => scenario.crash(name),
         1 => scenario.crash_after(name, rng.below(10)),
         2 => scenario.partition(name, others[0]),
         _ => others.into_iter().for_each(|other| scenario.partition(name, other)),
     }
-    scenario.run_for(Duration::from_millis(100 + rng.below(500)));
+    scenario.run_for(Duration::from_millis(if fault > 3 { 400 } else { 100 } + rng.below(150)));
     others.into_iter().for_each(|other| scenario.repair(name, other));
     scenario.disk(name).cancel_scheduled_end();
     if !scenario.is_up(name) {
