@@ -3,7 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod command;
 mod guard;
-mod keys;
+pub(crate) mod keys;
 mod leases;
 mod locks;
 pub(crate) mod machine;

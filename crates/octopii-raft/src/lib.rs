@@ -34,6 +34,8 @@ mod stats;
 mod store;
 pub mod testing;
 mod version;
+#[doc(hidden)]
+pub mod watch;
 
 #[doc(hidden)]
 pub use compat::*;

@@ -1,6 +1,7 @@
 //! Client of a cluster. It is not a member and stores nothing.
 
 mod failover;
+mod feed;
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use octopii_raft::watch::Feed;
 use octopii_raft::{HttpToken, KeyRange, KvReply, Proposer};
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Status, StreamKind};
 use octopii_transport::{
@@ -79,6 +81,7 @@ pub struct Client {
     /// Each receiver delays [`close`](Self::close).
     closing: watch::Sender<()>,
     is_closed: Arc<AtomicBool>,
+    feed: Arc<Feed>,
 }
 
 impl Client {
@@ -92,7 +95,8 @@ impl Client {
         Self::with_settings(runtime, identity, nodes, timeout, &Settings::default())
     }
 
-    /// Creates a client like [`new`](Self::new), with [`Settings::client`] and [`Settings::endpoint`].
+    /// Creates a client like [`new`](Self::new), with [`Settings::client`], [`Settings::endpoint`] and
+    /// [`Settings::watches`].
     pub fn with_settings(
         runtime: &OctopiiRuntime,
         identity: &Identity,
@@ -105,9 +109,20 @@ impl Client {
         let options = EndpointOptions { bind: client_bind_address(&nodes), ..EndpointOptions::default() };
         let options = settings.endpoint.apply(options).map_err(BindError::InvalidOption)?;
         let endpoint = Endpoint::bind(runtime.executor(), identity, options)?;
+        Ok(Self::on_endpoint(endpoint, nodes, timeout, settings))
+    }
+
+    /// Creates a client on an endpoint of the simulator.
+    #[doc(hidden)]
+    pub fn on_endpoint(
+        endpoint: Endpoint,
+        nodes: Vec<Address>,
+        timeout: Duration,
+        settings: &Settings,
+    ) -> Self {
         let rpc = RpcClient::with_options(&endpoint, StreamKind::Rpc, settings.client.clone());
         let proposer = Proposer::new(rand::random());
-        Ok(Self {
+        Self {
             endpoint,
             rpc,
             nodes,
@@ -117,7 +132,8 @@ impl Client {
             renewals: Arc::default(),
             closing: watch::Sender::new(()),
             is_closed: Arc::default(),
-        })
+            feed: Arc::new(Feed::new(settings.watches.buffer)),
+        }
     }
 
     /// Proposes a command to the replicated state machine and returns its reply.

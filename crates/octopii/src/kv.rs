@@ -25,6 +25,7 @@ mod transaction;
 mod watch;
 
 use bytes::Bytes;
+pub use octopii_raft::watch::WatchStats;
 pub use octopii_raft::{Condition, KeyRange, KvChange, KvEntry, KvEvent, Operation, TokenRefusal};
 use octopii_raft::{KvCommand, KvQuery, KvReply, KvResponse, Role};
 use octopii_rpc::{Code, Status};
@@ -36,6 +37,7 @@ pub use self::list::List;
 pub use self::lock::Lock;
 pub use self::transaction::{Committed, Transaction};
 pub use self::watch::{KeyWatch, WatchError, WatchRequest};
+pub use crate::config::WatchSettings;
 use crate::service::nested_query_status;
 use crate::{Client, OctopiiNode};
 

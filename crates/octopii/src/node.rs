@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_raft::watch::{Feed, Publisher};
 use octopii_raft::{BootstrapError, Consensus, ConsensusError, PeerProgress, Status as ConsensusStatus};
 use octopii_rpc::{Client as RpcClient, Messenger, Server};
 use octopii_transfer::Transfer as TransferService;
@@ -54,6 +55,9 @@ pub(crate) struct Parts {
     joined: watch::Receiver<Option<Result<(), BootstrapError>>>,
     pub(crate) server: Server,
     pub(crate) shares: Arc<ShareServer>,
+    /// For the watches of this node's own handles.
+    pub(crate) feed: Feed,
+    pub(crate) publisher: Option<Publisher>,
     consensus: Option<Consensus>,
     pub(crate) messenger: Messenger,
     pub(crate) rpc: RpcClient,
@@ -265,6 +269,8 @@ impl OctopiiNode {
     /// Their methods then fail. Idempotent. Takes a few seconds only if calls or transfers are in progress.
     pub async fn shutdown(&self) {
         self.parts.joining.abort();
+        // The streams of watches never end by themselves.
+        self.parts.publisher.iter().for_each(Publisher::close);
         let cut_off = self.parts.server.drain(self.parts.config.rpc.drain_timeout).await;
         if cut_off > 0 {
             tracing::info!("{cut_off} calls did not end in time and are interrupted");

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use octopii_raft::watch::Publisher;
 use octopii_raft::{Consensus, ConsensusError, Role};
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Context, Router, Status};
 use octopii_transport::{Address, Connection, Endpoint, NodeId, PeerRole};
@@ -114,7 +115,8 @@ pub enum MembershipChange {
     AddCaller,
 }
 
-pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, consensus: Option<&Consensus>) {
+pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, publisher: Option<&Publisher>) {
+    let consensus = publisher.map(Publisher::consensus);
     let (node_id, addr) = (endpoint.node_id(), endpoint.local_addr());
     let for_status = consensus.cloned();
     router.register(STATUS, move |_: Context, (): ()| {
@@ -131,9 +133,9 @@ pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, consensus: Opti
         )
         .describe_response::<NodeStatus>(STATUS)
         .describe(ECHO, "(bytes) -> bytes", "Returns the request.", true);
-    let Some(consensus) = consensus.cloned() else { return };
+    let Some((consensus, publisher)) = consensus.cloned().zip(publisher) else { return };
     renewals::register(router, &consensus);
-    streams::register(router, &consensus);
+    streams::register(router, publisher);
     let proposing = consensus.clone();
     router.register_raw(PROPOSE, move |_: Context, command: Bytes| {
         let consensus = proposing.clone();

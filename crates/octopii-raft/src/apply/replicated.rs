@@ -39,7 +39,14 @@ pub(super) fn catch_panic<T>(f: impl FnOnce() -> T) -> io::Result<T> {
 
 impl ReplicatedState {
     /// Applies an entry and returns the outcomes of its commands. After an error, the state is undefined.
-    pub(super) fn apply(&mut self, entry: &Entry, history_bytes: u64) -> io::Result<Vec<Outcome>> {
+    ///
+    /// `recorded` gets the revision and the events after the history was extended.
+    pub(super) fn apply(
+        &mut self,
+        entry: &Entry,
+        history_bytes: u64,
+        recorded: impl FnOnce(u64, &[u8]) -> io::Result<()>,
+    ) -> io::Result<Vec<Outcome>> {
         let (mut outcomes, mut events) = (Vec::new(), Vec::new());
         match &entry.payload {
             EntryPayload::Blank => {}
@@ -63,6 +70,7 @@ impl ReplicatedState {
                     state
                         .extend_history(&events, history_bytes)
                         .map_err(|e| io::Error::other(MachineError::Io(e)))?;
+                    recorded(self.header.revision, &events)?;
                 }
             }
             EntryPayload::Normal(Commands::Legacy(command)) => {

@@ -52,9 +52,19 @@ pub(crate) struct SharedMachine {
     pub(crate) disk_machine: Option<Arc<dyn DiskStateMachine>>,
     pub(crate) room: Room,
     pub(crate) typed: Option<Arc<dyn TypedMachine>>,
-    history_bytes: u64,
+    pub(crate) history_bytes: u64,
+    observers: Mutex<Vec<Arc<dyn Observer>>>,
     /// Whether the last attempt to write a snapshot failed. Limits the warnings to one per series of failures.
     pub(super) has_failed: AtomicBool,
+}
+
+/// Follows the history of a state machine on disk. All commands wait for its methods.
+pub(crate) trait Observer: Send + Sync {
+    /// Receives the events of the commands up to `revision`, as a record of the history.
+    fn applied(&self, revision: u64, events: &[u8]) -> io::Result<()>;
+
+    /// Receives the revision after every change of the state. A snapshot raises it without any events.
+    fn reached(&self, revision: u64);
 }
 
 /// A state machine with its storage.
@@ -123,6 +133,7 @@ impl SharedMachine {
             growth: Mutex::new(LogGrowth::after(applied.index, 0)),
             applied: watch::Sender::new(applied),
             history_bytes,
+            observers: Mutex::default(),
             snapshot_written: Notify::new(),
             blocking_steps: AtomicU32::new(STEPS_AFTER_SLOW),
             has_failed: AtomicBool::new(false),
@@ -158,6 +169,12 @@ impl SharedMachine {
         self.disk_machine.as_ref().is_some_and(|machine| machine.is_reserved(command))
     }
 
+    pub(crate) fn observe(&self, observer: Arc<dyn Observer>) {
+        let mut observers = lock(&self.observers);
+        observer.reached(self.applied.borrow().revision);
+        observers.push(observer);
+    }
+
     pub(crate) fn growth(&self) -> MutexGuard<'_, LogGrowth> {
         lock(&self.growth)
     }
@@ -173,7 +190,9 @@ impl SharedMachine {
             if let EntryPayload::Normal(commands) = &entry.payload {
                 self.growth().applied(commands.as_slice());
             }
-            state.apply(entry, self.history_bytes)
+            state.apply(entry, self.history_bytes, |revision, events| {
+                lock(&self.observers).iter().try_for_each(|observer| observer.applied(revision, events))
+            })
         })
     }
 
@@ -247,6 +266,7 @@ impl SharedMachine {
             Ok(_) => {
                 *lock(&self.version) = Arc::clone(&state.header.version);
                 self.applied.send_modify(|applied| *applied = Applied::of(state));
+                lock(&self.observers).iter().for_each(|observer| observer.reached(state.header.revision));
             }
             Err(error) => *locked = Err(error.to_string()),
         }

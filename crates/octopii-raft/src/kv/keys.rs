@@ -15,7 +15,7 @@ use crate::store::damaged;
 use crate::store::disk_machine::MachineError;
 use crate::store::state::{StateView, StateWriter, check_key};
 
-pub(super) const KEY_LIMIT: usize = 65_000;
+pub(crate) const KEY_LIMIT: usize = 65_000;
 
 /// Size after which a page of entries or changes ends, in bytes.
 pub(super) const PAGE: usize = 1 << 20;
@@ -121,18 +121,29 @@ pub(super) fn removed<'a>(state: &'a StateWriter<'_>) -> impl Iterator<Item = &'
     })
 }
 
-/// Returns the changes of `keys` in one page of the history, from the revision `from` on.
-pub(super) fn changes(state: &StateView, keys: &KeyRange, from: u64) -> io::Result<KvResponse> {
+/// Returns the key of an event, and its new value.
+pub(crate) fn split_event(mut event: &[u8]) -> io::Result<(&[u8], Option<&[u8]>)> {
+    let key_len = usize::from(event.try_get_u16_le()?);
+    let (key, rest) = event.split_at_checked(key_len).ok_or_else(|| damaged("an event is too short"))?;
+    Ok((key, rest.get(1..)))
+}
+
+/// Returns the changes of `keys` in about `max_bytes` of the history, from the revision `from` on.
+pub(crate) fn changes(
+    state: &StateView,
+    keys: &KeyRange,
+    from: u64,
+    max_bytes: usize,
+) -> io::Result<KvResponse> {
     let first = state.history_start()?;
     if from < first {
         return Ok(KvResponse::Compacted { first });
     }
     let mut changes: Vec<KvChange> = Vec::new();
-    let next = state.read_history(from, PAGE, |revision, mut event| {
-        let key_len = usize::from(event.try_get_u16_le()?);
-        let (key, rest) = event.split_at_checked(key_len).ok_or_else(|| damaged("an event is too short"))?;
+    let next = state.read_history(from, max_bytes, |revision, event| {
+        let (key, value) = split_event(event)?;
         if keys.contains(key) {
-            let event = KvEvent { key: key.to_vec(), value: rest.get(1..).map(<[u8]>::to_vec) };
+            let event = KvEvent { key: key.to_vec(), value: value.map(<[u8]>::to_vec) };
             match changes.last_mut() {
                 Some(last) if last.revision == revision => last.events.push(event),
                 _ => changes.push(KvChange { revision, events: vec![event] }),

@@ -132,7 +132,7 @@ pub enum Operation {
 }
 
 /// A range of keys. A text converts to all keys with this prefix.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KeyRange {
     /// First key of the range.
     #[serde(with = "serde_bytes")]

@@ -56,7 +56,10 @@ impl Consensus {
             }
             let keys = keys.clone();
             let reading = machine.read(move |state| {
-                Ok(KvReply { revision: state.revision(), response: keys::changes(state, &keys, from)? })
+                Ok(KvReply {
+                    revision: state.revision(),
+                    response: keys::changes(state, &keys, from, keys::PAGE)?,
+                })
             });
             let reply = reading.await?;
             match &reply.response {

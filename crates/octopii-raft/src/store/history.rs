@@ -22,6 +22,12 @@ struct Bounds {
     bytes: u64,
 }
 
+/// Takes the first event from a record, and returns it with its revision.
+pub(crate) fn next_event<'a>(record: &mut &'a [u8]) -> io::Result<(u64, &'a [u8])> {
+    let (revision, len) = (record.try_get_u64_le()?, record.try_get_u32_le()? as usize);
+    Ok((revision, record.split_off(..len).ok_or_else(|| damaged("an event is too short"))?))
+}
+
 impl StateView {
     /// Returns the revision from which the history is complete.
     pub(crate) fn history_start(&self) -> io::Result<u64> {
@@ -40,8 +46,8 @@ impl StateView {
         for record in self.by_revision(Space::History, from) {
             let mut rest = &record?.1[..];
             while !rest.is_empty() {
-                let (revision, len) = (rest.try_get_u64_le()?, rest.try_get_u32_le()? as usize);
-                let event = rest.split_off(..len).ok_or_else(|| damaged("an event is too short"))?;
+                let (revision, event) = next_event(&mut rest)?;
+                let len = event.len();
                 if bytes >= max_bytes && revision != previous {
                     return Ok(revision);
                 }

@@ -153,6 +153,9 @@ keys! { |draft, value|
     settings.wal.max_pending_bytes = Some(value.size(1 << 20..=1 << 40)?);
     settings.wal.max_entry = Some(value.size(32 << 20..=64 << 20)?);
 
+    settings.watches.max = value.number(COUNT)?;
+    settings.watches.buffer = value.size(..=1 << 30)?;
+
     config.rpc.concurrent_calls = value.number(COUNT)?;
     config.rpc.concurrent_calls_per_peer = value.number(COUNT)?;
     config.rpc.max_request = value.size(MESSAGE)?;

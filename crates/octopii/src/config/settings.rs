@@ -44,6 +44,26 @@ pub struct Settings {
     pub wal: WalSettings,
     /// The HTTP port. The node does not open it: give these settings to the crate `octopii-http`.
     pub http: HttpSettings,
+    /// Limits of the watches of the key-value store.
+    pub watches: WatchSettings,
+}
+
+/// Limits of the watches of the key-value store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WatchSettings {
+    /// Maximum number of watches that a node serves, for all clients together. It refuses further ones. Watches of
+    /// one client for the same keys count once. Each KiB in the bounds of a range counts as one more. Default: 250,000.
+    pub max: usize,
+    /// Bytes of changes that can wait for the reader of a watch. Beyond that, the watch drops them, and reads them from
+    /// the history of a node later. Default: 64 KiB.
+    pub buffer: usize,
+}
+
+impl Default for WatchSettings {
+    fn default() -> Self {
+        Self { max: 250_000, buffer: 64 << 10 }
+    }
 }
 
 /// Settings of the HTTP port, for the crate `octopii-http`.

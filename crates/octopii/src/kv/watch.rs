@@ -1,45 +1,53 @@
 //! Changes of keys, in order and without gaps.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{Stream, StreamExt};
-use octopii_raft::{KeyRange, KvChange, KvResponse};
+use futures_util::{Stream, StreamExt, TryStreamExt};
+use octopii_raft::watch::{Delivery, End, Publisher, Request, Source, Subscriber, Update, WatchStats};
+use octopii_raft::{KeyRange, KvChange, KvReply, KvResponse};
 use octopii_rpc::{Code, Status};
 
 use super::{Kv, Store, other_machine};
+use crate::OctopiiNode;
 use crate::service::nested_query_status;
 use crate::service::streams::WATCH_WAIT;
 
 /// Pause after a request that no node has answered.
 const PAUSE: Duration = Duration::from_millis(200);
 
+/// Pause before a running watch asks a full node again.
+const PAUSE_WHEN_FULL: Duration = Duration::from_secs(1);
+
 impl Kv {
     /// Watches the keys with a prefix, or in a [`KeyRange`]. The watch begins with the next change, unless
     /// [`from`](WatchRequest::from) names a revision.
+    ///
+    /// The node pushes the changes, and an idle watch costs only memory. At the limit of the node
+    /// ([`WatchSettings::max`](super::WatchSettings::max)), the first item is [`WatchError::Refused`].
     pub fn watch(&self, keys: impl Into<KeyRange>) -> WatchRequest {
         WatchRequest { kv: self.clone(), keys: keys.into(), from: None }
     }
 
-    /// Returns the next changes, perhaps none, and the revision to continue with.
-    async fn changes(&self, keys: &KeyRange, from: u64) -> Result<(Vec<KvChange>, u64), WatchError> {
-        let reply = match &self.store {
-            Store::Node(node) => node
-                .consensus()
-                .map_err(nested_query_status)?
-                .watch_keys(keys, from, WATCH_WAIT)
-                .await
-                .map_err(nested_query_status)?,
-            Store::Remote(client) => client.watch_keys(keys, from).await?,
-        };
-        match reply.response {
-            KvResponse::Changes { changes, next } => Ok((changes, next)),
-            KvResponse::Compacted { first } => Err(WatchError::Compacted { first }),
-            _ => Err(other_machine().into()),
+    async fn poll_changes(&self, keys: &KeyRange, from: u64) -> Result<KvReply, Status> {
+        match &self.store {
+            Store::Node(node) => {
+                let consensus = node.consensus().map_err(nested_query_status)?;
+                consensus.watch_keys(keys, from, WATCH_WAIT).await.map_err(nested_query_status)
+            }
+            Store::Remote(client) => client.watch_keys(keys, from).await,
         }
+    }
+}
+
+impl OctopiiNode {
+    /// Returns the number of watches that this node serves, and of those that it has refused. Sends no requests.
+    pub fn watch_stats(&self) -> WatchStats {
+        self.parts.publisher.as_ref().map(Publisher::stats).unwrap_or_default()
     }
 }
 
@@ -63,24 +71,122 @@ impl IntoFuture for WatchRequest {
     type Output = Result<KeyWatch, Status>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
-    fn into_future(mut self) -> Self::IntoFuture {
+    fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            if self.from.is_none() {
-                self.from = Some(self.kv.revision().await? + 1);
-            }
-            let pages = stream::unfold(self, |watch| async move {
-                let (page, from) = match watch.kv.changes(&watch.keys, watch.from?).await {
-                    Ok((changes, next)) => (changes.into_iter().map(Ok).collect(), Some(next)),
-                    Err(error @ WatchError::Interrupted(_)) => {
-                        watch.kv.executor().sleep(PAUSE).await;
-                        (vec![Err(error)], watch.from)
-                    }
+            let from = match self.from {
+                Some(from) => from,
+                None => self.kv.revision().await? + 1,
+            };
+            let mut cursor =
+                Cursor { kv: self.kv, keys: self.keys, from, subscriber: None, has_started: false };
+            cursor.subscribe();
+            let pages = stream::unfold(Some(cursor), |cursor| async move {
+                let mut cursor = cursor?;
+                Some(match cursor.next().await {
+                    Ok(changes) => (changes.into_iter().map(Ok).collect(), Some(cursor)),
+                    Err(error @ WatchError::Interrupted(_)) => (vec![Err(error)], Some(cursor)),
                     Err(error) => (vec![Err(error)], None),
-                };
-                Some((stream::iter(page), Self { from, ..watch }))
+                })
             });
-            Ok(KeyWatch(pages.flatten().fuse().boxed()))
+            let changes = pages.flat_map(stream::iter).map_ok(Arc::unwrap_or_clone);
+            Ok(KeyWatch(changes.fuse().boxed()))
         })
+    }
+}
+
+/// Position of a running watch.
+struct Cursor {
+    kv: Kv,
+    keys: KeyRange,
+    /// Next revision to poll for. A subscriber has its own position.
+    from: u64,
+    /// `None` while the watch polls.
+    subscriber: Option<Subscriber>,
+    /// Whether a node has served this watch before. A full node then only interrupts it.
+    has_started: bool,
+}
+
+impl Cursor {
+    fn subscribe(&mut self) {
+        self.subscriber = match &self.kv.store {
+            Store::Node(node) => node.parts.publisher.as_ref().and_then(|publisher| {
+                node.parts.feed.subscribe(
+                    node.executor(),
+                    || OwnNode(publisher.clone()),
+                    &self.keys,
+                    self.from,
+                )
+            }),
+            Store::Remote(client) => client.subscribe(&self.keys, self.from),
+        };
+    }
+
+    /// Waits for the next changes. The result can be empty.
+    async fn next(&mut self) -> Result<Vec<Arc<KvChange>>, WatchError> {
+        let Some(subscriber) = &mut self.subscriber else {
+            // Most watches never poll, so they do not keep the memory of that future.
+            return Box::pin(self.poll()).await;
+        };
+        match subscriber.next().await {
+            Delivery::Changes(changes) => return Ok(changes),
+            Delivery::Interrupted(status) => return Err(WatchError::Interrupted(status)),
+            Delivery::Ended(End::Compacted { first }) => return Err(WatchError::Compacted { first }),
+            Delivery::Ended(End::Poll { from }) => (self.from, self.subscriber) = (from, None),
+            Delivery::Ended(End::Refused { from, was_accepted, status }) => {
+                if !was_accepted && !self.has_started {
+                    return Err(WatchError::Refused(status));
+                }
+                Box::pin(self.kv.executor().sleep(PAUSE_WHEN_FULL)).await;
+                (self.from, self.has_started) = (from, true);
+                self.subscribe();
+                return Err(WatchError::Interrupted(status));
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Reads one page of the history. After the last one, lets the node push the further changes.
+    async fn poll(&mut self) -> Result<Vec<Arc<KvChange>>, WatchError> {
+        match self.kv.poll_changes(&self.keys, self.from).await.map_err(WatchError::from) {
+            Ok(KvReply { revision, response: KvResponse::Changes { changes, next } }) => {
+                (self.from, self.has_started) = (next, true);
+                if next > revision {
+                    self.subscribe();
+                }
+                Ok(changes.into_iter().map(Arc::new).collect())
+            }
+            Ok(KvReply { response: KvResponse::Compacted { first }, .. }) => {
+                Err(WatchError::Compacted { first })
+            }
+            Ok(_) => Err(other_machine().into()),
+            Err(error @ WatchError::Interrupted(_)) => {
+                self.kv.executor().sleep(PAUSE).await;
+                Err(error)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Serves the watches of a node's own handles, without the network.
+struct OwnNode(Publisher);
+
+impl Source for OwnNode {
+    type Node = ();
+
+    async fn find(&self, needs_quorum: bool) -> Result<(), Status> {
+        if needs_quorum {
+            self.0.consensus().current_revision().await.map_err(nested_query_status)?;
+        }
+        Ok(())
+    }
+
+    fn open(
+        &self,
+        (): &(),
+        requests: BoxStream<'static, Request>,
+    ) -> BoxStream<'static, Result<Update, Status>> {
+        self.0.serve(requests.map(Ok).boxed())
     }
 }
 
@@ -115,10 +221,11 @@ pub enum WatchError {
         /// First revision from which a watch can begin.
         first: u64,
     },
-    /// No node with a quorum has answered. If you read on, the watch continues without a gap.
+    /// No node with a quorum has answered, or the next node is at its limit of watches. If you read on,
+    /// the watch continues without a gap.
     #[error("the watch is interrupted: {}", .0.message)]
     Interrupted(Status),
-    /// The cluster refuses the watch. It has ended.
+    /// The cluster refuses the watch. It has ended. [`Code::ResourceExhausted`] means that the node is at its limit.
     #[error(transparent)]
     Refused(Status),
 }

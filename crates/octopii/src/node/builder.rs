@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use octopii_raft::watch::{Feed, Publisher};
 use octopii_raft::{
     AnyStateMachine, BootstrapError, Consensus, ConsensusOptions, DiskStateMachine, KvStore, StateMachine,
     adopt_backup,
@@ -357,7 +358,8 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
             IdentityLocation::DataDir(data_dir.path.join("identity.pem"))
         }
     };
-    service::register(&mut router, &endpoint, consensus.as_ref());
+    let publisher = consensus.as_ref().map(|consensus| Publisher::new(consensus, settings.watches.max));
+    service::register(&mut router, &endpoint, publisher.as_ref());
     http_tokens::register(&mut router, consensus.as_ref());
     revocation::register(&mut router, &endpoint, issuer.as_ref());
     issuing::register(&mut router, &endpoint, consensus.as_ref(), issuer.as_ref());
@@ -400,6 +402,8 @@ async fn start(builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiN
         joined,
         server,
         shares,
+        feed: Feed::new(settings.watches.buffer),
+        publisher,
         consensus,
         messenger,
         rpc,

@@ -7,15 +7,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
-use octopii_raft::{Consensus, ConsensusError, KeyRange};
-use octopii_rpc::{Code, Context, Router, Status};
+use octopii_raft::watch::{Publisher, Request};
+use octopii_raft::{ConsensusError, KeyRange};
+use octopii_rpc::{Code, Context, Requests, Router, Status};
 use serde::{Deserialize, Serialize};
 
 use super::{nested_query_status, query_status, require_administrator};
 use crate::service::slots::{Slot, Slots};
 
 pub(crate) const LIST: &str = "octopii.list_keys";
+/// Polls for the changes of one watch.
 pub(crate) const WATCH: &str = "octopii.watch_keys";
+/// Pushes the changes for all watches of a client.
+pub(crate) const FEED: &str = "octopii.watch_feed";
 pub(crate) const BACKUP: &str = "octopii.backup";
 
 /// Time for which a request waits for a change. After 500 ms, a client would also ask the next node.
@@ -31,7 +35,8 @@ pub(crate) enum Part {
 /// A revision, and the parts of a read at this revision.
 pub(crate) type LongRead<E = Status> = (u64, BoxStream<'static, Result<Bytes, E>>);
 
-pub(super) fn register(router: &mut Router, consensus: &Consensus) {
+pub(super) fn register(router: &mut Router, publisher: &Publisher) {
+    let consensus = publisher.consensus();
     let shared = Arc::new((consensus.clone(), Slots::new()));
     let listing = Arc::clone(&shared);
     router.register_server_stream(LIST, move |context: Context, keys: KeyRange| {
@@ -53,6 +58,10 @@ pub(super) fn register(router: &mut Router, consensus: &Consensus) {
     router.register(WATCH, move |_: Context, (keys, from): (KeyRange, u64)| {
         let consensus = consensus.clone();
         async move { consensus.watch_keys(&keys, from, WATCH_WAIT).await.map_err(query_status) }
+    });
+    let publisher = publisher.clone();
+    router.register_bidirectional(FEED, move |_: Context, requests: Requests<Request>| {
+        std::future::ready(Ok(publisher.serve(requests.boxed())))
     });
 }
 

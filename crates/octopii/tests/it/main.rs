@@ -16,6 +16,7 @@ mod fetch;
 mod isolation;
 mod joining;
 mod kv;
+mod kv_watches;
 mod locks;
 mod manual;
 mod metrics;

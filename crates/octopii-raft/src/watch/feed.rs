@@ -1,0 +1,258 @@
+//! The client's side of a feed: one task that keeps a stream open to a node with a quorum.
+
+use std::pin::pin;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::task::Waker;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
+use octopii_rpc::{Code, Status};
+use octopii_transport::Executor;
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+use tokio::time::sleep;
+
+use crate::kv::message::KeyRange;
+use crate::watch::message::{Request, Update};
+use crate::watch::subscriptions::{Delivery, Subscriptions};
+
+/// Time without a change or a confirmation after which the feed looks for a node with a quorum.
+const SILENCE: Duration = Duration::from_millis(500);
+
+/// That time doubles with each node that stays silent, up to this limit. An update on a slow link then arrives.
+const MAX_SILENCE: Duration = Duration::from_secs(8);
+
+/// Pause after a search that no node has answered.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Number of streams in a row that can fail without a change or a confirmation. The watches then poll.
+const MAX_FAILURES: u32 = 3;
+
+/// Time for which the watches poll before the feed tries a stream again.
+const POLLING: Duration = Duration::from_secs(10);
+
+/// The nodes that can serve a feed.
+pub trait Source: Send + Sync + 'static {
+    /// Identifies a node.
+    type Node: PartialEq + Send + Sync;
+
+    /// Returns a node that answers, or one that also reaches a quorum. Fails within a time limit.
+    fn find(&self, needs_quorum: bool) -> impl Future<Output = Result<Self::Node, Status>> + Send;
+
+    /// Sends `requests` to the [`Publisher`](super::Publisher) of a node, and returns its updates.
+    fn open(
+        &self,
+        node: &Self::Node,
+        requests: BoxStream<'static, Request>,
+    ) -> BoxStream<'static, Result<Update, Status>>;
+}
+
+/// The feed of a client. It has a stream only while there are watches. Dropping it ends its task.
+pub struct Feed {
+    shared: Arc<Shared>,
+    task: OnceLock<AbortHandle>,
+}
+
+struct Shared {
+    subscriptions: Mutex<Subscriptions>,
+    has_request: Notify,
+}
+
+impl Feed {
+    /// Creates a feed that queues up to `buffer` bytes for each watch.
+    pub fn new(buffer: usize) -> Self {
+        let shared =
+            Shared { subscriptions: Mutex::new(Subscriptions::new(buffer)), has_request: Notify::new() };
+        Self { shared: Arc::new(shared), task: OnceLock::new() }
+    }
+
+    /// Adds a watch that begins at the revision `from`. Returns `None` if it has to poll for now.
+    ///
+    /// The first call starts the task of the feed, with the result of `source`.
+    pub fn subscribe<S: Source>(
+        &self,
+        executor: &Executor,
+        source: impl FnOnce() -> S,
+        keys: &KeyRange,
+        from: u64,
+    ) -> Option<Subscriber> {
+        self.task.get_or_init(|| {
+            let task =
+                Task { source: source(), shared: Arc::clone(&self.shared), failures: 0, silence: SILENCE };
+            executor.spawn(task.run()).abort_handle()
+        });
+        let id = self.shared.change(|all| all.add_watch(keys, from))?;
+        Some(Subscriber { shared: Arc::clone(&self.shared), id })
+    }
+}
+
+impl Drop for Feed {
+    fn drop(&mut self) {
+        if let Some(task) = self.task.get() {
+            task.abort();
+        }
+    }
+}
+
+impl std::fmt::Debug for Feed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Feed").finish_non_exhaustive()
+    }
+}
+
+/// One watch of a feed. Dropping it removes the watch.
+pub struct Subscriber {
+    shared: Arc<Shared>,
+    id: u64,
+}
+
+impl Subscriber {
+    /// Waits for the next item. Cancel-safe.
+    pub async fn next(&mut self) -> Delivery {
+        std::future::poll_fn(|cx| self.shared.lock().poll_watch(self.id, cx.waker())).await
+    }
+}
+
+impl Drop for Subscriber {
+    fn drop(&mut self) {
+        self.shared.change(|all| all.remove_watch(self.id));
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Subscriptions> {
+        self.subscriptions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the subscriptions, and wakes the tasks that have work afterwards.
+    fn change<T>(&self, change: impl FnOnce(&mut Subscriptions) -> T) -> T {
+        let mut all = self.lock();
+        let (result, ready, has_request) =
+            (change(&mut all), std::mem::take(&mut all.ready), all.has_request());
+        drop(all);
+        ready.into_iter().for_each(Waker::wake);
+        if has_request {
+            self.has_request.notify_one();
+        }
+        result
+    }
+
+    async fn wait_for_request(&self) {
+        while !self.lock().has_request() {
+            self.has_request.notified().await;
+        }
+    }
+}
+
+struct Task<S> {
+    source: S,
+    shared: Arc<Shared>,
+    failures: u32,
+    silence: Duration,
+}
+
+impl<S: Source> Task<S> {
+    async fn run(mut self) {
+        let mut next = None;
+        loop {
+            self.shared.wait_for_request().await;
+            let node = match next.take() {
+                Some(node) => Ok(node),
+                // The history of a node is valid without a quorum.
+                None => self.source.find(false).await,
+            };
+            let outcome = match node {
+                Ok(node) => self.follow(&node).await,
+                Err(status) if status.code == Code::Unavailable => {
+                    self.shared.change(|all| all.set_interruption(Some(&status)));
+                    sleep(PAUSE).await;
+                    continue;
+                }
+                Err(status) => Err(status),
+            };
+            self.shared.change(Subscriptions::restart);
+            match outcome {
+                Ok(node) => next = node,
+                Err(status) => self.after_failure(&status).await,
+            }
+        }
+    }
+
+    /// Delivers the updates of one node. Returns a better node, or `None` if no watch is left.
+    async fn follow(&mut self, node: &S::Node) -> Result<Option<S::Node>, Status> {
+        let requests = stream::unfold(Arc::clone(&self.shared), |shared| async move {
+            shared.wait_for_request().await;
+            let request = shared.lock().next_request();
+            Some((request, shared))
+        });
+        let mut updates = self.source.open(node, requests.boxed());
+        let search = |silence| search(&self.source, &self.shared, node, silence);
+        let mut searching = pin!(search(self.silence));
+        loop {
+            let update = tokio::select! {
+                biased;
+                update = updates.next() => update,
+                better = &mut searching => {
+                    self.silence = if better.is_some() { MAX_SILENCE.min(2 * self.silence) } else { SILENCE };
+                    return Ok(better);
+                }
+            };
+            let update =
+                update.ok_or_else(|| Status::new(Code::Unavailable, "the node has ended the feed"))??;
+            let is_confirmed = update.is_confirmed;
+            if is_confirmed || !update.events.is_empty() {
+                (self.failures, self.silence) = (0, SILENCE);
+                searching.set(search(SILENCE));
+                self.shared.change(|all| all.set_interruption(None));
+            }
+            self.shared.change(|all| all.apply(update));
+            // Until then, the stream stays open for the next watch.
+            if is_confirmed && self.shared.lock().is_empty() {
+                return Ok(None);
+            }
+            // The watches must get their turn, even if the next update is ready.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Lets the watches poll if streams do not work. A lasting error then reaches them through their own requests.
+    async fn after_failure(&mut self, status: &Status) {
+        tracing::debug!("the stream of the watches has ended: {status}");
+        self.failures += 1;
+        // A node of an earlier release lacks the method.
+        if self.failures >= MAX_FAILURES || status.code == Code::Unimplemented {
+            self.shared.change(|all| all.set_polling(true));
+            sleep(POLLING).await;
+            self.shared.change(|all| all.set_polling(false));
+            self.failures = 0;
+        }
+    }
+}
+
+/// Waits while `current` is silent, until another node reaches a quorum or no watch is left.
+async fn search<S: Source>(
+    source: &S,
+    shared: &Shared,
+    current: &S::Node,
+    silence: Duration,
+) -> Option<S::Node> {
+    loop {
+        sleep(silence).await;
+        if shared.lock().is_empty() {
+            return None;
+        }
+        let found = source.find(true).await;
+        shared.change(|all| all.set_interruption(found.as_ref().err()));
+        if let Some(other) = found.ok().filter(|found| found != current) {
+            return Some(other);
+        }
+    }
+}
+
+/// The runtime can end before the watches. Their own requests then report that.
+impl<S> Drop for Task<S> {
+    fn drop(&mut self) {
+        self.shared.change(|all| all.set_polling(true));
+    }
+}

@@ -1,0 +1,65 @@
+//! Connects the watches of a client to a node that pushes their changes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
+use octopii_raft::KeyRange;
+use octopii_raft::watch::{Feed, Request, Source, Subscriber, Update};
+use octopii_rpc::Status;
+use octopii_transport::Address;
+
+use super::failover::RetryRule;
+use super::{Client, LONG_READ_TIMEOUT, no_answer};
+use crate::service::streams::FEED;
+use crate::service::{ECHO, connect_to_member};
+
+impl Client {
+    /// Adds a watch to the feed of this client. Returns `None` if the watch has to poll.
+    pub(crate) fn subscribe(&self, keys: &KeyRange, from: u64) -> Option<Subscriber> {
+        // The task of the feed must not keep the feed alive.
+        let source = || Members(Self { feed: Arc::new(Feed::new(0)), ..self.clone() });
+        self.feed.subscribe(self.executor(), source, keys, from)
+    }
+}
+
+struct Members(Client);
+
+impl Source for Members {
+    type Node = Address;
+
+    async fn find(&self, needs_quorum: bool) -> Result<Address, Status> {
+        let client = &self.0;
+        if needs_quorum {
+            client.find_quorum(client.executor().deadline(client.timeout)).await?;
+        } else {
+            client.ask(ECHO, Bytes::new(), RetryRule::ReadOnly).await?;
+        }
+        Ok(client.in_order().pop_front().expect("a node has answered, so there is one"))
+    }
+
+    fn open(
+        &self,
+        node: &Address,
+        mut requests: BoxStream<'static, Request>,
+    ) -> BoxStream<'static, Result<Update, Status>> {
+        let (client, node) = (self.0.clone(), node.clone());
+        let opening = async move {
+            let connecting =
+                client.executor().timeout(client.timeout, connect_to_member(&client.endpoint, &node));
+            let addr = connecting.await.unwrap_or_else(|| Err(no_answer(&node)))?.remote_addr();
+            let (mut sender, updates) = client.rpc.bidirectional(addr, FEED, LONG_READ_TIMEOUT).await?;
+            let sending = async move {
+                while let Some(request) = requests.next().await
+                    && sender.send(&request).await.is_ok()
+                {}
+                // The node then ends the updates, with the reason.
+                drop(sender);
+                std::future::pending::<()>().await;
+            };
+            Ok::<_, Status>(updates.take_until(sending))
+        };
+        stream::once(opening).try_flatten().boxed()
+    }
+}
