@@ -52,6 +52,9 @@ struct Args {
     /// Number of receivers of a distribution
     #[arg(long, default_value_t = 16)]
     receivers: usize,
+    /// Number of watches for `watches`; the row of the memory has ten times as many
+    #[arg(long, default_value = "10000")]
+    watches: std::num::NonZeroUsize,
     /// Stream window in KiB for the calls beside a transfer; without it, the library's default
     #[arg(long)]
     window: Option<u32>,
@@ -114,6 +117,8 @@ enum Layer {
     Gateway,
     /// Idle leases and a contended lock for five times `--seconds`, compared with etcd; not measured by default
     Leases,
+    /// Writes, events and idle nodes with `--watches`, compared with etcd; not measured by default
+    Watches,
     /// A store that grows to `--millions` of keys and restarts; not measured by default
     Growth,
     /// A new member of a busy store with `--millions` of keys; not measured by default
@@ -156,6 +161,7 @@ fn main() -> Outcome<()> {
             Layer::Etcd => store::compare(dir, rounds, time)?,
             Layer::Gateway => store::gateway::measure(dir, rounds, time, args.mib)?,
             Layer::Leases => store::leases::compare(dir, args.leases, args.rivals, 5 * time)?,
+            Layer::Watches => store::watches::compare(dir, args.watches.get(), rounds, time)?,
             Layer::Growth => store::grow(dir, args.millions)?,
             Layer::Join => store::join(dir, args.millions)?,
             Layer::Overwrite => store::overwrite(dir, rounds, args.keys)?,

@@ -5,6 +5,7 @@ pub(crate) mod gateway;
 pub(crate) mod leases;
 mod load;
 mod nodes;
+pub(crate) mod watches;
 
 use std::path::Path;
 use std::pin::pin;

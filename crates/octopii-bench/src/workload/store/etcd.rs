@@ -1,6 +1,7 @@
 //! Three processes of etcd with mutual TLS, and a minimal gRPC client for them.
 
 mod leases;
+mod watches;
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -17,7 +18,12 @@ use crate::hosts::{Daemon, output};
 
 /// A connection to the leader.
 #[derive(Clone)]
-pub(super) struct Etcd(h2::client::SendRequest<Bytes>, SocketAddr);
+pub(super) struct Etcd {
+    requests: h2::client::SendRequest<Bytes>,
+    leader: SocketAddr,
+    plain: SocketAddr,
+    tls: Arc<rustls::ClientConfig>,
+}
 
 pub(super) async fn start(dir: &Path) -> Outcome<(Etcd, Vec<Daemon>)> {
     if output(Command::new("sh").args(["-c", "command -v etcd && command -v etcdctl"])).is_err() {
@@ -60,19 +66,29 @@ pub(super) async fn start(dir: &Path) -> Outcome<(Etcd, Vec<Daemon>)> {
         .with_root_certificates(roots)
         .with_client_auth_cert(vec![own.cert.der().clone()], key)?;
     tls.alpn_protocols = vec![b"h2".to_vec()];
+    Ok((connect(leader, plain, Arc::new(tls)).await?, processes))
+}
+
+async fn connect(leader: SocketAddr, plain: SocketAddr, tls: Arc<rustls::ClientConfig>) -> Outcome<Etcd> {
     let stream = tokio::net::TcpStream::connect(leader).await?;
     stream.set_nodelay(true)?;
-    let stream = tokio_rustls::TlsConnector::from(Arc::new(tls)).connect(leader.ip().into(), stream).await?;
+    let stream =
+        tokio_rustls::TlsConnector::from(Arc::clone(&tls)).connect(leader.ip().into(), stream).await?;
     let (requests, connection) =
         h2::client::Builder::new().initial_connection_window_size(16 << 20).handshake(stream).await?;
     tokio::spawn(connection);
-    Ok((Etcd(requests, plain), processes))
+    Ok(Etcd { requests, leader, plain, tls })
 }
 
 impl Etcd {
+    /// Opens another connection.
+    pub(super) async fn connect_again(&self) -> Outcome<Self> {
+        connect(self.leader, self.plain, Arc::clone(&self.tls)).await
+    }
+
     /// Returns the address at which the leader serves clients without TLS.
     pub(super) fn plain_addr(&self) -> SocketAddr {
-        self.1
+        self.plain
     }
 
     /// Calls a method with these bytes as the first fields of its request. Each has less than 16 KiB.
@@ -89,7 +105,7 @@ impl Etcd {
 
     async fn open(&self, uri: &'static str) -> Outcome<(h2::client::ResponseFuture, h2::SendStream<Bytes>)> {
         let request = http::Request::post(uri).header("content-type", "application/grpc").body(())?;
-        Ok(self.0.clone().ready().await?.send_request(request, false)?)
+        Ok(self.requests.clone().ready().await?.send_request(request, false)?)
     }
 
     /// Discards the responses of a call, and checks its status.

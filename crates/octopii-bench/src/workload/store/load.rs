@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use octopii::kv::KeyRange;
 use octopii_bench::Outcome;
 use octopii_bench::report::quantile;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
+use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::JoinSet;
 
 pub(super) trait Store: Clone + Send + Sync + 'static {
@@ -23,6 +25,30 @@ impl Store for octopii::Kv {
 
     async fn read(&self, key: &[u8]) -> Outcome<()> {
         Ok(self.get(key).await.map(drop)?)
+    }
+}
+
+pub(super) trait Watched: Store {
+    /// Starts a watch for each key, and waits until the node has them all. Its readers report each event.
+    async fn watch(&self, keys: Vec<String>, events: UnboundedSender<()>) -> Outcome<JoinSet<Outcome<()>>>;
+}
+
+impl Watched for octopii::Kv {
+    async fn watch(&self, keys: Vec<String>, events: UnboundedSender<()>) -> Outcome<JoinSet<Outcome<()>>> {
+        let (revision, mut readers) = (self.put("ready", "").await?, JoinSet::new());
+        for key in keys {
+            let (mut watch, events) =
+                (self.watch(KeyRange::key(key)).from(revision + 1).await?, events.clone());
+            readers.spawn(async move {
+                while watch.next().await.transpose()?.is_some() {
+                    events.send(())?;
+                }
+                Ok(())
+            });
+        }
+        // The node adds the watches of a client in order.
+        self.watch("ready").from(revision).await?.next().await.transpose()?;
+        Ok(readers)
     }
 }
 
