@@ -39,18 +39,19 @@ pub(crate) fn compare(dir: &Path, leases: usize, rivals: usize, time: Duration) 
         drop(nodes);
 
         let (etcd, processes) = etcd::start(dir.path()).await?;
+        let clients = try_join_all((0..CLIENTS).map(|_| etcd.connect_again())).await?;
         // The leases of the rivals have the lowest ids.
         let ids: Vec<_> = (rivals as u64 + 1..).take(leases).collect();
-        let shares = || ids.chunks(leases.div_ceil(CLIENTS).max(1));
+        let shares = clients.iter().zip(ids.chunks(leases.div_ceil(CLIENTS).max(1)));
         try_join_all(ids.iter().map(|id| etcd.grant(*id, TTL))).await?;
         let their_cost = tokio::select! {
             cost = idle_cost(&processes, time) => cost?,
-            Err(error) = try_join_all(shares().map(|ids| etcd.keep_alive(ids, TTL / 3))) => return Err(error),
+            Err(error) = try_join_all(shares.map(|(client, ids)| client.keep_alive(ids, TTL / 3))) => return Err(error),
         };
         // This fails for a lease that has ended.
         try_join_all(ids.iter().map(|id| etcd.revoke(*id))).await?;
         try_join_all((1..=rivals as u64).map(|id| etcd.grant(id, TTL + 2 * time))).await?;
-        let theirs = compete(&[etcd], rivals, time).await?;
+        let theirs = compete(&clients, rivals, time).await?;
 
         println!("\n### Leases and locks\n\n| load | Octopii | etcd |\n|---|---|---|");
         println!(
