@@ -8,7 +8,7 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, DeserializeOwned, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use utoipa::ToSchema;
-use utoipa::openapi::schema::{AdditionalProperties, ObjectBuilder, OneOfBuilder, Type};
+use utoipa::openapi::schema::{AdditionalProperties, ObjectBuilder, Type};
 use utoipa::openapi::{RefOr, Schema};
 
 use crate::error::ApiError;
@@ -78,7 +78,7 @@ impl utoipa::PartialSchema for Data {
         ));
         let binary = ObjectBuilder::new().property("base64", base64).required("base64");
         let binary = binary.additional_properties(Some(AdditionalProperties::<Schema>::FreeForm(false)));
-        let either = OneOfBuilder::new().item(text()).item(binary);
+        let either = utoipa::openapi::OneOfBuilder::new().item(text()).item(binary);
         Schema::OneOf(either.description(Some("Bytes: a string if they are UTF-8, or else base64.")).build())
             .into()
     }
