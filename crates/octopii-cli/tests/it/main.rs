@@ -167,8 +167,8 @@ fn succeeded(output: &Output) -> String {
 fn failed(output: &Output, code: i32, expected: &str) {
     let all = stderr(output);
     assert_eq!(output.status.code(), Some(code), "{all}");
-    // Ignore warnings about a busy machine.
-    let mut lines = all.lines().filter(|line| !line.contains("WARN"));
+    // Ignore warnings about a busy machine, and the events of a node.
+    let mut lines = all.lines().filter(|line| !line.contains("WARN") && !line.contains(" event="));
     let line = lines.next().unwrap_or_default();
     assert!(line.contains(expected), "{expected:?} is not in {line:?}: {all}");
     assert_eq!(lines.next(), None, "more than one line: {all}");
