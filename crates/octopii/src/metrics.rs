@@ -26,6 +26,7 @@ use octopii_transport::{Address, ClusterId, NodeId, PeerStats};
 use octopii_wal::Stats as LogStats;
 
 use crate::OctopiiNode;
+use crate::kv::WatchStats;
 
 /// Time for which [`OctopiiNode::metrics`] waits for the disk.
 const DISK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -66,6 +67,8 @@ pub struct ConsensusMetrics {
     pub progress: Vec<PeerProgress>,
     /// Quorum, latencies and size of the store.
     pub stats: ConsensusStats,
+    /// Watches of keys that this node serves.
+    pub watches: WatchStats,
 }
 
 /// Figures that need the disk.
@@ -119,7 +122,12 @@ impl OctopiiNode {
             status: consensus.status(),
             progress: consensus.peer_progress(),
             stats: consensus.stats(),
+            watches: self.watch_stats(),
         });
+        let mut limit_hits = self.monitor().limit_hits();
+        if let Some(ConsensusMetrics { watches, .. }) = &consensus {
+            limit_hits.extend([("watches", watches.refused), ("watch_queue", watches.overflows)]);
+        }
         Metrics {
             node_id: self.node_id(),
             cluster: parts.endpoint.cluster(),
@@ -130,7 +138,7 @@ impl OctopiiNode {
             consensus,
             disk,
             revocations: self.revocations().len(),
-            limit_hits: self.monitor().limit_hits(),
+            limit_hits,
         }
     }
 

@@ -135,7 +135,7 @@ pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, publisher: Opti
         .describe(ECHO, "(bytes) -> bytes", "Returns the request.", true);
     let Some((consensus, publisher)) = consensus.cloned().zip(publisher) else { return };
     renewals::register(router, &consensus);
-    streams::register(router, publisher);
+    streams::register(router, publisher, endpoint.monitor());
     let proposing = consensus.clone();
     router.register_raw(PROPOSE, move |_: Context, command: Bytes| {
         let consensus = proposing.clone();

@@ -125,7 +125,8 @@ impl Text {
             .by("member", round_trips);
     }
 
-    fn store(&mut self, ConsensusMetrics { stats, .. }: &ConsensusMetrics) {
+    fn store(&mut self, ConsensusMetrics { stats, watches, .. }: &ConsensusMetrics) {
+        self.gauge("watches", "Watches of keys that this node serves.").value(watches.watches);
         self.gauge("revision", "Revision of the state on this node.").value(stats.revision);
         let (Some(bytes), Some(room)) = (stats.store_bytes, stats.store_room) else { return };
         self.gauge("store_bytes", "Disk space of the store, without the write-ahead log.").value(bytes);

@@ -64,7 +64,7 @@ async fn ask(node: &OctopiiNode, id: NodeId, addr: &Address) -> Option<NodeStatu
 }
 
 fn cluster(
-    ConsensusMetrics { status, progress, stats, .. }: &ConsensusMetrics,
+    ConsensusMetrics { status, progress, stats, watches, .. }: &ConsensusMetrics,
     answers: &[NodeStatus],
 ) -> Value {
     let answer = |id| answers.iter().find(|answer| answer.node_id == id);
@@ -96,6 +96,7 @@ fn cluster(
         "members": members.collect::<Value>(),
         "revision": stats.revision,
         "reads": stats.queries.latency.count(),
+        "watches": watches.watches,
         "store_bytes": stats.store_bytes,
         "is_full": stats.store_room == Some(0),
         "write_latency": histogram(&stats.proposals.latency),

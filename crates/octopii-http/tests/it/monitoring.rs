@@ -73,6 +73,9 @@ fn routes_follow_a_cluster_until_it_loses_its_quorum() {
         assert!(text.lines().any(|other| other == line), "{line} is not in {text}");
     }
     assert!(!text.contains("secret-key"));
+    let watch = runtime.block_on(follower.kv().watch("secret").into_future()).unwrap();
+    until(|| port.get("/metrics").1, |text| text.contains("\noctopii_watches 1\n"));
+    drop(watch);
     // A follower gets the lag from its leader.
     let column = |name: &str| -> Value {
         port.status()["cluster"]["members"]

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use octopii_rpc::{Code, Status};
-use octopii_transport::NodeId;
+use octopii_transport::{Monitor, NodeId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
@@ -18,9 +18,13 @@ const SLOTS_PER_CALLER: usize = SLOTS / 4;
 /// Maximum wait for a slot.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Name of the limit in the metrics.
+const LIMIT: &str = "long_reads";
+
 /// Slots for one kind of request.
 #[derive(Debug)]
 pub(crate) struct Slots {
+    monitor: Arc<Monitor>,
     all: Arc<Semaphore>,
     callers: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
 }
@@ -29,8 +33,9 @@ pub(crate) struct Slots {
 pub(crate) type Slot = [OwnedSemaphorePermit; 2];
 
 impl Slots {
-    pub(crate) fn new() -> Self {
-        Self { all: Arc::new(Semaphore::new(SLOTS)), callers: Mutex::default() }
+    pub(crate) fn new(monitor: &Arc<Monitor>) -> Self {
+        monitor.declare_limits(&[LIMIT]);
+        Self { monitor: Arc::clone(monitor), all: Arc::new(Semaphore::new(SLOTS)), callers: Mutex::default() }
     }
 
     /// Waits for a slot. Cancel-safe.
@@ -41,6 +46,9 @@ impl Slots {
             Arc::clone(callers.entry(caller).or_insert_with(|| Arc::new(Semaphore::new(SLOTS_PER_CALLER))))
         };
         let all = Arc::clone(&self.all);
+        if own.available_permits() == 0 || all.available_permits() == 0 {
+            self.monitor.hit(LIMIT);
+        }
         let both = async { Some([own.acquire_owned().await.ok()?, all.acquire_owned().await.ok()?]) };
         let busy = || Status::new(Code::Unavailable, "this node serves too many requests: try again later");
         timeout(TIMEOUT, both).await.ok().flatten().ok_or_else(busy)
@@ -55,13 +63,14 @@ mod tests {
 
     #[tokio::test]
     async fn one_caller_cannot_take_all_slots() {
-        let slots = Slots::new();
+        let slots = Slots::new(&Arc::new(Monitor::new(1)));
         let take_all = |caller| -> Vec<Slot> {
             std::iter::from_fn(|| tokio::task::unconstrained(slots.acquire(caller)).now_or_never()?.ok())
                 .collect()
         };
         let taken = [1, 2, 3, 4, 5].map(take_all);
         assert_eq!(taken.each_ref().map(Vec::len), [8, 8, 8, 8, 0]);
+        assert_eq!(slots.monitor.limit_hits()[LIMIT], 5);
         drop(taken);
         assert_eq!(take_all(5).len(), 8);
     }

@@ -10,6 +10,7 @@ use futures_util::{Stream, StreamExt, TryStreamExt};
 use octopii_raft::watch::{Publisher, Request};
 use octopii_raft::{ConsensusError, KeyRange};
 use octopii_rpc::{Code, Context, Requests, Router, Status};
+use octopii_transport::Monitor;
 use serde::{Deserialize, Serialize};
 
 use super::{nested_query_status, query_status, require_administrator};
@@ -35,9 +36,9 @@ pub(crate) enum Part {
 /// A revision, and the parts of a read at this revision.
 pub(crate) type LongRead<E = Status> = (u64, BoxStream<'static, Result<Bytes, E>>);
 
-pub(super) fn register(router: &mut Router, publisher: &Publisher) {
+pub(super) fn register(router: &mut Router, publisher: &Publisher, monitor: &Arc<Monitor>) {
     let consensus = publisher.consensus();
-    let shared = Arc::new((consensus.clone(), Slots::new()));
+    let shared = Arc::new((consensus.clone(), Slots::new(monitor)));
     let listing = Arc::clone(&shared);
     router.register_server_stream(LIST, move |context: Context, keys: KeyRange| {
         let shared = Arc::clone(&listing);

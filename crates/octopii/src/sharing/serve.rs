@@ -76,9 +76,9 @@ pub(crate) fn register(
         vfs: Arc::clone(vfs),
         shares,
         digests: Digests::default(),
-        fetches: Slots::new(),
-        lists: Slots::new(),
-        watches: Slots::new(),
+        fetches: Slots::new(endpoint.monitor()),
+        lists: Slots::new(endpoint.monitor()),
+        watches: Slots::new(endpoint.monitor()),
     });
     let [fetching, pulling, watching, listing] = [(); 4].map(|()| Arc::clone(&server));
     router.register_server_stream(FETCH, move |context: Context, fetch: FetchRequest| {

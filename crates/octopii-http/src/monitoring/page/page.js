@@ -158,6 +158,7 @@ function facts({ cluster, ...status }) {
     "Connections": status.connections,
     "Term": cluster?.term,
     "Revision": cluster?.revision.toLocaleString(),
+    "Watches": cluster?.watches,
     "Store": optional(bytes, cluster?.store_bytes),
     "Free disk": optional(bytes, status.disk_free) ?? "unknown",
   })
