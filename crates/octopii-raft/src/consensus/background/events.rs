@@ -110,6 +110,8 @@ impl Observer<'_> {
         let term = metrics.current_term;
         if self.leader.replace((id, term)) != Some((id, term)) {
             self.leader_since = Instant::now();
+            // A majority has just voted.
+            self.last_contact = self.leader_since;
             self.lagging.clear();
             self.network.counters.leader_changes.fetch_add(1, Ordering::Relaxed);
             self.record(EventKind::Elected, format!("node {id} is the leader in term {term}"));
