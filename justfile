@@ -35,6 +35,16 @@ monitoring: (_needs "python3" "python3") (_needs "chromium" "chromium")
     cargo build -p octopii-cli
     .ci/monitoring "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
+# Check the Python package, and run the README's examples for curl and Python while a leader is killed
+http:
+    cargo build -p octopii-cli
+    bash .ci/http "${CARGO_TARGET_DIR:-target}/debug/octopii"
+
+# Test the gateway with requests that schemathesis derives from its OpenAPI document: `just openapi 500`
+openapi examples="100":
+    cargo build -p octopii-cli
+    bash .ci/http "${CARGO_TARGET_DIR:-target}/debug/octopii" {{examples}}
+
 # Simulate many more seeds: `just simulate 0..500`
 simulate seeds="0..200":
     OCTOPII_SEEDS={{seeds}} cargo test --release -p octopii-sim

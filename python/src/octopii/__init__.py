@@ -1,0 +1,50 @@
+"""Use an Octopii cluster from Python: the store, calls and files.
+
+`Client` talks to the HTTP port of the nodes. `send` and `get` run the command `octopii`.
+"""
+
+from ._client import Client, Method
+from ._errors import (
+    Compacted,
+    ConditionFailed,
+    Error,
+    LeaseLost,
+    LockHeld,
+    NotFound,
+    OutcomeUnknown,
+    Unavailable,
+)
+from ._lease import Lease, Lock
+from ._store import Listing, Store
+from ._transaction import Committed, Transaction
+from ._transfer import Progress, Receipt, TransferError, get, send
+from ._values import Entry
+from ._watch import Change, Event, Watch
+
+__all__ = [
+    "Change",
+    "Client",
+    "Committed",
+    "Compacted",
+    "ConditionFailed",
+    "Entry",
+    "Error",
+    "Event",
+    "Lease",
+    "LeaseLost",
+    "Listing",
+    "Lock",
+    "LockHeld",
+    "Method",
+    "NotFound",
+    "OutcomeUnknown",
+    "Progress",
+    "Receipt",
+    "Store",
+    "Transaction",
+    "TransferError",
+    "Unavailable",
+    "Watch",
+    "get",
+    "send",
+]

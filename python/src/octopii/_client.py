@@ -1,0 +1,144 @@
+"""The client of a cluster, and calls."""
+
+import json
+import math
+import os
+import ssl
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from dataclasses import dataclass, fields
+from typing import Any
+
+import httpx
+
+from ._errors import Error, OutcomeUnknown, error_of
+from ._nodes import MAX_TIMEOUT, Nodes, Repeat, events, is_stream
+from ._store import Store
+from ._values import segment
+
+
+@dataclass(frozen=True)
+class Method:
+    """A method of the application."""
+
+    name: str
+    signature: str
+    types: list[str]
+    doc: str
+    idempotent: bool
+    streams_requests: bool
+    streams_responses: bool
+
+
+class Client:
+    """A client of the HTTP ports of one cluster. Threads can share it.
+
+    A request tries the nodes in turn for `timeout` seconds, at most 240. `ca_file` replaces the
+    system's certificate authorities. `transport` replaces the connections, such as for a proxy.
+    """
+
+    def __init__(
+        self,
+        nodes: str | Iterable[str],
+        *,
+        token: str,
+        timeout: float = 30,
+        ca_file: str | os.PathLike[str] | None = None,
+        transport: httpx.BaseTransport | None = None,
+    ) -> None:
+        urls = [_checked(url) for url in ([nodes] if isinstance(nodes, str) else nodes)]
+        if not urls:
+            raise ValueError("name at least one node, such as http://127.0.0.1:4780")
+        if not 0 < timeout <= MAX_TIMEOUT:
+            raise ValueError(f"timeout must be above 0 and at most {MAX_TIMEOUT:g} seconds")
+        # httpx would quote an invalid header, and so the token, in its error.
+        token = token.strip()
+        if not (token and token.isascii() and token.isprintable()):
+            raise ValueError("the token is malformed: create one with `octopii http-token create`")
+        # Loading the system's authorities is slow. Without them, a context trusts nobody.
+        has_tls = any(httpx.URL(url).scheme == "https" for url in urls)
+        tls = ssl.create_default_context(cafile=ca_file) if has_tls else None
+        self._http = httpx.Client(
+            headers={"Authorization": f"Bearer {token}"},
+            verify=tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
+            # Watches and waits for locks must not take the connection that a renewal needs.
+            limits=httpx.Limits(max_connections=None),
+            # A proxy from the environment would read the token of a request to loopback.
+            trust_env=False,
+            transport=transport,
+        )
+        self._nodes = Nodes(urls, self._http, timeout)
+        self.kv = Store(self._nodes)
+        """The key-value store."""
+
+    def methods(self) -> list[Method]:
+        """Lists the methods of the application."""
+        found = self._nodes.request("GET", "methods", Repeat.FREELY).json()["methods"]
+        return [Method(*(method[field.name] for field in fields(Method))) for method in found]
+
+    def call(
+        self, method: str, *requests: object, timeout: float = 10, idempotent: bool = False
+    ) -> Any:
+        """Calls a method with JSON values: none, one, or several for a stream of requests.
+
+        If the handler may have run, raises `OutcomeUnknown`, or with `idempotent` calls again.
+        """
+        with closing(self._call(method, requests, timeout, idempotent)) as response:
+            if is_stream(response):
+                raise Error(f"{method} has started, but returns a stream: use `stream`")
+            return response.json()
+
+    def stream(self, method: str, *requests: object, timeout: float = 10) -> Iterator[Any]:
+        """Yields the responses of a method. The call begins with the iteration.
+
+        `timeout` limits the whole call. An interrupted stream raises `OutcomeUnknown`.
+        """
+        with closing(self._call(method, requests, timeout, idempotent=False)) as response:
+            if not is_stream(response):
+                yield response.json()
+                return
+            try:
+                for name, data in events(response):
+                    if name == "message":
+                        yield data
+                    elif name == "error":
+                        raise error_of(data)
+                    elif name == "end":
+                        return
+            except httpx.RequestError as error:
+                raise OutcomeUnknown(f"the stream of {method} has broken off: {error}") from error
+            raise OutcomeUnknown(f"the stream of {method} has broken off")
+
+    def close(self) -> None:
+        """Closes the connections. End watches, leases and locks first."""
+        self._http.close()
+
+    def __enter__(self) -> "Client":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _call(
+        self, method: str, requests: Iterable[object], timeout: float, idempotent: bool
+    ) -> httpx.Response:
+        return self._nodes.request(
+            "POST",
+            f"call/{segment(method)}",
+            Repeat.FREELY if idempotent else Repeat.NEVER,
+            query={"timeout_ms": math.ceil(timeout * 1000)},
+            body="\n".join(json.dumps(request, allow_nan=False) for request in requests).encode(),
+            wait=timeout,
+        )
+
+
+def _checked(node: str) -> str:
+    advice = "a node is a URL with only scheme, host and port, such as http://127.0.0.1:4780"
+    try:
+        url = httpx.URL(node)
+    except httpx.InvalidURL as error:
+        raise ValueError(advice) from error
+    has_more = url.raw_path != b"/" or url.userinfo or url.fragment
+    if url.scheme not in ("http", "https") or not url.host or has_more:
+        raise ValueError(advice)
+    return node.rstrip("/")

@@ -1,0 +1,112 @@
+"""The key-value store."""
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+
+from ._errors import Error, NotFound
+from ._lease import Lease, Lock, leased, locked
+from ._nodes import Nodes, Repeat
+from ._transaction import Transaction
+from ._values import Data, Entry, entry_of, segment, to_bytes
+from ._watch import Watch
+
+
+@dataclass(frozen=True)
+class Listing:
+    """Entries in the order of their keys, at one revision."""
+
+    revision: int
+    entries: list[Entry]
+    more: bool
+    """Whether `limit` has cut the list short."""
+
+    def __iter__(self) -> Iterator[Entry]:
+        return iter(self.entries)
+
+
+class Store:
+    """The replicated store. Reads are linearizable, and each write is applied exactly once."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes = nodes
+
+    def get(self, key: Data) -> bytes | None:
+        """Returns the value of a key, or `None`."""
+        entry = self.entry(key)
+        return entry.value if entry else None
+
+    def entry(self, key: Data) -> Entry | None:
+        """Returns a key with its value and revisions, or `None`."""
+        try:
+            return entry_of(self._nodes.request("GET", f"kv/{segment(key)}", Repeat.FREELY).json())
+        except NotFound:
+            return None
+
+    def list(
+        self, prefix: Data = "", *, after: Data | None = None, limit: int | None = None
+    ) -> Listing:
+        """Reads the keys with a prefix into memory: at most `limit`, behind the key `after`."""
+        behind = None if after is None else to_bytes(after)
+        query = {"prefix": to_bytes(prefix), "after": behind, "limit": limit}
+        found = self._nodes.request("GET", "kv", Repeat.FREELY, query=query).json()
+        return Listing(int(found["revision"]), [*map(entry_of, found["entries"])], found["more"])
+
+    def put(
+        self, key: Data, value: Data, *, lease: int | None = None, if_revision: int | None = None
+    ) -> int:
+        """Sets a key, and returns the revision. With the id of a lease, the key ends with it.
+
+        Raises `ConditionFailed` unless `if_revision` is the key's last change, or 0 for a new key.
+        """
+        path, query = f"kv/{segment(key)}", {"lease": lease, "if_revision": if_revision}
+        done = self._nodes.request("PUT", path, Repeat.WITH_KEY, query=query, body=to_bytes(value))
+        return int(done.json()["revision"])
+
+    def delete(self, key: Data, *, if_revision: int | None = None) -> bool:
+        """Removes a key, and returns whether it has existed."""
+        path, query = f"kv/{segment(key)}", {"if_revision": if_revision}
+        done = self._nodes.request("DELETE", path, Repeat.WITH_KEY, query=query)
+        return bool(done.json()["deleted"])
+
+    def delete_prefix(self, prefix: Data) -> int:
+        """Removes the keys with a prefix, and returns their number.
+
+        More keys than a transaction takes are removed in steps, without failover.
+        """
+        query = {"prefix": to_bytes(prefix)}
+        try:
+            done = self._nodes.request("DELETE", "kv", Repeat.WITH_KEY, query=query)
+        except Error as error:
+            if error.code != "failed_precondition":
+                raise
+            done = self._nodes.request("DELETE", "kv", Repeat.NEVER, query=query)
+        return int(done.json()["deleted"])
+
+    def transaction(self) -> Transaction:
+        """Begins a transaction. Nothing is sent before its `commit`."""
+        return Transaction(self._nodes)
+
+    def watch(self, prefix: Data = "", *, start: int | None = None) -> Watch:
+        """Follows the keys with a prefix from now on, or from the revision `start`."""
+        return Watch(self._nodes, {"prefix": to_bytes(prefix)}, start)
+
+    def watch_key(self, key: Data, *, start: int | None = None) -> Watch:
+        """Like `watch`, for one key."""
+        return Watch(self._nodes, {"key": to_bytes(key)}, start)
+
+    def lease(self, ttl: float = 10) -> AbstractContextManager[Lease]:
+        """Keeps a lease during a `with` block. It ends `ttl` seconds after this process dies.
+
+        The end of the block raises `LeaseLost` if the lease has not lasted.
+        """
+        return leased(self._nodes, ttl)
+
+    def lock(
+        self, name: str, *, ttl: float = 10, wait: float | None = None
+    ) -> AbstractContextManager[Lock]:
+        """Holds a lock during a `with` block, with a lease of its own. It is not reentrant.
+
+        Raises `LockHeld` after `wait` seconds. By default, it waits without a limit.
+        """
+        return locked(self._nodes, name, ttl, wait)

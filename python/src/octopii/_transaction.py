@@ -1,0 +1,70 @@
+"""Transactions."""
+
+import json
+from dataclasses import dataclass
+
+from ._nodes import Nodes, Repeat
+from ._values import Data, Entry, encode, entry_of
+
+
+@dataclass(frozen=True)
+class Committed:
+    """Result of a transaction."""
+
+    revision: int
+    succeeded: bool
+    """Whether all conditions have held."""
+    deleted: int
+    entries: list[Entry | None]
+    """The result of each `get` that has run."""
+
+
+class Transaction:
+    """Conditions and operations that the store applies at one revision."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes = nodes
+        self._parts: dict[str, list[object]] = {"when": [], "then": [], "otherwise": []}
+        self._branch = "then"
+
+    def when_revision(self, key: Data, revision: int) -> "Transaction":
+        """Requires the revision of the key's last change. 0 requires that the key is absent."""
+        return self._add("when", {"key": encode(key), "revision": str(revision)})
+
+    def when_value(self, key: Data, value: Data) -> "Transaction":
+        """Requires the value of the key."""
+        return self._add("when", {"key": encode(key), "value": encode(value)})
+
+    def put(self, key: Data, value: Data, *, lease: int | None = None) -> "Transaction":
+        """Sets a key. With the id of a lease, the key ends with that lease."""
+        leased = {} if lease is None else {"lease": str(lease)}
+        put = {"key": encode(key), "value": encode(value), **leased}
+        return self._add(self._branch, {"put": put})
+
+    def delete(self, key: Data) -> "Transaction":
+        """Removes a key."""
+        return self._add(self._branch, {"delete": {"key": encode(key)}})
+
+    def delete_prefix(self, prefix: Data) -> "Transaction":
+        """Removes all keys with a prefix."""
+        return self._add(self._branch, {"delete_prefix": {"prefix": encode(prefix)}})
+
+    def get(self, key: Data) -> "Transaction":
+        """Reads a key into `Committed.entries`."""
+        return self._add(self._branch, {"get": {"key": encode(key)}})
+
+    def otherwise(self) -> "Transaction":
+        """Begins the operations that run if a condition does not hold."""
+        self._branch = "otherwise"
+        return self
+
+    def commit(self) -> Committed:
+        """Applies the transaction exactly once. A condition that does not hold is no error."""
+        body = json.dumps(self._parts).encode()
+        done = self._nodes.request("POST", "txn", Repeat.WITH_KEY, body=body).json()
+        entries = [entry_of(entry) if entry else None for entry in done["entries"]]
+        return Committed(int(done["revision"]), done["succeeded"], done["deleted"], entries)
+
+    def _add(self, part: str, item: object) -> "Transaction":
+        self._parts[part].append(item)
+        return self

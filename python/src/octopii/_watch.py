@@ -1,0 +1,104 @@
+"""Watches that resume at another node."""
+
+import time
+from collections.abc import Generator
+from dataclasses import dataclass
+from typing import Any
+
+import httpx
+
+from ._errors import Unavailable, error_of
+from ._nodes import Nodes, Repeat, events
+from ._values import decode
+
+_COMMENT_PERIOD = 5.0
+"""Time after which a node sends a comment instead of a change, in seconds."""
+
+
+@dataclass(frozen=True)
+class Event:
+    """The new value of a key, or `None` if the key was removed."""
+
+    key: bytes
+    value: bytes | None
+
+
+@dataclass(frozen=True)
+class Change:
+    """All changes of the watched keys at one revision."""
+
+    revision: int
+    events: list[Event]
+
+
+class Watch:
+    """An endless iterator of changes: in order, without gaps or repetitions.
+
+    After `Unavailable`, you can read on. After `Compacted`, you cannot.
+    """
+
+    def __init__(self, nodes: Nodes, keys: dict[str, bytes], start: int | None) -> None:
+        self._nodes, self._keys, self._start = nodes, keys, start
+        self._is_closed = False
+        self._response: httpx.Response | None = None
+        self._events: Generator[tuple[str, Any], None, None] | None = None
+        # The event `ready` fixes the start, so the watch sees each write that follows this call.
+        self._receive("ready")
+
+    def __iter__(self) -> "Watch":
+        return self
+
+    def __next__(self) -> Change:
+        change = self._receive("change")
+        if change is None:
+            raise StopIteration
+        changed = [
+            Event(decode(event["key"]), None if event["value"] is None else decode(event["value"]))
+            for event in change["events"]
+        ]
+        return Change(int(change["revision"]), changed)
+
+    def close(self) -> None:
+        """Ends the watch. An iteration in another thread ends within about 5 s."""
+        self._is_closed = True
+        if response := self._response:
+            response.close()
+
+    def __enter__(self) -> "Watch":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _receive(self, wanted: str) -> Any:
+        """Returns the data of the next event with this name, or `None` after `close`."""
+        failing_since = None
+        while not self._is_closed:
+            if self._events is None or self._response is None:
+                query = {**self._keys, "from": self._start}
+                self._response = self._nodes.request(
+                    "GET", "watch", Repeat.FREELY, query=query, wait=_COMMENT_PERIOD
+                )
+                self._events = events(self._response)
+            try:
+                name, data = next(self._events)
+            except (httpx.RequestError, httpx.StreamError, StopIteration) as error:
+                name, data = "error", {"code": "unavailable", "message": repr(error)}
+            if name in ("ready", "change"):
+                self._start = int(data["revision"]) + 1
+            if name == wanted:
+                return data
+            if name == "error" and not self._is_closed:
+                self._response.close()
+                self._events = None
+                if data["code"] not in ("unavailable", "resource_exhausted", "outcome_unknown"):
+                    raise error_of(data)
+                self._nodes.leave(self._response)
+                failing_since = failing_since or time.monotonic()
+                if time.monotonic() - failing_since > self._nodes.timeout:
+                    raise Unavailable(f"every node interrupts the watch: {data['message']}")
+                time.sleep(0.05)
+            elif name != "ready":
+                failing_since = None
+        self.close()
+        return None

@@ -1,0 +1,138 @@
+"""A real cluster of three processes. `OCTOPII_BINARY` names the command."""
+
+import contextlib
+import ctypes
+import json
+import os
+import random
+import signal
+import socket
+import subprocess
+import time
+import uuid
+
+import httpx
+import pytest
+
+import octopii
+
+PR_SET_PDEATHSIG = 1
+LIBC = ctypes.CDLL(None)
+
+
+def spawn(*command, **options):
+    """Starts a process that cannot outlive the tests."""
+    return subprocess.Popen(
+        command,
+        stdin=subprocess.DEVNULL,
+        preexec_fn=lambda: LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGKILL),
+        **options,
+    )
+
+
+def wait_for(probe, limit=120):
+    """Returns the first true result of `probe`."""
+    end = time.monotonic() + limit
+    while not (result := probe()):
+        assert time.monotonic() < end, f"{probe} has not held in {limit} s"
+        time.sleep(0.05)
+    return result
+
+
+def free_addresses(count):
+    """Returns ports below the range of port 0, so that a killed node can take its own again."""
+    found = set()
+    while len(found) < count:
+        address = ("127.0.0.1", random.randrange(20_000, 32_000))
+        tcp, udp = socket.socket(), socket.socket(type=socket.SOCK_DGRAM)
+        with tcp, udp, contextlib.suppress(OSError):
+            tcp.bind(address)
+            udp.bind(address)
+            found.add("{}:{}".format(*address))
+    return list(found)
+
+
+class Cluster:
+    """Each node has one port number for QUIC and HTTP. Its URL identifies it."""
+
+    def __init__(self, directory):
+        self.directory = directory
+        self.addresses = free_addresses(3)
+        self.urls = [f"http://{address}" for address in self.addresses]
+        self.processes = {}
+        self.http = httpx.Client(trust_env=False, timeout=30)
+
+    def start(self):
+        """Starts the nodes that do not run, and waits until all are ready."""
+        members = [f"--member={id}={address}" for id, address in enumerate(self.addresses, 1)]
+        for id, (address, url) in enumerate(zip(self.addresses, self.urls, strict=True), 1):
+            if url not in self.processes:
+                options = [f"--id={id}", f"--data-dir=node{id}", f"--bind={address}", *members]
+                command = [os.environ["OCTOPII_BINARY"], "node", *options, f"--http={address}"]
+                self.processes[url] = spawn(*command, cwd=self.directory)
+        wait_for(lambda: all(self._get(url, "ready") for url in self.urls))
+
+    def kill(self, url):
+        process = self.processes.pop(url)
+        process.kill()
+        process.wait()
+
+    def leader_first(self):
+        """Returns the URLs, with that of the leader first."""
+
+        def leaders():
+            return [url for url in self.urls if "octopii_is_leader 1" in self._get(url, "metrics")]
+
+        leader = wait_for(leaders)[0]
+        return sorted(self.urls, key=lambda url: url != leader)
+
+    def create_token(self, *options):
+        nodes = [f"--node={address}" for address in self.addresses]
+        command = [os.environ["OCTOPII_BINARY"], "http-token", "create", "--name=test", "--json"]
+        # A new cluster refuses tokens until it has raised its version.
+        printed = wait_for(
+            lambda: subprocess.run([*command, *nodes, *options], stdout=subprocess.PIPE).stdout
+        )
+        return json.loads(printed)["token"]
+
+    def client(self, urls=None, **options):
+        return octopii.Client(urls or self.urls, **{"token": self.token, "timeout": 120, **options})
+
+    def _get(self, url, path):
+        assert self.processes[url].poll() is None, f"{url} has exited"
+        with contextlib.suppress(httpx.TransportError):
+            if (response := self.http.get(f"{url}/{path}")).is_success:
+                return response.text
+        return ""
+
+
+@pytest.fixture(scope="session")
+def shared_cluster(tmp_path_factory):
+    cluster = Cluster(tmp_path_factory.mktemp("cluster"))
+    try:
+        cluster.start()
+        cluster.token = cluster.create_token()
+        (cluster.directory / "octopii-cluster").mkdir()
+        (cluster.directory / "octopii-cluster/http-token").write_text(cluster.token + "\n")
+        yield cluster
+    finally:
+        for url in list(cluster.processes):
+            cluster.kill(url)
+
+
+@pytest.fixture
+def cluster(shared_cluster):
+    shared_cluster.start()
+    return shared_cluster
+
+
+@pytest.fixture
+def kv(cluster):
+    with cluster.client() as client:
+        yield client.kv
+
+
+@pytest.fixture
+def key():
+    """A key or prefix that no other test uses."""
+    return uuid.uuid4().hex.encode()

@@ -1,0 +1,130 @@
+"""Failures that a real cluster does not show on demand, and calls, with scripted responses."""
+
+import json
+
+import httpx
+import pytest
+from conftest import wait_for
+
+import octopii
+
+URLS = ["http://127.0.0.1:1", "http://127.0.0.1:2"]
+REFUSED, LOST = httpx.ConnectError("refused"), httpx.ReadError("lost")
+
+
+def ok(body):
+    return httpx.Response(200, json=body)
+
+
+def error(status, code):
+    return httpx.Response(status, json={"code": code, "message": code})
+
+
+def stream(*events, rest=""):
+    """Returns a stream of events that arrives byte by byte."""
+    text = "".join(f"event: {name}\ndata: {json.dumps(data)}\n\n" for name, data in events) + rest
+    pieces = (bytes([byte]) for byte in text.encode())
+    return httpx.Response(200, headers={"content-type": "text/event-stream"}, content=pieces)
+
+
+def scripted(*answers, timeout=60):
+    """Returns a client that gets these answers, and its requests. The last answer repeats."""
+    requests = []
+
+    def answer(request):
+        requests.append(request)
+        next = answers[min(len(requests), len(answers)) - 1]
+        if isinstance(next, Exception):
+            raise next
+        return next(request) if callable(next) else next
+
+    transport = httpx.MockTransport(answer)
+    return octopii.Client(URLS, token="t", timeout=timeout, transport=transport), requests
+
+
+def test_write_keeps_its_key_and_stays_with_the_node_that_works():
+    failures = [LOST, error(504, "outcome_unknown"), httpx.Response(502, text="<html>")]
+    client, requests = scripted(*failures, ok({"revision": str(2**64 - 1)}))
+    assert client.kv.put("a", "1") == client.kv.put("a", "1") == 2**64 - 1
+    assert [request.url.port for request in requests] == [1, 2, 1, 2, 2]
+    *retries, other = [request.headers["idempotency-key"] for request in requests]
+    assert len(set(retries)) == 1
+    assert other not in retries
+
+
+@pytest.mark.parametrize(
+    ("answers", "expected"),
+    [
+        ([REFUSED, error(503, "unavailable")], octopii.Unavailable),
+        ([LOST, REFUSED], octopii.OutcomeUnknown),
+        ([LOST, error(401, "unauthenticated")], octopii.OutcomeUnknown),
+    ],
+)
+def test_failed_write_says_whether_it_may_have_been_made(answers, expected):
+    with pytest.raises(expected):
+        scripted(*answers, timeout=0.5)[0].kv.put("a", "1")
+
+
+def test_call_is_repeated_only_if_that_is_safe():
+    client, requests = scripted(REFUSED, LOST, LOST, ok(7))
+    with pytest.raises(octopii.OutcomeUnknown):
+        client.call("bank.pay", {"to": "ann"})
+    assert len(requests) == 2
+    assert client.call("sum", 3, 4, idempotent=True) == 7
+    assert requests[-1].content == b"3\n4"
+    assert not any("idempotency-key" in request.headers for request in requests)
+
+
+def test_stream_of_responses_needs_its_end():
+    first = ("message", 1)
+    client, _ = scripted(stream(first, ("message", None), ("end", None)), stream(first))
+    assert list(client.stream("count")) == [1, None]
+    with pytest.raises(octopii.OutcomeUnknown):
+        list(client.stream("count"))
+
+
+def test_watch_resumes_behind_the_last_complete_event():
+    def ready(revision):
+        return "ready", {"revision": str(revision)}
+
+    def change(revision):
+        return "change", {"revision": str(revision), "events": []}
+
+    client, requests = scripted(
+        stream(ready(4), rest=":\n\n"),
+        stream(ready(4), change(6), rest='event: change\ndata: {"revision":"8","events":[]}\n'),
+        stream(ready(6), change(8), ("error", {"code": "unavailable", "message": ""})),
+        stream(ready(8), ("error", {"code": "compacted", "message": ""})),
+    )
+    changes = client.kv.watch("a")
+    assert [next(changes).revision, next(changes).revision] == [6, 8]
+    with pytest.raises(octopii.Compacted):
+        next(changes)
+    starts = [(request.url.port, request.url.params.get("from")) for request in requests]
+    assert starts == [(1, None), (2, "5"), (1, "7"), (2, "9")]
+
+
+@pytest.mark.parametrize("failure", [(404, "not_found"), (503, "unavailable")])
+def test_lease_is_renewed_until_it_is_lost(failure, monkeypatch):
+    def later(request):
+        return ok({}) if request.method == "DELETE" else error(*failure)
+
+    def is_lost(lease):
+        try:
+            lease.check()
+        except octopii.LeaseLost:
+            return True
+
+    client, requests = scripted(ok({"id": "5"}), *[ok({})] * 5, later)
+    # Only requests take time, so a slow machine cannot lose the lease.
+    monkeypatch.setattr("octopii._lease._now", lambda: len(requests) / 8)
+    with pytest.raises(octopii.LeaseLost), client.kv.lease(ttl=0.5) as lease:
+        wait_for(lambda: is_lost(lease))
+    assert [request.url.path for request in requests[1:7]] == ["/v1/leases/5/renew"] * 6
+    assert any(request.method == "DELETE" for request in requests)
+
+
+@pytest.mark.parametrize("nodes", [[], "127.0.0.1:4780", "http://127.0.0.1:1/v1", "http://a:b"])
+def test_wrong_nodes_are_refused(nodes):
+    with pytest.raises(ValueError, match=r"such as http://"):
+        octopii.Client(nodes, token="t")

@@ -1,0 +1,102 @@
+"""Runs the examples of the manual. Those of the README run while the leader is killed."""
+
+import json
+import re
+import subprocess
+import threading
+from pathlib import Path
+
+from conftest import spawn, wait_for
+
+ROOT = Path(__file__).parents[2]
+
+
+def blocks(page, heading, language):
+    sections = (ROOT / page).read_text().split("\n## ")
+    [section] = [section for section in sections if section.startswith(heading)]
+    return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)
+
+
+def example(language, urls):
+    """Returns the example of the README, with these nodes instead of those of `octopii up`."""
+    [code] = blocks("README.md", "Use it from curl and Python", language)
+    return re.sub(r"http://127\.0\.0\.1:478(\d)", lambda port: urls[int(port[1])], code)
+
+
+def test_python_example_writes_once_and_misses_no_change(cluster, kv, monkeypatch):
+    urls, printed = cluster.leader_first(), []
+    killer = threading.Timer(0.02, cluster.kill, [urls[0]])
+
+    def record(change):
+        # The node of the client and its watch dies at any point between these two changes.
+        printed.append(change)
+        if len(printed) == 10:
+            killer.start()
+        elif len(printed) == 30:
+            killer.join()
+
+    monkeypatch.chdir(cluster.directory)
+    exec(example("python", urls), {"print": record})
+
+    assert urls[0] not in cluster.processes
+    keys = [event.key for change in printed for event in change.events]
+    assert keys == [b"jobs/%d" % job for job in range(50)]
+    # A second execution of a put would have changed the key after its creation.
+    stored = {entry.key: (entry.created, entry.modified) for entry in kv.list("jobs/")}
+    assert stored == {change.events[0].key: (change.revision,) * 2 for change in printed}
+    assert kv.get("locks/nightly") is None
+
+
+def test_curl_example_writes_once_and_misses_no_change(cluster, kv, tmp_path):
+    leader, follower, _ = cluster.leader_first()
+    setup, *lines = example("sh", [follower]).replace("\\\n", "").split("\ncurl ")
+    put, get, watch = (f"{setup}\nexec curl -sS {line.split(' #')[0].strip()}" for line in lines)
+    output, watches, written = tmp_path / "events", [], []
+    output.touch()
+
+    def run(command):
+        printed = subprocess.check_output(["sh", "-ec", command], cwd=cluster.directory, text=True)
+        return json.loads(printed)
+
+    def seen(name):
+        """Returns the ids of the events so far. Resumes an ended watch as the README says."""
+        has_ended = not watches or watches[-1].poll() is not None
+        events = re.findall(r"event: (\w+)\nid: (\d+)\ndata: .*\n\n", output.read_text())
+        if has_ended:
+            resume = f" -H 'Last-Event-ID: {events[-1][1]}'" if events else ""
+            with output.open("a") as file:
+                command = ["sh", "-ec", watch + resume]
+                watches.append(spawn(*command, cwd=cluster.directory, stdout=file))
+        return [int(id) for event, id in events if event == name]
+
+    try:
+        wait_for(lambda: seen("ready"))
+        killer = threading.Timer(0.02, cluster.kill, [leader])
+        for round in range(20):
+            written.append(int(run(put)["revision"]))
+            if round == 5:
+                killer.start()
+            elif round == 10:
+                killer.join()
+        assert run(get)["value"] == "100"
+        # A late copy of a put would come before this change.
+        written.append(kv.put("limits/end", ""))
+        wait_for(lambda: written[-1] in seen("change"))
+        assert seen("change") == written
+        assert leader not in cluster.processes
+    finally:
+        for process in watches:
+            process.kill()
+            process.wait()
+
+
+def test_examples_of_the_guide(cluster):
+    headings = ["Keys", "Watches", "Leases and locks"]
+    with cluster.client() as client:
+        names = {"kv": client.kv}
+        for heading in headings:
+            [code] = blocks("docs/PYTHON.md", heading, "python")
+            exec(code, names)
+        assert client.kv.get("settings/size") == b"101"
+        assert client.kv.get("report") == b"done"
+        assert client.kv.get("hosts/web1") is None
