@@ -39,7 +39,7 @@ const MAX_AHEAD_OF_REPAIRS: u64 = 32 << 20;
 const MAX_DAMAGED: usize = 32;
 
 /// The finest signatures cost 2 % of the content. A transfer can examine this number of bytes with them. Each byte
-/// that they save allows [`REWARD`] more.
+/// that they save refunds [`REWARD`] examined bytes, and allows one more.
 const ALLOWANCE: i64 = 8 << 20;
 const REWARD: i64 = 16;
 const MAX_ALLOWANCE: i64 = 64 << 20;
@@ -172,9 +172,11 @@ impl Differ {
         encoded: mpsc::Sender<Block>,
     ) {
         while let Some(waiting) = batches.recv().await {
+            let examined = waiting.gaps.iter().map(Gap::len).sum::<u64>().cast_signed();
             let (batch, saved) = self.refine(executor, waiting).await;
+            let earned = examined.min(saved.cast_signed() * REWARD) + saved.cast_signed();
             let room = MAX_ALLOWANCE - self.allowance.load(Ordering::Relaxed);
-            self.allowance.fetch_add(room.min(saved.cast_signed() * REWARD), Ordering::Relaxed);
+            self.allowance.fetch_add(room.min(earned), Ordering::Relaxed);
             for (mut block, difference) in executor.blocking(move || batch.encode()).await {
                 if let Some(difference) = difference.filter(|_| !self.requests.is_stopped()) {
                     block.refer(difference);
