@@ -126,5 +126,7 @@ def test_refusals_have_their_code(cluster, key):
             pass
         with pytest.raises(ValueError, match="empty"):
             client.kv.get("")
+        with pytest.raises(ValueError, match="too long"):
+            client.kv.get("é" * 20_000)
         with pytest.raises(TypeError):
             client.kv.put(key, 5)

@@ -16,6 +16,9 @@ from ._errors import ConditionFailed, Error, NotFound, OutcomeUnknown, Unavailab
 MAX_TIMEOUT = 240.0
 """Longest time for retries, in seconds. The cluster keeps an idempotency key for 300."""
 
+_MAX_PATH = 60_000
+"""Longest path with its query, in bytes. The head of a request has at most 64 KiB."""
+
 _NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
 _REFUSED_FOR_NOW = ("unavailable", "resource_exhausted", "timeout")
 
@@ -62,6 +65,8 @@ class Nodes:
         share = wait + (timeout if repeat is Repeat.NEVER else timeout / 3)
         if given := {name: value for name, value in (query or {}).items() if value is not None}:
             path += "?" + urlencode(given)
+        if len(path) > _MAX_PATH:
+            raise ValueError("the key or prefix is too long for a URL: use a transaction")
         headers = {"Idempotency-Key": uuid.uuid4().hex} if repeat is Repeat.WITH_KEY else {}
         may_have_run = False
         failures: dict[str, str] = {}
