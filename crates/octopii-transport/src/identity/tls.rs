@@ -170,7 +170,12 @@ fn derived(secret: &[u8], purpose: &[u8]) -> ring::hmac::Tag {
 }
 
 pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    let mut provider = rustls::crypto::ring::default_provider();
+    // AES-128 is as strong as the keys of the handshake, and needs ten rounds instead of fourteen.
+    provider
+        .cipher_suites
+        .sort_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
+    Arc::new(provider)
 }
 
 fn unusable(e: impl std::fmt::Display) -> IdentityError {
