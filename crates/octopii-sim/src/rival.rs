@@ -18,9 +18,11 @@ pub(crate) async fn compete(round_trip: Duration, depart: impl Fn(u64) -> Option
     let (mut window, mut reno) = (10.0, 0.0);
     // Time of the last reduction, and the window before it.
     let mut reduced: Option<(Instant, f64)> = None;
+    let mut shortest = Duration::MAX;
     loop {
         let now = Instant::now();
         while let Some((sent, _, arrives)) = in_flight.pop_front_if(|packet| packet.1 <= now) {
+            shortest = shortest.min(now - sent);
             match reduced {
                 Some((at, _)) if sent < at => {}
                 _ if !arrives => {
@@ -30,7 +32,7 @@ pub(crate) async fn compete(round_trip: Duration, depart: impl Fn(u64) -> Option
                     reno = window;
                 }
                 // HyStart: the slow start ends when a queue begins.
-                None if now - sent > round_trip + round_trip / 8 => {
+                None if now - sent > shortest + shortest / 8 => {
                     (reduced, reno) = (Some((now, window)), window);
                 }
                 None => window += 1.0,

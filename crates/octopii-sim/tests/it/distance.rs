@@ -184,7 +184,7 @@ fn calls_do_not_wait_behind_a_transfer() {
 #[test]
 fn transfer_shares_a_link_with_tcp() {
     for queue in [0.5, 2.0] {
-        let link = Link::busy(queue, 0, 96 * MIB);
+        let link = Link::busy(queue, 10, 64 * MIB);
         let share = link.share(&link.measure());
         assert!((0.35..0.65).contains(&share), "{share:.2} of the link, with a queue of {queue} round trips");
     }
