@@ -2,7 +2,7 @@
 //!
 //! - [`path`] limits the bytes in flight, so that bulk data delays other streams little.
 //! - [`loss`] tolerates random loss, which makes the algorithms of quinn slow on long paths.
-//! - [`rivals`] detects other flows on the path. Beside them, the limit is higher and each loss counts.
+//! - [`rivals`] detects other flows on the path. Beside them, the limit is higher.
 //! - [`probe`] detects the end of an interruption.
 
 pub(crate) mod load;
@@ -39,14 +39,18 @@ const TUNNEL_RTT: Duration = Duration::from_millis(8);
 
 /// Returns the controller for the connections of an endpoint.
 pub(crate) fn controller(algorithm: Congestion, mtu: u16) -> Arc<dyn ControllerFactory + Send + Sync> {
-    Arc::new(Factory { inner: algorithm_of(algorithm, mtu), least_rtt: Duration::ZERO, max_window: u64::MAX })
+    Arc::new(Factory { algorithm, mtu, least_rtt: Duration::ZERO, max_window: u64::MAX })
 }
 
 /// Returns the controller for connections in a tunnel. A tunnel loses nothing, so only the window keeps its queue
 /// short.
 pub(crate) fn tunnel_controller(algorithm: Congestion) -> Arc<dyn ControllerFactory + Send + Sync> {
-    let inner = algorithm_of(algorithm, Tunnels::MAX_DATAGRAM);
-    Arc::new(Factory { inner, least_rtt: TUNNEL_RTT, max_window: Tunnels::WINDOW as u64 })
+    Arc::new(Factory {
+        algorithm,
+        mtu: Tunnels::MAX_DATAGRAM,
+        least_rtt: TUNNEL_RTT,
+        max_window: Tunnels::WINDOW as u64,
+    })
 }
 
 /// Returns the recent traffic of a connection.
@@ -55,18 +59,23 @@ pub(crate) fn link_load(quic: &quinn::Connection) -> LinkLoad {
     controller.map(|controller| controller.meter.load).unwrap_or_default()
 }
 
-fn algorithm_of(algorithm: Congestion, mtu: u16) -> Arc<dyn ControllerFactory + Send + Sync> {
-    // The initial window must be larger than one MTU probe. Otherwise, nothing else can be sent until the
-    // probe is acknowledged, not even the close of the connection.
-    let window = INITIAL_WINDOW_DATAGRAMS * u64::from(mtu);
+/// Returns a controller of quinn that begins its slow start with `window`.
+fn build(algorithm: Congestion, window: u64, now: Instant, mtu: u16) -> Box<dyn Controller> {
     match algorithm {
-        Congestion::Cubic => Arc::new(std::mem::take(CubicConfig::default().initial_window(window))),
-        Congestion::NewReno => Arc::new(std::mem::take(NewRenoConfig::default().initial_window(window))),
+        Congestion::Cubic => {
+            Arc::new(std::mem::take(CubicConfig::default().initial_window(window))).build(now, mtu)
+        }
+        Congestion::NewReno => {
+            Arc::new(std::mem::take(NewRenoConfig::default().initial_window(window))).build(now, mtu)
+        }
     }
 }
 
+#[derive(Clone, Copy)]
 struct Factory {
-    inner: Arc<dyn ControllerFactory + Send + Sync>,
+    algorithm: Congestion,
+    /// Size of the largest datagram.
+    mtu: u16,
     /// The path counts as at least this long. If it is set, another protocol shares the path with rivals.
     least_rtt: Duration,
     max_window: u64,
@@ -74,15 +83,18 @@ struct Factory {
 
 impl ControllerFactory for Factory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
+        // The initial window must be larger than one MTU probe. Otherwise, nothing else can be sent until the
+        // probe is acknowledged, not even the close of the connection.
+        let window = INITIAL_WINDOW_DATAGRAMS * u64::from(self.mtu);
         Box::new(PathController {
-            inner: Arc::clone(&self.inner).build(now, mtu),
+            inner: build(self.algorithm, window, now, mtu),
             mtu: mtu.into(),
             path: Path::new(now),
             losses: LossAllowance::new(mtu.into()),
             probe: Probe::new(now),
             meter: LoadMeter::default(),
             rivals: Rivals::new(now),
-            factory: self,
+            factory: *self,
         })
     }
 }
@@ -90,7 +102,7 @@ impl ControllerFactory for Factory {
 /// Applies the rules of this module to another controller.
 struct PathController {
     inner: Box<dyn Controller>,
-    factory: Arc<Factory>,
+    factory: Factory,
     mtu: u64,
     path: Path,
     losses: LossAllowance,
@@ -106,8 +118,7 @@ impl PathController {
         match self.rivals.step() {
             Some(Step::Drain) => self.path.draining_limit().max(least),
             Some(Step::Pause) => least,
-            None if self.rivals.are_present() => self.path.competing_limit(),
-            None => self.path.limit(),
+            None => self.rivals.shared_rtt().map_or(self.path.limit(), |rtt| self.path.competing_limit(rtt)),
         }
     }
 }
@@ -121,11 +132,11 @@ impl Controller for PathController {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.meter.acknowledged(now, sent, bytes, app_limited);
         self.probe.set_rtt(rtt.get());
-        let (least_rtt, had_rivals) = (self.factory.least_rtt, self.rivals.are_present());
+        let (least_rtt, step) = (self.factory.least_rtt, self.rivals.step());
         self.rivals.acknowledged(now, sent, !app_limited && self.path.is_steady() && least_rtt.is_zero());
-        if self.rivals.are_present() && !had_rivals {
+        if step == Some(Step::Pause) && self.rivals.step().is_none() {
             // A new slow start finds the fair share in seconds. CUBIC would take minutes with a long queue.
-            self.inner = Arc::clone(&self.factory.inner).build(now, self.mtu as u16);
+            self.inner = build(self.factory.algorithm, self.inner.window(), now, self.mtu as u16);
         }
         self.path.set_min_rtt(self.rivals.base_rtt().max(least_rtt));
         self.path.acknowledged(now, sent, bytes, app_limited || self.rivals.step().is_some());
@@ -142,7 +153,7 @@ impl Controller for PathController {
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
         self.probe.lost(lost_bytes);
-        if is_persistent || self.rivals.explain_loss() || !self.losses.covers(lost_bytes) {
+        if is_persistent || !self.losses.covers(lost_bytes) {
             self.path.congested();
             self.inner.on_congestion_event(now, sent, is_persistent, lost_bytes);
         }
@@ -163,7 +174,7 @@ impl Controller for PathController {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Self { inner: self.inner.clone_box(), factory: Arc::clone(&self.factory), ..*self })
+        Box::new(Self { inner: self.inner.clone_box(), ..*self })
     }
 
     fn initial_window(&self) -> u64 {

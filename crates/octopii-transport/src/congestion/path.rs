@@ -20,9 +20,9 @@ const GAIN: f64 = 1.25;
 /// The same factor for emptying the queue.
 const DRAINING_GAIN: f64 = 0.9;
 
-/// The same factor beside other flows. The round trip then includes their queue, so this factor limits the share
-/// of a link with a long queue to two thirds.
-const COMPETING_GAIN: f64 = 3.0;
+/// The same factor beside other flows. The round trip then includes their queue, so this flow can take at most
+/// 1 - 1 / 2.75 = 64 % of a link with a long queue.
+const COMPETING_GAIN: f64 = 2.75;
 
 /// A rate that is higher by this factor shows that the path can carry more.
 const GROWTH: f64 = 1.15;
@@ -93,9 +93,9 @@ impl Path {
         MIN_LIMIT.max(self.content(if self.is_steady() { GAIN } else { STARTUP_GAIN }))
     }
 
-    /// Returns the same limit beside other flows.
-    pub(super) fn competing_limit(&self) -> u64 {
-        MIN_LIMIT.max(self.content(COMPETING_GAIN))
+    /// Returns the same limit beside other flows that cause this round-trip time.
+    pub(super) fn competing_limit(&self, rtt: Duration) -> u64 {
+        MIN_LIMIT.max((COMPETING_GAIN * self.rate() * rtt.as_secs_f64()) as u64)
     }
 
     /// Returns a number of bytes in flight that causes no queue.

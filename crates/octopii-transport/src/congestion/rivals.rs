@@ -4,12 +4,12 @@
 //! this flow therefore tests the path:
 //!
 //! 1. It sends a little less than the path carries. If the queue disappears, it was its own.
-//! 2. Otherwise, it nearly pauses for a round trip. The round trip without its own packets becomes the base.
+//! 2. Otherwise, it nearly pauses for two round trips, and measures the round trip without its own packets.
 
 use std::time::{Duration, Instant};
 
 /// A round trip shows a queue if it exceeds the base by this factor, and by [`JITTER`].
-const QUEUED: f64 = 1.1;
+const QUEUED: f64 = 1.05;
 
 /// Delay that busy machines and radio links add without a queue.
 const JITTER: Duration = Duration::from_millis(5);
@@ -17,12 +17,19 @@ const JITTER: Duration = Duration::from_millis(5);
 /// Round trips from one test to the next.
 const INTERVAL: u32 = 32;
 
+/// Tests in a row that must find no queue before the rivals count as gone. Their queue shrinks after each loss.
+const TESTS_TO_LEAVE: u8 = 3;
+
 /// Round-trip time of the path without the queue of this flow, and whether other flows use the path.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rivals {
+    /// Shortest round trip since the start of the latest pause.
     base: Duration,
+    /// Shortest round trip during that pause.
+    paused: Duration,
     latest: Duration,
-    are_present: bool,
+    /// Number of tests until the rivals count as gone.
+    present_for: u8,
     next_test: Instant,
     test: Option<Test>,
 }
@@ -41,11 +48,14 @@ struct Test {
     /// The first acknowledgement of a packet of this step. The step ends a round trip later.
     first: Option<Instant>,
     shortest: Duration,
+    /// Number of round trips that show a queue, minus the number of the others. Single ones are short by chance.
+    queued: i64,
 }
 
 impl Rivals {
     pub(super) fn new(now: Instant) -> Self {
-        Self { base: Duration::MAX, latest: Duration::ZERO, are_present: false, next_test: now, test: None }
+        let (base, paused, latest) = (Duration::MAX, Duration::ZERO, Duration::ZERO);
+        Self { base, paused, latest, present_for: 0, next_test: now, test: None }
     }
 
     /// Records the acknowledgement of a packet that was sent at `sent`. A test needs `may_test`: the bandwidth
@@ -54,9 +64,9 @@ impl Rivals {
         self.latest = now.saturating_duration_since(sent);
         self.base = self.base.min(self.latest);
         let has_queue = self.has_queue();
-        let begin = |step| Some(Test { step, started: now, first: None, shortest: Duration::MAX });
+        let begin = |step| Some(Test { step, started: now, first: None, shortest: Duration::MAX, queued: 0 });
         let Some(test) = &mut self.test else {
-            if may_test && now >= self.next_test && (has_queue || self.are_present) {
+            if may_test && now >= self.next_test && (has_queue || self.present_for > 0) {
                 self.test = begin(Step::Drain);
             }
             return;
@@ -65,14 +75,14 @@ impl Rivals {
             return;
         }
         test.shortest = test.shortest.min(self.latest);
-        let is_over = sent >= *test.first.get_or_insert(now);
+        test.queued += if has_queue { 1 } else { -1 };
         match test.step {
-            Step::Drain if !has_queue => self.end_test(now, false),
-            Step::Drain if is_over => self.test = begin(Step::Pause),
-            Step::Drain => {}
+            _ if sent < *test.first.get_or_insert(now) => {}
+            Step::Drain if test.queued <= 0 => self.end_test(now, self.present_for.saturating_sub(1)),
+            Step::Drain => self.test = begin(Step::Pause),
             Step::Pause => {
-                self.base = test.shortest;
-                self.end_test(now, true);
+                (self.base, self.paused) = (test.shortest, test.shortest);
+                self.end_test(now, TESTS_TO_LEAVE);
             }
         }
     }
@@ -87,21 +97,17 @@ impl Rivals {
         self.test.map(|test| test.step)
     }
 
-    pub(super) fn are_present(&self) -> bool {
-        self.are_present
-    }
-
-    /// Returns whether a loss at this moment comes from a queue that other flows have filled.
-    pub(super) fn explain_loss(&self) -> bool {
-        self.are_present && self.has_queue()
+    /// Returns the round-trip time with the queue of other flows, if there are any.
+    pub(super) fn shared_rtt(&self) -> Option<Duration> {
+        (self.present_for > 0).then_some(self.paused)
     }
 
     fn has_queue(&self) -> bool {
         self.latest > self.base.mul_f64(QUEUED) + JITTER
     }
 
-    fn end_test(&mut self, now: Instant, are_present: bool) {
-        (self.test, self.are_present) = (None, are_present);
+    fn end_test(&mut self, now: Instant, present_for: u8) {
+        (self.test, self.present_for) = (None, present_for);
         self.next_test = now + INTERVAL * self.latest;
     }
 }
