@@ -143,7 +143,7 @@ pub trait ReceivePolicy: Send + Sync + 'static {
     /// Returns an older version of an accepted file. The sender then sends only the changes, if the file has more
     /// than 1 MiB.
     ///
-    /// The sender receives checksums of the parts of this file. Default: none, except for the file that a
+    /// The sender can request hashes of any parts of this file, and learn its content from them. Default: none, except for the file that a
     /// destination with [`Existing::Replace`] replaces.
     fn older_version(&self, offer: &Offer) -> Option<FileHandle> {
         let _ = offer;

@@ -25,6 +25,8 @@ pub(crate) struct FileRequest {
     pub(crate) mode: u16,
     pub(crate) modified: Timestamp,
     pub(crate) digest: Option<Digest>,
+    /// User and group, if the receiver sets them.
+    pub(crate) owner: Option<(u32, u32)>,
     /// Sample of the content, if the file is longer than in the manifest. Only such a file can grow further.
     pub(crate) sample: Option<Digest>,
 }
@@ -47,9 +49,10 @@ impl FileRequest {
     pub(crate) fn grown(&self, root: &DirHandle) -> Option<Self> {
         let file = root.open(&self.path, OpenMode::Read).ok()?;
         let now = file.version().ok()?;
-        // The receiver sets the listed mode, which must not disclose a private file that has taken the name.
+        // The receiver sets the listed mode and owner. They must not disclose a private file that has taken the name.
         let has_mode = file.mode().ok()?.is_none_or(|mode| mode & 0o777 == u32::from(self.mode));
-        if self.sample.is_some() || now.len <= self.size || !has_mode {
+        let has_owner = self.owner.is_none() || file.inode().ok()?.status().ok()?.owner == self.owner;
+        if self.sample.is_some() || now.len <= self.size || !has_mode || !has_owner {
             return None;
         }
         let read = |offset, len| {
@@ -96,11 +99,14 @@ mod tests {
             mode: 0o644,
             modified: Timestamp::default(),
             digest: None,
+            owner: None,
             sample: None,
         };
         fs::write(&path, "one").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
         assert_eq!(listed.grown(&root), None);
+        let of_another_user = FileRequest { mode: 0o600, owner: Some((u32::MAX, 0)), ..listed.clone() };
+        assert_eq!(of_another_user.grown(&root), None);
         let grown = FileRequest { mode: 0o600, ..listed }.grown(&root).unwrap();
         fs::write(&path, "one two").unwrap();
         let mut content = Vec::new();

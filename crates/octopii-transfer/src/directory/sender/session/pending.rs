@@ -40,6 +40,7 @@ enum PendingKind {
         mode: u16,
         modified: Timestamp,
         digest: Option<Digest>,
+        owner: Option<(u32, u32)>,
     },
     /// A symbolic link, a hard link or a special file.
     Link,
@@ -97,10 +98,16 @@ impl SenderState {
             let cost = entry.cost() as u32;
             self.cost += cost as usize;
             let what = match entry {
-                Entry::File { size, mode, modified, digest, .. } => {
+                Entry::File { size, mode, modified, digest, inode, .. } => {
                     self.progress.found += 1;
                     self.progress.found_bytes += size;
-                    PendingKind::File { size, mode, modified, digest }
+                    PendingKind::File {
+                        size,
+                        mode,
+                        modified,
+                        digest,
+                        owner: inode.and_then(|inode| inode.owner),
+                    }
                 }
                 Entry::Link { .. } | Entry::HardLink { .. } | Entry::Special { .. } => PendingKind::Link,
                 Entry::End { .. } => PendingKind::Directory,
@@ -153,9 +160,17 @@ impl SenderState {
                 (Verdict::Wanted, PendingKind::Directory) if self.dry_run => {
                     settled.extend(self.settle(entry, EntryOutcome::Directory));
                 }
-                (Verdict::Wanted, PendingKind::File { size, mode, modified, digest }) => {
-                    let file =
-                        FileRequest { entry, path: path.clone(), size, mode, modified, digest, sample: None };
+                (Verdict::Wanted, PendingKind::File { size, mode, modified, digest, owner }) => {
+                    let file = FileRequest {
+                        entry,
+                        path: path.clone(),
+                        size,
+                        mode,
+                        modified,
+                        digest,
+                        owner,
+                        sample: None,
+                    };
                     self.queue(size).push_back(file);
                 }
                 (Verdict::Wanted, PendingKind::Link | PendingKind::Directory) => {}
