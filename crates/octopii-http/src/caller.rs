@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
@@ -13,6 +14,9 @@ use octopii::{Code, Guest, Kv};
 use crate::access::{Remote, covers};
 use crate::app::App;
 use crate::error::ApiError;
+
+/// Interval of the checks of the token, while a request waits.
+pub(crate) const CHECK_PERIOD: Duration = Duration::from_secs(1);
 
 /// The holder of a valid token. As an argument of a handler, it refuses all other requests.
 ///

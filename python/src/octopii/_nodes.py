@@ -138,7 +138,7 @@ def is_stream(response: httpx.Response) -> bool:
 
 
 def events(response: httpx.Response) -> Generator[tuple[str, Any], None, None]:
-    """Yields the name and data of each complete event, and an empty name for a comment."""
+    """Yields the name and data of each complete event. A comment has an empty name."""
     # `iter_lines` would also split at characters that JSON does not escape, such as U+2028.
     name, data, line = "", None, bytearray()
     for chunk in response.iter_bytes():
@@ -147,6 +147,8 @@ def events(response: httpx.Response) -> Generator[tuple[str, Any], None, None]:
             line += end
             if line.startswith(b"event: "):
                 name = line[7:].decode()
+            elif line.startswith(b"id: ") and not name:
+                data = {"revision": line[4:].decode()}
             elif line.startswith(b"data: "):
                 data = json.loads(line[6:])
             elif not line:

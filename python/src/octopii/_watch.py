@@ -84,7 +84,7 @@ class Watch:
                 name, data = next(self._events)
             except (httpx.RequestError, httpx.StreamError, StopIteration) as error:
                 name, data = "error", {"code": "unavailable", "message": repr(error)}
-            if name in ("ready", "change"):
+            if name in ("ready", "change", "") and data:
                 self._start = int(data["revision"]) + 1
             if name == wanted:
                 return data

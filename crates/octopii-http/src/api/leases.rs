@@ -6,12 +6,14 @@ use axum::Json;
 use axum::body::Body;
 use axum::http::{StatusCode, Uri};
 use octopii::kv::KeyRange;
+use octopii::{Code, Kv};
 use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
 use utoipa::ToSchema;
 
 use super::json::{Id, parse, parse_number};
 use super::url::{query, tail, text_tail};
-use crate::caller::Caller;
+use crate::caller::{CHECK_PERIOD, Caller};
 use crate::error::ApiError;
 
 /// Longest wait of one request for a lock, in milliseconds.
@@ -115,8 +117,8 @@ pub(super) async fn lock(caller: Caller, uri: Uri, body: Body) -> Result<Json<Lo
         )));
     }
     let token = tokio::select! {
-        token = kv.lock_by_lease(&name, lease.0, Duration::from_millis(wait_ms)) => token?,
-        () = caller.app.stopping.cancelled() => return Err(ApiError::stopping()),
+        token = acquire(&caller, &kv, &name, lease.0, Duration::from_millis(wait_ms)) => token?,
+        () = caller.app.stopping.cancelled() => return Err(may_hold(ApiError::stopping())),
     };
     let held = || {
         ApiError::new(
@@ -128,22 +130,62 @@ pub(super) async fn lock(caller: Caller, uri: Uri, body: Body) -> Result<Json<Lo
     Ok(Json(Lock { key, token: Id(token.ok_or_else(held)?) }))
 }
 
+/// Returns the fencing token, or `None` if another lease still has the lock after `wait`.
+async fn acquire(
+    caller: &Caller,
+    kv: &Kv,
+    name: &str,
+    lease: u64,
+    wait: Duration,
+) -> Result<Option<u64>, ApiError> {
+    // A lock that the lease has from an earlier request must not be passed on below.
+    let token = kv.lock_by_lease(name, lease, Duration::ZERO).await?;
+    if token.is_some() || wait.is_zero() {
+        return Ok(token);
+    }
+    let refused = async {
+        while caller.check_again().await.is_ok() {
+            sleep(CHECK_PERIOD).await;
+        }
+    };
+    let token = kv.lock_by_lease_until(name, lease, wait, refused).await.map_err(may_hold)?;
+    let checked = caller.check_again().await;
+    if let (Err(_), Some(token)) = (&checked, token) {
+        // The caller cannot free the lock any more.
+        caller.app.node.kv().unlock(name, lease, token).await.map_err(may_hold)?;
+    }
+    checked.map(|()| token).map_err(may_hold)
+}
+
+/// Replaces the errors that promise that nothing was changed.
+fn may_hold(error: impl Into<ApiError>) -> ApiError {
+    let error = error.into();
+    match error.status {
+        StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => ApiError::of(
+            Code::Unknown,
+            format!("the lease may have the lock, so repeat the request: {error}"),
+        ),
+        _ => error,
+    }
+}
+
 #[derive(Serialize, ToSchema)]
 pub(super) struct Unlocked {
     key: String,
 }
 
-/// Frees a lock if the lease holds it
+/// Frees a lock if the lease holds it with this fencing token
 #[utoipa::path(
     delete, path = "/v1/locks/{name}", tag = "leases",
-    params(("name" = String, Path, min_length = 1), ("lease" = Id, Query)),
-    responses((status = 200, description = "The lease does not hold the lock any more", body = Unlocked))
+    params(("name" = String, Path, min_length = 1), ("lease" = Id, Query), ("token" = Id, Query)),
+    responses((status = 200, description = "The fencing token is no longer valid, or belongs to another lease", body = Unlocked))
 )]
 pub(super) async fn unlock(caller: Caller, uri: Uri) -> Result<Json<Unlocked>, ApiError> {
-    let ([lease], name) = (query(&uri, ["lease"])?, text_tail(&uri)?);
-    let lease =
-        lease.number()?.ok_or_else(|| ApiError::invalid("add ?lease= with the lease that holds the lock"))?;
+    let ([lease, token], name) = (query(&uri, ["lease", "token"])?, text_tail(&uri)?);
+    let (lease, token) = lease.number()?.zip(token.number()?).ok_or_else(|| {
+        ApiError::invalid("add ?lease= and &token= with the lease and the fencing token of the lock")
+    })?;
     let key = format!("locks/{name}");
-    caller.repeatable_writer(&[KeyRange::key(&key)])?.unlock(&name, lease).await?;
+    caller.repeatable_writer(&[KeyRange::key(&key)])?.unlock(&name, lease, token).await?;
     Ok(Json(Unlocked { key }))
 }

@@ -73,7 +73,8 @@ pub(super) async fn commit(caller: Caller, uri: Uri, body: Body) -> Result<Respo
     let compared = when.iter().map(|condition| KeyRange::key(&condition.key.0));
     let keys: Vec<_> = compared.chain(operations().map(Operation::keys)).collect();
     let is_read = operations().all(|operation| matches!(operation, Operation::Get { .. }));
-    let kv = if is_read { caller.reader(&keys) } else { caller.writer(&keys) }?;
+    // Every transaction is an entry in the log, so it needs a token that can write.
+    let kv = if is_read { caller.repeatable_writer(&keys) } else { caller.writer(&keys) }?;
     let transaction = when.into_iter().try_fold(kv.transaction(), require)?;
     let transaction = otherwise.into_iter().fold(then.into_iter().fold(transaction, run).otherwise(), run);
     let done = transaction.commit().await?;

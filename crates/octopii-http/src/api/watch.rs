@@ -15,13 +15,10 @@ use utoipa::ToSchema;
 use super::json::{Data, Id, parse_number};
 use super::response::{EVENTS, PIECE, encode, error_event, event, streamed};
 use super::url::query;
-use crate::caller::Caller;
+use crate::caller::{CHECK_PERIOD, Caller};
 use crate::error::ApiError;
 
-/// Interval of the checks of the token, while nothing changes.
-const CHECK_PERIOD: Duration = Duration::from_secs(1);
-
-/// Interval of comments, which show both sides that the other one is alive.
+/// Interval of comments, which show both sides that the other one is alive. Each has the position as its id.
 const COMMENT_PERIOD: Duration = Duration::from_secs(5);
 
 /// Data of the event `change`: all changes of watched keys at one revision.
@@ -102,7 +99,9 @@ impl Watcher {
             self.caller.check_again().await?;
             match piece {
                 Some(piece) => return self.caller.app.memory.hold(piece),
-                None if begun.elapsed() >= COMMENT_PERIOD => return Ok(Bytes::from_static(b":\n\n")),
+                None if begun.elapsed() >= COMMENT_PERIOD => {
+                    return Ok(format!(":\nid: {}\n\n", self.changes.position().saturating_sub(1)).into());
+                }
                 None => {}
             }
         }

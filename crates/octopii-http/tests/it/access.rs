@@ -7,7 +7,7 @@ use octopii::identity::{HttpTokenRequest, PeerRole};
 use octopii::kv::KeyRange;
 use serde_json::json;
 
-use crate::support::{Cluster, User};
+use crate::support::{Cluster, User, text};
 
 #[tokio::test]
 async fn wrong_and_expired_tokens_are_refused() {
@@ -62,8 +62,10 @@ async fn reader_changes_nothing() {
     ] {
         reader.ask(line, "").await.is_denied();
     }
-    let read = reader.ask("POST /v1/txn", json!({ "then": [{ "get": { "key": "a" } }] })).await;
-    assert_eq!(read.ok()["entries"][0]["value"], "1");
+    let before = cluster.nodes[0].kv().revision().await.unwrap();
+    reader.ask("POST /v1/txn", json!({ "then": [{ "get": { "key": "a" } }] })).await.is_denied();
+    assert_eq!(cluster.nodes[0].kv().revision().await.unwrap(), before);
+    assert_eq!(reader.ask("GET /v1/kv/a", "").await.ok()["value"], "1");
 }
 
 #[tokio::test]
@@ -89,7 +91,7 @@ async fn nothing_gets_round_a_prefix() {
         "GET /v1/watch",
         "GET /v1/watch?key=a",
         "POST /v1/locks/other",
-        "DELETE /v1/locks/other?lease=1",
+        "DELETE /v1/locks/other?lease=1&token=1",
         "POST /v1/call/any",
         "GET /v1/methods",
         "GET /status.json",
@@ -116,7 +118,7 @@ async fn lease_and_its_keys_belong_to_their_token() {
     let (lease, of_certificate) =
         (owner.lease().await, cluster.nodes[0].kv().lease(Duration::from_secs(600)).await.unwrap());
     owner.ask(&format!("PUT /v1/kv/held?lease={lease}"), "1").await.ok();
-    owner.ask("POST /v1/locks/l", json!({ "lease": lease })).await.ok();
+    let token = text(&owner.ask("POST /v1/locks/l", json!({ "lease": lease })).await.ok()["token"]);
     for id in [lease.clone(), of_certificate.id().to_string()] {
         for line in [
             "POST /v1/leases/ID/renew",
@@ -131,7 +133,7 @@ async fn lease_and_its_keys_belong_to_their_token() {
         "PUT /v1/kv/held",
         "DELETE /v1/kv/held",
         "DELETE /v1/kv?prefix=h",
-        &format!("DELETE /v1/locks/l?lease={lease}"),
+        &format!("DELETE /v1/locks/l?lease={lease}&token={token}"),
     ] {
         other.ask(line, "").await.is_denied();
     }

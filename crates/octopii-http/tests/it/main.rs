@@ -9,6 +9,7 @@ mod access;
 mod calls;
 mod files;
 mod hostile;
+mod locks;
 mod monitoring;
 mod retries;
 mod store;

@@ -1,8 +1,15 @@
 //! `Idempotency-Key`.
 
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
 use octopii::{OctopiiNode, testing};
 use octopii_http::HttpServer;
+use octopii_vfs::{RealVfs, Vfs, VfsLayer};
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use crate::support::{Cluster, PATIENCE, settings};
 
@@ -63,4 +70,39 @@ async fn tokens_keys_and_owners_survive_a_restore() {
     assert_eq!(user.at(&server).send("PUT /v1/kv/a", &key, "1").await.ok(), first);
     other.at(&server).ask(&format!("DELETE /v1/leases/{lease}"), "").await.is_denied();
     user.at(&server).ask(&format!("POST /v1/leases/{lease}/renew"), "").await.ok();
+}
+
+/// Reports this free space.
+#[derive(Debug)]
+struct Disk(AtomicU64);
+
+impl VfsLayer for Disk {
+    fn inner(&self) -> &dyn Vfs {
+        &RealVfs
+    }
+
+    fn free_space(&self, _: &Path) -> std::io::Result<u64> {
+        Ok(self.0.load(Ordering::Relaxed))
+    }
+}
+
+#[tokio::test]
+async fn full_store_answers_copies_and_deletes_but_stores_no_values_in_replies() {
+    let disk = Arc::new(Disk(AtomicU64::new(512 << 20)));
+    let cluster = Cluster::with(1, |builder| builder.vfs(Arc::clone(&disk) as Arc<dyn Vfs>)).await;
+    let (user, key, end) =
+        (cluster.user().await, |key| [("idempotency-key", key)], Instant::now() + PATIENCE);
+    let first = user.send("PUT /v1/kv/a", &key("put"), "1").await.ok();
+    disk.0.store(32 << 20, Ordering::Relaxed);
+    while user.ask("PUT /v1/kv/b", "").await.status == 200 {
+        assert!(Instant::now() < end);
+        sleep(Duration::from_millis(50)).await;
+    }
+    assert_eq!(user.send("PUT /v1/kv/a", &key("put"), "1").await.ok(), first);
+    user.send("PUT /v1/kv/a", &key("new"), "1").await.fails(409, "failed_precondition");
+
+    let take = json!({ "then": [{ "get": { "key": "a" } }, { "delete": { "key": "b" } }] });
+    user.send("POST /v1/txn", &key("take"), take.to_string()).await.fails(409, "failed_precondition");
+    assert_eq!(user.ask("POST /v1/txn", take).await.ok()["entries"][0]["value"], "1");
+    assert_eq!(user.send("DELETE /v1/kv/a", &key("delete"), "").await.ok()["deleted"], 1);
 }

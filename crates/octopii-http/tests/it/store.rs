@@ -1,8 +1,9 @@
 //! Keys, transactions, watches, leases and locks.
 
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
-use crate::support::{Cluster, text};
+use crate::support::{Cluster, PATIENCE, text};
 
 #[tokio::test]
 async fn keys_and_values_of_any_bytes_survive() {
@@ -81,6 +82,19 @@ async fn watch_resumes_at_another_node_without_a_gap() {
 }
 
 #[tokio::test]
+async fn idle_watch_reports_a_position_behind_the_changes_of_other_keys() {
+    let cluster = Cluster::start(1).await;
+    let (user, kv) = (cluster.user().await, cluster.nodes[0].kv());
+    let mut events = user.events("GET /v1/watch?prefix=w/", &[], "").await;
+    events.expect("ready").await;
+    let other = kv.put("other", "").await.unwrap();
+    timeout(PATIENCE, async { while events.next_id().await < other {} }).await.unwrap();
+    let next = kv.put("w/a", "").await.unwrap();
+    assert_eq!(events.expect("change").await["revision"], next.to_string());
+    assert_eq!(events.next_id().await, next, "a client would skip or repeat a change");
+}
+
+#[tokio::test]
 async fn lock_passes_to_the_waiting_lease() {
     let cluster = Cluster::start(1).await;
     let user = cluster.user().await;
@@ -88,10 +102,11 @@ async fn lock_passes_to_the_waiting_lease() {
     let held = user.ask("POST /v1/locks/a/b", json!({ "lease": first })).await.ok();
     assert_eq!(user.ask("POST /v1/locks/a/b", json!({ "lease": first })).await.ok(), held);
     user.ask("POST /v1/locks/a/b", json!({ "lease": second, "wait_ms": 50 })).await.fails(409, "lock_held");
-    user.ask(&format!("DELETE /v1/locks/a/b?lease={second}"), "").await.ok();
+    let token = text(&held["token"]);
+    user.ask(&format!("DELETE /v1/locks/a/b?lease={second}&token={token}"), "").await.ok();
     let fenced = json!({ "when": [{ "key": held["key"], "revision": held["token"] }] });
     assert_eq!(user.ask("POST /v1/txn", &fenced).await.ok()["succeeded"], true);
-    let unlock = format!("DELETE /v1/locks/a/b?lease={first}");
+    let unlock = format!("DELETE /v1/locks/a/b?lease={first}&token={token}");
     let (next, _) = tokio::join!(
         user.ask("POST /v1/locks/a/b", json!({ "lease": second, "wait_ms": 60_000 })),
         user.ask(&unlock, "")

@@ -171,16 +171,28 @@ pub(crate) struct Events {
 }
 
 impl Events {
+    /// Returns the lines of the next event or comment.
+    async fn next_block(&mut self, end: Instant) -> Option<String> {
+        loop {
+            if let Some(len) = self.unread.find("\n\n") {
+                return Some(self.unread.drain(..len + 2).collect());
+            }
+            let frame = tokio::time::timeout_at(end, self.body.frame()).await.unwrap()?.unwrap();
+            self.unread.push_str(str::from_utf8(frame.data_ref().unwrap()).unwrap());
+        }
+    }
+
+    /// Returns the id of the next event or comment.
+    pub(crate) async fn next_id(&mut self) -> u64 {
+        let block = self.next_block(Instant::now() + PATIENCE).await.unwrap();
+        block.lines().find_map(|line| line.strip_prefix("id: ")).unwrap().parse().unwrap()
+    }
+
     /// Returns name, id and data of the next event.
     pub(crate) async fn next(&mut self) -> Option<(String, Option<String>, Value)> {
         let end = Instant::now() + PATIENCE;
         loop {
-            let Some(len) = self.unread.find("\n\n") else {
-                let frame = tokio::time::timeout_at(end, self.body.frame()).await.unwrap()?.unwrap();
-                self.unread.push_str(str::from_utf8(frame.data_ref().unwrap()).unwrap());
-                continue;
-            };
-            let event: String = self.unread.drain(..len + 2).collect();
+            let event = self.next_block(end).await?;
             let field = |name| event.lines().find_map(|line| line.strip_prefix(name)).map(str::to_owned);
             if let Some(name) = field("event: ") {
                 return Some((name, field("id: "), serde_json::from_str(&field("data: ").unwrap()).unwrap()));

@@ -50,7 +50,17 @@ fn apply_for(
     command: &[u8],
     apply_inner: Apply,
 ) -> Result<Result<Bytes, TokenRefusal>, MachineError> {
-    let Some(token) = tokens::find(state, id)? else { return Ok(Err(TokenRefusal::Revoked)) };
+    let Some(token) = tokens::find(state, id)? else {
+        // A waiter must be able to leave. Otherwise it would get the lock, and block it.
+        return Ok(match StoreCommand::decode(command, state.cluster_version) {
+            Ok(leave @ StoreCommand::Lock(LockCommand::Leave { lease, .. }))
+                if owners::find(state, lease)? == Some(id) =>
+            {
+                Ok(apply_inner(state, leave)?)
+            }
+            _ => Err(TokenRefusal::Revoked),
+        });
+    };
     if let Some(earlier) = mark.map(|mark| idempotency::find(state, id, mark)).transpose()?.flatten() {
         return Ok(earlier);
     }

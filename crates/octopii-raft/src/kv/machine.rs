@@ -40,8 +40,10 @@ impl DiskStateMachine for KvStore {
         let command = match StoreCommand::decode(command, version::LATEST) {
             Ok(StoreCommand::Public(command)) => command,
             Ok(StoreCommand::Lock(command)) => return matches!(command, LockCommand::Acquire { .. }),
-            Ok(StoreCommand::Access(AccessCommand::ForToken { command, .. })) => {
-                return self.is_reserved(&command) || self.needs_space(&command);
+            Ok(StoreCommand::Access(AccessCommand::ForToken { command, idempotency, .. })) => {
+                // The table of keys stores the reply. Without values, it is a few bytes, so deletions still pass.
+                let stores_values = idempotency.is_some() && returns_values(&command);
+                return stores_values || self.is_reserved(&command) || self.needs_space(&command);
             }
             Ok(StoreCommand::Access(command)) => return matches!(command, AccessCommand::Create { .. }),
             Err(_) => return true,
@@ -95,6 +97,11 @@ impl DiskStateMachine for KvStore {
         };
         Ok(Box::new(std::iter::from_fn(move || next().transpose())))
     }
+}
+
+fn returns_values(command: &[u8]) -> bool {
+    let Ok(KvCommand::Transaction(steps)) = KvCommand::decode(command) else { return false };
+    steps.then.iter().chain(&steps.otherwise).any(|step| matches!(step, Operation::Get(_)))
 }
 
 fn apply(state: &mut StateWriter<'_>, command: StoreCommand) -> Result<Bytes, MachineError> {

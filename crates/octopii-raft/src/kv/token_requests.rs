@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::access::message::{ACCESS, AccessCommand, Guarded, HttpToken, Idempotency, TokenRefusal, id_of};
-use super::access::{owners, tokens};
+use super::access::{idempotency, owners, tokens};
 use crate::consensus::Consensus;
 use crate::error::ConsensusError;
 use crate::protocol::wire;
@@ -56,8 +56,15 @@ impl Consensus {
         command: Bytes,
     ) -> Result<Result<Bytes, TokenRefusal>, ConsensusError> {
         let command = AccessCommand::ForToken { token, idempotency, command: command.into() };
-        let reply: Guarded = self.propose_access(&command).await?;
-        Ok(reply.map(|reply| reply.into_vec().into()))
+        match (self.propose_access::<Guarded>(&command).await, idempotency) {
+            // The leader rejects a command for lack of space before the store can see that it is a copy.
+            (Err(rejected @ ConsensusError::Rejected(_)), Some(mark)) => {
+                self.current_revision().await?;
+                let earlier = self.read_access(move |state| idempotency::find(state, token, mark)).await?;
+                earlier.filter(|earlier| *earlier != Err(TokenRefusal::TableFull)).ok_or(rejected)
+            }
+            (reply, _) => Ok(reply?.map(|reply| reply.into_vec().into())),
+        }
     }
 
     async fn propose_access<T: DeserializeOwned>(

@@ -1,6 +1,7 @@
 //! The client's side of a feed: one task that keeps a stream open to a node with a quorum.
 
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
@@ -109,8 +110,18 @@ pub struct Subscriber {
 
 impl Subscriber {
     /// Waits for the next item. Cancel-safe.
-    pub async fn next(&mut self) -> Delivery {
-        std::future::poll_fn(|cx| self.shared.lock().poll_watch(self.id, cx.waker())).await
+    ///
+    /// Each poll that finds no item raises `position` to the first revision that the watch may not have received.
+    pub async fn next(&mut self, position: &AtomicU64) -> Delivery {
+        let polling = std::future::poll_fn(|cx| {
+            let mut all = self.shared.lock();
+            let next = all.poll_watch(self.id, cx.waker());
+            if next.is_pending() {
+                position.fetch_max(all.idle_position(self.id), Ordering::Relaxed);
+            }
+            next
+        });
+        polling.await
     }
 }
 

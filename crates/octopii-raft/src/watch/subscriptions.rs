@@ -140,6 +140,11 @@ impl Subscriptions {
         })
     }
 
+    /// Returns the first revision that a watch may not have received. Call it only after `poll_watch` was pending.
+    pub(super) fn idle_position(&self, id: u64) -> u64 {
+        self.position(self.watches[&id].subscription)
+    }
+
     /// Returns whether [`next_request`](Self::next_request) has something to send.
     pub(super) fn has_request(&self) -> bool {
         !self.removed.is_empty() || self.by_id.last_key_value().is_some_and(|(id, _)| *id > self.last_sent)

@@ -69,13 +69,30 @@ impl Kv {
     /// [`Code::FailedPrecondition`] if the lease has ended. If the lease has the lock already, the call returns its token
     /// again, so rivals need different leases.
     ///
-    /// After an error or a dropped future, the lease may have the lock: call again, or call [`unlock`](Self::unlock).
+    /// After an error or a dropped future, the lease may have the lock: call again, or end the lease.
     pub async fn lock_by_lease(&self, name: &str, lease: u64, wait: Duration) -> Result<Option<u64>, Status> {
+        self.lock_by_lease_until(name, lease, wait, std::future::pending()).await
+    }
+
+    /// Like [`lock_by_lease`](Self::lock_by_lease), but the wait also ends when `stop` completes. The lease then leaves the
+    /// queue. If it has the lock by then, the call returns the token.
+    pub async fn lock_by_lease_until(
+        &self,
+        name: &str,
+        lease: u64,
+        wait: Duration,
+        stop: impl Future<Output = ()>,
+    ) -> Result<Option<u64>, Status> {
         let (end, waits) = (self.executor().deadline(wait), !wait.is_zero());
         let leave = LockCommand::Leave { name: name.to_owned(), lease };
         let departure = waits.then(|| Departure::new(self, leave.encode()));
         let reply = self.acquire(name, lease, waits).await?;
-        let mut state = self.wait_in_queue(name, reply, Some(end)).await?;
+        let first = reply.state.clone();
+        let mut state = tokio::select! {
+            biased;
+            state = self.wait_in_queue(name, reply, Some(end)) => state?,
+            () = stop => first,
+        };
         if matches!(state, LockState::Waiting { .. }) {
             state = self.ask_queue(&leave).await?.map_or(LockState::Taken, |reply| reply.state);
         }
@@ -90,12 +107,16 @@ impl Kv {
         }
     }
 
-    /// Frees the lock `name` if the lease with this id holds it, and returns whether it did. The lease continues.
-    pub async fn unlock(&self, name: &str, lease: u64) -> Result<bool, Status> {
+    /// Frees the lock `name` if the lease with this id holds it with this fencing token, and returns whether it did. The lease
+    /// continues. A delayed call cannot free a later holding, because that has another token.
+    pub async fn unlock(&self, name: &str, lease: u64, token: u64) -> Result<bool, Status> {
         let key = key_of(name);
-        let Some(lock) = self.entry(&key).await?.1.filter(|lock| lock.lease == Some(lease)) else {
+        let Some(lock) = self.entry(&key).await?.1.filter(|lock| lock.modified == token) else {
             return Ok(false);
         };
+        if lock.lease != Some(lease) {
+            return Ok(false);
+        }
         Ok(self.transaction().when_revision(&key, lock.modified).delete(&key).commit().await?.succeeded)
     }
 

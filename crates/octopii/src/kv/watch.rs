@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -77,8 +78,15 @@ impl IntoFuture for WatchRequest {
                 Some(from) => from,
                 None => self.kv.revision().await? + 1,
             };
-            let mut cursor =
-                Cursor { kv: self.kv, keys: self.keys, from, subscriber: None, has_started: false };
+            let position = Arc::new(AtomicU64::new(from));
+            let mut cursor = Cursor {
+                kv: self.kv,
+                keys: self.keys,
+                from,
+                position: Arc::clone(&position),
+                subscriber: None,
+                has_started: false,
+            };
             cursor.subscribe();
             let pages = stream::unfold(Some(cursor), |cursor| async move {
                 let mut cursor = cursor?;
@@ -89,7 +97,7 @@ impl IntoFuture for WatchRequest {
                 })
             });
             let changes = pages.flat_map(stream::iter).map_ok(Arc::unwrap_or_clone);
-            Ok(KeyWatch(changes.fuse().boxed()))
+            Ok(KeyWatch { changes: changes.fuse().boxed(), position })
         })
     }
 }
@@ -100,6 +108,8 @@ struct Cursor {
     keys: KeyRange,
     /// Next revision to poll for. A subscriber has its own position.
     from: u64,
+    /// See [`KeyWatch::position`].
+    position: Arc<AtomicU64>,
     /// `None` while the watch polls.
     subscriber: Option<Subscriber>,
     /// Whether a node has served this watch before. A full node then only interrupts it.
@@ -123,11 +133,13 @@ impl Cursor {
 
     /// Waits for the next changes. The result can be empty.
     async fn next(&mut self) -> Result<Vec<Arc<KvChange>>, WatchError> {
+        // The stream has returned all earlier results.
+        self.position.fetch_max(self.from, Ordering::Relaxed);
         let Some(subscriber) = &mut self.subscriber else {
             // Most watches never poll, so they do not keep the memory of that future.
             return Box::pin(self.poll()).await;
         };
-        match subscriber.next().await {
+        match subscriber.next(&self.position).await {
             Delivery::Changes(changes) => return Ok(changes),
             Delivery::Interrupted(status) => return Err(WatchError::Interrupted(status)),
             Delivery::Ended(End::Compacted { first }) => return Err(WatchError::Compacted { first }),
@@ -192,12 +204,22 @@ impl Source for OwnNode {
 
 /// Stream of changes, in order, without gaps or repetitions. The watch of a client continues on another node if its
 /// node fails.
-pub struct KeyWatch(BoxStream<'static, Result<KvChange, WatchError>>);
+pub struct KeyWatch {
+    changes: BoxStream<'static, Result<KvChange, WatchError>>,
+    position: Arc<AtomicU64>,
+}
 
 impl KeyWatch {
+    /// Returns a revision [from](WatchRequest::from) which a new watch misses nothing that this one has yet to return.
+    ///
+    /// It advances when a call of [`next`](Self::next) has to wait, also past the changes of other keys.
+    pub fn position(&self) -> u64 {
+        self.position.load(Ordering::Relaxed)
+    }
+
     /// Waits for the next revision that changes a watched key. Cancel-safe.
     pub async fn next(&mut self) -> Option<Result<KvChange, WatchError>> {
-        self.0.next().await
+        self.changes.next().await
     }
 }
 
@@ -205,7 +227,7 @@ impl Stream for KeyWatch {
     type Item = Result<KvChange, WatchError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.0.poll_next_unpin(cx)
+        self.changes.poll_next_unpin(cx)
     }
 }
 

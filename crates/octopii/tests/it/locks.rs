@@ -62,7 +62,7 @@ fn waiters_get_the_lock_in_order_with_one_command_each() {
         let compete = async |(place, lease): (usize, &u64)| {
             waiters(kv, "job", place).await;
             let token = kv.lock_by_lease("job", *lease, LONG).await.unwrap().unwrap();
-            assert!(kv.unlock("job", *lease).await.unwrap());
+            assert!(kv.unlock("job", *lease, token).await.unwrap());
             token
         };
         let releasing = async {
@@ -88,7 +88,7 @@ fn waiter_leaves_the_queue_when_it_gives_up_or_dies() {
         let (holder, rival) = (kv.grant_lease(LONG).await.unwrap(), kv.grant_lease(LONG).await.unwrap());
         let token = kv.lock_by_lease("job", holder, Duration::ZERO).await.unwrap();
         assert_eq!(kv.lock_by_lease("job", holder, LONG).await.unwrap(), token, "a repeated call");
-        assert!(token.is_some() && !kv.unlock("job", rival).await.unwrap());
+        assert!(!kv.unlock("job", rival, token.unwrap()).await.unwrap());
 
         assert_eq!(kv.lock_by_lease("job", rival, short).await.unwrap(), None);
         assert!(kv.try_lock("job", LONG, short).await.unwrap().is_none());
@@ -185,7 +185,7 @@ fn locks_work_without_the_queue() {
         let token = kv.lock_by_lease("job", holder, LONG).await.unwrap();
         assert_eq!(kv.lock_by_lease("job", holder, LONG).await.unwrap(), token);
         assert_eq!(kv.lock_by_lease("job", rival, Duration::from_millis(50)).await.unwrap(), None);
-        assert!(kv.unlock("job", holder).await.unwrap());
+        assert!(kv.unlock("job", holder, token.unwrap()).await.unwrap());
         node.shutdown().await;
     });
 }

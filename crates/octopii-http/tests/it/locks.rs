@@ -1,0 +1,71 @@
+//! Requests for locks that are late or interrupted.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::support::{Answer, Cluster, PATIENCE, User, text};
+
+async fn lock(user: &User, lease: &str) -> Answer {
+    user.ask("POST /v1/locks/l", json!({ "lease": lease, "wait_ms": 600_000 })).await
+}
+
+/// Takes the lock, and returns the request that frees it.
+async fn hold(user: &User, lease: &str) -> String {
+    format!("DELETE /v1/locks/l?lease={lease}&token={}", text(&lock(user, lease).await.ok()["token"]))
+}
+
+async fn wait_for_waiter(user: &User) {
+    let end = Instant::now() + PATIENCE;
+    while user.ask("GET /v1/kv?prefix=lock-queue/", "").await.ok()["entries"] == json!([]) {
+        assert!(Instant::now() < end);
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[tokio::test]
+async fn delayed_unlock_leaves_a_later_holding() {
+    let cluster = Cluster::start(1).await;
+    let user = cluster.user().await;
+    let lease = user.lease().await;
+    let unlock = hold(&user, &lease).await;
+    user.ask(&unlock, "").await.ok();
+    assert_ne!(hold(&user, &lease).await, unlock);
+    user.ask(&unlock, "").await.ok();
+    user.ask(&format!("DELETE /v1/locks/l?lease={lease}"), "").await.fails(400, "invalid_argument");
+    assert_eq!(user.ask("GET /v1/kv/locks/l", "").await.ok()["lease"], lease);
+}
+
+#[tokio::test]
+async fn revoked_waiter_neither_gets_nor_blocks_the_lock() {
+    let cluster = Cluster::start(1).await;
+    let holder = cluster.user().await;
+    for is_freed_at_once in [true, false] {
+        let (unlock, waiter) = (hold(&holder, &holder.lease().await).await, cluster.user().await);
+        let lease = waiter.lease().await;
+        let (answer, ()) = tokio::join!(lock(&waiter, &lease), async {
+            wait_for_waiter(&holder).await;
+            assert!(cluster.nodes[0].revoke_http_token(waiter.token.id()).await.unwrap());
+            if is_freed_at_once {
+                holder.ask(&unlock, "").await.ok();
+            }
+        });
+        answer.fails(401, "unauthenticated");
+        holder.ask(&unlock, "").await.ok();
+        assert_eq!(holder.ask("GET /v1/kv?prefix=lock", "").await.ok()["entries"], json!([]));
+    }
+}
+
+#[tokio::test]
+async fn shutdown_leaves_the_outcome_of_a_wait_unknown() {
+    let mut cluster = Cluster::start(1).await;
+    let user = cluster.user().await;
+    hold(&user, &user.lease().await).await;
+    let lease = user.lease().await;
+    let (answer, ()) = tokio::join!(lock(&user, &lease), async {
+        wait_for_waiter(&user).await;
+        cluster.servers.remove(0).shutdown().await;
+    });
+    answer.fails(504, "outcome_unknown");
+}
