@@ -31,9 +31,11 @@ use crate::output::{Output, log};
 use crate::process::huge_pages;
 
 /// Returns the number of worker threads. An endpoint is a single task, so more threads would not make one node
-/// faster. With one thread, the tasks of consensus pass their messages on without waking another one.
+/// faster. With one thread, the tasks of consensus pass their messages on without waking another one. With two cores,
+/// a transfer needs the second one for hashing.
 fn threads(command: &Command) -> usize {
-    if matches!(command, Command::Node(_)) { 1 } else { 2 }
+    let has_few_cores = std::thread::available_parallelism().is_ok_and(|cores| cores.get() <= 2);
+    if has_few_cores || matches!(command, Command::Node(_)) { 1 } else { 2 }
 }
 
 /// The allocator of glibc is slower, and keeps freed memory for each blocking thread separately.

@@ -24,7 +24,7 @@ use crate::receiver::write::storage::{IncomingBlock, ReceivedItem};
 use crate::{Digest, TransferError};
 
 /// Blocks per call on a blocking thread. Several blocks share the cost of the change between threads.
-const STEP: usize = 4;
+const STEP: usize = 2;
 
 /// Blocks behind a repaired one that are verified per call.
 const WAITING_STEP: usize = 64;

@@ -26,7 +26,7 @@ const OMITTED_STEP: u64 = 62 << 20;
 
 /// Blocks in the queue between network and disk. With the blocks that are read, verified or written, a
 /// transfer holds up to 13 blocks.
-pub(crate) const QUEUE: usize = 4;
+pub(crate) const QUEUE: usize = 8;
 
 /// The task that writes to the sender.
 pub(crate) type Responding = AbortOnDropHandle<Result<(), StreamError>>;
