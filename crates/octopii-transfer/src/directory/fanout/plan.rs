@@ -236,6 +236,7 @@ mod tests {
             mode: 0o644,
             modified,
             digest: None,
+            owner: None,
             sample: None,
         }
     }
