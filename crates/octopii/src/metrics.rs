@@ -6,7 +6,7 @@
 //! # async fn example(node: octopii::OctopiiNode) {
 //! let metrics = node.metrics().await;
 //! println!("{} calls, {} bytes received", metrics.calls.total, metrics.transfers.received.bytes);
-//! if let Err(reason) = node.check_ready().await {
+//! if let Err(reason) = node.check_ready(std::time::Duration::from_secs(1)).await {
 //!     println!("not ready: {reason}");
 //! }
 //! # }
