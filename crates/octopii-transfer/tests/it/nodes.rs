@@ -30,6 +30,12 @@ impl Node {
         Self::on(endpoint(id), vfs, options)
     }
 
+    /// Creates a node that does its blocking work between two steps of [`step_clock`].
+    pub(crate) fn stepped(id: u64, options: TransferOptions) -> Self {
+        let executor = Executor::simulated(tokio::runtime::Handle::current());
+        Self::on(endpoint_on(id, &executor), RealVfs::shared(), options)
+    }
+
     pub(crate) fn on(endpoint: Endpoint, vfs: Arc<dyn Vfs>, options: TransferOptions) -> Self {
         let transfer = Transfer::start(&endpoint, vfs, options).unwrap();
         Self { endpoint, transfer, dir: tempfile::tempdir().unwrap() }
@@ -108,6 +114,18 @@ impl ReceivePolicy for Fixed {
     fn failed(&self, _: &Offer, error: &TransferError) {
         let _ = self.events.send(Event::Failed(error.clone()));
     }
+}
+
+/// Makes time independent of the load of the machine. For tests with `start_paused` and [`Node::stepped`].
+///
+/// The clock advances by a fixed step each time that all ready tasks have run. Left alone, a paused clock would jump
+/// to the next timer while a datagram waits in a socket.
+pub(crate) fn step_clock() {
+    tokio::spawn(async {
+        loop {
+            tokio::time::advance(Duration::from_micros(100)).await;
+        }
+    });
 }
 
 /// Options for a small disk and a busy machine.

@@ -14,7 +14,7 @@ use octopii_transfer::{
 };
 use octopii_vfs::{OpenMode, RealVfs, Vfs};
 
-use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read};
+use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read, step_clock};
 use crate::recording::RecordingVfs;
 
 fn chain(send: SendOptions) -> Distribution {
@@ -43,10 +43,12 @@ fn assert_all_have(peers: &[Node], results: &[TransferResult], data: &[u8]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// The sender bypasses a relay that is slow or silent for some seconds. With a real clock, load would cause that.
+#[tokio::test(start_paused = true)]
 async fn sender_uploads_chunk_about_once() {
-    let a = Node::new(1);
-    let peers: Vec<_> = (2..7).map(Node::new).collect();
+    step_clock();
+    let a = Node::stepped(1, quick());
+    let peers: Vec<_> = (2..7).map(|id| Node::stepped(id, quick())).collect();
     let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
     for len in [12 * BLOCK + 77, 8 * BLOCK] {
         for peer in &peers {

@@ -14,7 +14,7 @@ use octopii_vfs::RealVfs;
 use super::raw_tree::{READY, RawTree, verdicts};
 use super::{counts, put, read_tree};
 use crate::compressed::text;
-use crate::nodes::{Node, content, endpoint, quick};
+use crate::nodes::{Node, content, endpoint, quick, step_clock};
 use crate::raw::{ACCEPT, Raw, accept_body, message, read_offer};
 
 const MIB: usize = 1 << 20;
@@ -48,10 +48,13 @@ fn create_files(a: &Node) -> (u64, u64) {
 }
 
 /// Four separate transfers would upload four times as much.
-#[tokio::test(flavor = "multi_thread")]
+///
+/// A peer that is some seconds late gets its files directly. With a real clock, load would cause that.
+#[tokio::test(start_paused = true)]
 async fn directory_is_uploaded_about_once() {
-    let a = Node::new(1);
-    let peers: Vec<_> = (2..6).map(Node::new).collect();
+    step_clock();
+    let a = Node::stepped(1, quick());
+    let peers: Vec<_> = (2..6).map(|id| Node::stepped(id, quick())).collect();
     peers.iter().for_each(|peer| drop(peer.open_trees(|inbox| inbox)));
     let (files, bytes) = create_files(&a);
     let addrs: Vec<_> = peers.iter().map(Node::addr).collect();
