@@ -90,6 +90,7 @@ impl Transfer {
             options,
             tracker: Default::default(),
             silent_relays: Default::default(),
+            search_memory: Arc::new(tokio::sync::Semaphore::new(crate::shared::SEARCH_MEMORY)),
         });
         if let Some(dir) = shared.options.state_dir.clone() {
             let (on, vfs) = (executor.clone(), Arc::clone(&shared.vfs));

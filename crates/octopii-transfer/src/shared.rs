@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use octopii_transport::{Endpoint, Executor};
 use octopii_vfs::{FileHandle, LockGuard, Vfs, VfsLayer};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::tracker::Tracker;
@@ -86,6 +87,9 @@ impl Default for TransferOptions {
     }
 }
 
+/// Memory for all searches for differences in one service, in MiB.
+pub(crate) const SEARCH_MEMORY: usize = 512;
+
 /// State that all transfers of a service share, in both directions.
 pub(crate) struct Shared {
     pub(crate) endpoint: Endpoint,
@@ -95,6 +99,8 @@ pub(crate) struct Shared {
     pub(crate) tracker: Tracker,
     /// Relays that have not answered a dial, with the time of the failure.
     pub(crate) silent_relays: Mutex<BTreeMap<SocketAddr, Instant>>,
+    /// One permit for each MiB of [`SEARCH_MEMORY`].
+    pub(crate) search_memory: Arc<Semaphore>,
 }
 
 impl fmt::Debug for Shared {

@@ -15,7 +15,9 @@ use crate::fanout::supplier_plan::{SupplierPlan, Upstream};
 use crate::protocol::relay::{RelayKey, Vouched};
 use crate::protocol::{MAX_BLOCK, ResumePoint, Span};
 use crate::sender::block_source::StoredSource;
+use crate::sender::difference::Turn;
 use crate::sender::encoding::Block;
+use crate::shared::Shared;
 
 /// Block size of relayed chunks. Each receiver in a chain adds a delay of one block, so blocks are smaller
 /// than usual. Chunks with more than [`MANY_BLOCKS`] of them use the largest size instead.
@@ -29,6 +31,7 @@ pub(super) struct DistributionContext {
     pub(super) key: RelayKey,
     pub(super) block_size: u32,
     pub(super) stored: StoredSource,
+    pub(super) turn: Turn,
     pub(super) digests: Arc<BlockDigests>,
     hashing: Mutex<Vec<AbortOnDropHandle<()>>>,
     pub(super) peers: Vec<RelayPeer>,
@@ -68,7 +71,7 @@ impl RelayPeer {
 
 impl DistributionContext {
     pub(super) fn new(
-        executor: Executor,
+        shared: &Shared,
         stored: StoredSource,
         peers: Vec<SocketAddr>,
         started: Instant,
@@ -76,7 +79,8 @@ impl DistributionContext {
         let size = stored.source.size();
         let block_size = if size / u64::from(BLOCK) > MANY_BLOCKS { MAX_BLOCK } else { BLOCK };
         Self {
-            executor,
+            executor: shared.executor.clone(),
+            turn: Turn::relayed(shared, size),
             key: RelayKey::random(),
             block_size,
             stored,

@@ -85,8 +85,8 @@ impl Differences {
         let executor = &context.executor;
         let ((read, plain), (encoded, blocks)) = (mpsc::channel(QUEUE), mpsc::channel(QUEUE));
         let reading = AbortOnDropHandle::new(executor.spawn(read_from(Arc::clone(context), from, read)));
-        let encoding =
-            executor.spawn(Arc::clone(&self.differ).encode_all(executor.clone(), from, plain, encoded));
+        let (differ, turn) = (Arc::clone(&self.differ), context.turn.clone());
+        let encoding = executor.spawn(differ.encode_all(executor.clone(), turn, from, plain, encoded));
         Search { next: from, blocks, reading, _encoding: AbortOnDropHandle::new(encoding) }
     }
 }

@@ -48,7 +48,7 @@ pub(crate) async fn distribute(
         }
     };
     let size = stored.source.size();
-    let context = Arc::new(DistributionContext::new(shared.executor.clone(), stored, peers, started));
+    let context = Arc::new(DistributionContext::new(&shared, stored, peers, started));
     let reviewing = Arc::clone(&context);
     let _reviewing = AbortOnDropHandle::new(shared.executor.spawn(async move {
         let mut ticks = interval(REVIEW);

@@ -20,7 +20,7 @@ use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::{self, Acceptance, CHECKPOINT, OfferBody, ResumePoint, Span, Tag, WORTHWHILE};
 use crate::sender::checkpoints::{Checkpoints, content_key};
 use crate::sender::content::{Content, Feed, Next, Whole};
-use crate::sender::difference::Differ;
+use crate::sender::difference::{Differ, Turn};
 use crate::sender::encoding::Block;
 use crate::sender::options::SendOptions;
 use crate::sender::source::{BlockReader, DirFile, OpenSource};
@@ -150,13 +150,15 @@ impl StoredSource {
 pub(crate) struct StoredContent {
     executor: Executor,
     stored: StoredSource,
+    turn: Turn,
     /// Present if the receiver has an older version.
     differ: Option<Arc<Differ>>,
 }
 
 impl StoredContent {
-    pub(crate) fn new(executor: Executor, stored: StoredSource) -> Self {
-        Self { executor, stored, differ: None }
+    pub(crate) fn new(shared: &Shared, stored: StoredSource) -> Self {
+        let turn = Turn::direct(shared, stored.source.size());
+        Self { executor: shared.executor.clone(), stored, turn, differ: None }
     }
 }
 
@@ -178,7 +180,9 @@ impl Content for StoredContent {
         let reader = self.stored.read_behind(&self.executor, accepted.have).await?;
         let (differ, requests) = accepted.older_len.map(Differ::new).unzip();
         self.differ.clone_from(&differ);
-        let older = differ.zip(requests).map(|(differ, requests)| (differ, requests, accepted.have.bytes));
+        let older = differ
+            .zip(requests)
+            .map(|(differ, requests)| (differ, requests, self.turn.clone(), accepted.have.bytes));
         let executor = self.executor.clone();
         Ok(reader.map(|reader| {
             let read = |blocks| read_stored(executor, Box::new(reader), blocks);
@@ -263,8 +267,8 @@ pub(crate) struct BlockQueue {
     is_done: bool,
 }
 
-/// The conversation about an older version, its requests, and the offset of the first block.
-type Older = (Arc<Differ>, mpsc::Receiver<Vec<u8>>, u64);
+/// The conversation about an older version, its requests, its claim to memory, and the offset of the first block.
+type Older = (Arc<Differ>, mpsc::Receiver<Vec<u8>>, Turn, u64);
 
 impl BlockQueue {
     /// Starts reading. Then refers to the older version from this offset on, if it is given.
@@ -277,13 +281,13 @@ impl BlockQueue {
         let (tx, mut blocks) = mpsc::channel(QUEUE);
         let reading = AbortOnDropHandle::new(executor.spawn(read(tx)));
         let mut encoding = Vec::new();
-        if let Some((differ, _, from)) = &older {
+        if let Some((differ, _, turn, from)) = &older {
             let (shorter, referring) = mpsc::channel(QUEUE);
             let whole = std::mem::replace(&mut blocks, referring);
-            let refer = Arc::clone(differ).encode_all(executor.clone(), *from, whole, shorter);
+            let refer = Arc::clone(differ).encode_all(executor.clone(), turn.clone(), *from, whole, shorter);
             encoding.push(AbortOnDropHandle::new(executor.spawn(refer)));
         }
-        let differ = older.map(|(differ, requests, _)| (differ, requests));
+        let differ = older.map(|(differ, requests, ..)| (differ, requests));
         Self { blocks, reading, _encoding: encoding, differ, verified, taken: 0, is_done: false }
     }
 }

@@ -10,6 +10,7 @@ mod requests;
 mod search;
 #[cfg(test)]
 mod tests;
+mod turn;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
@@ -20,6 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use self::batch::{Batch, Gap};
 use self::requests::{Answer, Requests};
 use self::search::Search;
+pub(crate) use self::turn::Turn;
 use crate::TransferError;
 use crate::protocol::blocks::signatures::PieceSize;
 use crate::sender::encoding::Block;
@@ -102,10 +104,12 @@ impl Differ {
     pub(crate) async fn encode_all(
         self: Arc<Self>,
         executor: Executor,
-        from: u64,
-        blocks: mpsc::Receiver<Block>,
+        turn: Turn,
+        mut from: u64,
+        mut blocks: mpsc::Receiver<Block>,
         encoded: mpsc::Sender<Block>,
     ) {
+        let Some(_memory) = turn.wait(&self.requests, &mut from, &mut blocks, &encoded).await else { return };
         let ((searched, medium), (refined, fine)) = (mpsc::channel(1), mpsc::channel(1));
         tokio::join!(
             self.search_all(&executor, from, blocks, searched),

@@ -54,7 +54,7 @@ pub(crate) async fn send(
         Err(error) => SendOutcome::failed(error, started.elapsed()),
         Ok(stored) => {
             let size = Some(stored.source.size());
-            let content = StoredContent::new(shared.executor.clone(), stored);
+            let content = StoredContent::new(&shared, stored);
             run(SendSession::new(shared, addr, options, size, started), content).await
         }
     }

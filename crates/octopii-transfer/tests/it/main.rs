@@ -28,6 +28,7 @@ mod relays_by_hand;
 mod relays_encoded;
 mod repair;
 mod resume;
+mod search_memory;
 mod shared;
 mod sources;
 mod status;

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use tokio::sync::Semaphore;
 
 use super::*;
 use crate::Digest;
@@ -38,6 +39,13 @@ struct Cost {
 
 /// Encodes and decodes `new`. Both versions begin with `from` zeroes, which the receiver already has.
 async fn encode(from: u64, old: &[u8], new: &[u8]) -> Cost {
+    encode_late(from, old, new, 0).await
+}
+
+/// The same, but the node has no memory for the search until `late` bytes are sent.
+async fn encode_late(from: u64, old: &[u8], new: &[u8], late: usize) -> Cost {
+    let memory = Arc::new(Semaphore::new(usize::from(late == 0)));
+    let turn = Turn { memory: Arc::clone(&memory), mib: 1, period: None };
     let older_len = from + old.len() as u64;
     let (differ, mut requests) = Differ::new(older_len);
     let ((source, blocks), (encoded, mut sent)) = (mpsc::channel(new.len() / MIB + 1), mpsc::channel(1));
@@ -46,7 +54,7 @@ async fn encode(from: u64, old: &[u8], new: &[u8]) -> Cost {
     }
     drop(source);
     let executor = Executor::new(tokio::runtime::Handle::current());
-    executor.spawn(Arc::clone(&differ).encode_all(executor.clone(), from, blocks, encoded));
+    executor.spawn(Arc::clone(&differ).encode_all(executor.clone(), turn, from, blocks, encoded));
     let (mut cost, mut decoded, mut open) = (Cost::default(), Vec::new(), None::<PieceCutter>);
     loop {
         tokio::select! {
@@ -87,6 +95,7 @@ async fn encode(from: u64, old: &[u8], new: &[u8]) -> Cost {
                     difference.compose(&mut content, read).unwrap();
                 }
                 decoded.extend_from_slice(&content);
+                memory.add_permits(usize::from(decoded.len() == late));
             }
         }
     }
@@ -99,6 +108,14 @@ async fn content_without_matches_is_only_sampled() {
     let (old, new) = (noise(1, 96 * MIB), noise(2, 96 * MIB));
     let cost = encode(0, &old, &new).await;
     assert!(cost.signed < 40 * MIB && cost.signatures < new.len() / 2000, "{cost:?}");
+}
+
+#[tokio::test]
+async fn search_begins_when_its_memory_is_free() {
+    let old = noise(1, 16 * MIB);
+    let cost = encode_late(0, &old, &[b"new", &old[..]].concat(), 3 * MIB).await;
+    // Two more blocks can be in the queue.
+    assert!((3 * MIB..5 * MIB + 10_000).contains(&cost.blocks), "{cost:?}");
 }
 
 /// The list of pieces has a limit, and the end of both versions is far behind it.
