@@ -1,9 +1,10 @@
 //! Order of the operations on the disk, and effects of their errors.
 
-use std::io::ErrorKind;
-use std::sync::Arc;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Receiver;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use octopii_transfer::{
@@ -55,6 +56,43 @@ async fn ack_follows_the_policy() {
             vfs.record(),
             [Op::Allocate, Op::Write, Op::SyncData, Op::Rename, Op::SyncDir, Op::Received, Op::Acknowledged]
         );
+    }
+}
+
+/// Records the directories that are synced by their path.
+#[derive(Debug, Default)]
+struct SyncedDirs(Mutex<Vec<PathBuf>>);
+
+impl octopii_vfs::VfsLayer for SyncedDirs {
+    fn inner(&self) -> &dyn Vfs {
+        &RealVfs
+    }
+
+    fn sync_dir(&self, path: &Path) -> io::Result<()> {
+        self.0.lock().unwrap().push(path.to_owned());
+        RealVfs.sync_dir(path)
+    }
+}
+
+/// A process has created the inbox, and was killed before it synced the name. A power cut would lose all files in it.
+#[tokio::test(flavor = "multi_thread")]
+async fn name_of_an_existing_inbox_is_synced() {
+    for content in ["new file", "existing file", "directory"] {
+        let synced = Arc::new(SyncedDirs::default());
+        let (a, b) = (Node::new(1), Node::with(2, Arc::clone(&synced) as _, quick()));
+        RealVfs.create_dir_all(&b.inbox()).unwrap();
+        let _inboxes = (b.open_inbox(), b.open_trees(|inbox| inbox));
+        if content == "existing file" {
+            b.source("inbox/f", b"content");
+        }
+        if content == "directory" {
+            a.send_tree(&b).await.unwrap();
+        } else {
+            let source = ChunkSource::File(a.source("f", b"content"));
+            let receipt = a.transfer.send(b.addr(), &source, SendOptions::new("file")).await.unwrap();
+            assert_eq!(receipt.sent_bytes > 0, content == "new file");
+        }
+        assert!(synced.0.lock().unwrap().iter().any(|dir| dir == b.dir.path()), "{content}");
     }
 }
 

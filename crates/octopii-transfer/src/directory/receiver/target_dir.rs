@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use octopii_vfs::{Attributes, DirHandle, EntryKind, LockGuard};
+use octopii_vfs::{Attributes, DirHandle, EntryKind, LockGuard, create_dir_all_durable};
 
 use super::place::numbers::Numbers;
 use super::place::owner::{Owner, WriteRequest};
@@ -20,7 +20,6 @@ use super::place::staging::Staging;
 use super::read_only_dir::ReadOnlyDir;
 use crate::directory::path::{check_entry_name, is_own_name};
 use crate::directory::policy::TreeDestination;
-use crate::receiver::partial::partial_file::create_missing_dir;
 use crate::receiver::policy::file_name::number_at;
 use crate::shared::Shared;
 use crate::warnings::{Warnings, is_refusal};
@@ -79,7 +78,7 @@ impl Root {
         }
         let store = |doing, e| TransferError::store(doing, &to.dir, e);
         if !claim.dry_run {
-            create_missing_dir(vfs, &to.dir).map_err(|e| store("creating directory", e))?;
+            create_dir_all_durable(vfs, &to.dir).map_err(|e| store("creating directory", e))?;
         }
         let opened = vfs.canonicalize(&to.dir).and_then(|path| Ok((vfs.open_dir(&path)?, path)));
         let (base, real_path) = opened.map_err(|e| match e.kind() {

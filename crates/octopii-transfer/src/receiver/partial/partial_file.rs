@@ -224,7 +224,7 @@ impl PartialFile {
         };
         self.named = false;
         self.remove_journal();
-        if durable && let Err(e) = self.vfs.sync_dir(&self.dir) {
+        if durable && let Err(e) = sync_dir_and_name(&*self.vfs, &self.dir) {
             // The sender gets an error, so the file must not stay. A file that has replaced another one
             // stays: otherwise, neither would be left. An error of the removal does not change the result.
             if existing != Existing::Replace {
@@ -307,8 +307,15 @@ impl Drop for PartialFile {
     }
 }
 
-/// Creates a missing directory durably. An existing one costs no sync, because this runs for every transfer.
-pub(crate) fn create_missing_dir(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
+/// Syncs a directory, and its name in its parent. Another transfer, or a process that was killed, can have created
+/// it without that sync.
+pub(crate) fn sync_dir_and_name(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
+    vfs.sync_dir(dir)?;
+    create_dir_all_durable(vfs, dir)
+}
+
+/// Creates a missing directory durably. An existing one costs no sync until a file in it must be durable.
+fn create_missing_dir(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
     match vfs.metadata(dir) {
         Ok(found) if found.kind != FileKind::File => vfs.create_dir_all(dir),
         _ => create_dir_all_durable(vfs, dir),

@@ -13,6 +13,7 @@ use crate::digest::PrefixHasher;
 use crate::protocol::Extension;
 use crate::protocol::blocks::references::COVERED;
 use crate::protocol::sample::sample;
+use crate::receiver::partial::partial_file::sync_dir_and_name;
 use crate::receiver::policy::file_name::numbered;
 use crate::receiver::write::archived::Archived;
 use crate::receiver::write::destination::{Finished, set_archived, set_attributes};
@@ -184,7 +185,7 @@ impl ExistingFile {
         let synced = if self.archived.is_some() { self.file.sync_all() } else { self.file.sync_data() };
         synced.map_err(|e| TransferError::store("syncing", &self.path, e))?;
         let Some(dir) = self.path.parent() else { return Ok(()) };
-        self.vfs.sync_dir(dir).map_err(|e| TransferError::store("syncing the directory", dir, e))
+        sync_dir_and_name(&*self.vfs, dir).map_err(|e| TransferError::store("syncing the directory", dir, e))
     }
 
     /// Returns whether the path still leads to this file.

@@ -8,12 +8,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{DirHandle, Vfs, read_file, write_file_durable};
+use octopii_vfs::{DirHandle, Vfs, create_dir_all_durable, read_file, write_file_durable};
 
 use super::leftovers::{remove_hidden_dir, with_write_access};
 use super::owner::Owner;
 use crate::Digest;
-use crate::receiver::partial::partial_file::create_missing_dir;
 
 /// Directory beside the received ones, with a subdirectory for each of their names.
 pub(crate) const BESIDE: &str = ".octopii-trees";
@@ -90,7 +89,7 @@ impl Record {
     /// the directory. Errors only lose this evidence; [`write`](Self::write) reports them.
     pub(crate) fn announce(&self) {
         let prepare = |dir: &Path| {
-            create_missing_dir(&*self.vfs, dir)?;
+            create_dir_all_durable(&*self.vfs, dir)?;
             match self.vfs.remove_file(&dir.join(FILE)) {
                 Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
                 removed => removed.and_then(|()| self.vfs.sync_dir(dir)),
@@ -110,7 +109,7 @@ impl Record {
     pub(crate) fn write(&mut self, owner: &Owner) -> io::Result<()> {
         let bytes = owner.encode();
         let write = |dir: &Path| {
-            create_missing_dir(&*self.vfs, dir)?;
+            create_dir_all_durable(&*self.vfs, dir)?;
             write_file_durable(&*self.vfs, &dir.join(FILE), &bytes)
         };
         let set_note =
