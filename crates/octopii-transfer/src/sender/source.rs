@@ -25,6 +25,10 @@ const COARSE_TIME: Duration = Duration::from_secs(2);
 /// A [`SecondRead`] begins in the last part of the content, which is this fraction of it.
 const LAST_PART: u64 = 64;
 
+/// A listed file above this length gets a sample when it is opened, so that it can grow during its transfer. A smaller
+/// one is sent again if it grows, which costs less than a sample of each.
+const SAMPLED: u64 = 4 << 20;
+
 /// Source of a chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChunkSource {
@@ -61,7 +65,7 @@ pub(crate) struct DirFile {
     /// Length and time of modification in the manifest.
     pub(crate) len: u64,
     pub(crate) modified_ns: i128,
-    /// Sample of the content that the receiver expects. Without it, a listed file must not grow.
+    /// Sample of the content that the receiver expects. Without it, a listed file must not have grown yet.
     pub(crate) sample: Option<Digest>,
     /// Whether the manifest of a directory contains the attributes of the file. Its offer then omits them.
     pub(crate) is_listed: bool,
@@ -167,11 +171,17 @@ impl OpenSource {
         let size = if source.is_listed { source.len } else { version.len };
         let stored = stored(&*file, size).map_err(unreadable)?;
         let content = SourceContent::File { target: path.clone(), path, file, version, stored };
-        let opened = Self { sample: source.sample, ..Self::new(content, size) };
+        let mut opened = Self { sample: source.sample, ..Self::new(content, size) };
         if !source.is_listed {
             return Ok(opened.describe()?);
         }
         let is_same = (version.len, version.modified_ns) == (source.len, source.modified_ns);
+        if is_same && size > SAMPLED && opened.sample.is_none() {
+            let sample = opened.read_sample()?;
+            // Without a sample, this fails after any change. The sample is therefore of the listed content.
+            opened.needs_second_read()?;
+            opened.sample = Some(sample);
+        }
         if is_same || version.len > size && source.sample == Some(opened.read_sample()?) {
             Ok(opened)
         } else {

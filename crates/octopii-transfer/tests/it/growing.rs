@@ -14,6 +14,7 @@ use octopii_transfer::{
 use octopii_vfs::{DirHandle, FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
 
 use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read};
+use crate::recording::{Op, RecordingVfs};
 use crate::tree::{failures, put};
 
 fn append(path: &Path) {
@@ -183,6 +184,36 @@ async fn idle_files_of_a_directory_that_become_longer_arrive_whole() {
         }
         // They have the listed time, so the next transfer does not take them for unchanged.
         assert_eq!(a.send_tree(&b).await.unwrap().stored, 3);
+    }
+}
+
+/// The disk of the receiver holds up the transfer while the file changes.
+#[tokio::test(flavor = "multi_thread")]
+async fn large_file_of_a_directory_that_begins_to_grow_is_sent_once() {
+    let listed = content(32 * BLOCK);
+    for is_rewritten in [false, true] {
+        let disk = RecordingVfs::default();
+        let (a, b) = (Node::new(1), Node::with(2, disk.shared(), quick()));
+        let (_trees, path) = (b.open_trees(|inbox| inbox), a.tree().join("log"));
+        put(&a.tree(), "log", &listed);
+        disk.hang(Op::Write);
+        let changing = async {
+            eventually("a write", || disk.hangs()).await;
+            if is_rewritten {
+                rewrite(&path);
+            }
+            append(&path);
+            disk.release();
+        };
+        let (report, ()) = tokio::join!(a.send_tree(&b), changing);
+        assert_eq!(failures(&report.unwrap()), []);
+        let copy = read(&b.inbox().join("tree/log"));
+        if is_rewritten {
+            assert!(copy == read(&path));
+        } else {
+            let sent = a.endpoint.connect(b.addr()).await.unwrap().stats().bytes_sent as usize;
+            assert!(copy == listed && sent < listed.len() * 3 / 2, "{sent} bytes for {}", copy.len());
+        }
     }
 }
 
