@@ -8,7 +8,7 @@ use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig};
 use crate::connection::credit::shared_send_window;
 use crate::identity::tls;
 use crate::join::JoinServer;
-use crate::{EndpointOptions, Identity, IdentityError, Tunnels, congestion};
+use crate::{EndpointOptions, Identity, IdentityError, Profile, Tunnels, congestion};
 
 /// Identity of an endpoint, and the QUIC configurations made from it.
 #[derive(Debug)]
@@ -68,6 +68,13 @@ fn transport_config(options: &EndpointOptions, mtu: u16) -> TransportConfig {
     // acknowledgement.
     acks.ack_eliciting_threshold(10u32.into());
     let mut config = TransportConfig::default();
+    if mtu == Profile::Loopback.mtu() && options.socket.is_none() && options.bind.ip().is_loopback() {
+        // A binary search would cost each side 50 KB. With steps this large, the first probe has the largest size.
+        // Without it, the size of an Ethernet stays.
+        let initial = Profile::Lan.mtu();
+        config.initial_mtu(initial);
+        discovery.minimum_change((mtu - initial) / 2 + 1);
+    }
     config
         .max_concurrent_bidi_streams(limits.streams_per_connection.into())
         // For the welcome of the peer.

@@ -132,6 +132,21 @@ async fn profiles_with_different_datagram_sizes_are_compatible() {
 }
 
 #[tokio::test]
+async fn loopback_needs_one_probe_for_its_datagram_size() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let [a, b] = [1, 2].map(|node| endpoint_with(&authority, node, Profile::Loopback.options()));
+    let connection = a.connect(b.local_addr()).await.unwrap();
+    let probing = async {
+        while connection.stats().mtu < 6_500 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(SOON, probing).await.expect("MTU discovery finds the larger size");
+    // A loaded machine can repeat the handshake. A binary search sends more than 50,000 bytes.
+    assert!(connection.stats().bytes_sent < 30_000, "{:?}", connection.stats());
+}
+
+#[tokio::test]
 async fn statistics_are_reported_for_each_peer() {
     let authority = ClusterAuthority::generate().unwrap();
     let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));

@@ -26,11 +26,11 @@ impl PieceSize {
     pub(crate) const FINE: Self = Self(8);
     pub(crate) const MEDIUM: Self = Self(12);
     pub(crate) const COARSE: Self = Self(16);
-    const LARGEST: Self = Self(18);
+    const LARGEST: Self = Self(19);
 
     /// Returns the size for the first pass over a file. Larger pieces keep the list of a large file short.
     pub(crate) fn for_file(len: u64) -> Self {
-        Self(Self::COARSE.0 + u8::from(len > 1 << 30) + u8::from(len > 4 << 30))
+        Self(Self::COARSE.0 + u8::from(len > 1 << 30) + u8::from(len > 4 << 30) + u8::from(len > 8 << 30))
     }
 
     pub(crate) fn average(self) -> u64 {
@@ -287,11 +287,11 @@ mod tests {
         let piece = |at, len| Piece { at, len, hash: Some(5) };
         let decode =
             |pieces: &[Piece], most, len| decode_signatures(&signatures(pieces)[HEADER_LEN..], most, len);
-        let pieces = [piece(9, 100), piece(109, 1), piece(5000, 1 << 20)];
-        assert_eq!(decode(&pieces, 3, 5000 + (1 << 20)), Ok(pieces.to_vec()));
+        let pieces = [piece(9, 100), piece(109, 1), piece(5000, 2 << 20)];
+        assert_eq!(decode(&pieces, 3, 5000 + (2 << 20)), Ok(pieces.to_vec()));
         assert!(decode(&pieces, 2, u64::MAX).is_err());
-        assert!(decode(&pieces, 3, 4999 + (1 << 20)).is_err());
-        for len in [0, (1 << 20) + 1, u32::MAX] {
+        assert!(decode(&pieces, 3, 4999 + (2 << 20)).is_err());
+        for len in [0, (2 << 20) + 1, u32::MAX] {
             assert!(decode(&[piece(9, len)], 1, u64::MAX).is_err(), "{len}");
         }
     }

@@ -50,6 +50,8 @@ impl Batch {
             return Vec::new();
         };
         let [mut before, after] = shifts.map(|shift| Side { shift, is_adjacent: false });
+        // Both versions begin at the same place, as if a match ended there.
+        before.is_adjacent = first.offset == 0;
         let (mut gaps, mut at, mut settled) = (Vec::<Gap>::new(), first.offset, 0);
         for found in &self.matches {
             if found.at >= at + shortest {

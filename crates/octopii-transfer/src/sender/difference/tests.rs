@@ -124,6 +124,15 @@ async fn matches_are_found_at_any_offset_of_any_length() {
     let old = noise(1, 200 * MIB);
     let cost = encode(40 << 30, &old, &[b"new", &old[..]].concat()).await;
     assert!(cost.blocks + cost.signatures < 50_000, "{cost:?}");
+    assert!(cost.signatures < 200 * 27, "{cost:?}");
+}
+
+/// The older version has nothing before its first match that the new beginning could contain.
+#[tokio::test]
+async fn insertion_at_the_start_needs_no_refinement() {
+    let old = noise(1, 32 * MIB);
+    let cost = encode(0, &old, &[&noise(2, MIB), &old[..]].concat()).await;
+    assert!(cost.blocks < MIB + 3000 && cost.signatures < 7000, "{cost:?}");
 }
 
 #[tokio::test]
