@@ -292,6 +292,7 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
     let pieces = [7, 70_000].map(|at| Piece { at, len: 4000, hash: Some(1) });
     let parts = [(Source::Older(9), 4000), (Source::Zeroes, 128), (Source::Literal, 96)];
     let difference = Difference::new(parts.map(|(source, len)| Part { source, len }).to_vec(), &[1; 4224]);
+    let packed = Difference { literals: vec![1; 20].into(), ..difference.clone() };
     let reference = [&[9; 8][..], &[99, 0, 0, 0, 1, 0], &[0; 8], &[99, 0, 0, 0], &digest.0].concat();
     let encodings = relay::Encodings { compressed: true, references: true };
     let messages = [
@@ -305,6 +306,9 @@ pub fn seeds() -> Vec<(u8, Vec<u8>)> {
         protocol::accept(&acceptance),
         [protocol::sparse_start(9, &pages), vec![1; pages.content_len()], digest.0.to_vec()].concat(),
         [protocol::sparse_content_start(9, &pages), vec![1; pages.content_len()]].concat(),
+        [protocol::difference_start(9, &packed), vec![1; 20], digest.0.to_vec()].concat(),
+        relay::vouch(&relay::Vouched { offset: 4096, len: 4096, prefix: digest }),
+        relay::need(&relay::Need { offset: 4096, why: crate::FailureCode::DigestMismatch }),
         protocol::done(5, digest),
         protocol::progress(5),
         protocol::again(protocol::Span { offset: 4096, len: 4096 }),

@@ -58,7 +58,7 @@ impl MessageReader {
 
     /// Reads the body of a message. Not cancel-safe.
     ///
-    /// [`Header::decode`] has checked the length. The largest body that is read in this way has about 66 KiB.
+    /// [`Header::decode`] has checked the length. The largest body that is read in this way has 3 MiB.
     pub(crate) async fn body(&mut self, header: Header) -> Result<Vec<u8>, TransferError> {
         let mut body = vec![0; header.len];
         self.read_exact(&mut body).await?;
