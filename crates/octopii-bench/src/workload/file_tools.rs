@@ -2,6 +2,7 @@
 //!
 //! Each measurement covers a whole client process, and a sync at the receiver. The server is already running.
 
+pub(crate) mod busy_link;
 pub(crate) mod network;
 mod servers;
 

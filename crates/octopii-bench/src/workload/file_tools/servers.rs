@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use octopii_bench::Outcome;
 
-use crate::hosts::{Daemon, Link, output};
+use crate::hosts::{Daemon, Host, Link, output};
 use crate::process::octopii_command;
 use crate::{cpu, memory};
 
@@ -89,6 +89,16 @@ impl Servers {
         output(self.link.server().command("nft").arg(rules)).map(drop)
     }
 
+    /// Returns the host of the servers.
+    pub(super) fn host(&self) -> &Host {
+        self.link.server()
+    }
+
+    /// Starts a copy in the background.
+    pub(super) fn start_copy(&self, tool: Tool, source: &Path) -> Outcome<Daemon> {
+        Daemon::start(self.client(tool, source)?.stderr(Stdio::null()))
+    }
+
     fn inbox(&self) -> PathBuf {
         self.dir.path().join("there")
     }
@@ -119,11 +129,11 @@ impl Servers {
     fn client(&self, tool: Tool, source: &Path) -> Outcome<Command> {
         let ip = self.link.server_ip;
         let line = match tool {
-            Tool::Octopii => format!(r#""$0" send --identity octopii-operator.pem "$1" {ip}:4700"#),
+            Tool::Octopii => format!(r#"exec "$0" send --identity octopii-operator.pem "$1" {ip}:4700"#),
             Tool::OctopiiSsh => {
                 format!(r#""$0" send --no-upload -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there""#)
             }
-            Tool::RsyncDaemon => format!(r#"rsync -a "$1" rsync://{ip}/there/"#),
+            Tool::RsyncDaemon => format!(r#"exec rsync -a "$1" rsync://{ip}/there/"#),
             Tool::RsyncSsh => format!(r#"rsync -a -e 'ssh {SSH_OPTIONS}' "$1" "{ip}:$PWD/there/""#),
             Tool::Syq | Tool::SyqSha256 => {
                 let check = if tool == Tool::Syq { "" } else { "--integrity-checking transfer=sha256" };
