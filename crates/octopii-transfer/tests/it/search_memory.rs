@@ -77,14 +77,14 @@ async fn transfers_end_without_memory_for_a_search() {
     step_clock();
     let (a, peers) = (Node::stepped(1, impatient()), [2, 3, 4].map(peer));
     let source = ChunkSource::Memory(newer().into());
-    while_occupied(&a, async {
+    Box::pin(while_occupied(&a, async {
         let chain = a.transfer.send_to_all(&source, vec![peers[0].addr(), peers[1].addr()], options());
         let results = timeout(Duration::from_millis(1500), chain).await.expect("a chain does not wait");
         let sent: u64 = results.into_iter().map(|result| result.into_result().unwrap().sent_bytes).sum();
         assert_eq!(sent, SIZE as u64);
         let receipt = a.transfer.send(peers[2].addr(), &source, options()).await.unwrap();
         assert_eq!(receipt.sent_bytes, SIZE as u64);
-    })
+    }))
     .await;
     peers.iter().for_each(|peer| assert!(read(&peer.inbox().join("f")) == newer()));
 }
