@@ -17,6 +17,14 @@ check:
 test:
     cargo test
 
+# Build the archive, the wheel, the Debian package and the container file, into target/packages
+dist:
+    dist/build
+
+# Install and use each package outside the checkout, as root: `just dist-check wheel git-locked`
+dist-check *parts:
+    dist/check {{parts}}
+
 # Check the API, a rolling upgrade and transfers against the latest release: `just compat cluster`
 compat *parts:
     compat/run {{parts}}
