@@ -43,6 +43,10 @@ monitoring: (_needs "python3" "python3") (_needs "chromium" "chromium")
     cargo build -p octopii-cli
     .ci/monitoring "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
+# Follow docs/CLUSTER.md on three machines in namespaces, with the package of `just dist`, as root
+cluster package="target/packages/octopii_*.deb": (_needs "debootstrap" "debootstrap") (_needs "systemd-nspawn" "systemd-container") (_needs "ip" "iproute2") (_needs "pgrep" "procps")
+    .ci/cluster {{package}}
+
 # Check the Python package, and run the README's examples for curl and Python while a leader is killed
 http:
     cargo build -p octopii-cli
