@@ -27,6 +27,8 @@ struct Link {
     delay: Duration,
     /// Round-trip time from the third second on.
     detour: Option<Duration>,
+    /// Whether the receiver sends all the time too, on the same connection.
+    is_two_way: bool,
 }
 
 /// Durations of the transfer and of the calls beside it.
@@ -46,6 +48,7 @@ impl Link {
             bytes,
             delay: Duration::ZERO,
             detour: None,
+            is_two_way: false,
         }
     }
 
@@ -103,7 +106,13 @@ impl Link {
         let (endpoint, transfer) = self.start(&machine, &identity).await?;
         transfer.receive("chunk", IntoMemory);
         let mut calls = endpoint.acceptor(StreamKind::Rpc)?;
+        let mut sends_back = self.is_two_way;
         while let Some(mut call) = calls.accept().await {
+            if std::mem::take(&mut sends_back) {
+                let (mut send, _) = call.connection.open(StreamKind::Message).await?;
+                let content = vec![7; 1 << 20];
+                endpoint.executor().spawn(async move { while send.write_all(&content).await.is_ok() {} });
+            }
             // An error means that the caller has ended.
             let _ = call.send.write_all(b"answer").await;
             let _ = call.send.finish();
@@ -114,6 +123,11 @@ impl Link {
     async fn send(self, machine: Machine, identity: Identity, durations: Arc<Mutex<Durations>>) -> Outcome {
         let (endpoint, transfer) = self.start(&machine, &identity).await?;
         let receiver = machine.lookup("receiver", PORT);
+        let mut messages = endpoint.acceptor(StreamKind::Message)?;
+        endpoint.executor().spawn(async move {
+            let Some(mut message) = messages.accept().await else { return };
+            while let Ok(Some(_)) = message.recv.read_chunk(usize::MAX).await {}
+        });
         sleep(self.delay).await;
         let connection = endpoint.connect_to(1, receiver).await?;
         let measured = Arc::clone(&durations);
@@ -195,6 +209,20 @@ fn transfer_follows_a_longer_route() {
     let link = Link { detour: Some(Duration::from_millis(80)), ..Link::new(20, 0.0, 12_500_000, 64 * MIB) };
     let share = link.share(&link.measure());
     assert!(share > 0.6, "{share:.2} of the link");
+}
+
+/// Two senders with full windows must still acknowledge each other's packets.
+#[test]
+fn transfer_is_not_stalled_by_the_other_direction() {
+    for (round_trip, rate) in [(2, 125_000_000), (50, 12_500_000)] {
+        let one_way = Link::new(round_trip, 0.0, rate, 24 * MIB);
+        let [alone, both] =
+            [one_way, Link { is_two_way: true, ..one_way }].map(|link| link.measure().transfer);
+        assert!(
+            both < alone.mul_f64(1.3),
+            "{both:?} instead of {alone:?}, with a round trip of {round_trip} ms"
+        );
+    }
 }
 
 /// Prints the shares of a busy link for docs/BENCHMARKS.md.

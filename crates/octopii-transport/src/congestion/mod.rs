@@ -4,7 +4,9 @@
 //! - [`loss`] tolerates random loss, which makes the algorithms of quinn slow on long paths.
 //! - [`rivals`] detects other flows on the path. Beside them, the limit is higher.
 //! - [`probe`] detects the end of an interruption.
+//! - [`acks`] keeps two full windows from blocking each other.
 
+pub(crate) mod acks;
 pub(crate) mod load;
 mod loss;
 mod path;
@@ -20,6 +22,7 @@ use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicC
 use quinn_proto::RttEstimator;
 
 use crate::{Congestion, Tunnels};
+use acks::{AckRoom, Arrivals};
 use load::{LinkLoad, LoadMeter};
 use loss::LossAllowance;
 use path::Path;
@@ -38,18 +41,32 @@ const MIN_WINDOW_DATAGRAMS: u64 = 16;
 const TUNNEL_RTT: Duration = Duration::from_millis(8);
 
 /// Returns the controller for the connections of an endpoint.
-pub(crate) fn controller(algorithm: Congestion, mtu: u16) -> Arc<dyn ControllerFactory + Send + Sync> {
-    Arc::new(Factory { algorithm, mtu, least_rtt: Duration::ZERO, max_window: u64::MAX })
+pub(crate) fn controller(
+    algorithm: Congestion,
+    mtu: u16,
+    arrivals: &Arrivals,
+) -> Arc<dyn ControllerFactory + Send + Sync> {
+    Arc::new(Factory {
+        algorithm,
+        mtu,
+        least_rtt: Duration::ZERO,
+        max_window: u64::MAX,
+        arrivals: arrivals.clone(),
+    })
 }
 
 /// Returns the controller for connections in a tunnel. A tunnel loses nothing, so only the window keeps its queue
 /// short.
-pub(crate) fn tunnel_controller(algorithm: Congestion) -> Arc<dyn ControllerFactory + Send + Sync> {
+pub(crate) fn tunnel_controller(
+    algorithm: Congestion,
+    arrivals: &Arrivals,
+) -> Arc<dyn ControllerFactory + Send + Sync> {
     Arc::new(Factory {
         algorithm,
         mtu: Tunnels::MAX_DATAGRAM,
         least_rtt: TUNNEL_RTT,
         max_window: Tunnels::WINDOW as u64,
+        arrivals: arrivals.clone(),
     })
 }
 
@@ -71,7 +88,6 @@ fn build(algorithm: Congestion, window: u64, now: Instant, mtu: u16) -> Box<dyn 
     }
 }
 
-#[derive(Clone, Copy)]
 struct Factory {
     algorithm: Congestion,
     /// Size of the largest datagram.
@@ -79,6 +95,7 @@ struct Factory {
     /// The path counts as at least this long. If it is set, another protocol shares the path with rivals.
     least_rtt: Duration,
     max_window: u64,
+    arrivals: Arrivals,
 }
 
 impl ControllerFactory for Factory {
@@ -94,7 +111,8 @@ impl ControllerFactory for Factory {
             probe: Probe::new(now),
             meter: LoadMeter::default(),
             rivals: Rivals::new(now),
-            factory: *self,
+            acks: AckRoom::new(self.arrivals.clone()),
+            factory: self,
         })
     }
 }
@@ -102,11 +120,12 @@ impl ControllerFactory for Factory {
 /// Applies the rules of this module to another controller.
 struct PathController {
     inner: Box<dyn Controller>,
-    factory: Factory,
+    factory: Arc<Factory>,
     mtu: u64,
     path: Path,
     losses: LossAllowance,
     probe: Probe,
+    acks: AckRoom,
     meter: LoadMeter,
     rivals: Rivals,
 }
@@ -126,6 +145,7 @@ impl PathController {
 impl Controller for PathController {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
         self.probe.sent(now, bytes);
+        self.acks.sent();
         self.inner.on_sent(now, bytes, last_packet_number);
     }
 
@@ -166,6 +186,7 @@ impl Controller for PathController {
 
     fn window(&self) -> u64 {
         let window = self.inner.window().min(self.limit()).min(self.factory.max_window);
+        let window = self.acks.extend(window, self.probe.in_flight(), self.mtu);
         self.probe.extend(window, self.mtu, || tokio::time::Instant::now().into_std())
     }
 
@@ -174,7 +195,12 @@ impl Controller for PathController {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Self { inner: self.inner.clone_box(), ..*self })
+        Box::new(Self {
+            inner: self.inner.clone_box(),
+            factory: Arc::clone(&self.factory),
+            acks: self.acks.clone(),
+            ..*self
+        })
     }
 
     fn initial_window(&self) -> u64 {

@@ -39,6 +39,10 @@ impl Probe {
         self.interval = PROBE_INTERVAL.max(2 * rtt);
     }
 
+    pub(super) fn in_flight(&self) -> u64 {
+        self.in_flight
+    }
+
     pub(super) fn set_in_flight(&mut self, bytes: u64) {
         self.in_flight = bytes;
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig};
 
+use crate::congestion::acks::Arrivals;
 use crate::connection::credit::shared_send_window;
 use crate::identity::tls;
 use crate::join::JoinServer;
@@ -27,39 +28,40 @@ impl Credentials {
         identity: &Identity,
         options: &EndpointOptions,
         mtu: u16,
+        arrivals: &Arrivals,
     ) -> Result<(Self, quinn::ServerConfig), IdentityError> {
         let mut server = quinn::ServerConfig::with_crypto(tls::server(identity)?);
         server
-            .transport_config(Arc::new(transport_config(options, mtu)))
+            .transport_config(Arc::new(transport_config(options, mtu, arrivals)))
             .max_incoming(options.limits.handshakes)
             .incoming_buffer_size(options.limits.incoming_buffer)
             .incoming_buffer_size_total(options.limits.incoming_buffer_total);
         let mut client = quinn::ClientConfig::new(tls::client(identity)?);
-        client.transport_config(Arc::new(transport_config(options, mtu)));
+        client.transport_config(Arc::new(transport_config(options, mtu, arrivals)));
         let join = match &options.admission {
             Some(_) => Some(JoinServer::config(identity, options.limits.handshake_timeout, mtu)?),
             None => None,
         };
         let mut in_tunnel = server.clone();
-        in_tunnel.transport_config(Arc::new(tunnel_config(options)));
+        in_tunnel.transport_config(Arc::new(tunnel_config(options, arrivals)));
         Ok((Self { identity: identity.clone(), client, in_tunnel: Arc::new(in_tunnel), join }, server))
     }
 }
 
-fn tunnel_config(options: &EndpointOptions) -> TransportConfig {
+fn tunnel_config(options: &EndpointOptions, arrivals: &Arrivals) -> TransportConfig {
     let mtu = Tunnels::MAX_DATAGRAM;
-    let mut config = transport_config(options, mtu);
+    let mut config = transport_config(options, mtu, arrivals);
     config
         .initial_mtu(mtu)
         .min_mtu(mtu)
         .mtu_discovery_config(None)
         // Ten of these datagrams are most of the smallest window, so the peer acknowledges every second one.
         .ack_frequency_config(None)
-        .congestion_controller_factory(congestion::tunnel_controller(options.congestion));
+        .congestion_controller_factory(congestion::tunnel_controller(options.congestion, arrivals));
     config
 }
 
-fn transport_config(options: &EndpointOptions, mtu: u16) -> TransportConfig {
+fn transport_config(options: &EndpointOptions, mtu: u16, arrivals: &Arrivals) -> TransportConfig {
     let limits = &options.limits;
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(mtu);
@@ -88,7 +90,7 @@ fn transport_config(options: &EndpointOptions, mtu: u16) -> TransportConfig {
         .send_fairness(true)
         .mtu_discovery_config(Some(discovery))
         .ack_frequency_config(Some(acks))
-        .congestion_controller_factory(congestion::controller(options.congestion, mtu))
+        .congestion_controller_factory(congestion::controller(options.congestion, mtu, arrivals))
         .initial_rtt(options.profile().initial_rtt())
         .keep_alive_interval(Some(options.keep_alive))
         .max_idle_timeout(Some(

@@ -88,7 +88,7 @@ impl Endpoint {
         };
         let port =
             socket.and_then(Port::new).map_err(|source| BindError::Socket { addr: bind_addr, source })?;
-        let (credentials, server) = Credentials::new(identity, &options, mtu)?;
+        let (credentials, server) = Credentials::new(identity, &options, mtu, &port.arrivals)?;
         let mut revoked = RevocationList::new(Authorities::of(identity));
         let kept = revoked.unknown(&options.revocations).map_err(|_| BindError::Revocations)?;
         let (kept, unsigned) = revoked.authorities().verify(kept, usize::MAX);
@@ -277,7 +277,8 @@ impl Endpoint {
         if (identity.node_id(), identity.cluster()) != (shared.node_id, shared.cluster) {
             return Err(IdentityError::AnotherNode { found: identity.node_id(), expected: shared.node_id });
         }
-        let (credentials, server) = Credentials::new(identity, &shared.options, shared.mtu)?;
+        let (credentials, server) =
+            Credentials::new(identity, &shared.options, shared.mtu, &shared.port.arrivals)?;
         // The lock covers both steps, so concurrent calls cannot mix two identities.
         let mut current = shared.credentials.lock().expect("no panic while held");
         *current = Arc::new(credentials);

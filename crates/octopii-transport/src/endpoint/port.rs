@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
+use crate::congestion::acks::Arrivals;
 use crate::socket::batch;
 
 /// UDP socket of an endpoint, in the form that quinn requires.
@@ -20,12 +21,13 @@ pub(crate) struct Port {
     // `None` after the release.
     socket: RwLock<Option<Arc<dyn AsyncUdpSocket>>>,
     local_addr: SocketAddr,
+    pub(crate) arrivals: Arrivals,
 }
 
 impl Port {
     pub(crate) fn new(socket: Arc<dyn AsyncUdpSocket>) -> io::Result<Arc<Self>> {
         let local_addr = socket.local_addr()?;
-        Ok(Arc::new(Self { socket: RwLock::new(Some(socket)), local_addr }))
+        Ok(Arc::new(Self { socket: RwLock::new(Some(socket)), local_addr, arrivals: Arrivals::default() }))
     }
 
     /// Closes the socket. From then on, drops all outgoing datagrams and receives none.
@@ -57,7 +59,11 @@ impl AsyncUdpSocket for Port {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        self.with(Poll::Pending, |socket| socket.poll_recv(cx, bufs, meta))
+        let received = self.with(Poll::Pending, |socket| socket.poll_recv(cx, bufs, meta));
+        if received.is_ready() {
+            self.arrivals.count();
+        }
+        received
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {

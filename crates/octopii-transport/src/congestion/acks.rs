@@ -1,0 +1,79 @@
+//! Lets acknowledgements pass a full congestion window.
+//!
+//! While data waits for the window, quinn sends nothing, not even acknowledgements. If both sides of a connection
+//! fill their windows at the same time, each waits for the other until a timeout of 25 ms or more.
+//!
+//! [`AckRoom`] permits one more packet after datagrams have arrived. That packet carries the acknowledgements.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Maximum number of such packets beyond the window.
+const MAX_PACKETS: u64 = 4;
+
+/// Counts how often the socket of an endpoint has returned datagrams. quinn does not report them to a controller.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Arrivals(Arc<AtomicU64>);
+
+impl Arrivals {
+    pub(crate) fn count(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn total(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Decides when a packet with acknowledgements passes a full window.
+#[derive(Debug, Clone)]
+pub(super) struct AckRoom {
+    arrivals: Arrivals,
+    /// The arrivals before the latest packet was sent.
+    answered: u64,
+}
+
+impl AckRoom {
+    pub(super) fn new(arrivals: Arrivals) -> Self {
+        Self { answered: arrivals.total(), arrivals }
+    }
+
+    pub(super) fn sent(&mut self) {
+        self.answered = self.arrivals.total();
+    }
+
+    /// Returns the window with room for one packet, if that may have something to acknowledge.
+    pub(super) fn extend(&self, window: u64, in_flight: u64, mtu: u64) -> u64 {
+        if self.arrivals.total() == self.answered {
+            return window;
+        }
+        // quinn sends a datagram only if it ends below the window.
+        (in_flight + 2 * mtu).clamp(window, window.saturating_add(MAX_PACKETS * mtu))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_arrival_lets_one_packet_pass_up_to_a_limit() {
+        let (mtu, window, arrivals) = (1_400, 14_000, Arrivals::default());
+        let (mut room, mut in_flight) = (AckRoom::new(arrivals.clone()), 0);
+        // Returns the number of packets that quinn would send.
+        let mut fill = || {
+            let before = in_flight;
+            while in_flight + mtu < room.extend(window, in_flight, mtu) {
+                in_flight += mtu;
+                room.sent();
+            }
+            (in_flight - before) / mtu
+        };
+        assert_eq!([fill(), fill()], [9, 0]);
+        let after_arrivals = [(); 6].map(|()| {
+            arrivals.count();
+            fill()
+        });
+        assert_eq!(after_arrivals, [1, 1, 1, 1, 0, 0]);
+    }
+}
