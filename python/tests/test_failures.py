@@ -124,6 +124,34 @@ def test_lease_is_renewed_until_it_is_lost(failure, monkeypatch):
     assert any(request.method == "DELETE" for request in requests)
 
 
+def test_wait_for_a_lock_outlasts_a_late_failover(monkeypatch):
+    now = 0.0
+
+    def answer(request):
+        """The first node dies after 50 s. The lock becomes free after 200 s."""
+        nonlocal now
+        if not request.url.path.startswith("/v1/locks/"):
+            return ok({"id": "5"})
+        if now == 0:
+            now = 50.0
+            raise LOST
+        wait = json.loads(request.content)["wait_ms"] / 1000
+        limit = request.extensions["timeout"]["read"]
+        now += min(wait, limit)
+        if limit < wait:
+            raise httpx.ReadTimeout("silent")
+        return error(409, "lock_held") if now < 200 else ok({"key": "locks/a", "token": "9"})
+
+    monkeypatch.setattr("time.monotonic", lambda: now)
+    with scripted(answer, timeout=30)[0].kv.lock("a", ttl=3600) as lock:
+        assert lock.token == 9
+
+
+def test_authorities_are_not_dropped_silently():
+    with pytest.raises(ValueError, match="ca_file"):
+        octopii.Client(URLS, token="t", ca_file="ca.pem", transport=httpx.MockTransport(ok))
+
+
 @pytest.mark.parametrize("nodes", [[], "127.0.0.1:4780", "http://127.0.0.1:1/v1", "http://a:b"])
 def test_wrong_nodes_are_refused(nodes):
     with pytest.raises(ValueError, match=r"such as http://"):

@@ -1,6 +1,7 @@
 """`send` and `get`, with the real command."""
 
 import hashlib
+import json
 import os
 import subprocess
 from pathlib import Path
@@ -58,9 +59,25 @@ def test_get_fetches_files_and_directories(share):
         octopii.get(f"{share}:site/missing")
 
 
+def test_name_that_is_not_utf8_stays_usable(share):
+    name = os.fsdecode(b"caf\xe9")
+    assert Path(octopii.get(f"{share}:site/a", name).path).read_bytes() == b"12345"
+
+
+def test_upload_of_the_command_to_a_host_is_no_progress():
+    upload = {"event": "upload", "host": "web1", "bytes": 9, "sha256": "00"}
+    sent = {"peer": "web1", "path": "site/a", "bytes": 5, "sha256": "11"}
+    command, seen = Path("command").absolute(), []
+    command.write_text(f"#!/bin/sh\necho '{json.dumps(upload)}'\necho '{json.dumps(sent)}'\n")
+    command.chmod(0o700)
+    octopii.send("site/a", "web1:/srv", progress=seen.append, binary=command)
+    assert seen == [octopii.Progress("web1", "site/a", 1, 5)]
+
+
 def test_failure_keeps_the_receipts_of_other_peers(cluster, share):
     with pytest.raises(octopii.TransferError, match="1 of 2 peers") as caught:
         octopii.send("site/a", [cluster.addresses[0], share])
+    assert caught.value.code == "failed"
     failed = {receipt.peer: bool(receipt.error) for receipt in caught.value.receipts}
     assert failed == {cluster.addresses[0]: False, share: True}
 

@@ -51,6 +51,10 @@ class Client:
             raise ValueError("name at least one node, such as http://127.0.0.1:4780")
         if not 0 < timeout <= MAX_TIMEOUT:
             raise ValueError(f"timeout must be above 0 and at most {MAX_TIMEOUT:g} seconds")
+        if ca_file is not None and transport is not None:
+            raise ValueError(
+                "httpx ignores ca_file with a transport: pass `verify` to the transport"
+            )
         # httpx would quote an invalid header, and so the token, in its error.
         token = token.strip()
         if not (token and token.isascii() and token.isprintable()):

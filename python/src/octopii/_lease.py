@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 from ._errors import Error, LeaseLost, LockHeld, NotFound
 from ._nodes import Nodes, Repeat
@@ -107,20 +108,25 @@ def leased(nodes: Nodes, ttl: float) -> Iterator[Lease]:
 def locked(nodes: Nodes, name: str, ttl: float, wait: float | None) -> Iterator[Lock]:
     path, end = f"locks/{segment(name)}", time.monotonic() + (math.inf if wait is None else wait)
 
-    def left() -> float:
-        return min(max(end - time.monotonic(), 0), _LONGEST_WAIT)
+    def left(until: float) -> float:
+        return max(until - time.monotonic(), 0)
 
     with leased(nodes, ttl) as lease:
 
-        def body() -> bytes:
-            return json.dumps({"lease": str(lease.id), "wait_ms": round(left() * 1000)}).encode()
+        def ask(until: float) -> Any:
+            # After a failover, the next node must answer within the time of the same request.
+            def body() -> bytes:
+                wait_ms = round(left(until) * 1000)
+                return json.dumps({"lease": str(lease.id), "wait_ms": wait_ms}).encode()
+
+            return nodes.request("POST", path, Repeat.FREELY, body=body, wait=left(until)).json()
 
         held = None
         while held is None:
             try:
-                held = nodes.request("POST", path, Repeat.FREELY, body=body, wait=left()).json()
+                held = ask(min(end, time.monotonic() + _LONGEST_WAIT))
             except LockHeld:
-                if not left():
+                if not left(end):
                     raise LockHeld(f"another lease has the lock {name!r}: wait longer") from None
             except NotFound as error:
                 raise LeaseLost(f"lease {lease.id} has ended during the wait: {error}") from error

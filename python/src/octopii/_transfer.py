@@ -14,6 +14,9 @@ from ._errors import Error
 
 StrPath = str | os.PathLike[str]
 
+_CODES = {2: "invalid_argument", 3: "outcome_unknown", 4: "unavailable", 130: "interrupted"}
+"""The `code` of an error, by the exit code of the command."""
+
 
 @dataclass(frozen=True)
 class Progress:
@@ -140,7 +143,7 @@ def _collect(
     for line in lines:
         result = json.loads(line)
         peer, size = result.get("peer", ""), result.get("bytes", 0)
-        path = result.get("path") or result.get("name") or ""
+        path = _name(result, "path") or _name(result, "name")
         is_entry = "would" in result and "dry_run" not in result
         if "event" not in result and not is_entry:
             digest = result.get("sha256") or result.get("manifest_sha256")
@@ -148,11 +151,19 @@ def _collect(
             if result.get("failed"):
                 error = f"{result['failed']} entries have failed: see details['failures']"
             receipts.append(Receipt(peer, path, size, digest, skipped, error, result))
-        if progress and (result.get("event") == "stored" or result.get("sha256")):
+        # Other events have a digest too, such as the upload of the command to a host.
+        is_stored = result["event"] == "stored" if "event" in result else result.get("sha256")
+        if progress and is_stored:
             files[peer] += 1
             sizes[peer] += size
             progress(Progress(peer, path, files[peer], sizes[peer]))
     return receipts
+
+
+def _name(result: dict[str, Any], key: str) -> str:
+    """Returns a name as `os.listdir` does. The command escapes one that is not UTF-8."""
+    exact = result.get(f"{key}_hex")
+    return os.fsdecode(bytes.fromhex(exact)) if exact else result.get(key) or ""
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:
@@ -167,6 +178,6 @@ def _stop(process: subprocess.Popen[bytes]) -> None:
 def _failure(log: str, status: int, receipts: Sequence[Receipt]) -> TransferError:
     try:
         last = json.loads(log.splitlines()[-1])
-        return TransferError(last["error"], last["code"], receipts)
+        return TransferError(last["error"], _CODES.get(status), receipts)
     except (ValueError, LookupError, TypeError):
         return TransferError(f"octopii has ended with {status}: {log[-2000:]}", None, receipts)
