@@ -93,6 +93,8 @@ pub enum SpecialFile {
 ///
 /// All methods apply to this inode, even after a rename. For a symbolic link, they apply to the link itself.
 /// Changes are durable after a sync of the file.
+///
+/// On macOS, links, special files and unreadable files are reached by name. After a rename, their methods fail.
 pub trait VfsInode: Send + Sync + fmt::Debug {
     /// Returns the metadata.
     fn status(&self) -> io::Result<Status>;

@@ -9,7 +9,12 @@
 //! - Data is durable after [`VfsFile::sync_data`].
 //! - A created, renamed or removed *name* is durable after [`Vfs::sync_dir`] of its directory.
 //!
-//! All calls block. This crate has no clock, no threads and no async code.
+//! All calls block. This crate has no clock and no async code. Its only thread is that of a [`DirWatcher`] on
+//! macOS.
+//!
+//! [`RealVfs`] has one back end for Linux, and one with the calls of POSIX for macOS. The feature `posix-switch` is
+//! for tests: with it, the environment variable `OCTOPII_VFS=posix` selects the second one on Linux. With
+//! `posix-watch`, that includes its watcher.
 
 mod compat;
 mod content;

@@ -1,6 +1,6 @@
 //! The names of a large directory, in little memory.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::{CStr, OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
 /// Iterator over the names in a directory, sorted by their bytes. A name takes 9 bytes and its length.
@@ -14,10 +14,21 @@ pub struct Names {
 
 impl Names {
     /// Adds a name. [`sorted`](Self::sorted) must follow.
-    pub(crate) fn push(&mut self, name: &[u8]) {
+    fn push(&mut self, name: &[u8]) {
         self.starts.push(self.bytes.len());
         self.bytes.extend_from_slice(name);
         self.bytes.push(0);
+    }
+
+    /// Like [`push`](Self::push), but skips `.` and `..`.
+    pub(crate) fn push_entry(&mut self, name: &CStr) {
+        if !matches!(name.to_bytes(), b"." | b"..") {
+            self.push(name.to_bytes());
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.starts.is_empty()
     }
 
     pub(crate) fn sorted(mut self) -> Self {

@@ -7,7 +7,9 @@ mod file;
 mod inode;
 mod lock;
 mod no_links;
+#[cfg(target_os = "linux")]
 mod syncfs;
+pub(crate) mod system;
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -23,6 +25,7 @@ use crate::{DirEntry, DirHandle, FileHandle, FileKind, LockGuard, Metadata, Open
 use dir::RealDir;
 use file::RealFile;
 use no_links::open_without_links;
+use system::{common_code, system};
 
 /// The operating system's file system. Creates files with mode 0600 and directories with mode 0700, so that
 /// only the node's own user can read them.
@@ -78,7 +81,7 @@ impl Vfs for RealVfs {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        File::open(path)?.sync_all().map_err(|e| match e.kind() {
+        system().sync_all(&File::open(path)?).map_err(|e| match e.kind() {
             io::ErrorKind::InvalidInput => io::Error::new(
                 e.kind(),
                 "the file system cannot sync a directory, so a power cut could lose files: use a local one",
@@ -115,7 +118,7 @@ impl Vfs for RealVfs {
     }
 
     fn free_space(&self, path: &Path) -> io::Result<u64> {
-        match statvfs(path) {
+        match statvfs(path).map_err(common_code) {
             Ok(stat) if stat.f_blocks > 0 => Ok(stat.f_bavail.saturating_mul(stat.f_frsize)),
             // ramfs and some FUSE file systems report no size.
             Ok(_) | Err(Errno::NOSYS | Errno::OPNOTSUPP) => Ok(u64::MAX),

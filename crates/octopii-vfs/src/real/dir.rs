@@ -3,22 +3,22 @@
 
 mod mounts;
 
-use std::ffi::{CStr, OsStr, OsString};
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, RawMode, ResolveFlags, StatxFlags, makedev};
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, RawMode};
 use rustix::io::Errno;
 
-use self::mounts::{MountId, Mounts, mount_of, mount_of_open};
+use self::mounts::Mounts;
 use super::file::{RealFile, set_attributes_of};
-use super::inode::{RealInode, status_of};
+use super::inode::status_of;
+use super::system::{Access, MountId, Scope, common_code, system};
 use crate::{
     Attributes, EntryKind, FileHandle, LockGuard, NOTE, Names, OpenMode, SpecialFile, Status, Timestamp,
     VfsDir, VfsInode,
@@ -28,8 +28,10 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct RealDir {
     fd: OwnedFd,
-    /// Set once `openat2` fails as unsupported, on old kernels and in some sandboxes. Lookups then open every
-    /// component by itself.
+    /// Path at the time of opening. No access uses it.
+    path: PathBuf,
+    /// Set once `openat2` fails as unsupported: on other systems, on old kernels and in some sandboxes. Lookups
+    /// then open every component by itself.
     lacks_openat2: AtomicBool,
     /// Cache of the two parent directories used last. Thousands of consecutive calls typically concern names
     /// in one or two directories.
@@ -61,19 +63,17 @@ const MAX_ATTEMPTS: usize = 16;
 /// Maximum length of a path in one system call, in bytes.
 const MAX_PATH: usize = 4095;
 
-/// Bytes of directory entries that one system call reads.
-const LIST_BUFFER: usize = 32 << 10;
-
 impl RealDir {
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        let open = |flags| rustix::fs::open(path, flags | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
-        let fd = match open(OFlags::RDONLY) {
+        let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let fd = match rustix::fs::open(path, flags | OFlags::RDONLY, Mode::empty()) {
             // The directories in it can be accessible all the same.
-            Err(Errno::ACCESS) => open(OFlags::PATH)?,
+            Err(Errno::ACCESS) => system().open_for_lookup(CWD, path.as_os_str(), flags)?,
             other => other?,
         };
         Ok(Self {
             fd,
+            path: path.to_owned(),
             lacks_openat2: AtomicBool::new(false),
             cache: Mutex::default(),
             mounts: Mounts::default(),
@@ -81,17 +81,17 @@ impl RealDir {
     }
 
     /// Opens the directory at `path`, which must not be empty.
-    fn descend(&self, path: &Path, flags: OFlags, also: ResolveFlags) -> io::Result<OwnedFd> {
+    fn descend(&self, path: &Path, access: Access, scope: Scope) -> io::Result<OwnedFd> {
         let (mut at, mut rest) = (None::<OwnedFd>, path.as_os_str().as_bytes());
         loop {
             let from = at.as_ref().map_or(self.fd.as_fd(), AsFd::as_fd);
             let part = |bytes| Path::new(OsStr::from_bytes(bytes));
             // A longer path than the kernel takes is resolved in parts.
             let Some(head) = rest.get(..=MAX_PATH) else {
-                return self.descend_from(from, part(rest), flags, also);
+                return self.descend_from(from, part(rest), access, scope);
             };
             let slash = head.iter().rposition(|byte| *byte == b'/').ok_or(Errno::NAMETOOLONG)?;
-            at = Some(self.descend_from(from, part(&rest[..slash]), OFlags::PATH, also)?);
+            at = Some(self.descend_from(from, part(&rest[..slash]), Access::Lookup, scope)?);
             rest = &rest[slash + 1..];
         }
     }
@@ -100,15 +100,14 @@ impl RealDir {
         &self,
         from: BorrowedFd<'_>,
         path: &Path,
-        flags: OFlags,
-        also: ResolveFlags,
+        access: Access,
+        scope: Scope,
     ) -> io::Result<OwnedFd> {
-        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS | also;
         for _ in 0..MAX_ATTEMPTS {
             if self.lacks_openat2.load(Ordering::Relaxed) {
                 break;
             }
-            match rustix::fs::openat2(from, path, DIRECTORY | flags, Mode::empty(), resolve) {
+            match system().open_beneath(from, path, access, scope) {
                 Ok(fd) => return Ok(fd),
                 Err(Errno::AGAIN | Errno::INTR) => {}
                 Err(Errno::LOOP) => return Err(Errno::NOTDIR.into()),
@@ -116,19 +115,23 @@ impl RealDir {
                 Err(e) => return Err(e.into()),
             }
         }
-        Self::descend_by_component(from, path, flags)
+        Self::descend_by_component(from, path, access)
     }
 
     /// Opens every component of `path` by itself. No component can lead out of the directory: `path` has
     /// plain names only, and `O_NOFOLLOW` rejects links.
-    fn descend_by_component(from: BorrowedFd<'_>, path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
+    fn descend_by_component(from: BorrowedFd<'_>, path: &Path, access: Access) -> io::Result<OwnedFd> {
         let mut at: Option<OwnedFd> = None;
         for name in path.iter() {
             let from = at.as_ref().map_or(from, AsFd::as_fd);
-            at = Some(rustix::fs::openat(from, name, DIRECTORY | OFlags::PATH, Mode::empty())?);
+            let opened = system().open_for_lookup(from, name, DIRECTORY);
+            at = Some(opened.map_err(|e| if e == Errno::LOOP { Errno::NOTDIR } else { e })?);
         }
         let at = at.ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(rustix::fs::openat(&at, ".", DIRECTORY | flags, Mode::empty())?)
+        match access {
+            Access::Lookup => Ok(at),
+            Access::Read => Ok(rustix::fs::openat(&at, ".", DIRECTORY | OFlags::RDONLY, Mode::empty())?),
+        }
     }
 
     /// Calls `work` with the parent directory of `path` and the last name. The parent may come from the
@@ -150,7 +153,7 @@ impl RealDir {
                 other => return Ok(other?),
             }
         }
-        let fd = Arc::new(self.descend(parent, OFlags::PATH, ResolveFlags::empty())?);
+        let fd = Arc::new(self.descend(parent, Access::Lookup, Scope::Beneath)?);
         self.cache_dir(parent, &fd);
         Ok(work(fd.as_fd(), name)?)
     }
@@ -168,9 +171,9 @@ impl RealDir {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
             _ => return Ok(work(self.fd.as_fd(), name)?),
         };
-        let (fd, has_crossed) = match self.descend(parent, OFlags::PATH, ResolveFlags::NO_XDEV) {
+        let (fd, has_crossed) = match self.descend(parent, Access::Lookup, Scope::SameMount) {
             Err(e) if e.kind() == io::ErrorKind::CrossesDevices => {
-                (self.descend(parent, OFlags::PATH, ResolveFlags::empty())?, true)
+                (self.descend(parent, Access::Lookup, Scope::Beneath)?, true)
             }
             // Only `openat2` checks for mounts by itself.
             other => (other?, self.lacks_openat2.load(Ordering::Relaxed)),
@@ -190,7 +193,7 @@ impl RealDir {
         if path.as_os_str().is_empty() {
             return Ok(mount_of_open(self.fd.as_fd())?);
         }
-        self.with_parent(path, |dir, name| mount_of(dir, name, AtFlags::SYMLINK_NOFOLLOW))
+        self.with_parent(path, |dir, name| system().mount_of(dir, name))
     }
 
     /// Calls `work` for each file system to sync.
@@ -233,24 +236,29 @@ impl RealDir {
     /// one too.
     fn open_as_owner(&self, path: &Path) -> io::Result<(OwnedFd, Option<u32>)> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
-        self.with_parent(path, |parent, name| {
-            match rustix::fs::openat(parent, name, flags, Mode::empty()) {
-                // The owner may change a file even if its mode forbids opening it. An `O_PATH` handle needs
-                // no permission, and refers to the file itself, never to the target of a link.
-                Err(Errno::ACCESS) => {
-                    let path_only = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                    let fd = rustix::fs::openat(parent, name, path_only, Mode::empty())?;
-                    let Attributes { kind, mode, .. } = status_of(&rustix::fs::fstat(&fd)?).attributes;
-                    if kind == EntryKind::Link {
-                        return Err(Errno::LOOP);
-                    }
-                    let through = format!("/proc/self/fd/{}", fd.as_raw_fd());
-                    rustix::fs::chmod(&through, Mode::from_raw_mode(mode as RawMode) | Mode::RUSR)?;
-                    Ok((rustix::fs::openat(parent, name, flags, Mode::empty())?, Some(mode)))
+        let open = || self.with_parent(path, |dir, name| rustix::fs::openat(dir, name, flags, Mode::empty()));
+        match open() {
+            // The owner may change a file even if its mode forbids opening it.
+            Err(e) if Errno::from_io_error(&e) == Some(Errno::ACCESS) => {
+                let inode = self.open_inode(path)?;
+                let Attributes { kind, mode, .. } = inode.status()?.attributes;
+                if kind == EntryKind::Link {
+                    return Err(Errno::LOOP.into());
                 }
-                other => Ok((other?, None)),
+                inode.set_mode(mode | 0o400)?;
+                Ok((open()?, Some(mode)))
             }
-        })
+            other => Ok((other?, None)),
+        }
+    }
+
+    /// Returns whether `path` still leads to the open directory `fd`.
+    fn is_named(&self, path: &Path, fd: &OwnedFd) -> io::Result<bool> {
+        let named = match path.as_os_str().is_empty() {
+            true => status_of(&rustix::fs::stat(&self.path)?),
+            false => self.status(path)?,
+        };
+        Ok(named.attributes.id == status_of(&rustix::fs::fstat(fd)?).attributes.id)
     }
 
     /// Opens a directory for listing and syncing.
@@ -259,7 +267,7 @@ impl RealDir {
         if path.as_os_str().is_empty() {
             return Ok(rustix::fs::openat(&self.fd, ".", DIRECTORY | OFlags::RDONLY, Mode::empty())?);
         }
-        self.descend(path, OFlags::RDONLY, ResolveFlags::empty())
+        self.descend(path, Access::Read, Scope::Beneath)
     }
 }
 
@@ -279,30 +287,16 @@ impl VfsDir for RealDir {
 
     fn open_inode(&self, path: &Path) -> io::Result<Box<dyn VfsInode>> {
         if path.as_os_str().is_empty() {
-            return Ok(Box::new(RealInode(self.fd.try_clone()?)));
+            return Ok(system().inode_of(self.fd.try_clone()?));
         }
-        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let fd = self.with_parent(path, |dir, name| rustix::fs::openat(dir, name, flags, Mode::empty()))?;
-        Ok(Box::new(RealInode(fd)))
+        self.with_parent(path, |dir, name| system().open_inode(dir, name))
     }
 
     fn created(&self, path: &Path) -> io::Result<Option<Timestamp>> {
-        let created_at = |dir: BorrowedFd<'_>, name: &OsStr, flags| {
-            match rustix::fs::statx(dir, name, flags, StatxFlags::BTIME) {
-                Ok(stat) if stat.stx_mask & StatxFlags::BTIME.bits() == 0 => Ok(None),
-                Ok(stat) => Ok(Some(Timestamp {
-                    seconds: stat.stx_btime.tv_sec,
-                    nanoseconds: stat.stx_btime.tv_nsec,
-                })),
-                // Old kernels and some sandboxes lack the call.
-                Err(Errno::NOSYS | Errno::PERM) => Ok(None),
-                Err(e) => Err(e),
-            }
-        };
         if path.as_os_str().is_empty() {
-            return Ok(created_at(self.fd.as_fd(), OsStr::new(""), AtFlags::EMPTY_PATH)?);
+            return Ok(system().created(self.fd.as_fd(), OsStr::new(""))?);
         }
-        self.with_parent(path, |dir, name| created_at(dir, name, AtFlags::SYMLINK_NOFOLLOW))
+        self.with_parent(path, |dir, name| system().created(dir, name))
     }
 
     fn crosses_mount(&self, path: &Path) -> io::Result<bool> {
@@ -325,19 +319,20 @@ impl VfsDir for RealDir {
 
     fn note(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
         let mut note = [0; 1024];
-        match rustix::fs::fgetxattr(self.readable(path)?, NOTE, &mut note[..]) {
+        match rustix::fs::fgetxattr(self.readable(path)?, NOTE, &mut note[..]).map_err(common_code) {
             Ok(len) => Ok(Some(note[..len].to_vec())),
-            Err(Errno::NODATA | Errno::NOTSUP) => Ok(None),
+            Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(None),
             Err(e) => Err(e.into()),
         }
     }
 
     fn set_note(&self, path: &Path, note: Option<&[u8]>) -> io::Result<()> {
         let fd = self.readable(path)?;
-        match note {
-            Some(note) => Ok(rustix::fs::fsetxattr(fd, NOTE, note, rustix::fs::XattrFlags::empty())?),
-            None => Ok(rustix::fs::fremovexattr(fd, NOTE)?),
-        }
+        let set = match note {
+            Some(note) => rustix::fs::fsetxattr(fd, NOTE, note, rustix::fs::XattrFlags::empty()),
+            None => rustix::fs::fremovexattr(fd, NOTE),
+        };
+        Ok(set.map_err(common_code)?)
     }
 
     fn names(&self, path: &Path) -> io::Result<Vec<OsString>> {
@@ -345,21 +340,14 @@ impl VfsDir for RealDir {
     }
 
     fn list(&self, path: &Path) -> io::Result<Names> {
-        let mut names = Names::default();
-        let (fd, mut buffer) = (self.readable(path)?, [MaybeUninit::uninit(); LIST_BUFFER]);
-        let mut dir = RawDir::new(&fd, &mut buffer);
-        while let Some(entry) = dir.next() {
-            let entry = match entry {
-                Err(Errno::INTR) => continue,
-                entry => entry?,
-            };
-            let name: &CStr = entry.file_name();
-            if !matches!(name.to_bytes(), b"." | b"..") {
-                names.push(name.to_bytes());
-            }
-        }
+        let fd = self.readable(path)?;
+        let names = system().list(fd.as_fd())?;
         // A removed directory that is still open can be listed, and appears to be empty.
-        if rustix::fs::fstat(&fd)?.st_nlink == 0 {
+        let is_removed = match system().is_removed(fd.as_fd())? {
+            Some(is_removed) => is_removed,
+            None => names.is_empty() && !self.is_named(path, &fd)?,
+        };
+        if is_removed {
             return Err(Errno::NOENT.into());
         }
         Ok(names.sorted())
@@ -401,21 +389,13 @@ impl VfsDir for RealDir {
     fn create_hard_link(&self, path: &Path, existing: &Path) -> io::Result<()> {
         self.with_parent(path, |dir, name| {
             Ok(self.with_parent(existing, |from, old| {
-                rustix::fs::linkat(from, old, dir, name, AtFlags::empty())
+                rustix::fs::linkat(from, old, dir, name, AtFlags::empty()).map_err(common_code)
             }))
         })?
     }
 
     fn create_special(&self, path: &Path, kind: SpecialFile) -> io::Result<()> {
-        let (kind, device) = match kind {
-            SpecialFile::Pipe => (FileType::Fifo, 0),
-            SpecialFile::Socket => (FileType::Socket, 0),
-            SpecialFile::CharacterDevice(major, minor) => (FileType::CharacterDevice, makedev(major, minor)),
-            SpecialFile::BlockDevice(major, minor) => (FileType::BlockDevice, makedev(major, minor)),
-        };
-        self.with_parent(path, |dir, name| {
-            rustix::fs::mknodat(dir, name, kind, Mode::RUSR | Mode::WUSR, device)
-        })
+        self.with_parent(path, |dir, name| system().create_special(dir, name, kind))
     }
 
     fn rename(&self, from: &Path, to: &Path, replace: bool) -> io::Result<()> {
@@ -450,20 +430,16 @@ impl VfsDir for RealDir {
     }
 
     fn sync_entry(&self, path: &Path) -> io::Result<()> {
-        let fd = self.open_any_mode(path)?;
-        match rustix::fs::fsync(&fd) {
+        let file = File::from(self.open_any_mode(path)?);
+        match system().sync_all(&file) {
             // As in `sync_dir`: some file systems have no such call for directories.
-            Err(Errno::INVAL)
-                if status_of(&rustix::fs::fstat(&fd)?).attributes.kind == EntryKind::Directory =>
-            {
-                Ok(())
-            }
-            synced => Ok(synced?),
+            Err(e) if Errno::from_io_error(&e) == Some(Errno::INVAL) && file.metadata()?.is_dir() => Ok(()),
+            synced => synced,
         }
     }
 
     fn is_file_system_sync_reliable(&self) -> bool {
-        self.each_file_system(|fd| super::syncfs::is_reliable(fd).then_some(()).ok_or(())).is_ok()
+        self.each_file_system(|fd| system().is_file_system_sync_reliable(fd).then_some(()).ok_or(())).is_ok()
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
@@ -471,8 +447,12 @@ impl VfsDir for RealDir {
     }
 
     fn sync_file_system(&self) -> io::Result<()> {
-        Ok(self.each_file_system(|fd| rustix::fs::syncfs(fd))?)
+        Ok(self.each_file_system(|fd| system().sync_file_system(fd))?)
     }
+}
+
+fn mount_of_open(dir: BorrowedFd<'_>) -> Result<MountId, Errno> {
+    system().mount_of(dir, OsStr::new(""))
 }
 
 /// Checks that `path` consists of plain names. Every lookup in this file depends on it.

@@ -2,11 +2,13 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::{Mutex, PoisonError};
 
-use rustix::fs::{AtFlags, RenameFlags, fsync, linkat, renameat, renameat_with, statat, unlinkat};
-use rustix::io::{Errno, retry_on_intr};
+use rustix::fs::{AtFlags, RenameFlags, linkat, renameat, renameat_with, statat, unlinkat};
+use rustix::io::Errno;
+
+use super::system::{common_code, system};
 
 /// Renames an entry, unless the new name exists.
 pub(super) fn rename_no_replace(
@@ -15,7 +17,7 @@ pub(super) fn rename_no_replace(
     to_dir: BorrowedFd<'_>,
     to: &OsStr,
 ) -> Result<(), Errno> {
-    match renameat_with(from_dir, from, to_dir, to, RenameFlags::NOREPLACE) {
+    match renameat_with(from_dir, from, to_dir, to, RenameFlags::NOREPLACE).map_err(common_code) {
         Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {}
         other => return other,
     }
@@ -47,10 +49,10 @@ fn rename_if_free(
 }
 
 /// Syncs a directory. Succeeds on a file system that has no such call, such as SMB before Linux 4.17.
-pub(super) fn sync_dir(dir: impl AsFd) -> io::Result<()> {
-    match retry_on_intr(|| fsync(&dir)) {
-        Ok(()) | Err(Errno::INVAL) => Ok(()),
-        Err(e) => Err(e.into()),
+pub(super) fn sync_dir(dir: OwnedFd) -> io::Result<()> {
+    match system().sync_all(&dir.into()) {
+        Err(e) if Errno::from_io_error(&e) == Some(Errno::INVAL) => Ok(()),
+        synced => synced,
     }
 }
 

@@ -1,18 +1,19 @@
 //! Open files on the operating system's file system.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Read};
 use std::ops::Range;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::time::SystemTime;
 
-use rustix::fs::{FallocateFlags, Mode, RawMode, SeekFrom, fallocate, seek};
-use rustix::io::{Errno, retry_on_intr};
+use rustix::fs::{Mode, RawMode};
+use rustix::io::Errno;
 use rustix::process::geteuid;
 
-use super::inode::{RealInode, timestamps};
-use crate::{FileVersion, Timestamp, VfsFile, VfsInode, write_zeroes};
+use super::inode::timestamps;
+use super::system::{common_code, system};
+use crate::{FileVersion, Timestamp, VfsFile, VfsInode};
 
 /// Size in bytes of the single writes that `write_all_at_uncached` makes when it must use the page cache.
 ///
@@ -24,16 +25,6 @@ const CACHED_WRITE_SIZE: usize = 64 << 10;
 pub(crate) struct RealFile(pub(crate) File);
 
 impl RealFile {
-    /// Opens the file again for writes that bypass the page cache; `None` if that fails.
-    ///
-    /// Every use opens it anew, which costs microseconds. Keeping it open would double the number of
-    /// descriptors that a log with many files needs.
-    fn open_uncached(&self) -> Option<File> {
-        let name = format!("/proc/self/fd/{}", self.0.as_raw_fd());
-        let flags = rustix::fs::OFlags::DIRECT.bits() as i32;
-        OpenOptions::new().write(true).custom_flags(flags).open(name).ok()
-    }
-
     /// Writes `data` through the page cache, without its first `done` bytes.
     pub(super) fn write_cached(&self, data: &[u8], offset: u64, done: usize) -> io::Result<()> {
         for (i, piece) in data[done..].chunks(CACHED_WRITE_SIZE).enumerate() {
@@ -45,9 +36,20 @@ impl RealFile {
     /// Writes zeroes to `range` if `punched` is the error of a file system that cannot make holes.
     fn zero_if_unsupported(&self, punched: Result<(), Errno>, range: Range<u64>) -> io::Result<()> {
         match punched {
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => write_zeroes(self, range.start, range.end),
-            other => Ok(other?),
+            Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
+            other => return Ok(other?),
         }
+        let mut buffer = vec![0; CACHED_WRITE_SIZE];
+        for at in range.clone().step_by(CACHED_WRITE_SIZE) {
+            let piece = &mut buffer[..(range.end - at).min(CACHED_WRITE_SIZE as u64) as usize];
+            self.read_exact_at(piece, at)?;
+            // A write would fill a hole that the file has already.
+            if piece.iter().any(|byte| *byte != 0) {
+                piece.fill(0);
+                self.write_all_at(piece, at)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -70,12 +72,17 @@ impl VfsFile for RealFile {
     }
 
     fn write_all_at_uncached(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        let done = self.open_uncached().map_or(Ok(0), |file| write_uncached(&file, data, offset))?;
+        // Opening costs microseconds. Keeping the file open would double the descriptors of a log.
+        let done =
+            system().open_uncached(&self.0).map_or(Ok(0), |file| write_uncached(&file, data, offset))?;
         self.write_cached(data, offset, done)
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.size())
+        let metadata = self.0.metadata()?;
+        // macOS reports the bytes that wait in a pipe or a socket.
+        let is_stream = metadata.file_type().is_fifo() || metadata.file_type().is_socket();
+        Ok(if is_stream { 0 } else { metadata.size() })
     }
 
     fn modified(&self) -> io::Result<Option<SystemTime>> {
@@ -91,7 +98,7 @@ impl VfsFile for RealFile {
     }
 
     fn inode(&self) -> io::Result<Box<dyn VfsInode>> {
-        Ok(Box::new(RealInode(self.0.try_clone()?.into())))
+        Ok(system().inode_of(self.0.try_clone()?.into()))
     }
 
     fn version(&self) -> io::Result<FileVersion> {
@@ -109,6 +116,9 @@ impl VfsFile for RealFile {
     fn check_private(&self) -> io::Result<()> {
         let metadata = self.0.metadata()?;
         let (owner, mode) = (metadata.uid(), metadata.mode() & 0o777);
+        // macOS reports the mode 0660 for a pipe without a name, which no other user can open.
+        let is_pipe = cfg!(target_os = "macos") && metadata.file_type().is_fifo() && metadata.nlink() == 0;
+        let mode = if is_pipe { mode & 0o700 } else { mode };
         let forbidden = if owner == 0 { 0o037 } else { 0o077 };
         let mistake = if owner != 0 && owner != geteuid().as_raw() {
             format!("it belongs to another user ({owner}): use a file of your own")
@@ -127,16 +137,7 @@ impl VfsFile for RealFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        // A signal may interrupt a long reservation.
-        let reserve =
-            |from| retry_on_intr(|| fallocate(&self.0, FallocateFlags::KEEP_SIZE, from, len - from));
-        // XFS needs free space for the whole range, also for the part that the file already has.
-        let reserved = reserve(0).or_else(|e| match (e, seek(&self.0, SeekFrom::Hole(0))) {
-            (Errno::NOSPC | Errno::DQUOT, Ok(written)) if written >= len => Ok(()),
-            (Errno::NOSPC | Errno::DQUOT, Ok(written)) if written > 0 => reserve(written),
-            _ => Err(e),
-        });
-        match reserved {
+        match system().allocate(&self.0, len).map_err(common_code) {
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
             Err(e) => Err(e.into()),
         }
@@ -148,20 +149,7 @@ impl VfsFile for RealFile {
 
     fn next_data_range(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
         let len = self.len()?;
-        if offset >= len {
-            return Ok(None);
-        }
-        // `seek` moves the cursor of the handle. Nothing depends on it: all reads and writes give an offset.
-        match seek(&self.0, SeekFrom::Data(offset)) {
-            Ok(start) => match seek(&self.0, SeekFrom::Hole(start)) {
-                Ok(end) => Ok(Some(start..end)),
-                // Another process truncated the file meanwhile.
-                Err(Errno::NXIO) => Ok(None),
-                Err(_) => Ok(Some(start..len.max(start + 1))),
-            },
-            Err(Errno::NXIO) => Ok(None),
-            Err(_) => Ok(Some(offset..len)),
-        }
+        Ok(if offset < len { system().next_data_range(&self.0, offset..len) } else { None })
     }
 
     fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()> {
@@ -169,17 +157,15 @@ impl VfsFile for RealFile {
         if offset >= end {
             return Ok(());
         }
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        let punched = retry_on_intr(|| fallocate(&self.0, flags, offset, end - offset));
-        self.zero_if_unsupported(punched, offset..end)
+        self.zero_if_unsupported(system().punch_hole(&self.0, offset..end), offset..end)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
+        system().sync_data(&self.0)
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        self.0.sync_all()
+        system().sync_all(&self.0)
     }
 }
 
@@ -206,9 +192,9 @@ pub(crate) fn set_attributes_of(
     modified: Option<Timestamp>,
 ) -> io::Result<()> {
     if let Some(modified) = modified {
-        rustix::fs::futimens(fd, &timestamps(modified))?;
+        rustix::fs::futimens(fd, &timestamps(modified)).map_err(common_code)?;
     }
-    Ok(rustix::fs::fchmod(fd, Mode::from_raw_mode(mode as RawMode))?)
+    Ok(rustix::fs::fchmod(fd, Mode::from_raw_mode(mode as RawMode)).map_err(common_code)?)
 }
 
 #[cfg(test)]
@@ -230,5 +216,14 @@ mod tests {
         let mut read = vec![1; 200_000];
         file.read_exact_at(&mut read, 0).unwrap();
         assert!(read == expected);
+    }
+
+    #[test]
+    fn zeroes_fill_no_hole() {
+        let file = RealFile(tempfile::tempfile().unwrap());
+        file.set_len(4 << 20).unwrap();
+        let before = file.allocated_bytes().unwrap();
+        file.zero_if_unsupported(Err(Errno::NOSYS), 0..4 << 20).unwrap();
+        assert_eq!(file.allocated_bytes().unwrap(), before);
     }
 }

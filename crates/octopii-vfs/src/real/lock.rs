@@ -7,11 +7,12 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use rustix::fs::{FlockOperation, OFlags, fcntl_getfl, fcntl_setfl, flock, fstatfs};
+use rustix::fs::{FlockOperation, OFlags, fcntl_getfl, fcntl_setfl, flock};
 use rustix::io::Errno;
 
 use super::file::{RealFile, write_uncached};
 use super::no_links::open_without_links;
+use super::system::{common_code, system};
 use crate::staging::is_staged;
 use crate::{FileHandle, FileLayer, LockGuard, VfsFile};
 
@@ -25,7 +26,7 @@ pub(super) fn open_locked(path: &Path) -> io::Result<(FileHandle, Box<dyn LockGu
     let file = open(path)?;
     let id = |found: fs::Metadata| (found.dev(), found.ino());
     let own = id(file.0.metadata()?);
-    let lock: Box<dyn LockGuard> = match RealLock::take(&file) {
+    let lock: Box<dyn LockGuard> = match RealLock::take(&file).map_err(common_code) {
         Err(Errno::NOLCK | Errno::NOSYS | Errno::OPNOTSUPP) => Box::new(LocalLock::take(own)?),
         other => Box::new(other?),
     };
@@ -38,7 +39,7 @@ pub(super) fn open_locked(path: &Path) -> io::Result<(FileHandle, Box<dyn LockGu
 /// Implements [`VfsDir::lock_dir`](crate::VfsDir::lock_dir).
 pub(super) fn lock_dir(dir: RealFile) -> io::Result<Box<dyn LockGuard>> {
     let dir = Arc::new(dir);
-    match RealLock::take(&dir) {
+    match RealLock::take(&dir).map_err(common_code) {
         // Some network file systems lock only what is open for writing, or nothing.
         Err(Errno::BADF | Errno::NOLCK | Errno::NOSYS | Errno::OPNOTSUPP) => {
             let found = dir.0.metadata()?;
@@ -144,12 +145,7 @@ impl FileLayer for LockedFile {
 
     /// Reserves nothing on btrfs. It frees an extent only as a whole, so a partial file could not release the rest.
     fn allocate(&self, len: u64) -> io::Result<()> {
-        const BTRFS: u32 = 0x9123_683e;
-        if fstatfs(&self.file.0).is_ok_and(|stat| stat.f_type as u32 == BTRFS) {
-            Ok(())
-        } else {
-            self.file.allocate(len)
-        }
+        if system().keeps_reservations(&self.file.0) { Ok(()) } else { self.file.allocate(len) }
     }
 
     fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()> {
@@ -157,11 +153,12 @@ impl FileLayer for LockedFile {
     }
 
     fn write_all_at_uncached(&self, data: &[u8], offset: u64) -> io::Result<()> {
+        let Some(direct) = system().uncached_flag() else { return self.file.write_cached(data, offset, 0) };
         let _direct = self.direct.lock().unwrap_or_else(PoisonError::into_inner);
         let file = &self.file.0;
         let flags = fcntl_getfl(file)?;
         // An error means that the file system does not support the flag.
-        let written = fcntl_setfl(file, flags | OFlags::DIRECT).map(|()| write_uncached(file, data, offset));
+        let written = fcntl_setfl(file, flags | direct).map(|()| write_uncached(file, data, offset));
         fcntl_setfl(file, flags)?;
         self.file.write_cached(data, offset, written.unwrap_or(Ok(0))?)
     }

@@ -14,7 +14,8 @@ use crate::shared::Shared;
 /// File with a random id, in the state directory.
 const INSTALLATION: &str = "installation";
 
-/// Files that identify the machine. Containers can lack the first.
+/// Files that identify the machine. Containers can lack the first. macOS has neither, and its host name changes
+/// with the network, so only the id of the installation identifies a Mac.
 const HOST: [&str; 2] = ["/etc/machine-id", "/proc/sys/kernel/hostname"];
 
 /// The fields of the open message that identify the source.

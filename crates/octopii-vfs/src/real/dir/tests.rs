@@ -110,16 +110,20 @@ fn attributes_round_trip() {
         assert_eq!(dir.names(Path::new("d")).unwrap(), ["f"]);
         dir.sync_dir(Path::new("d")).unwrap();
         dir.sync_dir(Path::new("")).unwrap();
-        dir.sync_file_system().unwrap();
+        match dir.sync_file_system() {
+            Err(e) if !dir.is_file_system_sync_reliable() => assert_eq!(e.kind(), io::ErrorKind::Unsupported),
+            synced => synced.unwrap(),
+        }
         dir.remove_file(Path::new("d/f")).unwrap();
         std::fs::remove_dir(home.path().join("d")).unwrap();
     }
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn opening_a_pipe_does_not_block() {
     let home = tempfile::tempdir().unwrap();
-    rustix::fs::mkfifoat(rustix::fs::CWD, home.path().join("pipe"), Mode::RWXU).unwrap();
+    rustix::fs::mkfifoat(CWD, home.path().join("pipe"), Mode::RWXU).unwrap();
     let dir = RealVfs.open_dir(home.path()).unwrap();
     assert!(dir.open(Path::new("pipe"), OpenMode::Read).is_err());
     assert_eq!(dir.attributes(Path::new("pipe")).unwrap().kind, EntryKind::Special);
@@ -158,6 +162,7 @@ fn removal_fails_in_a_directory_that_was_moved_out() {
 }
 
 /// The name does not exist, so a failure of this test removes nothing.
+#[cfg(target_os = "linux")]
 #[test]
 fn removal_fails_on_another_file_system() {
     for dir in open_both_ways(Path::new("/")) {

@@ -1,0 +1,212 @@
+//! The back end for Linux.
+
+use std::ffi::OsStr;
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::mem::MaybeUninit;
+use std::ops::Range;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use rustix::fs::{
+    AtFlags, CWD, FallocateFlags, FileType, Mode, OFlags, RawDir, RawMode, ResolveFlags, SeekFrom, Statx,
+    StatxFlags, XattrFlags, fallocate, makedev, openat, openat2, seek,
+};
+use rustix::io::{Errno, retry_on_intr};
+
+use super::{Access, MountId, Scope, System, device_of};
+use crate::real::inode::{extended_attributes, owner_ids, status_of, timestamps};
+use crate::real::syncfs;
+use crate::{ExtendedAttributes, Names, SpecialFile, Status, Timestamp, VfsInode};
+
+/// Bytes of directory entries that one system call reads.
+const LIST_BUFFER: usize = 32 << 10;
+
+pub(super) struct Linux;
+
+impl System for Linux {
+    fn open_beneath(
+        &self,
+        from: BorrowedFd<'_>,
+        path: &Path,
+        access: Access,
+        scope: Scope,
+    ) -> Result<OwnedFd, Errno> {
+        let mut flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        flags.set(OFlags::PATH, access == Access::Lookup);
+        let mut resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
+        resolve.set(ResolveFlags::NO_XDEV, scope == Scope::SameMount);
+        openat2(from, path, flags, Mode::empty(), resolve)
+    }
+
+    fn open_without_links(&self, path: &Path, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
+        openat2(CWD, path, flags, mode, ResolveFlags::NO_SYMLINKS)
+    }
+
+    fn open_for_lookup(&self, from: BorrowedFd<'_>, path: &OsStr, flags: OFlags) -> Result<OwnedFd, Errno> {
+        openat(from, path, flags | OFlags::PATH, Mode::empty())
+    }
+
+    fn open_inode(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<Box<dyn VfsInode>, Errno> {
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        Ok(self.inode_of(openat(dir, name, flags, Mode::empty())?))
+    }
+
+    fn inode_of(&self, fd: OwnedFd) -> Box<dyn VfsInode> {
+        Box::new(PathInode(fd))
+    }
+
+    fn list(&self, dir: BorrowedFd<'_>) -> Result<Names, Errno> {
+        let (mut names, mut buffer) = (Names::default(), [MaybeUninit::uninit(); LIST_BUFFER]);
+        let mut entries = RawDir::new(dir, &mut buffer);
+        while let Some(entry) = entries.next() {
+            match entry {
+                Err(Errno::INTR) => {}
+                entry => names.push_entry(entry?.file_name()),
+            }
+        }
+        Ok(names)
+    }
+
+    fn is_removed(&self, dir: BorrowedFd<'_>) -> Result<Option<bool>, Errno> {
+        Ok(Some(rustix::fs::fstat(dir)?.st_nlink == 0))
+    }
+
+    fn created(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<Option<Timestamp>, Errno> {
+        let stat = statx(dir, name, StatxFlags::BTIME)?;
+        let time = stat.filter(|stat| stat.stx_mask & StatxFlags::BTIME.bits() != 0).map(|it| it.stx_btime);
+        Ok(time.map(|time| Timestamp { seconds: time.tv_sec, nanoseconds: time.tv_nsec }))
+    }
+
+    fn mount_of(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<MountId, Errno> {
+        let Some(stat) = statx(dir, name, StatxFlags::MNT_ID)? else { return device_of(dir, name) };
+        let has_id = stat.stx_mask & StatxFlags::MNT_ID.bits() != 0;
+        Ok((makedev(stat.stx_dev_major, stat.stx_dev_minor), if has_id { stat.stx_mnt_id } else { 0 }))
+    }
+
+    fn create_special(&self, dir: BorrowedFd<'_>, name: &OsStr, kind: SpecialFile) -> Result<(), Errno> {
+        let (kind, device) = match kind {
+            SpecialFile::Pipe => (FileType::Fifo, 0),
+            SpecialFile::Socket => (FileType::Socket, 0),
+            SpecialFile::CharacterDevice(major, minor) => (FileType::CharacterDevice, makedev(major, minor)),
+            SpecialFile::BlockDevice(major, minor) => (FileType::BlockDevice, makedev(major, minor)),
+        };
+        rustix::fs::mknodat(dir, name, kind, Mode::RUSR | Mode::WUSR, device)
+    }
+
+    fn open_uncached(&self, file: &File) -> Option<File> {
+        let name = format!("/proc/self/fd/{}", file.as_raw_fd());
+        OpenOptions::new().write(true).custom_flags(OFlags::DIRECT.bits() as i32).open(name).ok()
+    }
+
+    fn uncached_flag(&self) -> Option<OFlags> {
+        Some(OFlags::DIRECT)
+    }
+
+    fn allocate(&self, file: &File, len: u64) -> Result<(), Errno> {
+        // A signal may interrupt a long reservation.
+        let reserve = |from| retry_on_intr(|| fallocate(file, FallocateFlags::KEEP_SIZE, from, len - from));
+        // XFS needs free space for the whole range, also for the part that the file already has.
+        reserve(0).or_else(|e| match (e, seek(file, SeekFrom::Hole(0))) {
+            (Errno::NOSPC | Errno::DQUOT, Ok(written)) if written >= len => Ok(()),
+            (Errno::NOSPC | Errno::DQUOT, Ok(written)) if written > 0 => reserve(written),
+            _ => Err(e),
+        })
+    }
+
+    fn keeps_reservations(&self, file: &File) -> bool {
+        const BTRFS: u32 = 0x9123_683e;
+        rustix::fs::fstatfs(file).is_ok_and(|stat| stat.f_type as u32 == BTRFS)
+    }
+
+    fn next_data_range(&self, file: &File, rest: Range<u64>) -> Option<Range<u64>> {
+        // `seek` moves the cursor of the handle. Nothing depends on it: all reads and writes give an offset.
+        match seek(file, SeekFrom::Data(rest.start)) {
+            Ok(start) => match seek(file, SeekFrom::Hole(start)) {
+                Ok(end) => Some(start..end),
+                // Another process truncated the file meanwhile.
+                Err(Errno::NXIO) => None,
+                Err(_) => Some(start..rest.end.max(start + 1)),
+            },
+            Err(Errno::NXIO) => None,
+            Err(_) => Some(rest),
+        }
+    }
+
+    fn punch_hole(&self, file: &File, range: Range<u64>) -> Result<(), Errno> {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        retry_on_intr(|| fallocate(file, flags, range.start, range.end - range.start))
+    }
+
+    fn sync_data(&self, file: &File) -> io::Result<()> {
+        file.sync_data()
+    }
+
+    fn sync_all(&self, file: &File) -> io::Result<()> {
+        file.sync_all()
+    }
+
+    fn is_file_system_sync_reliable(&self, dir: BorrowedFd<'_>) -> bool {
+        syncfs::is_reliable(dir)
+    }
+
+    fn sync_file_system(&self, dir: BorrowedFd<'_>) -> Result<(), Errno> {
+        rustix::fs::syncfs(dir)
+    }
+}
+
+/// Returns `None` on old kernels and in some sandboxes, which lack the call.
+fn statx(dir: BorrowedFd<'_>, name: &OsStr, wanted: StatxFlags) -> Result<Option<Statx>, Errno> {
+    match rustix::fs::statx(dir, name, AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW, wanted) {
+        Err(Errno::NOSYS | Errno::PERM) => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// An open inode. The descriptor can have `O_PATH`, which opens neither devices nor the target of a link.
+#[derive(Debug)]
+struct PathInode(OwnedFd);
+
+impl PathInode {
+    /// Calls `work` with a path to the inode itself. Most calls accept no descriptor with `O_PATH`.
+    fn with_path<T>(&self, work: impl FnOnce(&str) -> Result<T, Errno>) -> io::Result<T> {
+        work(&format!("/proc/self/fd/{}", self.0.as_raw_fd())).map_err(|e| match e {
+            Errno::NOENT => io::Error::other("/proc is not mounted"),
+            _ => e.into(),
+        })
+    }
+}
+
+impl VfsInode for PathInode {
+    fn status(&self) -> io::Result<Status> {
+        Ok(status_of(&rustix::fs::fstat(&self.0)?))
+    }
+
+    fn extended_attributes(&self) -> io::Result<ExtendedAttributes> {
+        self.with_path(|path| {
+            let get = |name: &[u8], buffer: &mut [u8]| rustix::fs::getxattr(path, name, buffer);
+            extended_attributes(|buffer| rustix::fs::listxattr(path, buffer), get)
+        })
+    }
+
+    fn set_extended_attribute(&self, name: &OsStr, value: Option<&[u8]>) -> io::Result<()> {
+        self.with_path(|path| match value {
+            Some(value) => rustix::fs::setxattr(path, name, value, XattrFlags::empty()),
+            None => rustix::fs::removexattr(path, name),
+        })
+    }
+
+    fn set_owner(&self, user: u32, group: u32) -> io::Result<()> {
+        let (user, group) = owner_ids(user, group)?;
+        Ok(rustix::fs::chownat(&self.0, "", user, group, AtFlags::EMPTY_PATH)?)
+    }
+
+    fn set_mode(&self, mode: u32) -> io::Result<()> {
+        self.with_path(|path| rustix::fs::chmod(path, Mode::from_raw_mode(mode as RawMode)))
+    }
+
+    fn set_modified(&self, modified: Timestamp) -> io::Result<()> {
+        self.with_path(|path| rustix::fs::utimensat(CWD, path, &timestamps(modified), AtFlags::empty()))
+    }
+}

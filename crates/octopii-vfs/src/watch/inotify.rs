@@ -1,0 +1,393 @@
+//! The watcher for Linux.
+//!
+//! inotify watches single directories. The watcher therefore watches all directories below its root, and those
+//! that appear later.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::fs;
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
+use rustix::fs::{Mode, OFlags};
+use rustix::io::{Errno, ioctl_fionread};
+
+use super::{ChangedDirs, Ignored, Watcher, has_own_time, is_missing};
+
+/// Maximum number of events in one call. The queue of the kernel is shorter by default.
+const MAX_EVENTS: usize = 1 << 20;
+
+/// Maximum length of a path in one system call, in bytes.
+const MAX_PATH: usize = 4095;
+
+pub(super) struct Inotify {
+    inotify: OwnedFd,
+    dirs: WatchedDirs,
+}
+
+/// Directories with a watch. Each watch has an id from the kernel, which follows the directory when it moves.
+struct WatchedDirs {
+    root: PathBuf,
+    ids: BTreeMap<PathBuf, i32>,
+    paths: BTreeMap<i32, PathBuf>,
+    /// Watches of directories that have contained a file with several names.
+    linked: BTreeSet<i32>,
+    ignored: Ignored,
+}
+
+impl Inotify {
+    pub(super) fn new(root: &Path, ignored: Ignored) -> io::Result<Self> {
+        let inotify = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).map_err(limit_reached)?;
+        let (ids, paths) = (BTreeMap::new(), BTreeMap::new());
+        let mut dirs = WatchedDirs { root: root.to_owned(), ids, paths, linked: BTreeSet::new(), ignored };
+        dirs.add(&inotify, PathBuf::new())?;
+        Ok(Self { inotify, dirs })
+    }
+}
+
+impl Watcher for Inotify {
+    fn has_events(&self) -> io::Result<bool> {
+        Ok(ioctl_fionread(&self.inotify)? > 0)
+    }
+
+    fn changes(&mut self) -> io::Result<Option<ChangedDirs>> {
+        let mut changed = ChangedDirs::default();
+        let mut buffer = [MaybeUninit::uninit(); 32 << 10];
+        let mut events = Reader::new(&self.inotify, &mut buffer);
+        for _ in 0..MAX_EVENTS {
+            let event = match events.next() {
+                Ok(event) => event,
+                Err(Errno::AGAIN) => return Ok(Some(changed)),
+                Err(Errno::INTR) => continue,
+                Err(e) => return Err(e.into()),
+            };
+            let name = event.file_name().map(|name| OsStr::from_bytes(name.to_bytes()));
+            if !self.dirs.apply(&self.inotify, (event.wd(), event.events()), name, &mut changed)? {
+                return Ok(None);
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl WatchedDirs {
+    /// Processes an event. Returns false if changes are unknown.
+    fn apply(
+        &mut self,
+        inotify: &OwnedFd,
+        (id, flags): (i32, ReadFlags),
+        name: Option<&OsStr>,
+        changed: &mut ChangedDirs,
+    ) -> io::Result<bool> {
+        let unknown =
+            ReadFlags::QUEUE_OVERFLOW | ReadFlags::UNMOUNT | ReadFlags::MOVE_SELF | ReadFlags::DELETE_SELF;
+        if flags.intersects(unknown) {
+            return Ok(false);
+        }
+        // Events of a removed watch can follow. The directory above has reported the change.
+        let Some(dir) = self.paths.get(&id) else { return Ok(true) };
+        if flags.contains(ReadFlags::IGNORED) {
+            let dir = dir.clone();
+            self.forget(id, &dir);
+            return Ok(true);
+        }
+        let Some(name) = name else {
+            changed.add(dir);
+            return Ok(true);
+        };
+        let path = dir.join(name);
+        let is_directory = flags.contains(ReadFlags::ISDIR);
+        if (self.ignored)(&path, is_directory) {
+            return Ok(true);
+        }
+        changed.add(dir);
+        if !is_directory {
+            self.note_file(id, &path, changed);
+            return Ok(true);
+        }
+        let mut has_links = false;
+        if flags.intersects(ReadFlags::DELETE | ReadFlags::MOVED_FROM) {
+            self.remove(inotify, &path);
+            // If two directories were exchanged, another one has the name now.
+            has_links |= self.add(inotify, path.clone())?;
+            if self.ids.contains_key(&path) {
+                changed.add_all_below(&path);
+                changed.add_replaced(&path);
+            }
+        }
+        // A directory without a watch was unreadable before its mode changed.
+        let is_new = flags.intersects(ReadFlags::CREATE | ReadFlags::MOVED_TO)
+            || (flags.contains(ReadFlags::ATTRIB) && !self.ids.contains_key(&path));
+        if is_new {
+            changed.add_all_below(&path);
+            changed.add_replaced(&path);
+            has_links |= self.add(inotify, path)?;
+        }
+        if has_links {
+            changed.add_all_below(Path::new(""));
+        }
+        Ok(true)
+    }
+
+    /// Records the changes of a file that a comparison of its directory would miss.
+    fn note_file(&mut self, id: i32, path: &Path, changed: &mut ChangedDirs) {
+        // After an error, the file is gone, or reading it for a transfer reports the cause.
+        if let Ok(now) = fs::symlink_metadata(self.root.join(path)) {
+            if has_own_time(&now) {
+                changed.add_replaced(path);
+            }
+            if now.nlink() > 1 && !now.is_dir() {
+                self.linked.insert(id);
+            }
+        }
+        if self.linked.contains(&id) {
+            changed.add_all_below(Path::new(""));
+        }
+    }
+
+    /// Watches a directory and everything below it. Watches each directory before it reads the names, so that
+    /// no change is missed. Returns whether it found hard links.
+    fn add(&mut self, inotify: &OwnedFd, path: PathBuf) -> io::Result<bool> {
+        let events = WatchFlags::CREATE
+            | WatchFlags::DELETE
+            | WatchFlags::MOVED_FROM
+            | WatchFlags::MOVED_TO
+            | WatchFlags::MODIFY
+            | WatchFlags::ATTRIB
+            // Reports changes through mapped memory.
+            | WatchFlags::CLOSE_WRITE
+            | WatchFlags::ONLYDIR
+            | WatchFlags::EXCL_UNLINK;
+        let (mut todo, mut has_links) = (vec![path], false);
+        while let Some(path) = todo.pop() {
+            let is_root = path.as_os_str().is_empty();
+            let events = match is_root {
+                true => events | WatchFlags::MOVE_SELF | WatchFlags::DELETE_SELF,
+                false => events | WatchFlags::DONT_FOLLOW,
+            };
+            // The handle keeps a short path valid.
+            let (at, _parent) = match self.reachable_path(&path) {
+                Ok(found) => found,
+                Err(e) if is_missing(&e) => continue,
+                Err(e) => return Err(e),
+            };
+            let id = match inotify::add_watch(inotify, &at, events) {
+                Ok(id) => id,
+                Err(e @ (Errno::NOSPC | Errno::NOMEM)) => return Err(limit_reached(e)),
+                Err(e) if is_root => return Err(e.into()),
+                // Removed or replaced since, or unreadable. Reading the directory for a transfer reports the
+                // cause.
+                Err(_) => continue,
+            };
+            if let Some(earlier) = self.paths.insert(id, path.clone()) {
+                self.ids.remove(&earlier);
+            }
+            self.ids.insert(path.clone(), id);
+            let entries = match fs::read_dir(&at) {
+                Ok(entries) => entries,
+                // Removed or replaced since, or unreadable, as above.
+                Err(e) if !is_root && is_missing(&e) => continue,
+                Err(e) => return Err(e),
+            };
+            for entry in entries {
+                let entry = match entry {
+                    Err(e) if !is_root && is_missing(&e) => break,
+                    entry => entry?,
+                };
+                let below = path.join(entry.file_name());
+                let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
+                if (self.ignored)(&below, is_directory) {
+                    continue;
+                }
+                if is_directory {
+                    todo.push(below);
+                } else if entry.metadata().is_ok_and(|found| found.nlink() > 1) {
+                    self.linked.insert(id);
+                    has_links = true;
+                }
+            }
+        }
+        Ok(has_links)
+    }
+
+    /// Returns a path to the directory that the kernel takes. Below the root, a path can have the maximum length.
+    /// With the root, it is then too long, and leads through a handle of its parent instead.
+    fn reachable_path(&self, path: &Path) -> io::Result<(PathBuf, Option<OwnedFd>)> {
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+            return Ok((self.root.clone(), None));
+        };
+        let whole = self.root.join(path);
+        if whole.as_os_str().len() <= MAX_PATH || path.as_os_str().len() > MAX_PATH {
+            return Ok((whole, None));
+        }
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let mut dir = rustix::fs::open(&self.root, flags, Mode::empty())?;
+        if !parent.as_os_str().is_empty() {
+            dir = rustix::fs::openat(&dir, parent, flags, Mode::empty())?;
+        }
+        Ok((Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(name), Some(dir)))
+    }
+
+    /// Stops to watch a directory that was moved or removed, and everything below it.
+    fn remove(&mut self, inotify: &OwnedFd, path: &Path) {
+        let below = self.ids.range(path.to_owned()..).take_while(|(dir, _)| dir.starts_with(path));
+        let below: Vec<_> = below.map(|(dir, id)| (dir.clone(), *id)).collect();
+        for (dir, id) in below {
+            // Fails if the directory no longer exists, and its watch with it.
+            let _ = inotify::remove_watch(inotify, id);
+            self.forget(id, &dir);
+        }
+    }
+
+    fn forget(&mut self, id: i32, path: &Path) {
+        self.paths.remove(&id);
+        self.linked.remove(&id);
+        if self.ids.get(path) == Some(&id) {
+            self.ids.remove(path);
+        }
+    }
+}
+
+fn limit_reached(error: Errno) -> io::Error {
+    match error {
+        Errno::NOSPC => io::Error::new(
+            io::ErrorKind::QuotaExceeded,
+            "it has more directories than this user can watch: raise the limit, for example with `sysctl fs.inotify.max_user_watches=1000000`",
+        ),
+        Errno::MFILE => io::Error::new(
+            io::ErrorKind::QuotaExceeded,
+            "this user watches too many directories: raise the limit with `sysctl fs.inotify.max_user_instances=1024`",
+        ),
+        error => error.into(),
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "changes files like another program")]
+mod tests {
+    use rustix::fs::{CWD, RenameFlags};
+
+    use super::*;
+
+    fn watch(root: &Path) -> Inotify {
+        Inotify::new(root, Box::new(|path, _| path.extension().is_some_and(|it| it == "tmp"))).unwrap()
+    }
+
+    /// Returns the directories among these that the reported changes affect.
+    fn affected<'a>(watcher: &mut Inotify, dirs: &[&'a str]) -> Vec<&'a str> {
+        let changed = watcher.changes().unwrap().unwrap();
+        dirs.iter().copied().filter(|dir| changed.affects(Path::new(dir))).collect()
+    }
+
+    #[test]
+    fn new_and_moved_directories_are_watched() {
+        let home = tempfile::tempdir().unwrap();
+        let root = home.path().join("root");
+        fs::create_dir_all(root.join("a/b")).unwrap();
+        fs::create_dir_all(root.join("x.tmp")).unwrap();
+        let dirs = ["a", "a/b", "c", "c/b", "c/b/d"];
+        let mut watcher = watch(&root);
+        assert_eq!(watcher.changes().unwrap(), Some(ChangedDirs::default()));
+        fs::write(root.join("a/f"), "").unwrap();
+        assert_eq!(affected(&mut watcher, &dirs), ["a"]);
+        // Ignored files cause no report.
+        fs::write(root.join("a/f.tmp"), "").unwrap();
+        fs::write(root.join("x.tmp/f"), "").unwrap();
+        assert_eq!(watcher.changes().unwrap(), Some(ChangedDirs::default()));
+        fs::rename(root.join("a"), root.join("c")).unwrap();
+        fs::create_dir(root.join("c/b/d")).unwrap();
+        assert_eq!(affected(&mut watcher, &dirs), ["c", "c/b", "c/b/d"]);
+        fs::write(root.join("c/b/d/f"), "").unwrap();
+        assert_eq!(affected(&mut watcher, &dirs), ["c", "c/b", "c/b/d"]);
+        // The old path refers to another directory now.
+        fs::create_dir(root.join("a")).unwrap();
+        fs::rename(root.join("c/b"), root.join("a/b")).unwrap();
+        assert_eq!(affected(&mut watcher, &["a/b", "c"]), ["a/b", "c"]);
+        fs::write(root.join("a/b/d/f"), "more").unwrap();
+        assert_eq!(affected(&mut watcher, &["a/b/d", "c"]), ["a/b/d"]);
+        fs::remove_dir_all(root.join("a")).unwrap();
+        assert_eq!(affected(&mut watcher, &["c"]), [""; 0]);
+        assert_eq!(watcher.dirs.ids.len(), 2);
+    }
+
+    #[test]
+    fn deepest_directory_is_watched() {
+        use crate::{OpenMode, RealVfs, Vfs};
+        let home = tempfile::tempdir().unwrap();
+        let (root, mut path) = (RealVfs.open_dir(home.path()).unwrap(), PathBuf::new());
+        for _ in 0..16 {
+            path.push("d".repeat(255));
+            root.create_dir(&path).unwrap();
+        }
+        let mut watcher = watch(home.path());
+        root.open(&path.join("f"), OpenMode::CreateNew).unwrap();
+        assert!(path.as_os_str().len() == MAX_PATH && watcher.changes().unwrap().unwrap().affects(&path));
+    }
+
+    #[test]
+    fn exchanged_directories_are_watched() {
+        let home = tempfile::tempdir().unwrap();
+        let (a, b) = (home.path().join("a"), home.path().join("b"));
+        fs::create_dir_all(a.join("x")).unwrap();
+        fs::create_dir(&b).unwrap();
+        let mut watcher = watch(home.path());
+        rustix::fs::renameat_with(CWD, &a, CWD, &b, RenameFlags::EXCHANGE).unwrap();
+        assert_eq!(affected(&mut watcher, &["a", "b", "b/x"]), ["a", "b", "b/x"]);
+        for file in ["a/f", "b/f", "b/x/f"] {
+            fs::write(home.path().join(file), "").unwrap();
+        }
+        assert_eq!(affected(&mut watcher, &["a", "b", "b/x"]), ["a", "b", "b/x"]);
+    }
+
+    #[test]
+    fn change_through_a_hard_link_affects_its_other_names() {
+        let home = tempfile::tempdir().unwrap();
+        let at = |path| home.path().join(path);
+        ["a", "b", "c"].iter().for_each(|dir| fs::create_dir(at(*dir)).unwrap());
+        fs::write(at("a/f"), "").unwrap();
+        fs::hard_link(at("a/f"), at("b/f")).unwrap();
+        let mut watcher = watch(home.path());
+        fs::write(at("c/f"), "").unwrap();
+        assert_eq!(affected(&mut watcher, &["a", "c"]), ["c"]);
+        // The name is gone before the watcher reads the event.
+        fs::write(at("b/f"), "changed").unwrap();
+        fs::remove_file(at("b/f")).unwrap();
+        assert_eq!(affected(&mut watcher, &["a"]), ["a"]);
+        fs::hard_link(at("a/f"), at("c/g")).unwrap();
+        assert_eq!(affected(&mut watcher, &["a"]), ["a"]);
+    }
+
+    #[test]
+    fn moved_or_removed_root_is_reported() {
+        let home = tempfile::tempdir().unwrap();
+        let root = home.path().join("root");
+        for is_removed in [false, true] {
+            fs::create_dir(&root).unwrap();
+            let mut watcher = watch(&root);
+            match is_removed {
+                false => fs::rename(&root, home.path().join("moved")).unwrap(),
+                true => fs::remove_dir(&root).unwrap(),
+            }
+            assert_eq!(watcher.changes().unwrap(), None);
+        }
+    }
+
+    /// The kernel drops events if its queue is full.
+    #[test]
+    fn lost_events_are_reported() {
+        let home = tempfile::tempdir().unwrap();
+        let limit = fs::read_to_string("/proc/sys/fs/inotify/max_queued_events").unwrap();
+        let mut watcher = watch(home.path());
+        let file = home.path().join("f");
+        for _ in 0..limit.trim().parse::<usize>().unwrap() / 2 + 1 {
+            fs::write(&file, "").unwrap();
+            fs::remove_file(&file).unwrap();
+        }
+        assert_eq!(watcher.changes().unwrap(), None);
+    }
+}

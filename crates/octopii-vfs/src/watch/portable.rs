@@ -1,0 +1,222 @@
+//! The watcher on the crate notify, which uses FSEvents on macOS.
+//!
+//! FSEvents merges the events of a path, and loses their order. The watcher therefore keeps only the paths, and
+//! whether their names have changed. It reads all else from the file system.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fs, io};
+
+use notify::event::{CreateKind, ModifyKind, RemoveKind};
+use notify::{Config, Event, EventKind, EventKindMask, RecommendedWatcher, RecursiveMode, Watcher as _};
+
+use super::{ChangedDirs, Ignored, Watcher, has_own_time, is_missing};
+use crate::{EntryKind, RealVfs, Vfs};
+
+/// Maximum number of waiting paths. Beyond it, changes are unknown.
+const MAX_PATHS: usize = 16_384;
+
+pub(super) struct Portable {
+    queue: Arc<Queue>,
+    /// Directories that have contained a file with several names.
+    linked: BTreeSet<PathBuf>,
+    /// Ends its thread when it is dropped. The lock only makes it `Sync`.
+    _events: Mutex<RecommendedWatcher>,
+}
+
+/// The part that the thread of notify shares.
+struct Queue {
+    /// Path without links, as events have it. On macOS, `/tmp` and `/var` are links.
+    root: PathBuf,
+    ignored: Ignored,
+    waiting: Mutex<Waiting>,
+}
+
+#[derive(Default)]
+struct Waiting {
+    /// Paths below the root, each with whether it was created, removed or renamed.
+    paths: BTreeMap<PathBuf, bool>,
+    is_lost: bool,
+    error: Option<io::Error>,
+}
+
+impl Portable {
+    pub(super) fn new(root: &Path, ignored: Ignored) -> io::Result<Self> {
+        let queue = Arc::new(Queue { root: fs::canonicalize(root)?, ignored, waiting: Mutex::default() });
+        // The end of a write reports changes through mapped memory.
+        let kinds = EventKindMask::CORE | EventKindMask::ACCESS_CLOSE;
+        let config = Config::default().with_follow_symlinks(false).with_event_kinds(kinds);
+        let shared = Arc::clone(&queue);
+        let mut events = RecommendedWatcher::new(move |event| shared.push(event), config).map_err(to_io)?;
+        events.watch(&queue.root, RecursiveMode::Recursive).map_err(to_io)?;
+        let mut watcher = Self { queue, linked: BTreeSet::new(), _events: Mutex::new(events) };
+        watcher.find_links(Path::new(""))?;
+        Ok(watcher)
+    }
+
+    /// Records the changes at a path.
+    fn apply(&mut self, path: &Path, is_renamed: bool, changed: &mut ChangedDirs) -> io::Result<()> {
+        let now = match fs::symlink_metadata(self.queue.root.join(path)) {
+            Ok(now) => Some(now),
+            Err(e) if is_missing(&e) => None,
+            // For example, the path is too long.
+            Err(_) => {
+                changed.add_all_below(Path::new(""));
+                changed.add_replaced(path);
+                return Ok(());
+            }
+        };
+        let path = &self.spelling(path, now.as_ref().is_some_and(|now| !now.is_symlink()));
+        let dir = path.parent().unwrap_or(path);
+        changed.add(dir);
+        let mut has_links = false;
+        if is_renamed {
+            let below = self.linked.range(path.clone()..).take_while(|dir| dir.starts_with(path));
+            for gone in below.cloned().collect::<Vec<_>>() {
+                has_links |= self.linked.remove(&gone);
+            }
+        }
+        match now {
+            Some(now) if (self.queue.ignored)(path, now.is_dir()) && dir != path => {}
+            Some(now) if now.is_dir() => {
+                changed.add(path);
+                if is_renamed {
+                    changed.add_all_below(path);
+                    changed.add_replaced(path);
+                    has_links |= self.find_links(path)?;
+                }
+            }
+            Some(now) => {
+                if has_own_time(&now) {
+                    changed.add_replaced(path);
+                }
+                if now.nlink() > 1 {
+                    self.linked.insert(dir.to_owned());
+                }
+                has_links |= self.linked.contains(dir);
+            }
+            None => has_links |= self.linked.contains(dir),
+        }
+        if has_links {
+            changed.add_all_below(Path::new(""));
+        }
+        Ok(())
+    }
+
+    /// Returns a path as the directories list it. If the file system ignores case or Unicode normalization, an
+    /// event can have another spelling. `resolves_name` is false for a link and for a missing entry.
+    fn spelling(&self, path: &Path, resolves_name: bool) -> PathBuf {
+        let root = &self.queue.root;
+        let listed =
+            |path: &Path| Some(fs::canonicalize(root.join(path)).ok()?.strip_prefix(root).ok()?.to_owned());
+        let found = match resolves_name {
+            true => listed(path),
+            false => path.parent().and_then(listed).zip(path.file_name()).map(|(dir, name)| dir.join(name)),
+        };
+        found.unwrap_or_else(|| path.to_owned())
+    }
+
+    /// Notes the directories with hard links at and below `path`. Returns whether there are any.
+    fn find_links(&mut self, path: &Path) -> io::Result<bool> {
+        let root = RealVfs.open_dir(&self.queue.root)?;
+        let (mut todo, mut has_links) = (vec![path.to_owned()], false);
+        while let Some(dir) = todo.pop() {
+            let names = match root.list(&dir) {
+                Err(e) if is_missing(&e) => continue,
+                names => names?,
+            };
+            for below in names.map(|name| dir.join(name)) {
+                // After an error, the entry is gone, or reading it for a transfer reports the cause.
+                let Ok(found) = root.status(&below) else { continue };
+                let is_directory = found.attributes.kind == EntryKind::Directory;
+                if (self.queue.ignored)(&below, is_directory) {
+                    continue;
+                }
+                if is_directory {
+                    todo.push(below);
+                } else if found.links > 1 {
+                    self.linked.insert(dir.clone());
+                    has_links = true;
+                }
+            }
+        }
+        Ok(has_links)
+    }
+}
+
+impl Watcher for Portable {
+    fn has_events(&self) -> io::Result<bool> {
+        let waiting = self.queue.lock();
+        Ok(waiting.is_lost || waiting.error.is_some() || !waiting.paths.is_empty())
+    }
+
+    fn changes(&mut self) -> io::Result<Option<ChangedDirs>> {
+        let Waiting { paths, is_lost, error } = std::mem::take(&mut *self.queue.lock());
+        if is_lost || error.is_some() {
+            return error.map_or(Ok(None), Err);
+        }
+        let mut changed = ChangedDirs::default();
+        for (path, is_renamed) in paths {
+            self.apply(&path, is_renamed, &mut changed)?;
+        }
+        Ok(Some(changed))
+    }
+}
+
+impl Queue {
+    fn push(&self, event: notify::Result<Event>) {
+        let event = match event.map_err(to_io) {
+            Ok(event) => event,
+            Err(e) if is_missing(&e) => return,
+            Err(e) => return self.lock().error = Some(e),
+        };
+        let is_mount =
+            matches!(event.kind, EventKind::Create(CreateKind::Other) | EventKind::Remove(RemoveKind::Other));
+        let is_gone = matches!(event.kind, EventKind::Remove(_) | EventKind::Modify(ModifyKind::Name(_)));
+        let is_renamed = is_gone || event.kind.is_create();
+        let mut is_lost = event.need_rescan() || is_mount;
+        for path in &event.paths {
+            match path.strip_prefix(&self.root) {
+                Ok(path) if path.as_os_str().is_empty() && is_gone => is_lost = true,
+                Ok(path) if self.is_ignored(path) => {}
+                Ok(path) => {
+                    let paths = &mut self.lock().paths;
+                    match paths.len() < MAX_PATHS {
+                        true => *paths.entry(path.to_owned()).or_default() |= is_renamed,
+                        false => is_lost = true,
+                    }
+                }
+                Err(_) => is_lost = true,
+            }
+        }
+        self.lock().is_lost |= is_lost;
+    }
+
+    /// Returns whether a path is ignored as a file and as a directory. A merged event can concern both.
+    fn is_ignored(&self, path: &Path) -> bool {
+        let mut dirs = path.ancestors().filter(|dir| !dir.as_os_str().is_empty());
+        dirs.any(|dir| (self.ignored)(dir, true) && (dir != path || (self.ignored)(path, false)))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Waiting> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn to_io(error: notify::Error) -> io::Error {
+    match error.kind {
+        notify::ErrorKind::Io(error) => error,
+        notify::ErrorKind::PathNotFound => io::ErrorKind::NotFound.into(),
+        notify::ErrorKind::MaxFilesWatch => io::Error::new(
+            io::ErrorKind::QuotaExceeded,
+            "this process watches too many directories: raise the limit with `ulimit -n`",
+        ),
+        _ => io::Error::other(error),
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "changes files like another program")]
+mod tests;
