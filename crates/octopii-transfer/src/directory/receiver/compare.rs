@@ -15,7 +15,7 @@ use octopii_vfs::{EntryKind, Names, Timestamp, Vfs};
 
 pub(crate) use self::links::Node;
 use super::hard_link::{HardLink, Originals};
-use super::place::probe::UpperCaseNames;
+use super::place::probe::SimilarNames;
 use super::requested::{RequestedFile, RequestedFiles};
 use super::target_dir::Root;
 use super::unlisted::UnlistedPaths;
@@ -54,23 +54,14 @@ struct OpenDir {
     has_alias: bool,
     /// Its set-group-id and sticky bits. They stay, unless the manifest has such bits too.
     special: u32,
-    upper_case: UpperCaseNames,
+    similar: SimilarNames,
 }
 
 impl OpenDir {
     fn new(path: PathBuf, state: DirState, present: Option<Names>, extras: &UnlistedPaths) -> Self {
         let present = present.map(Iterator::peekable);
-        let (earlier_extras, upper_case) = (extras.groups(), UpperCaseNames::default());
-        Self {
-            path,
-            last: Vec::new(),
-            state,
-            present,
-            earlier_extras,
-            has_alias: false,
-            special: 0,
-            upper_case,
-        }
+        let (earlier_extras, similar) = (extras.groups(), SimilarNames::default());
+        Self { path, last: Vec::new(), state, present, earlier_extras, has_alias: false, special: 0, similar }
     }
 
     /// Adds all existing names before `listed` to `extras`, because the source does not have them. Without
@@ -314,7 +305,7 @@ impl Checker {
         level.last.clone_from(name);
         let is_listed = level.collect_unlisted(Some(name), &mut self.extras)?;
         let path = level.path.join(OsStr::from_bytes(name));
-        let is_folded = level.upper_case.add(name) && root.probe.folds_case(&path);
+        let is_folded = root.probe.is_folded(&path, level.similar.add(name));
         let (parent, is_directory) = (level.state, matches!(entry, Entry::Directory { .. }));
         // A correct sender omits such a directory. The limit also applies to refused directories, because
         // they take memory too.

@@ -90,6 +90,24 @@ async fn name_in_another_case_does_not_overwrite() {
     assert_eq!((counts(&a.send_tree(&exact).await.unwrap()), exact.hidden(true)), ((4, 0, 1, 0), vec![]));
 }
 
+/// APFS treats the composed and the decomposed form of a letter as equal.
+#[tokio::test(flavor = "multi_thread")]
+async fn names_that_differ_in_normalization_do_not_replace_each_other() {
+    let (a, vfs) = (Node::new(1), RecordingVfs::default());
+    vfs.set_folding();
+    let (folding, exact) = (Node::with(2, vfs.shared(), quick()), Node::new(3));
+    let (first, later) = (["Re\u{301}sume", "cafe\u{301}"], ["caf\u{e9}", "r\u{e9}sume"]);
+    first.iter().chain(&later).for_each(|name| put(&a.tree(), name, name.as_bytes()));
+    folding.open_trees(|inbox| inbox);
+    let expected = later.map(|name| (name.to_owned(), FailureReason::NameConflict));
+    assert_eq!(failures(&a.send_tree(&folding).await.unwrap()), expected);
+    for name in first {
+        assert_eq!(fs::read(folding.inbox().join("tree").join(name)).unwrap(), name.as_bytes());
+    }
+    exact.open_trees(|inbox| inbox);
+    assert_eq!((counts(&a.send_tree(&exact).await.unwrap()), exact.hidden(true)), ((4, 0, 1, 0), vec![]));
+}
+
 /// The probe for `A` and `a` fails.
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_probe_is_repeated() {

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use octopii_vfs::{DirHandle, OpenMode, Timestamp};
+use unicode_normalization::UnicodeNormalization;
 
+use super::leftovers::TEMPORARY_SUFFIX;
 use super::staging::Staging;
 use crate::warnings::is_refusal;
 
@@ -61,9 +63,26 @@ impl Probe {
         }
     }
 
-    /// Returns whether the file system of `path` treats upper and lower case as equal.
-    pub(crate) fn folds_case(&self, path: &Path) -> bool {
-        self.properties(path).is_some_and(|properties| properties.folds_case)
+    /// Returns whether the file system of `path` treats its name as equal to an earlier one.
+    pub(crate) fn is_folded(&self, path: &Path, similar: Similar) -> bool {
+        let folds_case = || self.properties(path).is_some_and(|properties| properties.folds_case);
+        if similar.in_case && folds_case() {
+            return true;
+        }
+        (similar.in_form || (similar.in_both && folds_case())) && self.folds_form(path)
+    }
+
+    /// Returns whether the file system ignores Unicode normalization, as APFS does.
+    fn folds_form(&self, beside: &Path) -> bool {
+        let at = self.staging.beside(beside);
+        let [composed, decomposed] =
+            ["\u{e9}", "e\u{301}"].map(|letter| at.with_extension(format!("{letter}{TEMPORARY_SUFFIX}")));
+        let measured = self.base.open(&composed, OpenMode::CreateNew).and_then(|file| {
+            drop(file);
+            let is_found = self.base.attributes(&decomposed).is_ok();
+            self.base.remove_file(&composed).map(|()| is_found)
+        });
+        measured.inspect_err(|e| tracing::debug!("cannot probe the file system: {e}")).unwrap_or(false)
     }
 
     fn properties(&self, path: &Path) -> Option<Properties> {
@@ -101,22 +120,37 @@ impl Probe {
     }
 }
 
-/// The names of one directory that a later name can equal, if case does not count.
+/// The names of one directory that a later name can equal, if case or Unicode normalization does not count.
 #[derive(Debug, Default)]
-pub(crate) struct UpperCaseNames(BTreeSet<u64>);
+pub(crate) struct SimilarNames(BTreeSet<u64>);
 
-impl UpperCaseNames {
-    /// Adds the next name. Returns whether an earlier one differs only in case. Upper case sorts first, so a name in
-    /// lower case need not be kept.
-    pub(crate) fn add(&mut self, name: &[u8]) -> bool {
-        let Ok(name) = std::str::from_utf8(name) else { return false };
-        let has_upper_case = name.chars().any(char::is_uppercase);
-        if !has_upper_case && self.0.is_empty() {
-            return false;
+/// The differences between a name and earlier ones that a file system can ignore.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Similar {
+    in_case: bool,
+    in_form: bool,
+    in_both: bool,
+}
+
+impl SimilarNames {
+    /// Adds the next name. Upper case sorts first, so a name in lower case ASCII need not be kept.
+    pub(crate) fn add(&mut self, name: &[u8]) -> Similar {
+        let Ok(name) = std::str::from_utf8(name) else { return Similar::default() };
+        let is_kept = name.bytes().any(|byte| byte.is_ascii_uppercase() || !byte.is_ascii());
+        if !is_kept && self.0.is_empty() {
+            return Similar::default();
         }
-        let mut hasher = DefaultHasher::new();
-        name.to_lowercase().hash(&mut hasher);
-        if has_upper_case { !self.0.insert(hasher.finish()) } else { self.0.contains(&hasher.finish()) }
+        let mut is_known = |kind: u8, key: &str| {
+            let mut hasher = DefaultHasher::new();
+            (kind, key).hash(&mut hasher);
+            if is_kept { !self.0.insert(hasher.finish()) } else { self.0.contains(&hasher.finish()) }
+        };
+        let in_case = is_known(0, &name.to_lowercase());
+        if name.is_ascii() {
+            return Similar { in_case, ..Similar::default() };
+        }
+        let form: String = name.nfd().collect();
+        Similar { in_case, in_form: is_known(1, &form), in_both: is_known(2, &form.to_lowercase()) }
     }
 }
 
