@@ -33,6 +33,14 @@ compat *parts:
 file-systems *names:
     compat/file-systems {{names}}
 
+# Run the tests of files, transfers and watches with the file layer of macOS, on Linux
+posix:
+    .ci/posix
+
+# Check the command for aarch64-apple-darwin. Installs its tools below the target directory (needs micromamba)
+darwin *args:
+    .ci/darwin {{args}}
+
 # Test with a real sshd in namespaces, as root: `just ssh jump_host`
 ssh *cases:
     cargo build -p octopii-cli

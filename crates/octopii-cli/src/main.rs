@@ -43,11 +43,13 @@ fn threads(command: &Command) -> usize {
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    #[cfg(target_os = "linux")]
     if let Some(code) = kv::guard::run_if_requested() {
         return code;
     }
     let hidden = ticket::hide();
     huge_pages::disable();
+    process::raise_open_file_limit();
     let args = args::parse_or_exit();
     // By default, freed memory stays for a second, and a receiver of files needs twice as much.
     let delay_ms = if matches!(args.command, Command::Node(_)) { 1 } else { 0 };

@@ -62,13 +62,15 @@ fn open(addr: SocketAddr, buffer: usize) -> io::Result<UdpSocket> {
     if addr.is_ipv6() {
         socket.set_only_v6(false)?;
     }
-    socket.set_recv_buffer_size(buffer)?;
-    socket.set_send_buffer_size(buffer)?;
-    // The kernel reports twice the granted size.
-    for (setting, granted) in [
-        ("net.core.rmem_max", socket.recv_buffer_size()? / 2),
-        ("net.core.wmem_max", socket.send_buffer_size()? / 2),
-    ] {
+    set_largest(buffer, |size| socket.set_recv_buffer_size(size))?;
+    set_largest(buffer, |size| socket.set_send_buffer_size(size))?;
+    let (receive, send) = (socket.recv_buffer_size()?, socket.send_buffer_size()?);
+    let sizes = match cfg!(target_os = "linux") {
+        // The kernel reports twice the granted size.
+        true => [("net.core.rmem_max", receive / 2), ("net.core.wmem_max", send / 2)],
+        false => [("kern.ipc.maxsockbuf", receive), ("kern.ipc.maxsockbuf", send)],
+    };
+    for (setting, granted) in sizes {
         if let Some(warning) = capped(setting, granted, buffer) {
             tracing::warn!("{warning}");
         }
@@ -76,6 +78,16 @@ fn open(addr: SocketAddr, buffer: usize) -> io::Result<UdpSocket> {
     socket.bind(&addr.into())?;
     socket.set_nonblocking(true)?;
     Ok(socket.into())
+}
+
+/// Sets the size of a buffer, or a smaller one. Linux caps a size above its limit, but macOS can refuse it.
+fn set_largest(mut size: usize, set: impl Fn(usize) -> io::Result<()>) -> io::Result<()> {
+    loop {
+        match set(size) {
+            Err(_) if size > MAX_RECEIVE_BYTES => size -= size / 4,
+            other => return other,
+        }
+    }
 }
 
 /// Returns a warning if the kernel granted less than half of the requested buffer.
@@ -206,6 +218,15 @@ mod tests {
             let all = socket.max_receive_segments() == 1 || received >= MAX_RECEIVE_BYTES;
             assert!(all && received < MAX_RECEIVE_BYTES + usize::from(mtu), "{received} of {mtu}");
         }
+    }
+
+    #[test]
+    fn a_refused_buffer_is_reduced() {
+        let granted = std::cell::Cell::new(0);
+        let set = |size| (size < 7 << 20).then(|| granted.set(size)).ok_or(io::ErrorKind::Other.into());
+        set_largest(8 << 20, set).expect("a smaller size fits");
+        assert_eq!(granted.get(), 6 << 20);
+        assert!(set_largest(8 << 20, |_| Err(io::ErrorKind::Other.into())).is_err());
     }
 
     #[test]

@@ -1,8 +1,11 @@
 //! `octopii kv`.
 
 mod delete;
+#[cfg(target_os = "linux")]
 mod descendants;
+#[cfg(target_os = "linux")]
 pub(crate) mod guard;
+#[cfg(target_os = "linux")]
 mod lock;
 mod print;
 mod transaction;
@@ -82,7 +85,14 @@ async fn ask(kv: &octopii::Kv, output: Output, command: KvCommand) -> Result<(),
             }
         }
         KvCommand::Txn { words } => transaction::run(kv, output, &words).await?,
+        #[cfg(target_os = "linux")]
         KvCommand::Lock { name, ttl, wait, command } => lock::run(kv, &name, ttl, wait, &command).await?,
+        #[cfg(not(target_os = "linux"))]
+        KvCommand::Lock { .. } => {
+            return Err(Failure::failed(
+                "only Linux can end all processes of a command that has lost its lock: run `kv lock` there, or take the lock with the library or over HTTP",
+            ));
+        }
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::pin::pin;
 
 use octopii::transfer::{INBOX, InboxPolicy, Pairing, PairingError, TicketUse, TreeInbox, display_path};
+use octopii::vfs::{RealVfs, Vfs};
 use octopii::{HttpSettings, OctopiiNode, OctopiiRuntime};
 use serde_json::json;
 use tempfile::TempDir;
@@ -222,7 +223,7 @@ fn prepare_directory(dir: &Path) -> Result<(), Failure> {
     let is_new = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
     let new: Vec<_> = dir.ancestors().take_while(is_new).collect();
     // Received files are durable only if the names of the directories above them are.
-    let sync_name = |dir: &&Path| std::fs::File::open(dir.join(".."))?.sync_all();
+    let sync_name = |dir: &&Path| RealVfs.sync_dir(&dir.join(".."));
     std::fs::create_dir_all(dir)
         .and_then(|()| new.iter().try_for_each(sync_name))
         .map_err(|e| Failure::failed(format!("cannot create {}: {e}", dir.display())))?;

@@ -4,6 +4,7 @@ use std::io;
 use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+#[cfg(target_os = "linux")]
 use rustix::thread::{disable_transparent_huge_pages, transparent_huge_pages_are_disabled};
 
 /// Whether [`disable`] has changed the setting that this process has inherited.
@@ -26,4 +27,15 @@ pub(crate) fn spawn(command: &mut Command) -> io::Result<Child> {
     // After an error, this process only needs more memory.
     let _ = disable_transparent_huge_pages(true);
     child
+}
+
+/// Other systems have no such pages.
+#[cfg(not(target_os = "linux"))]
+fn transparent_huge_pages_are_disabled() -> rustix::io::Result<bool> {
+    Ok(true)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn disable_transparent_huge_pages(_: bool) -> rustix::io::Result<()> {
+    Err(rustix::io::Errno::NOSYS)
 }

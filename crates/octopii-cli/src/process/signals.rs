@@ -16,6 +16,8 @@ pub(crate) fn reload_signal() -> Result<Reload, Failure> {
 }
 
 /// Returns a future that completes on SIGHUP. If the signal is ignored, as under `nohup`, it stays ignored.
+///
+/// Without `/proc`, as on macOS, the signal keeps its inherited effect, and the future never completes.
 pub(crate) fn hangup_signal() -> Result<impl Future<Output = ()>, Failure> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored =

@@ -12,9 +12,6 @@ use tokio::time::timeout;
 
 use super::message::{MARKER, PROTOCOL};
 
-/// This program, even if its file has been replaced.
-pub(super) const OWN_BINARY: &str = "/proc/self/exe";
-
 /// Maximum number of bytes that login scripts can print before a line of the script.
 const MAX_TEXT: u64 = 1 << 20;
 
@@ -77,13 +74,23 @@ pub(super) struct Dialogue {
 impl Binary {
     /// Reads the whole file. Blocks.
     pub(super) fn measure() -> io::Result<Self> {
-        let (mut file, mut piece) = (File::open(OWN_BINARY)?, vec![0; 256 << 10]);
+        let (mut file, mut piece) = (open_own_binary()?, vec![0; 256 << 10]);
         let (mut hasher, mut size) = (Sha256::new(), 0);
         while let len @ 1.. = file.read(&mut piece)? {
             hasher.update(&piece[..len]);
             size += len as u64;
         }
         Ok(Self { digest: Digest(hasher.finalize().into()), size })
+    }
+}
+
+/// Opens this program. On Linux, that works even if its file has been replaced. Elsewhere, the host detects a
+/// replacement by the digest.
+pub(super) fn open_own_binary() -> io::Result<File> {
+    if cfg!(target_os = "linux") {
+        File::open("/proc/self/exe")
+    } else {
+        File::open(std::env::current_exe()?)
     }
 }
 
@@ -132,8 +139,7 @@ impl Dialogue {
     /// Answers [`Step::Absent`].
     pub(super) async fn upload(&mut self) -> io::Result<()> {
         // The kernel has this file in memory, because it was hashed just now.
-        let (mut content, mut piece) =
-            (Read::chain(&b"upload\n"[..], File::open(OWN_BINARY)?), vec![0; 64 << 10]);
+        let (mut content, mut piece) = (Read::chain(&b"upload\n"[..], open_own_binary()?), vec![0; 64 << 10]);
         while let len @ 1.. = Read::read(&mut content, &mut piece)? {
             timeout(WRITE_TIMEOUT, self.stdin.write_all(&piece[..len])).await??;
         }

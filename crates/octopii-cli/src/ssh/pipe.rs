@@ -152,12 +152,17 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Channel<R, W> {
 }
 
 /// Enlarges the buffer of a pipe of the kernel, so that the processes at its ends wait less for each other.
+#[cfg(target_os = "linux")]
 pub(super) fn enlarge(pipe: impl std::os::fd::AsFd) {
     // It can be a socket, or the user can be at the limit for pipes.
     if let Err(e) = rustix::pipe::fcntl_setpipe_size(pipe, BUFFER) {
         tracing::debug!("a pipe keeps its size: {e}");
     }
 }
+
+/// Other systems choose the size themselves.
+#[cfg(not(target_os = "linux"))]
+pub(super) fn enlarge(_: impl std::os::fd::AsFd) {}
 
 pub(super) fn unexpected() -> io::Error {
     io::Error::other("the other side has sent an unexpected message")

@@ -1,7 +1,6 @@
 //! `octopii remote`: the side on the host. It does one task, and ends with its ssh connection.
 
 use std::ffi::OsStr;
-use std::fs::File;
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,12 +14,13 @@ use octopii::transfer::{
     Destination, Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
     SharedPath, TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeTerms, display_path, encode_name,
 };
+use octopii::vfs::{RealVfs, Vfs};
 use octopii::{NodeBuilder, NodeId, OctopiiNode, OctopiiRuntime};
 use tempfile::TempDir;
 use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio::time::Instant;
 
-use super::bootstrap::{Binary, OWN_BINARY};
+use super::bootstrap::{Binary, open_own_binary};
 use super::message::{MARKER, Message, PROTOCOL, Pong, Request, Started, Task};
 use super::node::{self, SILENCE, not_requested};
 use super::pipe::{self, Channel, Pipe, unexpected};
@@ -84,7 +84,7 @@ fn probe(args: &Remote) -> io::Result<()> {
         if Binary::measure()?.digest != expected {
             return Err(io::Error::other("the uploaded file is damaged"));
         }
-        File::open(OWN_BINARY)?.sync_all()?;
+        open_own_binary()?.sync_all()?;
     }
     writeln!(io::stdout(), "{MARKER} {PROTOCOL}")
 }
@@ -178,7 +178,7 @@ fn prepare_directory(dir: &Path, dry_run: bool) -> Result<Option<TempDir>, Strin
         let dir = std::path::absolute(dir)?;
         let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
         std::fs::create_dir_all(&dir)?;
-        dir.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
+        dir.ancestors().skip(1).take(missing).try_for_each(|parent| RealVfs.sync_dir(parent))
     };
     let prepared = match dry_run {
         true => (!dir.exists()).then(tempfile::tempdir).transpose(),
