@@ -67,6 +67,10 @@ pub(crate) struct Send {
     pub(crate) watch: bool,
     #[command(flatten)]
     pub(crate) directory: DirectoryArgs,
+    /// Directories: let every sender with this identity and NAME update the same directory at the peer, such as
+    /// changing build machines [default: only this machine and path]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) source_id: Option<String>,
     #[command(flatten)]
     pub(crate) transfer: TransferArgs,
     #[command(flatten)]
@@ -154,10 +158,6 @@ pub(crate) struct DirectoryArgs {
     /// Directories: fail at the first unreadable entry, and if symbolic links or special files were omitted
     #[arg(long)]
     pub(crate) strict: bool,
-    /// Directories: let every sender with this identity and NAME update the same directory at the peer, such as
-    /// changing build machines [default: only this machine and path]
-    #[arg(long, value_name = "NAME")]
-    pub(crate) source_id: Option<String>,
 }
 
 /// Options for the ticket that a command prints.

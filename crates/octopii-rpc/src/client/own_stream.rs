@@ -79,9 +79,10 @@ pub(super) fn take_extras(extras: Bytes, received: Option<&ResponseMetadata>) ->
 /// Converts a read error to a status. The code states whether the request may have been executed.
 pub(super) fn unreadable(error: StreamError, kind: impl std::fmt::Debug) -> Status {
     match error {
-        StreamError::Reset(REFUSED) => {
-            Status::new(Code::Unavailable, format!("the peer accepts no {kind:?} calls now"))
-        }
+        StreamError::Reset(REFUSED) => Status::new(
+            Code::Unavailable,
+            format!("the peer accepts no {kind:?} calls now; it may be starting or stopping: try again"),
+        ),
         // Not `ResourceExhausted`, because that code permits a retry.
         StreamError::FrameTooLarge { len, limit } => Status::new(
             Code::Internal,

@@ -148,7 +148,7 @@ impl<'a> DemoCluster<'a> {
              octopii cluster status                      show the leader; `octopii up` prints its process id\n  \
              kill -9 PID                                 kill the leader, then read the key again\n  \
              octopii wal verify octopii-cluster/node1    verify the log of a node\n\
-             (`octopii` is target/release/octopii, or `cargo install --path crates/octopii-cli`)",
+             (If Octopii is not installed, `octopii` is target/release/octopii.)",
         );
     }
 

@@ -228,7 +228,7 @@ fn directory_options(mut transfer: ToAll, args: &Send) -> ToAll {
         // Without an identity file, the command has a new node id each time.
         transfer = transfer.temporary_node_id();
     }
-    if let Some(id) = &args.directory.source_id {
+    if let Some(id) = &args.source_id {
         transfer = transfer.source_id(id);
     }
     let args = &args.directory;
