@@ -5,7 +5,10 @@ use std::process::Command;
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    let commit = commit().map(|commit| format!(" ({commit})")).unwrap_or_default();
+    // `dist/build` names the last commit that changed the code, so that other commits need no new build.
+    println!("cargo::rerun-if-env-changed=OCTOPII_COMMIT");
+    let commit = std::env::var("OCTOPII_COMMIT").ok().filter(|commit| !commit.is_empty()).or_else(commit);
+    let commit = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
     println!("cargo::rustc-env=OCTOPII_VERSION={}{commit}", env!("CARGO_PKG_VERSION"));
 }
 

@@ -72,6 +72,17 @@ pub(crate) enum Command {
     HttpToken(HttpTokens),
     /// Inspect, verify and salvage write-ahead logs
     Wal(Wal),
+    /// Print the script with which a shell completes commands and options
+    Completions {
+        /// Shell that will load the script
+        shell: clap_complete::Shell,
+    },
+    /// Write a man page for each command, for packages
+    #[command(hide = true)]
+    ManPages {
+        /// Directory for the pages
+        dir: PathBuf,
+    },
     /// The side of `send`, `get` and `ls` that ssh starts on a host
     #[command(hide = true)]
     Remote(Remote),

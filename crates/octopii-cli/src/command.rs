@@ -7,6 +7,7 @@ pub(crate) mod get;
 pub(crate) mod http_token;
 pub(crate) mod kv;
 pub(crate) mod ls;
+pub(crate) mod manual;
 pub(crate) mod node;
 pub(crate) mod recv;
 pub(crate) mod send;

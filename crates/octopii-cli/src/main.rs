@@ -25,7 +25,9 @@ use std::process::ExitCode;
 use octopii::OctopiiRuntime;
 
 use crate::args::{Args, Command};
-use crate::command::{call, cluster, demo, get, http_token, kv, ls, node, recv, send, share, token, up, wal};
+use crate::command::{
+    call, cluster, demo, get, http_token, kv, ls, manual, node, recv, send, share, token, up, wal,
+};
 use crate::exit::Failure;
 use crate::output::{Output, log};
 use crate::process::huge_pages;
@@ -105,5 +107,10 @@ async fn run(runtime: &OctopiiRuntime, output: &Output, args: Args) -> Result<()
         Command::HttpToken(token) => Box::pin(http_token::run(runtime, output, token)).await,
         Command::Remote(remote) => Box::pin(ssh::remote::run(runtime, remote)).await,
         Command::Wal(wal) => wal::run(output, &wal),
+        Command::Completions { shell } => {
+            manual::print_completions(output, shell);
+            Ok(())
+        }
+        Command::ManPages { dir } => manual::write_man_pages(&dir),
     }
 }

@@ -18,6 +18,7 @@ mod joining;
 mod kv;
 mod locks;
 mod logs;
+mod manual;
 mod members;
 mod printing;
 mod pulling;
