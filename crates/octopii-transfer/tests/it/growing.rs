@@ -205,7 +205,10 @@ async fn large_file_of_a_directory_that_begins_to_grow_is_sent_once() {
             append(&path);
             disk.release();
         };
-        let (report, ()) = tokio::join!(a.send_tree(&b), changing);
+        // Without a journal, the first write is content that the sender has read.
+        let options = SendOptions { resume: false, ..SendOptions::new("tree") };
+        let (report, ()) =
+            tokio::join!(a.transfer.send_tree(b.addr(), a.tree(), TreeOptions::from(options)), changing);
         assert_eq!(failures(&report.unwrap()), []);
         let copy = read(&b.inbox().join("tree/log"));
         if is_rewritten {

@@ -14,9 +14,9 @@ pub(crate) fn zeroes(len: usize) -> Bytes {
     Bytes::from_static(&ZEROES[..len])
 }
 
-/// Returns whether the content, at most one block, contains only zeroes.
+/// Returns whether the content contains only zeroes.
 pub(crate) fn is_zero(content: &[u8]) -> bool {
-    content == &ZEROES[..content.len()]
+    content.chunks(ZEROES.len()).all(|part| part == &ZEROES[..part.len()])
 }
 
 /// The pages of a block. The last page can be shorter.
