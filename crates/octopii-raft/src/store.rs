@@ -92,6 +92,11 @@ pub(crate) trait StoreView: Send + Sync {
     /// Returns the entries in `start..end`, which is not empty.
     fn range(&self, start: Key, end: Key) -> Entries<'static>;
 
+    /// Like [`range`](Self::range), but the values can be empty.
+    fn keys(&self, start: Key, end: Key) -> Entries<'static> {
+        self.range(start, end)
+    }
+
     /// Returns the current size of the whole store.
     fn size(&self) -> Size {
         Size::default()
@@ -191,6 +196,8 @@ mod tests {
                 store = open();
             }
             assert_eq!(list(store.view().range(key(5), key(25))), expected, "round {round}");
+            let keys = list(store.view().keys(key(5), key(25)));
+            assert!(keys.iter().map(|(key, _)| key).eq(expected.iter().map(|(key, _)| key)), "round {round}");
             assert_eq!(store.view().get(&[7]).unwrap().as_ref(), model.get(&byte(7)));
             assert_eq!(store.view().get_once(&[8]).unwrap().as_ref(), model.get(&byte(8)));
         }

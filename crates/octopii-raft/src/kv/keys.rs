@@ -46,9 +46,20 @@ pub(super) fn range(
     if keys.is_one_key() {
         return Box::new(get(state, &keys.start).transpose().into_iter());
     }
-    let end = keys.end.as_deref().map_or_else(|| vec![b'k' + 1], stored_key);
-    let entries = state.range(&stored_key(&keys.start), Some(&end));
+    let entries = state.range(&stored_key(&keys.start), Some(&stored_end(keys)));
     Box::new(entries.map(|entry| entry.and_then(|(key, stored)| decode(&key[1..], &stored))))
+}
+
+/// Returns the keys in a range. Its cost does not grow with the size of their values.
+pub(super) fn names(state: &StateView, keys: &KeyRange) -> Box<dyn Iterator<Item = io::Result<Vec<u8>>>> {
+    if keys.is_one_key() {
+        return Box::new(range(state, keys).map(|entry| Ok(entry?.key)));
+    }
+    Box::new(state.keys(&stored_key(&keys.start), Some(&stored_end(keys))).map(|key| Ok(key?[1..].to_vec())))
+}
+
+fn stored_end(keys: &KeyRange) -> Vec<u8> {
+    keys.end.as_deref().map_or_else(|| vec![b'k' + 1], stored_key)
 }
 
 /// Returns the next entries, up to about [`PAGE`] bytes.

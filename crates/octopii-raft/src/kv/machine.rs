@@ -153,8 +153,8 @@ fn commit(state: &mut StateWriter<'_>, transaction: KvTransaction) -> Result<KvR
             Operation::Delete(range) => {
                 // A range that is too large is rejected before the work of its removal.
                 let mut found = Vec::new();
-                for entry in keys::range(state, &range) {
-                    let key = entry?.key;
+                for key in keys::names(state, &range) {
+                    let key = key?;
                     add_weight(weight(&key))?;
                     found.push(key);
                 }
@@ -183,4 +183,41 @@ fn end_lease(lease: Option<Lease>, state: &mut StateWriter<'_>) -> Result<KvResp
         owners::remove(state, id)?;
     }
     Ok(KvResponse::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::store::state::Space;
+    use crate::store::{Changes, Key, StoreView};
+
+    struct UnreadableValues(Changes);
+
+    impl StoreView for UnreadableValues {
+        fn get(&self, _: &[u8]) -> io::Result<Option<Bytes>> {
+            Err(io::Error::other("a value was read"))
+        }
+
+        fn range(&self, _: Key, _: Key) -> Entries<'static> {
+            Box::new(std::iter::once(Err(io::Error::other("a value was read"))))
+        }
+
+        fn keys(&self, start: Key, end: Key) -> Entries<'static> {
+            StoreView::range(&self.0, start, end)
+        }
+    }
+
+    /// The values can be gigabytes, and all other commands would wait for them.
+    #[test]
+    fn range_with_too_many_keys_is_rejected_without_reading_its_values() {
+        let key = |n: u32| Space::Application.key(&keys::stored_key(format!("{n:060000}").as_bytes()));
+        let stored = UnreadableValues((0..71).map(|n| (key(n), Some(Bytes::new()))).collect());
+        let then = vec![Operation::Delete(KeyRange::prefix(""))];
+        let command = KvCommand::Transaction(KvTransaction { then, ..KvTransaction::default() }).encode();
+        let mut state = StateView::new(Arc::new(stored), 1);
+        let error = state.apply(&KvStore, 2, version::LATEST, &command, &mut Vec::new()).unwrap_err();
+        assert!(error.to_string().contains("at most 4 MiB"), "{error}");
+    }
 }

@@ -324,6 +324,14 @@ impl StoreView for LsmView {
             Ok((Bytes::from_owner(key), Bytes::from_owner(value)))
         }))
     }
+
+    fn keys(&self, start: Key, end: Key) -> Entries<'static> {
+        let entries = self.keyspace.tree.range(start..end, self.snapshot.seqno(), None);
+        let explain = self.verifier.for_long_read();
+        Box::new(
+            entries.map(move |entry| Ok((Bytes::from_owner(entry.key().map_err(&explain)?), Bytes::new()))),
+        )
+    }
 }
 
 #[cfg(test)]

@@ -81,10 +81,25 @@ impl StateView {
 
     /// Returns the entries from `start` up to, but without, `end`. Later changes do not affect the result.
     pub fn range(&self, start: &[u8], end: Option<&[u8]>) -> Entries<'static> {
+        let (start, end) = Self::stored_range(start, end);
+        Box::new(self.scan(start, end).map(|entry| entry.map(|(key, value)| (key.slice(1..), value))))
+    }
+
+    /// Like [`range`](Self::range), but does not read long values from the disk.
+    pub(crate) fn keys(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> impl Iterator<Item = io::Result<Bytes>> + use<> {
+        let (start, end) = Self::stored_range(start, end);
+        let entries = self.scan_with(start, end, |start, end| self.stored.keys(start, end));
+        entries.map(|entry| entry.map(|(key, _)| key.slice(1..)))
+    }
+
+    fn stored_range(start: &[u8], end: Option<&[u8]>) -> (Key, Key) {
         // The rest of a longer bound has no effect on the order.
         let bound = |key: &[u8]| Space::Application.key(&key[..key.len().min(Self::MAX_KEY + 1)]);
-        let entries = self.scan(bound(start), end.map_or_else(|| Space::Application.end(), bound));
-        Box::new(entries.map(|entry| entry.map(|(key, value)| (key.slice(1..), value))))
+        (bound(start), end.map_or_else(|| Space::Application.end(), bound))
     }
 
     pub(crate) fn new(stored: Arc<dyn StoreView>, revision: u64) -> Self {
@@ -120,10 +135,19 @@ impl StateView {
     }
 
     fn scan(&self, start: Key, end: Key) -> Entries<'static> {
+        self.scan_with(start, end, |start, end| self.stored.range(start, end))
+    }
+
+    fn scan_with(
+        &self,
+        start: Key,
+        end: Key,
+        read: impl FnOnce(Key, Key) -> Entries<'static>,
+    ) -> Entries<'static> {
         if start >= end {
             return Box::new(std::iter::empty());
         }
-        let stored = self.stored.range(start.clone(), end.clone());
+        let stored = read(start.clone(), end.clone());
         merge(self.recent.clone(), &start, end.clone(), merge(self.writing.clone(), &start, end, stored))
     }
 

@@ -126,6 +126,16 @@ fn overwrite_reads_only_its_value_and_leaves_it_out_of_the_cache() {
 }
 
 #[test]
+fn scan_of_keys_reads_no_long_values() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut store, value) = (open(dir.path()), Some(Bytes::from(vec![7; 100_000])));
+    store.apply(&(0..20).map(|n| (key(n), value.clone())).collect()).unwrap();
+    let view = store.view();
+    let read = bytes_read_by(|| assert_eq!(view.keys(key(0), key(20)).filter(Result::is_ok).count(), 20));
+    assert!(read < 3 * BLOCK, "{read} bytes");
+}
+
+#[test]
 fn collector_reads_each_file_once() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, value) = (open(dir.path()), Bytes::from(vec![7; 300]));
