@@ -88,7 +88,6 @@ pub(super) async fn call(caller: Caller, uri: Uri, body: Body) -> Result<Respons
     let mut responses = guest.call(LocalCall::new(info, requests, timeout))?;
     if !info.streams_responses {
         let response = responses.next().await.transpose()?.unwrap_or_default();
-        let lost = |error| ApiError::of(Code::Unknown, format!("the handler has run, but {error}"));
         return whole(&app, JSON, response).map_err(lost);
     }
     let events = stream::unfold(Some((app, responses)), async |state| {
@@ -97,7 +96,7 @@ pub(super) async fn call(caller: Caller, uri: Uri, body: Body) -> Result<Respons
             next = responses.next() => next.transpose().map_err(ApiError::from),
             () = app.stopping.cancelled() => Err(ApiError::of(Code::Unknown, "this node has shut down during the call")),
         };
-        let hold = |response: Bytes| app.memory.hold(event("message", None, &response));
+        let hold = |response: Bytes| app.memory.hold(event("message", None, &response)).map_err(lost);
         Some(match next.and_then(|next| next.map(hold).transpose()) {
             Ok(Some(message)) => (message, Some((app, responses))),
             Ok(None) => (event("end", None, b"null").into(), None),
@@ -105,6 +104,12 @@ pub(super) async fn call(caller: Caller, uri: Uri, body: Body) -> Result<Respons
         })
     });
     Ok(streamed(EVENTS, events.map(Ok)))
+}
+
+/// Converts the failure to send a response, so that it does not claim that nothing was changed.
+#[expect(clippy::needless_pass_by_value, reason = "it is a map_err argument")]
+fn lost(error: ApiError) -> ApiError {
+    ApiError::of(Code::Unknown, format!("the handler has run, but {error}"))
 }
 
 /// Returns the JSON values in a body. The decoder of the handler limits their depth.

@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 
 use axum::http::uri::Authority;
-use axum::http::{Request, StatusCode, header};
+use axum::http::{Method, Request, StatusCode, header};
 
 use super::tls::Tls;
 use crate::error::ApiError;
 
-/// Refuses requests that a foreign web page can make a browser send, and paths that lead upwards.
+/// Refuses requests that a foreign web page can make a browser send, paths that lead upwards, and partial writes.
 pub(super) fn check<B>(request: &Request<B>, hosts: &[String], tls: Option<&Tls>) -> Result<(), ApiError> {
     let headers = request.headers();
     let host = headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
@@ -27,6 +27,10 @@ pub(super) fn check<B>(request: &Request<B>, hosts: &[String], tls: Option<&Tls>
     }
     if request.uri().path().split('/').any(|segment| segment == "..") {
         return Err(ApiError::invalid("a path cannot contain `..`: in a key, write its slashes as %2F"));
+    }
+    // `curl -C N -T FILE` sends only the rest of the file. A handler would store it as the whole content.
+    if request.method() == Method::PUT && headers.contains_key(header::CONTENT_RANGE) {
+        return Err(ApiError::invalid("an upload cannot resume: send all of it, without Content-Range"));
     }
     Ok(())
 }

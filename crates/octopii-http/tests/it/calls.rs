@@ -1,5 +1,6 @@
 //! Methods of the application.
 
+use bytes::Bytes;
 use futures_util::stream;
 use octopii::rpc::{Context, Requests, Router};
 use octopii::{Code, Status};
@@ -64,4 +65,29 @@ async fn call_has_the_role_of_its_token_and_not_the_rights_of_the_node() {
     let methods = operator.ask("GET /v1/methods", "").await.ok();
     let names: Vec<_> = methods["methods"].as_array().unwrap().iter().map(|method| &method["name"]).collect();
     assert_eq!(names, ["any", "count", "hang", "next", "sum", "who"]);
+}
+
+#[tokio::test]
+async fn response_without_memory_admits_that_the_handler_has_run() {
+    let (mut router, text) = (Router::new(), |len| "x".repeat(len));
+    router.register("whole", async move |_: Context, len: usize| Ok(text(len)));
+    router.register_server_stream("streamed", async move |_: Context, len: usize| {
+        Ok(stream::iter([Ok(text(len))]))
+    });
+    // Each call keeps its request, and so its memory, while the handler waits.
+    router.register_bidirectional("keep", async |_: Context, unread: Requests<String>| {
+        std::future::pending::<()>().await;
+        drop(unread);
+        Ok(stream::empty::<Result<(), Status>>())
+    });
+    let cluster = Cluster::with(1, |builder| builder.router(router.clone())).await;
+    let (user, mut kept) = (cluster.user().await, Vec::new());
+    // Eight of these leave 128 KiB.
+    let request = Bytes::from(format!("{:?}\n", text((512 << 10) - 3)).repeat(16));
+    for _ in 0..8 {
+        kept.push(user.open("POST /v1/call/keep?timeout_ms=600000", &[], request.clone()).await);
+    }
+    user.ask("POST /v1/call/whole", 200_000).await.fails(504, "outcome_unknown");
+    let mut events = user.events("POST /v1/call/streamed", &[], "200000").await;
+    assert_eq!(events.expect("error").await["code"], "outcome_unknown");
 }

@@ -29,6 +29,9 @@ async fn upload_is_whole_and_verified_or_leaves_nothing() {
     for name in ["..%2Fout", "%2E%2E", "a/b", "%2Fabsolute", "a%00"] {
         user.ask(&format!("PUT /v1/inbox/{name}"), "x").await.fails(400, "invalid_argument");
     }
+    for line in ["PUT /v1/inbox/rest", "PUT /v1/kv/rest"] {
+        user.send(line, &[("content-range", "bytes 5-8/9")], "rest").await.fails(400, "invalid_argument");
+    }
     for (framing, status) in [
         ("Content-Length: 9\r\n\r\ncut", "400"),
         ("Transfer-Encoding: chunked\r\n\r\n3\r\ncut\r\n", "400"),
