@@ -130,13 +130,15 @@ fn check_operations(
 
 fn has_foreign_key(state: &StateView, token: &HttpToken, changed: &KeyRange) -> Result<bool, MachineError> {
     let mut total = 0;
-    for entry in keys::range(state, changed) {
-        let entry = entry?;
+    // The keys come first, because the values of a range that is too large can be gigabytes.
+    for key in keys::names(state, changed) {
         if total >= MAX_WEIGHT {
             return Err(Rejected::new("a transaction reads or removes at most 4 MiB: split it").into());
         }
-        total += weight(&entry.key);
-        if let Some(lease) = entry.lease
+        total += weight(&key?);
+    }
+    for entry in keys::range(state, changed) {
+        if let Some(lease) = entry?.lease
             && owners::find(state, lease)? != Some(token.id())
         {
             return Ok(true);

@@ -354,7 +354,7 @@ impl ShareServer {
                 return Ok(Listing::Complete(vec![shared_file(name.unwrap_or_default(), &found)]));
             }
             let names = dir.names(&below).map_err(unreadable)?.into_iter();
-            Ok(Listing::Directory { dir, below, names })
+            Ok(Listing::Directory { dir, below, names, path })
         };
         let executor = self.transfer.executor().clone();
         let listing = executor.blocking(listing).await?;
@@ -367,7 +367,7 @@ impl ShareServer {
                         (page, listing)
                     })
                     .await;
-                (!page.is_empty()).then_some((Ok(page), (rest, slot)))
+                (!page.as_ref().is_ok_and(Vec::is_empty)).then_some((page, (rest, slot)))
             }
         }))
     }
@@ -376,18 +376,19 @@ impl ShareServer {
 /// Rest of a list.
 enum Listing {
     Complete(Vec<SharedFile>),
-    Directory { dir: SharedDir, below: PathBuf, names: std::vec::IntoIter<std::ffi::OsString> },
+    Directory { dir: SharedDir, below: PathBuf, names: std::vec::IntoIter<std::ffi::OsString>, path: String },
 }
 
 impl Listing {
     /// Returns the next entries, or none at the end. Omits those that have vanished. Blocks.
-    fn next_page(&mut self) -> Vec<SharedFile> {
+    fn next_page(&mut self) -> Result<Vec<SharedFile>, Status> {
         match self {
-            Self::Complete(files) => std::mem::take(files),
-            Self::Directory { dir, below, names } => {
-                let read = |name: std::ffi::OsString| {
-                    let found = dir.attributes(&below.join(&name)).ok()?;
-                    Some(shared_file(encode_name(name), &found))
+            Self::Complete(files) => Ok(std::mem::take(files)),
+            Self::Directory { dir, below, names, path } => {
+                let read = |name: std::ffi::OsString| match dir.attributes(&below.join(&name)) {
+                    Ok(found) => Some(Ok(shared_file(encode_name(name), &found))),
+                    Err(e) if e.kind() == std::io::ErrorKind::NotFound => None,
+                    Err(e) => Some(Err(io_status(&e, path))),
                 };
                 names.filter_map(read).take(PAGE).collect()
             }
