@@ -405,3 +405,21 @@ fn shared_file(name: String, found: &Attributes) -> SharedFile {
     };
     SharedFile { name, kind, size: found.len, modified: found.modified.seconds }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listing_omits_only_entries_that_have_vanished() {
+        let home = tempfile::tempdir().unwrap();
+        let page = |name: String| {
+            let dir = SharedDir::open(&octopii_vfs::RealVfs::shared(), home.path()).unwrap();
+            let names = vec![name.into()].into_iter();
+            Listing::Directory { dir, below: PathBuf::new(), names, path: "logs".into() }.next_page()
+        };
+        assert!(page("vanished".into()).unwrap().is_empty());
+        // Root can search every directory, but nobody can look up such a long name.
+        assert!(page("x".repeat(300)).is_err());
+    }
+}
