@@ -69,11 +69,13 @@ async fn call_has_the_role_of_its_token_and_not_the_rights_of_the_node() {
 
 #[tokio::test]
 async fn response_without_memory_admits_that_the_handler_has_run() {
-    let (mut router, text) = (Router::new(), |len| "x".repeat(len));
-    router.register("whole", async move |_: Context, len: usize| Ok(text(len)));
-    router.register_server_stream("streamed", async move |_: Context, len: usize| {
-        Ok(stream::iter([Ok(text(len))]))
-    });
+    fn text(len: usize) -> String {
+        "x".repeat(len)
+    }
+    let mut router = Router::new();
+    router.register("whole", async |_: Context, len: usize| Ok(text(len)));
+    router
+        .register_server_stream("streamed", async |_: Context, len: usize| Ok(stream::iter([Ok(text(len))])));
     // Each call keeps its request, and so its memory, while the handler waits.
     router.register_bidirectional("keep", async |_: Context, unread: Requests<String>| {
         std::future::pending::<()>().await;
