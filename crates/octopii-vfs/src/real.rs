@@ -2,6 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "this is the one place that touches std::fs")]
 
 mod dir;
+mod errno;
 mod fallback;
 mod file;
 mod inode;
@@ -23,9 +24,10 @@ use rustix::io::Errno;
 use crate::staging::is_staged;
 use crate::{DirEntry, DirHandle, FileHandle, FileKind, LockGuard, Metadata, OpenMode, Vfs};
 use dir::RealDir;
+use errno::common_code;
 use file::RealFile;
 use no_links::open_without_links;
-use system::{common_code, system};
+use system::system;
 
 /// The operating system's file system. Creates files with mode 0600 and directories with mode 0700, so that
 /// only the node's own user can read them.

@@ -16,9 +16,10 @@ use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, RawMode};
 use rustix::io::Errno;
 
 use self::mounts::Mounts;
+use super::errno::common_code;
 use super::file::{RealFile, set_attributes_of};
 use super::inode::status_of;
-use super::system::{Access, MountId, Scope, common_code, system};
+use super::system::{Access, MountId, Scope, system};
 use crate::{
     Attributes, EntryKind, FileHandle, LockGuard, NOTE, Names, OpenMode, SpecialFile, Status, Timestamp,
     VfsDir, VfsInode,

@@ -8,7 +8,8 @@ use std::sync::{Mutex, PoisonError};
 use rustix::fs::{AtFlags, RenameFlags, linkat, renameat, renameat_with, statat, unlinkat};
 use rustix::io::Errno;
 
-use super::system::{common_code, system};
+use super::errno::common_code;
+use super::system::system;
 
 /// Renames an entry, unless the new name exists.
 pub(super) fn rename_no_replace(

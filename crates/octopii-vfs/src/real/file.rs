@@ -11,8 +11,9 @@ use rustix::fs::{Mode, RawMode};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
+use super::errno::common_code;
 use super::inode::timestamps;
-use super::system::{common_code, system};
+use super::system::system;
 use crate::{FileVersion, Timestamp, VfsFile, VfsInode};
 
 /// Size in bytes of the single writes that `write_all_at_uncached` makes when it must use the page cache.

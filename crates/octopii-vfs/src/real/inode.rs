@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use rustix::fs::{FileType, Gid, RawMode, Stat, Timespec, Timestamps, Uid, major, minor};
 use rustix::io::Errno;
 
-use super::system::common_code;
+use super::errno::common_code;
 use crate::{Attributes, EntryKind, ExtendedAttributes, SpecialFile, Status, Timestamp};
 
 /// Linux limits the list of names, and each value, to this number of bytes.

@@ -10,9 +10,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use rustix::fs::{FlockOperation, OFlags, fcntl_getfl, fcntl_setfl, flock};
 use rustix::io::Errno;
 
+use super::errno::common_code;
 use super::file::{RealFile, write_uncached};
 use super::no_links::open_without_links;
-use super::system::{common_code, system};
+use super::system::system;
 use crate::staging::is_staged;
 use crate::{FileHandle, FileLayer, LockGuard, VfsFile};
 

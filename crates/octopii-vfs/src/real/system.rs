@@ -128,16 +128,6 @@ pub(super) trait System: Sync {
     fn sync_file_system(&self, dir: BorrowedFd<'_>) -> Result<(), Errno>;
 }
 
-/// Replaces the codes that only macOS uses with their equivalents on Linux.
-pub(super) fn common_code(error: Errno) -> Errno {
-    const CODES: &[(Errno, Errno)] = &[
-        (Errno::NOTSUP, Errno::OPNOTSUPP),
-        #[cfg(target_os = "macos")]
-        (Errno::NOATTR, Errno::NODATA),
-    ];
-    CODES.iter().find(|(own, _)| *own == error).map_or(error, |(_, common)| *common)
-}
-
 /// Returns the mount without an id, for a system that reports none.
 fn device_of(dir: BorrowedFd<'_>, name: &OsStr) -> Result<MountId, Errno> {
     let stat = match name.is_empty() {

@@ -413,13 +413,14 @@ mod tests {
     #[test]
     fn listing_omits_only_entries_that_have_vanished() {
         let home = tempfile::tempdir().unwrap();
-        let page = |name: String| {
+        std::fs::write(home.path().join("file"), "").unwrap();
+        let page = |below: &str| {
             let dir = SharedDir::open(&octopii_vfs::RealVfs::shared(), home.path()).unwrap();
-            let names = vec![name.into()].into_iter();
-            Listing::Directory { dir, below: PathBuf::new(), names, path: "logs".into() }.next_page()
+            let names = vec!["missing".into()].into_iter();
+            Listing::Directory { dir, below: below.into(), names, path: "logs".into() }.next_page()
         };
-        assert!(page("vanished".into()).unwrap().is_empty());
-        // Root can search every directory, but nobody can look up such a long name.
-        assert!(page("x".repeat(300)).is_err());
+        assert!(page("").unwrap().is_empty());
+        // Root can search every directory, but no file.
+        assert!(page("file").is_err());
     }
 }

@@ -14,7 +14,8 @@ use std::path::Path;
 use rustix::fs::{Dir, Mode, OFlags, SeekFrom, fstat, fstatvfs, fsync, openat, seek};
 use rustix::io::{Errno, retry_on_intr};
 
-use super::{Access, MountId, Scope, System, common_code, device_of};
+use super::{Access, MountId, Scope, System, device_of};
+use crate::real::errno::common_code;
 use crate::{Names, SpecialFile, Timestamp, VfsInode};
 
 /// Bytes of a reported hole that one call verifies.

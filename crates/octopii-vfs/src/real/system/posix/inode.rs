@@ -9,8 +9,8 @@ use rustix::fs::{AtFlags, Mode, OFlags, RawMode, XattrFlags, fstat, statat};
 use rustix::io::Errno;
 
 use super::os;
+use crate::real::errno::common_code;
 use crate::real::inode::{extended_attributes, owner_ids, status_of, timestamps};
-use crate::real::system::common_code;
 use crate::{EntryKind, ExtendedAttributes, Status, Timestamp, VfsInode};
 
 /// Opens an entry if it can, and otherwise refers to its name.
