@@ -110,6 +110,8 @@ impl Link {
         while let Some(mut call) = calls.accept().await {
             if std::mem::take(&mut sends_back) {
                 let (mut send, _) = call.connection.open(StreamKind::Message).await?;
+                // The priority of a transfer, so that the replies of the measured one get their turn.
+                send.set_priority(-1);
                 let content = vec![7; 1 << 20];
                 endpoint.executor().spawn(async move { while send.write_all(&content).await.is_ok() {} });
             }
