@@ -413,7 +413,7 @@ mod tests {
     #[test]
     fn listing_omits_only_entries_that_have_vanished() {
         let home = tempfile::tempdir().unwrap();
-        std::fs::write(home.path().join("file"), "").unwrap();
+        octopii_vfs::write_file_durable(&octopii_vfs::RealVfs, &home.path().join("file"), b"").unwrap();
         let page = |below: &str| {
             let dir = SharedDir::open(&octopii_vfs::RealVfs::shared(), home.path()).unwrap();
             let names = vec!["missing".into()].into_iter();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use octopii_transfer::{
     FailureCode, Offer, Refusal, SendOptions, TransferError, TransferOptions, TreeOptions,
 };
-use octopii_transport::{Endpoint, StreamKind};
+use octopii_transport::{Acceptor, StreamKind};
 use octopii_vfs::RealVfs;
 
 use super::raw_tree::{READY, RawTree, verdicts};
@@ -174,9 +174,7 @@ async fn shared_packs_are_compressed() {
 
 /// A receiver that requests 100 small files and accepts the chunk of packs, but makes no progress with it.
 /// Ends when the files have arrived directly.
-async fn crawl(crawler: &Endpoint) {
-    let (mut chunks, mut trees) =
-        (crawler.acceptor(StreamKind::Transfer).unwrap(), crawler.acceptor(StreamKind::Tree).unwrap());
+async fn crawl(mut chunks: Acceptor, mut trees: Acceptor) {
     let direct = async {
         let mut hand = RawTree::accept(&mut trees).await;
         hand.read().await;
@@ -230,7 +228,10 @@ async fn unsuitable_peers_get_files_directly() {
         // A shared chunk uses the shortest idle timeout of its peers.
         to.iter_mut().for_each(|(_, options)| options.send.idle_timeout = Duration::from_secs(5));
         to[3].1.send.idle_timeout = Duration::from_secs(60);
-        let (results, ()) = tokio::join!(a.transfer.send_tree_to_all(a.tree(), to), crawl(&crawler));
+        // The acceptors must exist before the transfer starts on other threads.
+        let [chunks, trees] =
+            [StreamKind::Transfer, StreamKind::Tree].map(|kind| crawler.acceptor(kind).unwrap());
+        let (results, ()) = tokio::join!(a.transfer.send_tree_to_all(a.tree(), to), crawl(chunks, trees));
         for (peer, result) in peers.iter().zip(&results) {
             assert_eq!(counts(result.as_ref().unwrap()), (100, 0, 1, 0));
             assert_eq!(read_tree(&peer.inbox().join("tree")), read_tree(&a.tree()));
