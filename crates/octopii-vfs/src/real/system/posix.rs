@@ -62,8 +62,15 @@ impl System for Posix {
     }
 
     /// The creation time of macOS identifies nothing: it follows a modification time that is set to an earlier one.
+    #[cfg(not(target_os = "linux"))]
     fn created(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<Option<Timestamp>, Errno> {
         device_of(dir, name).map(|_| None)
+    }
+
+    /// The tests of removals and links assume creation times. Other tests hide them.
+    #[cfg(target_os = "linux")]
+    fn created(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<Option<Timestamp>, Errno> {
+        super::linux::Linux.created(dir, name)
     }
 
     fn mount_of(&self, dir: BorrowedFd<'_>, name: &OsStr) -> Result<MountId, Errno> {
