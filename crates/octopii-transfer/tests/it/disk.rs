@@ -79,7 +79,10 @@ impl octopii_vfs::VfsLayer for SyncedDirs {
 async fn name_of_an_existing_inbox_is_synced() {
     for content in ["new file", "existing file", "directory"] {
         let synced = Arc::new(SyncedDirs::default());
-        let (a, b) = (Node::new(1), Node::with(2, Arc::clone(&synced) as _, quick()));
+        // Without a state directory, the record of a directory would cause the same sync.
+        let state = tempfile::tempdir().unwrap();
+        let options = TransferOptions { state_dir: Some(state.path().to_owned()), ..quick() };
+        let (a, b) = (Node::new(1), Node::with(2, Arc::clone(&synced) as _, options));
         RealVfs.create_dir_all(&b.inbox()).unwrap();
         let _inboxes = (b.open_inbox(), b.open_trees(|inbox| inbox));
         if content == "existing file" {
