@@ -5,12 +5,13 @@ mod terminal;
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use indicatif::{
     HumanDuration, MultiProgress, ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle,
 };
 use octopii::transfer::{Phase, Progress, TreeProgress};
+use parking_lot::Mutex;
 
 use self::terminal::Terminal;
 use crate::exit::one_line;
@@ -42,7 +43,7 @@ impl Bars {
         let text = Arc::<Mutex<String>>::default();
         let shown = Arc::clone(&text);
         let status = move |state: &ProgressState, out: &mut dyn Write| {
-            let text = lock(&shown);
+            let text = shown.lock();
             // Formatting into memory does not fail.
             let _ = if text.is_empty() { write_rate(state, out) } else { out.write_str(&text) };
         };
@@ -72,7 +73,7 @@ pub(crate) struct Bar {
 impl Bar {
     /// Sets the position and the total. Shows `text` instead of the rate, unless it is empty.
     pub(crate) fn set(&self, position: u64, total: u64, text: impl Into<String>) {
-        *lock(&self.text) = text.into();
+        *self.text.lock() = text.into();
         self.bar.set_length(total);
         self.bar.set_position(position);
     }
@@ -152,7 +153,7 @@ impl TransferBars {
                     is_first = true;
                     Tally { resumed: progress.resumed, ..Tally::default() }
                 };
-                lock(&tallies).entry(progress.peer).or_insert_with(first).update(&progress);
+                tallies.lock().entry(progress.peer).or_insert_with(first).update(&progress);
             }
             let Some(bar) = bars.get(&progress.peer) else { return };
             if let Some(tree) = &progress.tree {
@@ -175,17 +176,13 @@ impl TransferBars {
 
     /// Returns the counters of a peer, or zeroes if nothing was sent to it.
     pub(crate) fn tally(&self, peer: SocketAddr) -> Tally {
-        lock(&self.tallies).get(&peer).copied().unwrap_or_default()
+        self.tallies.lock().get(&peer).copied().unwrap_or_default()
     }
 
     /// Removes the bars from the screen.
     pub(crate) fn clear(&self) {
         self.bars.values().for_each(Bar::clear);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -227,7 +224,7 @@ mod tests {
         }
 
         fn write_str(&self, text: &str) -> io::Result<()> {
-            lock(&self.1).push(text.to_owned());
+            self.1.lock().push(text.to_owned());
             Ok(())
         }
 
@@ -245,7 +242,7 @@ mod tests {
         let lines = Arc::default();
         let target = ProgressDrawTarget::term_like(Box::new(Screen(width, Arc::clone(&lines))));
         draw(&Bars(MultiProgress::with_draw_target(target)));
-        let lines = lock(&lines);
+        let lines = lines.lock();
         lines.iter().rev().find(|line| line.contains('[')).cloned().unwrap_or_default()
     }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
@@ -13,6 +13,7 @@ use octopii::identity::HttpToken;
 use octopii::kv::KeyRange;
 use octopii::vfs::{RealVfs, create_file_durable, decode_text, read_private_file};
 use octopii::{Code, OctopiiNode};
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, timeout};
 
@@ -97,7 +98,7 @@ impl Tokens {
     }
 
     fn recent(&self, hash: &[u8; 32]) -> Option<Arc<HttpToken>> {
-        let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = self.recent.lock();
         recent.get(hash).filter(|(at, _)| at.elapsed() < REUSE).map(|(_, token)| Arc::clone(token))
     }
 
@@ -111,7 +112,7 @@ impl Tokens {
         let found = timeout(LOOKUP_TIMEOUT, self.node.find_http_token(secret)).await.map_err(late)??;
         let token =
             Arc::new(found.ok_or_else(|| ApiError::unauthenticated("the token is unknown or revoked"))?);
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent.lock();
         if recent.len() >= MAX_RECENT {
             recent.clear();
         }

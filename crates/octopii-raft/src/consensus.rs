@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +22,7 @@ use octopii_transfer::Transfer;
 use octopii_transport::{Address, Endpoint, Executor, NodeId};
 use octopii_vfs::Vfs;
 use octopii_wal::WriteAheadLog;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -411,7 +412,7 @@ impl Consensus {
     pub async fn shutdown(&self) {
         let inner = Arc::clone(&self.inner);
         self.run(async move {
-            let mut tasks = std::mem::take(&mut *inner.tasks.lock().unwrap_or_else(PoisonError::into_inner));
+            let mut tasks = std::mem::take(&mut *inner.tasks.lock());
             tasks.shutdown().await;
             shutdown(&inner.raft).await;
             inner.machine.close().await;

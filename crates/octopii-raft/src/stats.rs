@@ -1,10 +1,10 @@
 //! Counters and latencies of consensus on one node.
 
 use std::sync::atomic::AtomicU64;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use octopii_transport::Histogram;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Figures of consensus on one node, since its start. Returned by [`Consensus::stats`](crate::Consensus::stats).
@@ -65,7 +65,7 @@ impl Requests {
         timeout: Duration,
         has_failed: bool,
     ) {
-        let (now, mut stats) = (Instant::now(), self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let (now, mut stats) = (Instant::now(), self.0.lock());
         // A deadline saturates in the same way.
         let end = octopii_transport::Executor::after(now, timeout);
         for deadline in deadlines {
@@ -75,6 +75,6 @@ impl Requests {
     }
 
     pub(crate) fn stats(&self) -> RequestStats {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }

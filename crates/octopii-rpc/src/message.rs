@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transport::{AcceptorTaken, Endpoint, Incoming, NodeId, PeerIdentity, StreamError, StreamKind};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
@@ -81,7 +82,7 @@ impl Drop for CloseOnDrop {
         // Comes before the queue is cleared, because messages enter the queue only while the semaphore is
         // open.
         self.inbox.room.close();
-        self.inbox.waiting.lock().expect("no panic while held").clear();
+        self.inbox.waiting.lock().clear();
     }
 }
 
@@ -166,7 +167,7 @@ impl Messenger {
 
 impl Inbox {
     fn pop(&self, wanted: impl Fn(&Message) -> bool) -> Option<Message> {
-        let mut waiting = self.waiting.lock().expect("no panic while held");
+        let mut waiting = self.waiting.lock();
         loop {
             let at = waiting.iter().position(|w| wanted(&w.message))?;
             let QueuedMessage { message, taken, .. } = waiting.remove(at)?;
@@ -227,7 +228,7 @@ async fn wait_until_taken(inbox: &Inbox, incoming: &mut Incoming, id: u64, paylo
         payload,
     };
     {
-        let mut waiting = inbox.waiting.lock().expect("no panic while held");
+        let mut waiting = inbox.waiting.lock();
         if inbox.room.is_closed() {
             return Delivery::Closed;
         }
@@ -239,7 +240,7 @@ async fn wait_until_taken(inbox: &Inbox, incoming: &mut Incoming, id: u64, paylo
         outcome = &mut was_taken => if outcome.is_ok() { Delivery::Taken } else { Delivery::Closed },
         _ = incoming.send.stopped() => {
             drop(was_taken);
-            inbox.waiting.lock().expect("no panic while held").retain(|w| w.id != id);
+            inbox.waiting.lock().retain(|w| w.id != id);
             Delivery::Withdrawn
         }
     }

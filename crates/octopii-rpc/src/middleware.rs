@@ -2,12 +2,13 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
 use octopii_transport::Address;
+use parking_lot::Mutex;
 use tower_layer::Layer;
 use tower_service::Service;
 
@@ -97,7 +98,7 @@ where
     // A middleware need not be `Sync`.
     let service = Mutex::new(service);
     Arc::new(move |request: Request| -> Replying {
-        let mut service = service.lock().expect("no panic while held").clone();
+        let mut service = service.lock().clone();
         let call = request.context.cancellation.clone();
         // An outer layer counts this one as its handler.
         let before = call.runs();

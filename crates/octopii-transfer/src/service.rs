@@ -3,13 +3,14 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use octopii_transport::{Acceptor, Endpoint, Executor, StreamKind};
 use octopii_vfs::{FileKind, Vfs};
+use parking_lot::Mutex;
 use tokio::io::AsyncRead;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -389,7 +390,7 @@ impl Transfer {
 
     /// Keeps a task running until it ends or the service ends.
     pub(crate) fn run_in_background(&self, task: AbortOnDropHandle<()>) {
-        let mut background = self.service.background.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut background = self.service.background.lock();
         background.retain(|task| !task.is_finished());
         background.push(task);
     }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_transport::{EventKind, Monitor};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{FailureCode, Refusal, TransferId};
@@ -119,7 +120,7 @@ impl Tracker {
     pub(crate) fn begin_chunk(&self, subject: &Subject<'_>, size: Option<u64>, meta: &[u8]) -> Tracked {
         let parent = meta.first_chunk().and_then(|id| {
             let id = Some(TransferId(u128::from_le_bytes(*id)));
-            let state = lock(&self.0);
+            let state = self.0.lock();
             let mut directories = state.running.values().filter(|entry| entry.directory_id == id);
             // The caller can choose one id for several peers.
             let parent = directories.find(|Entry { transfer, .. }| {
@@ -143,7 +144,7 @@ impl Tracker {
         parent: Option<u64>,
     ) -> Tracked {
         let (purpose, name) = (purpose.to_owned(), name.map(crate::display_path));
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.last_number += 1;
         let (number, is_directory, bytes, elapsed) =
             (state.last_number, directory_id.is_some(), 0, Duration::ZERO);
@@ -154,7 +155,7 @@ impl Tracker {
     }
 
     pub(crate) fn stats(&self, now: Instant) -> TransferStats {
-        let state = lock(&self.0);
+        let state = self.0.lock();
         let running = state.running.values().filter(|entry| entry.parent.is_none()).map(
             |Entry { transfer, begun, .. }| {
                 let bytes = transfer.bytes.min(transfer.total.unwrap_or(u64::MAX));
@@ -169,7 +170,7 @@ impl Tracker {
 impl Tracked {
     /// Records the position, unless an earlier one was higher. The receiver had the first `resumed` bytes before.
     pub(crate) fn advance(&self, position: u64, resumed: u64) {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         let Some(Entry { transfer, parent, .. }) = state.running.get_mut(&self.number) else { return };
         let (step, parent) = (position.saturating_sub(transfer.bytes), *parent);
         let totals = &mut state.totals[usize::from(transfer.is_incoming)];
@@ -181,14 +182,14 @@ impl Tracked {
     }
 
     pub(crate) fn set_total(&self, total: Option<u64>) {
-        if let Some(entry) = lock(&self.state).running.get_mut(&self.number) {
+        if let Some(entry) = self.state.lock().running.get_mut(&self.number) {
             entry.transfer.total = total;
         }
     }
 
     /// Counts the result. Later calls have no effect.
     pub(crate) fn end(&self, is_completed: bool) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if let Some(Entry { transfer, parent: None, .. }) = state.running.remove(&self.number) {
             let totals = &mut state.totals[usize::from(transfer.is_incoming)];
             *if is_completed { &mut totals.completed } else { &mut totals.failed } += 1;
@@ -197,7 +198,7 @@ impl Tracked {
 
     /// Removes a dry run or a skipped file, which are no transfers.
     pub(crate) fn discard(&self) {
-        lock(&self.state).running.remove(&self.number);
+        self.state.lock().running.remove(&self.number);
     }
 }
 
@@ -205,10 +206,6 @@ impl Drop for Tracked {
     fn drop(&mut self) {
         self.end(false);
     }
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

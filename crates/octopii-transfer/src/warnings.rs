@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use octopii_vfs::{Timestamp, VfsDir};
+use parking_lot::Mutex;
 
 use crate::{EntryError, FailedEntry, FailureReason};
 
@@ -27,7 +27,7 @@ impl Warnings {
     /// Records that the entry at `path`, below the base, lacks an attribute. `cause` has at most 120 bytes, and
     /// does not name the entry.
     pub(crate) fn add(&self, path: &Path, cause: &str) {
-        let mut causes = self.lock();
+        let mut causes = self.0.lock();
         let has_room = causes.len() < MAX_WARNINGS - 1 || causes.contains_key(cause);
         let cause = if has_room { cause } else { "further attributes were not set" };
         match causes.get_mut(cause) {
@@ -88,11 +88,7 @@ impl Warnings {
             let path = first.strip_prefix(root).unwrap_or(&first).to_owned();
             FailedEntry { path, error: EntryError::new(FailureReason::Attributes, message) }
         };
-        std::mem::take(&mut *self.lock()).into_iter().map(warning).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Affected>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        std::mem::take(&mut *self.0.lock()).into_iter().map(warning).collect()
     }
 }
 

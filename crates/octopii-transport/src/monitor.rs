@@ -3,9 +3,9 @@
 pub(crate) mod latency;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::NodeId;
@@ -102,7 +102,7 @@ impl Monitor {
 
     /// Stores an event and logs it.
     pub fn record(&self, kind: EventKind, message: impl Into<String>) {
-        let (message, mut state) = (message.into(), self.state());
+        let (message, mut state) = (message.into(), self.state.lock());
         let number = state.events.back().map_or(1, |last| last.number + 1);
         if state.events.len() == MAX_EVENTS {
             state.events.pop_front();
@@ -120,7 +120,7 @@ impl Monitor {
 
     /// Like [`record`](Self::record), for events that peers can repeat. Records one of each kind per minute.
     pub fn record_repeated(&self, kind: EventKind, message: impl Into<String>) {
-        let (now, mut state) = (Instant::now(), self.state());
+        let (now, mut state) = (Instant::now(), self.state.lock());
         if state.last_repeated.get(&kind).is_none_or(|last| now.duration_since(*last) >= REPEAT) {
             state.last_repeated.insert(kind, now);
             drop(state);
@@ -130,12 +130,12 @@ impl Monitor {
 
     /// Returns the latest 100 events, the oldest first.
     pub fn events(&self) -> Vec<Event> {
-        self.state().events.iter().cloned().collect()
+        self.state.lock().events.iter().cloned().collect()
     }
 
     /// Adds limits with a count of 0. A monitoring system can then detect their first hit as an increase.
     pub fn declare_limits(&self, names: &[&'static str]) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         for name in names {
             state.limits.entry(name).or_default();
         }
@@ -143,16 +143,12 @@ impl Monitor {
 
     /// Counts a request that a limit has refused or delayed.
     pub fn hit(&self, limit: &'static str) {
-        *self.state().limits.entry(limit).or_default() += 1;
+        *self.state.lock().limits.entry(limit).or_default() += 1;
     }
 
     /// Returns the number of hits for each limit.
     pub fn limit_hits(&self) -> BTreeMap<&'static str, u64> {
-        self.state().limits.clone()
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().limits.clone()
     }
 }
 

@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -81,7 +82,7 @@ impl Pool {
         if connection.is_closed() {
             return;
         }
-        let mut links = self.links.lock().expect("no panic while held");
+        let mut links = self.links.lock();
         match links.get(&addr) {
             Some(Link::Live(older)) if !older.is_closed() => {
                 let link = self.select(older, connection);
@@ -101,13 +102,13 @@ impl Pool {
     /// Removes a closed connection.
     pub(crate) fn remove(&self, gone: &Connection) {
         let gone = gone.quic().stable_id();
-        let mut links = self.links.lock().expect("no panic while held");
+        let mut links = self.links.lock();
         links.retain(|_, link| !matches!(link, Link::Live(c) if c.quic().stable_id() == gone));
     }
 
     /// Returns the live connection to `addr`, if any.
     pub(crate) fn live(&self, addr: SocketAddr) -> Option<Connection> {
-        match self.links.lock().expect("no panic while held").get(&addr) {
+        match self.links.lock().get(&addr) {
             Some(Link::Live(connection)) if !connection.is_closed() => Some(connection.clone()),
             _ => None,
         }
@@ -116,7 +117,7 @@ impl Pool {
     /// Returns the connection to `addr`, which may already be lost. A check would need the lock of the
     /// connection, which packet processing also uses.
     pub(crate) fn get_unchecked(&self, addr: SocketAddr) -> Option<Connection> {
-        match self.links.lock().expect("no panic while held").get(&addr) {
+        match self.links.lock().get(&addr) {
             Some(Link::Live(connection)) => Some(connection.clone()),
             _ => None,
         }
@@ -170,7 +171,7 @@ impl Pool {
     }
 
     fn link<D: Dialer>(self: &Arc<Self>, dialer: &Arc<D>, addr: SocketAddr) -> DialStep {
-        let mut links = self.links.lock().expect("no panic while held");
+        let mut links = self.links.lock();
         let failures = match links.get(&addr) {
             Some(Link::Live(connection)) if !connection.is_closed() => {
                 return DialStep::Live(connection.clone());
@@ -215,7 +216,7 @@ impl Pool {
     }
 
     fn dialled(&self, addr: SocketAddr, result: &Result<Connection, ConnectError>) {
-        let mut links = self.links.lock().expect("no panic while held");
+        let mut links = self.links.lock();
         if let (Some(Link::Live(older)), Ok(connection)) = (links.get(&addr), result)
             && !older.is_closed()
         {

@@ -14,8 +14,9 @@ mod vfs;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Condvar, Mutex};
 use rustix::io::Errno;
 
 pub use crash::{Picks, Survivors, Units};
@@ -46,6 +47,10 @@ pub struct SimDisk {
     gate: Arc<Condvar>,
 }
 
+// Tests catch a panic, and then look at the disk.
+impl std::panic::UnwindSafe for SimDisk {}
+impl std::panic::RefUnwindSafe for SimDisk {}
+
 impl SimDisk {
     /// Creates an empty disk with 1 TiB of space. Only `/` exists.
     pub fn new(seed: u64) -> Self {
@@ -55,14 +60,14 @@ impl SimDisk {
     /// Creates a disk with one durable directory.
     pub fn with_dir(path: &str) -> Self {
         let disk = Self::new(0);
-        disk.lock().create_dir_durable(Path::new(path));
+        disk.state.lock().create_dir_durable(Path::new(path));
         disk
     }
 
     /// Creates an empty disk that passes the description and the data of every change to `observer`.
     pub fn observed(seed: u64, observer: impl Fn(fmt::Arguments<'_>, &[u8]) + Send + 'static) -> Self {
         let disk = Self::new(seed);
-        disk.lock().observer = Some(Box::new(observer));
+        disk.state.lock().observer = Some(Box::new(observer));
         disk
     }
 
@@ -75,7 +80,7 @@ impl SimDisk {
     /// Returns the power state of the current boot. Sockets and other resources check it to stop when the
     /// boot ends.
     pub fn power(&self) -> Power {
-        self.lock().power().clone()
+        self.state.lock().power().clone()
     }
 
     /// Cuts the power and begins the next boot.
@@ -86,36 +91,32 @@ impl SimDisk {
     /// Call this *before* dropping the software of the machine, so that nothing written by a `Drop` reaches
     /// the disk.
     pub fn crash(&self) {
-        self.lock().crash();
+        self.state.lock().crash();
     }
 
     /// Ends the current boot without losing data, as if the process was killed and the operating system kept
     /// running.
     pub fn kill(&self) {
-        self.lock().kill();
+        self.state.lock().kill();
     }
 
     /// Ends the current boot and removes all files, as if the machine got a new disk.
     pub fn erase(&self) {
-        self.lock().erase();
+        self.state.lock().erase();
     }
 
     /// Sets the capacity of the disk in bytes. Calls that need more fail with `StorageFull`.
     pub fn set_capacity(&self, bytes: u64) {
-        self.lock().capacity = bytes;
+        self.state.lock().capacity = bytes;
     }
 
     /// Returns the number of bytes in use.
     pub fn used(&self) -> u64 {
-        self.lock().used_except(None)
+        self.state.lock().used_except(None)
     }
 
     fn with_state(state: State) -> Self {
         Self { state: Arc::new(Mutex::new(state)), gate: Arc::default() }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -123,27 +124,27 @@ impl SimDisk {
 impl SimDisk {
     /// Returns the number of calls other than [`Operation::Read`], including failed ones.
     pub fn calls(&self) -> u64 {
-        self.lock().faults.count(None)
+        self.state.lock().faults.count(None)
     }
 
     /// Returns the number of calls of one operation, including failed ones.
     pub fn calls_of(&self, operation: Operation) -> u64 {
-        self.lock().faults.count(Some(operation))
+        self.state.lock().faults.count(Some(operation))
     }
 
     /// Returns the number of calls that failed because of a fault or a full disk.
     pub fn failures(&self) -> u64 {
-        self.lock().faults.failures
+        self.state.lock().faults.failures
     }
 
     /// Schedules a fault for the call with this number, as [`SimDisk::calls`] counts them.
     pub fn set_fault(&self, call: u64, fault: Fault) {
-        self.lock().faults.plan(None, call, fault);
+        self.state.lock().faults.plan(None, call, fault);
     }
 
     /// Schedules a fault for the `nth` call of `operation` from now on (1 = the next one).
     pub fn fail_nth_with(&self, operation: Operation, nth: u64, fault: Fault) {
-        let faults = &mut self.lock().faults;
+        let faults = &mut self.state.lock().faults;
         faults.plan(Some(operation), faults.count(Some(operation)) + nth, fault);
     }
 
@@ -166,38 +167,38 @@ impl SimDisk {
 
     /// Cancels a scheduled [`Fault::Crash`] or [`Fault::Kill`].
     pub fn cancel_scheduled_end(&self) {
-        self.lock().faults.cancel_end();
+        self.state.lock().faults.cancel_end();
     }
 
     /// Makes syncs succeed without making anything durable. Use it to check a crash test: the test must fail
     /// on such a disk, or it would miss a forgotten sync.
     pub fn ignore_syncs(&self) {
-        self.lock().ignores_syncs = true;
+        self.state.lock().ignores_syncs = true;
     }
 
     /// Blocks all syncs of files while the gate is closed.
     pub fn set_gate_closed(&self, closed: bool) {
-        self.lock().faults.is_gate_closed = closed;
+        self.state.lock().faults.is_gate_closed = closed;
         self.gate.notify_all();
     }
 
     /// Blocks until a sync has reached the closed gate.
     pub fn wait_for_sync_at_gate(&self) {
-        drop(self.gate.wait_while(self.lock(), |state| state.faults.waiting_at_gate == 0));
+        self.gate.wait_while(&mut self.state.lock(), |state| state.faults.waiting_at_gate == 0);
     }
 
     /// Runs `callback` at the start of the next read of a file's content.
     pub fn on_next_read(&self, callback: impl FnOnce() + Send + 'static) {
-        self.lock().faults.on_next_read = Some(Box::new(callback));
+        self.state.lock().faults.on_next_read = Some(Box::new(callback));
     }
 
     fn pass_gate(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.faults.is_gate_closed {
             state.faults.waiting_at_gate += 1;
             self.gate.notify_all();
-            let waited = self.gate.wait_while(state, |state| state.faults.is_gate_closed);
-            waited.unwrap_or_else(PoisonError::into_inner).faults.waiting_at_gate -= 1;
+            self.gate.wait_while(&mut state, |state| state.faults.is_gate_closed);
+            state.faults.waiting_at_gate -= 1;
         }
     }
 }
@@ -206,22 +207,22 @@ impl SimDisk {
 impl SimDisk {
     /// Starts to record a [`Moment`] before each call that changes something.
     pub fn record(&self) {
-        self.lock().moments.get_or_insert_default();
+        self.state.lock().moments.get_or_insert_default();
     }
 
     /// Sets the [`Moment::note`] of the following moments.
     pub fn note(&self, note: (usize, usize)) {
-        self.lock().note = note;
+        self.state.lock().note = note;
     }
 
     /// Returns the recorded moments and stops recording.
     pub fn take_moments(&self) -> Vec<Moment> {
-        self.lock().moments.take().unwrap_or_default()
+        self.state.lock().moments.take().unwrap_or_default()
     }
 
     /// Returns the current moment.
     pub fn moment(&self) -> Moment {
-        self.lock().moment(None)
+        self.state.lock().moment(None)
     }
 
     /// Returns a copy of the disk after a power cut.
@@ -260,12 +261,12 @@ impl Moment {
 impl SimDisk {
     /// Returns the paths and contents of all files, in the order of their paths.
     pub fn contents(&self) -> Vec<(PathBuf, Vec<u8>)> {
-        self.lock().contents(Path::new("/"))
+        self.state.lock().contents(Path::new("/"))
     }
 
     /// Adds a file and its missing parents.
     pub fn add(&self, path: &Path, bytes: &[u8]) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let directory = state.create_dir_durable(path.parent().expect("a parent"));
         let ino = state.create_file(directory, path.file_name().expect("a name")).expect("a directory");
         *state.file_mut(ino).expect("a file") = Content::durable(bytes);
@@ -292,7 +293,7 @@ impl SimDisk {
     }
 
     fn with_file(&self, path: &Path, change: impl FnOnce(&mut Content)) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         change(state.resolve(path).and_then(|ino| state.file_mut(ino)).expect("a file"));
         state.record(format_args!("edit {}", path.display()), &[]);
     }

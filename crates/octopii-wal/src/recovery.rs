@@ -21,7 +21,7 @@ use crate::recovery::replay::{Replayed, damaged, replay};
 use crate::recovery::scan::{Scanner, SegmentFile};
 use crate::state::TopicState;
 use crate::sync::atomic::{AtomicUsize, Ordering};
-use crate::sync::{Mutex, PoisonError};
+use crate::sync::{Mutex, lock};
 
 /// Content after the last complete frame of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -322,10 +322,10 @@ pub(crate) fn in_parallel<T: Sync, R: Send, E: Send>(
                     items.get(i).map(|item| (i, item))
                 } {
                     let result = work(item);
-                    done.lock().unwrap_or_else(PoisonError::into_inner).insert(i, result);
+                    lock(&done).insert(i, result);
                 }
             });
         }
     });
-    done.into_inner().unwrap_or_else(PoisonError::into_inner).into_values().collect()
+    std::mem::take(&mut *lock(&done)).into_values().collect()
 }

@@ -6,11 +6,17 @@
 
 #[cfg(all(test, shuttle))]
 pub(crate) use shuttle::{
-    sync::{Condvar, Mutex, MutexGuard, PoisonError, TryLockError, atomic},
+    sync::{Condvar, Mutex, MutexGuard, TryLockError, atomic},
     thread,
 };
 #[cfg(not(all(test, shuttle)))]
 pub(crate) use std::{
-    sync::{Condvar, Mutex, MutexGuard, PoisonError, TryLockError, atomic},
+    sync::{Condvar, Mutex, MutexGuard, TryLockError, atomic},
     thread,
 };
+
+/// Takes a lock, also after a panic of its last holder. That panic is a bug elsewhere, and waiting callers
+/// should not panic too.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

@@ -5,8 +5,8 @@ mod feed;
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Status, StreamKind}
 use octopii_transport::{
     Address, BindError, Endpoint, EndpointOptions, Executor, Identity, JoinToken, NodeId,
 };
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::failover::RetryRule;
@@ -349,7 +350,7 @@ impl Client {
     /// Returns the nodes, beginning with the one that answered last.
     fn in_order(&self) -> VecDeque<Address> {
         let mut nodes: VecDeque<Address> = self.nodes.iter().cloned().collect();
-        let answered = self.answered.lock().unwrap_or_else(PoisonError::into_inner);
+        let answered = self.answered.lock();
         if let Some(at) = nodes.iter().position(|node| Some(node) == answered.as_ref())
             && let Some(node) = nodes.remove(at)
         {
@@ -359,7 +360,7 @@ impl Client {
     }
 
     fn prefer(&self, node: Address) {
-        *self.answered.lock().unwrap_or_else(PoisonError::into_inner) = Some(node);
+        *self.answered.lock() = Some(node);
     }
 }
 

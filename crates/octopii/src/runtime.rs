@@ -3,13 +3,14 @@
 use std::future::Future;
 use std::io;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
 use octopii_transport::Executor;
+use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 
@@ -172,7 +173,7 @@ impl OctopiiRuntime {
 
 impl Threads {
     fn take(&self) -> Option<Runtime> {
-        self.owned.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.owned.lock().take()
     }
 }
 

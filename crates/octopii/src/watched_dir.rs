@@ -4,12 +4,12 @@ use std::convert::Infallible;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use octopii_transfer::Exclude;
 use octopii_transport::{Backoff, Executor};
 use octopii_vfs::{ChangedDirs, DirWatcher};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -34,17 +34,17 @@ pub(crate) struct Unsent {
 impl Unsent {
     fn add(&self, changed: &ChangedDirs) {
         if !changed.is_empty() {
-            self.lock().merge(changed);
+            self.dirs.lock().merge(changed);
             self.added.notify_one();
         }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.lock().is_empty()
+        self.dirs.lock().is_empty()
     }
 
     pub(crate) fn take(&self) -> ChangedDirs {
-        std::mem::take(&mut self.lock())
+        std::mem::take(&mut self.dirs.lock())
     }
 
     /// Waits for a change. Cancel-safe.
@@ -59,10 +59,6 @@ impl Unsent {
         self.changed().await;
         let started = Instant::now();
         while started.elapsed() < LONGEST_WAIT && timeout(QUIET, self.added.notified()).await.is_ok() {}
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ChangedDirs> {
-        self.dirs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

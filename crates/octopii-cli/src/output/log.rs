@@ -4,10 +4,10 @@ use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use octopii::transfer::display_text;
+use parking_lot::{Condvar, Mutex};
 use tracing_subscriber::EnvFilter;
 
 /// Permanent errors of a node also end its command, which prints them. Their log messages are off.
@@ -64,7 +64,7 @@ impl Log {
         if text.is_empty() {
             return;
         }
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if !queue.has_thread {
             let start = |fd| std::thread::Builder::new().spawn(move || self.write_all(&File::from(fd)));
             queue.has_thread = (self.open)().and_then(start).is_ok();
@@ -80,7 +80,7 @@ impl Log {
 
     /// Waits until everything is written, or until one write has taken longer than `patience`.
     pub(crate) fn drain(&self, patience: Duration) {
-        let (mut queue, start) = (self.lock(), Instant::now());
+        let (mut queue, start) = (self.queue.lock(), Instant::now());
         if !queue.has_thread && !queue.waiting.is_empty() {
             // The system has no thread or descriptor left. This is probably the message that says so.
             let _ = io::stderr().write_all(&std::mem::take(&mut queue.waiting));
@@ -89,17 +89,14 @@ impl Log {
         while let Some(left) =
             queue.busy_since.and_then(|since| patience.checked_sub(since.min(start).elapsed()))
         {
-            queue = self.changed.wait_timeout(queue, left).unwrap_or_else(PoisonError::into_inner).0;
+            self.changed.wait_for(&mut queue, left);
         }
     }
 
     fn write_all(&self, mut stream: &File) {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         loop {
-            queue = self
-                .changed
-                .wait_while(queue, |queue| queue.waiting.is_empty())
-                .unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait_while(&mut queue, |queue| queue.waiting.is_empty());
             let (text, dropped) = (std::mem::take(&mut queue.waiting), std::mem::take(&mut queue.dropped));
             queue.busy_since = Some(Instant::now());
             drop(queue);
@@ -110,16 +107,12 @@ impl Log {
                     "octopii: dropped {dropped} lines, because their reader was too slow"
                 ));
             }
-            queue = self.lock();
+            queue = self.queue.lock();
             if queue.waiting.is_empty() {
                 queue.busy_since = None;
                 self.changed.notify_all();
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,9 +1,9 @@
 //! The terminal on standard error, behind its queue. A stopped or closed terminal does not affect a transfer.
 
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use indicatif::TermLike;
+use parking_lot::Mutex;
 
 use crate::output::log::STDERR;
 
@@ -27,10 +27,6 @@ impl Terminal {
     fn move_cursor(&self, steps: usize, direction: char) -> io::Result<()> {
         // A terminal treats 0 as 1.
         if steps == 0 { Ok(()) } else { self.write_str(&format!("\x1b[{steps}{direction}")) }
-    }
-
-    fn frame(&self) -> MutexGuard<'_, String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -64,7 +60,7 @@ impl TermLike for Terminal {
     }
 
     fn write_str(&self, text: &str) -> io::Result<()> {
-        self.frame().push_str(text);
+        self.0.lock().push_str(text);
         Ok(())
     }
 
@@ -73,7 +69,7 @@ impl TermLike for Terminal {
     }
 
     fn flush(&self) -> io::Result<()> {
-        let frame = std::mem::take(&mut *self.frame());
+        let frame = std::mem::take(&mut *self.0.lock());
         STDERR.push(frame.as_bytes());
         Ok(())
     }

@@ -2,12 +2,12 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use octopii::network::{DatagramSocket, Tunnels};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
@@ -63,7 +63,7 @@ impl Pipe {
         silence: Duration,
         mut on_message: impl FnMut(Message) -> io::Result<()>,
     ) -> impl Future<Output = io::Result<()>> {
-        *lock(&self.outgoing) = Some(Vec::new());
+        *self.outgoing.lock() = Some(Vec::new());
         let Channel { mut reader, mut writer, mut buffer } = channel;
         let reading = async move {
             while let Some((kind, body)) = read_frame(&mut reader, &mut buffer, silence).await? {
@@ -78,7 +78,7 @@ impl Pipe {
             let mut batch = Vec::new();
             loop {
                 self.has_outgoing.notified().await;
-                if let Some(outgoing) = lock(&self.outgoing).as_mut() {
+                if let Some(outgoing) = self.outgoing.lock().as_mut() {
                     std::mem::swap(outgoing, &mut batch);
                 }
                 writer.write_all(&batch).await?;
@@ -90,7 +90,7 @@ impl Pipe {
                 ended = reading => ended,
                 failed = writing => failed,
             };
-            *lock(&self.outgoing) = None;
+            *self.outgoing.lock() = None;
             ended
         }
     }
@@ -103,7 +103,7 @@ impl Pipe {
 
     /// Queues a frame. Drops it without an ssh connection, or if `limit` bytes wait.
     fn push(&self, kind: Kind, body: &[u8], limit: usize) -> io::Result<()> {
-        if let Some(outgoing) = lock(&self.outgoing).as_mut().filter(|outgoing| outgoing.len() < limit) {
+        if let Some(outgoing) = self.outgoing.lock().as_mut().filter(|outgoing| outgoing.len() < limit) {
             frame::encode(kind, body, outgoing)?;
             self.has_outgoing.notify_one();
         }
@@ -122,7 +122,7 @@ impl DatagramSocket for Pipe {
 
     fn poll_recv(&self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>> {
         // The queue never ends, because the pipe holds its sender.
-        let Poll::Ready(Some(datagram)) = lock(&self.incoming).poll_recv(cx) else { return Poll::Pending };
+        let Poll::Ready(Some(datagram)) = self.incoming.lock().poll_recv(cx) else { return Poll::Pending };
         // Like UDP, cuts a datagram that is too long. QUIC then discards it.
         let len = datagram.len().min(buf.len());
         buf[..len].copy_from_slice(&datagram[..len]);
@@ -186,8 +186,4 @@ async fn read_frame(
             return Ok(None);
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -5,9 +5,10 @@ use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
@@ -125,7 +126,7 @@ impl Program {
 impl Process {
     /// Prints the messages so far and all later ones, or stops printing them.
     pub(super) fn show_messages(&self, are_shown: bool) {
-        let mut messages = lock(&self.messages);
+        let mut messages = self.messages.lock();
         messages.are_shown = are_shown;
         if are_shown {
             messages.lines.iter().for_each(|line| STDERR.line(line));
@@ -134,7 +135,7 @@ impl Process {
 
     /// Drops the messages so far, such as a banner. They explain no later error.
     pub(super) fn clear_messages(&self) {
-        lock(&self.messages).lines.clear();
+        self.messages.lock().lines.clear();
     }
 
     /// Waits for the end of the program. The caller has closed its input.
@@ -145,7 +146,7 @@ impl Process {
         {
             tracing::debug!("another process keeps the standard error of ssh open");
         }
-        let lines = &lock(&self.messages).lines;
+        let lines = &self.messages.lock().lines;
         let last: Vec<_> = lines.iter().skip(lines.len().saturating_sub(LINES_IN_ERROR)).cloned().collect();
         Ending { status, messages: last.join(" / ") }
     }
@@ -180,7 +181,7 @@ async fn read_messages(stderr: ChildStderr, messages: Arc<Mutex<Messages>>) {
     while let Ok(1..) = (&mut stderr).take(MAX_LINE).read_until(b'\n', &mut bytes).await {
         let line = one_line(String::from_utf8_lossy(&std::mem::take(&mut bytes)).trim());
         tracing::info!("ssh: {line}");
-        let mut messages = lock(&messages);
+        let mut messages = messages.lock();
         if messages.are_shown {
             STDERR.line(&line);
         }
@@ -192,8 +193,4 @@ async fn read_messages(stderr: ChildStderr, messages: Arc<Mutex<Messages>>) {
             messages.lines.push_back(line);
         }
     }
-}
-
-fn lock(messages: &Mutex<Messages>) -> MutexGuard<'_, Messages> {
-    messages.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,9 +1,10 @@
 //! The certificate of the HTTP port.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use octopii::vfs::{RealVfs, read_file};
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;
@@ -33,24 +34,20 @@ impl Tls {
     /// Reads the files again. Blocks.
     pub(super) fn reload(&self) -> Result<(), HttpError> {
         let loaded = read(&self.certificate, &self.key)?;
-        *self.current() = loaded;
+        *self.current.lock() = loaded;
         Ok(())
     }
 
     pub(super) fn acceptor(&self) -> TlsAcceptor {
-        self.current().acceptor.clone()
+        self.current.lock().acceptor.clone()
     }
 
     /// Returns whether the certificate is valid for a host name.
     pub(super) fn has_name(&self, host: &str) -> bool {
-        match (ParsedCertificate::try_from(&self.current().leaf), ServerName::try_from(host)) {
+        match (ParsedCertificate::try_from(&self.current.lock().leaf), ServerName::try_from(host)) {
             (Ok(leaf), Ok(name)) => verify_server_name(&leaf, &name).is_ok(),
             _ => false,
         }
-    }
-
-    fn current(&self) -> MutexGuard<'_, Loaded> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

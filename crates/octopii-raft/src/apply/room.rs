@@ -4,10 +4,10 @@
 //! space beyond it. No function here runs during `apply`, so free space never decides what a member applies.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use octopii_transport::NodeId;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// With less room than this, a node is *short of space*. It keeps little log and history, and reports to the leader.
@@ -43,7 +43,7 @@ pub(crate) struct Admitted<'a>(&'a Room, i64);
 
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
-        self.0.accounts().ended += self.1;
+        self.0.0.lock().ended += self.1;
     }
 }
 
@@ -54,11 +54,11 @@ impl Room {
     }
 
     pub(crate) fn own(&self) -> i64 {
-        self.accounts().own.room
+        self.0.lock().own.room
     }
 
     pub(super) fn set_own(&self, room: i64) {
-        let mut accounts = self.accounts();
+        let mut accounts = self.0.lock();
         accounts.own = Measured { room, ended: accounts.ended };
     }
 
@@ -68,7 +68,7 @@ impl Room {
 
     /// Records the room of another voter. With enough room, the voter sends no further reports.
     pub(crate) fn report(&self, voter: NodeId, room: i64) {
-        let mut accounts = self.accounts();
+        let mut accounts = self.0.lock();
         let measured = Measured { room, ended: accounts.ended };
         match room < SHORT {
             true => accounts.reported.insert(voter, (measured, Instant::now())),
@@ -78,7 +78,7 @@ impl Room {
 
     /// Admits commands of `bytes` on the leader `own_id`. Otherwise returns the reason.
     pub(crate) fn admit(&self, own_id: NodeId, bytes: u64) -> Result<Admitted<'_>, String> {
-        let (mut accounts, bytes) = (self.accounts(), bytes as i64);
+        let (mut accounts, bytes) = (self.0.lock(), bytes as i64);
         accounts.reported.retain(|_, (_, at)| at.elapsed() < REPORT_LIFETIME);
         let left = |measured: &Measured| {
             measured.room.saturating_sub(WEIGHT * (accounts.admitted + bytes - measured.ended))
@@ -94,9 +94,5 @@ impl Room {
         }
         accounts.admitted += bytes;
         Ok(Admitted(self, bytes))
-    }
-
-    fn accounts(&self) -> MutexGuard<'_, Accounts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use crate::apply::growth::LogGrowth;
 use crate::apply::replicated::{Application, catch_panic};
-use crate::apply::state::{SharedMachine, lock};
+use crate::apply::state::SharedMachine;
 use crate::error::{SHUT_DOWN, SnapshotError};
 use crate::protocol::types::SnapshotMeta;
 use crate::snapshot::checkpoint::StagingGuard;
@@ -19,7 +19,7 @@ use crate::state_machine::typed::check_types;
 impl SharedMachine {
     /// Returns the latest durable state. The log can be purged up to its position.
     pub(super) fn current_snapshot(&self) -> Option<(SnapshotMeta, SnapshotData)> {
-        match lock(&self.latest_checkpoint).clone().filter(|latest| latest.header.meta.last_log_id.is_some())
+        match self.latest_checkpoint.lock().clone().filter(|latest| latest.header.meta.last_log_id.is_some())
         {
             Some(latest) => Some((latest.header.meta.clone(), SnapshotData::Checkpoint(Box::new(latest)))),
             None => self.store.current().map(|(meta, path)| (meta, SnapshotData::File(path))),
@@ -61,7 +61,7 @@ impl SharedMachine {
 
     /// Returns the inner error if nothing was written, and the outer one if a write has failed.
     fn write_checkpoint(&self) -> io::Result<io::Result<u64>> {
-        let mut checkpoints = lock(&self.checkpoints);
+        let mut checkpoints = self.checkpoints.lock();
         let checkpoints = checkpoints.as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?;
         let unsaved_bytes = self.applied().borrow().unsaved_bytes;
         let check_space = || self.check_space(2 * unsaved_bytes);
@@ -79,7 +79,7 @@ impl SharedMachine {
             written
                 .inspect(|latest| state.on_disk().expect(ON_DISK).end_checkpoint(Arc::clone(&latest.stored)))
         })?;
-        Ok(Ok(lock(&self.latest_checkpoint).insert(latest).header_bytes))
+        Ok(Ok(self.latest_checkpoint.lock().insert(latest).header_bytes))
     }
 
     /// Fails unless the disk has room for `bytes` and for the log.
@@ -120,7 +120,7 @@ impl SharedMachine {
 
     /// Adds a segment to the snapshot that the store receives. An error leaves the state as it is.
     pub(super) fn stage(&self, segment: Segment, file: VerifiedSnapshot) -> io::Result<StagingGuard> {
-        let mut checkpoints = lock(&self.checkpoints);
+        let mut checkpoints = self.checkpoints.lock();
         let checkpoints = checkpoints.as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?;
         let machine = self.with_state(|_| self.disk_machine.clone().expect(ON_DISK))?;
         if let Err(no_space) = self.check_space(2 * file.size) {
@@ -131,12 +131,12 @@ impl SharedMachine {
 
     /// Replaces a state on disk by the staged snapshot. The new state is durable on return.
     pub(super) fn install_staged(&self) -> io::Result<()> {
-        let mut checkpoints = lock(&self.checkpoints);
+        let mut checkpoints = self.checkpoints.lock();
         let committed = checkpoints.as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?.commit_staged();
         let replaced = self.change(|state| {
             let latest = committed?;
             (state.header, *state.on_disk().expect(ON_DISK)) = (latest.header.clone(), latest.state());
-            let replaced = lock(&self.latest_checkpoint).replace(latest);
+            let replaced = self.latest_checkpoint.lock().replace(latest);
             *self.growth() = LogGrowth::after(state.header.meta.last_log_id.map(|id| id.index), 0);
             Ok(replaced)
         });

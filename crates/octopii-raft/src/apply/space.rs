@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::apply::state::{SharedMachine, lock};
+use crate::apply::state::SharedMachine;
 use crate::error::SHUT_DOWN;
 use crate::store::Store;
 
@@ -14,7 +14,9 @@ impl SharedMachine {
     /// Measures the room of this node. Blocks.
     pub(crate) fn measure_room(&self) -> io::Result<()> {
         let free = self.store.vfs().free_space(self.store.dir())?;
-        let (header_bytes, table_bytes) = lock(&self.latest_checkpoint)
+        let (header_bytes, table_bytes) = self
+            .latest_checkpoint
+            .lock()
             .as_ref()
             .map_or((0, 0), |latest| (latest.header_bytes, latest.stored.size().tables));
         let reserve = RESERVE + 2 * (self.applied().borrow().unsaved_bytes + header_bytes) + table_bytes;
@@ -25,7 +27,7 @@ impl SharedMachine {
 
     /// Returns the disk space that the store takes.
     pub(crate) fn stored_bytes(&self) -> u64 {
-        lock(&self.latest_checkpoint).as_ref().map_or(0, |latest| latest.stored.size().total)
+        self.latest_checkpoint.lock().as_ref().map_or(0, |latest| latest.stored.size().total)
     }
 
     /// Removes the oldest history beyond `keep_bytes`. Blocks.
@@ -35,6 +37,6 @@ impl SharedMachine {
 
     /// Calls the store while no checkpoint is written. Blocks.
     pub(crate) fn with_store<T>(&self, call: impl FnOnce(&mut dyn Store) -> io::Result<T>) -> io::Result<T> {
-        call(lock(&self.checkpoints).as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?.store())
+        call(self.checkpoints.lock().as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?.store())
     }
 }

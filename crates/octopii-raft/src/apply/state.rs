@@ -1,13 +1,14 @@
 //! The state of a node, for the apply task, queries and snapshots.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transport::Executor;
 use openraft::EntryPayload;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -94,10 +95,6 @@ impl Applied {
     }
 }
 
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl SharedMachine {
     pub(crate) fn new(
         executor: Executor,
@@ -158,7 +155,11 @@ impl SharedMachine {
             .blocking_steps
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |steps| steps.checked_sub(1))
             .is_ok();
-        if was_slow || self.state.try_lock().is_err() { self.executor.blocking(timed).await } else { timed() }
+        if was_slow || self.state.try_lock().is_none() {
+            self.executor.blocking(timed).await
+        } else {
+            timed()
+        }
     }
 
     pub(crate) fn applied(&self) -> watch::Receiver<Applied> {
@@ -170,18 +171,18 @@ impl SharedMachine {
     }
 
     pub(crate) fn observe(&self, observer: Arc<dyn Observer>) {
-        let mut observers = lock(&self.observers);
+        let mut observers = self.observers.lock();
         observer.reached(self.applied.borrow().revision);
         observers.push(observer);
     }
 
     pub(crate) fn growth(&self) -> MutexGuard<'_, LogGrowth> {
-        lock(&self.growth)
+        self.growth.lock()
     }
 
     /// Returns the cluster version as of the last applied entry.
     pub(crate) fn version(&self) -> Arc<ClusterVersion> {
-        Arc::clone(&lock(&self.version))
+        Arc::clone(&self.version.lock())
     }
 
     /// Applies an entry of the log.
@@ -191,7 +192,7 @@ impl SharedMachine {
                 self.growth().applied(commands.as_slice());
             }
             state.apply(entry, self.history_bytes, |revision, events| {
-                lock(&self.observers).iter().try_for_each(|observer| observer.applied(revision, events))
+                self.observers.lock().iter().try_for_each(|observer| observer.applied(revision, events))
             })
         })
     }
@@ -209,7 +210,7 @@ impl SharedMachine {
             });
             Ok(answers.collect())
         };
-        let mut locked = lock(&self.state);
+        let mut locked = self.state.lock();
         match &usable(&mut locked)?.application {
             Application::InMemory(machine) => answer_all(&|query| Ok(machine.query(query)?)),
             Application::OnDisk(machine, state) => {
@@ -243,15 +244,15 @@ impl SharedMachine {
         let shared = Arc::clone(self);
         let closing = move || {
             shared.store.close();
-            let mut checkpoints = lock(&shared.checkpoints);
-            *lock(&shared.state) = Err(SHUT_DOWN.to_owned());
-            (*lock(&shared.latest_checkpoint), *checkpoints) = (None, None);
+            let mut checkpoints = shared.checkpoints.lock();
+            *shared.state.lock() = Err(SHUT_DOWN.to_owned());
+            (*shared.latest_checkpoint.lock(), *checkpoints) = (None, None);
         };
         self.executor.blocking(closing).await;
     }
 
     pub(super) fn with_state<T>(&self, read: impl FnOnce(&mut ReplicatedState) -> T) -> io::Result<T> {
-        usable(&mut lock(&self.state)).map(read)
+        usable(&mut self.state.lock()).map(read)
     }
 
     /// Changes the state. After an error, the state is undefined, so all later calls fail.
@@ -259,14 +260,14 @@ impl SharedMachine {
         &self,
         change: impl FnOnce(&mut ReplicatedState) -> io::Result<T>,
     ) -> io::Result<T> {
-        let mut locked = lock(&self.state);
+        let mut locked = self.state.lock();
         let state = usable(&mut locked)?;
         let changed = change(state);
         match &changed {
             Ok(_) => {
-                *lock(&self.version) = Arc::clone(&state.header.version);
+                *self.version.lock() = Arc::clone(&state.header.version);
                 self.applied.send_modify(|applied| *applied = Applied::of(state));
-                lock(&self.observers).iter().for_each(|observer| observer.reached(state.header.revision));
+                self.observers.lock().iter().for_each(|observer| observer.reached(state.header.revision));
             }
             Err(error) => *locked = Err(error.to_string()),
         }

@@ -6,13 +6,14 @@ pub(crate) mod open;
 pub(crate) mod recovery;
 
 use std::io::ErrorKind;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_rpc::{Client, Server, ServerOptions};
 use octopii_transport::StreamKind;
 use octopii_wal::Durability;
 use openraft::errors::Fatal;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

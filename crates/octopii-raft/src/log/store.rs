@@ -14,7 +14,7 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, Stream, TryStreamExt, stream};
@@ -22,6 +22,7 @@ use octopii_transport::{Executor, Histogram, NodeId};
 use octopii_wal::{Batch, Ticket, Topic, WriteAheadLog};
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::{LogState, OptionalSend};
+use parking_lot::Mutex;
 
 use crate::log::entry;
 use crate::log::entry_cache::EntryCache;
@@ -95,17 +96,17 @@ impl LogStore {
     }
 
     pub(crate) fn syncs(&self) -> Histogram {
-        self.shared.state().syncs.clone()
+        self.shared.state.lock().syncs.clone()
     }
 
     /// Returns the latest durable vote.
     pub(crate) fn vote(&self) -> Option<Vote> {
-        self.shared.state().vote
+        self.shared.state.lock().vote
     }
 
     /// Returns the last entry that was purged.
     pub(crate) fn purged(&self) -> Option<LogId> {
-        self.shared.state().purged
+        self.shared.state.lock().purged
     }
 
     /// Returns whether the log contains every entry after `after`, up to and including `last`. Blocks.
@@ -139,7 +140,7 @@ impl LogStore {
         batch.purge(topic, last.index + 1);
         batch.set_metadata(topic, PURGED, wire::encode(&WireLogId::from(last)));
         wal.commit(batch).and_then(Ticket::wait).map_err(io::Error::other)?;
-        self.shared.state().purged = Some(last);
+        self.shared.state.lock().purged = Some(last);
         Ok(())
     }
 
@@ -156,13 +157,9 @@ impl LogStore {
 }
 
 impl SharedLog {
-    fn state(&self) -> MutexGuard<'_, LogContent> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds the commit position to `batch` if the log has an older one.
     fn add_committed(&self, batch: &mut Batch) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(committed) = state.committed.filter(|_| state.committed_unsaved) {
             batch.set_metadata(&self.topic, COMMITTED, wire::encode(&WireLogId::from(committed)));
             state.committed_unsaved = false;
@@ -177,7 +174,7 @@ impl SharedLog {
         if start >= end {
             return Ok(Vec::new());
         }
-        if let Some(entries) = self.state().cache.read(start, end, max_bytes) {
+        if let Some(entries) = self.state.lock().cache.read(start, end, max_bytes) {
             return Ok(entries);
         }
         let shared = Arc::clone(self);
@@ -273,7 +270,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let (first, next) = (self.shared.topic.first_index(), self.shared.topic.next_index());
-        let purged = self.shared.state().purged;
+        let purged = self.shared.state.lock().purged;
         let last = if first < next {
             let last = self.shared.read(next - 1, next, usize::MAX).await?;
             last.last().map(|entry| entry.log_id)
@@ -292,7 +289,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         batch.set_metadata(&self.shared.topic, VOTE, wire::encode(&WireVote::from(*vote)));
         let ticket = self.shared.wal.commit_async(batch).await.map_err(io::Error::other)?;
         ticket.durable().await.map_err(io::Error::other)?;
-        self.shared.state().vote = Some(*vote);
+        self.shared.state.lock().vote = Some(*vote);
         Ok(())
     }
 
@@ -300,14 +297,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// number of syncs. After a restart, the node may have an older position until the leader sends the
     /// current one.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         state.committed_unsaved |= state.committed != committed;
         state.committed = committed;
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(self.shared.state().committed)
+        Ok(self.shared.state.lock().committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
@@ -341,7 +338,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let ticket = if batch.is_empty() { shared.wal.sync() } else { shared.wal.commit_async(batch).await };
         let ticket = ticket.map_err(io::Error::other)?;
         {
-            let mut state = shared.state();
+            let mut state = shared.state.lock();
             for (entry, len) in appended {
                 state.cache.push(entry, len);
             }
@@ -350,7 +347,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut flushing = Box::pin(async move {
             callback.io_completed(ticket.durable().await.map_err(io::Error::other));
             if let Some(log) = log.upgrade() {
-                log.state().syncs.record(begun.elapsed(), 1);
+                log.state.lock().syncs.record(begun.elapsed(), 1);
             }
         });
         // The first poll starts the write. It must not wait behind other tasks.
@@ -364,7 +361,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let shared = &self.shared;
         let from = last.map_or(0, |id| id.index + 1).max(shared.topic.first_index());
         if from < shared.topic.next_index() {
-            shared.state().cache.truncate(from);
+            shared.state.lock().cache.truncate(from);
             let mut batch = shared.wal.batch();
             batch.truncate(&shared.topic, from);
             // The sync is not awaited. Later entries become durable only after the truncation, and
@@ -376,7 +373,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let shared = &self.shared;
-        if shared.state().purged >= Some(upto) {
+        if shared.state.lock().purged >= Some(upto) {
             return Ok(());
         }
         let mut batch = shared.wal.batch();
@@ -384,7 +381,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         batch.set_metadata(&shared.topic, PURGED, wire::encode(&WireLogId::from(upto)));
         // The sync is not awaited. If entries reappear after a crash, a later purge removes them.
         let _unawaited = shared.wal.commit_async(batch).await.map_err(io::Error::other)?;
-        let mut state = shared.state();
+        let mut state = shared.state.lock();
         state.purged = Some(upto);
         state.cache.purge(upto.index + 1);
         Ok(())

@@ -6,9 +6,9 @@
 //! order.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use octopii_transport::NodeId;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::network::message::AppendPosition;
@@ -53,7 +53,7 @@ impl AppendOrder {
         position: AppendPosition,
     ) -> Result<AppendPermit<'_>, Closed> {
         let waiting = {
-            let mut sequences = self.sequences.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut sequences = self.sequences.lock();
             let id = position.sequence;
             if sequences.get(&from).is_none_or(|current| current.id < id) {
                 sequences.insert(from, AppendSequence { id, next: 0, waiting: BTreeMap::new() });
@@ -77,7 +77,7 @@ impl AppendOrder {
 
 impl Drop for AppendPermit<'_> {
     fn drop(&mut self) {
-        let mut sequences = self.order.sequences.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sequences = self.order.sequences.lock();
         let current = sequences.get_mut(&self.from).filter(|current| current.id == self.position.sequence);
         if let Some(current) = current {
             current.next = self.position.number + 1;

@@ -6,9 +6,10 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use parking_lot::Mutex;
 
 use crate::state_machine::Rejected;
 use crate::version::Upgrade;
@@ -197,7 +198,7 @@ impl Proposer {
 
     /// Starts a proposal.
     pub fn open(self: &Arc<Self>) -> OpenProposal {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let sequence = state.next;
         state.next += 1;
         state.open.insert(sequence);
@@ -216,7 +217,7 @@ impl OpenProposal {
 
     /// Returns the id for the next attempt. Its `settled` can be higher than in the previous attempt.
     pub(crate) fn id(&self) -> ProposalId {
-        let state = self.proposer.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.proposer.state.lock();
         let settled = state.open.first().copied().unwrap_or(self.sequence);
         ProposalId { client: self.proposer.client, sequence: self.sequence, settled }
     }
@@ -224,7 +225,7 @@ impl OpenProposal {
 
 impl Drop for OpenProposal {
     fn drop(&mut self) {
-        let mut state = self.proposer.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.proposer.state.lock();
         state.open.remove(&self.sequence);
     }
 }

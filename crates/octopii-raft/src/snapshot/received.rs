@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use octopii_transfer::{
     AckLevel, Destination, Existing, Location, Offer, ReceivePolicy, ReceivedChunk, Refusal,
 };
 use octopii_transport::NodeId;
 use octopii_vfs::{OpenMode, Vfs};
+use parking_lot::Mutex;
 
 use crate::error::SnapshotError;
 use crate::snapshot::file::RESERVED_FOR_LOG;
@@ -40,7 +41,7 @@ impl ReceivedSnapshots {
 
     /// Removes the snapshot with the SHA-256 `digest` that `from` sent, and returns its path. Deletes older ones.
     pub(crate) fn take(&self, from: NodeId, digest: &[u8; 32]) -> Option<PathBuf> {
-        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut received = self.received.lock();
         let files = received.get_mut(&from)?;
         let position = files.iter().rposition(|file| file.digest == *digest)?;
         files.drain(..position).for_each(|older| self.remove(&older));
@@ -88,7 +89,7 @@ impl ReceivePolicy for SnapshotReceivePolicy {
     fn received(&self, chunk: ReceivedChunk) {
         let Location::File(path) = chunk.location else { return };
         let new = ReceivedSnapshot { digest: chunk.digest.0, path };
-        let mut received = self.0.received.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut received = self.0.received.lock();
         let files = received.entry(chunk.offer.peer.node_id).or_default();
         files.push(new);
         if files.len() > 2 {

@@ -2,8 +2,9 @@
 //!
 //! A member imports one segment while it receives the next. It never holds the whole snapshot twice.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::wire::WireLeader;
@@ -46,7 +47,7 @@ impl Segments {
     pub(crate) fn next(&mut self, mut bytes: u64) -> Parts {
         let rest = Arc::clone(&self.rest);
         let entries = std::iter::from_fn(move || {
-            let mut rest = rest.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut rest = rest.lock();
             let entry = rest.as_mut().filter(|_| bytes > 0)?.next();
             match &entry {
                 Some(Ok((key, value))) => bytes = bytes.saturating_sub((key.len() + value.len()) as u64),
@@ -61,7 +62,7 @@ impl Segments {
 
     /// Returns whether the segment that was just read is the last one.
     pub(crate) fn is_complete(&self) -> bool {
-        self.rest.lock().unwrap_or_else(PoisonError::into_inner).is_none()
+        self.rest.lock().is_none()
     }
 }
 

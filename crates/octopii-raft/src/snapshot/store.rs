@@ -2,10 +2,11 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use octopii_vfs::{FileKind, Vfs, create_dir_all_durable};
+use parking_lot::Mutex;
 
 use crate::error::SnapshotError;
 use crate::protocol::types::{LeaderId, LogId, SnapshotMeta};
@@ -128,14 +129,14 @@ impl SnapshotStore {
     }
 
     pub(crate) fn current(&self) -> Option<(SnapshotMeta, PathBuf)> {
-        let files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
+        let files = self.files.lock();
         files.current.clone()
     }
 
     /// Writes a captured state and makes it the current snapshot. Returns its size. After an error, the previous
     /// snapshot remains the current one.
     pub(crate) fn write(&self, header: &Header, source: Box<dyn SnapshotSource>) -> io::Result<u64> {
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.writing.lock();
         if self.is_closed() {
             return Err(io::Error::other("consensus has been shut down"));
         }
@@ -152,7 +153,7 @@ impl SnapshotStore {
 
     /// Removes the current snapshot, after a checkpoint has replaced it.
     pub(crate) fn remove_current(&self) {
-        if let Some((_, path)) = self.files.lock().unwrap_or_else(PoisonError::into_inner).current.take() {
+        if let Some((_, path)) = self.files.lock().current.take() {
             self.remove(&path);
         }
     }
@@ -160,7 +161,7 @@ impl SnapshotStore {
     /// Interrupts the write of a snapshot and prevents later ones. On return, nothing is being written.
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
-        drop(self.writing.lock().unwrap_or_else(PoisonError::into_inner));
+        drop(self.writing.lock());
     }
 
     /// Moves a complete and synced file to the final name of snapshot `meta`. The name is durable on return.
@@ -177,7 +178,7 @@ impl SnapshotStore {
     /// Makes the durable file at `path` the current snapshot, unless a newer one exists. Removes the file
     /// that is no longer needed.
     fn adopt(&self, meta: &SnapshotMeta, path: PathBuf) {
-        let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut files = self.files.lock();
         let unneeded = match &mut files.current {
             Some((current, _)) if current.last_log_id > meta.last_log_id => Some(path),
             Some((current, held)) if *held == path => {

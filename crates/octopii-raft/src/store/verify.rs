@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Buf;
@@ -18,6 +18,7 @@ use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::file::{BLOBS_FOLDER, TABLES_FOLDER};
 use lsm_tree::{AbstractTree, AnyTree, BlobFile, Table};
 use octopii_vfs::{OpenMode, RealVfs, Vfs, read_file, write_file_durable};
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::blobs::read_records;
@@ -92,7 +93,7 @@ impl Verifier {
 
     /// Makes the next start wait for the whole verification.
     pub(super) fn record_failure(&self) {
-        let mut is_marked = self.is_marked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut is_marked = self.is_marked.lock();
         if !*is_marked {
             match write_file_durable(&RealVfs, &self.marker, &[]) {
                 Ok(()) => *is_marked = true,

@@ -2,10 +2,11 @@
 //!
 //! fjall does the same, but updates its result only in the writes that the store does not use.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use fjall::{Database, Snapshot};
 use lsm_tree::SeqNo;
+use parking_lot::Mutex;
 
 #[derive(Clone)]
 pub(super) struct Views {
@@ -20,7 +21,7 @@ impl Views {
     }
 
     pub(super) fn open(&self) -> Arc<Snapshot> {
-        let mut open = self.lock();
+        let mut open = self.open.lock();
         let snapshot = Arc::new(self.database.snapshot());
         open.retain(|view| view.strong_count() > 0);
         open.push(Arc::downgrade(&snapshot));
@@ -29,11 +30,7 @@ impl Views {
 
     /// Returns the lowest sequence number of all views, including those that are opened later.
     pub(super) fn oldest(&self) -> SeqNo {
-        let open = self.lock();
+        let open = self.open.lock();
         open.iter().find_map(Weak::upgrade).map_or_else(|| self.database.visible_seqno(), |view| view.seqno())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Weak<Snapshot>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

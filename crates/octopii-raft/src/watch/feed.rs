@@ -2,7 +2,7 @@
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use octopii_rpc::{Code, Status};
 use octopii_transport::Executor;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
@@ -114,7 +115,7 @@ impl Subscriber {
     /// Each poll that finds no item raises `position` to the first revision that the watch may not have received.
     pub async fn next(&mut self, position: &AtomicU64) -> Delivery {
         let polling = std::future::poll_fn(|cx| {
-            let mut all = self.shared.lock();
+            let mut all = self.shared.subscriptions.lock();
             let next = all.poll_watch(self.id, cx.waker());
             if next.is_pending() {
                 position.fetch_max(all.idle_position(self.id), Ordering::Relaxed);
@@ -132,13 +133,9 @@ impl Drop for Subscriber {
 }
 
 impl Shared {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Subscriptions> {
-        self.subscriptions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Changes the subscriptions, and wakes the tasks that have work afterwards.
     fn change<T>(&self, change: impl FnOnce(&mut Subscriptions) -> T) -> T {
-        let mut all = self.lock();
+        let mut all = self.subscriptions.lock();
         let (result, ready, has_request) =
             (change(&mut all), std::mem::take(&mut all.ready), all.has_request());
         drop(all);
@@ -150,7 +147,7 @@ impl Shared {
     }
 
     async fn wait_for_request(&self) {
-        while !self.lock().has_request() {
+        while !self.subscriptions.lock().has_request() {
             self.has_request.notified().await;
         }
     }
@@ -194,7 +191,7 @@ impl<S: Source> Task<S> {
     async fn follow(&mut self, node: &S::Node) -> Result<Option<S::Node>, Status> {
         let requests = stream::unfold(Arc::clone(&self.shared), |shared| async move {
             shared.wait_for_request().await;
-            let request = shared.lock().next_request();
+            let request = shared.subscriptions.lock().next_request();
             Some((request, shared))
         });
         let mut updates = self.source.open(node, requests.boxed());
@@ -219,7 +216,7 @@ impl<S: Source> Task<S> {
             }
             self.shared.change(|all| all.apply(update));
             // Until then, the stream stays open for the next watch.
-            if is_confirmed && self.shared.lock().is_empty() {
+            if is_confirmed && self.shared.subscriptions.lock().is_empty() {
                 return Ok(None);
             }
             // The watches must get their turn, even if the next update is ready.
@@ -250,7 +247,7 @@ async fn search<S: Source>(
 ) -> Option<S::Node> {
     loop {
         sleep(silence).await;
-        if shared.lock().is_empty() {
+        if shared.subscriptions.lock().is_empty() {
             return None;
         }
         let found = source.find(true).await;

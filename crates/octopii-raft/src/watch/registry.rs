@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::apply::state::Observer;
@@ -71,12 +72,12 @@ impl Registry {
     }
 
     pub(super) fn stats(&self) -> WatchStats {
-        self.state().stats
+        self.state.lock().stats
     }
 
     /// Adds a session and returns its id. `wake` is notified when it has news.
     pub(super) fn open(&self, wake: Arc<Notify>) -> u64 {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.last_session += 1;
         let session = state.last_session;
         state.queues.insert(session, Queue { news: News::default(), bytes: 0, wake });
@@ -85,19 +86,19 @@ impl Registry {
 
     /// Drops the queue of a session. The caller still has to remove its subscriptions.
     pub(super) fn end(&self, session: u64) {
-        self.state().queues.remove(&session);
+        self.state.lock().queues.remove(&session);
     }
 
     /// Ends all sessions, also later ones.
     pub(super) fn close(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_closed = true;
         state.queues.values().for_each(|queue| queue.wake.notify_one());
     }
 
     /// Adds a subscription and returns the first revision that is queued for it. Returns `None` at the limit.
     pub(super) fn add(&self, session: u64, id: u64, keys: &Arc<KeyRange>) -> Option<u64> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.weight + weight(keys) > self.limit {
             state.stats.refused += 1;
             return None;
@@ -109,7 +110,7 @@ impl Registry {
     }
 
     pub(super) fn remove(&self, session: u64, id: u64, keys: &KeyRange) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.weight -= weight(keys);
         state.stats.watches -= 1;
         state.index.remove(keys, (session, id));
@@ -117,20 +118,16 @@ impl Registry {
 
     /// Returns the news of a session, and the first revision after them. Returns `None` if the registry is closed.
     pub(super) fn take(&self, session: u64) -> Option<(News, u64)> {
-        let state = &mut *self.state();
+        let state = &mut *self.state.lock();
         let queue = state.queues.get_mut(&session).filter(|_| !state.is_closed)?;
         queue.bytes = 0;
         Some((std::mem::take(&mut queue.news), state.revision + 1))
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Observer for Registry {
     fn applied(&self, revision: u64, mut events: &[u8]) -> io::Result<()> {
-        let State { revision: latest, index, queues, stats, .. } = &mut *self.state();
+        let State { revision: latest, index, queues, stats, .. } = &mut *self.state.lock();
         *latest = revision;
         while !events.is_empty() && !queues.is_empty() {
             let (revision, event) = next_event(&mut events)?;
@@ -151,7 +148,7 @@ impl Observer for Registry {
     }
 
     fn reached(&self, revision: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if revision > state.revision {
             let first_missed = std::mem::replace(&mut state.revision, revision) + 1;
             state.queues.values_mut().for_each(|queue| queue.miss_from(first_missed));

@@ -2,12 +2,13 @@
 
 use std::future::Future;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use octopii_transport::PeerIdentity;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::futures::TaskLocalFuture;
 use tokio::time::Instant;
@@ -120,7 +121,7 @@ struct OutgoingMetadata {
 
 impl CallState {
     fn respond_with(&self, name: &str, value: Bytes) -> Result<(), MetadataError> {
-        self.metadata.lock().expect("no panic while held").metadata.insert(name, value)?;
+        self.metadata.lock().metadata.insert(name, value)?;
         self.responds.store(true, Ordering::Release);
         Ok(())
     }
@@ -152,7 +153,7 @@ impl Cancellation {
         if !self.0.responds.load(Ordering::Acquire) {
             return None;
         }
-        let mut responding = self.0.metadata.lock().expect("no panic while held");
+        let mut responding = self.0.metadata.lock();
         let mut extras = BytesMut::new();
         let entries = responding.metadata.iter().skip(responding.sent);
         let sent = entries.map(|(name, value)| put_entry(name, value, &mut extras)).count();

@@ -2,11 +2,12 @@
 //! packet.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use octopii_transport::{Connection, Executor, RecvStream, SendStream, StreamError, StreamKind};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 
@@ -24,7 +25,7 @@ pub(super) struct Lanes(Mutex<BTreeMap<usize, Arc<Lane>>>);
 
 impl Drop for Lanes {
     fn drop(&mut self) {
-        for lane in self.0.get_mut().expect("no panic while held").values() {
+        for lane in self.0.get_mut().values() {
             lane.close(&Status::new(Code::Cancelled, "the client was dropped"));
         }
     }
@@ -33,7 +34,7 @@ impl Drop for Lanes {
 impl Lanes {
     /// Returns the lane on `connection`, if any. A closed lane accepts no calls.
     pub(super) fn in_use(&self, connection: &Connection) -> Option<Arc<Lane>> {
-        self.0.lock().expect("no panic while held").get(&connection.id()).cloned()
+        self.0.lock().get(&connection.id()).cloned()
     }
 
     /// Returns the lane on `connection`. Opens one if there is none.
@@ -44,7 +45,7 @@ impl Lanes {
         executor: &Executor,
         max_response: usize,
     ) -> Arc<Lane> {
-        let mut lanes = self.0.lock().expect("no panic while held");
+        let mut lanes = self.0.lock();
         match lanes.get(&connection.id()) {
             Some(lane) if !lane.is_closed() => return Arc::clone(lane),
             _ => {}
@@ -122,7 +123,7 @@ impl Drop for LaneCall {
             // The call has already left the lane.
             return;
         }
-        let mut state = self.lane.state();
+        let mut state = self.lane.state.lock();
         if state.waiting.remove(&self.id).is_some() && !state.closed {
             wire::put_cancel(self.id, &mut state.unwritten);
             self.lane.wake_writer.notify_one();
@@ -142,12 +143,8 @@ impl LaneCall {
 }
 
 impl Lane {
-    fn state(&self) -> MutexGuard<'_, LaneState> {
-        self.state.lock().expect("no panic while held")
-    }
-
     fn is_closed(&self) -> bool {
-        self.state().closed
+        self.state.lock().closed
     }
 
     /// Starts a call. Returns `None` if the lane accepts no calls now.
@@ -157,7 +154,7 @@ impl Lane {
         body: &[u8],
         received: Option<&ResponseMetadata>,
     ) -> Option<Result<LaneCall, Status>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.closed || state.unwritten.len() > MAX_UNWRITTEN {
             return None;
         }
@@ -180,7 +177,7 @@ impl Lane {
 
     /// Closes the lane. Waiting calls fail with `status`. Calls that were never written fail as not executed.
     fn close(&self, status: &Status) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.closed = true;
         let written_id = state.written_id;
         for (id, waiting) in std::mem::take(&mut state.waiting) {
@@ -201,7 +198,7 @@ impl Lane {
     /// Passes a response to its caller. Returns `false` if the frame is invalid and the lane must end.
     fn take(&self, frame: Bytes) -> bool {
         let Some((id, content)) = wire::decode_lane_response(frame) else { return false };
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.answered = true;
         // The caller has given up.
         let Some(waiting) = state.waiting.get_mut(&id) else { return true };
@@ -273,7 +270,7 @@ async fn run(lane: Arc<Lane>, connection: Connection, kind: StreamKind) {
                 .with_advice(Advice::Elsewhere)
         }
         // The peer has never answered on this lane, so it has not accepted any call.
-        LaneEnd::Lost(StreamError::Reset(REFUSED)) if !lane.state().answered => {
+        LaneEnd::Lost(StreamError::Reset(REFUSED)) if !lane.state.lock().answered => {
             unreadable(StreamError::Reset(REFUSED), kind)
         }
         LaneEnd::Lost(error @ StreamError::Reset(_)) => Status::new(Code::Unknown, error.to_string()),
@@ -321,7 +318,7 @@ async fn write(lane: &Lane, mut send: SendStream) -> LaneEnd {
     let mut last_check = None;
     loop {
         let (unwritten, closed) = {
-            let mut state = lane.state();
+            let mut state = lane.state.lock();
             state.written_id = state.last_id;
             (state.unwritten.split().freeze(), state.closed)
         };
@@ -333,7 +330,7 @@ async fn write(lane: &Lane, mut send: SendStream) -> LaneEnd {
                 biased;
                 () = lane.wake_writer.notified() => {}
                 () = &mut next_check => {
-                    let mut state = lane.state();
+                    let mut state = lane.state.lock();
                     if last_check == Some(state.last_id) && state.is_unused() {
                         state.closed = true;
                         drop(state);
@@ -350,7 +347,7 @@ async fn write(lane: &Lane, mut send: SendStream) -> LaneEnd {
             tokio::task::yield_now().await;
         } else if send.write_chunk(unwritten).await.is_err() {
             // The reader receives the reason from the peer. Until then, new calls use another lane.
-            lane.state().closed = true;
+            lane.state.lock().closed = true;
             std::future::pending::<()>().await;
         }
     }
@@ -379,7 +376,7 @@ mod tests {
         let written = [call(), call()];
         {
             // Simulates the writer.
-            let mut state = lane.state();
+            let mut state = lane.state.lock();
             state.written_id = state.last_id;
             state.unwritten.clear();
         }

@@ -1,11 +1,11 @@
 //! Retries of idempotent calls.
 
 use std::pin::pin;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transport::{Address, Backoff};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::RetryPolicy;
@@ -40,13 +40,13 @@ impl RetryBudget {
 
     /// Adds the deposit of a successful call.
     fn deposit(&self) {
-        let mut state = self.state.lock().expect("no panic while held");
+        let mut state = self.state.lock();
         state.tokens = (state.tokens + self.deposit).min(self.capacity);
     }
 
     /// Takes a token for a retry. Returns `false` if there is none.
     fn take(&self, now: Instant) -> bool {
-        let mut state = self.state.lock().expect("no panic while held");
+        let mut state = self.state.lock();
         let since = now.saturating_duration_since(state.at).as_secs_f64();
         state.at = now;
         state.tokens = (state.tokens + since * self.refill_per_second).min(self.capacity);

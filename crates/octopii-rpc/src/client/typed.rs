@@ -4,10 +4,11 @@
 //! number.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 use serde::Serialize;
 use tokio::sync::OnceCell;
 
@@ -130,14 +131,14 @@ impl Agreements {
         response: ProbeFn,
         read: impl FnOnce(&Arc<Agreement>) -> T,
     ) -> Option<T> {
-        let methods = self.methods.read().unwrap_or_else(PoisonError::into_inner);
+        let methods = self.methods.read();
         let (_, cell) = methods.get(method)?.iter().find(|(known, _)| *known == response as usize)?;
         cell.get().map(read)
     }
 
     /// Returns the place of an agreement. Concurrent calls share it.
     pub(super) fn cell(&self, method: &str, response: ProbeFn) -> Cell {
-        let mut methods = self.methods.write().unwrap_or_else(PoisonError::into_inner);
+        let mut methods = self.methods.write();
         if methods.len() >= MAX_METHODS {
             methods.clear();
         }

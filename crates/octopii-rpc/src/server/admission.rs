@@ -2,10 +2,11 @@
 //! shares.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_transport::{Histogram, Monitor, NodeId, Sample, Sampler, StreamError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -154,10 +155,6 @@ impl Admission {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, Usages> {
-        self.state.lock().expect("no panic while held")
-    }
-
     /// Admits a call of `peer`. Fails if the server is shutting down, or if a limit is reached.
     pub(crate) fn begin(self: &Arc<Self>, peer: NodeId) -> Result<Permit, Status> {
         self.admit(peer, false)
@@ -169,7 +166,7 @@ impl Admission {
     }
 
     fn admit(self: &Arc<Self>, peer: NodeId, has_stream: bool) -> Result<Permit, Status> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.draining {
             return Err(Status::new(Code::Unavailable, "this node is shutting down: call another node")
                 .with_advice(Advice::Elsewhere));
@@ -213,7 +210,7 @@ impl Admission {
             );
             return Err(Status::new(Code::ResourceExhausted, message).with_advice(Advice::Never));
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let own = state.peers.get(&peer).copied().unwrap_or_default();
         let peers = state.active + usize::from(own.is_none());
         // The only request of a peer can exceed the limit for one peer, but not the limit for all.
@@ -257,7 +254,7 @@ impl Admission {
 
     /// Stops new calls.
     pub(crate) fn stop(&self) {
-        self.state().draining = true;
+        self.state.lock().draining = true;
         self.stopped.notify_waiters();
     }
 
@@ -265,29 +262,29 @@ impl Admission {
     pub(crate) async fn stopping(&self) {
         let mut stopped = std::pin::pin!(self.stopped.notified());
         stopped.as_mut().enable();
-        if !self.state().draining {
+        if !self.state.lock().draining {
             stopped.await;
         }
     }
 
     /// Registers a stream with responses, so that a shutdown waits until they have arrived.
     pub(crate) fn flushing(self: &Arc<Self>) -> Flushing {
-        self.state().flushing += 1;
+        self.state.lock().flushing += 1;
         Flushing(Arc::clone(self))
     }
 
     /// Returns the number of calls in progress.
     pub(crate) fn active_calls(&self) -> usize {
-        self.state().total.calls
+        self.state.lock().total.calls
     }
 
     pub(crate) fn stats(&self) -> ServerStats {
-        let state = self.state();
+        let state = self.state.lock();
         ServerStats { active: state.total.calls, streams: state.total.streams, ..state.stats.clone() }
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
-        self.state().draining
+        self.state.lock().draining
     }
 
     /// Counts an error of the stream if the request is too large.
@@ -302,7 +299,7 @@ impl Admission {
         loop {
             let mut idle = std::pin::pin!(self.idle.notified());
             idle.as_mut().enable();
-            if self.state().is_idle() {
+            if self.state.lock().is_idle() {
                 return;
             }
             idle.await;
@@ -353,7 +350,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut state = self.admission.state();
+        let mut state = self.admission.state.lock();
         state.stats.failed += u64::from(self.has_failed);
         if let Some(sample) = self.sample {
             sample.end(&mut state.stats.latency);
@@ -364,7 +361,7 @@ impl Drop for Permit {
 
 impl Drop for Flushing {
     fn drop(&mut self) {
-        let mut state = self.0.state();
+        let mut state = self.0.state.lock();
         state.flushing -= 1;
         if state.draining && state.is_idle() {
             drop(state);
@@ -375,7 +372,7 @@ impl Drop for Flushing {
 
 impl Drop for Memory {
     fn drop(&mut self) {
-        self.admission.give_back(self.admission.state(), self.peer, Usage::memory(self.bytes));
+        self.admission.give_back(self.admission.state.lock(), self.peer, Usage::memory(self.bytes));
     }
 }
 
@@ -405,7 +402,7 @@ mod tests {
         let status = admission.begin(9).unwrap_err();
         assert!(status.is_retryable_here() && status.advice == Advice::WhenFree, "{status}");
         drop((greedy, others));
-        assert_eq!(admission.state().active, 0);
+        assert_eq!(admission.state.lock().active, 0);
     }
 
     #[test]
@@ -433,7 +430,7 @@ mod tests {
         // A single request can exceed the limit for one peer, but not the limit for all.
         assert!(admission.reserve(1, 90).is_ok());
         assert_eq!(admission.reserve(1, 101).unwrap_err().advice, Advice::Never, "a retry cannot help");
-        assert_eq!(admission.state().active, 0);
+        assert_eq!(admission.state.lock().active, 0);
     }
 
     /// The handler may already have processed earlier messages of the stream. The status must not claim that
@@ -467,7 +464,7 @@ mod tests {
         for peer in 0..10_000 {
             drop(admission.begin(peer).unwrap());
         }
-        assert!(admission.state().peers.len() <= MAX_INACTIVE_PEERS + 1);
+        assert!(admission.state.lock().peers.len() <= MAX_INACTIVE_PEERS + 1);
     }
 
     #[tokio::test]

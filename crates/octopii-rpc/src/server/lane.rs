@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::FutureExt;
 use octopii_transport::{Connection, RecvStream, SendStream, StreamError};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -148,7 +149,7 @@ impl LaneServer<'_> {
             Some(LaneRequest::Cancel(id)) => {
                 if let Some(task) = self.running.tasks.remove(&id) {
                     task.abort();
-                    self.out.state().ended.retain(|ended| *ended != id);
+                    self.out.state.lock().ended.retain(|ended| *ended != id);
                 }
                 true
             }
@@ -260,17 +261,13 @@ struct Large {
 }
 
 impl Out {
-    fn state(&self) -> MutexGuard<'_, OutState> {
-        self.state.lock().expect("no panic while held")
-    }
-
     fn has_room(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.small.len() < BATCH && state.permits.len() < BATCH_CALLS
     }
 
     fn respond(&self, id: u32, (result, extras): MadeResponse, mut permit: Option<Permit>, task: bool) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(extras) = extras {
             put_lane_extras(id, &extras, &mut state.small);
         }
@@ -296,7 +293,7 @@ impl Out {
 
     /// Returns the next data to write: all small responses, and one part of a long one.
     fn take(&self, held: &mut Held) -> Option<[Bytes; 2]> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         std::mem::swap(&mut state.ended, &mut held.ended);
         let mut piece = Bytes::new();
         if let Some(mut large) = state.large.pop_front() {

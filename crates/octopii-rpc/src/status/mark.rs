@@ -4,9 +4,9 @@
 //! details. It survives clones, moves to other tasks and changes of the other fields.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Marked empty details point between these two bytes, where no other value can begin or end.
 static EMPTY: [u8; 2] = [0; 2];
@@ -30,7 +30,7 @@ impl Drop for Marked {
 }
 
 fn addresses() -> MutexGuard<'static, BTreeSet<usize>> {
-    ADDRESSES.lock().unwrap_or_else(PoisonError::into_inner)
+    ADDRESSES.lock()
 }
 
 /// Returns equal details with the mark.

@@ -1,8 +1,9 @@
 //! Metadata of requests and responses.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 /// Maximum number of entries in the metadata of a request, or of all responses of a call.
 pub const MAX_METADATA_ENTRIES: usize = 64;
@@ -106,15 +107,15 @@ impl ResponseMetadata {
 
     /// Returns the metadata received so far.
     pub fn get(&self) -> Metadata {
-        self.0.lock().expect("no panic while held").clone()
+        self.0.lock().clone()
     }
 
     pub(crate) fn clear(&self) {
-        *self.0.lock().expect("no panic while held") = Metadata::new();
+        *self.0.lock() = Metadata::new();
     }
 
     pub(crate) fn add(&self, name: &str, value: Bytes) -> Result<(), MetadataError> {
-        self.0.lock().expect("no panic while held").insert(name, value)
+        self.0.lock().insert(name, value)
     }
 }
 

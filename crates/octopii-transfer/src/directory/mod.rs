@@ -28,7 +28,9 @@ mod fuzzing;
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, RwLock};
 
 use self::protocol::chunk::{LARGE, PACKS};
 use self::receiver::incoming_files::{LargeFiles, Sessions, SharedPacks, not_asked_for};
@@ -79,11 +81,11 @@ impl Trees {
     }
 
     pub(crate) fn policy(&self, purpose: &str) -> Option<Arc<dyn TreePolicy>> {
-        self.policies.read().unwrap_or_else(PoisonError::into_inner).get(purpose).cloned()
+        self.policies.read().get(purpose).cloned()
     }
 
     pub(crate) fn install(&self, purpose: &str, policy: Arc<dyn TreePolicy>) {
-        self.policies.write().unwrap_or_else(PoisonError::into_inner).insert(purpose.to_owned(), policy);
+        self.policies.write().insert(purpose.to_owned(), policy);
     }
 
     /// Removes the temporary files of crashed transfers in `dir`. Blocks the thread.

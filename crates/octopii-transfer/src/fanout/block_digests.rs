@@ -1,9 +1,9 @@
 //! Digests of all blocks of a source, computed once for several receivers.
 
 use std::collections::BTreeSet;
-use std::sync::{PoisonError, RwLock};
 
 use octopii_transport::Executor;
+use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use crate::protocol::relay::Vouched;
@@ -70,7 +70,7 @@ impl BlockDigests {
     pub(crate) async fn hash_from(&self, executor: &Executor, source: BlockReader) {
         let from = source.offset();
         {
-            let mut blocks = self.blocks.write().unwrap_or_else(PoisonError::into_inner);
+            let mut blocks = self.blocks.write();
             if blocks.has(from / u64::from(self.block_size)) || !blocks.part_starts.insert(from) {
                 return;
             }
@@ -110,7 +110,7 @@ impl BlockDigests {
             source = rest;
             let ended = read.len() < wanted;
             {
-                let mut blocks = self.blocks.write().unwrap_or_else(PoisonError::into_inner);
+                let mut blocks = self.blocks.write();
                 read.iter().for_each(|block| blocks.put(block.offset / u64::from(block_size), block.prefix));
             }
             self.hashed.send_modify(|hashed| hashed.blocks += read.len());
@@ -122,7 +122,7 @@ impl BlockDigests {
 
     /// Returns the end of the part that begins at `from`.
     fn end_of(&self, from: u64) -> u64 {
-        let blocks = self.blocks.read().unwrap_or_else(PoisonError::into_inner);
+        let blocks = self.blocks.read();
         blocks.part_starts.range(from + 1..).next().copied().unwrap_or(self.size)
     }
 
@@ -138,7 +138,7 @@ impl BlockDigests {
 
     /// Returns the block at `offset`, if it is hashed.
     pub(crate) fn block(&self, offset: u64) -> Option<Vouched> {
-        let blocks = self.blocks.read().unwrap_or_else(PoisonError::into_inner);
+        let blocks = self.blocks.read();
         let prefix = blocks.get(offset / u64::from(self.block_size))?;
         let len = (self.size - offset).min(u64::from(self.block_size)) as u32;
         Some(Vouched { offset, len, prefix })

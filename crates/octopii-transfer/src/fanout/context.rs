@@ -1,10 +1,11 @@
 //! State that the transfers of a distribution share.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_transport::Executor;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -93,7 +94,7 @@ impl DistributionContext {
     }
 
     pub(super) fn plan(&self) -> MutexGuard<'_, SupplierPlan> {
-        self.plan.lock().unwrap_or_else(PoisonError::into_inner)
+        self.plan.lock()
     }
 
     /// Returns the time since the start of the distribution.
@@ -106,7 +107,7 @@ impl DistributionContext {
         let Some(reader) = self.stored.read_behind(&self.executor, have).await? else { return Ok(false) };
         let (executor, digests) = (self.executor.clone(), Arc::clone(&self.digests));
         let task = self.executor.spawn(async move { digests.hash_from(&executor, reader).await });
-        let mut hashing = self.hashing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hashing = self.hashing.lock();
         hashing.retain(|task| !task.is_finished());
         hashing.push(AbortOnDropHandle::new(task));
         Ok(true)

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError};
 use std::{fmt, io};
 
 use bytes::{Buf, Bytes};
@@ -40,7 +40,7 @@ type Resumable = (ResumeKey, Option<u64>, u32);
 
 struct Output {
     /// Never locked. The mutex lets the writer be `Send` only.
-    writer: std::sync::Mutex<Pin<Box<dyn AsyncWrite + Send>>>,
+    writer: parking_lot::Mutex<Pin<Box<dyn AsyncWrite + Send>>>,
     /// Length and digest of the verified content that is written or in `unwritten`.
     taken: ResumePoint,
     unwritten: VecDeque<Bytes>,
@@ -57,7 +57,7 @@ impl Pipe {
     /// Creates a pipe to `writer`.
     pub fn new(writer: impl AsyncWrite + Send + 'static) -> Self {
         let output = Output {
-            writer: std::sync::Mutex::new(Box::pin(writer)),
+            writer: parking_lot::Mutex::new(Box::pin(writer)),
             taken: ResumePoint::nothing(),
             unwritten: VecDeque::new(),
             checkpoint: None,
@@ -228,7 +228,7 @@ impl Output {
         if self.is_shut_down {
             return Ok(());
         }
-        let writer = self.writer.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let writer = self.writer.get_mut();
         while let Some(part) = self.unwritten.front_mut() {
             let count = writer.write(part).await?;
             if count == 0 {

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
@@ -111,22 +112,22 @@ impl ReceiverState {
         slots: Option<Box<FindSlots>>,
     ) {
         let installed = Installed { policy, slots };
-        self.policies.write().unwrap_or_else(PoisonError::into_inner).insert(purpose.to_owned(), installed);
+        self.policies.write().insert(purpose.to_owned(), installed);
     }
 
     pub(crate) fn policy(&self, purpose: &str) -> Option<Arc<dyn ReceivePolicy>> {
-        let policies = self.policies.read().unwrap_or_else(PoisonError::into_inner);
+        let policies = self.policies.read();
         policies.get(purpose).map(|installed| Arc::clone(&installed.policy))
     }
 
     pub(crate) fn policies(&self) -> Vec<Arc<dyn ReceivePolicy>> {
-        let policies = self.policies.read().unwrap_or_else(PoisonError::into_inner);
+        let policies = self.policies.read();
         policies.values().map(|installed| Arc::clone(&installed.policy)).collect()
     }
 
     /// Returns the slots for a chunk.
     pub(crate) fn slots(&self, offer: &Offer) -> Result<Arc<Semaphore>, Refusal> {
-        let policies = self.policies.read().unwrap_or_else(PoisonError::into_inner);
+        let policies = self.policies.read();
         match policies.get(&offer.purpose).and_then(|installed| installed.slots.as_ref()) {
             Some(slots) => slots(offer),
             None => Ok(Arc::clone(&self.slots)),
@@ -135,7 +136,7 @@ impl ReceiverState {
 
     /// Sweeps `dir`, unless it was swept before. Blocks the thread.
     pub(crate) fn sweep_once(&self, dir: &Path) {
-        let mut swept = self.swept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut swept = self.swept.lock();
         // Policies can use a directory per chunk, so the size of the set is limited. A second sweep of the
         // same directory does no harm.
         if swept.len() >= MAX_SWEPT {
@@ -155,7 +156,7 @@ impl ReceiverState {
             sleep(period).await;
             let sweeper = Arc::clone(&self);
             let sweeping = self.executor.blocking(move || {
-                let dirs = std::mem::take(&mut *sweeper.dirs_to_sweep());
+                let dirs = std::mem::take(&mut *sweeper.dirs_to_sweep.lock());
                 dirs.iter().for_each(|dir| sweeper.sweep(dir));
             });
             sweeping.await;
@@ -188,10 +189,6 @@ impl ReceiverState {
 
     /// Registers a directory that can contain partial files for regular sweeps.
     pub(crate) fn schedule_sweep(&self, dir: &Path) {
-        self.dirs_to_sweep().insert(dir.to_owned());
-    }
-
-    fn dirs_to_sweep(&self) -> MutexGuard<'_, BTreeSet<PathBuf>> {
-        self.dirs_to_sweep.lock().unwrap_or_else(PoisonError::into_inner)
+        self.dirs_to_sweep.lock().insert(dir.to_owned());
     }
 }

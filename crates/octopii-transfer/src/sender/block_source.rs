@@ -5,11 +5,12 @@
 use std::collections::VecDeque;
 use std::future::pending;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transport::{Executor, NodeId};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout_at};
@@ -393,7 +394,7 @@ async fn read_stream(
 
 impl Recent {
     fn push(&self, block: Block) {
-        let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.0.lock();
         if recent.len() == RECENT {
             recent.pop_front();
         }
@@ -401,7 +402,7 @@ impl Recent {
     }
 
     fn find(&self, span: Span) -> Result<Bytes, TransferError> {
-        let recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = self.0.lock();
         let found = recent.iter().find(|b| b.offset == span.offset && b.content.len() == span.len as usize);
         found.map(|block| block.content.clone()).ok_or_else(|| {
             let message =

@@ -9,12 +9,12 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
 use octopii_transport::NodeId;
 use octopii_vfs::{FileHandle, FileVersion, OpenMode, Vfs};
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 use crate::Digest;
@@ -104,7 +104,7 @@ impl Checkpoints {
             }
             return;
         }
-        let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut memory = self.memory.lock();
         if memory.len() <= index {
             memory.resize(index + 1, None);
         }
@@ -115,7 +115,7 @@ impl Checkpoints {
     pub(crate) fn at(&self, offset: u64) -> Option<HashState> {
         let index = index(offset)?;
         let Some(file) = &self.file else {
-            return *self.memory.lock().unwrap_or_else(PoisonError::into_inner).get(index)?;
+            return *self.memory.lock().get(index)?;
         };
         let mut entry = [0; ENTRY];
         file.read_exact_at(&mut entry, HEADER as u64 + index as u64 * ENTRY as u64).ok()?;

@@ -1,9 +1,10 @@
 //! Progress of transfers.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -113,7 +114,7 @@ impl Meter {
     /// Returns the rate in bytes per second, given that `bytes` have been sent by now.
     pub(crate) fn rate(&self, bytes: u64) -> f64 {
         let now = Instant::now();
-        let mut place = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut place = self.0.lock();
         match *place {
             // A new attempt can start at a lower offset.
             Some(last) if bytes >= last.bytes => {

@@ -12,11 +12,12 @@ pub(crate) mod status_query;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use octopii_transport::{ConnectError, Connection, SendStream, StreamKind};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -176,7 +177,7 @@ impl SendSession {
                 Ok(Some((ack, stream))) => return Ok((self.finish(ack), Some(stream))),
                 Ok(None) if self.other_content.fetch_add(1, Ordering::Relaxed) < MAX_REJECTED => {
                     tracing::debug!(peer = %self.addr, "the receiver has other content");
-                    *self.lock() = Attempt::default();
+                    *self.attempt.lock() = Attempt::default();
                     continue;
                 }
                 Ok(None) => {
@@ -192,7 +193,7 @@ impl SendSession {
             if let Some(ack) = self.resolve(error, advanced, may_retry.then_some(&mut retry)).await? {
                 return Ok((self.finish(ack), None));
             }
-            *self.lock() = Attempt::default();
+            *self.attempt.lock() = Attempt::default();
         }
     }
 
@@ -327,16 +328,12 @@ impl SendSession {
 
     /// Returns the id of the latest attempt.
     fn id(&self) -> TransferId {
-        *self.lock().id.get_or_insert_with(|| self.options.id.unwrap_or_else(TransferId::random))
+        *self.attempt.lock().id.get_or_insert_with(|| self.options.id.unwrap_or_else(TransferId::random))
     }
 
     /// Returns size and digest of the content, if `done` was sent in the latest attempt.
     fn whole(&self) -> Option<Whole> {
-        self.lock().whole
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Attempt> {
-        self.attempt.lock().unwrap_or_else(PoisonError::into_inner)
+        self.attempt.lock().whole
     }
 
     fn set_position(&self, verified: u64) {

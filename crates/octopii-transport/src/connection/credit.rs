@@ -10,9 +10,10 @@
 //!   leaves free. The last quarter of the pool is for transfers, which carry the snapshots of consensus.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Offset in the report for a stream that its reader has dropped.
@@ -116,17 +117,9 @@ impl Credit {
         })
     }
 
-    fn unread(&self) -> MutexGuard<'_, Unread> {
-        self.unread.lock().expect("no panic while held")
-    }
-
-    fn reports(&self) -> MutexGuard<'_, BTreeMap<u64, u64>> {
-        self.reports.lock().expect("no panic while held")
-    }
-
     /// Starts to limit the streams to a peer with this `window`. `streams` is the sum of both nodes' limits.
     pub(crate) fn limit_sending(&self, window: u64, streams: u64) {
-        let mut unread = self.unread();
+        let mut unread = self.unread.lock();
         (unread.floor, unread.pool) = (floor(window, streams), window / 2);
         unread.pooled = unread.streams.values().map(|stream| stream.beyond(unread.floor)).sum();
     }
@@ -140,34 +133,34 @@ impl Credit {
     /// Ends the reports, because the peer takes none.
     pub(crate) fn stop_reports(&self) {
         self.step.store(NEVER, Ordering::Relaxed);
-        self.reports().clear();
+        self.reports.lock().clear();
     }
 
     /// Waits for reports to send, and returns the offsets by stream. Cancel-safe.
     pub(crate) async fn take_reports(&self) -> BTreeMap<u64, u64> {
         self.due.notified().await;
-        std::mem::take(&mut self.reports())
+        std::mem::take(&mut self.reports.lock())
     }
 
     /// Applies a report of the peer.
     pub(crate) fn reported(&self, id: u64, offset: u64) {
         if offset == DROPPED {
-            self.unread().remove(id);
+            self.unread.lock().remove(id);
         } else {
-            self.unread().update(id, |stream| stream.read = offset.max(stream.read));
+            self.unread.lock().update(id, |stream| stream.read = offset.max(stream.read));
         }
         self.freed.notify_waiters();
     }
 
     /// Closes the account of a stream that the peer no longer reads.
     pub(crate) fn release(&self, id: u64) {
-        if self.unread().remove(id) {
+        if self.unread.lock().remove(id) {
             self.freed.notify_waiters();
         }
     }
 
     fn report(&self, id: u64, offset: u64) {
-        let mut reports = self.reports();
+        let mut reports = self.reports.lock();
         reports.insert(id, offset);
         let waiting = reports.len();
         drop(reports);
@@ -208,7 +201,7 @@ impl SendAccount {
     pub(crate) fn set_bulk(&mut self) {
         self.is_bulk = true;
         let offsets = Offsets { written: self.written, read: self.written };
-        self.credit.unread().streams.entry(self.id).or_insert(offsets);
+        self.credit.unread.lock().streams.entry(self.id).or_insert(offsets);
     }
 
     pub(crate) fn set_transfer(&mut self) {
@@ -221,7 +214,7 @@ impl SendAccount {
 
     /// Returns the number of bytes that a bulk stream can write now, and `None` for other streams.
     pub(crate) fn room(&self) -> Option<u64> {
-        self.is_bulk.then(|| self.credit.unread().room(self.id, self.is_transfer))
+        self.is_bulk.then(|| self.credit.unread.lock().room(self.id, self.is_transfer))
     }
 
     /// Waits until the stream can write. Cancel-safe.
@@ -247,7 +240,7 @@ impl SendAccount {
     pub(crate) fn wrote(&mut self, bytes: usize) {
         self.written += bytes as u64;
         if self.is_bulk {
-            self.credit.unread().update(self.id, |stream| stream.written = self.written);
+            self.credit.unread.lock().update(self.id, |stream| stream.written = self.written);
         }
     }
 
@@ -265,7 +258,7 @@ impl Drop for SendAccount {
             return;
         }
         // A finished stream keeps its part of the pool until the peer has read or dropped it.
-        let mut unread = self.credit.unread();
+        let mut unread = self.credit.unread.lock();
         if unread.streams.get(&self.id).is_some_and(|stream| stream.beyond(unread.floor) == 0) {
             unread.remove(self.id);
         }

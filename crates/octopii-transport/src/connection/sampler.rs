@@ -1,9 +1,9 @@
 //! Samples the statistics of a connection once a second, and detects packet loss.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Latest sample of a connection, and its loss detector.
@@ -79,7 +79,7 @@ impl Sampler {
     }
 
     pub(crate) fn latest(&self) -> Sample {
-        *self.last.lock().expect("no panic while held")
+        *self.last.lock()
     }
 
     pub(crate) fn is_lossy(&self) -> bool {
@@ -88,7 +88,7 @@ impl Sampler {
 
     pub(crate) fn update(&self, quic: &quinn::Connection, now: Instant) {
         let stats = quic.stats();
-        let mut sample = self.last.lock().expect("no panic while held");
+        let mut sample = self.last.lock();
         let millis = u64::try_from(now.duration_since(sample.at).as_millis()).unwrap_or(u64::MAX).max(1);
         let rate = |now: u64, before: u64| now.saturating_sub(before).saturating_mul(1000) / millis;
         let sent = stats.path.sent_packets.saturating_sub(sample.packets);

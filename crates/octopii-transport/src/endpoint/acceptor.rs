@@ -1,7 +1,6 @@
 //! Queues between a connection and the acceptors of its streams.
 
-use std::sync::Mutex;
-
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::connection::stream::StreamKind;
@@ -53,19 +52,19 @@ impl Dispatch {
     }
 
     pub(super) fn take(&self, kind: StreamKind) -> Result<Acceptor, AcceptorTaken> {
-        self.acceptors.lock().expect("no panic while held")[kind.index()].take().ok_or(AcceptorTaken(kind))
+        self.acceptors.lock()[kind.index()].take().ok_or(AcceptorTaken(kind))
     }
 
     pub(super) fn queue(&self, kind: StreamKind) -> Option<mpsc::Sender<Incoming>> {
         // Without an acceptor, the stream is refused at once instead of filling the queue.
-        if self.acceptors.lock().expect("no panic while held")[kind.index()].is_some() {
+        if self.acceptors.lock()[kind.index()].is_some() {
             return None;
         }
-        self.queues.lock().expect("no panic while held").get(kind.index()).cloned()
+        self.queues.lock().get(kind.index()).cloned()
     }
 
     /// Ends all acceptors.
     pub(super) fn close(&self) {
-        self.queues.lock().expect("no panic while held").clear();
+        self.queues.lock().clear();
     }
 }

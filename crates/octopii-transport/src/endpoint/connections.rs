@@ -1,7 +1,8 @@
 //! The open verified connections of an endpoint, and the revocations that exclude peers.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use crate::identity::revocation::{
     Added, Authorities, Revocation, RevocationList, RevocationSubject, Signer, Verified,
@@ -46,7 +47,7 @@ impl Connections {
     /// Adds the connection of a verified peer, until [`leave`](Self::leave). Fails if the peer is revoked or
     /// has too many connections.
     pub(crate) fn enter(&self, connection: &Connection) -> Result<(), PeerRejection> {
-        let mut inner = self.inner.lock().expect("no panic while held");
+        let mut inner = self.inner.lock();
         if inner.revoked.covers(connection.peer(), connection.certificate()) {
             return Err(PeerRejection::Revoked);
         }
@@ -63,49 +64,49 @@ impl Connections {
     }
 
     pub(crate) fn leave(&self, connection: &Connection) {
-        self.inner.lock().expect("no panic while held").live.remove(&connection.quic().stable_id());
+        self.inner.lock().live.remove(&connection.quic().stable_id());
     }
 
     /// Returns all open connections.
     pub(crate) fn live(&self) -> Vec<Connection> {
-        self.inner.lock().expect("no panic while held").live.values().cloned().collect()
+        self.inner.lock().live.values().cloned().collect()
     }
 
     /// Returns the encoded revocations and their generation.
     pub(crate) fn revocations(&self) -> (Vec<u8>, u64) {
-        let inner = self.inner.lock().expect("no panic while held");
+        let inner = self.inner.lock();
         (inner.revoked.to_bytes(), inner.revoked.generation())
     }
 
     pub(crate) fn revoked(&self) -> Vec<Revocation> {
-        self.inner.lock().expect("no panic while held").revoked.entries()
+        self.inner.lock().revoked.entries()
     }
 
     pub(crate) fn has_revocations(&self) -> bool {
-        !self.inner.lock().expect("no panic while held").revoked.is_empty()
+        !self.inner.lock().revoked.is_empty()
     }
 
     pub(crate) fn unknown(&self, bytes: &[u8]) -> Result<Vec<Revocation>, IdentityError> {
-        self.inner.lock().expect("no panic while held").revoked.unknown(bytes)
+        self.inner.lock().revoked.unknown(bytes)
     }
 
     pub(crate) fn not_signed_by(&self, signer: &Signer) -> Vec<RevocationSubject> {
-        self.inner.lock().expect("no panic while held").revoked.not_signed_by(signer)
+        self.inner.lock().revoked.not_signed_by(signer)
     }
 
     pub(crate) fn authorities(&self) -> Authorities {
-        self.inner.lock().expect("no panic while held").revoked.authorities().clone()
+        self.inner.lock().revoked.authorities().clone()
     }
 
     /// Replaces the trusted authorities. Returns the number of subjects that are no longer revoked.
     pub(crate) fn trust(&self, authorities: Authorities) -> usize {
-        self.inner.lock().expect("no panic while held").revoked.trust(authorities)
+        self.inner.lock().revoked.trust(authorities)
     }
 
     /// Puts revocations in force and closes the connections that they cover. Returns the changes, and the
     /// remaining connections for their distribution.
     pub(crate) fn revoke(&self, entries: Vec<Verified>) -> (Added, Vec<Connection>) {
-        let mut inner = self.inner.lock().expect("no panic while held");
+        let mut inner = self.inner.lock();
         let Inner { live, revoked } = &mut *inner;
         let added = revoked.add(entries);
         live.retain(|_, connection| {

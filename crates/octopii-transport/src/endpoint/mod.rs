@@ -11,9 +11,10 @@ mod shared;
 mod welcome;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn_proto::HashedConnectionIdGenerator;
 
 use self::accept::accept_connections;
@@ -280,7 +281,7 @@ impl Endpoint {
         let (credentials, server) =
             Credentials::new(identity, &shared.options, shared.mtu, &shared.port.arrivals)?;
         // The lock covers both steps, so concurrent calls cannot mix two identities.
-        let mut current = shared.credentials.lock().expect("no panic while held");
+        let mut current = shared.credentials.lock();
         *current = Arc::new(credentials);
         shared.quic.set_server_config(Some(server));
         let ended = shared.connections.trust(Authorities::of(identity));
@@ -355,7 +356,7 @@ impl Endpoint {
     /// [`EndpointOptions::revocation_store`] has stored them.
     pub fn durable_revocations(&self) -> Vec<Revocation> {
         let mut revocations = self.revocations();
-        let stored = self.shared.stored_subjects.lock().expect("no panic while held");
+        let stored = self.shared.stored_subjects.lock();
         revocations.retain(|revocation| stored.contains(&revocation.subject()));
         revocations
     }

@@ -3,9 +3,10 @@
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use parking_lot::RwLock;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
@@ -32,12 +33,12 @@ impl Port {
 
     /// Closes the socket. From then on, drops all outgoing datagrams and receives none.
     pub(crate) fn release(&self) {
-        let socket = self.socket.write().unwrap_or_else(PoisonError::into_inner).take();
+        let socket = self.socket.write().take();
         drop(socket);
     }
 
     fn with<T>(&self, released: T, call: impl FnOnce(&Arc<dyn AsyncUdpSocket>) -> T) -> T {
-        match &*self.socket.read().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.socket.read() {
             Some(socket) => call(socket),
             None => released,
         }

@@ -141,7 +141,7 @@ pub(super) async fn store(shared: &Shared) -> Result<(), RevokeError> {
         RevokeError::NotStored(e.to_string())
     })?;
     *stored_generation = Some(generation);
-    *shared.stored_subjects.lock().expect("no panic while held") = subjects;
+    *shared.stored_subjects.lock() = subjects;
     Ok(())
 }
 

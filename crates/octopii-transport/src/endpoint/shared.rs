@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::acceptor::Dispatch;
@@ -95,6 +96,6 @@ impl Shared {
     }
 
     pub(super) fn credentials(&self) -> Arc<Credentials> {
-        Arc::clone(&self.credentials.lock().expect("no panic while held"))
+        Arc::clone(&self.credentials.lock())
     }
 }

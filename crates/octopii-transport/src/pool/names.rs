@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -251,22 +252,18 @@ impl Names {
         }
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeMap<String, Name>> {
-        self.known.lock().expect("no panic while held")
-    }
-
     pub(crate) fn last(&self, host: &str) -> Option<SocketAddr> {
-        let reached = self.known().get(host)?.reached?;
+        let reached = self.known.lock().get(host)?.reached?;
         (!reached.is_stale).then_some(reached.addr)
     }
 
     /// Returns the last known address, even if it is doubtful.
     fn former(&self, host: &str) -> Option<SocketAddr> {
-        Some(self.known().get(host)?.reached?.addr)
+        Some(self.known.lock().get(host)?.reached?.addr)
     }
 
     fn reached(&self, host: &str, addr: SocketAddr, connection: &Connection) {
-        if let Some(name) = self.known().get_mut(host) {
+        if let Some(name) = self.known.lock().get_mut(host) {
             let node = connection.peer().node_id;
             name.reached = Some(Reached { addr, node, is_stale: false });
         }
@@ -277,7 +274,7 @@ impl Names {
     /// Names that led to another address of this node are looked up again. After a move of the node, this
     /// finds the new address before the old connection times out.
     pub(crate) fn moved(&self, node: NodeId, to: SocketAddr) {
-        for name in self.known().values_mut() {
+        for name in self.known.lock().values_mut() {
             if let Some(reached) = &mut name.reached
                 && reached.node == node
                 && reached.addr != to
@@ -290,7 +287,7 @@ impl Names {
 
     /// Drops the last known address, because its connection is lost. Also drops the answer that led to it.
     fn lost(&self, host: &str, addr: SocketAddr) {
-        if let Some(name) = self.known().get_mut(host)
+        if let Some(name) = self.known.lock().get_mut(host)
             && name.reached.is_some_and(|reached| reached.addr == addr)
         {
             name.reached = None;
@@ -299,7 +296,7 @@ impl Names {
     }
 
     fn ask(self: &Arc<Self>, host: &str) -> LookUpStep {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         if known.len() >= MAX_NAMES && !known.contains_key(host) {
             known.clear();
         }
@@ -348,7 +345,7 @@ impl Names {
     }
 
     fn answered(&self, host: &str, found: &Result<Vec<SocketAddr>, ConnectError>) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         let name = known.entry(host.to_owned()).or_default();
         match found {
             Ok(addresses) => {

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::socket::canonical;
 
@@ -51,21 +53,17 @@ impl HandshakeLimiter {
         Arc::new(Self { limit, taken: Mutex::default() })
     }
 
-    fn taken(&self) -> MutexGuard<'_, Taken> {
-        self.taken.lock().expect("no panic while held")
-    }
-
     /// Returns whether a quarter of the places is taken. From then on, peers must prove their address,
     /// because shares apply only to proven addresses.
     pub(crate) fn is_quarter_full(&self) -> bool {
-        self.taken().all * 4 >= self.limit
+        self.taken.lock().all * 4 >= self.limit
     }
 
     /// Takes a place if one is free for this source. `None` stands for an address that is not proven; it has
     /// no share.
     pub(crate) fn try_acquire(self: &Arc<Self>, proven: Option<SocketAddr>) -> Option<HandshakePermit> {
         let source = proven.map(Source::of);
-        let mut taken = self.taken();
+        let mut taken = self.taken.lock();
         if taken.all >= self.limit {
             return None;
         }
@@ -84,7 +82,7 @@ impl HandshakeLimiter {
 
 impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        let mut taken = self.limiter.taken();
+        let mut taken = self.limiter.taken.lock();
         taken.all -= 1;
         let Some(source) = self.source else { return };
         let left = taken.by_source.get(&source).map_or(0, |has| has - 1);
@@ -121,7 +119,7 @@ mod tests {
         drop(third);
         let fourth = limiter.try_acquire(from("2001:db8:0:1::1")).unwrap();
         drop((first, second, fourth));
-        assert!(limiter.taken().by_source.is_empty() && limiter.taken().all == 0);
+        assert!(limiter.taken.lock().by_source.is_empty() && limiter.taken.lock().all == 0);
     }
 
     #[test]

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use parking_lot::Mutex;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
@@ -43,7 +44,7 @@ impl Tunnels {
     ///
     /// A connection that this endpoint has dialled continues in the tunnel, with its streams.
     pub fn open(&self, addr: SocketAddr, socket: Arc<dyn DatagramSocket>) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.sockets.insert(canonical(addr), socket);
         if let Some(receiver) = state.receiver.take() {
             receiver.wake();
@@ -52,22 +53,18 @@ impl Tunnels {
 
     /// Returns whether the peer at `addr` has a tunnel.
     pub fn contains(&self, addr: SocketAddr) -> bool {
-        self.lock().sockets.contains_key(&canonical(addr))
+        self.0.lock().sockets.contains_key(&canonical(addr))
     }
 
     /// Returns whether any datagram has arrived over UDP, outside the tunnels. Its sender is not verified.
     pub fn has_received_udp(&self) -> bool {
-        self.lock().has_received_udp
+        self.0.lock().has_received_udp
     }
 
     /// Returns a socket that combines `udp` with the tunnels.
     pub(crate) fn beside(&self, udp: Arc<dyn AsyncUdpSocket>) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let is_ipv6 = udp.local_addr()?.is_ipv6();
         Ok(Arc::new(Combined { udp, tunnels: self.clone(), is_ipv6 }))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -86,7 +83,7 @@ impl Combined {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> io::Result<usize> {
-        let mut state = self.tunnels.lock();
+        let mut state = self.tunnels.0.lock();
         state.receiver = Some(cx.waker().clone());
         state.turn = state.turn.wrapping_add(1);
         let (count, mut filled) = (state.sockets.len(), 0);
@@ -114,7 +111,7 @@ impl AsyncUdpSocket for Combined {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let to = canonical(transmit.destination);
-        let Some(tunnel) = self.tunnels.lock().sockets.get(&to).cloned() else {
+        let Some(tunnel) = self.tunnels.0.lock().sockets.get(&to).cloned() else {
             return self.udp.try_send(transmit);
         };
         let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
@@ -134,7 +131,7 @@ impl AsyncUdpSocket for Combined {
             && let Poll::Ready(direct) =
                 self.udp.poll_recv(cx, &mut bufs[tunnelled..], &mut meta[tunnelled..])?
         {
-            self.tunnels.lock().has_received_udp = true;
+            self.tunnels.0.lock().has_received_udp = true;
             return Poll::Ready(Ok(tunnelled + direct));
         }
         if tunnelled == 0 { Poll::Pending } else { Poll::Ready(Ok(tunnelled)) }

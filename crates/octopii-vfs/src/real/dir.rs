@@ -9,9 +9,10 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, RawMode};
 use rustix::io::Errno;
 
@@ -218,14 +219,14 @@ impl RealDir {
     }
 
     fn cached(&self, path: &Path) -> Option<Arc<OwnedFd>> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         let found = cache.iter_mut().flatten().find(|cached| cached.path == path)?;
         found.uses += 1;
         (found.uses <= MAX_USES).then(|| Arc::clone(&found.fd))
     }
 
     fn cache_dir(&self, path: &Path, fd: &Arc<OwnedFd>) {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         // Replace the entry with the same path if it is the newer one, otherwise the older entry.
         if cache[1].as_ref().is_none_or(|cached| cached.path != path) {
             cache.swap(0, 1);

@@ -3,8 +3,8 @@
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, RenameFlags, linkat, renameat, renameat_with, statat, unlinkat};
 use rustix::io::Errno;
 
@@ -41,7 +41,7 @@ fn rename_if_free(
     to: &OsStr,
 ) -> Result<(), Errno> {
     static RENAMING: Mutex<()> = Mutex::new(());
-    let _alone = RENAMING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = RENAMING.lock();
     match statat(to_dir, to, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(_) => Err(Errno::EXIST),
         Err(Errno::NOENT) => renameat(from_dir, from, to_dir, to),

@@ -5,8 +5,9 @@ use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{FlockOperation, OFlags, fcntl_getfl, fcntl_setfl, flock};
 use rustix::io::Errno;
 
@@ -98,7 +99,7 @@ impl LocalLock {
 
     fn held() -> MutexGuard<'static, BTreeSet<(u64, u64)>> {
         static HELD: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
-        HELD.lock().unwrap_or_else(PoisonError::into_inner)
+        HELD.lock()
     }
 }
 
@@ -123,7 +124,7 @@ impl LockedFile {
     fn unaligned<T>(&self, mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         match call() {
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
-                let _cached = self.direct.lock().unwrap_or_else(PoisonError::into_inner);
+                let _cached = self.direct.lock();
                 call()
             }
             other => other,
@@ -155,7 +156,7 @@ impl FileLayer for LockedFile {
 
     fn write_all_at_uncached(&self, data: &[u8], offset: u64) -> io::Result<()> {
         let Some(direct) = system().uncached_flag() else { return self.file.write_cached(data, offset, 0) };
-        let _direct = self.direct.lock().unwrap_or_else(PoisonError::into_inner);
+        let _direct = self.direct.lock();
         let file = &self.file.0;
         let flags = fcntl_getfl(file)?;
         // An error means that the file system does not support the flag.

@@ -5,7 +5,9 @@ mod dir;
 use std::io;
 use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
+
+use parking_lot::MutexGuard;
 
 use rustix::io::Errno;
 
@@ -44,7 +46,7 @@ impl SimVfs {
 
     /// Locks the state of the disk. Fails if the boot of this handle has ended.
     pub(super) fn state(&self) -> io::Result<MutexGuard<'_, State>> {
-        let state = self.disk.lock();
+        let state = self.disk.state.lock();
         self.power.check().map(|()| state)
     }
 

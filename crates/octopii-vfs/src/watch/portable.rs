@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::{fs, io};
 
 use notify::event::{CreateKind, ModifyKind, RemoveKind};
 use notify::{Config, Event, EventKind, EventKindMask, RecommendedWatcher, RecursiveMode, Watcher as _};
+use parking_lot::Mutex;
 
 use super::{ChangedDirs, Ignored, Watcher, has_own_time, is_missing};
 use crate::{EntryKind, RealVfs, Vfs};
@@ -170,7 +171,7 @@ impl Queue {
         let event = match event.map_err(to_io) {
             Ok(event) => event,
             Err(e) if is_missing(&e) => return,
-            Err(e) => return self.lock().error = Some(e),
+            Err(e) => return self.waiting.lock().error = Some(e),
         };
         let is_mount =
             matches!(event.kind, EventKind::Create(CreateKind::Other) | EventKind::Remove(RemoveKind::Other));
@@ -182,7 +183,7 @@ impl Queue {
                 Ok(path) if path.as_os_str().is_empty() && is_gone => is_lost = true,
                 Ok(path) if self.is_ignored(path) => {}
                 Ok(path) => {
-                    let paths = &mut self.lock().paths;
+                    let paths = &mut self.waiting.lock().paths;
                     match paths.len() < MAX_PATHS {
                         true => *paths.entry(path.to_owned()).or_default() |= is_renamed,
                         false => is_lost = true,
@@ -191,17 +192,13 @@ impl Queue {
                 Err(_) => is_lost = true,
             }
         }
-        self.lock().is_lost |= is_lost;
+        self.waiting.lock().is_lost |= is_lost;
     }
 
     /// Returns whether a path is ignored as a file and as a directory. A merged event can concern both.
     fn is_ignored(&self, path: &Path) -> bool {
         let mut dirs = path.ancestors().filter(|dir| !dir.as_os_str().is_empty());
         dirs.any(|dir| (self.ignored)(dir, true) && (dir != path || (self.ignored)(path, false)))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

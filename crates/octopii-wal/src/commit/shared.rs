@@ -17,7 +17,7 @@ use crate::state::waiter::Waiter;
 use crate::state::{Epoch, Lsn, Operation, Queued, Segment, State};
 use crate::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::sync::thread::{self, Thread};
-use crate::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
+use crate::sync::{Mutex, MutexGuard, TryLockError, lock};
 
 /// Approximate size limit of a frame in bytes. A frame contains whole batches.
 pub(crate) const FRAME_TARGET: usize = 8 << 20;
@@ -49,11 +49,6 @@ pub(crate) struct Commit {
     entry_waiters: Vec<Waiter>,
     /// Last operation in a synced frame.
     synced: Lsn,
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic while holding a lock is a bug elsewhere. Waiting callers should not panic too.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Shared {

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use crate::commit::shared::{Shared, lock};
+use crate::commit::shared::Shared;
 use crate::error::Error;
 use crate::log::ticket::Ticket;
 use crate::options::Durability;
 use crate::state::backpressure::SpaceRequest;
 use crate::state::{Epoch, Lsn, State};
 use crate::sync::atomic::Ordering;
+use crate::sync::lock;
 use crate::sync::thread::{self, JoinHandle};
 use crate::sync::{Mutex, MutexGuard};
 

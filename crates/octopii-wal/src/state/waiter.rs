@@ -5,7 +5,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use crate::sync::thread::Thread;
-use crate::sync::{Condvar, Mutex, PoisonError};
+use crate::sync::{Condvar, Mutex, lock};
 
 /// A thread or task to wake.
 #[derive(Debug)]
@@ -37,23 +37,17 @@ impl WaitSignal {
     pub(crate) fn fire(&self) {
         // The waiting thread checks for entries under this mutex. Taking it ensures that the thread either
         // sees the entries or receives the notification.
-        drop(self.mutex.lock().unwrap_or_else(PoisonError::into_inner));
+        drop(lock(&self.mutex));
         self.fired.notify_all();
     }
 
     /// Blocks while `is_waiting` returns true, for at most `limit`.
     pub(crate) fn wait_while(&self, limit: Option<Duration>, mut is_waiting: impl FnMut() -> bool) {
-        let guard = self.mutex.lock().unwrap_or_else(PoisonError::into_inner);
+        let guard = lock(&self.mutex);
         let is_waiting = |_: &mut ()| is_waiting();
         match limit {
-            None => {
-                let waited = self.fired.wait_while(guard, is_waiting);
-                drop(waited.unwrap_or_else(PoisonError::into_inner));
-            }
-            Some(limit) => {
-                let waited = self.fired.wait_timeout_while(guard, limit, is_waiting);
-                drop(waited.unwrap_or_else(PoisonError::into_inner));
-            }
+            None => drop(self.fired.wait_while(guard, is_waiting)),
+            Some(limit) => drop(self.fired.wait_timeout_while(guard, limit, is_waiting)),
         }
     }
 }

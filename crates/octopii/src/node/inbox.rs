@@ -2,10 +2,11 @@
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use octopii_transfer::{InboxPolicy, ReceivedChunk};
 use octopii_transport::NodeId;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Purpose of chunks and directories for a node's inbox. [`Peer::send_chunk_verified`](crate::Peer) and
@@ -30,7 +31,7 @@ impl Inbox {
     }
 
     fn push(&self, chunk: ReceivedChunk) {
-        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut received = self.received.lock();
         // Some applications never read this queue, so it has a limit. The files stay in the inbox.
         if received.len() >= self.limit {
             received.pop_front();
@@ -54,7 +55,7 @@ impl Inbox {
     }
 
     fn pop(&self, node: NodeId) -> Option<ReceivedChunk> {
-        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut received = self.received.lock();
         let at = received.iter().position(|chunk| chunk.offer.peer.node_id == node)?;
         received.remove(at)
     }

@@ -1,11 +1,12 @@
 //! Runs a replicated type under consensus, in the version that the members have agreed on.
 
 use std::io::{self, Read, Write};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
 
 use bytes::Bytes;
 use octopii_raft::{Rejected, SnapshotSource, StateMachine, TypedMachine};
 use octopii_transport::NodeId;
+use parking_lot::Mutex;
 
 use super::definition::Replicated;
 use super::schema::{self, Schema};
@@ -17,6 +18,7 @@ pub(super) struct Machine<T> {
     supported: Vec<u8>,
     newest_types: Vec<u8>,
     has_hidden_commands: bool,
+    /// The lock of the standard library, because its poison tells readers that a command has panicked.
     pub(super) state: RwLock<Box<dyn State<T>>>,
     /// Changes only under the lock of `state`. Proposals read it without that lock.
     agreed: Mutex<Arc<Agreed>>,
@@ -88,7 +90,7 @@ impl<T: Replicated> Machine<T> {
     }
 
     pub(super) fn agreed(&self) -> Arc<Agreed> {
-        Arc::clone(&self.agreed.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.agreed.lock())
     }
 
     /// Returns whether the cluster uses all of this program's newest types.
@@ -124,7 +126,7 @@ impl<T: Replicated> Machine<T> {
     }
 
     fn agree(&self, agreed: Arc<Agreed>) {
-        *self.agreed.lock().unwrap_or_else(PoisonError::into_inner) = agreed;
+        *self.agreed.lock() = agreed;
     }
 }
 

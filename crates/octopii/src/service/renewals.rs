@@ -1,11 +1,12 @@
 //! The RPC method that renews leases, and the batches for it.
 
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use octopii_raft::Consensus;
 use octopii_rpc::{Code, Context, Router, Status};
 use octopii_transport::Executor;
+use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -55,7 +56,7 @@ impl Renewals {
     {
         let (reply, result) = oneshot::channel();
         {
-            let mut batch = self.batch.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut batch = self.batch.lock();
             let left_over = match &*batch {
                 Some(batch) => batch.try_send((lease, reply)).err().map(TrySendError::into_inner),
                 None => Some((lease, reply)),
@@ -103,7 +104,7 @@ mod tests {
         let renew = |lease| {
             let sizes = Arc::clone(&sizes);
             renewals.renew(&executor, lease, move |leases| async move {
-                sizes.lock().unwrap().push(leases.len());
+                sizes.lock().push(leases.len());
                 Ok(leases.iter().map(|lease| lease % 3 == 0).collect())
             })
         };
@@ -111,8 +112,8 @@ mod tests {
             assert_eq!(result.unwrap(), lease % 3 == 0);
         }
         assert!(renew(3).await.unwrap());
-        sizes.lock().unwrap().sort_unstable();
-        assert_eq!(*sizes.lock().unwrap(), [1, 904, 4096]);
+        sizes.lock().sort_unstable();
+        assert_eq!(*sizes.lock(), [1, 904, 4096]);
 
         let (first, second) = (Instant::now(), Duration::from_secs(1));
         let due = [0, 999, 1000, 2500].map(|ms| renewals.align(first + Duration::from_millis(ms), second));

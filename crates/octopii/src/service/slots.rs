@@ -1,11 +1,12 @@
 //! Limits the long requests that a node serves at once: fetches, lists and backups.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_rpc::{Code, Status};
 use octopii_transport::{Monitor, NodeId};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
@@ -41,7 +42,7 @@ impl Slots {
     /// Waits for a slot. Cancel-safe.
     pub(crate) async fn acquire(&self, caller: NodeId) -> Result<Slot, Status> {
         let own = {
-            let mut callers = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut callers = self.callers.lock();
             callers.retain(|_, slots| Arc::strong_count(slots) > 1);
             Arc::clone(callers.entry(caller).or_insert_with(|| Arc::new(Semaphore::new(SLOTS_PER_CALLER))))
         };

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use octopii_transfer::{
     Destination, Digest, EntryFn, EntryOutcome, Existing, FailureCode, Location, Offer, Pipe, ReceivePolicy,
@@ -14,6 +14,7 @@ use octopii_transfer::{
 };
 use octopii_transport::{NodeId, PeerIdentity};
 use octopii_vfs::{FileKind, Vfs};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::message::PURPOSE;
@@ -78,11 +79,7 @@ struct Totals {
     removed: u64,
 }
 
-impl History {
-    fn lock(&self) -> MutexGuard<'_, Totals> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+impl History {}
 
 #[derive(Debug, Clone, Default)]
 pub(crate) enum ArrivalState {
@@ -111,7 +108,7 @@ pub(crate) struct Expectation {
 
 impl Drop for Expectation {
     fn drop(&mut self) {
-        self.arrivals.lock().remove(&self.id);
+        self.arrivals.expected.lock().remove(&self.id);
     }
 }
 
@@ -134,7 +131,7 @@ impl Arrivals {
     ) -> Expectation {
         let (id, state) = (TransferId::random(), watch::Sender::default());
         let expectation = Expectation { id, state: state.subscribe(), arrivals: self.clone() };
-        self.lock().insert(id, Expected { from, to: Arc::new(to), history, digest, state });
+        self.expected.lock().insert(id, Expected { from, to: Arc::new(to), history, digest, state });
         expectation
     }
 
@@ -154,7 +151,7 @@ impl Arrivals {
     }
 
     fn find(&self, id: TransferId, peer: &PeerIdentity) -> Option<Expected> {
-        self.lock().get(&id).filter(|expected| expected.from == peer.node_id).cloned()
+        self.expected.lock().get(&id).filter(|expected| expected.from == peer.node_id).cloned()
     }
 
     /// Starts an attempt. After a successful one, the permission is used up.
@@ -170,10 +167,6 @@ impl Arrivals {
         if let Some(expected) = self.find(id, peer) {
             expected.advance(state);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<TransferId, Expected>> {
-        self.expected.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_directory(&self, path: &Path) -> bool {
@@ -290,7 +283,7 @@ impl TreePolicy for Arrivals {
         let mut terms = expected.as_ref().map(|expected| expected.to.terms.clone()).unwrap_or_default();
         terms.max_delete = match expected {
             Some(expected) => {
-                terms.max_delete.map(|most| most.saturating_sub(expected.history.lock().removed))
+                terms.max_delete.map(|most| most.saturating_sub(expected.history.0.lock().removed))
             }
             // The fetch was cancelled.
             None => Some(0),
@@ -306,7 +299,7 @@ impl TreePolicy for Arrivals {
 
     fn entry(&self, offer: &TreeOffer, path: &Path, outcome: &EntryOutcome) {
         let Some(Expected { to, history, .. }) = self.find(offer.id, &offer.peer) else { return };
-        match (outcome, history.lock()) {
+        match (outcome, history.0.lock()) {
             (EntryOutcome::Stored { bytes }, mut totals) => {
                 totals.stored += 1;
                 totals.stored_bytes += bytes;
@@ -322,7 +315,7 @@ impl TreePolicy for Arrivals {
     fn received(&self, received: ReceivedTree) {
         let ReceivedTree { offer, mut path, mut report } = received;
         let Some(expected) = self.find(offer.id, &offer.peer) else { return };
-        let (totals, (dir, name)) = (*expected.history.lock(), expected.to.split(|_| false));
+        let (totals, (dir, name)) = (*expected.history.0.lock(), expected.to.split(|_| false));
         if offer.dry_run && !self.is_directory(&dir) {
             (path, report.name) = (dir.join(&name), name.into());
         }
@@ -336,7 +329,7 @@ impl TreePolicy for Arrivals {
 
     fn failed(&self, offer: &TreeOffer, error: &TransferError) {
         if let Some(expected) = self.find(offer.id, &offer.peer) {
-            expected.history.lock().interruptions += 1;
+            expected.history.0.lock().interruptions += 1;
             expected.advance(ArrivalState::Failed(error.clone()));
         }
     }

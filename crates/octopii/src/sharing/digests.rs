@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use octopii_transfer::{Digest, SharedDir};
 use octopii_vfs::{Attributes, EntryKind, Timestamp, Vfs};
+use parking_lot::Mutex;
 
 use super::shares::Share;
 
@@ -61,7 +62,7 @@ impl Digests {
                 return Some((dir.clone(), path));
             }
         }
-        self.lock().search += 1;
+        self.known.lock().search += 1;
         let mut left = MAX_SEARCHED;
         for (share, dir) in opened {
             if let Some(path) = self.search(&share.path, &dir, wanted, &mut left, is_needed) {
@@ -73,7 +74,7 @@ impl Digests {
 
     /// Returns a file with a known digest, if it has not changed.
     fn find_known(&self, share: &Share, dir: &SharedDir, wanted: Digest) -> Option<PathBuf> {
-        let known = self.lock();
+        let known = self.known.lock();
         let mut equal = known.files.iter().filter(|(_, file)| file.digest == wanted);
         equal.find_map(|(path, file)| {
             let path = path.strip_prefix(&share.path).ok()?;
@@ -122,7 +123,7 @@ impl Digests {
         is_needed: &dyn Fn() -> bool,
     ) -> Option<Digest> {
         let full = root.join(path);
-        let known = self.lock().files.get(&full).copied();
+        let known = self.known.lock().files.get(&full).copied();
         let digest = match known.filter(|file| file.version == version(found)) {
             Some(file) => file.digest,
             None => dir.digest(path, found.len, is_needed).ok()?,
@@ -133,16 +134,12 @@ impl Digests {
 
     /// Records the digest of a file.
     fn note(&self, full: PathBuf, found: &Attributes, digest: Digest) {
-        let mut known = self.lock();
+        let mut known = self.known.lock();
         let search = known.search;
         if known.files.len() >= MAX_KNOWN {
             // A search never meets as many files, so this makes room.
             known.files.retain(|_, file| file.search == search);
         }
         known.files.insert(full, KnownFile { version: version(found), digest, search });
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,10 +1,10 @@
 //! Kills the leader during a stream of puts and restarts it from its log.
 
 use std::sync::Arc;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use octopii::{NodeId, OctopiiNode};
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -162,12 +162,7 @@ impl PutStream {
                 let started = Instant::now();
                 // After an error the key may or may not exist.
                 if put(&writer, &key, &value).await.is_ok() {
-                    acknowledged.lock().expect("no panic while held").push(Put {
-                        started,
-                        ended: Instant::now(),
-                        key,
-                        value,
-                    });
+                    acknowledged.lock().push(Put { started, ended: Instant::now(), key, value });
                 }
                 n += 1;
             }
@@ -179,7 +174,7 @@ impl PutStream {
     async fn acknowledged_after(&self, at: Instant) -> Result<Instant, Failure> {
         let first = |done: &[Put]| done.iter().find(|put| put.started > at).map(|put| put.ended);
         loop {
-            if let Some(when) = first(&self.done.lock().expect("no panic while held")) {
+            if let Some(when) = first(&self.done.lock()) {
                 return Ok(when);
             }
             if at.elapsed() > FAILOVER_LIMIT {
@@ -192,7 +187,7 @@ impl PutStream {
     async fn end(self) -> Result<Acknowledged, Failure> {
         self.stop.send_replace(true);
         self.task.await.map_err(Failure::failed)?;
-        let done = std::mem::take(&mut *self.done.lock().expect("no panic while held"));
+        let done = std::mem::take(&mut *self.done.lock());
         Ok(done.into_iter().map(|put| (put.key, put.value)).collect())
     }
 }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use octopii::NodeId;
 use octopii::transfer::{
     AckLevel, Destination, EntryOutcome, Offer, Pipe, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
     TransferError, TransferId, TreeDestination, TreeOffer, TreePolicy, decode_name, display_path,
 };
+use parking_lot::Mutex;
 
 use crate::output::{Output, bytes};
 use crate::progress::{Bar, Bars};
@@ -36,7 +37,7 @@ impl ReceiveBars {
 
     /// Returns the number of transfers in progress.
     pub(super) fn count(&self) -> usize {
-        self.lock().len()
+        self.active.lock().len()
     }
 
     /// Prints something above the bars.
@@ -56,17 +57,13 @@ impl ReceiveBars {
             bar.start_at(position);
             Incoming { bar, files: 0, bytes: 0 }
         };
-        update(self.lock().entry(key).or_insert_with(start));
+        update(self.active.lock().entry(key).or_insert_with(start));
     }
 
     fn remove(&self, key: Key) {
-        if let Some(incoming) = self.lock().remove(&key) {
+        if let Some(incoming) = self.active.lock().remove(&key) {
             incoming.bar.clear();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Incoming>> {
-        self.active.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,12 +6,12 @@
 //! The read index of openraft is not safe. It can take a late answer to an entry for the answer to a newer request.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use octopii_transport::NodeId;
+use parking_lot::Mutex;
 
 use crate::consensus::request::leader_operations::Attempt;
 use crate::core::catch_core_panic;
@@ -79,7 +79,7 @@ impl ReadIndex {
         if is_majority(membership, &confirmed) {
             return Ok(());
         }
-        let majority = || self.majority.lock().unwrap_or_else(PoisonError::into_inner);
+        let majority = || self.majority.lock();
         let ask = async |id| {
             if !majority().contains(&id) {
                 tokio::time::sleep(ASK_ALL_AFTER).await;

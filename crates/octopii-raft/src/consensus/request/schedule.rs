@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use octopii_transport::NodeId;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::apply::state::SharedMachine;
@@ -36,7 +37,7 @@ impl Timers {
     /// Returns a new schedule. The commands of the previous one must be applied, or belong to an earlier term.
     pub(crate) fn begin(&self) -> Schedule {
         let schedule = Schedule::default();
-        *lock(&self.latest) = schedule.clone();
+        *self.latest.lock() = schedule.clone();
         schedule
     }
 
@@ -49,7 +50,7 @@ impl Timers {
         revisions: Vec<u64>,
     ) -> Attempt<Vec<bool>> {
         // A schedule that begins after this line counts from a later time.
-        let schedule = lock(&self.latest).clone();
+        let schedule = self.latest.lock().clone();
         let index = match self.read_index.find(from, vote).await {
             Attempt::Done(index) => index,
             failed => return failed.map(|_| Vec::new()),
@@ -92,7 +93,7 @@ pub(crate) struct Progress {
 impl Schedule {
     /// Adds the new timers, and removes the expired ones.
     pub(crate) fn advance(&self, state: &StateView) -> io::Result<Progress> {
-        let Running { timers, ends, unseen, live } = &mut *lock(&self.0);
+        let Running { timers, ends, unseen, live } = &mut *self.0.lock();
         let now = Instant::now();
         for timer in state.timers(*unseen) {
             let timer = timer?;
@@ -122,13 +123,13 @@ impl Schedule {
 
     /// Frees the memory of the timers. They count as expired.
     pub(crate) fn clear(&self) {
-        let mut running = lock(&self.0);
+        let mut running = self.0.lock();
         (running.timers, running.ends) = Default::default();
     }
 
     /// Returns whether the timer now lasts for its whole delay.
     fn restart(&self, revision: u64) -> bool {
-        let Running { timers, ends, unseen, .. } = &mut *lock(&self.0);
+        let Running { timers, ends, unseen, .. } = &mut *self.0.lock();
         let Some((end, timer)) = timers.get_mut(&revision) else {
             // A new timer has not started yet.
             return revision >= *unseen;
@@ -138,8 +139,4 @@ impl Schedule {
         ends.insert((*end, revision));
         true
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_transport::{Connection, Incoming};
@@ -178,7 +178,7 @@ async fn open_root(
     loop {
         let (service, to) = (Arc::clone(trees), to.clone());
         let opening = trees.receiver.executor.blocking(move || {
-            let _held = service.opening.lock().unwrap_or_else(PoisonError::into_inner);
+            let _held = service.opening.lock();
             Root::open(&service.receiver, &to, &claim)
         });
         match opening.await {

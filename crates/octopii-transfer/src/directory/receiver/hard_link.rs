@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, EntryKind, OpenMode};
+use parking_lot::Mutex;
 
 use crate::directory::path::stays_inside;
 use crate::directory::report::failed;
@@ -46,21 +47,21 @@ impl EntrySet {
 
 impl Originals {
     pub(crate) fn set_wanted(&self, entry: u64) {
-        self.lock().wanted.insert(entry);
+        self.0.lock().wanted.insert(entry);
     }
 
     pub(crate) fn set_failed(&self, entry: u64) {
-        self.lock().failed.insert(entry);
+        self.0.lock().failed.insert(entry);
     }
 
     /// Returns whether this transfer replaces the entry.
     pub(crate) fn is_wanted(&self, entry: u64) -> bool {
-        self.lock().wanted.contains(entry)
+        self.0.lock().wanted.contains(entry)
     }
 
     /// Fails if the entry has failed. Its path can then have an older version.
     pub(crate) fn check(&self, entry: u64) -> Result<(), EntryError> {
-        match self.lock().failed.contains(entry) {
+        match self.0.lock().failed.contains(entry) {
             true => Err(EntryError::new(FailureReason::Link, "a hard link to an entry that has failed")),
             false => Ok(()),
         }
@@ -69,12 +70,8 @@ impl Originals {
     /// Records that an existing file stays. Returns false if it stays for an earlier entry, which is another file at
     /// the source.
     pub(crate) fn keep(&self, id: (u64, u64)) -> bool {
-        let kept = &mut self.lock().kept;
+        let kept = &mut self.0.lock().kept;
         if kept.len() < MAX_KEPT { kept.insert(id) } else { !kept.contains(&id) }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use octopii_transport::NodeId;
 use octopii_vfs::{DirHandle, FileHandle, OpenMode};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc};
 
 use super::place::staging::{Staging, packs_name};
@@ -54,14 +55,10 @@ struct KnownPacks {
 }
 
 impl ReceivedPacks {
-    fn lock(&self) -> MutexGuard<'_, KnownPacks> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers an accepted chunk. Returns false if earlier chunks must be unpacked first, or if the number
     /// is already known.
     fn expect(&self, number: u64) -> bool {
-        let mut known = self.lock();
+        let mut known = self.0.lock();
         let is_known = known.arrived.contains_key(&number) || known.expected.contains(&number);
         if known.arrived.len() >= PACKS_AT_ONCE || is_known {
             return false;
@@ -74,7 +71,7 @@ impl ReceivedPacks {
     }
 
     fn arrived(&self, number: u64, len: u64) {
-        let mut known = self.lock();
+        let mut known = self.0.lock();
         if let Some(at) = known.expected.iter().position(|expected| *expected == number) {
             known.expected.remove(at);
             known.arrived.insert(number, len);
@@ -83,11 +80,11 @@ impl ReceivedPacks {
 
     /// Returns the size of an arrived chunk.
     pub(crate) fn get(&self, number: u64) -> Option<u64> {
-        self.lock().arrived.get(&number).copied()
+        self.0.lock().arrived.get(&number).copied()
     }
 
     pub(crate) fn forget(&self, number: u64) {
-        self.lock().arrived.remove(&number);
+        self.0.lock().arrived.remove(&number);
     }
 }
 
@@ -121,10 +118,6 @@ impl Registered {
 }
 
 impl Sessions {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Arc<Session>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers a session. Returns `None` if this sender already has a session with this id.
     pub(crate) fn register(
         self: &Arc<Self>,
@@ -133,7 +126,7 @@ impl Sessions {
         session: Session,
     ) -> Option<Registered> {
         let key = (peer, id);
-        let mut sessions = self.lock();
+        let mut sessions = self.0.lock();
         if sessions.contains_key(&key) {
             return None;
         }
@@ -144,7 +137,7 @@ impl Sessions {
 
     /// Signals an earlier transfer with the same sender and id to end. Returns whether there is one.
     pub(crate) fn supersede(&self, peer: NodeId, id: TransferId) -> bool {
-        let sessions = self.lock();
+        let sessions = self.0.lock();
         let found = sessions.get(&(peer, id));
         if let Some(session) = found {
             session.superseded.notify_one();
@@ -161,14 +154,14 @@ impl Sessions {
     /// Returns the session for an offer, and the entry or the number of the chunk.
     fn find(&self, offer: &Offer) -> Option<(Arc<Session>, u64)> {
         let (id, entry) = parse_chunk_meta(&offer.meta)?;
-        let session = self.lock().get(&(offer.peer.node_id, id)).cloned()?;
+        let session = self.0.lock().get(&(offer.peer.node_id, id)).cloned()?;
         Some((session, entry))
     }
 }
 
 impl Drop for Registered {
     fn drop(&mut self) {
-        self.sessions.lock().remove(&self.key);
+        self.sessions.0.lock().remove(&self.key);
     }
 }
 

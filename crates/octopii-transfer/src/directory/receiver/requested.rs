@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use octopii_vfs::Timestamp;
+use parking_lot::Mutex;
 
 use crate::Digest;
 use crate::receiver::write::archived::Archived;
@@ -54,26 +55,22 @@ pub(crate) struct RequestedFiles {
 }
 
 impl RequestedFiles {
-    fn files(&self) -> MutexGuard<'_, BTreeMap<u64, RequestedFile>> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn get(&self, entry: u64) -> Option<RequestedFile> {
-        self.files().get(&entry).cloned()
+        self.files.lock().get(&entry).cloned()
     }
 
     pub(crate) fn take(&self, entry: u64) -> Option<RequestedFile> {
-        let wanted = self.files().remove(&entry)?;
+        let wanted = self.files.lock().remove(&entry)?;
         self.requested_bytes.fetch_sub(wanted.size, Ordering::Relaxed);
         Some(wanted)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.files().is_empty()
+        self.files.lock().is_empty()
     }
 
     pub(crate) fn add(&self, entry: u64, wanted: RequestedFile) {
         self.requested_bytes.fetch_add(wanted.size, Ordering::Relaxed);
-        self.files().insert(entry, wanted);
+        self.files.lock().insert(entry, wanted);
     }
 }

@@ -7,11 +7,12 @@ mod removing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transport::{RecvStream, SendStream};
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout};
@@ -128,7 +129,7 @@ pub(in crate::directory) async fn receive(
             let _ = timeout(idle, finished(&mut receiving.committing)).await;
             let failed = Arc::clone(&work);
             let ending = shared.executor.blocking(move || {
-                let mut work = lock(&failed);
+                let mut work = failed.lock();
                 tracing::debug!(id = %work.offer.id, "receiving a directory failed: {error}");
                 let Some(policy) = work.policy.clone() else { return };
                 if !dry_run {
@@ -193,7 +194,7 @@ impl TreeReceiver<'_> {
                 return Ok(manifest);
             }
             let (full, has_work, nothing_awaited) = {
-                let work = lock(&self.work);
+                let work = self.work.lock();
                 let full = work.staged.len() >= COMMIT_FILES || work.staged_bytes >= COMMIT_BYTES;
                 let earliest = self.open.first().copied().unwrap_or(u64::MAX);
                 let closable = work.closing.front().is_some_and(|first| first.entry() < earliest);
@@ -222,7 +223,7 @@ impl TreeReceiver<'_> {
 
     async fn handle_message(&mut self, Message { tag, body }: Message) -> Result<(), TransferError> {
         match tag {
-            Tag::Exclude if lock(&self.work).checker.next() == 0 => {
+            Tag::Exclude if self.work.lock().checker.next() == 0 => {
                 self.exclude = protocol::decode_exclude(&body)?;
                 Ok(())
             }
@@ -251,7 +252,7 @@ impl TreeReceiver<'_> {
             }
             Tag::End if self.ended.is_none() => {
                 let (entries, manifest, is_complete) = protocol::decode_end(&body)?;
-                let mut work = lock(&self.work);
+                let mut work = self.work.lock();
                 if !work.checker.is_complete() || entries != work.checker.next() {
                     return Err(TransferError::Protocol("the manifest ended early"));
                 }
@@ -277,7 +278,7 @@ impl TreeReceiver<'_> {
         // The digest covers the encoded entries, but not their division into pages.
         self.manifest.update(&body[2..]);
         let (next, cost) = {
-            let checker = &lock(&self.work).checker;
+            let checker = &self.work.lock().checker;
             (checker.next(), checker.rules.cost())
         };
         let oldest =
@@ -313,10 +314,10 @@ impl TreeReceiver<'_> {
     async fn start_commit(&mut self) -> Result<(), TransferError> {
         // A directory gets its attributes after all files before its end have an outcome. This commit renames
         // its own files first, so they do not count here.
-        let own: BTreeSet<u64> = lock(&self.work).staged.iter().map(|file| file.entry).collect();
+        let own: BTreeSet<u64> = self.work.lock().staged.iter().map(|file| file.entry).collect();
         let earliest = self.open.iter().find(|entry| !own.contains(entry)).copied().unwrap_or(u64::MAX);
         self.make_room(&own, earliest).await?;
-        let mut work = lock(&self.work);
+        let mut work = self.work.lock();
         let staged = std::mem::take(&mut work.staged);
         work.staged_bytes = 0;
         let mut closing = Vec::new();
@@ -351,7 +352,7 @@ impl TreeReceiver<'_> {
             return Ok(());
         }
         let settled = self.with_disk(move |work| work.settle(settled)).await;
-        self.tracked.advance(lock(&self.work).ledger.tally.stored_bytes, 0);
+        self.tracked.advance(self.work.lock().ledger.tally.stored_bytes, 0);
         for entry in &settled {
             self.open.remove(&entry.entry);
             self.unclosed.remove(&entry.entry);
@@ -367,7 +368,7 @@ impl TreeReceiver<'_> {
     /// Adds the warnings to the report of the policy, and sends them to the sender.
     async fn tell_warnings(&self) -> Result<(), TransferError> {
         let messages: Vec<_> = {
-            let mut work = lock(&self.work);
+            let mut work = self.work.lock();
             work.ledger.warnings = work.root.warnings.take(&work.root.path);
             work.ledger.warnings.iter().filter(|_| self.knows_warnings).map(protocol::warning).collect()
         };
@@ -407,7 +408,7 @@ impl TreeReceiver<'_> {
     ) -> T {
         let work = Arc::clone(&self.work);
         let working = self.pulse.working();
-        let done = self.shared.executor.blocking(move || f(&mut lock(&work))).await;
+        let done = self.shared.executor.blocking(move || f(&mut work.lock())).await;
         drop(working);
         done
     }
@@ -428,8 +429,4 @@ async fn finished(
         Some(task) => task.await.unwrap_or(Err(TransferError::ShuttingDown)),
         None => Ok(Vec::new()),
     }
-}
-
-fn lock(work: &Mutex<ReceiverDisk>) -> MutexGuard<'_, ReceiverDisk> {
-    work.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -11,12 +11,13 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transport::{Connection, RecvStream, SendStream, StreamError, StreamKind};
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
@@ -114,14 +115,14 @@ impl TreeSender {
 
     /// Returns whether the receiver has stored or removed anything in this attempt.
     pub(in crate::directory) fn has_advanced(&self) -> bool {
-        let tally = self.lock().ledger.tally;
+        let tally = self.state.lock().ledger.tally;
         let done = tally.stored > 0 || tally.removed > 0 || self.verified.load(Ordering::Relaxed) > 0;
         done && !self.options.dry_run
     }
 
     /// Returns the outcomes so far.
     pub(in crate::directory) fn take_ledger(&self) -> OutcomeLog {
-        std::mem::take(&mut self.lock().ledger)
+        std::mem::take(&mut self.state.lock().ledger)
     }
 
     /// Sends the directory and waits until all entries have an outcome. Returns the name of the directory at
@@ -132,7 +133,7 @@ impl TreeSender {
         let stream = connection.open(StreamKind::Tree).await?;
         let idle = self.options.send.idle_timeout;
         let under_way = || {
-            let TreeProgress { found_bytes, settled_bytes, .. } = self.lock().progress;
+            let TreeProgress { found_bytes, settled_bytes, .. } = self.state.lock().progress;
             found_bytes.saturating_sub(settled_bytes)
         };
         let _ending = self.pulse.end_on_drop();
@@ -181,8 +182,8 @@ impl TreeSender {
             answer = self.offer((&mut send, &mut recv), &open).await?;
         }
         let format = open.format();
-        self.lock().is_extended = open.is_extended;
-        self.lock().accepts_growth = open.origin.is_some();
+        self.state.lock().is_extended = open.is_extended;
+        self.state.lock().accepts_growth = open.origin.is_some();
         let Message { tag, body } = answer;
         let Ready { decompresses, name } = match tag {
             Tag::Ready => protocol::decode_ready(&body)?,
@@ -254,7 +255,7 @@ impl TreeSender {
             }
         };
         drop(out);
-        if self.options.delete && !open.is_extended && self.lock().ledger.tally.failed > 0 {
+        if self.options.delete && !open.is_extended && self.state.lock().ledger.tally.failed > 0 {
             let why = "nothing was removed, because the version of the receiver needs a transfer without omitted or \
                        failed entries: update it";
             self.settle_unlisted(vec![(PathBuf::new(), EntryError::new(FailureReason::Limit, why))]);
@@ -304,7 +305,7 @@ impl TreeSender {
             loop {
                 let changed = self.changed.notified();
                 {
-                    let state = self.lock();
+                    let state = self.state.lock();
                     let oldest = state.unsettled.first_key_value().map_or(state.next, |(oldest, _)| *oldest);
                     if state.next + PAGE_ENTRIES as u64 - oldest <= WINDOW && state.cost <= ATTRIBUTE_WINDOW {
                         break;
@@ -325,7 +326,7 @@ impl TreeSender {
             if steps.is_empty() {
                 let manifest = Digest(manifest.finalize().into());
                 let (entries, is_complete) = {
-                    let mut state = self.lock();
+                    let mut state = self.state.lock();
                     state.ledger.warnings.extend(walk.warnings.take("".as_ref()));
                     state.manifest = Some(manifest);
                     state.progress.complete = true;
@@ -337,7 +338,7 @@ impl TreeSender {
             }
             manifest.update(&body);
             let page = protocol::page(steps.len(), &body, format);
-            self.lock().add(steps);
+            self.state.lock().add(steps);
             enqueue(&out, page).await?;
         }
     }
@@ -345,7 +346,7 @@ impl TreeSender {
     /// Reports failures that have no entry in the manifest.
     fn settle_unlisted(&self, unlisted: Vec<(PathBuf, EntryError)>) {
         for (path, why) in unlisted {
-            self.lock().ledger.settle_unlisted(&path, &why);
+            self.state.lock().ledger.settle_unlisted(&path, &why);
             if let Some(on_entry) = &self.options.on_entry {
                 on_entry(&path, &EntryOutcome::Failed(why));
             }
@@ -364,25 +365,25 @@ impl TreeSender {
             let settled = match tag {
                 Tag::Verdicts => {
                     let (first, verdicts) = protocol::decode_verdicts(&body)?;
-                    self.lock().verdicts(first, verdicts)?
+                    self.state.lock().verdicts(first, verdicts)?
                 }
                 Tag::Results => {
                     let outcomes = protocol::decode_results(&body)?;
-                    self.lock().results(outcomes)?
+                    self.state.lock().results(outcomes)?
                 }
                 Tag::Removed if self.options.delete => {
                     let outcomes = protocol::decode_removed(&body)?;
-                    self.lock().removed(&outcomes)?;
+                    self.state.lock().removed(&outcomes)?;
                     outcomes
                 }
                 Tag::Warning if warnings < MAX_WARNINGS => {
                     warnings += 1;
-                    self.lock().ledger.warnings.push(protocol::decode_warning(&body)?);
+                    self.state.lock().ledger.warnings.push(protocol::decode_warning(&body)?);
                     continue;
                 }
                 Tag::Done => {
                     let (tally, manifest) = protocol::decode_done(&body)?;
-                    let state = self.lock();
+                    let state = self.state.lock();
                     if state.manifest != Some(manifest) || !state.unsettled.is_empty() {
                         return Err(TransferError::Protocol(
                             "the receiver ended before all entries had a result",
@@ -410,7 +411,7 @@ impl TreeSender {
 
     pub(in crate::directory) fn report_progress(&self) {
         let (now, stored) = {
-            let state = self.lock();
+            let state = self.state.lock();
             (state.progress, state.ledger.tally.stored_bytes)
         };
         self.tracked.advance(stored, 0);
@@ -433,10 +434,6 @@ impl TreeSender {
                 tree: Some(now),
             });
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, SenderState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

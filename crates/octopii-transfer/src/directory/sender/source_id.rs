@@ -86,7 +86,7 @@ fn installation(vfs: &dyn Vfs, dir: &Path) -> io::Result<Mark> {
         other => return other,
     }
     // The temporary file has the id of the process in its name, so only one thread can create it.
-    static CREATING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    static CREATING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
     let _held = CREATING.lock();
     create_dir_all_durable(vfs, dir)?;
     match create_file_durable(vfs, &path, &rand::random::<Mark>()) {

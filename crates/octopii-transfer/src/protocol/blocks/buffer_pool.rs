@@ -1,8 +1,9 @@
 //! Pool of block buffers. A new buffer for every block would cost new page faults each time.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 /// Alignment in memory of data that is written without the page cache.
 pub(crate) const ALIGNMENT: usize = 4096;
@@ -26,14 +27,10 @@ pub(crate) struct Buffer {
 impl Buffers {
     /// Returns a buffer of `len` bytes. Its content is arbitrary.
     pub(crate) fn take(self: &Arc<Self>, len: usize) -> Buffer {
-        let mut bytes = self.free().pop().unwrap_or_default();
+        let mut bytes = self.free.lock().pop().unwrap_or_default();
         // Writes zeroes only to new bytes.
         bytes.resize(len, 0);
         Buffer { bytes, home: Arc::clone(self) }
-    }
-
-    fn free(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -57,7 +54,7 @@ impl AsRef<[u8]> for Buffer {
 impl Drop for Buffer {
     fn drop(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
-        let mut free = self.home.free();
+        let mut free = self.home.free.lock();
         if free.len() < KEPT {
             free.push(bytes);
         }
@@ -83,6 +80,6 @@ mod tests {
         // The pool returns the latest free buffer first.
         assert_eq!(buffers.take(5).as_ref().as_ptr(), at);
         drop((0..2 * KEPT).map(|_| buffers.take(1)).collect::<Vec<_>>());
-        assert_eq!(buffers.free().len(), KEPT);
+        assert_eq!(buffers.free.lock().len(), KEPT);
     }
 }

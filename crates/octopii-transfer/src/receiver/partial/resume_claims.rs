@@ -4,9 +4,10 @@
 //! key, it takes over the partial file as soon as the earlier transfer has released it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -33,7 +34,7 @@ impl ResumeClaims {
         timeout(limit, async {
             loop {
                 let held = {
-                    let mut held = self.held();
+                    let mut held = self.held.lock();
                     match held.get(&key) {
                         Some(holder) => holder.clone(),
                         None => {
@@ -52,10 +53,6 @@ impl ResumeClaims {
         .await
         .ok()
     }
-
-    fn held(&self) -> MutexGuard<'_, BTreeMap<ResumeKey, watch::Sender<bool>>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl ResumeClaim {
@@ -70,7 +67,7 @@ impl ResumeClaim {
 
 impl Drop for ResumeClaim {
     fn drop(&mut self) {
-        self.claims.held().remove(&self.key);
+        self.claims.held.lock().remove(&self.key);
     }
 }
 

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::protocol::name::MAX_NAME;
 
@@ -48,7 +49,7 @@ impl LatestNumbers {
 
     /// Like [`taken_numbers`], but tests only two names if the series still ends with the latest number.
     pub(crate) fn taken(&self, series: &Path, mut is_taken: impl FnMut(u64) -> bool) -> Vec<u64> {
-        let latest = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(series).copied();
+        let latest = self.0.lock().get(series).copied();
         match latest {
             Some(n) if is_taken(n) && !is_taken(n + 1) => vec![n],
             _ => taken_numbers(is_taken),
@@ -56,7 +57,7 @@ impl LatestNumbers {
     }
 
     pub(crate) fn set(&self, series: PathBuf, n: u64) {
-        let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.0.lock();
         if n > 0 && latest.insert(series, n).is_none() && latest.len() > Self::MAX {
             latest.clear();
         }

@@ -1,7 +1,7 @@
 //! Fetches content from another receiver.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_transport::{ConnectError, Connection, NodeId, StreamError, StreamKind};
@@ -71,7 +71,7 @@ impl RelayFetch {
 /// for it.
 async fn connect(shared: &Shared, node: NodeId, addr: SocketAddr) -> Result<Connection, ConnectError> {
     let silent = || {
-        let mut silent = shared.silent_relays.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut silent = shared.silent_relays.lock();
         silent.retain(|_, since| since.elapsed() < SILENT_FOR);
         silent
     };

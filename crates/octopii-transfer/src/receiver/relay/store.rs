@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use octopii_vfs::FileHandle;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use crate::protocol::relay::{Encodings, RelayKey};
@@ -95,7 +96,7 @@ impl RelayStore {
         (block_size, compresses): (u32, bool),
         verified: u64,
     ) -> Option<RelayOffer> {
-        let mut all = self.lock();
+        let mut all = self.held.lock();
         let Entry::Vacant(place) = all.entry(key) else { return None };
         let state = watch::Sender::new(State { verified, end: Completion::Open });
         let held = Arc::new(RelayedChunk { file, block_size, compresses, encoded: Mutex::default(), state });
@@ -104,11 +105,7 @@ impl RelayStore {
     }
 
     pub(crate) fn find(&self, key: RelayKey) -> Option<Arc<RelayedChunk>> {
-        self.lock().get(&key).cloned()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<RelayKey, Arc<RelayedChunk>>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock().get(&key).cloned()
     }
 }
 
@@ -119,7 +116,7 @@ impl RelayedChunk {
 
     /// Returns the message with which the block at `offset` has arrived, if a reader of `encodings` can decode it.
     pub(crate) fn encoded(&self, offset: u64, encodings: Encodings) -> Option<Bytes> {
-        let encoded = self.encoded.lock().unwrap_or_else(PoisonError::into_inner);
+        let encoded = self.encoded.lock();
         let (needs, message) = encoded.messages.get(&offset)?;
         encodings.include(*needs).then(|| message.clone())
     }
@@ -128,7 +125,7 @@ impl RelayedChunk {
 impl RelayOffer {
     /// Keeps the messages of verified blocks.
     pub(crate) fn keep(&self, blocks: &[IncomingBlock]) {
-        let mut encoded = self.held.encoded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut encoded = self.held.encoded.lock();
         for block in blocks {
             if let Some((needs, message)) = &block.message {
                 encoded.insert(block.offset, *needs, message.clone());
@@ -149,7 +146,7 @@ impl RelayOffer {
 
 impl Drop for RelayOffer {
     fn drop(&mut self) {
-        self.relay_store.lock().remove(&self.key);
+        self.relay_store.held.lock().remove(&self.key);
         self.held.state.send_if_modified(|state| {
             let open = state.end == Completion::Open;
             if open {

@@ -6,10 +6,10 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use octopii_transport::NodeId;
 use octopii_vfs::{FileHandle, OpenMode, Vfs};
+use parking_lot::Mutex;
 
 use crate::digest::checksum;
 use crate::protocol::{AckLevel, Acknowledgement};
@@ -67,7 +67,7 @@ impl FinishedFile {
     /// Adds a record. If the ring is full, replaces the oldest one. Blocks the thread.
     pub(crate) fn record(&self, outcome: &FinishedTransfer) -> io::Result<()> {
         let number = {
-            let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut next = self.next.lock();
             let number = *next;
             *next = number.saturating_add(1);
             number

@@ -2,9 +2,10 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use octopii_transport::NodeId;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::protocol::{Acknowledgement, TransferStatus};
@@ -60,7 +61,7 @@ impl Registry {
     /// failed can be used again.
     pub(crate) fn register(self: &Arc<Self>, peer: NodeId, id: TransferId) -> Option<Registration> {
         let key = (peer, id);
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         if entries.active.contains_key(&key) || matches!(entries.ended.get(&key), Some(Ok(_))) {
             return None;
         }
@@ -75,7 +76,7 @@ impl Registry {
     }
 
     pub(crate) fn status(&self, peer: NodeId, id: TransferId) -> TransferStatus {
-        let entries = self.lock();
+        let entries = self.entries.lock();
         if let Some(verified) = entries.active.get(&(peer, id)) {
             return TransferStatus::Receiving { verified: *verified.borrow() };
         }
@@ -86,12 +87,8 @@ impl Registry {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().expect("nothing panics while it is held")
-    }
-
     fn end(&self, key: Key, outcome: Result<Acknowledgement, Refusal>) {
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         entries.active.remove(&key);
         if entries.ended.insert(key, outcome).is_none() {
             entries.count += 1;
@@ -126,7 +123,7 @@ impl Registration {
     /// Removes the transfer without a record of its end.
     pub(crate) fn forget(mut self) {
         self.ended = true;
-        self.registry.lock().active.remove(&self.key);
+        self.registry.entries.lock().active.remove(&self.key);
     }
 
     pub(crate) fn end(mut self, outcome: Result<Acknowledgement, Refusal>) {
@@ -192,7 +189,7 @@ mod tests {
         registry.register(3, TransferId(100)).unwrap().forget();
         assert_eq!(registry.status(3, TransferId(100)), TransferStatus::Unknown);
         assert!(matches!(registry.status(3, TransferId(98)), TransferStatus::Failed(_)));
-        let entries = registry.lock();
+        let entries = registry.entries.lock();
         assert_eq!((entries.ended.len(), entries.active.len()), (4, 0));
         assert_eq!(entries.order.values().map(VecDeque::len).sum::<usize>(), 4);
     }

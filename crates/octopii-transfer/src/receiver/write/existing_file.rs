@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use octopii_transport::Executor;
 use octopii_vfs::{FileHandle, FileKind, FileVersion, OpenMode, Timestamp, Vfs, VfsFile};
+use parking_lot::Mutex;
 
 use crate::digest::PrefixHasher;
 use crate::protocol::Extension;
@@ -55,12 +56,12 @@ const MAX_FAILED: usize = 1024;
 
 impl FailedSyncs {
     fn contains(&self, file: &FileVersion) -> bool {
-        let failed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let failed = self.0.lock();
         failed.len() >= MAX_FAILED || failed.contains(&(file.device, file.inode))
     }
 
     fn insert(&self, file: &FileVersion) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert((file.device, file.inode));
+        self.0.lock().insert((file.device, file.inode));
     }
 }
 

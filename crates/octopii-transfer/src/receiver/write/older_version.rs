@@ -3,12 +3,13 @@
 use std::io;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use octopii_transport::Executor;
 use octopii_vfs::{FileHandle, FileKind, OpenMode, Vfs};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use crate::protocol::blocks::buffer_pool::Buffers;
@@ -93,20 +94,21 @@ impl OlderVersion {
     pub(crate) fn keep_damaged(&self, offset: u64, parts: &[Bytes]) {
         if self.is_signed {
             let content = parts.concat();
-            *self.damaged() = Some(Damaged { offset, pages: Some(page_hashes(&content)), content });
+            *self.damaged.lock() = Some(Damaged { offset, pages: Some(page_hashes(&content)), content });
         }
     }
 
     /// Encodes the request for the wrong pages of a kept block. Returns `None` for a second request, which must
     /// be for the whole block.
     pub(crate) fn request_pages(&self, span: Span) -> Option<Vec<u8>> {
-        let pages = self.damaged().as_mut().filter(|damaged| damaged.offset == span.offset)?.pages.take()?;
+        let pages =
+            self.damaged.lock().as_mut().filter(|damaged| damaged.offset == span.offset)?.pages.take()?;
         Some(protocol::pages(span, &pages))
     }
 
     /// Applies a patch to the kept block. The result is not verified.
     pub(crate) fn patch(&self, offset: u64, body: Bytes) -> Result<Bytes, TransferError> {
-        let damaged = self.damaged().take().filter(|damaged| damaged.offset == offset);
+        let damaged = self.damaged.lock().take().filter(|damaged| damaged.offset == offset);
         let Damaged { content, .. } = damaged.ok_or(TransferError::Protocol("a patch was not requested"))?;
         let patch = Difference::decode(0, body, content.len() as u64)?;
         let mut block = vec![0; patch.len()];
@@ -116,10 +118,6 @@ impl OlderVersion {
         };
         patch.compose(&mut block, read).ok_or(TransferError::Protocol("a patch lacks content"))?;
         Ok(block.into())
-    }
-
-    fn damaged(&self) -> MutexGuard<'_, Option<Damaged>> {
-        self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads a range, and calls `found` for each piece that it completes. Blocks the thread.

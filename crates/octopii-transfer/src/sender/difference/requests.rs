@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::TransferError;
@@ -45,7 +45,7 @@ impl Requests {
             && let Ok(permit) = self.messages.reserve().await
         {
             // The lock keeps both queues in the same order.
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if !state.is_stopped {
                 state.unanswered.push_back((request.max_pieces(), Some(waiting)));
                 permit.send(request.encode());
@@ -55,7 +55,7 @@ impl Requests {
     }
 
     pub(super) fn answer(&self, body: &[u8]) -> Result<(), TransferError> {
-        let next = self.state().unanswered.pop_front();
+        let next = self.state.lock().unanswered.pop_front();
         let (most, waiting) =
             next.ok_or(TransferError::Protocol("the receiver sent unrequested signatures"))?;
         let pieces = decode_signatures(body, most, self.older_len)?;
@@ -66,17 +66,13 @@ impl Requests {
 
     /// Fails all answers, also those of later requests.
     pub(super) fn stop(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_stopped = true;
         state.unanswered.iter_mut().for_each(|(_, waiting)| *waiting = None);
     }
 
     pub(super) fn is_stopped(&self) -> bool {
-        self.state().is_stopped
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().is_stopped
     }
 }
 

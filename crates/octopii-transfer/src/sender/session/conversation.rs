@@ -289,7 +289,7 @@ impl SendSession {
                 }
                 Next::Message(message) => send.write_all(&message).await?,
                 Next::Done(whole) => {
-                    self.lock().whole = Some(whole);
+                    self.attempt.lock().whole = Some(whole);
                     send.write_all(&protocol::done(whole.0, whole.1)).await?;
                 }
             }

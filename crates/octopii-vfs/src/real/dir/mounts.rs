@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use crate::real::system::MountId;
@@ -18,26 +19,22 @@ pub(super) struct Mounts(Mutex<BTreeMap<MountId, Option<Arc<OwnedFd>>>>);
 
 impl Mounts {
     pub(super) fn contains(&self, id: MountId) -> bool {
-        self.lock().contains_key(&id)
+        self.0.lock().contains_key(&id)
     }
 
     /// Adds a mount. `open` opens a directory in it.
     pub(super) fn add(&self, id: MountId, open: impl FnOnce() -> io::Result<OwnedFd>) -> io::Result<()> {
-        let is_subvolume = id.1 != 0 && self.lock().keys().any(|known| known.1 == id.1);
+        let is_subvolume = id.1 != 0 && self.0.lock().keys().any(|known| known.1 == id.1);
         if !is_subvolume && self.handles().len() == MAX_MOUNTS {
             return Err(Errno::MFILE.into());
         }
         let fd = if is_subvolume { None } else { Some(Arc::new(open()?)) };
-        self.lock().insert(id, fd);
+        self.0.lock().insert(id, fd);
         Ok(())
     }
 
     /// Returns an open directory for each mount.
     pub(super) fn handles(&self) -> Vec<Arc<OwnedFd>> {
-        self.lock().values().flatten().cloned().collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<MountId, Option<Arc<OwnedFd>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().values().flatten().cloned().collect()
     }
 }

@@ -5,13 +5,14 @@ mod service;
 mod tokens;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use octopii_transport::{
     Admission, Applicant, CertificateHash, ClusterAuthority, Identity, IdentityError, IssuedCertificate,
     JoinRefusal, JoinToken, NodeId, PeerIdentity, PeerRole, Revocation, RevocationSubject, TokenVerifier,
 };
+use parking_lot::Mutex;
 
 use record::Issued;
 pub use record::IssuedBy;
@@ -61,13 +62,13 @@ impl Issuer {
     /// Updates the authority that joining nodes see. Must be called after a change of this node's own
     /// certificate.
     pub(crate) fn set_own_authority(&self, identity: &Identity) {
-        *self.own_authority.lock().expect("no panic while held") = identity.authority_hash();
+        *self.own_authority.lock() = identity.authority_hash();
     }
 
     /// Returns whether joining nodes see the authority that issues their certificates. Otherwise every join
     /// fails, because a token pins one authority.
     fn is_consistent(&self) -> bool {
-        *self.own_authority.lock().expect("no panic while held") == self.authority.hash()
+        *self.own_authority.lock() == self.authority.hash()
     }
 
     /// Creates a join token. `is_taken_elsewhere` returns whether an id belongs, or belonged, to a node that
@@ -97,7 +98,7 @@ impl Issuer {
             now + lifetime,
             addresses,
         )?;
-        let mut store = self.store.lock().expect("no panic while held");
+        let mut store = self.store.lock();
         let is_taken = |id| self.taken_ids.contains(&id) || is_taken_elsewhere(id);
         let node_id = match request.node_id {
             Some(id) if is_taken(id) || store.is_assigned(id) => return Err(TokenStoreError::IdTaken(id)),
@@ -110,11 +111,11 @@ impl Issuer {
     }
 
     fn list(&self, now: SystemTime) -> Vec<TokenSummary> {
-        self.store.lock().expect("no panic while held").list(now)
+        self.store.lock().list(now)
     }
 
     fn revoke_token(&self, id: &str) -> Result<bool, TokenStoreError> {
-        self.store.lock().expect("no panic while held").revoke(id)
+        self.store.lock().revoke(id)
     }
 
     /// Issues a certificate for a new key of a node. Node id and role stay the same. `from` is the address of
@@ -129,7 +130,7 @@ impl Issuer {
     ) -> Result<IssuedCertificate, RenewError> {
         let certified = self.authority.renew(peer, &request.public_key, &request.proof)?;
         let at = seconds(now);
-        let mut record = self.issued.lock().expect("no panic while held");
+        let mut record = self.issued.lock();
         if record.is_rate_limited(peer.node_id, at) {
             return Err(RenewError::TooOften(peer.node_id));
         }
@@ -144,7 +145,7 @@ impl Issuer {
         let (peer, certificate) = (identity.peer(), identity.hash());
         let (node_id, role, by) = (peer.node_id, peer.role, IssuedBy::Own);
         let own = Issued { at: seconds(now), node_id, role, by, from: None, certificate };
-        self.issued.lock().expect("no panic while held").add(own)
+        self.issued.lock().add(own)
     }
 
     /// Returns the recorded certificates of one node, or of all nodes. `is_revoked` determines which of them
@@ -154,7 +155,7 @@ impl Issuer {
         node_id: Option<NodeId>,
         is_revoked: impl Fn(NodeId, &CertificateHash) -> bool,
     ) -> IssuedList {
-        let record = self.issued.lock().expect("no panic while held");
+        let record = self.issued.lock();
         let of = record.all().iter().filter(|issued| node_id.is_none_or(|id| id == issued.node_id));
         let entries = of.map(|issued| IssuedSummary {
             at: issued.at,
@@ -197,13 +198,13 @@ impl Issuer {
             })
         };
         let (node_id, role, certified) = {
-            let mut store = self.store.lock().expect("no panic while held");
+            let mut store = self.store.lock();
             store.redeem(token, public_key, now, certify)?
         };
         let (at, by, certificate) = (seconds(now), IssuedBy::Token, certified.hash());
         let issued = Issued { at, node_id, role, by, from: Some(remote), certificate };
         // After this error, the same key can repeat the request and gets the same certificate.
-        self.issued.lock().expect("no panic while held").add(issued).map_err(|e| {
+        self.issued.lock().add(issued).map_err(|e| {
             tracing::error!("cannot record the certificate for node {node_id}, so it is not issued: {e}");
             JoinRefusal::Failed
         })?;

@@ -1,11 +1,12 @@
 //! Admission of the holder of a ticket.
 
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 use octopii_transport::{
     Admission, Applicant, ClusterAuthority, IdentityError, IssuedCertificate, JoinRefusal, NodeId, NodeKey,
     PeerRole, TokenVerifier,
 };
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Temporary authority of a pairing. Issues certificates to the issuer and to the holder of its ticket, and
@@ -58,7 +59,7 @@ impl Admission for TicketAuthority {
         if self.ticket.get() != Some(&applicant.token) {
             return Err(JoinRefusal::Unknown);
         }
-        let mut holder = self.holder.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut holder = self.holder.lock();
         if *holder != Some(applicant.public_key) {
             if holder.is_some() && !self.reusable {
                 return Err(JoinRefusal::Used);

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, OpenMode, Timestamp};
+use parking_lot::Mutex;
 use unicode_normalization::UnicodeNormalization;
 
 use super::leftovers::TEMPORARY_SUFFIX;
@@ -86,7 +87,7 @@ impl Probe {
     }
 
     fn properties(&self, path: &Path) -> Option<Properties> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let mount = self.staging.mount_of(path);
         if let Some(found) = known.get(&mount) {
             return *found;

@@ -11,9 +11,10 @@ use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, staging_name};
+use parking_lot::Mutex;
 
 use super::leftovers::{
     TEMPORARY_SUFFIX, if_present, remove_complete_files, remove_hidden_dir, search, with_write_access,
@@ -77,12 +78,12 @@ impl Staging {
 
     /// Enters the mount of an existing directory. Returns whether it begins another file system.
     pub(crate) fn enter(&self, dir: &Path) -> io::Result<bool> {
-        Ok(self.base.enter_mount(dir)? && self.lock().mounts.insert(dir.to_owned()))
+        Ok(self.base.enter_mount(dir)? && self.state.lock().mounts.insert(dir.to_owned()))
     }
 
     /// Returns the directory that begins the file system of `path`, if that is not the one of the base.
     pub(crate) fn mount_of(&self, path: &Path) -> Option<PathBuf> {
-        let state = self.lock();
+        let state = self.state.lock();
         if state.mounts.is_empty() {
             return None;
         }
@@ -91,7 +92,7 @@ impl Staging {
 
     /// Returns whether the directory spans several file systems.
     pub(crate) fn has_inner_mounts(&self) -> bool {
-        self.lock().mounts.last().is_some_and(|dir| *dir != self.root)
+        self.state.lock().mounts.last().is_some_and(|dir| *dir != self.root)
     }
 
     /// Creates the staging directory of the root. If the root is not writable, its subdirectories can still be.
@@ -104,7 +105,7 @@ impl Staging {
     /// Returns a new hidden name for the small file or link at `path`.
     pub(crate) fn beside(&self, path: &Path) -> PathBuf {
         let count = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.count += 1;
             state.count
         };
@@ -157,7 +158,7 @@ impl Staging {
     }
 
     fn create(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.has_ended {
             return Err(io::ErrorKind::Interrupted.into());
         }
@@ -172,7 +173,7 @@ impl Staging {
 
     /// Removes the staging directory in `dir`, after all its entries have an outcome.
     pub(crate) fn release(&self, dir: &Path) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // After an error, `finish` tries again and reports it.
         if dir != self.root
             && state.dirs.contains(dir)
@@ -237,13 +238,9 @@ impl Staging {
 
     /// Refuses further staging directories, and returns the directories that have one.
     fn end(&self) -> BTreeSet<PathBuf> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.has_ended = true;
         std::mem::take(&mut state.dirs)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

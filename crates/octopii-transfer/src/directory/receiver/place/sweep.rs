@@ -2,9 +2,9 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use octopii_vfs::{Vfs, VfsDir, staging_name};
+use parking_lot::Mutex;
 
 use super::leftovers::{if_present, remove_complete_files, search, with_write_access};
 use super::record::BESIDE;
@@ -38,7 +38,7 @@ pub(crate) fn sweep(
     for root in names.filter(|name| base.attributes(&Path::new(name).join(&own)).is_ok()) {
         let root = Path::new(&root);
         let swept = search(base, root, |parent, found| {
-            let _held = opening.lock().unwrap_or_else(PoisonError::into_inner);
+            let _held = opening.lock();
             let _lock = base.lock_dir(root)?;
             if !found.files.is_empty() {
                 let remove = || found.files.iter().try_for_each(|file| if_present(base.remove_file(file)));
@@ -54,7 +54,7 @@ pub(crate) fn sweep(
     // Version 0.1.0 has its files beside the directories.
     for name in base.list(Path::new(BESIDE)).unwrap_or_default() {
         let hidden = Path::new(BESIDE).join(name);
-        let _held = opening.lock().unwrap_or_else(PoisonError::into_inner);
+        let _held = opening.lock();
         let lock = hidden.join("lock");
         if base.attributes(&lock).is_ok() {
             let swept = vfs.lock(&dir.join(lock)).and_then(|_lock| {

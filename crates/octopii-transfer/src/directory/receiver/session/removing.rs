@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::{TreeReceiver, lock};
+use super::TreeReceiver;
 use crate::directory::messages::enqueue;
 use crate::directory::protocol::{self, Format};
 use crate::directory::receiver::commit::Deferred;
@@ -33,7 +33,7 @@ impl TreeReceiver<'_> {
             Deferred::Close(_) => false,
         };
         let links: Vec<_> =
-            lock(&self.work).closing.iter().filter(|work| has_original(work)).map(Deferred::entry).collect();
+            self.work.lock().closing.iter().filter(|work| has_original(work)).map(Deferred::entry).collect();
         let dirs = staged.iter().chain(&links).filter_map(|entry| self.in_the_way.remove(entry)).collect();
         self.remove_replaced(dirs).await
     }
@@ -54,7 +54,7 @@ impl TreeReceiver<'_> {
             return Ok(());
         }
         if self.max_delete.is_some() {
-            let mut known = lock(&self.work).checker.extras.clone();
+            let mut known = self.work.lock().checker.extras.clone();
             dirs.iter().try_for_each(|dir| known.add(&dir.path))?;
             match self.prepare(known).await {
                 Err(TransferError::Unacceptable(refusal)) if refusal.code == FailureCode::TooLarge => {
@@ -73,7 +73,7 @@ impl TreeReceiver<'_> {
     pub(super) async fn remove_unlisted(&mut self) -> Result<(), TransferError> {
         self.over_limit.take().map_or(Ok(()), Err)?;
         let (extras, has_failures) = {
-            let mut work = lock(&self.work);
+            let mut work = self.work.lock();
             (std::mem::take(&mut work.checker.extras), work.ledger.tally.failed > 0)
         };
         // Senders of version 0.1.0 promise their users that a failed entry prevents all removals.
@@ -86,7 +86,7 @@ impl TreeReceiver<'_> {
     /// Fails if the removal would exceed the limit. Changes nothing.
     async fn prepare(&self, paths: UnlistedPaths) -> Result<Removal, TransferError> {
         let removal = {
-            let work = lock(&self.work);
+            let work = self.work.lock();
             let own = Some(work.checker.exclude.protected()?).filter(|own| !own.as_text().is_empty());
             Removal::new(&work.root, paths, own.unwrap_or_else(|| self.exclude.clone()))
         };
@@ -96,7 +96,7 @@ impl TreeReceiver<'_> {
 
     async fn remove(&self, paths: UnlistedPaths) -> Result<(), TransferError> {
         let mut removal = self.prepare(paths).await?;
-        let base_path = lock(&self.work).root.base_path.clone();
+        let base_path = self.work.lock().root.base_path.clone();
         loop {
             let step = move |work: &mut ReceiverDisk| (work.remove(&mut removal, REMOVED_AT_ONCE), removal);
             let outcomes;

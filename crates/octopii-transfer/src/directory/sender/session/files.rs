@@ -113,7 +113,7 @@ impl<'a> FileSender<'a> {
                 true => Jobs::NotNow,
                 false => {
                     let portion = if has_group { TOGETHER } else { portion };
-                    sending.lock().take_jobs(portion, has_room, has_group || is_limited)
+                    sending.state.lock().take_jobs(portion, has_room, has_group || is_limited)
                 }
             };
             // Each peer has its own length of a file that grows.
@@ -150,7 +150,7 @@ impl<'a> FileSender<'a> {
     /// Requests files from the group, and reports below which entry all files were requested.
     async fn request(&mut self, files: Vec<FileRequest>) {
         let Some(group) = &mut self.group else { return };
-        let below = self.sending.lock().taken();
+        let below = self.sending.state.lock().taken();
         if files.is_empty() && below == group.requested_below {
             return;
         }
@@ -179,7 +179,7 @@ impl<'a> FileSender<'a> {
         let (pack, compressor, files) = sending.shared.executor.blocking(packing).await;
         self.compressor = compressor.or(self.compressor.take());
         self.pace.take(pack.bytes as usize).await;
-        sending.lock().ledger.sent_bytes += pack.bytes;
+        sending.state.lock().ledger.sent_bytes += pack.bytes;
         drop(working);
         enqueue(&self.out, pack.message).await?;
         for at in pack.changed {
@@ -191,13 +191,13 @@ impl<'a> FileSender<'a> {
     /// Announces the new length of a file that differs from the manifest. Gives it up after any other change.
     async fn announce_growth(&self, file: FileRequest) -> Result<(), TransferError> {
         let (source, entry) = (Arc::clone(&self.sending.source), file.entry);
-        let accepts_growth = self.sending.lock().accepts_growth;
+        let accepts_growth = self.sending.state.lock().accepts_growth;
         let looking = move || accepts_growth.then(|| source.grown(&file)).flatten();
         let Some(grown) = self.sending.shared.executor.blocking(looking).await else {
             return self.give_up(entry, &changed()).await;
         };
         let message = protocol::grown(entry, grown.size);
-        self.sending.lock().announce(grown);
+        self.sending.state.lock().announce(grown);
         self.sending.pulse.work();
         enqueue(&self.out, message).await
     }
@@ -228,7 +228,7 @@ impl<'a> FileSender<'a> {
         }
         match delivery {
             Delivery::Packs(UnpackMessages { messages, sent_bytes, queued_guard, .. }) => {
-                self.sending.lock().ledger.sent_bytes += sent_bytes;
+                self.sending.state.lock().ledger.sent_bytes += sent_bytes;
                 for message in messages {
                     enqueue(&self.out, message).await?;
                 }
@@ -236,7 +236,7 @@ impl<'a> FileSender<'a> {
             }
             Delivery::Large(sent) => self.large_sent(sent),
             Delivery::Direct { files, sent_bytes } => {
-                self.sending.lock().ledger.sent_bytes += sent_bytes;
+                self.sending.state.lock().ledger.sent_bytes += sent_bytes;
                 self.send_directly(files, portion).await?;
             }
         }
@@ -295,7 +295,7 @@ impl<'a> FileSender<'a> {
     /// Counts a large file. The receiver reports its outcome itself.
     fn large_sent(&self, SentFile { resumed, sent_bytes }: SentFile) {
         self.sending.pulse.work();
-        let mut state = self.sending.lock();
+        let mut state = self.sending.state.lock();
         state.ledger.resumed_bytes += resumed;
         state.ledger.sent_bytes += sent_bytes;
     }
