@@ -4,6 +4,7 @@ mod advertise;
 mod builder;
 pub(crate) mod inbox;
 pub(crate) mod peer;
+mod start;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -43,6 +44,9 @@ pub struct OctopiiNode {
     pub(crate) parts: Arc<Parts>,
 }
 
+/// Outcome of the attempt to join the cluster. `None` while it lasts.
+type Joined = watch::Receiver<Option<Result<(), BootstrapError>>>;
+
 // Fields are dropped in this order: each one before the fields that it uses, and the lock of the directory
 // last.
 pub(crate) struct Parts {
@@ -52,7 +56,7 @@ pub(crate) struct Parts {
     pub(crate) vfs: Arc<dyn octopii_vfs::Vfs>,
     pub(crate) measuring_disk: Arc<tokio::sync::Mutex<()>>,
     joining: AbortHandle,
-    joined: watch::Receiver<Option<Result<(), BootstrapError>>>,
+    joined: Joined,
     pub(crate) server: Server,
     pub(crate) shares: Arc<ShareServer>,
     /// For the watches of this node's own handles.

@@ -1,0 +1,391 @@
+//! The start of a node: first the disk, then the endpoint, then the layers above it.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use octopii_raft::watch::{Feed, Publisher};
+use octopii_raft::{AnyStateMachine, BootstrapError, Consensus, ConsensusOptions, adopt_backup};
+use octopii_rpc::{Client as RpcClient, Messenger, Server, StreamKind};
+use octopii_transfer::{Transfer, TreeInbox};
+use octopii_transport::{
+    Address, Admission, BindError, ClusterAuthority, Endpoint, EndpointOptions, Executor, NodeId, PeerRole,
+    Tunnels,
+};
+use octopii_vfs::Vfs;
+use octopii_wal::{Committer, Options as WalOptions, WriteAheadLog};
+use tokio::sync::{oneshot, watch};
+use tokio::task::AbortHandle;
+
+use super::advertise::Advertiser;
+use super::builder::{NetworkInterfaces, NodeBuilder};
+use super::inbox::{INBOX, Inbox};
+use super::{CLOSE_TIMEOUT, Joined, OctopiiNode, Parts, close, is_reachable_at, unreachable_member_address};
+use crate::certificates::issuing::{self, IssuedRecord, Issuer, TokenStore};
+use crate::certificates::joining::join_into;
+use crate::certificates::revocation::{self, RevocationFile};
+use crate::certificates::rotation::{IdentityLocation, Rotation};
+use crate::data_dir::DataDir;
+use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
+use crate::sharing::{self, Arrivals, Shares};
+use crate::{Config, IdentitySource, OctopiiRuntime, Settings, http_tokens, service};
+
+/// Reason why a layer can take its kind of streams.
+const FRESH: &str = "the endpoint is new";
+
+impl NodeBuilder {
+    /// Starts the node on `runtime`. Returns when the port is bound and the state on disk is recovered. The
+    /// cluster may still be forming; see [`OctopiiNode::joined`].
+    ///
+    /// The first start of a node that is the only initial member takes 2.5 s longer, unless the node uses the local
+    /// authority. If it has lost the data of a cluster, the other members call it meanwhile, and it forms no second one.
+    pub async fn start(self, runtime: &OctopiiRuntime) -> Result<OctopiiNode, StartError> {
+        let executor = runtime.executor().clone();
+        let runtime = runtime.clone();
+        // The future of a whole start is large, so it is boxed.
+        executor.run(Box::pin(start(self, runtime))).await.unwrap_or(Err(StartError::ShuttingDown))
+    }
+}
+
+async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiNode, StartError> {
+    let (executor, members_given) = (runtime.executor(), !builder.config.members.is_empty());
+    let (disk, shares) = prepare(executor, &mut builder).await?;
+    let NodeBuilder { settings, mut router, state_machine, policies, vfs, network, .. } = builder;
+    let endpoint = bind(executor, &disk, network.tunnels).await?;
+    let (transfer, inbox) = start_transfers(&endpoint, &vfs, &disk, builder.is_temporary);
+    policies.into_iter().for_each(|install| install(&transfer));
+    let arrivals = Arrivals::install(&transfer, &vfs);
+    let shares = sharing::register(&mut router, &endpoint, &transfer, &vfs, shares);
+    let messenger = Messenger::start(&endpoint, disk.config.messages.clone()).expect(FRESH);
+    let advertised = settings.advertise.as_ref();
+    let consensus = start_consensus(&endpoint, &transfer, &vfs, &disk, state_machine, advertised).await?;
+    let DiskState { config, mut data_dir, wal, issuer, .. } = disk;
+    let listens = endpoint.local_addr();
+    // An address at which no member reaches this node must not be used again at the next start.
+    if consensus.as_ref().is_none_or(|own| unreachable_member_address(own, listens, advertised).is_none()) {
+        let (vfs, config) = (Arc::clone(&vfs), config.clone());
+        let recording = move || {
+            data_dir.record_start(&*vfs, &config, listens.port());
+            data_dir
+        };
+        data_dir = executor.blocking(recording).await;
+    }
+    let rpc = RpcClient::with_options(&endpoint, StreamKind::Rpc, settings.client.clone());
+    let publisher = consensus.as_ref().map(|consensus| Publisher::new(consensus, settings.watches.max));
+    service::register(&mut router, &endpoint, publisher.as_ref());
+    http_tokens::register(&mut router, consensus.as_ref());
+    revocation::register(&mut router, &endpoint, issuer.as_ref());
+    issuing::register(&mut router, &endpoint, consensus.as_ref(), issuer.as_ref());
+    let location = (identity_location(&config, &data_dir), data_dir.lease());
+    let rotation = Rotation::new(endpoint.clone(), rpc.clone(), Arc::clone(&vfs), location, issuer);
+    rotation.register(&mut router);
+    router.with_reflection();
+    let server = Server::spawn(&endpoint, StreamKind::Rpc, router, config.rpc.clone()).expect(FRESH);
+    let waits = settings.no_form && consensus.as_ref().is_some_and(|own| own.status().members.is_empty());
+    let members = if waits { BTreeMap::new() } else { config.members.clone() };
+    let must_wait = members.len() == 1 && !uses_local_authority(&config);
+    let timeout = 2 * config.raft.request_timeout;
+    let advertiser = advertised.cloned().zip(consensus.clone()).map(|(addr, consensus)| {
+        let (endpoint, rpc) = (endpoint.clone(), rpc.clone());
+        Advertiser { addr, consensus, endpoint, rpc, timeout }
+    });
+    let (begin, joining, joined) =
+        spawn_join(executor, consensus.clone(), members, members_given, advertiser);
+    let parts = Parts {
+        config,
+        advertised: settings.advertise,
+        started: SystemTime::now(),
+        vfs,
+        measuring_disk: Arc::default(),
+        joining,
+        joined,
+        server,
+        shares,
+        feed: Feed::new(settings.watches.buffer),
+        publisher,
+        consensus,
+        messenger,
+        rpc,
+        transfer,
+        inbox,
+        arrivals,
+        renewals: service::renewals::Renewals::default(),
+        wal,
+        rotation,
+        endpoint,
+        _runtime: runtime,
+        data_dir,
+    };
+    // The wait is part of the start, so that it does not use up the time of the first requests.
+    if let Some(consensus) = parts.consensus.as_ref().filter(|_| must_wait) {
+        consensus.wait_for_earlier_cluster().await;
+    }
+    begin.send(()).map_err(|()| StartError::ShuttingDown)?;
+    Ok(OctopiiNode { parts: Arc::new(parts) })
+}
+
+/// Checks the options, redeems a join token, and opens the shared paths and the data directory.
+async fn prepare(executor: &Executor, builder: &mut NodeBuilder) -> Result<(DiskState, Shares), StartError> {
+    let (config, settings) = (builder.config.clone(), builder.settings.clone());
+    // These checks come first, so that an error costs neither the token nor the data directory.
+    if let Some(id) =
+        config.node_id.filter(|id| !config.members.is_empty() && !config.members.contains_key(id))
+    {
+        return Err(StartError::NotAMember(id));
+    }
+    if let Some(addr) = &settings.advertise
+        && (addr.port() == 0 || addr.ip().is_some_and(|addr| addr.ip().is_unspecified()))
+    {
+        return Err(StartError::NotAdvertisable(addr.clone()));
+    }
+    let options = settings.endpoint.apply(config.profile_options()).map_err(BindError::InvalidOption)?;
+    let NetworkInterfaces { socket, rng_seed, resolver, admission, .. } = builder.network.clone();
+    let options = EndpointOptions { socket, rng_seed, resolver, admission, ..options };
+    let (vfs, shared) = (Arc::clone(&builder.vfs), std::mem::take(&mut builder.shared));
+    let shares = executor.blocking(move || Shares::open(&vfs, shared)).await;
+    let shares = shares.map_err(|(path, reason)| StartError::Share { path, reason })?;
+    if let IdentitySource::Token(token) = &config.identity {
+        if config.consensus && token.role() != PeerRole::Member {
+            return Err(JoinClusterError::RoleNotPermitted { role: token.role() }.into());
+        }
+        join_into(executor, &builder.vfs, &config.data_dir, token).await?;
+    }
+    let (vfs, simulated) = (Arc::clone(&builder.vfs), executor.is_simulated());
+    Ok((executor.blocking(move || open_disk(&vfs, config, &settings, options, simulated)).await?, shares))
+}
+
+/// Binds the port. If the configuration leaves it open, prefers the port of the last start.
+async fn bind(executor: &Executor, disk: &DiskState, via: Option<Tunnels>) -> Result<Endpoint, StartError> {
+    let bind = |options| Endpoint::bind_with_tunnels(executor, &disk.data_dir.identity, options, via.clone());
+    let endpoint = match bind(disk.endpoint.clone()) {
+        Err(BindError::AddressInUse(_)) if disk.config.bind.port() == 0 => {
+            bind(EndpointOptions { bind: disk.config.bind, ..disk.endpoint.clone() })?
+        }
+        bound => bound?,
+    };
+    if let Some(issuer) = &disk.issuer {
+        endpoint.sign_again(issuer.authority(), revocation::now()).await?;
+    }
+    Ok(endpoint)
+}
+
+/// Starts the transfer service, with the policies of the inbox.
+fn start_transfers(
+    endpoint: &Endpoint,
+    vfs: &Arc<dyn Vfs>,
+    DiskState { config, data_dir, .. }: &DiskState,
+    is_temporary: bool,
+) -> (Transfer, Arc<Inbox>) {
+    let mut options = config.transfer.clone();
+    if !is_temporary {
+        options.state_dir.get_or_insert_with(|| data_dir.path.join("transfers"));
+    }
+    let transfer = Transfer::start(endpoint, Arc::clone(vfs), options).expect(FRESH);
+    let (inbox, dir) = (Arc::new(Inbox::new(config.chunk_queue)), data_dir.path.join("inbox"));
+    transfer.receive(INBOX, inbox.policy(dir.clone()).existing(config.existing));
+    transfer.receive_trees(INBOX, TreeInbox::new(dir).existing(config.existing));
+    (transfer, inbox)
+}
+
+/// Starts consensus if the node has a log. After an error, the port and the log are free for a corrected start.
+async fn start_consensus(
+    endpoint: &Endpoint,
+    transfer: &Transfer,
+    vfs: &Arc<dyn Vfs>,
+    disk: &DiskState,
+    state_machine: AnyStateMachine,
+    advertised: Option<&Address>,
+) -> Result<Option<Consensus>, StartError> {
+    let Some(wal) = &disk.wal else { return Ok(None) };
+    let options = ConsensusOptions {
+        endpoint: endpoint.clone(),
+        transfer: transfer.clone(),
+        wal: wal.clone(),
+        vfs: Arc::clone(vfs),
+        state_dir: disk.data_dir.path.join("state"),
+        config: disk.config.raft.clone(),
+        state_machine,
+    };
+    let (node, listens) = (endpoint.node_id(), endpoint.local_addr());
+    let elsewhere = disk.config.members.get(&node).filter(|at| !is_reachable_at(listens, at, advertised));
+    let error = match (Consensus::start(options).await, elsewhere) {
+        (Ok(consensus), Some(listed)) if consensus.status().members.is_empty() => {
+            consensus.shutdown().await;
+            StartError::ListensElsewhere { node, listens, listed: listed.clone() }
+        }
+        (Ok(consensus), _) => return Ok(Some(consensus)),
+        (Err(error), _) => error.into(),
+    };
+    endpoint.close(CLOSE_TIMEOUT).await;
+    close(endpoint.executor(), Some(wal)).await;
+    Err(error)
+}
+
+fn identity_location(config: &Config, data_dir: &DataDir) -> IdentityLocation {
+    match &config.identity {
+        IdentitySource::Identity(_) => IdentityLocation::Memory,
+        IdentitySource::File(path) => IdentityLocation::UserFile(path.clone()),
+        IdentitySource::External(files) => IdentityLocation::External(files.clone()),
+        IdentitySource::Auto | IdentitySource::LocalAuthority(_) | IdentitySource::Token(_) => {
+            IdentityLocation::DataDir(data_dir.path.join("identity.pem"))
+        }
+    }
+}
+
+/// Spawns the task that [joins](join) the cluster and advertises the node. It waits for the returned sender.
+fn spawn_join(
+    executor: &Executor,
+    consensus: Option<Consensus>,
+    members: BTreeMap<NodeId, Address>,
+    given: bool,
+    advertiser: Option<Advertiser>,
+) -> (oneshot::Sender<()>, AbortHandle, Joined) {
+    let ((outcome, joined), (begin, begun)) = (watch::channel(None), oneshot::channel());
+    let joining = executor.spawn(async move {
+        if begun.await.is_ok() {
+            let result = join(consensus, members, given).await;
+            let report = || drop(outcome.send_replace(Some(result.clone())));
+            if let Some(advertiser) = advertiser.filter(|_| result.is_ok()) {
+                advertiser.run(report).await;
+            }
+            report();
+        }
+    });
+    (begin, joining.abort_handle(), joined)
+}
+
+/// Returns whether the node belongs to the nodes of one user on one machine, which are for experiments and tests.
+fn uses_local_authority(config: &Config) -> bool {
+    matches!(config.identity, IdentitySource::Auto | IdentitySource::LocalAuthority(_))
+        && config.authority.is_none()
+        && config.bind.ip().is_loopback()
+}
+
+/// State of a node from its data directory.
+struct DiskState {
+    /// The configuration, completed with the settings of the last start.
+    config: Config,
+    data_dir: DataDir,
+    wal: Option<WriteAheadLog>,
+    issuer: Option<Arc<Issuer>>,
+    /// The options, completed with the stored port, secret and revocations.
+    endpoint: EndpointOptions,
+}
+
+fn open_disk(
+    vfs: &Arc<dyn Vfs>,
+    mut config: Config,
+    settings: &Settings,
+    endpoint: EndpointOptions,
+    simulated: bool,
+) -> Result<DiskState, StartError> {
+    let data_dir = DataDir::open(vfs, &mut config)?;
+    // These checks come before the first write, so that a corrected start finds the directory unchanged.
+    if !config.members.is_empty() && !config.members.contains_key(&data_dir.node_id()) {
+        return Err(StartError::NotAMember(data_dir.node_id()));
+    }
+    if config.consensus && data_dir.role() != PeerRole::Member {
+        return Err(StartError::RoleNotPermitted { id: data_dir.node_id(), role: data_dir.role() });
+    }
+    let has_token = matches!(config.identity, IdentitySource::Token(_));
+    if settings.no_form && config.consensus && !has_token && !data_dir.has_log() {
+        return Err(StartError::NoMemberData(config.data_dir));
+    }
+    if let (Some(addr), Some(listed)) = (&settings.advertise, config.members.get_mut(&data_dir.node_id())) {
+        *listed = addr.clone();
+    }
+    let mut data_dir = data_dir.assign_to_node(vfs)?;
+    let issuer = match config.authority.as_ref().zip(data_dir.authority.take()) {
+        Some((path, authority)) => Some(issuer(vfs, &config, settings, path, authority, &data_dir)?),
+        None => None,
+    };
+    let reset_secret = data_dir.reset_secret(&**vfs)?;
+    let (revocation_file, revocations) =
+        RevocationFile::open(vfs, data_dir.path.join("revocations"), data_dir.lease())?;
+    let endpoint = EndpointOptions {
+        bind: SocketAddr::new(config.bind.ip(), data_dir.port_for(config.bind)),
+        limits: config.limits.clone(),
+        reset_secret: Some(reset_secret),
+        revocations,
+        revocation_store: Some(Arc::new(revocation_file)),
+        admission: issuer.clone().map(|issuer| issuer as Arc<dyn Admission>).or(endpoint.admission),
+        ..endpoint
+    };
+    if !config.consensus {
+        return Ok(DiskState { config, data_dir, wal: None, issuer, endpoint });
+    }
+    // The log frees space by whole segments.
+    let is_small = vfs.free_space(&data_dir.path).map_err(|e| io_error(&data_dir.path, e))? < 1 << 30;
+    let options = WalOptions {
+        vfs: Arc::clone(vfs),
+        segment_size: if is_small { 4 << 20 } else { WalOptions::default().segment_size },
+        committer: if simulated { Committer::Caller } else { Committer::Thread },
+        ..WalOptions::default()
+    };
+    let wal = data_dir.open_log(settings.wal.apply(options))?;
+    let alone_at = config.members.values().next().filter(|_| config.members.len() == 1);
+    adopt_backup(&wal, &**vfs, &data_dir.path.join("state"), alone_at)?;
+    Ok(DiskState { config, data_dir, wal: Some(wal), issuer, endpoint })
+}
+
+fn issuer(
+    vfs: &Arc<dyn Vfs>,
+    config: &Config,
+    settings: &Settings,
+    path: &Path,
+    authority: ClusterAuthority,
+    data_dir: &DataDir,
+) -> Result<Arc<Issuer>, DataDirError> {
+    let identity = &data_dir.identity;
+    if authority.cluster() != identity.cluster() {
+        return Err(DataDirError::OtherAuthority { path: path.to_owned() });
+    }
+    let store = TokenStore::open(vfs, data_dir.path.join("tokens.toml"))?.with_lease(data_dir.lease());
+    let record_path = data_dir.path.join("issued");
+    let issued = IssuedRecord::open(vfs, record_path.clone())?.with_lease(data_dir.lease());
+    let mut taken_ids: Vec<_> = config.members.keys().copied().collect();
+    taken_ids.push(identity.node_id());
+    let addresses = match settings.advertise.as_ref().or(config.members.get(&identity.node_id())) {
+        Some(addr) => vec![addr.to_string()],
+        None if config.bind.ip().is_unspecified() || config.bind.port() == 0 => Vec::new(),
+        None => vec![config.bind.to_string()],
+    };
+    let issuer = Issuer::new(authority, identity.authority_hash(), store, issued, taken_ids, addresses);
+    issuer.record_own(identity, SystemTime::now()).map_err(|source| io_error(&record_path, source))?;
+    Ok(issuer)
+}
+
+/// Forms the cluster with the other initial members. Repeats the attempt until all of them run.
+///
+/// `given` is true if the configuration of this start contained the members. Members from an earlier start
+/// may belong to a cluster that formed without this node. In this case the node waits until the cluster adds
+/// it.
+async fn join(
+    consensus: Option<Consensus>,
+    members: BTreeMap<NodeId, Address>,
+    given: bool,
+) -> Result<(), BootstrapError> {
+    loop {
+        let Some(consensus) = &consensus else { break Ok(()) };
+        if members.is_empty() {
+            // The node runs alone, waits to be added, or has been added.
+            let node = consensus.node_id();
+            break if consensus.is_removed().await { Err(BootstrapError::Removed { node }) } else { Ok(()) };
+        }
+        match consensus.bootstrap(members.clone()).await {
+            Err(e @ (BootstrapError::Unreachable { .. } | BootstrapError::NotFormed { .. })) => {
+                tracing::warn!("the cluster has not formed yet: {e}");
+            }
+            // Consensus has logged the removal.
+            Err(e @ BootstrapError::Removed { .. }) => break Err(e),
+            Err(BootstrapError::NotInCluster { .. }) if !given => break Ok(()),
+            Err(e) => {
+                tracing::error!("this node cannot join the cluster: {e}");
+                break Err(e);
+            }
+            Ok(()) => break Ok(()),
+        }
+    }
+}
