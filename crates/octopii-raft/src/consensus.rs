@@ -112,11 +112,10 @@ impl Consensus {
     ///
     /// A node with an empty log waits until it joins a cluster. Call [`bootstrap`](Consensus::bootstrap) on
     /// every initial member, or [`add_learner`](Consensus::add_learner) on a member of an existing cluster.
-    pub async fn start(options: ConsensusOptions) -> Result<Self, StartError> {
+    pub fn start(options: ConsensusOptions) -> impl Future<Output = Result<Self, StartError>> {
         let executor = options.endpoint.executor().clone();
-        let started = executor.run(Box::pin(start::start(options))).await;
-        let inner = started.unwrap_or(Err(StartError::ShuttingDown))?;
-        Ok(Self { inner: Arc::new(inner) })
+        let started = executor.run(start::start(options));
+        async { Ok(Self { inner: Arc::new(started.await.unwrap_or(Err(StartError::ShuttingDown))?) }) }
     }
 
     /// Forms a new cluster of `members`. Every initial member must call this with the same map.
@@ -130,16 +129,21 @@ impl Consensus {
         &self,
         members: BTreeMap<NodeId, impl Into<Address>>,
     ) -> Result<(), BootstrapError> {
-        let members: BTreeMap<NodeId, Address> =
-            members.into_iter().map(|(id, addr)| (id, addr.into())).collect();
+        let formed = self.form(members.into_iter().map(|(id, addr)| (id, addr.into())).collect());
+        formed.await.unwrap_or_else(|| Err(BootstrapError::Stopped(SHUTTING_DOWN.to_owned())))
+    }
+
+    fn form(
+        &self,
+        members: BTreeMap<NodeId, Address>,
+    ) -> impl Future<Output = Option<Result<(), BootstrapError>>> {
         let inner = Arc::clone(&self.inner);
-        let formed = self.run(async move {
+        self.run(async move {
             if inner.removal.check().await {
                 return Err(BootstrapError::Removed { node: inner.node_id });
             }
             bootstrap(&inner.leader.operations, &inner.log, &members).await
-        });
-        formed.await.unwrap_or_else(|| Err(BootstrapError::Stopped(SHUTTING_DOWN.to_owned())))
+        })
     }
 
     /// Waits until the members of an earlier cluster would have called this node, if its log is blank: 2.5 s, or ten
@@ -422,14 +426,10 @@ impl Consensus {
     }
 
     async fn change(&self, change: Change) -> Result<(), ConsensusError> {
-        let inner = Arc::clone(&self.inner);
+        let node_id = self.inner.node_id;
         let removes_this_node =
-            matches!(change, Change::Remove { id } | Change::Replace { old: id, .. } if id == inner.node_id);
-        let changed = self.run(async move {
-            let deadline = Instant::now() + inner.config.request_timeout;
-            inner.leader.ask(&LeaderRequest::Change(change), deadline).await
-        });
-        match changed.await.unwrap_or_else(|| Err(ConsensusError::Stopped(SHUTTING_DOWN.to_owned()))) {
+            matches!(change, Change::Remove { id } | Change::Replace { old: id, .. } if id == node_id);
+        match self.ask_leader(LeaderRequest::Change(change)).await {
             Ok(_) => Ok(()),
             Err(_) if removes_this_node && self.inner.removal.is_removed() => Ok(()),
             Err(error) => Err(error),
@@ -438,23 +438,29 @@ impl Consensus {
 
     /// Asks the leader to start the delays of these timers again. Returns whether it did, for each one.
     pub(crate) async fn restart_timers(&self, revisions: Vec<u64>) -> Result<Vec<bool>, ConsensusError> {
-        let inner = Arc::clone(&self.inner);
-        let answer = self.run(async move {
-            let deadline = Instant::now() + inner.config.request_timeout;
-            inner.leader.ask(&LeaderRequest::RestartTimers(revisions), deadline).await
-        });
-        match answer.await.ok_or_else(|| ConsensusError::stopped(SHUTTING_DOWN))?? {
+        match self.ask_leader(LeaderRequest::RestartTimers(revisions)).await? {
             LeaderAnswer::Restarted(restarted) => Ok(restarted),
             other => Err(ConsensusError::Stopped(format!("unexpected answer to a renewal: {other:?}"))),
         }
     }
 
-    async fn run<F>(&self, future: F) -> Option<F::Output>
+    fn ask_leader(
+        &self,
+        request: LeaderRequest,
+    ) -> impl Future<Output = Result<LeaderAnswer, ConsensusError>> {
+        let inner = Arc::clone(&self.inner);
+        let answer = self.run(async move {
+            inner.leader.ask(&request, Instant::now() + inner.config.request_timeout).await
+        });
+        async { answer.await.unwrap_or_else(|| Err(ConsensusError::stopped(SHUTTING_DOWN))) }
+    }
+
+    fn run<F>(&self, future: F) -> impl Future<Output = Option<F::Output>> + use<F>
     where
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        self.inner.executor.run(future).await
+        self.inner.executor.run(future)
     }
 }
 

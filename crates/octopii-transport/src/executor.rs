@@ -1,12 +1,21 @@
 //! The runtime for all tasks of Octopii.
+//!
+//! The compiler generates tokio's task code again for each type of future and of closure. The executor
+//! therefore boxes both, and their outputs too where it can.
+//!
+//! The body of an `async fn` is compiled in each crate that awaits it. If a plain `fn` returns the result of
+//! [`Executor::run`], the task is compiled only once, in its own crate.
 
+use std::any::Any;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Handle to the tokio runtime that runs all tasks of an endpoint and of the layers above it. Its methods can
@@ -46,42 +55,53 @@ impl Executor {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        self.handle.spawn(future)
+        self.handle.spawn(future.boxed())
     }
 
     /// Runs `future` as a task and waits for its output. Returns `None` if the runtime shuts down first.
     ///
     /// Can be called from any runtime. Dropping the returned future cancels the task.
-    pub async fn run<F>(&self, future: F) -> Option<F::Output>
+    pub fn run<F>(&self, future: F) -> impl Future<Output = Option<F::Output>> + use<F>
     where
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        match AbortOnDropHandle::new(self.handle.spawn(future)).await {
-            Ok(output) => Some(output),
-            Err(e) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
-            Err(_) => None,
-        }
+        self.clone().run_erased(future.map(erase).boxed())
+    }
+
+    async fn run_erased<T: 'static>(self, future: BoxFuture<'static, Erased>) -> Option<T> {
+        output(self.spawn_erased(future).await).map(restore)
+    }
+
+    fn spawn_erased(&self, future: BoxFuture<'static, Erased>) -> AbortOnDropHandle<Erased> {
+        AbortOnDropHandle::new(self.handle.spawn(future))
     }
 
     /// Runs blocking work, such as disk access or hashing, outside the async threads. Waits for the result.
     ///
     /// A panic of `work` resumes in the caller. Dropping the returned future does not stop work that has
     /// started.
-    pub async fn blocking<T, W>(&self, work: W) -> T
+    pub fn blocking<T, W>(&self, work: W) -> impl Future<Output = T>
     where
         T: Send + 'static,
         W: FnOnce() -> T + Send + 'static,
     {
+        self.blocking_erased(Box::new(|| erase(work())))
+    }
+
+    async fn blocking_erased<T: 'static>(&self, work: Work) -> T {
         if self.blocking == Blocking::Inline {
-            return work();
+            return restore(work());
         }
-        match self.handle.spawn_blocking(work).await {
-            Ok(output) => output,
-            Err(e) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
+        match output(self.spawn_work(work).await) {
+            Some(output) => restore(output),
             // The runtime is shutting down and never started the work. It drops this task too.
-            Err(_) => std::future::pending().await,
+            None => std::future::pending().await,
         }
+    }
+
+    fn spawn_work(&self, work: Work) -> JoinHandle<Erased> {
+        self.handle.spawn_blocking(work)
     }
 
     /// Waits for `future`, but at most for `limit`. Returns `None` after that time, or if the executor's
@@ -89,9 +109,7 @@ impl Executor {
     ///
     /// Can be called from any runtime, because the timer belongs to this executor.
     pub async fn timeout<F: Future>(&self, limit: Duration, future: F) -> Option<F::Output> {
-        let own_task = tokio::task::try_id().is_some()
-            && Handle::try_current().is_ok_and(|current| current.id() == self.handle.id());
-        if own_task {
+        if self.is_own_task() {
             return tokio::time::timeout(limit, future).await.ok();
         }
         // A tokio timer panics if its runtime shuts down while a task of another runtime waits for it. Tasks
@@ -99,8 +117,17 @@ impl Executor {
         tokio::select! {
             biased;
             output = future => Some(output),
-            _ = self.run(async move { tokio::time::sleep(limit).await }) => None,
+            _ = self.sleep_as_task(limit) => None,
         }
+    }
+
+    fn is_own_task(&self) -> bool {
+        tokio::task::try_id().is_some()
+            && Handle::try_current().is_ok_and(|current| current.id() == self.handle.id())
+    }
+
+    fn sleep_as_task(&self, time: Duration) -> impl Future {
+        self.run(async move { tokio::time::sleep(time).await })
     }
 
     /// Waits for `time`, or until the executor's runtime shuts down. Can be called from any runtime.
@@ -133,6 +160,25 @@ impl Executor {
     /// Returns the tokio handle of this executor.
     pub fn handle(&self) -> &Handle {
         &self.handle
+    }
+}
+
+type Erased = Box<dyn Any + Send>;
+type Work = Box<dyn FnOnce() -> Erased + Send>;
+
+fn erase<T: Send + 'static>(output: T) -> Erased {
+    Box::new(output)
+}
+
+fn restore<T: 'static>(output: Erased) -> T {
+    *output.downcast().expect("the output has the type that was erased")
+}
+
+/// Returns the output of a task, or `None` if the task was cancelled. Resumes its panic.
+fn output(ended: Result<Erased, JoinError>) -> Option<Erased> {
+    match ended {
+        Err(e) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
+        ended => ended.ok(),
     }
 }
 

@@ -9,6 +9,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use octopii_rpc::{Client, Server, ServerOptions};
 use octopii_transport::StreamKind;
 use octopii_wal::Durability;
@@ -233,22 +234,23 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
     };
     let ((proposals, proposed), (queries, asked)) =
         (Queue::new(config.max_in_flight), Queue::new(config.max_in_flight));
-    let (mut tasks, on, proposer) = (JoinSet::new(), executor.handle(), Proposer::new(rand::random()));
-    tasks.spawn_on(propose_all(leader.clone(), proposed), on);
-    tasks.spawn_on(answer_all(leader.clone(), Arc::clone(&machine), asked), on);
-    tasks.spawn_on(heartbeat::run(operations.clone(), Arc::clone(&removal)), on);
-    tasks.spawn_on(silent_members::run(local.clone(), network.clone(), Arc::clone(&removal)), on);
-    tasks.spawn_on(events::run(local.clone(), network.clone(), Arc::clone(&removal)), on);
-    tasks.spawn_on(stop_second_cluster(local.clone(), log.clone()), on);
-    tasks.spawn_on(compaction::run(raft.clone(), network.clone()), on);
-    tasks.spawn_on(Arc::clone(&removal).watch(), on);
-    tasks.spawn_on(monitor_round_trips(local.clone(), network.clone()), on);
-    tasks.spawn_on(operations.clone().upgrade_when_possible(), on);
-    tasks.spawn_on(operations.complete_changes(), on);
+    let (mut tasks, proposer) = (JoinSet::new(), Proposer::new(rand::random()));
+    let mut spawn = |task: BoxFuture<'static, ()>| tasks.spawn_on(task, executor.handle());
+    spawn(Box::pin(propose_all(leader.clone(), proposed)));
+    spawn(Box::pin(answer_all(leader.clone(), Arc::clone(&machine), asked)));
+    spawn(Box::pin(heartbeat::run(operations.clone(), Arc::clone(&removal))));
+    spawn(Box::pin(silent_members::run(local.clone(), network.clone(), Arc::clone(&removal))));
+    spawn(Box::pin(events::run(local.clone(), network.clone(), Arc::clone(&removal))));
+    spawn(Box::pin(stop_second_cluster(local.clone(), log.clone())));
+    spawn(Box::pin(compaction::run(raft.clone(), network.clone())));
+    spawn(Box::pin(Arc::clone(&removal).watch()));
+    spawn(Box::pin(monitor_round_trips(local.clone(), network.clone())));
+    spawn(Box::pin(operations.clone().upgrade_when_possible()));
+    spawn(Box::pin(operations.complete_changes()));
     if machine.is_on_disk {
-        tasks.spawn_on(timers::run(leader.clone(), Arc::clone(&proposer)), on);
-        tasks.spawn_on(space::watch(local, network), on);
-        tasks.spawn_on(space::reclaim(Arc::clone(&machine), log.wal().clone()), on);
+        spawn(Box::pin(timers::run(leader.clone(), Arc::clone(&proposer))));
+        spawn(Box::pin(space::watch(local, network)));
+        spawn(Box::pin(space::reclaim(Arc::clone(&machine), log.wal().clone())));
     }
     let tasks = Mutex::new(tasks);
     Ok(Inner {
