@@ -35,7 +35,7 @@ pub enum SourceError {
     /// entries no longer applies.
     #[error("{} was removed or replaced while it was being sent: send it again", .0.display())]
     Replaced(PathBuf),
-    /// The directory is not on the required file system ([`TreeOptions::device`](crate::TreeOptions)).
+    /// The directory is not on the required file system ([`device`](crate::TransferPlan::device)).
     #[error("{} is now on another file system: mount the earlier one, or start again", .0.display())]
     OtherFileSystem(PathBuf),
     /// The source is a device, a pipe or a socket. These have no length and no end.
@@ -95,7 +95,7 @@ pub enum TransferError {
     /// The received content differs from the content that the sender hashed. The receiver has discarded it.
     #[error("digest mismatch: {0}; send it again, and suspect memory or disk if it happens twice")]
     DigestMismatch(String),
-    /// The transfer did not finish within [`SendOptions::timeout`](crate::SendOptions::timeout).
+    /// The transfer did not finish within its [time limit](crate::TransferPlan::timeout).
     #[error("the transfer did not finish within {after:?} ({bytes} bytes were verified): allow more time")]
     Timeout {
         /// The time limit.

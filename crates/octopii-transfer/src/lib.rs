@@ -1,9 +1,9 @@
 //! Verified, durable chunk transfer over Octopii's transport.
 //!
-//! A *chunk* is a file of any size, or bytes in memory. [`Transfer::send`] sends a chunk to one peer,
-//! [`Transfer::send_to_all`] to several. A receiver installs a [`ReceivePolicy`] with
-//! [`Transfer::receive`], for example an [`InboxPolicy`]. [`Transfer::send_tree`] and
-//! [`Transfer::receive_trees`] transfer whole directories.
+//! A *chunk* is a file of any size, or bytes in memory. [`Transfer::execute`] sends a chunk, a stream or a directory to
+//! one peer or several, with the options in a [`TransferPlan`]. A receiver installs a [`ReceivePolicy`] for chunks with
+//! [`Transfer::receive`], for example an [`InboxPolicy`], and a [`TreePolicy`] for directories with
+//! [`Transfer::receive_trees`].
 //!
 //! The crate guarantees:
 //! - Both sides compute the SHA-256 of the content in one pass. The receiver verifies every block of 1 MiB on
@@ -32,6 +32,7 @@ mod fanout;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod plan;
 mod protocol;
 mod receipt;
 mod receiver;
@@ -41,17 +42,22 @@ mod shared;
 mod tracker;
 mod warnings;
 
+pub use compat::options::{
+    Distribution, EntryFn, Links, SendOptions, TransferResult, TreeOptions, TreeRequest,
+};
 #[doc(hidden)]
 pub use compat::*;
 pub use digest::Digest;
 #[cfg(feature = "fuzzing")]
 pub use directory::decode_tree_message;
 pub use directory::{
-    Depth, EntryFn, Exclude, Links, ReceivedTree, SharedDir, TreeDestination, TreeInbox, TreeLimits,
-    TreeOffer, TreeOptions, TreePolicy, TreeRequest, TreeTerms,
+    ReceivedTree, SharedDir, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy, TreeTerms,
 };
 pub use error::{FailureCode, Refusal, SourceError, StartError, TransferError};
-pub use fanout::{Distribution, Topology, TransferResult};
+pub use plan::exclude::{Depth, Exclude};
+pub use plan::existing::Existing;
+pub use plan::progress::{Phase, Progress, ProgressFn, ProgressStream, TreeProgress};
+pub use plan::{INBOX, Topology, TransferPlan};
 pub use protocol::display::{display_path, display_text};
 pub use protocol::id::TransferId;
 pub use protocol::name::check_file_name;
@@ -59,12 +65,12 @@ pub use protocol::name::{decode_name, encode_name};
 pub use protocol::{AckLevel, Acknowledgement, TransferStatus};
 pub use receipt::{EntryError, EntryOutcome, FailedEntry, FailureReason, Receipt, TreeReport};
 pub use receiver::pipe::Pipe;
-pub use receiver::policy::existing::Existing;
 pub use receiver::policy::inbox::InboxPolicy;
 pub use receiver::policy::{Destination, Location, Offer, ReceivePolicy, ReceivedChunk};
-pub use sender::options::SendOptions;
-pub use sender::progress::{Phase, Progress, ProgressFn, ProgressStream, TreeProgress};
+#[doc(hidden)]
+pub use sender::session::retry::Retry;
 pub use sender::source::ChunkSource;
 pub use service::Transfer;
+pub use service::source::Source;
 pub use shared::TransferOptions;
 pub use tracker::{RunningTransfer, TransferStats, TransferTotals};

@@ -100,7 +100,7 @@ pub struct TreeReport {
     /// Number of directories, including the root.
     pub directories: u64,
     /// Number of files, links and directories that were removed because the source does not have them; see
-    /// [`TreeOptions::delete`](crate::TreeOptions::delete).
+    /// [`TransferPlan::delete`](crate::TransferPlan::delete).
     pub removed: u64,
     /// Number of entries that failed on either side, including failed removals.
     pub failed: u64,

@@ -1,36 +1,38 @@
 //! The transfer service of a node.
 
+pub(crate) mod source;
+
 use std::fmt;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::BoxStream;
 use octopii_transport::{Acceptor, Endpoint, Executor, StreamKind};
-use octopii_vfs::{FileKind, Vfs};
+use octopii_vfs::Vfs;
 use parking_lot::Mutex;
-use tokio::io::AsyncRead;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::directory::{self, SharedDir, TreeOptions, TreePolicy, TreeRequest, Trees};
-use crate::fanout::{self, Distribution, TransferResult};
+use self::source::{Opened, Source};
+use crate::directory::sender::source_dir::SourceDir;
+use crate::directory::{self, TreePolicy, Trees};
 use crate::receiver::state::ReceiverState;
 use crate::receiver::{local, session};
 use crate::sender::block_source::SendSource;
 use crate::sender::checkpoints;
-use crate::sender::options::SendOptions;
 use crate::sender::session::status_query;
 use crate::sender::{self, SendOutcome};
 use crate::shared::{OptionalDirSync, Shared, TransferOptions};
 use crate::tracker::{self, TransferStats, count_refusal};
 use crate::{
-    ChunkSource, Digest, FailureCode, Offer, Receipt, ReceivePolicy, ReceivedChunk, Refusal, StartError,
-    TransferError, TransferId, TransferStatus, TreeReport,
+    Digest, FailureCode, Offer, Receipt, ReceivePolicy, ReceivedChunk, Refusal, StartError, TransferError,
+    TransferId, TransferPlan, TransferStatus, TreeReport, fanout,
 };
 
 /// Sends and receives chunks and directories over one endpoint.
@@ -66,6 +68,9 @@ enum ServicePhase {
     Draining,
     Ended,
 }
+
+/// One result per peer.
+pub(crate) type Results<T> = Vec<Result<T, TransferError>>;
 
 /// Maximum number of open streams per transfer slot. Streams without an offer and queries count too.
 const PENDING_PER_SLOT: usize = 8;
@@ -121,9 +126,8 @@ impl Transfer {
         let receiver = Arc::clone(&self.service.receiver);
         let policy: Arc<dyn ReceivePolicy> = Arc::new(policy);
         receiver.install(purpose, Arc::clone(&policy), None);
-        self.sweep_in_background(move || {
-            policy.directories().iter().for_each(|dir| receiver.sweep_once(dir));
-        });
+        let sweep = move || policy.directories().iter().for_each(|dir| receiver.sweep_once(dir));
+        self.sweep_in_background(Box::new(sweep));
     }
 
     /// Receives a chunk from this process, under the policy of its purpose and within the limits of the service. The caller
@@ -131,127 +135,138 @@ impl Transfer {
     ///
     /// Discards content that differs from the size in the offer, or from `digest`. If the future is dropped, the transfer
     /// continues until `content` ends.
-    pub async fn receive_local(
+    pub fn receive_local(
         &self,
         offer: Offer,
         digest: Option<Digest>,
         content: BoxStream<'static, Result<Bytes, Refusal>>,
-    ) -> Result<ReceivedChunk, Refusal> {
-        let stopped = || Refusal::new(FailureCode::ShuttingDown, "the receiver is shutting down");
-        if *self.service.phase.borrow() != ServicePhase::Serving {
-            return Err(stopped());
-        }
-        let receiving = local::receive(Arc::clone(&self.service.receiver), offer, digest, content);
-        let received =
-            self.service.shared.executor.spawn(receiving).await.unwrap_or_else(|e| match e.is_panic() {
-                true => Err(Refusal::new(FailureCode::Io, "the receive policy has panicked")),
-                false => Err(stopped()),
-            });
-        received.inspect_err(|refusal| count_refusal(self.service.shared.endpoint.monitor(), refusal))
+    ) -> BoxFuture<'_, Result<ReceivedChunk, Refusal>> {
+        Box::pin(async move {
+            let stopped = || Refusal::new(FailureCode::ShuttingDown, "the receiver is shutting down");
+            if *self.service.phase.borrow() != ServicePhase::Serving {
+                return Err(stopped());
+            }
+            let receiving = local::receive(Arc::clone(&self.service.receiver), offer, digest, content);
+            let received =
+                self.service.shared.executor.spawn(receiving).await.unwrap_or_else(|e| match e.is_panic() {
+                    true => Err(Refusal::new(FailureCode::Io, "the receive policy has panicked")),
+                    false => Err(stopped()),
+                });
+            received.inspect_err(|refusal| count_refusal(self.service.shared.endpoint.monitor(), refusal))
+        })
     }
 
-    /// Sends a chunk to the node at `addr` and waits for the acknowledgement. After `Ok`, the receiver has
-    /// the whole chunk with this digest, at the level of the receipt.
+    /// Sends a file, a directory, memory or a stream to all peers at the same time. Returns one result per peer, in the
+    /// order of `peers`. The failure of one peer does not affect the others.
     ///
-    /// If the connection is lost after all content was sent, the sender queries the result.
+    /// After `Ok`, the receiver has the whole chunk with the digest of the receipt, at the level of the receipt. For a
+    /// directory, the receipt lists the entries that have failed, and all others are durable. A stream can have only one
+    /// peer.
     ///
-    /// Dropping the future cancels the transfer. Both sides then free all resources, unless the receiver
-    /// already has the whole chunk. The future can run on any executor.
-    pub async fn send(
+    /// Dropping the future cancels all transfers. It can run on any executor.
+    pub fn execute(
         &self,
-        addr: SocketAddr,
-        source: &ChunkSource,
-        options: SendOptions,
-    ) -> Result<Receipt, TransferError> {
-        let shared = Arc::clone(&self.service.shared);
-        let executor = shared.executor.clone();
-        let sending = sender::send(shared, addr, SendSource::Chunk(source.clone()), options);
-        executor.run(sending).await.map_or(Err(TransferError::ShuttingDown), |outcome| outcome.result)
-    }
-
-    /// Returns whether [`send`](Self::send) would transfer content. `false` means that the receiver has it.
-    ///
-    /// Offers the chunk, and cancels the transfer after the answer. Fails if the receiver refuses the offer.
-    pub async fn would_send(
-        &self,
-        addr: SocketAddr,
-        source: &ChunkSource,
-        options: SendOptions,
-    ) -> Result<bool, TransferError> {
-        let asking =
-            sender::dry_run::would_send(self.shared(), addr, SendSource::Chunk(source.clone()), options);
-        self.executor().run(asking).await.unwrap_or(Err(TransferError::ShuttingDown))
-    }
-
-    /// Sends a chunk to all peers at the same time. Returns one result per peer, in the order of `peers`.
-    ///
-    /// The failure of one peer does not affect the others. Dropping the future cancels all transfers.
-    ///
-    /// `how` is either [`SendOptions`] or a [`Distribution`]. Each peer that this node supplies takes about 8
-    /// MiB of memory during its transfer. Sources in memory take none.
-    pub async fn send_to_all(
-        &self,
-        source: &ChunkSource,
+        source: Source,
         peers: Vec<SocketAddr>,
-        how: impl Into<Distribution>,
-    ) -> Vec<TransferResult> {
-        self.distribute(SendSource::Chunk(source.clone()), peers, how.into()).await
+        plan: TransferPlan,
+    ) -> BoxFuture<'_, Results<Receipt>> {
+        Box::pin(async move {
+            let (shared, invalid) = (self.shared(), TransferError::InvalidOptions);
+            let error = match (source.open(&shared, plan.only_directory || plan.dry_run).await, &peers[..]) {
+                (Ok(Opened::Chunk(chunk)), &[addr]) if plan.quorum.is_none() && !plan.archive => {
+                    return vec![
+                        self.run(async move { sender::send(shared, addr, chunk, plan).await.result }).await,
+                    ];
+                }
+                (Ok(Opened::Chunk(chunk)), _) => {
+                    let outcomes = self.distribute(chunk, peers, plan).await;
+                    return outcomes.into_iter().map(|outcome| outcome.result).collect();
+                }
+                (Ok(Opened::Stream(bytes)), &[addr]) => {
+                    return vec![self.run(sender::send_stream(shared, addr, bytes, plan)).await];
+                }
+                (Ok(Opened::Directory(dir)), _) if plan.quorum.is_none() => {
+                    let peers = peers.into_iter().map(|addr| (addr, plan.clone())).collect();
+                    let reports = self.send_directory(dir, peers).await;
+                    return reports.into_iter().map(|report| report.map(Receipt::from)).collect();
+                }
+                (Ok(Opened::Directory(_)), _) => invalid("a directory has no quorum: wait for all peers"),
+                (Ok(Opened::Stream(_)), _) => {
+                    invalid("a stream is read once: send it to one peer, or save it to a file first")
+                }
+                (Err(error), _) => error,
+            };
+            vec![Err(error); peers.len()]
+        })
     }
 
-    /// Like [`send_to_all`](Self::send_to_all) for a file. Also keeps its numeric owner, set-id and sticky bits,
-    /// extended attributes and ACL.
+    /// Returns for each peer whether [`execute`](Self::execute) would transfer the content of a file or of memory.
+    /// `false` means that the peer has it.
     ///
-    /// Some of these need a [privileged](ReceivePolicy::is_privileged) receiver. Both sides log a warning for
-    /// metadata that the receiver cannot set. A receiver of version 0.1.0 gets the file without it.
-    pub async fn send_archived(
+    /// Offers the chunk, and cancels the transfer after the answer. A refusal is an error.
+    pub fn would_execute(
         &self,
-        path: impl Into<PathBuf>,
+        source: Source,
         peers: Vec<SocketAddr>,
-        how: impl Into<Distribution>,
-    ) -> Vec<TransferResult> {
-        let file = SendSource::Chunk(ChunkSource::File(path.into()));
-        self.distribute(SendSource::Archive(Box::new(file)), peers, how.into()).await
+        plan: TransferPlan,
+    ) -> BoxFuture<'_, Results<bool>> {
+        Box::pin(async move {
+            let error = match source.open(&self.shared(), plan.only_directory).await {
+                Ok(Opened::Chunk(chunk)) => {
+                    let ask = |addr| {
+                        self.run(sender::dry_run::would_send(
+                            self.shared(),
+                            addr,
+                            chunk.clone(),
+                            plan.clone(),
+                        ))
+                    };
+                    return join_all(peers.into_iter().map(ask)).await;
+                }
+                Ok(_) => TransferError::InvalidOptions("`would_send` works only for files and memory"),
+                Err(error) => error,
+            };
+            vec![Err(error); peers.len()]
+        })
     }
 
-    async fn distribute(
+    pub(crate) async fn distribute(
         &self,
         source: SendSource,
         peers: Vec<SocketAddr>,
-        how: Distribution,
-    ) -> Vec<TransferResult> {
-        let Distribution { send, topology, quorum } = how;
-        let (tx, outcomes) = mpsc::channel(peers.len().max(1));
-        let sending = fanout::dispatch(self.shared(), source, peers.clone(), send, topology, tx);
+        plan: TransferPlan,
+    ) -> Vec<SendOutcome> {
+        let ((tx, outcomes), count, quorum) = (mpsc::channel(peers.len().max(1)), peers.len(), plan.quorum);
+        let sending = fanout::dispatch(self.shared(), source, peers, plan, tx);
         let sending = AbortOnDropHandle::new(self.executor().spawn(sending));
-        let (outcomes, unfinished) = fanout::collect(outcomes, peers.len(), quorum).await;
+        let (outcomes, unfinished) = fanout::collect(outcomes, count, quorum).await;
         if unfinished {
-            self.run_in_background(sending);
+            let mut background = self.service.background.lock();
+            background.retain(|task| !task.is_finished());
+            background.push(sending);
         }
-        let missing = || {
-            // Without a quorum, an outcome is missing only if the runtime has ended.
-            let why = if unfinished { TransferError::Unfinished } else { TransferError::ShuttingDown };
-            SendOutcome::failed(why, Duration::ZERO)
-        };
-        let outcomes = outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(missing));
-        peers.into_iter().zip(outcomes).map(|(peer, outcome)| TransferResult::new(peer, outcome)).collect()
+        // Without a quorum, an outcome is missing only if the runtime has ended.
+        let why = if unfinished { TransferError::Unfinished } else { TransferError::ShuttingDown };
+        let missing = || SendOutcome::failed(why.clone(), Duration::ZERO);
+        outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(missing)).collect()
     }
 
-    /// Sends a stream of unknown length, for example standard input, like [`send`](Self::send).
-    ///
-    /// The stream is read once, on Octopii's threads. If the transfer is interrupted, it can therefore
-    /// neither be retried nor resumed. The latest 40 MiB stay in memory, to replace damaged blocks.
-    ///
-    /// The reader can be silent for any time. Only [`SendOptions::timeout`] limits it.
-    pub async fn send_stream(
+    /// Sends a directory with a separate plan for each peer.
+    pub(crate) async fn send_directory(
         &self,
-        addr: SocketAddr,
-        bytes: impl AsyncRead + Send + 'static,
-        options: SendOptions,
-    ) -> Result<Receipt, TransferError> {
-        let shared = Arc::clone(&self.service.shared);
-        let executor = shared.executor.clone();
-        let sending = sender::send_stream(shared, addr, Box::pin(bytes), options);
-        executor.run(sending).await.unwrap_or(Err(TransferError::ShuttingDown))
+        dir: SourceDir,
+        peers: Vec<(SocketAddr, TransferPlan)>,
+    ) -> Results<TreeReport> {
+        let (count, sending) = (peers.len(), Box::pin(directory::send_to_all(self.shared(), dir, peers)));
+        self.executor().run(sending).await.unwrap_or_else(|| vec![Err(TransferError::ShuttingDown); count])
+    }
+
+    /// Runs a task on the executor of the service, so that the caller can run on any other.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = Result<T, TransferError>> + Send + 'static,
+    ) -> Result<T, TransferError> {
+        self.executor().run(Box::pin(task)).await.unwrap_or(Err(TransferError::ShuttingDown))
     }
 
     /// Installs the policy for directories of this purpose, in place of an earlier one.
@@ -262,108 +277,23 @@ impl Transfer {
         let trees = Arc::clone(&self.service.trees);
         let policy: Arc<dyn TreePolicy> = Arc::new(policy);
         trees.install(purpose, Arc::clone(&policy));
-        self.sweep_in_background(move || policy.directories().iter().for_each(|dir| trees.sweep(dir)));
+        let sweep = move || policy.directories().iter().for_each(|dir| trees.sweep(dir));
+        self.sweep_in_background(Box::new(sweep));
     }
 
-    fn sweep_in_background(&self, sweep: impl FnOnce() + Send + 'static) {
+    fn sweep_in_background(&self, sweep: Box<dyn FnOnce() + Send>) {
         let executor = self.executor().clone();
         self.executor().spawn(async move { executor.blocking(sweep).await });
     }
 
-    /// Returns whether the path leads to a directory, to be sent with [`send_tree`](Self::send_tree).
-    pub async fn is_directory(&self, path: &Path) -> bool {
-        let (path, vfs) = (path.to_owned(), Arc::clone(&self.service.shared.vfs));
-        let look = move || vfs.canonicalize(&path).and_then(|target| vfs.metadata(&target));
-        // The transfer reports the error of a path that cannot be read.
-        self.executor().blocking(look).await.is_ok_and(|found| found.kind == FileKind::Directory)
-    }
-
-    /// Sends the directory at `path`, with all its content, to the node at `addr`.
-    ///
-    /// After `Ok`, all entries that the report counts as stored or unchanged are durable at the receiver. The
-    /// report lists the entries that failed: check [`TreeReport::is_complete`].
-    ///
-    /// After an error, complete files stay at the receiver. The next call sends only the rest. Dropping the
-    /// future has the same effect. The future can run on any executor.
-    pub async fn send_tree(
-        &self,
-        addr: SocketAddr,
-        path: impl Into<PathBuf>,
-        options: impl Into<TreeOptions>,
-    ) -> Result<TreeReport, TransferError> {
-        let shared = Arc::clone(&self.service.shared);
-        let executor = shared.executor.clone();
-        let sending = Box::pin(directory::send(shared, addr, path.into(), options.into()));
-        executor.run(sending).await.unwrap_or(Err(TransferError::ShuttingDown))
-    }
-
-    /// Sends a directory to all peers at the same time, like [`send_tree`](Self::send_tree), with separate
-    /// options for each peer. At most 32 transfers run at once.
-    ///
-    /// Returns one result per peer, in the order of `peers`. The failure of one peer
-    /// does not affect the others.
-    ///
-    /// This node uploads a file about once if several peers request it within 10 s. The peers relay it to
-    /// each other, as with [`Topology::Chain`](crate::Topology::Chain). Files of up to 1 MiB are combined
-    /// into chunks of up to 16 MiB, which are held in memory.
-    ///
-    /// This node sends the list of files, and files that few peers lack, to each peer. If a peer delays the
-    /// others, it gets its remaining files from this node.
-    pub async fn send_tree_to_all(
-        &self,
-        path: impl Into<PathBuf>,
-        peers: Vec<(SocketAddr, TreeOptions)>,
-    ) -> Vec<Result<TreeReport, TransferError>> {
-        let peers = peers.into_iter().map(|(addr, options)| (addr, options.into())).collect();
-        self.send_tree_with(path, peers).await
-    }
-
-    /// Like [`send_tree_to_all`](Self::send_tree_to_all), with the further settings of a [`TreeRequest`].
-    pub async fn send_tree_with(
-        &self,
-        path: impl Into<PathBuf>,
-        peers: Vec<(SocketAddr, TreeRequest)>,
-    ) -> Vec<Result<TreeReport, TransferError>> {
-        let shared = Arc::clone(&self.service.shared);
-        let (executor, count) = (shared.executor.clone(), peers.len());
-        let sending = Box::pin(directory::send_to_all(shared, path.into(), peers));
-        let ended = executor.run(sending).await;
-        ended.unwrap_or_else(|| (0..count).map(|_| Err(TransferError::ShuttingDown)).collect())
-    }
-
-    /// Sends a file or directory that a peer has selected from a [`SharedDir`] to the node at `addr`, like
-    /// [`send`](Self::send) and [`send_tree`](Self::send_tree).
-    pub async fn send_shared(
-        &self,
-        addr: SocketAddr,
-        dir: &SharedDir,
-        path: impl Into<PathBuf>,
-        options: impl Into<TreeOptions>,
-    ) -> Result<Receipt, TransferError> {
-        self.send_shared_with(addr, dir, path.into(), options.into().into()).await
-    }
-
-    /// Like [`send_shared`](Self::send_shared), with the further settings of a [`TreeRequest`].
-    pub async fn send_shared_with(
-        &self,
-        addr: SocketAddr,
-        dir: &SharedDir,
-        path: PathBuf,
-        request: TreeRequest,
-    ) -> Result<Receipt, TransferError> {
-        let shared = Arc::clone(&self.service.shared);
-        let executor = shared.executor.clone();
-        let sending = Box::pin(directory::send_shared(shared, addr, dir.clone(), path, request));
-        executor.run(sending).await.unwrap_or(Err(TransferError::ShuttingDown))
-    }
-
     /// Queries the status of a transfer from this node to the node at `addr`.
-    pub async fn status(&self, addr: SocketAddr, id: TransferId) -> Result<TransferStatus, TransferError> {
-        let shared = Arc::clone(&self.service.shared);
-        let executor = shared.executor.clone();
-        let asking =
-            async move { status_query::status(&shared, (addr, None), id, shared.options.idle_timeout).await };
-        executor.run(asking).await.unwrap_or(Err(TransferError::ShuttingDown))
+    pub fn status(
+        &self,
+        addr: SocketAddr,
+        id: TransferId,
+    ) -> BoxFuture<'_, Result<TransferStatus, TransferError>> {
+        let (shared, limit) = (self.shared(), self.service.shared.options.idle_timeout);
+        Box::pin(self.run(async move { status_query::status(&shared, (addr, None), id, limit).await }))
     }
 
     /// Accepts no more offers, and waits until all incoming transfers have ended and their senders have the
@@ -386,13 +316,6 @@ impl Transfer {
         };
         // `None` means that the runtime has ended, and all transfers with it.
         self.executor().clone().run(draining).await.unwrap_or(());
-    }
-
-    /// Keeps a task running until it ends or the service ends.
-    pub(crate) fn run_in_background(&self, task: AbortOnDropHandle<()>) {
-        let mut background = self.service.background.lock();
-        background.retain(|task| !task.is_finished());
-        background.push(task);
     }
 
     pub(crate) fn shared(&self) -> Arc<Shared> {

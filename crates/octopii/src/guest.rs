@@ -10,8 +10,9 @@ use octopii_transfer::{Digest, Offer, ReceivedChunk, Refusal, TransferId};
 use octopii_transport::{NodeId, PeerIdentity, PeerRole};
 
 use crate::OctopiiNode;
+use crate::fetch::message::SharedFile;
+use crate::fetch::sharing::download::Download;
 use crate::node::inbox::INBOX;
-use crate::sharing::{Download, SharedFile};
 
 /// Prefix of the methods of the node itself.
 const RESERVED: &str = "octopii.";

@@ -88,6 +88,7 @@ mod compat;
 mod config;
 mod data_dir;
 mod error;
+mod fetch;
 mod guest;
 mod http_tokens;
 pub mod kv;
@@ -98,10 +99,8 @@ mod node;
 mod replicated;
 mod runtime;
 mod service;
-mod sharing;
 pub mod testing;
 pub mod transfer;
-mod watched_dir;
 
 pub use bytes::Bytes;
 pub use client::Client;
@@ -115,6 +114,9 @@ pub use config::{
     parse_size,
 };
 pub use error::{DataDirError, StartError};
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub use fetch::fuzzing;
 pub use guest::Guest;
 pub use kv::Kv;
 pub use node::peer::Peer;
@@ -126,9 +128,6 @@ pub use octopii_transport::{Address, NodeId};
 pub use octopii_wal::WriteAheadLog;
 pub use replicated::{Replica, Replicated};
 pub use runtime::{OctopiiRuntime, RuntimeOptions};
-#[cfg(feature = "fuzzing")]
-#[doc(hidden)]
-pub use sharing::fuzzing;
 
 /// Calls and messages: handlers, streams, deadlines, metadata, retries and reflection.
 ///

@@ -27,9 +27,10 @@ pub use self::builder::NodeBuilder;
 use crate::certificates::rotation::{RotateError, Rotation};
 use crate::data_dir::DataDir;
 use crate::error::StartError;
+use crate::fetch::arrivals::Arrivals;
+use crate::fetch::sharing::serve::ShareServer;
 use crate::node::inbox::Inbox;
 use crate::service::renewals::Renewals;
-use crate::sharing::{Arrivals, ShareServer};
 use crate::{Config, OctopiiRuntime};
 
 /// Handle to a running node. Clones refer to the same node.

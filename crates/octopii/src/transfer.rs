@@ -20,31 +20,36 @@
 //! [`OctopiiNode::fetch`](crate::OctopiiNode::fetch) is the reverse: it fetches from a peer that shares a
 //! directory with [`NodeBuilder::share`](crate::NodeBuilder::share).
 //!
+//! Both take their options one by one, or all at once as a [`TransferPlan`].
+//!
 //! A node receives into the `inbox` of its data directory. Install a [`ReceivePolicy`] or a [`TreePolicy`]
 //! with [`NodeBuilder`](crate::NodeBuilder) to decide otherwise.
 
-mod fetch;
 mod methods;
 mod options;
 mod pairing;
 mod send;
-mod source;
+mod setters;
 mod watch;
 
 pub use octopii_transfer::{
     AckLevel, ChunkSource, Depth, Destination, Digest, EntryError, EntryOutcome, Exclude, Existing,
     FailedEntry, FailureCode, FailureReason, InboxPolicy, Location, Offer, Phase, Pipe, Progress,
-    ProgressStream, Receipt, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, SourceError, Topology,
-    TransferError, TransferId, TransferOptions, TransferResult, TransferStatus, TreeDestination, TreeInbox,
-    TreeLimits, TreeOffer, TreePolicy, TreeProgress, TreeReport, TreeTerms, check_file_name, decode_name,
-    display_path, display_text, encode_name,
+    ProgressStream, Receipt, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, Source, SourceError,
+    Topology, TransferError, TransferId, TransferOptions, TransferPlan, TransferResult, TransferStatus,
+    TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy, TreeProgress, TreeReport, TreeTerms,
+    check_file_name, decode_name, display_path, display_text, encode_name,
 };
 pub use octopii_transport::{Ticket, TicketError, TicketUse};
 
-pub use self::fetch::{Fetch, FetchError, FetchEvent, FetchWatch, Fetched, SharedFiles};
 pub use self::options::{All, One, Transfer};
 pub use self::pairing::{Pairing, PairingError, PairingOptions};
-pub use self::source::Source;
 pub use self::watch::{Watch, WatchEvent};
+pub use crate::fetch::error::FetchError;
+pub use crate::fetch::list::SharedFiles;
+pub use crate::fetch::message::{SharedFile, SharedKind};
+pub use crate::fetch::request::{Fetch, Fetched};
+pub use crate::fetch::sharing::download::Download;
+pub use crate::fetch::sharing::shares::SharedPath;
+pub use crate::fetch::watch::{FetchEvent, FetchWatch};
 pub use crate::node::inbox::INBOX;
-pub use crate::sharing::{Download, SharedFile, SharedKind, SharedPath};

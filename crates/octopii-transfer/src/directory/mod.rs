@@ -10,11 +10,9 @@
 //! In names of this module, a *tree* is a directory with all its content. An *archive* transfer also keeps
 //! owners, extended attributes, hard links and special files.
 
-pub(crate) mod exclude;
 pub(crate) mod fanout;
 pub(crate) mod hash;
 pub(crate) mod messages;
-pub(crate) mod options;
 pub(crate) mod path;
 pub(crate) mod policy;
 pub(crate) mod protocol;
@@ -37,17 +35,12 @@ use self::receiver::incoming_files::{LargeFiles, Sessions, SharedPacks, not_aske
 use crate::receiver::state::ReceiverState;
 use crate::{Offer, ReceivePolicy};
 
-pub use exclude::{Depth, Exclude};
 pub(crate) use fanout::send_to_all;
 #[cfg(feature = "fuzzing")]
 pub use fuzzing::decode_tree_message;
-pub use options::{Links, TreeOptions, TreeRequest};
 pub use policy::{ReceivedTree, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy, TreeTerms};
 pub(crate) use receiver::admission::serve;
-pub use report::EntryFn;
-pub(crate) use sender::send;
 pub use shared_dir::SharedDir;
-pub(crate) use shared_dir::send_shared;
 
 /// State that all incoming directories of a service share.
 pub(crate) struct Trees {

@@ -102,12 +102,12 @@ impl TreeDestination {
 pub struct TreeTerms {
     /// Entries that are neither written nor removed. Default: those that the sender excludes.
     pub exclude: Exclude,
-    /// Maximum number of entries to remove; see [`TreeRequest::max_delete`](crate::TreeRequest::max_delete).
+    /// Maximum number of entries to remove; see [`TransferPlan::max_delete`](crate::TransferPlan::max_delete).
     /// A later answer of the policy counts from that moment. Default: the limit of the sender.
     pub max_delete: Option<u64>,
     /// Whether the transfer fails instead of removing anything if the source has no entries. Default: no.
     pub refuses_empty_source: bool,
-    /// Whether the transfer fails at anything that only an [archive](crate::TreeRequest::archive) has, such as a
+    /// Whether the transfer fails at anything that only an [archive](crate::TransferPlan::archive) has, such as a
     /// hard link or an extended attribute. Default: no.
     pub refuses_archive: bool,
     /// Whether an empty directory with the name is used under every [`Existing`]. Default: no.

@@ -23,12 +23,11 @@ use self::removed::MAX_REMOVED;
 pub(crate) use self::removed::{decode_removed, decode_warning, removed, warning};
 use self::unpack::UNPACK_FIXED;
 pub(crate) use self::unpack::{Unpack, decode_unpack, unpack};
-use super::exclude::Exclude;
 use super::path::MAX_NAME;
 use super::report::Tally;
 use crate::protocol::framing::{self, MAX_MESSAGE, Malformed, Reader, cut, messages, put_refusal};
 pub(crate) use crate::warnings::MAX_WARNINGS;
-use crate::{Digest, EntryError, FailureReason, Refusal, TransferId};
+use crate::{Digest, EntryError, Exclude, FailureReason, Refusal, TransferId};
 
 /// Version of the format: the first byte of each stream.
 pub(crate) const VERSION: u8 = 1;

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::failed_at_receiver;
@@ -20,9 +19,6 @@ pub(crate) fn failed(doing: &'static str) -> impl FnOnce(io::Error) -> EntryErro
         EntryError::new(reason, failed_at_receiver(doing, &e))
     }
 }
-
-/// Callback for the outcome of every entry, in no particular order.
-pub type EntryFn = Arc<dyn Fn(&std::path::Path, &EntryOutcome) + Send + Sync>;
 
 /// Numbers of entries by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -9,14 +9,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, interval};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::TransferError;
 use crate::fanout::context::DistributionContext;
 use crate::fanout::relayed_content::RelayedContent;
 use crate::sender::SendOutcome;
 use crate::sender::block_source::{SendSource, StoredSource};
-use crate::sender::options::SendOptions;
 use crate::sender::session::SendSession;
 use crate::shared::Shared;
+use crate::{TransferError, TransferPlan};
 
 /// Interval between reviews of the suppliers.
 const REVIEW: Duration = Duration::from_millis(500);
@@ -28,14 +27,14 @@ pub(crate) async fn distribute(
     shared: Arc<Shared>,
     source: SendSource,
     peers: Vec<SocketAddr>,
-    mut options: SendOptions,
+    mut plan: TransferPlan,
     outcomes: mpsc::Sender<(usize, SendOutcome)>,
 ) {
     let started = Instant::now();
-    let opened = if options.node.is_some() {
+    let opened = if plan.node_id.is_some() {
         Err(TransferError::InvalidOptions("a transfer to one node id cannot be relayed: send it directly"))
     } else {
-        StoredSource::open(&shared, source, &mut options).await
+        StoredSource::open(&shared, source, &mut plan).await
     };
     let stored = match opened {
         Ok(stored) => stored,
@@ -62,7 +61,7 @@ pub(crate) async fn distribute(
     let mut tasks = JoinSet::new();
     for (i, peer) in context.peers.iter().enumerate() {
         // Ids are unique, so the chosen one applies to the first peer only.
-        let own = SendOptions { id: options.id.take(), ..options.clone() };
+        let own = TransferPlan { id: plan.id.take(), ..plan.clone() };
         let session = SendSession::new(Arc::clone(&shared), peer.addr, own, Some(size), started);
         let context = Arc::clone(&context);
         let sending = async move {

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use octopii_transport::NodeId;
 use tokio::sync::watch;
 
@@ -17,7 +18,7 @@ use crate::fanout::supplier_plan::Upstream;
 use crate::protocol::relay::{self, Need, Supplier};
 use crate::protocol::{Acceptance, OfferBody, Span, Tag, WORTHWHILE};
 use crate::receiver::relay::assembler::MAX_NEEDS;
-use crate::sender::content::{Content, Feed, Next};
+use crate::sender::content::{Content, Feed, Next, Step};
 use crate::sender::difference::Differ;
 use crate::sender::encoding::Block;
 use crate::{FailureCode, TransferError};
@@ -86,9 +87,9 @@ impl RelayedContent {
 }
 
 impl Content for RelayedContent {
-    type Feed = RelayFeed;
-
-    const IS_RELAYED: bool = true;
+    fn is_relayed(&self) -> bool {
+        true
+    }
 
     fn describe(&mut self, receiver: NodeId, offer: &mut OfferBody) {
         let context = &self.context;
@@ -104,45 +105,47 @@ impl Content for RelayedContent {
         offer.resume = offer.resume.filter(|_| self.resumes && is_listed_once);
     }
 
-    async fn start(
+    fn start(
         &mut self,
         Acceptance { have, shares, decompresses, older_len, older_sample, .. }: Acceptance,
         verified: watch::Receiver<u64>,
-    ) -> Result<Option<RelayFeed>, TransferError> {
-        let (context, i) = (&self.context, self.i);
-        if !context.start_hashing_at(have).await? {
-            return Ok(None);
-        }
-        (self.needs, self.damaged) = (0, (0, 0));
-        context.digests.record_sent(have.bytes);
-        let changes = context.peers[i].changes.subscribe();
-        context.plan().decodes(i, decompresses, older_sample);
-        let differences;
-        (differences, self.differ) = older_len.map(Differences::new).unzip();
-        let supplier = context.plan().accepted(i, shares, have.bytes, context.now());
-        tracing::debug!(peer = %context.peers[i].addr, have = have.bytes, "is supplied by {}", context.name(supplier));
-        context.peers[i].supply(SupplierChange { supplier, from: Some(have.bytes), is_repair: false });
-        Ok(Some(RelayFeed {
-            context: Arc::clone(context),
-            i,
-            changes,
-            verified,
-            hashed: context.digests.watch(),
-            vouched: have.bytes,
-            direct: None,
-            differences,
-            is_repair: false,
-            is_done: false,
-        }))
+    ) -> Step<'_, Option<Box<dyn Feed>>> {
+        Box::pin(async move {
+            let (context, i) = (&self.context, self.i);
+            if !context.start_hashing_at(have).await? {
+                return Ok(None);
+            }
+            (self.needs, self.damaged) = (0, (0, 0));
+            context.digests.record_sent(have.bytes);
+            let changes = context.peers[i].changes.subscribe();
+            context.plan().decodes(i, decompresses, older_sample);
+            let differences;
+            (differences, self.differ) = older_len.map(Differences::new).unzip();
+            let supplier = context.plan().accepted(i, shares, have.bytes, context.now());
+            tracing::debug!(peer = %context.peers[i].addr, have = have.bytes, "is supplied by {}", context.name(supplier));
+            context.peers[i].supply(SupplierChange { supplier, from: Some(have.bytes), is_repair: false });
+            Ok(Some(Box::new(RelayFeed {
+                context: Arc::clone(context),
+                i,
+                changes,
+                verified,
+                hashed: context.digests.watch(),
+                vouched: have.bytes,
+                direct: None,
+                differences,
+                is_repair: false,
+                is_done: false,
+            }) as _))
+        })
     }
 
-    async fn reread(&mut self, span: Span) -> Result<Bytes, TransferError> {
-        self.context.stored.reread(&self.context.executor, span).await
+    fn reread(&mut self, span: Span) -> Step<'_, Bytes> {
+        Box::pin(self.context.stored.reread(&self.context.executor, span))
     }
 
     /// The secret of the resume keys stays, because other receivers use it.
-    async fn renew(&mut self) {
-        self.resumes = false;
+    fn renew(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async { self.resumes = false })
     }
 
     fn handle(&mut self, tag: Tag, body: &[u8]) -> Result<(), TransferError> {
@@ -184,7 +187,21 @@ pub(super) struct RelayFeed {
 }
 
 impl Feed for RelayFeed {
-    async fn next(&mut self) -> Result<Next, TransferError> {
+    fn next(&mut self) -> Step<'_, Next> {
+        Box::pin(self.next_message())
+    }
+
+    fn redirected(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // No error is possible: the context contains the sending half.
+            let _ = self.changes.changed().await;
+            self.changes.mark_changed();
+        })
+    }
+}
+
+impl RelayFeed {
+    async fn next_message(&mut self) -> Result<Next, TransferError> {
         let context = Arc::clone(&self.context);
         let size = context.digests.size();
         loop {
@@ -251,14 +268,6 @@ impl Feed for RelayFeed {
         }
     }
 
-    async fn redirected(&mut self) {
-        // No error is possible: the context contains the sending half.
-        let _ = self.changes.changed().await;
-        self.changes.mark_changed();
-    }
-}
-
-impl RelayFeed {
     /// Returns the message for the receiver, if it needs one.
     fn change_supplier(&mut self, change: SupplierChange) -> Option<Vec<u8>> {
         let size = self.context.digests.size();

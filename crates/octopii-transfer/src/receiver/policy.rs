@@ -1,6 +1,5 @@
 //! Policies for incoming chunks.
 
-pub(crate) mod existing;
 pub(crate) mod file_name;
 pub(crate) mod inbox;
 

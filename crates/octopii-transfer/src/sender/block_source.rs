@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use octopii_transport::{Executor, NodeId};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -20,13 +21,12 @@ use crate::digest::PrefixHasher;
 use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::{self, Acceptance, CHECKPOINT, OfferBody, ResumePoint, Span, Tag, WORTHWHILE};
 use crate::sender::checkpoints::{Checkpoints, content_key};
-use crate::sender::content::{Content, Feed, Next, Whole};
+use crate::sender::content::{Content, Feed, Next, Step, Whole};
 use crate::sender::difference::{Differ, Turn};
 use crate::sender::encoding::Block;
-use crate::sender::options::SendOptions;
 use crate::sender::source::{BlockReader, DirFile, OpenSource};
 use crate::shared::Shared;
-use crate::{ChunkSource, Digest, TransferError, encode_name};
+use crate::{ChunkSource, Digest, TransferError, TransferPlan, encode_name};
 
 /// Blocks in the queue between the source and the network. The reader holds a similar number. It reads
 /// several blocks per call on a blocking thread, so that they share the cost of the change between threads.
@@ -53,8 +53,6 @@ pub(crate) type ByteStream = Pin<Box<dyn AsyncRead + Send>>;
 pub(crate) enum SendSource {
     Chunk(ChunkSource),
     DirFile(DirFile),
-    /// A file with its owner and extended attributes.
-    Archive(Box<Self>),
 }
 
 /// An opened source with its checkpoints.
@@ -75,7 +73,6 @@ impl SendSource {
                 path.file_name().map(encode_name)
             }
             Self::Chunk(ChunkSource::Memory(_)) => None,
-            Self::Archive(file) => file.file_name(),
         }
     }
 
@@ -84,29 +81,28 @@ impl SendSource {
         match self {
             Self::Chunk(chunk) => Ok(OpenSource::open(chunk, vfs)?),
             Self::DirFile(file) => OpenSource::beneath(file),
-            Self::Archive(file) => Ok(file.open(vfs)?.with_inode()?),
         }
     }
 }
 
 impl StoredSource {
-    /// Checks the options and opens the source. Without another name, the chunk gets the name of the file.
+    /// Checks the plan and opens the source. Without another name, the chunk gets the name of the file.
     pub(crate) async fn open(
         shared: &Arc<Shared>,
         source: SendSource,
-        options: &mut SendOptions,
+        plan: &mut TransferPlan,
     ) -> Result<Self, TransferError> {
-        options.name = options.name.take().or_else(|| source.file_name());
-        options.check()?;
+        plan.name = plan.name.take().or_else(|| source.file_name());
+        plan.check()?;
         let (vfs, state) = (Arc::clone(&shared.vfs), shared.options.state_dir.clone());
-        let (resumes, retries) = (options.resume, options.retries);
-        let digest = options.content;
-        let (purpose, name) = (options.purpose.clone(), options.name.clone().unwrap_or_default());
+        let TransferPlan { resume, retries, digest, archive, .. } = *plan;
+        let (purpose, name) = (plan.purpose.clone(), plan.name.clone().unwrap_or_default());
         let opening = move || {
             let source = source.open(&vfs)?;
+            let source = if archive { source.with_inode()? } else { source };
             // Smaller content cannot be resumed. Content in memory can be resumed only by
             // retries of the same call.
-            let resumes = resumes && source.size() > CHECKPOINT && (source.file().is_some() || retries > 0);
+            let resumes = resume && source.size() > CHECKPOINT && (source.file().is_some() || retries > 0);
             let checkpoints = match (source.file(), state) {
                 (Some((target, version)), Some(dir)) if resumes => {
                     Checkpoints::of_file(&*vfs, &dir, target, version, (&purpose, &name))
@@ -164,8 +160,6 @@ impl StoredContent {
 }
 
 impl Content for StoredContent {
-    type Feed = BlockQueue;
-
     fn describe(&mut self, receiver: NodeId, offer: &mut OfferBody) {
         self.stored.describe(receiver, offer);
         if let Some(extension) = &mut offer.extension {
@@ -173,34 +167,36 @@ impl Content for StoredContent {
         }
     }
 
-    async fn start(
+    fn start(
         &mut self,
         accepted: Acceptance,
         verified: watch::Receiver<u64>,
-    ) -> Result<Option<BlockQueue>, TransferError> {
-        let reader = self.stored.read_behind(&self.executor, accepted.have).await?;
-        let (differ, requests) = accepted.older_len.map(Differ::new).unzip();
-        self.differ.clone_from(&differ);
-        let older = differ
-            .zip(requests)
-            .map(|(differ, requests)| (differ, requests, self.turn.clone(), accepted.have.bytes));
-        let executor = self.executor.clone();
-        Ok(reader.map(|reader| {
-            let read = |blocks| read_stored(executor, Box::new(reader), blocks);
-            BlockQueue::start(&self.executor, read, older, verified)
-        }))
+    ) -> Step<'_, Option<Box<dyn Feed>>> {
+        Box::pin(async move {
+            let reader = self.stored.read_behind(&self.executor, accepted.have).await?;
+            let differ = accepted.older_len.map(Differ::new);
+            self.differ = differ.as_ref().map(|(differ, _)| Arc::clone(differ));
+            let older =
+                differ.map(|(differ, requests)| (differ, requests, self.turn.clone(), accepted.have.bytes));
+            Ok(reader.map(|reader| {
+                let read = |blocks| read_stored(self.executor.clone(), Box::new(reader), blocks);
+                BlockQueue::start(&self.executor, read, older, verified)
+            }))
+        })
     }
 
-    async fn reread(&mut self, span: Span) -> Result<Bytes, TransferError> {
+    fn reread(&mut self, span: Span) -> Step<'_, Bytes> {
         self.differ.iter().for_each(|differ| differ.damaged());
-        self.stored.reread(&self.executor, span).await
+        Box::pin(self.stored.reread(&self.executor, span))
     }
 
     /// Replaces the secret of the resume keys. A key that depends only on the digest stays: the receiver
     /// removes a partial file when its sender cancels the transfer.
-    async fn renew(&mut self) {
-        let old = Arc::clone(&self.stored.checkpoints);
-        self.stored.checkpoints = Arc::new(self.executor.blocking(move || old.renew()).await);
+    fn renew(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let old = Arc::clone(&self.stored.checkpoints);
+            self.stored.checkpoints = Arc::new(self.executor.blocking(move || old.renew()).await);
+        })
     }
 
     fn handle(&mut self, tag: Tag, body: &[u8]) -> Result<(), TransferError> {
@@ -229,25 +225,25 @@ impl StreamContent {
 }
 
 impl Content for StreamContent {
-    type Feed = BlockQueue;
-
     fn describe(&mut self, _receiver: NodeId, _offer: &mut OfferBody) {}
 
-    async fn start(
+    fn start(
         &mut self,
         _accepted: Acceptance,
         verified: watch::Receiver<u64>,
-    ) -> Result<Option<BlockQueue>, TransferError> {
-        let Some(bytes) = self.bytes.take() else {
-            return Err(TransferError::Protocol("a stream can be sent only once"));
-        };
-        let (executor, recent) = (self.executor.clone(), Arc::clone(&self.recent));
-        let read = |blocks| read_stream(executor, bytes, recent, blocks);
-        Ok(Some(BlockQueue::start(&self.executor, read, None, verified)))
+    ) -> Step<'_, Option<Box<dyn Feed>>> {
+        Box::pin(async move {
+            let Some(bytes) = self.bytes.take() else {
+                return Err(TransferError::Protocol("a stream can be sent only once"));
+            };
+            let (executor, recent) = (self.executor.clone(), Arc::clone(&self.recent));
+            let read = |blocks| read_stream(executor, bytes, recent, blocks);
+            Ok(Some(BlockQueue::start(&self.executor, read, None, verified)))
+        })
     }
 
-    async fn reread(&mut self, span: Span) -> Result<Bytes, TransferError> {
-        self.recent.find(span)
+    fn reread(&mut self, span: Span) -> Step<'_, Bytes> {
+        Box::pin(async move { self.recent.find(span) })
     }
 
     fn is_repeatable(&self) -> bool {
@@ -259,7 +255,7 @@ impl Content for StreamContent {
 pub(crate) struct BlockQueue {
     blocks: mpsc::Receiver<Block>,
     reading: AbortOnDropHandle<Result<Whole, TransferError>>,
-    _encoding: Vec<AbortOnDropHandle<()>>,
+    _encoding: Option<AbortOnDropHandle<()>>,
     /// Present if the receiver has an older version, with the requests for its signatures.
     differ: Option<(Arc<Differ>, mpsc::Receiver<Vec<u8>>)>,
     verified: watch::Receiver<u64>,
@@ -278,47 +274,50 @@ impl BlockQueue {
         read: impl FnOnce(mpsc::Sender<Block>) -> F,
         older: Option<Older>,
         verified: watch::Receiver<u64>,
-    ) -> Self {
+    ) -> Box<dyn Feed> {
         let (tx, mut blocks) = mpsc::channel(QUEUE);
         let reading = AbortOnDropHandle::new(executor.spawn(read(tx)));
-        let mut encoding = Vec::new();
-        if let Some((differ, _, turn, from)) = &older {
+        let mut _encoding = None;
+        let differ = older.map(|(differ, requests, turn, from)| {
             let (shorter, referring) = mpsc::channel(QUEUE);
             let whole = std::mem::replace(&mut blocks, referring);
-            let refer = Arc::clone(differ).encode_all(executor.clone(), turn.clone(), *from, whole, shorter);
-            encoding.push(AbortOnDropHandle::new(executor.spawn(refer)));
-        }
-        let differ = older.map(|(differ, requests, ..)| (differ, requests));
-        Self { blocks, reading, _encoding: encoding, differ, verified, taken: 0, is_done: false }
+            let refer = Arc::clone(&differ).encode_all(executor.clone(), turn, from, whole, shorter);
+            _encoding = Some(AbortOnDropHandle::new(executor.spawn(refer)));
+            (differ, requests)
+        });
+        Box::new(Self { blocks, reading, _encoding, differ, verified, taken: 0, is_done: false })
     }
 }
 
 impl Feed for BlockQueue {
-    async fn next(&mut self) -> Result<Next, TransferError> {
-        let (differ, requests) = self.differ.as_mut().map(|(differ, requests)| (&*differ, requests)).unzip();
-        let (taken, max_ahead) = (self.taken, || differ.map_or(MAX_AHEAD, |differ| differ.max_ahead()));
-        let block = async {
-            // An error means that the session has ended.
-            let _ = self.verified.wait_for(|verified| taken < verified.saturating_add(max_ahead())).await;
-            self.blocks.recv().await
-        };
-        let block = tokio::select! {
-            biased;
-            Some(request) = async { requests?.recv().await } => return Ok(Next::Message(request)),
-            block = block => block,
-        };
-        match block {
-            Some(block) => {
-                self.taken = block.end();
-                Ok(Next::Block(block))
+    fn next(&mut self) -> Step<'_, Next> {
+        Box::pin(async move {
+            let (differ, requests) =
+                self.differ.as_mut().map(|(differ, requests)| (&*differ, requests)).unzip();
+            let (taken, max_ahead) = (self.taken, || differ.map_or(MAX_AHEAD, |differ| differ.max_ahead()));
+            let block = async {
+                // An error means that the session has ended.
+                let _ = self.verified.wait_for(|verified| taken < verified.saturating_add(max_ahead())).await;
+                self.blocks.recv().await
+            };
+            let block = tokio::select! {
+                biased;
+                Some(request) = async { requests?.recv().await } => return Ok(Next::Message(request)),
+                block = block => block,
+            };
+            match block {
+                Some(block) => {
+                    self.taken = block.end();
+                    Ok(Next::Block(block))
+                }
+                None if self.is_done => pending().await,
+                None => {
+                    let whole = (&mut self.reading).await.map_err(|_| TransferError::ShuttingDown)??;
+                    self.is_done = true;
+                    Ok(Next::Done(whole))
+                }
             }
-            None if self.is_done => pending().await,
-            None => {
-                let whole = (&mut self.reading).await.map_err(|_| TransferError::ShuttingDown)??;
-                self.is_done = true;
-                Ok(Next::Done(whole))
-            }
-        }
+        })
     }
 }
 

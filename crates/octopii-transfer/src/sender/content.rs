@@ -1,6 +1,7 @@
 //! Content of a transfer, as a [`SendSession`](super::session::SendSession) needs it.
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use octopii_transport::NodeId;
 use tokio::sync::watch;
 
@@ -11,15 +12,18 @@ use crate::{Digest, TransferError};
 /// Size and digest of the whole content.
 pub(crate) type Whole = (u64, Digest);
 
+/// Boxed, so that the session is compiled once for all kinds of content. A block is long enough to hide the allocation.
+pub(crate) type Step<'a, T> = BoxFuture<'a, Result<T, TransferError>>;
+
 /// Content of a transfer, as one receiver gets it.
 pub(crate) trait Content: Send {
-    type Feed: Feed;
-
-    /// Whether the receivers relay the content to each other.
+    /// Returns whether the receivers relay the content to each other.
     ///
     /// Their sender does not wait for a busy receiver, because the others would wait too. It retries receivers
     /// that it has never reached, because that delays no other.
-    const IS_RELAYED: bool = false;
+    fn is_relayed(&self) -> bool {
+        false
+    }
 
     /// Adds a description of the content to an offer for this receiver.
     fn describe(&mut self, receiver: NodeId, offer: &mut OfferBody);
@@ -31,14 +35,14 @@ pub(crate) trait Content: Send {
         &mut self,
         accepted: Acceptance,
         verified: watch::Receiver<u64>,
-    ) -> impl Future<Output = Result<Option<Self::Feed>, TransferError>> + Send;
+    ) -> Step<'_, Option<Box<dyn Feed>>>;
 
     /// Reads a part again that has arrived damaged.
-    fn reread(&mut self, span: Span) -> impl Future<Output = Result<Bytes, TransferError>> + Send;
+    fn reread(&mut self, span: Span) -> Step<'_, Bytes>;
 
     /// Prepares an attempt from the beginning, after the receiver had other content.
-    fn renew(&mut self) -> impl Future<Output = ()> + Send {
-        async {}
+    fn renew(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
     }
 
     /// Returns whether another attempt is possible.
@@ -61,11 +65,11 @@ pub(crate) trait Content: Send {
 /// Messages with the content of one attempt.
 pub(crate) trait Feed: Send {
     /// Waits for the next message. Cancel-safe.
-    fn next(&mut self) -> impl Future<Output = Result<Next, TransferError>> + Send;
+    fn next(&mut self) -> Step<'_, Next>;
 
     /// Waits until the receiver needs something else than the blocks after the last one. Cancel-safe.
-    fn redirected(&mut self) -> impl Future<Output = ()> + Send {
-        std::future::pending()
+    fn redirected(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
     }
 }
 

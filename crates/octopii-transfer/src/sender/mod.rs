@@ -6,8 +6,6 @@ pub(crate) mod content;
 pub(crate) mod difference;
 pub(crate) mod dry_run;
 pub(crate) mod encoding;
-pub(crate) mod options;
-pub(crate) mod progress;
 pub(crate) mod session;
 pub(crate) mod source;
 
@@ -19,10 +17,9 @@ use tokio::time::Instant;
 
 use crate::sender::block_source::{ByteStream, SendSource, StoredContent, StoredSource, StreamContent};
 use crate::sender::content::Content;
-use crate::sender::options::SendOptions;
 use crate::sender::session::{OpenStream, SendSession};
 use crate::shared::Shared;
-use crate::{Receipt, TransferError};
+use crate::{Receipt, TransferError, TransferPlan};
 
 /// Result of a transfer, with the statistics that a failed one has too.
 #[derive(Debug)]
@@ -47,15 +44,15 @@ pub(crate) async fn send(
     shared: Arc<Shared>,
     addr: SocketAddr,
     source: SendSource,
-    mut options: SendOptions,
+    mut plan: TransferPlan,
 ) -> SendOutcome {
     let started = Instant::now();
-    match StoredSource::open(&shared, source, &mut options).await {
+    match StoredSource::open(&shared, source, &mut plan).await {
         Err(error) => SendOutcome::failed(error, started.elapsed()),
         Ok(stored) => {
             let size = Some(stored.source.size());
-            let content = StoredContent::new(&shared, stored);
-            run(SendSession::new(shared, addr, options, size, started), content).await
+            let mut content = StoredContent::new(&shared, stored);
+            run(SendSession::new(shared, addr, plan, size, started), &mut content).await
         }
     }
 }
@@ -65,15 +62,15 @@ pub(crate) async fn send_stream(
     shared: Arc<Shared>,
     addr: SocketAddr,
     bytes: ByteStream,
-    options: SendOptions,
+    plan: TransferPlan,
 ) -> Result<Receipt, TransferError> {
-    options.check()?;
-    let content = StreamContent::new(shared.executor.clone(), bytes);
-    run(SendSession::new(shared, addr, options, None, Instant::now()), content).await.result
+    plan.check()?;
+    let mut content = StreamContent::new(shared.executor.clone(), bytes);
+    run(SendSession::new(shared, addr, plan, None, Instant::now()), &mut content).await.result
 }
 
-async fn run(session: SendSession, mut content: impl Content) -> SendOutcome {
-    let (outcome, stream) = session.run(&mut content).await;
+async fn run(session: SendSession, content: &mut dyn Content) -> SendOutcome {
+    let (outcome, stream) = session.run(content).await;
     stream.into_iter().for_each(OpenStream::finish);
     outcome
 }

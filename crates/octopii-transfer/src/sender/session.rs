@@ -19,19 +19,20 @@ use std::time::Duration;
 use octopii_transport::{ConnectError, Connection, SendStream, StreamKind};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
+use crate::plan::progress::{Meter, Phase, Progress};
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, Acknowledgement, TransferStatus};
 use crate::sender::SendOutcome;
 use crate::sender::content::{Content, Whole};
-use crate::sender::options::SendOptions;
-use crate::sender::progress::{Meter, Phase, Progress};
-use crate::sender::session::retry::{Retry, is_busy};
+use crate::sender::session::retry::{Retry, is_busy, within};
 use crate::sender::session::status_query::{connect, final_status, is_outcome_uncertain};
 use crate::shared::Shared;
 use crate::tracker::{Subject, Tracked};
-use crate::{FailureCode, Receipt, Refusal, TransferError, TransferId, check_file_name, decode_name};
+use crate::{
+    FailureCode, Receipt, Refusal, TransferError, TransferId, TransferPlan, check_file_name, decode_name,
+};
 
 /// Maximum number of partial files with other content that a session rejects.
 const MAX_REJECTED: u32 = 3;
@@ -54,7 +55,7 @@ impl OpenStream {
 pub(crate) struct SendSession {
     shared: Arc<Shared>,
     addr: SocketAddr,
-    options: SendOptions,
+    plan: TransferPlan,
     size: Option<u64>,
     started: Instant,
     activity: TransferActivity,
@@ -95,18 +96,18 @@ impl SendSession {
     pub(crate) fn new(
         shared: Arc<Shared>,
         addr: SocketAddr,
-        options: SendOptions,
+        plan: TransferPlan,
         size: Option<u64>,
         started: Instant,
     ) -> Self {
-        let name = options.name.as_deref().map(decode_name);
+        let name = plan.name.as_deref().map(decode_name);
         let name = name.as_deref().map(std::path::Path::new);
-        let subject = Subject { is_incoming: false, peer: addr, purpose: &options.purpose, name };
+        let subject = Subject { is_incoming: false, peer: addr, purpose: &plan.purpose, name };
         Self {
-            tracked: shared.tracker.begin_chunk(&subject, size, &options.meta),
+            tracked: shared.tracker.begin_chunk(&subject, size, &plan.meta),
             shared,
             addr,
-            options,
+            plan,
             size,
             started,
             activity: TransferActivity::default(),
@@ -126,18 +127,12 @@ impl SendSession {
     }
 
     /// Sends the content, and waits for the acknowledgement. Also returns the stream, if it is still open.
-    pub(crate) async fn run(&self, content: &mut impl Content) -> (SendOutcome, Option<OpenStream>) {
-        let result = match self.options.timeout {
-            None => self.run_with_retries(content).await,
-            Some(after) => {
-                let left = after.saturating_sub(self.started.elapsed());
-                let result = timeout(left, self.run_with_retries(content)).await;
-                result.unwrap_or_else(|_| {
-                    content.interrupted();
-                    Err(self.timed_out(after))
-                })
-            }
-        };
+    pub(crate) async fn run(&self, content: &mut dyn Content) -> (SendOutcome, Option<OpenStream>) {
+        let result = within(&self.plan, self.started, self.run_with_retries(content)).await;
+        let result = result.unwrap_or_else(|after| {
+            content.interrupted();
+            Err(self.timed_out(after))
+        });
         match &result {
             Err(TransferError::Refused { refusal, .. }) if refusal.code == FailureCode::Skipped => {
                 self.tracked.discard();
@@ -166,11 +161,11 @@ impl SendSession {
     }
 
     /// Retries until the receiver has acknowledged the chunk, or until a retry is useless or not allowed.
-    async fn run_with_retries<C: Content>(
+    async fn run_with_retries(
         &self,
-        content: &mut C,
+        content: &mut dyn Content,
     ) -> Result<(Acknowledgement, Option<OpenStream>), TransferError> {
-        let mut retry = Retry::new(self.options.retries);
+        let mut retry = Retry::new(self.plan.retries);
         loop {
             let before = self.verified();
             let error = match self.attempt(content).await {
@@ -186,11 +181,11 @@ impl SendSession {
                 Err(error) => error,
             };
             content.interrupted();
-            let advanced = self.verified() > before;
-            // If a single receiver was never reached, report that at once.
-            let may_retry =
-                content.is_repeatable() && (C::IS_RELAYED || self.connected.load(Ordering::Relaxed));
-            if let Some(ack) = self.resolve(error, advanced, may_retry.then_some(&mut retry)).await? {
+            retry.record(
+                content.is_relayed() || self.connected.load(Ordering::Relaxed),
+                self.verified() > before,
+            );
+            if let Some(ack) = self.resolve(error, content.is_repeatable().then_some(&mut retry)).await? {
                 return Ok((self.finish(ack), None));
             }
             *self.attempt.lock() = Attempt::default();
@@ -210,7 +205,6 @@ impl SendSession {
     async fn resolve(
         &self,
         mut error: TransferError,
-        mut advanced: bool,
         mut retry: Option<&mut Retry>,
     ) -> Result<Option<Acknowledgement>, TransferError> {
         let whole = self.whole().filter(|_| is_outcome_uncertain(&error));
@@ -219,7 +213,7 @@ impl SendSession {
             let mut may_offer = !is_open;
             if let Some((size, _)) = whole.filter(|_| is_open) {
                 let has_all = self.sent.load(Ordering::Relaxed) >= size;
-                let (peer, idle) = ((self.addr, self.options.node), self.options.idle_timeout);
+                let (peer, idle) = ((self.addr, self.plan.node_id), self.plan.idle_timeout);
                 match final_status(&self.shared, peer, self.id(), (size, has_all), idle).await {
                     Some(TransferStatus::Finished(ack)) => return self.check(ack).map(Some),
                     Some(TransferStatus::Failed(refusal)) => {
@@ -235,7 +229,7 @@ impl SendSession {
                     Some(TransferStatus::Receiving { .. }) | None => {}
                 }
             }
-            let Some(pause) = retry.as_mut().and_then(|retry| retry.pause(&error, advanced)) else {
+            let Some(pause) = retry.as_mut().and_then(|retry| retry.pause_after(&error)) else {
                 return Err(if is_open { self.outcome_unknown(error) } else { error });
             };
             tracing::info!(peer = %self.addr, "trying the transfer again: {error}");
@@ -244,7 +238,6 @@ impl SendSession {
             if may_offer {
                 return Ok(None);
             }
-            advanced = false;
         }
     }
 
@@ -253,15 +246,15 @@ impl SendSession {
     ///
     /// Returns the refusal if no transfer to this receiver was active for the idle timeout. Active transfers
     /// have idle timeouts of their own, so this always ends.
-    async fn attempt<C: Content>(
+    async fn attempt(
         &self,
-        content: &mut C,
+        content: &mut dyn Content,
     ) -> Result<Option<(Acknowledgement, OpenStream)>, TransferError> {
         self.report(Phase::Connecting);
-        let connection = connect(&self.shared, self.addr, self.options.node).await?;
+        let connection = connect(&self.shared, self.addr, self.plan.node_id).await?;
         self.connected.store(true, Ordering::Relaxed);
         let (queue, executor) = (connection.queue(StreamKind::Transfer), &self.shared.executor);
-        if !C::IS_RELAYED && !queue.is_empty() {
+        if !content.is_relayed() && !queue.is_empty() {
             self.report(Phase::Queued);
             // If the queue is full, the receiver decides.
             let _ = queue.wait(executor).await;
@@ -291,7 +284,7 @@ impl SendSession {
                 Err(TransferError::Refused { peer, refusal }) if refusal.code == FailureCode::BadName => {
                     return Err(TransferError::Refused { peer, refusal: self.explain_bad_name(refusal) });
                 }
-                Err(error) if !C::IS_RELAYED && is_busy(&error) => error,
+                Err(error) if !content.is_relayed() && is_busy(&error) => error,
                 outcome => {
                     let open = |(ack, send)| (ack, OpenStream { _connection: connection.clone(), send });
                     return outcome.map(|acknowledged| acknowledged.map(open));
@@ -301,7 +294,7 @@ impl SendSession {
                 served = Instant::now();
             }
             self.report(Phase::Queued);
-            if served.elapsed() >= self.options.idle_timeout || !queue.wait(executor).await {
+            if served.elapsed() >= self.plan.idle_timeout || !queue.wait(executor).await {
                 return Err(refused);
             }
         }
@@ -309,7 +302,7 @@ impl SendSession {
 
     /// Replaces the messages with which version 0.1.0 refuses a valid name.
     fn explain_bad_name(&self, refusal: Refusal) -> Refusal {
-        let is_valid = self.options.name.as_deref().is_some_and(|name| check_file_name(name).is_ok());
+        let is_valid = self.plan.name.as_deref().is_some_and(|name| check_file_name(name).is_ok());
         if !is_valid || !["NUL", "longer than 240"].iter().any(|reason| refusal.message.contains(reason)) {
             return refusal;
         }
@@ -328,7 +321,7 @@ impl SendSession {
 
     /// Returns the id of the latest attempt.
     fn id(&self) -> TransferId {
-        *self.attempt.lock().id.get_or_insert_with(|| self.options.id.unwrap_or_else(TransferId::random))
+        *self.attempt.lock().id.get_or_insert_with(|| self.plan.id.unwrap_or_else(TransferId::random))
     }
 
     /// Returns size and digest of the content, if `done` was sent in the latest attempt.
@@ -349,19 +342,17 @@ impl SendSession {
     }
 
     fn report(&self, phase: Phase) {
-        self.tracked.advance(self.sent.load(Ordering::Relaxed), self.resumed.load(Ordering::Relaxed));
-        if let Some(progress) = &self.options.progress {
-            let sent = self.sent.load(Ordering::Relaxed);
-            progress(Progress {
-                peer: self.addr,
-                phase,
-                sent,
-                verified: self.verified(),
-                resumed: self.resumed.load(Ordering::Relaxed),
-                total: self.size,
-                bytes_per_second: self.meter.rate(sent),
-                tree: None,
-            });
-        }
+        let (sent, resumed) = (self.sent.load(Ordering::Relaxed), self.resumed.load(Ordering::Relaxed));
+        self.tracked.advance(sent, resumed);
+        self.plan.report_progress(|| Progress {
+            peer: self.addr,
+            phase,
+            sent,
+            verified: self.verified(),
+            resumed,
+            total: self.size,
+            bytes_per_second: self.meter.rate(sent),
+            tree: None,
+        });
     }
 }

@@ -9,7 +9,7 @@ use octopii_transfer::{ReceivePolicy, Transfer, TreePolicy};
 use octopii_transport::{Admission, DatagramSocket, PeerIdentity, Resolve, Tunnels};
 use octopii_vfs::{RealVfs, Vfs};
 
-use crate::sharing::SharedPath;
+use crate::fetch::sharing::shares::SharedPath;
 use crate::{Config, Settings};
 
 /// Builds a node with options beyond its [`Config`]: [`Settings`], RPC handlers, a state machine, receive

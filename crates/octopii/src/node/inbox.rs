@@ -4,14 +4,11 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+pub use octopii_transfer::INBOX;
 use octopii_transfer::{InboxPolicy, ReceivedChunk};
 use octopii_transport::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-/// Purpose of chunks and directories for a node's inbox. [`Peer::send_chunk_verified`](crate::Peer) and
-/// [`OctopiiNode::transfer_chunk_to_peers`](crate::OctopiiNode::transfer_chunk_to_peers) use it.
-pub const INBOX: &str = "inbox";
 
 #[derive(Debug)]
 pub(crate) struct Inbox {

@@ -29,7 +29,9 @@ use crate::certificates::revocation::{self, RevocationFile};
 use crate::certificates::rotation::{IdentityLocation, Rotation};
 use crate::data_dir::DataDir;
 use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
-use crate::sharing::{self, Arrivals, Shares};
+use crate::fetch::arrivals::Arrivals;
+use crate::fetch::sharing::serve;
+use crate::fetch::sharing::shares::Shares;
 use crate::{Config, IdentitySource, OctopiiRuntime, Settings, http_tokens, service};
 
 /// Reason why a layer can take its kind of streams.
@@ -57,7 +59,7 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
     let (transfer, inbox) = start_transfers(&endpoint, &vfs, &disk, builder.is_temporary);
     policies.into_iter().for_each(|install| install(&transfer));
     let arrivals = Arrivals::install(&transfer, &vfs);
-    let shares = sharing::register(&mut router, &endpoint, &transfer, &vfs, shares);
+    let shares = serve::register(&mut router, &endpoint, &transfer, &vfs, shares);
     let messenger = Messenger::start(&endpoint, disk.config.messages.clone()).expect(FRESH);
     let advertised = settings.advertise.as_ref();
     let consensus = start_consensus(&endpoint, &transfer, &vfs, &disk, state_machine, advertised).await?;

@@ -2,11 +2,7 @@
 //!
 //! First, all peers receive the whole directory together, so that they can relay it. After that, each peer
 //! receives the changed directories in transfers of its own. A slow or missing peer thus delays no other.
-//!
-//! Every error leads to a transfer of the whole directory, which sends all differences. Nothing is stored on
-//! either side, so a restart has the same effect.
 
-use std::fmt;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -14,33 +10,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use octopii_transfer::{FailureCode, Receipt, SourceError, TransferError, TreeReport};
+use octopii_transfer::{FailureCode, Receipt, Source, SourceError, TransferError, TransferPlan, TreeReport};
 use octopii_transport::{Address, Backoff};
 use octopii_vfs::ChangedDirs;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
 
-use super::send::Request;
-use super::source::Source;
-use crate::watched_dir::{Unsent, WatchedDir};
-
-/// Maximum number of events that the application has not read. Transfers wait for it.
-const EVENTS: usize = 64;
-/// Pauses between attempts to reach a peer.
-const PEER_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
-/// Pauses between attempts to send an entry that fails, for example an unreadable file.
-const ENTRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(600));
+use super::send::send;
+use crate::OctopiiNode;
+use crate::fetch::sync::{Direction, Events, Failure, keep_in_sync};
+use crate::fetch::watched_dir::{Unsent, WatchedDir};
 
 /// Keeps a directory in sync at several peers, until it is dropped. Returned by
 /// [`Transfer::watch`](super::Transfer::watch).
 ///
 /// Read the events: transfers stop while 64 of them wait.
-pub struct Watch {
-    events: mpsc::Receiver<WatchEvent>,
-    /// Ends with this handle.
-    _task: JoinSet<()>,
-}
+#[derive(Debug)]
+pub struct Watch(Events<WatchEvent>);
 
 /// News of a watched directory.
 #[derive(Debug, Clone)]
@@ -74,39 +59,30 @@ pub enum WatchEvent {
 impl Watch {
     /// Fails if the source is not on disk, or if an option does not fit.
     pub(super) fn start(
-        request: Request,
-        source: Source,
+        node: OctopiiNode,
+        source: &Source,
+        plan: TransferPlan,
         peers: Vec<Address>,
     ) -> Result<Self, TransferError> {
-        let Some(path) = source.into_path().filter(|_| request.quorum.is_none() && !request.options.dry_run)
-        else {
+        let Some(path) = source.path().filter(|_| plan.quorum().is_none() && !plan.dry_run()) else {
             let message = "only a directory can be watched, without a quorum or a dry run";
             return Err(TransferError::InvalidOptions(message));
         };
-        let request = Request { is_tree: true, typed_path: Some(path.clone()), ..request };
-        let (events, received) = mpsc::channel(EVENTS);
-        let handle = request.node.parts.endpoint.executor().handle().clone();
-        let mut task = JoinSet::new();
-        task.spawn_on(keep_in_sync(request, path, peers, events), &handle);
-        Ok(Self { events: received, _task: task })
+        let executor = node.executor().clone();
+        Ok(Self(Events::spawn(&executor, |events| Box::pin(run(node, path.to_owned(), plan, peers, events)))))
     }
 
     /// Waits for the next event. Returns `None` after the node has shut down, or if the directory did not exist
     /// at the start. Cancel-safe.
     pub async fn next(&mut self) -> Option<WatchEvent> {
-        self.events.recv().await
+        self.0.queue.recv().await
     }
 }
 
-impl fmt::Debug for Watch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Watch").finish_non_exhaustive()
-    }
-}
-
-async fn keep_in_sync(
-    mut request: Request,
+async fn run(
+    node: OctopiiNode,
     path: PathBuf,
+    mut plan: TransferPlan,
     peers: Vec<Address>,
     events: mpsc::Sender<WatchEvent>,
 ) {
@@ -115,50 +91,40 @@ async fn keep_in_sync(
         // A full queue contains earlier news, and transfers report a missing directory too.
         let _ = events.try_send(WatchEvent::Unwatched { error });
     };
-    let send = &mut request.options.send;
-    if send.name.is_none() {
-        send.name = path.file_name().map(octopii_transfer::encode_name);
-    }
-    let (executor, at) = (request.node.parts.endpoint.executor().clone(), path.clone());
+    let name = plan.name().clone().or_else(|| path.file_name().map(octopii_transfer::encode_name));
+    let (executor, at) = (node.executor().clone(), path.clone());
     let found = executor.blocking(move || {
         let path = at.canonicalize()?;
         let device = path.metadata()?.dev();
         Ok::<_, io::Error>((path, device))
     });
     // Every transfer has to send the same directory, even if a link refers to another one later.
-    let real_path = match found.await {
-        Ok((path, device)) => {
-            request.options.device = Some(device);
-            path
-        }
+    let (real_path, device) = match found.await {
+        Ok(found) => found,
         Err(error) => return unwatched(error),
     };
-    let exclude = request.options.exclude.clone();
-    let dir = WatchedDir { path: real_path, exclude, executor };
+    plan.set_name(name).set_only_directory(true).set_typed_path(Some(path.clone())).set_device(Some(device));
+    let dir = WatchedDir { path: real_path, exclude: plan.exclude().clone(), executor };
     let unsent: Vec<Arc<Unsent>> = peers.iter().map(|_| Arc::default()).collect();
     let sending = async {
         // Changes during the first transfer are sent after it.
         join_all(unsent.iter().map(|unsent| unsent.changed())).await;
         unsent.iter().for_each(|unsent| drop(unsent.take()));
         let addresses = peers.iter().cloned().map(Ok).collect();
-        let outcomes = Box::pin(request.clone().send(Source::from(&dir.path), addresses)).await;
-        let followers = peers.iter().zip(&unsent).zip(outcomes).map(|((peer, unsent), outcome)| {
-            let follower = Follower {
-                request: request.clone(),
-                peer: peer.clone(),
+        let outcomes = send(node.clone(), Source::from(&dir.path), addresses, plan.clone()).await;
+        let pushes = peers.iter().zip(&unsent).zip(outcomes).map(|((peer, unsent), first)| {
+            let push = Push {
+                node: &node,
+                plan: &plan,
+                peer,
                 dir: &dir,
                 unsent,
-                events: &events,
-                remaining: ChangedDirs::default(),
-                retry_at: Instant::now(),
-                failures: 0,
-                is_interrupted: false,
+                first: Some(first),
                 takes_parts: true,
-                reported: None,
             };
-            follower.run(outcome)
+            keep_in_sync(push, events.clone())
         });
-        join_all(followers).await;
+        join_all(pushes).await;
     };
     tokio::select! {
         never = dir.watch(&unsent, unwatched) => match never {},
@@ -167,115 +133,71 @@ async fn keep_in_sync(
 }
 
 /// Sends changes to one peer.
-struct Follower<'a> {
-    request: Request,
-    peer: Address,
+struct Push<'a> {
+    node: &'a OctopiiNode,
+    plan: &'a TransferPlan,
+    peer: &'a Address,
     dir: &'a WatchedDir,
     unsent: &'a Unsent,
-    events: &'a mpsc::Sender<WatchEvent>,
-    /// Directories of failed transfers, and of transfers with failed entries. They are sent again at
-    /// `retry_at`, apart from new changes.
-    remaining: ChangedDirs,
-    retry_at: Instant,
-    /// Number of consecutive failures.
-    failures: u32,
-    /// Whether the last transfer of the whole directory has failed.
-    is_interrupted: bool,
+    /// Result of the first transfer, which all peers have received together.
+    first: Option<Result<Receipt, TransferError>>,
     /// Whether the peer supports transfers of changed directories only.
     takes_parts: bool,
-    /// Failed entries and `in_step` of the latest event.
-    reported: Option<(u64, bool)>,
 }
 
-impl Follower<'_> {
-    /// Runs until the node shuts down or the application drops its [`Watch`]. `outcome` is that of the first
-    /// transfer.
-    async fn run(mut self, mut outcome: Result<Receipt, TransferError>) {
-        let mut sent = ChangedDirs::all();
-        loop {
-            let event = match outcome {
-                Err(TransferError::ShuttingDown) => return,
-                Ok(receipt) => receipt.tree.and_then(|report| self.sent(&sent, report)),
-                Err(error) => self.failed(&sent, error),
-            };
-            if let Some(event) = event
-                && self.events.send(event).await.is_err()
-            {
-                return;
+impl Direction for Push<'_> {
+    type Event = WatchEvent;
+    type Done = Box<TreeReport>;
+    const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
+
+    async fn transfer(&mut self, due: &mut ChangedDirs) -> Result<Self::Done, Failure<WatchEvent>> {
+        let mut outcome = self.first.take();
+        if outcome.is_none() {
+            if due.is_all() {
+                due.merge(&self.unsent.take());
             }
-            sent = self.next().await;
-            let mut request = self.request.clone();
-            request.options.changed = sent.clone();
-            let sending = request.send(Source::from(&self.dir.path), vec![Ok(self.peer.clone())]);
-            let mut outcomes = Box::pin(sending).await;
-            outcome = outcomes.pop().unwrap_or(Err(TransferError::ShuttingDown));
+            let mut plan = self.plan.clone();
+            plan.set_changed(Some(due.clone()));
+            outcome =
+                send(self.node.clone(), Source::from(&self.dir.path), vec![Ok(self.peer.clone())], plan)
+                    .await
+                    .pop();
+        }
+        match outcome {
+            Some(Ok(Receipt { tree: Some(report), .. })) => Ok(report),
+            Some(Ok(_) | Err(TransferError::ShuttingDown)) | None => Err(Failure::Final(None)),
+            Some(Err(error)) if due.is_all() => {
+                Err(Failure::Interrupted(WatchEvent::Interrupted { peer: self.peer.clone(), error }))
+            }
+            // The peer lacks a directory, or runs an older version.
+            Some(Err(error)) => {
+                if let TransferError::PeerFailed { refusal, .. } = &error {
+                    self.takes_parts &= refusal.code != FailureCode::Protocol;
+                }
+                Err(Failure::NeedsAll)
+            }
         }
     }
 
-    /// Waits until something is to be sent, and returns it.
-    async fn next(&mut self) -> ChangedDirs {
-        let is_connected = !self.is_interrupted;
-        let mut due = tokio::select! {
+    async fn changes(&mut self) -> ChangedDirs {
+        let connection = self.node.parts.endpoint.cached_connection(self.peer);
+        tokio::select! {
             biased;
-            () = sleep_until(self.retry_at), if !self.remaining.is_empty() => std::mem::take(&mut self.remaining),
             // A restarted peer can have another directory.
-            () = self.disconnected(), if is_connected => ChangedDirs::all(),
-            () = self.unsent.settled(), if is_connected => self.unsent.take(),
-        };
-        if due.is_all() || !self.takes_parts {
-            // Merged, because the sets also name replaced files.
-            for dirs in [ChangedDirs::all(), std::mem::take(&mut self.remaining), self.unsent.take()] {
-                due.merge(&dirs);
-            }
-        }
-        due
-    }
-
-    async fn disconnected(&self) {
-        match self.request.node.parts.endpoint.cached_connection(&self.peer) {
-            Some(connection) => connection.closed().await,
-            None => std::future::pending().await,
+            Some(()) = async { connection?.closed().await; Some(()) } => ChangedDirs::all(),
+            () = self.unsent.settled() => if self.takes_parts { self.unsent.take() } else { ChangedDirs::all() },
         }
     }
 
-    /// Records a transfer. Returns an event if it has changed anything.
-    fn sent(&mut self, sent: &ChangedDirs, report: Box<TreeReport>) -> Option<WatchEvent> {
-        self.is_interrupted = false;
-        if report.failed > report.omitted {
-            self.retry(sent, ENTRY_BACKOFF);
-        } else if self.remaining.is_empty() {
-            self.failures = 0;
-        }
-        let in_step = self.remaining.is_empty() && self.unsent.is_empty();
-        let state = Some((report.failed, in_step));
-        let is_news = report.stored + report.removed > 0 || self.reported != state;
-        self.reported = state;
-        is_news.then(|| WatchEvent::Sent { peer: self.peer.clone(), report, in_step })
+    fn has_changes(&mut self) -> bool {
+        !self.unsent.is_empty()
     }
 
-    /// Records a failed transfer. Returns an event if it is the first one.
-    fn failed(&mut self, sent: &ChangedDirs, error: TransferError) -> Option<WatchEvent> {
-        if !sent.is_all() {
-            // The peer lacks a directory, or runs an older version. It can receive the whole directory.
-            if let TransferError::PeerFailed { refusal, .. } = &error {
-                self.takes_parts &= refusal.code != FailureCode::Protocol;
-            }
-            self.remaining.merge(sent);
-            self.remaining.merge(&ChangedDirs::all());
-            self.retry_at = Instant::now();
-            return None;
-        }
-        self.retry(sent, PEER_BACKOFF);
-        let is_first = !std::mem::replace(&mut self.is_interrupted, true);
-        self.reported = None;
-        is_first.then(|| WatchEvent::Interrupted { peer: self.peer.clone(), error })
+    fn report(done: &Self::Done) -> Option<&TreeReport> {
+        Some(done)
     }
 
-    fn retry(&mut self, sent: &ChangedDirs, backoff: Backoff) {
-        self.failures += 1;
-        let at = Instant::now() + backoff.jittered(self.failures);
-        // Later failures do not postpone this attempt.
-        self.retry_at = if self.remaining.is_empty() { at } else { at.min(self.retry_at) };
-        self.remaining.merge(sent);
+    fn event(&self, report: Self::Done, in_step: bool) -> WatchEvent {
+        WatchEvent::Sent { peer: self.peer.clone(), report, in_step }
     }
 }

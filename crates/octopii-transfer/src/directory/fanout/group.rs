@@ -19,12 +19,12 @@ use super::packs;
 use super::plan::{GroupPlan, ReadyFiles, SharedFile};
 use crate::directory::protocol::chunk::{LARGE, PACKS_AT_ONCE, chunk_meta};
 use crate::directory::sender::group::{Delivery, GroupAttempt, GroupEvent, GroupLink};
-use crate::directory::sender::pack::SentFile;
+use crate::directory::sender::pack::{SentFile, chunk_plan};
 use crate::fanout::chain;
 use crate::sender::SendOutcome;
 use crate::sender::block_source::SendSource;
 use crate::shared::Shared;
-use crate::{AckLevel, Progress, SendOptions, TransferId};
+use crate::{Progress, TransferId};
 
 /// Maximum time to wait until it is known which peers need a requested file. A shorter idle timeout also limits it.
 ///
@@ -125,11 +125,11 @@ impl Group {
             self.plan.stop(peer);
         }
         let patience =
-            self.attempts.values().map(|attempt| attempt.idle_timeout).fold(MAX_WAIT, Duration::min);
+            self.attempts.values().map(|attempt| attempt.plan.idle_timeout).fold(MAX_WAIT, Duration::min);
         let overdue = Instant::now().checked_sub(patience);
         let overdue = overdue.filter(|overdue| self.chunks.is_empty() && self.idle_since <= *overdue);
         // With a rate limit, only one transfer runs at a time.
-        let is_limited = self.attempts.values().any(|attempt| attempt.rate_limit.is_some());
+        let is_limited = self.attempts.values().any(|attempt| attempt.plan.rate_limit.is_some());
         let free = if is_limited { 1 } else { PACKS_AT_ONCE }.saturating_sub(self.chunks.len());
         let ReadyFiles { direct, large, chunks } = self.plan.take_ready(overdue, is_quiet, free);
         for (peer, files) in direct {
@@ -163,26 +163,19 @@ async fn relay_large(shared: Arc<Shared>, tree: TransferId, file: SharedFile, pe
     let SharedFile { file, .. } = file;
     let Some(first) = peers.first() else { return };
     tracing::debug!(path = %file.path.display(), peers = peers.len(), "a large file is relayed");
-    let source = SendSource::DirFile(first.source.file(&file));
+    let source = SendSource::DirFile(file.source(&first.source.root, &first.source.path));
     let watching: Vec<_> = peers.iter().map(|peer| (peer.addr, Arc::clone(&peer.verified))).collect();
     let progress = move |now: Progress| {
         for (_, verified) in watching.iter().filter(|(addr, _)| *addr == now.peer) {
             verified.fetch_max(now.verified.saturating_sub(now.resumed), Ordering::Relaxed);
         }
     };
-    // The limits must suit all peers. After a failure, each peer gets the file directly, with its own retries.
-    let options = SendOptions {
-        meta: chunk_meta(tree, file.entry),
-        compress: peers.iter().filter_map(|peer| peer.compress).min(),
-        // The receivers sync the file together with the others.
-        ack: Some(AckLevel::Verified),
-        rate_limit: peers.iter().filter_map(|peer| peer.rate_limit).min(),
-        idle_timeout: peers.iter().map(|peer| peer.idle_timeout).fold(first.idle_timeout, Duration::min),
-        progress: Some(Arc::new(progress)),
-        ..SendOptions::new(LARGE)
-    };
+    // After a failure, each peer gets the file directly, with its own retries.
+    let plans: Vec<_> = peers.iter().map(|peer| &*peer.plan).collect();
+    let mut plan = chunk_plan(LARGE, chunk_meta(tree, file.entry), &plans);
+    plan.set_compress(peers.iter().filter_map(|peer| peer.compress).min()).on_progress(Arc::new(progress));
     let (tx, mut outcomes) = mpsc::channel(peers.len());
-    let sending = chain(shared, source, peers.iter().map(|peer| peer.addr).collect(), options, tx);
+    let sending = chain(shared, source, peers.iter().map(|peer| peer.addr).collect(), plan, tx);
     let delivering = async {
         while let Some((at, SendOutcome { result, sent_bytes, .. })) = outcomes.recv().await {
             let delivery = match result {

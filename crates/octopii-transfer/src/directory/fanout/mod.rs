@@ -7,36 +7,29 @@ mod packs;
 mod plan;
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use self::group::Group;
-use super::options::TreeRequest;
-use super::sender::send_opened;
+use super::sender::send;
 use super::sender::source_dir::SourceDir;
 use crate::shared::Shared;
-use crate::{TransferError, TransferId, TreeReport};
+use crate::{TransferError, TransferId, TransferPlan, TreeReport};
 
 /// Maximum number of peers that receive the directory at the same time. Each can take the memory of a
 /// separate transfer.
 const AT_ONCE: usize = 32;
 
-/// Sends the directory at `path` to all peers, with separate options for each. Returns one result per peer,
+/// Sends a directory to all peers, with a separate plan for each. Returns one result per peer,
 /// in the same order.
 pub(crate) async fn send_to_all(
     shared: Arc<Shared>,
-    path: PathBuf,
-    peers: Vec<(SocketAddr, TreeRequest)>,
+    dir: SourceDir,
+    peers: Vec<(SocketAddr, TransferPlan)>,
 ) -> Vec<Result<TreeReport, TransferError>> {
-    // Opened once, so that all peers get the same directory even if its path later refers to another one.
-    let vfs = Arc::clone(&shared.vfs);
-    let opened = match shared.executor.blocking(move || SourceDir::open(&vfs, path)).await {
-        Ok(opened) => opened,
-        Err(error) => return peers.iter().map(|_| Err(error.clone().into())).collect(),
-    };
+    let dir = Arc::new(dir);
     // A chain sends the same offer to all receivers, and the offer contains the id of the transfer.
     let id = TransferId::random();
     let mut group = Group::new(Arc::clone(&shared), id);
@@ -44,23 +37,21 @@ pub(crate) async fn send_to_all(
     let mut tasks = JoinSet::new();
     let mut results: Vec<_> = peers.iter().map(|_| Err(TransferError::ShuttingDown)).collect();
     let (mut known, several) = (Vec::new(), peers.len() > 1);
-    for (peer, (addr, mut request)) in peers.into_iter().enumerate() {
-        let options = &mut request.options;
+    for (peer, (addr, mut plan)) in peers.into_iter().enumerate() {
         let place = Arc::clone(&places).try_acquire_owned().ok();
         // A peer gets a separate transfer if its address is repeated, if the caller has chosen its id or node,
         // or if it is the only one.
-        let joins =
-            several && options.send.id.is_none() && options.send.node.is_none() && !known.contains(&addr);
+        let joins = several && plan.id.is_none() && plan.node_id.is_none() && !known.contains(&addr);
         known.push(addr);
         if joins {
-            options.send.id = Some(id);
+            plan.id = Some(id);
         }
         // The other peers join when they start.
         if joins && place.is_some() {
             group.join(peer);
         }
         let link = joins.then(|| group.link(peer));
-        let (shared, opened, places) = (Arc::clone(&shared), opened.clone(), Arc::clone(&places));
+        let (shared, dir, places) = (Arc::clone(&shared), Arc::clone(&dir), Arc::clone(&places));
         let handle = shared.executor.handle().clone();
         let sending = async move {
             let _place = match place {
@@ -68,7 +59,7 @@ pub(crate) async fn send_to_all(
                 // Fails only if the semaphore is closed, which never happens.
                 None => places.acquire_owned().await.ok(),
             };
-            (peer, Box::pin(send_opened(shared, addr, opened, request, link)).await)
+            (peer, Box::pin(send(shared, addr, dir, plan, link)).await)
         };
         tasks.spawn_on(sending, &handle);
     }

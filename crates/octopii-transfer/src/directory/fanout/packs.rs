@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use octopii_vfs::DirHandle;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
@@ -14,12 +15,12 @@ use super::plan::SharedFile;
 use crate::directory::protocol::chunk::{PACKS, chunk_meta};
 use crate::directory::protocol::{self, RECORDS, SMALL, Unpack};
 use crate::directory::sender::group::{Delivery, GroupAttempt, UnpackMessages};
-use crate::directory::sender::pack::{FileRequest, Packer, RECORD_COST};
+use crate::directory::sender::pack::{self, FileRequest, RECORD_COST, chunk_plan};
 use crate::fanout::chain;
 use crate::protocol::blocks::compression::{AUTOMATIC, Compressor};
 use crate::sender::block_source::SendSource;
 use crate::shared::Shared;
-use crate::{AckLevel, ChunkSource, SendOptions, TransferId};
+use crate::{ChunkSource, TransferId};
 
 /// Minimum time for the other peers after the first one has a result. They get at least as long as the first
 /// one took.
@@ -52,28 +53,22 @@ pub(super) async fn relay(
     // Compress only if all peers accept it. An automatic level depends on the link, so the chain selects it.
     let compress = peers.iter().map(|(_, attempt)| attempt.compress).min().flatten();
     let fixed = compress.filter(|level| *level != AUTOMATIC);
-    let Some(idle) = peers.iter().map(|(_, attempt)| attempt.idle_timeout).min() else { return Vec::new() };
-    let source = Arc::clone(&peers[0].1.source);
+    let Some(source) = peers.first().map(|(_, attempt)| Arc::clone(&attempt.source)) else {
+        return Vec::new();
+    };
     let Chunk { bytes, parts, files, changed } =
-        shared.executor.blocking(move || pack(&source.packer(), files, fixed)).await;
+        shared.executor.blocking(move || pack_all(&source.root, files, fixed)).await;
     let number: u64 = rand::random();
     tracing::debug!(files = files.len(), bytes = bytes.len(), peers = peers.len(), "packs are relayed");
-    let options = SendOptions {
-        meta: chunk_meta(tree, number),
-        // No sync is needed, because the receiver unpacks the chunk at once and syncs the files.
-        ack: Some(AckLevel::Verified),
-        resume: false,
-        compress: compress.filter(|_| fixed.is_none()),
-        rate_limit: peers.iter().filter_map(|(_, attempt)| attempt.rate_limit).min(),
-        idle_timeout: idle,
-        ..SendOptions::new(PACKS)
-    };
-    let started = Instant::now();
+    let plans: Vec<_> = peers.iter().map(|(_, attempt)| &*attempt.plan).collect();
+    let mut plan = chunk_plan(PACKS, chunk_meta(tree, number), &plans);
+    plan.set_resume(false).set_compress(compress.filter(|_| fixed.is_none()));
+    let (started, idle) = (Instant::now(), plan.idle_timeout);
     let addrs: Vec<_> = peers.iter().map(|(_, attempt)| attempt.addr).collect();
     let (tx, mut outcomes) = mpsc::channel(addrs.len());
     let source = SendSource::Chunk(ChunkSource::Memory(bytes));
     let executor = shared.executor.clone();
-    let sending = AbortOnDropHandle::new(executor.spawn(chain(shared, source, addrs, options, tx)));
+    let sending = AbortOnDropHandle::new(executor.spawn(chain(shared, source, addrs, plan, tx)));
     let mut left: BTreeMap<_, _> = peers.iter().cloned().enumerate().collect();
     let (queued_guard, mut all_queued) = mpsc::channel(1);
     let direct = |files: &[SharedFile], peer, sent_bytes| {
@@ -122,7 +117,7 @@ pub(super) async fn relay(
 }
 
 /// Packs files into a chunk. Blocks.
-fn pack(packer: &Packer, requested: Vec<SharedFile>, level: Option<i32>) -> Chunk {
+fn pack_all(root: &DirHandle, requested: Vec<SharedFile>, level: Option<i32>) -> Chunk {
     let mut compressor = level.and_then(Compressor::new);
     let (mut bytes, mut parts, mut files, mut changed) =
         (BytesMut::new(), Vec::new(), Vec::new(), Vec::new());
@@ -135,7 +130,7 @@ fn pack(packer: &Packer, requested: Vec<SharedFile>, level: Option<i32>) -> Chun
             size += file.size + RECORD_COST;
             together.push(FileRequest { entry: together.len() as u64, ..file.clone() });
         }
-        let (pack, begin) = (packer.pack(&together, compressor.as_mut()), files.len());
+        let (pack, begin) = (pack::pack(root, &together, compressor.as_mut()), files.len());
         for (at, file) in rest.by_ref().take(together.len()).enumerate() {
             if pack.changed.binary_search(&at).is_ok() { changed.push(file) } else { files.push(file) }
         }

@@ -10,8 +10,8 @@ use octopii_vfs::{Attributes, DirHandle, EntryKind, Names};
 use super::read_only_dir::ReadOnlyDir;
 use super::target_dir::Root;
 use super::unlisted::UnlistedPaths;
-use crate::directory::exclude::Exclude;
 use crate::directory::report::failed;
+use crate::plan::exclude::Exclude;
 use crate::warnings::Warnings;
 use crate::{EntryError, EntryOutcome, FailureCode, FailureReason, TransferError};
 

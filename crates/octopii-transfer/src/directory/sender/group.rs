@@ -3,16 +3,15 @@
 //! The group sends files that several peers need only once. `directory/fanout` implements it.
 
 use std::net::SocketAddr;
-use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::pack::{FileRequest, SentFile};
-use super::source_dir::Source;
+use super::source_dir::SourceDir;
+use crate::TransferPlan;
 
 /// Connection of one peer to its group.
 #[derive(Debug, Clone)]
@@ -35,11 +34,10 @@ pub(crate) enum GroupEvent {
 #[derive(Debug, Clone)]
 pub(crate) struct GroupAttempt {
     pub(crate) addr: SocketAddr,
-    pub(crate) source: Arc<Source>,
+    pub(crate) source: Arc<SourceDir>,
+    pub(crate) plan: Arc<TransferPlan>,
     /// Compression level, if the peer accepts compressed packs.
     pub(crate) compress: Option<i32>,
-    pub(crate) rate_limit: Option<NonZeroU64>,
-    pub(crate) idle_timeout: Duration,
     /// Bytes of large files that the peer has verified.
     pub(crate) verified: Arc<AtomicU64>,
     /// The window of the transfer limits this channel, because each file is delivered once.

@@ -3,126 +3,138 @@
 pub(crate) mod group;
 mod growing;
 pub(crate) mod pack;
-pub(crate) mod session;
+mod session;
 pub(crate) mod source_dir;
 pub(crate) mod source_id;
 pub(crate) mod walk;
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use tokio::time::{Instant, sleep, timeout};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
 
 use self::group::GroupLink;
-use self::session::{Receiver, TreeSender};
-use self::source_dir::{Source, SourceDir};
-use super::options::{TreeOptions, TreeRequest};
+use self::session::pending::SenderState;
+use self::source_dir::SourceDir;
+use self::source_id::SourceId;
+use super::path::MAX_NAME;
 use super::report::PreviousAttempts;
-use crate::sender::session::retry::{Retry, is_busy};
+use crate::plan::progress::Meter;
+use crate::protocol::transfer_activity::TransferActivity;
+use crate::sender::session::retry::{Retry, is_busy, within};
 use crate::shared::Shared;
-use crate::tracker::Subject;
-use crate::{TransferError, TransferId, TreeReport};
+use crate::tracker::{Subject, Tracked};
+use crate::{TransferError, TransferId, TransferPlan, TreeReport};
 
-/// Sends the directory at `path` to `addr`, and waits until all entries have an outcome. Runs on the executor
-/// of the service.
+/// The transfer of a directory to one peer. `session` makes one attempt.
+struct TreeSender {
+    shared: Arc<Shared>,
+    addr: SocketAddr,
+    /// Set if other peers receive the same directory.
+    group: Option<GroupLink>,
+    /// All attempts have the same id. The receiver thus replaces an earlier attempt, even if it has not noticed its
+    /// end.
+    id: TransferId,
+    source: Arc<SourceDir>,
+    source_id: SourceId,
+    plan: Arc<TransferPlan>,
+    /// Maximum number of entries that the receiver can still remove.
+    max_delete: Option<u64>,
+    /// Whether the receiver was ever reached.
+    connected: AtomicBool,
+    /// Bytes of all files with an outcome, as of the latest report.
+    settled: AtomicU64,
+    tracked: Tracked,
+    /// Signals changes of `state`.
+    changed: Notify,
+    // Each attempt begins with new values in the remaining fields.
+    state: Mutex<SenderState>,
+    pulse: Arc<TransferActivity>,
+    /// Bytes of large files that the receiver has verified.
+    verified: Arc<AtomicU64>,
+    meter: Meter,
+}
+
+/// Sends a directory to `addr`, and waits until all entries have an outcome. Runs on the executor of the service.
 pub(crate) async fn send(
     shared: Arc<Shared>,
     addr: SocketAddr,
-    path: PathBuf,
-    options: TreeOptions,
-) -> Result<TreeReport, TransferError> {
-    options.check()?;
-    let vfs = Arc::clone(&shared.vfs);
-    let opened = shared.executor.blocking(move || SourceDir::open(&vfs, path)).await?;
-    send_opened(shared, addr, opened, options.into(), None).await
-}
-
-/// Sends an open directory to `addr`. `group` is set if other peers receive the same directory.
-pub(crate) async fn send_opened(
-    shared: Arc<Shared>,
-    addr: SocketAddr,
-    opened: SourceDir,
-    request: TreeRequest,
+    source: Arc<SourceDir>,
+    plan: TransferPlan,
     group: Option<GroupLink>,
 ) -> Result<TreeReport, TransferError> {
-    let started = Instant::now();
-    request.options.check()?;
-    let service = Arc::clone(&shared);
-    let identifying = shared.executor.blocking(move || (Source::new(&service, opened, &request), request));
-    let (source, TreeRequest { options, max_delete, .. }) = identifying.await;
-    let options = Arc::new(options);
-    let settled = Arc::new(AtomicU64::new(0));
-    let max_delete = max_delete.filter(|_| options.delete);
-    let to = Receiver { addr, group, max_delete };
-    let persisting = run_with_retries(&shared, to, Arc::new(source), &options, started, &settled);
-    match options.send.timeout {
-        None => persisting.await,
-        Some(after) => match timeout(after.saturating_sub(started.elapsed()), persisting).await {
-            Ok(result) => result,
-            Err(_) => Err(TransferError::Timeout { after, bytes: settled.load(Ordering::Relaxed) }),
-        },
+    let (started, plan) = (Instant::now(), Arc::new(plan));
+    if plan.name.as_ref().is_some_and(|name| name.is_empty() || name.len() > MAX_NAME) {
+        return Err(TransferError::InvalidOptions("the name of a directory must be 1 to 255 bytes long"));
     }
+    plan.check_exclude().and_then(|()| plan.check())?;
+    let (service, dir, named) = (Arc::clone(&shared), Arc::clone(&source), Arc::clone(&plan));
+    let identify = move || SourceId::new(&service, &*dir.root, (&dir.path, &dir.typed), &named);
+    let source_id = shared.executor.blocking(identify).await;
+    let id = plan.id.unwrap_or_else(TransferId::random);
+    let name = plan.name.as_deref().map(Path::new).or(source.name.as_deref().map(Path::new));
+    let subject = Subject { is_incoming: false, peer: addr, purpose: &plan.purpose, name };
+    let mut sender = TreeSender {
+        tracked: shared.tracker.begin_directory(&subject, id),
+        shared,
+        addr,
+        group,
+        id,
+        source,
+        source_id,
+        plan: Arc::clone(&plan),
+        max_delete: plan.max_delete.filter(|_| plan.delete),
+        connected: AtomicBool::new(false),
+        settled: AtomicU64::new(0),
+        changed: Notify::new(),
+        state: Mutex::new(SenderState::new(plan.dry_run)),
+        pulse: Arc::default(),
+        verified: Arc::default(),
+        meter: Meter::default(),
+    };
+    if plan.dry_run {
+        sender.tracked.discard();
+    }
+    let result = within(&plan, started, sender.run_with_retries(started)).await;
+    result.map_err(|after| TransferError::Timeout { after, bytes: sender.settled.into_inner() })?
 }
 
-/// Retries until all entries have an outcome, or until a retry is useless or not allowed. Each attempt finds
-/// the files of earlier attempts unchanged.
-async fn run_with_retries(
-    shared: &Arc<Shared>,
-    mut to: Receiver,
-    source: Arc<Source>,
-    options: &Arc<TreeOptions>,
-    started: Instant,
-    settled: &Arc<AtomicU64>,
-) -> Result<TreeReport, TransferError> {
-    // All attempts have the same id. The receiver thus replaces an earlier attempt, even if it has not
-    // noticed its end.
-    let id = options.send.id.unwrap_or_else(TransferId::random);
-    let mut retry = Retry::new(options.send.retries);
-    let name =
-        options.send.name.as_deref().map(std::path::Path::new).or(source.name.as_deref().map(AsRef::as_ref));
-    let subject = Subject { is_incoming: false, peer: to.addr, purpose: &options.send.purpose, name };
-    let tracked = Arc::new(shared.tracker.begin_directory(&subject, id));
-    if options.dry_run {
-        tracked.discard();
-    }
-    let (mut earlier, mut connected) = (PreviousAttempts::default(), false);
-    loop {
-        let walking = Arc::clone(&source);
-        let walk = shared.executor.blocking(move || walking.walk()).await?;
-        let (source, settled) = (Arc::clone(&source), Arc::clone(settled));
-        let sending = TreeSender::new(
-            Arc::clone(shared),
-            to.clone(),
-            id,
-            source,
-            Arc::clone(options),
-            settled,
-            Arc::clone(&tracked),
-        );
-        let error = match sending.run(walk).await {
-            Ok((name, manifest)) => {
-                sending.report_progress();
-                tracked.end(true);
-                return Ok(sending.take_ledger().report(id, name, manifest, started.elapsed(), earlier));
+impl TreeSender {
+    /// Retries until all entries have an outcome, or until a retry is useless or not allowed. Each attempt finds
+    /// the files of earlier attempts unchanged.
+    async fn run_with_retries(&mut self, started: Instant) -> Result<TreeReport, TransferError> {
+        let (mut retry, mut earlier) = (Retry::new(self.plan.retries), PreviousAttempts::default());
+        let dry_run = self.plan.dry_run;
+        loop {
+            let (source, plan) = (Arc::clone(&self.source), Arc::clone(&self.plan));
+            let walk = self.shared.executor.blocking(move || source.walk(&plan)).await?;
+            let outcome = self.run(walk).await.inspect(|_| self.report_progress());
+            let ledger = std::mem::replace(self.state.get_mut(), SenderState::new(dry_run)).ledger;
+            let error = match outcome {
+                Ok((name, manifest)) => {
+                    self.tracked.end(true);
+                    return Ok(ledger.report(self.id, name, manifest, started.elapsed(), earlier));
+                }
+                Err(error) => error,
+            };
+            let has_changed =
+                ledger.tally.stored + ledger.tally.removed + self.verified.load(Ordering::Relaxed) > 0;
+            retry.record(*self.connected.get_mut(), has_changed && !dry_run);
+            let Some(pause) = retry.pause_after(&error) else { return Err(error) };
+            tracing::info!(peer = %self.addr, "sending the directory again: {error}");
+            // A busy receiver has not started the attempt, so it was not interrupted.
+            if !is_busy(&error) {
+                earlier.add(&ledger);
+                if !dry_run {
+                    self.max_delete = self.max_delete.map(|most| most.saturating_sub(ledger.tally.removed));
+                }
             }
-            Err(error) => error,
-        };
-        connected |= sending.was_connected();
-        let pause = retry.pause(&error, sending.has_advanced());
-        // If the peer was never reached, report that at once.
-        let Some(pause) = pause.filter(|_| connected) else { return Err(error) };
-        tracing::info!(peer = %to.addr, "sending the directory again: {error}");
-        // A busy receiver has not started the attempt, so it was not interrupted.
-        if !is_busy(&error) {
-            let ledger = sending.take_ledger();
-            earlier.add(&ledger);
-            if !options.dry_run {
-                to.max_delete = to.max_delete.map(|most| most.saturating_sub(ledger.tally.removed));
-            }
+            (self.pulse, self.verified, self.meter) = Default::default();
+            sleep(pause).await;
         }
-        drop(sending);
-        sleep(pause).await;
     }
 }

@@ -14,7 +14,7 @@ use crate::protocol::framing::HEADER_LEN;
 use crate::sender::block_source::SendSource;
 use crate::sender::source::DirFile;
 use crate::shared::Shared;
-use crate::{EntryError, FailureReason, SendOptions, SourceError, TransferError};
+use crate::{AckLevel, EntryError, FailureReason, SourceError, TransferError, TransferPlan};
 
 /// Estimated size of a record in a pack, without the content, in bytes.
 pub(crate) const RECORD_COST: u64 = 64;
@@ -38,42 +38,44 @@ pub(crate) struct Pack {
     pub(crate) changed: Vec<usize>,
 }
 
-/// Creates packs. All methods block.
-pub(crate) struct Packer {
-    root: DirHandle,
+/// Reads small files into one pack message. Blocks.
+pub(crate) fn pack(root: &DirHandle, jobs: &[FileRequest], compressor: Option<&mut Compressor>) -> Pack {
+    let mut pack = protocol::begin_pack();
+    pack.reserve(jobs.iter().map(|job| job.size + RECORD_COST).sum::<u64>() as usize);
+    let (mut content, mut bytes, mut omitted) = (Vec::new(), 0, Vec::new());
+    for (at, job) in jobs.iter().enumerate() {
+        content.clear();
+        let read = read_small(root, &job.path, job.size, job.modified, &mut content)
+            .or_else(|why| job.read_grown(root, &mut content).ok_or(why));
+        match read {
+            Ok(own) if job.digest.is_none_or(|told| told == own) => {
+                bytes += content.len() as u64;
+                protocol::put_packed(&mut pack, job.entry, Ok((own, &content)));
+            }
+            Ok(_) => protocol::put_packed(&mut pack, job.entry, Err(&changed())),
+            Err(why) if why.reason == FailureReason::Changed => omitted.push(at),
+            Err(why) => protocol::put_packed(&mut pack, job.entry, Err(&why)),
+        }
+    }
+    let pack = protocol::finish_pack(pack, jobs.len() - omitted.len());
+    let (message, bytes) = match compressor.and_then(|c| c.compress(&pack[HEADER_LEN..])) {
+        Some(frame) => (protocol::compressed_pack(&pack, &frame), frame.len() as u64),
+        None => (pack, bytes),
+    };
+    Pack { message, bytes, changed: omitted }
 }
 
-impl Packer {
-    /// Creates a packer.
-    pub(crate) fn new(root: DirHandle) -> Self {
-        Self { root }
-    }
-
-    /// Reads small files into one pack message.
-    pub(crate) fn pack(&self, jobs: &[FileRequest], compressor: Option<&mut Compressor>) -> Pack {
-        let mut pack = protocol::begin_pack();
-        pack.reserve(jobs.iter().map(|job| job.size + RECORD_COST).sum::<u64>() as usize);
-        let (mut content, mut bytes, mut omitted) = (Vec::new(), 0, Vec::new());
-        for (at, job) in jobs.iter().enumerate() {
-            content.clear();
-            let read = read_small(&self.root, &job.path, job.size, job.modified, &mut content)
-                .or_else(|why| job.read_grown(&self.root, &mut content).ok_or(why));
-            match read {
-                Ok(own) if job.digest.is_none_or(|told| told == own) => {
-                    bytes += content.len() as u64;
-                    protocol::put_packed(&mut pack, job.entry, Ok((own, &content)));
-                }
-                Ok(_) => protocol::put_packed(&mut pack, job.entry, Err(&changed())),
-                Err(why) if why.reason == FailureReason::Changed => omitted.push(at),
-                Err(why) => protocol::put_packed(&mut pack, job.entry, Err(&why)),
-            }
-        }
-        let pack = protocol::finish_pack(pack, jobs.len() - omitted.len());
-        let (message, bytes) = match compressor.and_then(|c| c.compress(&pack[HEADER_LEN..])) {
-            Some(frame) => (protocol::compressed_pack(&pack, &frame), frame.len() as u64),
-            None => (pack, bytes),
-        };
-        Pack { message, bytes, changed: omitted }
+/// Returns the plan for a chunk that belongs to a directory. Its limits suit the plans of all peers.
+///
+/// The chunk needs no sync of its own, because the receiver syncs its files together with the others.
+pub(crate) fn chunk_plan(purpose: &str, meta: Bytes, plans: &[&TransferPlan]) -> TransferPlan {
+    TransferPlan {
+        purpose: purpose.to_owned(),
+        meta,
+        ack: Some(AckLevel::Verified),
+        rate_limit: plans.iter().filter_map(|plan| plan.rate_limit).min(),
+        idle_timeout: plans.iter().map(|plan| plan.idle_timeout).min().unwrap_or_default(),
+        ..TransferPlan::push()
     }
 }
 
@@ -82,9 +84,9 @@ pub(crate) async fn send_large(
     shared: Arc<Shared>,
     addr: SocketAddr,
     file: DirFile,
-    options: SendOptions,
+    plan: TransferPlan,
 ) -> Result<SentFile, EntryError> {
-    let sending = Box::pin(crate::sender::send(shared, addr, SendSource::DirFile(file), options));
+    let sending = Box::pin(crate::sender::send(shared, addr, SendSource::DirFile(file), plan));
     match sending.await.result {
         Ok(receipt) => Ok(SentFile { resumed: receipt.resumed, sent_bytes: receipt.sent_bytes }),
         Err(TransferError::SourceChanged(_)) => Err(changed()),

@@ -5,133 +5,45 @@
 //! state of entries that have an outcome, and `WINDOW` limits the others.
 
 mod files;
-mod pending;
+pub(super) mod pending;
 
 use std::ffi::OsString;
-use std::net::SocketAddr;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_transport::{Connection, RecvStream, SendStream, StreamError, StreamKind};
-use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::files::FileSender;
-use self::pending::SenderState;
-use super::group::GroupLink;
-use super::source_dir::Source;
-use super::walk::{ListedEntry, Rules, Walk};
+use super::TreeSender;
+use super::walk::{ListedEntry, Walk};
 use crate::directory::messages::{Message, enqueue, read_message, read_messages, write_messages};
-use crate::directory::options::TreeOptions;
 use crate::directory::protocol::{
     self, ATTRIBUTE_WINDOW, Format, MAX_WARNINGS, Open, PAGE_BYTES, PAGE_ENTRIES, Ready, Tag, WINDOW,
 };
-use crate::directory::report::OutcomeLog;
+use crate::plan::progress::{Phase, Progress, TreeProgress};
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::sender::progress::{Meter, Phase, Progress, TreeProgress};
 use crate::sender::session::status_query::connect;
-use crate::shared::Shared;
-use crate::tracker::Tracked;
-use crate::{
-    Digest, EntryError, EntryOutcome, FailureCode, FailureReason, Refusal, TransferError, TransferId,
-};
+use crate::{Digest, EntryError, EntryOutcome, FailureCode, FailureReason, Refusal, TransferError};
 
 /// Capacity of the queues between the walk, the packer and the network.
 const QUEUE: usize = 2;
 
-/// Receiver of a directory.
-#[derive(Debug, Clone)]
-pub(in crate::directory) struct Receiver {
-    pub(in crate::directory) addr: SocketAddr,
-    /// Set if other peers receive the same directory.
-    pub(in crate::directory) group: Option<GroupLink>,
-    /// Maximum number of entries that it can still remove.
-    pub(in crate::directory) max_delete: Option<u64>,
-}
-
-/// An attempt to transfer a directory.
-pub(in crate::directory) struct TreeSender {
-    shared: Arc<Shared>,
-    addr: SocketAddr,
-    group: Option<GroupLink>,
-    max_delete: Option<u64>,
-    id: TransferId,
-    source: Arc<Source>,
-    options: Arc<TreeOptions>,
-    state: Mutex<SenderState>,
-    /// Signals changes of `state`.
-    changed: Notify,
-    pulse: Arc<TransferActivity>,
-    connected: AtomicBool,
-    /// Bytes of large files that the receiver has verified.
-    verified: Arc<AtomicU64>,
-    meter: Meter,
-    /// Bytes of all files with an outcome. The caller needs them if the attempt is cancelled.
-    settled: Arc<AtomicU64>,
-    tracked: Arc<Tracked>,
-}
-
 impl TreeSender {
-    pub(in crate::directory) fn new(
-        shared: Arc<Shared>,
-        Receiver { addr, group, max_delete }: Receiver,
-        id: TransferId,
-        source: Arc<Source>,
-        options: Arc<TreeOptions>,
-        settled: Arc<AtomicU64>,
-        tracked: Arc<Tracked>,
-    ) -> Self {
-        let state = SenderState::new(options.dry_run);
-        Self {
-            shared,
-            addr,
-            group,
-            max_delete,
-            id,
-            source,
-            options,
-            state: Mutex::new(state),
-            changed: Notify::new(),
-            pulse: Arc::default(),
-            connected: AtomicBool::new(false),
-            verified: Arc::default(),
-            meter: Meter::default(),
-            settled,
-            tracked,
-        }
-    }
-
-    /// Returns whether the receiver was reached.
-    pub(in crate::directory) fn was_connected(&self) -> bool {
-        self.connected.load(Ordering::Relaxed)
-    }
-
-    /// Returns whether the receiver has stored or removed anything in this attempt.
-    pub(in crate::directory) fn has_advanced(&self) -> bool {
-        let tally = self.state.lock().ledger.tally;
-        let done = tally.stored > 0 || tally.removed > 0 || self.verified.load(Ordering::Relaxed) > 0;
-        done && !self.options.dry_run
-    }
-
-    /// Returns the outcomes so far.
-    pub(in crate::directory) fn take_ledger(&self) -> OutcomeLog {
-        std::mem::take(&mut self.state.lock().ledger)
-    }
-
     /// Sends the directory and waits until all entries have an outcome. Returns the name of the directory at
     /// the receiver, and the digest of the manifest.
-    pub(in crate::directory) async fn run(&self, walk: Walk) -> Result<(PathBuf, Digest), TransferError> {
-        let connection = connect(&self.shared, self.addr, self.options.send.node).await?;
+    pub(super) async fn run(&self, walk: Walk) -> Result<(PathBuf, Digest), TransferError> {
+        let connection = connect(&self.shared, self.addr, self.plan.node_id).await?;
         self.connected.store(true, Ordering::Relaxed);
         let stream = connection.open(StreamKind::Tree).await?;
-        let idle = self.options.send.idle_timeout;
+        let idle = self.plan.idle_timeout;
         let under_way = || {
             let TreeProgress { found_bytes, settled_bytes, .. } = self.state.lock().progress;
             found_bytes.saturating_sub(settled_bytes)
@@ -169,14 +81,14 @@ impl TreeSender {
         (mut send, mut recv): (SendStream, RecvStream),
         mut walk: Walk,
     ) -> Result<(PathBuf, Digest), TransferError> {
-        let mut open = self.opening(walk.rules())?;
+        let mut open = self.opening(&walk)?;
         let mut answer = self.offer((&mut send, &mut recv), &open).await?;
         // A receiver of version 0.1.0 refuses flags that it does not know.
         let is_earlier_version = answer.tag == Tag::Refuse
             && protocol::decode_refusal(&answer.body)?.code == FailureCode::Protocol;
-        if is_earlier_version && !walk.rules().archive {
+        if is_earlier_version && !self.plan.archive {
             walk.use_earlier_format();
-            open = Open { origin: None, ..self.opening(walk.rules())? };
+            open = Open { origin: None, ..self.opening(&walk)? };
             drop((send, recv));
             (send, recv) = connection.open(StreamKind::Tree).await?;
             answer = self.offer((&mut send, &mut recv), &open).await?;
@@ -189,7 +101,7 @@ impl TreeSender {
             Tag::Ready => protocol::decode_ready(&body)?,
             Tag::Refuse => {
                 let mut refusal = protocol::decode_refusal(&body)?;
-                if refusal.code == FailureCode::Protocol && walk.rules().archive {
+                if refusal.code == FailureCode::Protocol && self.plan.archive {
                     "its version cannot receive archives: update it, or send without the option `archive`"
                         .clone_into(&mut refusal.message);
                 } else if refusal.code == FailureCode::Protocol && self.max_delete.is_some() {
@@ -207,13 +119,13 @@ impl TreeSender {
                 ));
             }
         };
-        if decompresses && self.options.send.compress.is_none() {
+        if decompresses && self.plan.compress.is_none() {
             return Err(TransferError::Protocol(
                 "the receiver accepted compressed packs, which were not offered",
             ));
         }
         let name = PathBuf::from(OsString::from_vec(name));
-        let compress = self.options.send.compress.filter(|_| decompresses);
+        let compress = self.plan.compress.filter(|_| decompresses);
         let (out, queued) = mpsc::channel(QUEUE);
         let mut writing = AbortOnDropHandle::new(self.shared.executor.spawn(write_messages(
             send,
@@ -225,8 +137,7 @@ impl TreeSender {
         tokio::pin!(listening);
         let (pages, packs) = (out.clone(), out.clone());
         let working = async move {
-            let TreeOptions { delete, exclude, .. } = &*self.options;
-            let protected = delete.then(|| exclude.protected()).transpose()?;
+            let protected = self.plan.delete.then(|| self.plan.exclude.protected()).transpose()?;
             if let Some(protected) = protected.filter(|patterns| !patterns.as_text().is_empty()) {
                 enqueue(&pages, protocol::exclude(&protected)).await?;
             }
@@ -255,7 +166,7 @@ impl TreeSender {
             }
         };
         drop(out);
-        if self.options.delete && !open.is_extended && self.state.lock().ledger.tally.failed > 0 {
+        if self.plan.delete && !open.is_extended && self.state.lock().ledger.tally.failed > 0 {
             let why = "nothing was removed, because the version of the receiver needs a transfer without omitted or \
                        failed entries: update it";
             self.settle_unlisted(vec![(PathBuf::new(), EntryError::new(FailureReason::Limit, why))]);
@@ -265,31 +176,23 @@ impl TreeSender {
         Ok((name, digest))
     }
 
-    fn opening(&self, rules: &Rules) -> Result<Open, TransferError> {
-        let name = match &self.options.send.name {
-            Some(name) => crate::decode_name(name).into_vec(),
-            None => match &self.source.name {
-                Some(name) => name.as_bytes().to_vec(),
-                None => {
-                    return Err(TransferError::InvalidOptions(
-                        "this path has no name: set the option `name`",
-                    ));
-                }
-            },
-        };
+    fn opening(&self, walk: &Walk) -> Result<Open, TransferError> {
+        let name = self.plan.name.as_deref().map(crate::decode_name).or_else(|| self.source.name.clone());
+        let name =
+            name.ok_or(TransferError::InvalidOptions("this path has no name: set the option `name`"))?;
         Ok(Open {
             id: self.id,
-            source: self.source.id.digest,
-            origin: Some(self.source.id.origin),
-            checksum: rules.checksum,
-            delete: self.options.delete,
+            source: self.source_id.digest,
+            origin: Some(self.source_id.origin),
+            checksum: walk.checksum,
+            delete: self.plan.delete,
             max_delete: self.max_delete,
-            dry_run: self.options.dry_run,
-            compressed: self.options.send.compress.is_some(),
-            is_extended: rules.is_extended,
-            purpose: self.options.send.purpose.clone(),
-            name,
-            meta: self.options.send.meta.clone(),
+            dry_run: self.plan.dry_run,
+            compressed: self.plan.compress.is_some(),
+            is_extended: walk.is_extended,
+            purpose: self.plan.purpose.clone(),
+            name: name.into_vec(),
+            meta: self.plan.meta.clone(),
         })
     }
 
@@ -347,9 +250,7 @@ impl TreeSender {
     fn settle_unlisted(&self, unlisted: Vec<(PathBuf, EntryError)>) {
         for (path, why) in unlisted {
             self.state.lock().ledger.settle_unlisted(&path, &why);
-            if let Some(on_entry) = &self.options.on_entry {
-                on_entry(&path, &EntryOutcome::Failed(why));
-            }
+            self.plan.report_entry(self.addr, &path, &EntryOutcome::Failed(why));
         }
     }
 
@@ -371,7 +272,7 @@ impl TreeSender {
                     let outcomes = protocol::decode_results(&body)?;
                     self.state.lock().results(outcomes)?
                 }
-                Tag::Removed if self.options.delete => {
+                Tag::Removed if self.plan.delete => {
                     let outcomes = protocol::decode_removed(&body)?;
                     self.state.lock().removed(&outcomes)?;
                     outcomes
@@ -402,14 +303,12 @@ impl TreeSender {
                 _ => return Err(TransferError::Protocol("unexpected message from the receiver")),
             };
             self.changed.notify_waiters();
-            if let Some(on_entry) = &self.options.on_entry {
-                settled.iter().for_each(|(path, outcome)| on_entry(path, outcome));
-            }
+            settled.iter().for_each(|(path, outcome)| self.plan.report_entry(self.addr, path, outcome));
             self.report_progress();
         }
     }
 
-    pub(in crate::directory) fn report_progress(&self) {
+    pub(super) fn report_progress(&self) {
         let (now, stored) = {
             let state = self.state.lock();
             (state.progress, state.ledger.tally.stored_bytes)
@@ -418,22 +317,16 @@ impl TreeSender {
         self.tracked
             .set_total(now.complete.then(|| now.found_bytes.saturating_sub(now.settled_bytes) + stored));
         self.settled.store(now.settled_bytes, Ordering::Relaxed);
-        if let Some(progress) = &self.options.send.progress {
-            progress(Progress {
-                peer: self.addr,
-                phase: if now.complete && now.settled == now.found {
-                    Phase::Finishing
-                } else {
-                    Phase::Sending
-                },
-                sent: now.settled_bytes,
-                verified: now.settled_bytes,
-                resumed: 0,
-                total: now.complete.then_some(now.found_bytes),
-                bytes_per_second: self.meter.rate(now.settled_bytes),
-                tree: Some(now),
-            });
-        }
+        self.plan.report_progress(|| Progress {
+            peer: self.addr,
+            phase: if now.complete && now.settled == now.found { Phase::Finishing } else { Phase::Sending },
+            sent: now.settled_bytes,
+            verified: now.settled_bytes,
+            resumed: 0,
+            total: now.complete.then_some(now.found_bytes),
+            bytes_per_second: self.meter.rate(now.settled_bytes),
+            tree: Some(now),
+        });
     }
 }
 

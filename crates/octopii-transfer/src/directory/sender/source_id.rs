@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 
 use octopii_vfs::{Vfs, VfsDir, create_dir_all_durable, create_file_durable, read_file};
 
-use crate::Digest;
-use crate::directory::options::TreeRequest;
 use crate::directory::protocol::{Mark, Origin};
 use crate::shared::Shared;
+use crate::{Digest, TransferPlan};
 
 /// File with a random id, in the state directory.
 const INSTALLATION: &str = "installation";
@@ -32,19 +31,19 @@ impl SourceId {
         shared: &Shared,
         dir: &dyn VfsDir,
         (real, typed): (&Path, &Path),
-        request: &TreeRequest,
+        plan: &TransferPlan,
     ) -> Self {
         let (vfs, node) = (&*shared.vfs, shared.endpoint.node_id().to_le_bytes());
-        let text = match &request.options.source {
+        let text = match &plan.source_id {
             Some(own) => format!("octopii tree of {own}").into_bytes(),
             // Receivers have recorded these texts, so they cannot change.
-            None if request.is_node_id_temporary => {
+            None if plan.temporary_node_id => {
                 format!("octopii tree of this machine's {}", real.display()).into_bytes()
             }
             None => [b"octopii tree at ", &node[..], real.as_os_str().as_bytes()].concat(),
         };
         let digest = Digest::of(&text).0;
-        if request.options.source.is_some() {
+        if plan.source_id.is_some() {
             return Self { digest, origin: Origin::default() };
         }
         let host = HOST.map(|path| read_file(vfs, Path::new(path), 1024).unwrap_or_default());
@@ -53,8 +52,7 @@ impl SourceId {
                 .inspect_err(|e| tracing::debug!("cannot store an id in the state: {e}"))
                 .ok()
         });
-        let typed =
-            request.typed_path.as_ref().map_or_else(|| typed.to_owned(), |path| typed_path(vfs, path));
+        let typed = plan.typed_path.as_ref().map_or_else(|| typed.to_owned(), |path| typed_path(vfs, path));
         let origin = Origin {
             host: mark(&host.join(&0)),
             installation: installation.unwrap_or_default(),

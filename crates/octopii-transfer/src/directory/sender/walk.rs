@@ -16,16 +16,14 @@ use std::sync::Arc;
 use octopii_vfs::{Attributes, ChangedDirs, DirHandle, EntryKind, Names, OpenMode, Status, Timestamp, Vfs};
 
 use self::hard_links::FirstNames;
-use crate::directory::exclude::Exclude;
 use crate::directory::hash::hash_file;
-use crate::directory::options::Links;
 use crate::directory::path::{
     EARLIER_MAX_DEPTH, MAX_DEPTH, MAX_DIRECTORY_PATH, MAX_NAME, check_entry_name, is_own_name,
 };
 use crate::directory::protocol::Entry;
 use crate::protocol::inode::Inode;
 use crate::warnings::Warnings;
-use crate::{Digest, EntryError, FailureReason, SourceError, TransferError};
+use crate::{Digest, EntryError, FailureReason, SourceError, TransferError, TransferPlan};
 
 /// An entry of the manifest with its path.
 #[derive(Debug)]
@@ -35,24 +33,6 @@ pub(crate) struct ListedEntry {
     pub(crate) path: PathBuf,
     /// Reason if the entry is omitted.
     pub(crate) left_out: Option<EntryError>,
-}
-
-/// Rules for reading a directory.
-#[derive(Debug, Clone)]
-pub(crate) struct Rules {
-    pub(crate) links: Links,
-    pub(crate) checksum: bool,
-    /// Whether an unreadable entry ends the walk.
-    pub(crate) strict: bool,
-    /// Whether the receiver removes unlisted files.
-    pub(crate) delete: bool,
-    /// Whether entries contain all metadata.
-    pub(crate) archive: bool,
-    /// Whether the receiver accepts extended pages.
-    pub(crate) is_extended: bool,
-    pub(crate) exclude: Exclude,
-    /// Directories to read. All others have not changed since the last transfer.
-    pub(crate) changed: ChangedDirs,
 }
 
 /// A walk in progress. All methods block.
@@ -65,7 +45,11 @@ pub(crate) struct Walk {
     levels: Vec<Level>,
     /// Path of the current directory, from the root.
     path: PathBuf,
-    rules: Rules,
+    plan: Arc<TransferPlan>,
+    /// Whether the receiver gets extended pages.
+    pub(crate) is_extended: bool,
+    /// Whether all files have digests.
+    pub(crate) checksum: bool,
     max_depth: usize,
     /// Failures without an entry in the manifest.
     unlisted: Vec<(PathBuf, EntryError)>,
@@ -86,14 +70,21 @@ struct Level {
 
 impl Walk {
     /// Starts a walk. `root` is the directory at the path `at`.
-    pub(crate) fn new(vfs: Arc<dyn Vfs>, at: PathBuf, root: DirHandle, rules: Rules) -> io::Result<Self> {
+    pub(crate) fn new(
+        vfs: Arc<dyn Vfs>,
+        at: PathBuf,
+        root: DirHandle,
+        plan: Arc<TransferPlan>,
+    ) -> io::Result<Self> {
         let mut walk = Self {
             vfs,
             at,
             root,
             levels: Vec::new(),
             path: PathBuf::new(),
-            rules,
+            is_extended: plan.links || plan.delete || plan.archive || has_replaced(&plan),
+            checksum: plan.checksum,
+            plan,
             max_depth: MAX_DEPTH,
             unlisted: Vec::new(),
             next: 0,
@@ -104,16 +95,12 @@ impl Walk {
         Ok(walk)
     }
 
-    pub(crate) fn rules(&self) -> &Rules {
-        &self.rules
-    }
-
     /// Limits the walk to what a receiver of version 0.1.0 can take. Call it before the first entry.
     pub(crate) fn use_earlier_format(&mut self) {
         self.max_depth = EARLIER_MAX_DEPTH;
-        self.rules.is_extended = false;
+        self.is_extended = false;
         // Only extended pages can have digests for some files.
-        self.rules.checksum |= self.rules.changed.has_replaced();
+        self.checksum |= has_replaced(&self.plan);
     }
 
     /// Returns the device of the current directory's file system.
@@ -147,7 +134,7 @@ impl Walk {
                 Ok(entry) => return Ok(Some(ListedEntry { entry, path, left_out: None })),
                 Err(WalkError::Vanished) => self.check_current(),
                 Err(WalkError::Excluded) => {}
-                Err(WalkError::Unreadable(_, error)) if self.rules.strict => {
+                Err(WalkError::Unreadable(_, error)) if self.plan.strict => {
                     let path = self.at.join(&path);
                     return Err(SourceError::Unreadable { path, error: Arc::new(error) }.into());
                 }
@@ -156,7 +143,7 @@ impl Walk {
                     return Ok(Some(left_out(name, path, why)));
                 }
                 Err(WalkError::LeftOut(name, why)) if name.len() > MAX_NAME => {
-                    if self.rules.strict {
+                    if self.plan.strict {
                         let error = io::Error::new(io::ErrorKind::InvalidInput, why.message);
                         let path = self.at.join(&path);
                         return Err(SourceError::Unreadable { path, error: Arc::new(error) }.into());
@@ -185,7 +172,7 @@ impl Walk {
         }
         // A removed directory is no failure, but a replaced one has content that was not sent. Without extended
         // pages, only a failure prevents removals.
-        if is_incomplete && (!self.rules.is_extended || self.root.attributes(&self.path).is_ok()) {
+        if is_incomplete && (!self.is_extended || self.root.attributes(&self.path).is_ok()) {
             let why =
                 "was removed or replaced while it was read, so nothing in it is removed at the receiver";
             self.unlisted.push((self.path.clone(), EntryError::new(FailureReason::Changed, why)));
@@ -200,7 +187,7 @@ impl Walk {
     /// Checks that the path of the current directory still refers to the listed one. If not, the source can have
     /// names that appear to have vanished.
     fn check_current(&mut self) {
-        if self.rules.delete
+        if self.plan.delete
             && let [_, .., level] = &mut self.levels[..]
         {
             level.is_incomplete |=
@@ -211,7 +198,7 @@ impl Walk {
     /// Returns the metadata of an entry, if this is an archive transfer.
     fn inode(&self, path: &Path, status: &Status) -> io::Result<Option<Inode>> {
         let describe = |attributes| Inode::new(status, attributes, |cause| self.warnings.add(path, cause));
-        self.rules.archive.then(|| self.root.extended_attributes(path).map(describe)).transpose()
+        self.plan.archive.then(|| self.root.extended_attributes(path).map(describe)).transpose()
     }
 
     /// Checks that the path of the root still refers to the same directory. A removed or replaced one can
@@ -234,7 +221,7 @@ impl Walk {
         }
         let status = self.root.status(path);
         // An excluded entry is no failure, and the receiver does not get its name.
-        let matches = |is_directory| self.rules.exclude.matches(path, is_directory);
+        let matches = |is_directory| self.plan.exclude.matches(path, is_directory);
         let is_excluded = match &status {
             Ok(found) => matches(found.attributes.kind == EntryKind::Directory),
             // The receiver would remove an included directory that the listing lacks.
@@ -248,7 +235,7 @@ impl Walk {
         }
         let status = status.map_err(|e| failed(&name, e))?;
         let has_links =
-            self.rules.archive && status.links > 1 && status.attributes.kind != EntryKind::Directory;
+            self.plan.archive && status.links > 1 && status.attributes.kind != EntryKind::Directory;
         if has_links && let Some(link) = self.hard_link(&name, &status) {
             return Ok(link);
         }
@@ -266,11 +253,11 @@ impl Walk {
         status: &Status,
         advance: &dyn Fn() -> bool,
     ) -> Result<Entry, WalkError> {
-        let attributes = status.attributes;
+        let (attributes, changed) = (status.attributes, self.plan.changed.as_ref());
         match attributes.kind {
             EntryKind::File => {
                 let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
-                let digest = match self.rules.checksum || self.rules.changed.is_replaced(path) {
+                let digest = match self.checksum || changed.is_some_and(|dirs| dirs.is_replaced(path)) {
                     true => Some(
                         hash_file(&self.root, path, attributes.len, advance).map_err(|e| failed(&name, e))?,
                     ),
@@ -285,7 +272,7 @@ impl Walk {
                     inode,
                 })
             }
-            EntryKind::Directory if self.rules.exclude.is_searched_in_vain(&self.root, path, advance) => {
+            EntryKind::Directory if self.plan.exclude.is_searched_in_vain(&self.root, path, advance) => {
                 Err(WalkError::Excluded)
             }
             EntryKind::Directory if self.levels.len() > self.max_depth => {
@@ -296,7 +283,9 @@ impl Walk {
                 let why = format!("its path has more than {MAX_DIRECTORY_PATH} bytes");
                 Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Limit, why)))
             }
-            EntryKind::Directory if !self.rules.changed.affects(path) => Ok(Entry::Kept { name }),
+            EntryKind::Directory if changed.is_some_and(|dirs| !dirs.affects(path)) => {
+                Ok(Entry::Kept { name })
+            }
             EntryKind::Directory => {
                 self.enter(path, status).map_err(|e| failed(&name, e))?;
                 Ok(Entry::Directory { name })
@@ -313,6 +302,10 @@ enum WalkError {
     Excluded,
     Unreadable(Vec<u8>, io::Error),
     LeftOut(Vec<u8>, EntryError),
+}
+
+fn has_replaced(plan: &TransferPlan) -> bool {
+    plan.changed.as_ref().is_some_and(ChangedDirs::has_replaced)
 }
 
 fn failed(name: &[u8], error: io::Error) -> WalkError {
@@ -382,19 +375,8 @@ mod tests {
     use super::*;
 
     fn walk(at: &Path, delete: bool) -> Walk {
-        let exclude = Exclude::default();
-        let changed = ChangedDirs::all();
-        let rules = Rules {
-            links: Links::Skip,
-            checksum: false,
-            strict: false,
-            delete,
-            archive: false,
-            is_extended: true,
-            exclude,
-            changed,
-        };
-        Walk::new(RealVfs::shared(), at.to_owned(), RealVfs.open_dir(at).unwrap(), rules).unwrap()
+        let plan = Arc::new(TransferPlan { links: true, delete, ..TransferPlan::push() });
+        Walk::new(RealVfs::shared(), at.to_owned(), RealVfs.open_dir(at).unwrap(), plan).unwrap()
     }
 
     /// Describes the next entry.

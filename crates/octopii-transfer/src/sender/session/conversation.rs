@@ -10,17 +10,17 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
 use super::SendSession;
+use crate::plan::progress::Phase;
 use crate::protocol::blocks::difference::Difference;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::{self, Acknowledgement, MAX_REPAIRS, OfferBody, Tag};
 use crate::sender::content::{Content, Feed, Next};
 use crate::sender::encoding::{Block, BlockCompressor};
-use crate::sender::progress::Phase;
 use crate::sender::session::in_transit::InTransit;
 use crate::sender::session::rate_limit::RateLimiter;
 use crate::sender::session::status_query::read_acceptance;
 use crate::warnings::MAX_WARNINGS;
-use crate::{FailureCode, TransferError};
+use crate::{AckLevel, FailureCode, TransferError};
 
 /// Capacity of the queue for requested repairs. If it is full, the receiver waits.
 const REPAIRS: usize = 2;
@@ -38,12 +38,12 @@ impl SendSession {
     /// other content.
     ///
     /// The offer follows `opening` in the same write.
-    pub(super) async fn converse<C: Content>(
+    pub(super) async fn converse(
         &self,
         connection: &Connection,
         (mut send, recv): (SendStream, RecvStream),
         mut opening: Vec<u8>,
-        content: &mut C,
+        content: &mut dyn Content,
     ) -> Result<Option<(Acknowledgement, SendStream)>, TransferError> {
         let mut recv = MessageReader::new(recv);
         let talk = async {
@@ -93,7 +93,7 @@ impl SendSession {
             // Hashing this content can take longer than the idle timeout.
             let hashing = self.activity.pause_reading();
             let exists = accepted.exists;
-            let level = self.options.compress.filter(|_| offer.compressed && accepted.decompresses);
+            let level = self.plan.compress.filter(|_| offer.compressed && accepted.decompresses);
             let feed = content.start(accepted, self.verified.subscribe()).await?;
             drop(hashing);
             let Some(feed) = feed else {
@@ -136,7 +136,7 @@ impl SendSession {
         let acknowledged = tokio::select! {
             biased;
             result = talk => result?,
-            error = self.activity.receiver_stalled(self.options.idle_timeout, || self.size.unwrap_or(0)) => {
+            error = self.activity.receiver_stalled(self.plan.idle_timeout, || self.size.unwrap_or(0)) => {
                 return Err(error);
             }
         };
@@ -149,13 +149,13 @@ impl SendSession {
             id: self.id(),
             block_size: protocol::MAX_BLOCK,
             size: self.size,
-            purpose: self.options.purpose.clone(),
-            name: self.options.name.clone(),
-            meta: self.options.meta.clone(),
+            purpose: self.plan.purpose.clone(),
+            name: self.plan.name.clone(),
+            meta: self.plan.meta.clone(),
             relay: None,
             resume: None,
-            ack: self.options.ack,
-            compressed: self.options.compress.is_some(),
+            ack: self.plan.ack,
+            compressed: self.plan.compress.is_some(),
             stored: None,
             extension: None,
             inode: None,
@@ -166,7 +166,7 @@ impl SendSession {
     async fn read_replies(
         &self,
         recv: &mut MessageReader,
-        content: &mut impl Content,
+        content: &mut dyn Content,
         repairs: mpsc::Sender<Repair>,
     ) -> Result<Acknowledgement, TransferError> {
         let (mut repaired, mut warnings) = (0, 0);
@@ -225,12 +225,12 @@ impl SendSession {
         &self,
         connection: &Connection,
         send: &mut SendStream,
-        (mut feed, level): (impl Feed, Option<i32>),
+        (mut feed, level): (Box<dyn Feed>, Option<i32>),
         mut repairs: mpsc::Receiver<Repair>,
     ) -> Result<Infallible, TransferError> {
-        let mut pace = RateLimiter::new(self.options.rate_limit);
+        let mut pace = RateLimiter::new(self.plan.rate_limit);
         let mut transit = InTransit::new(self.verified.subscribe());
-        let mut compressor = BlockCompressor::new(level, self.options.rate_limit);
+        let mut compressor = BlockCompressor::new(level, self.plan.rate_limit);
         let mut next = None;
         let (mut gathered, mut due) = (Vec::new(), Instant::now());
         loop {
@@ -361,7 +361,7 @@ impl SendSession {
                 "the sender's SHA-256 is {}, the receiver acknowledged {}",
                 own.1, ack.digest
             ))),
-            Some(_) if !self.options.accepts(ack.level) => {
+            Some(_) if ack.level < self.plan.ack.unwrap_or(AckLevel::Verified) => {
                 Err(TransferError::Protocol("the receiver acknowledged a lower level than requested"))
             }
             Some(_) => Ok(ack),

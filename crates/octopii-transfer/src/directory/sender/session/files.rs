@@ -8,18 +8,18 @@ use octopii_transport::Connection;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::TreeSender;
 use super::pending::Jobs;
 use crate::directory::messages::enqueue;
 use crate::directory::protocol::chunk::{LARGE, LARGE_AT_ONCE, chunk_meta, is_small};
 use crate::directory::protocol::{self, RECORDS, SMALL};
+use crate::directory::sender::TreeSender;
 use crate::directory::sender::group::{Delivery, GroupAttempt, GroupEvent, GroupLink, UnpackMessages};
-use crate::directory::sender::pack::{FileRequest, RECORD_COST, SentFile, send_large};
+use crate::directory::sender::pack::{FileRequest, RECORD_COST, SentFile, chunk_plan, pack, send_large};
 use crate::directory::sender::walk::changed;
 use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::transfer_activity::StallGuard;
 use crate::sender::session::rate_limit::RateLimiter;
-use crate::{AckLevel, EntryError, FailureReason, SendOptions, TransferError};
+use crate::{EntryError, FailureReason, TransferError, TransferPlan};
 
 /// Total size of small files in one request to the group, in bytes.
 const TOGETHER: u64 = 16 << 20;
@@ -65,7 +65,6 @@ impl<'a> FileSender<'a> {
         out: mpsc::Sender<Bytes>,
         compress: Option<i32>,
     ) -> Self {
-        let options = &sending.options.send;
         let mut group = None;
         if let Some(link) = sending.group.clone() {
             let (tx, deliveries) = mpsc::unbounded_channel();
@@ -73,8 +72,7 @@ impl<'a> FileSender<'a> {
                 addr: sending.addr,
                 source: Arc::clone(&sending.source),
                 compress,
-                rate_limit: options.rate_limit,
-                idle_timeout: options.idle_timeout,
+                plan: Arc::clone(&sending.plan),
                 verified: Arc::clone(&sending.verified),
                 deliveries: tx,
             };
@@ -89,7 +87,7 @@ impl<'a> FileSender<'a> {
                 working: None,
             });
         }
-        let pace = RateLimiter::new(options.rate_limit);
+        let pace = RateLimiter::new(sending.plan.rate_limit);
         let compressor = compress.and_then(Compressor::new);
         Self { sending, out, connection, compressor, pace, large: JoinSet::new(), group }
     }
@@ -105,7 +103,7 @@ impl<'a> FileSender<'a> {
             }
             let is_waiting =
                 !self.large.is_empty() || self.group.as_ref().is_some_and(GroupRequests::is_waiting);
-            let (has_group, is_limited) = (self.group.is_some(), sending.options.send.rate_limit.is_some());
+            let (has_group, is_limited) = (self.group.is_some(), sending.plan.rate_limit.is_some());
             let has_room =
                 self.large.len() + self.group.as_ref().map_or(0, |group| group.large) < LARGE_AT_ONCE;
             // With a rate limit, only one transfer runs at a time. A group needs the requests in order.
@@ -171,11 +169,11 @@ impl<'a> FileSender<'a> {
         // Waiting for the rate limit does not count as a stall.
         let working = sending.pulse.working();
         let len = files.iter().map(|file| file.size + RECORD_COST).sum::<u64>() as usize;
-        let rate_limit = sending.options.send.rate_limit;
+        let rate_limit = sending.plan.rate_limit;
         let mut compressor =
             self.compressor.take_if(|compressor| compressor.tune(len, self.connection, rate_limit));
-        let packer = sending.source.packer();
-        let packing = move || (packer.pack(&files, compressor.as_mut()), compressor, files);
+        let root = Arc::clone(&sending.source.root);
+        let packing = move || (pack(&root, &files, compressor.as_mut()), compressor, files);
         let (pack, compressor, files) = sending.shared.executor.blocking(packing).await;
         self.compressor = compressor.or(self.compressor.take());
         self.pace.take(pack.bytes as usize).await;
@@ -192,7 +190,7 @@ impl<'a> FileSender<'a> {
     async fn announce_growth(&self, file: FileRequest) -> Result<(), TransferError> {
         let (source, entry) = (Arc::clone(&self.sending.source), file.entry);
         let accepts_growth = self.sending.state.lock().accepts_growth;
-        let looking = move || accepts_growth.then(|| source.grown(&file)).flatten();
+        let looking = move || accepts_growth.then(|| file.grown(&source.root)).flatten();
         let Some(grown) = self.sending.shared.executor.blocking(looking).await else {
             return self.give_up(entry, &changed()).await;
         };
@@ -264,24 +262,15 @@ impl<'a> FileSender<'a> {
     /// Starts to send a large file to this peer only.
     fn send_large(&mut self, file: FileRequest) {
         let sending = self.sending;
-        let (verified, options) = (Arc::clone(&sending.verified), &sending.options.send);
-        let options = SendOptions {
-            meta: chunk_meta(sending.id, file.entry),
-            // The receiver syncs the file together with the others.
-            ack: Some(AckLevel::Verified),
-            node: options.node,
-            compress: options.compress,
-            rate_limit: options.rate_limit,
-            idle_timeout: options.idle_timeout,
-            resume: options.resume,
-            retries: options.retries,
-            progress: Some(Arc::new(move |now| {
-                verified.fetch_max(now.verified.saturating_sub(now.resumed), Ordering::Relaxed);
-            })),
-            ..SendOptions::new(LARGE)
-        };
-        let source = sending.source.file(&file);
-        let sent = send_large(Arc::clone(&sending.shared), sending.addr, source, options);
+        let TransferPlan { node_id, compress, resume, retries, .. } = *sending.plan;
+        let plan = chunk_plan(LARGE, chunk_meta(sending.id, file.entry), &[&sending.plan]);
+        let mut plan = TransferPlan { node_id, compress, resume, retries, ..plan };
+        let verified = Arc::clone(&sending.verified);
+        plan.on_progress(Arc::new(move |now| {
+            verified.fetch_max(now.verified.saturating_sub(now.resumed), Ordering::Relaxed);
+        }));
+        let source = file.source(&sending.source.root, &sending.source.path);
+        let sent = send_large(Arc::clone(&sending.shared), sending.addr, source, plan);
         // The chunk has an idle timeout of its own.
         let working = sending.pulse.working();
         let sent = async move {

@@ -10,7 +10,7 @@ use crate::directory::protocol::{self, Entry, RECORDS, Verdict};
 use crate::directory::report::OutcomeLog;
 use crate::directory::sender::pack::{FileRequest, RECORD_COST};
 use crate::directory::sender::walk::ListedEntry;
-use crate::sender::progress::TreeProgress;
+use crate::plan::progress::TreeProgress;
 use crate::{Digest, EntryError, EntryOutcome, FailureReason, TransferError};
 
 /// An entry without an outcome.
@@ -53,7 +53,7 @@ enum PendingKind {
 
 /// State shared by the futures of an attempt.
 #[derive(Debug, Default)]
-pub(super) struct SenderState {
+pub(crate) struct SenderState {
     /// Whether this is a dry run. The verdict is then the outcome of an entry.
     pub(super) dry_run: bool,
     /// Whether the receiver has accepted extended pages.
@@ -73,7 +73,7 @@ pub(super) struct SenderState {
     grown: BTreeMap<u64, FileRequest>,
     /// Reasons for omitted entries. They are more precise than those in the manifest.
     pub(super) left_out: BTreeMap<u64, EntryError>,
-    pub(super) ledger: OutcomeLog,
+    pub(crate) ledger: OutcomeLog,
     pub(super) progress: TreeProgress,
     /// Digest of the manifest, after its end was read.
     pub(super) manifest: Option<Digest>,
@@ -89,7 +89,7 @@ pub(super) enum Jobs {
 }
 
 impl SenderState {
-    pub(super) fn new(dry_run: bool) -> Self {
+    pub(crate) fn new(dry_run: bool) -> Self {
         Self { dry_run, ..Self::default() }
     }
 

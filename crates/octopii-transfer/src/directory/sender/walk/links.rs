@@ -7,7 +7,6 @@ use std::path::Path;
 use octopii_vfs::{EntryKind, Status};
 
 use super::{Walk, WalkError, failed};
-use crate::directory::options::Links;
 use crate::directory::path::{direct_target, stays_inside};
 use crate::directory::protocol::{Entry, MAX_TARGET, encode_special};
 use crate::{EntryError, FailureReason};
@@ -15,7 +14,7 @@ use crate::{EntryError, FailureReason};
 impl Walk {
     pub(super) fn link(&self, path: &Path, name: Vec<u8>, status: &Status) -> Result<Entry, WalkError> {
         let omit = |name, why: &str| Err(WalkError::LeftOut(name, EntryError::new(FailureReason::Link, why)));
-        if self.rules.links == Links::Skip && !self.rules.archive {
+        if !self.plan.links && !self.plan.archive {
             return omit(name, "symbolic links are sent only with the option `links`");
         }
         let target = self.root.read_link(path).map_err(|e| failed(&name, e))?.into_vec();
@@ -23,10 +22,10 @@ impl Walk {
             return omit(name, &format!("a symbolic link with a target of more than {MAX_TARGET} bytes"));
         }
         let depth = self.levels.len() - 1;
-        let is_direct = self.rules.is_extended && !stays_inside(&target, depth) && self.is_direct(&target);
+        let is_direct = self.is_extended && !stays_inside(&target, depth) && self.is_direct(&target);
         // Receivers of version 0.1.0 refuse `a//b` and `a/`.
-        let is_known = self.rules.is_extended || !target.split(|byte| *byte == b'/').any(<[u8]>::is_empty);
-        if !(self.rules.archive || is_direct || (is_known && stays_inside(&target, depth))) {
+        let is_known = self.is_extended || !target.split(|byte| *byte == b'/').any(<[u8]>::is_empty);
+        if !(self.plan.archive || is_direct || (is_known && stays_inside(&target, depth))) {
             return omit(name, "a symbolic link that may lead out of the directory");
         }
         let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;

@@ -72,7 +72,7 @@ pub(super) struct Share {
 
 /// Content of a [`Share`] at the time of a request.
 #[derive(Debug, Clone)]
-pub(super) enum Opened {
+pub(crate) enum Opened {
     /// A directory, and the requested path below it.
     Directory(SharedDir, PathBuf),
     /// A single file, without links in its path. Its directory stays closed.
@@ -91,7 +91,7 @@ impl Opened {
 
     /// Returns size and SHA-256 of the content, or `None` if it is not a regular file. Fails if `is_needed`
     /// returns false. Blocks.
-    pub(super) fn hash(
+    pub(crate) fn hash(
         &self,
         vfs: &Arc<dyn Vfs>,
         is_needed: &dyn Fn() -> bool,

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use octopii_rpc::Responses;
 use octopii_transport::{Address, ConnectError};
 
+use super::caller::Caller;
 use super::error::FetchError;
-use crate::OctopiiNode;
-use crate::sharing::{LIST, SharedFile};
+use super::message::{LIST, SharedFile};
 
 /// Time limit for a whole list.
 const LONGEST: Duration = Duration::from_secs(600);
@@ -21,17 +22,17 @@ pub struct SharedFiles {
 }
 
 impl SharedFiles {
-    pub(crate) async fn request(
-        node: &OctopiiNode,
+    pub(crate) fn request(
+        node: Caller,
         address: Result<Address, ConnectError>,
         path: String,
-    ) -> Result<Self, FetchError> {
-        let address = address?;
-        let connection = node.parts.endpoint.connect(&address).await?;
-        let peer = address.ip().unwrap_or_else(|| connection.remote_addr());
-        let pages = node.parts.rpc.server_stream(peer, LIST, &path, LONGEST).await;
-        let pages = pages.map_err(|status| FetchError::of_call(peer, status))?;
-        Ok(Self { peer, pages, page: Vec::new().into_iter() })
+    ) -> BoxFuture<'static, Result<Self, FetchError>> {
+        Box::pin(async move {
+            let (peer, _) = node.connect(&address?).await?;
+            let pages = node.rpc.server_stream(peer, LIST, &path, LONGEST).await;
+            let pages = pages.map_err(|status| FetchError::of_call(peer, status))?;
+            Ok(Self { peer, pages, page: Vec::new().into_iter() })
+        })
     }
 
     /// Returns the next entry, sorted by name, or `None` at the end. The first call reports whether the path

@@ -1,7 +1,6 @@
 //! Methods of a node that shares directories.
 
 use std::net::SocketAddr;
-use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +10,7 @@ use futures_util::stream::{iter, unfold};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use octopii_rpc::{Code, Context, Router, Status};
 use octopii_transfer::{
-    ChunkSource, Digest, FailureCode, Progress, Refusal, SendOptions, SharedDir, Transfer, TransferError,
-    TransferId, TreeRequest, encode_name,
+    ChunkSource, Digest, FailureCode, Refusal, SharedDir, Source, Transfer, TransferError, encode_name,
 };
 use octopii_transport::{Endpoint, PeerIdentity};
 use octopii_vfs::{Attributes, EntryKind, OpenMode, Timestamp, Vfs};
@@ -22,11 +20,11 @@ use tokio::time::sleep;
 use super::changes;
 use super::digests::Digests;
 use super::download::Download;
-use super::message::{
-    FETCH, FetchProgress, FetchRequest, LIST, PURPOSE, Requested, SharedFile, SharedKind, refusal_status,
-};
-use super::pull::{Changes, PULL, PullEvent, PullOptions, PullRequest, Summary, WATCH, WatchRequest};
 use super::shares::{Opened, Share, Shares, io_status, nothing_shared, source_status};
+use crate::fetch::message::{
+    FETCH, FetchProgress, FetchRequest, LIST, Requested, SharedFile, SharedKind, refusal_status,
+};
+use crate::fetch::pull::{Changes, PULL, PullEvent, PullOptions, PullRequest, Summary, WATCH, WatchRequest};
 use crate::service::slots::Slots;
 
 /// Maximum level of compression. The caller requests a level, but this node needs its processor for others too.
@@ -160,10 +158,11 @@ impl ShareServer {
     async fn send(
         self: Arc<Self>,
         context: Context,
-        PullRequest { fetch: request, options }: PullRequest,
+        pull: PullRequest,
         progress: watch::Sender<FetchProgress>,
     ) -> Result<PullEvent, Status> {
-        let (opened, content) = match &request.content {
+        let (request, options) = (pull.fetch.clone(), &pull.options);
+        let (opened, digest) = match &request.content {
             Requested::Path(path) => {
                 let (share, below) = self.shares.find(&context.peer, path)?;
                 if options.archive && !share.allows_archive {
@@ -200,43 +199,23 @@ impl ShareServer {
             }
         }
         let is_whole_share = !matches!(&opened, Opened::Directory(_, below) if below != Path::new(""));
-        let send = SendOptions {
-            id: Some(TransferId(u128::from_le_bytes(request.transfer))),
-            node: Some(context.peer.node_id),
-            progress: Some(Arc::new(move |now: Progress| {
-                progress.send_replace(now.into());
-            })),
-            // The caller chooses the name. This one also stands for `/`, and hides the target of a link.
-            name: Some(NAME.to_owned()).filter(|_| is_whole_share),
-            retries: RETRIES,
-            content,
-            compress: request.compress.map(|level| level.min(MAX_LEVEL)),
-            rate_limit: request.rate_limit.and_then(NonZeroU64::new),
-            ..SendOptions::new(PURPOSE)
-        };
-        let archive = options.archive;
         let (listed, requested) = (opened.clone(), request.content.to_string());
         let checking = self.transfer.executor().blocking(move || {
-            let options = options.apply(send)?;
-            listed.check_selected(&options.exclude, &requested).map(|()| options)
+            pull.to_plan().and_then(|plan| listed.check_selected(plan.exclude(), &requested).map(|()| plan))
         });
-        let options = checking.await?;
+        let mut plan = checking.await?;
+        plan.set_node_id(Some(context.peer.node_id)).set_retries(RETRIES).set_digest(digest);
+        plan.set_compress(request.compress.map(|level| level.min(MAX_LEVEL)));
+        // The caller chooses the name. This one also stands for `/`, and hides the target of a link.
+        plan.set_name(is_whole_share.then(|| NAME.to_owned()));
+        plan.on_progress(Arc::new(move |now| progress.send_modify(|latest| *latest = now.into())));
         self.await_connection(context.remote_addr).await;
-        let sent = match opened {
-            Opened::Directory(dir, path) => {
-                let mut request = TreeRequest::from(options);
-                request.archive = archive;
-                self.transfer.send_shared_with(context.remote_addr, &dir, path, request).await
-            }
-            Opened::File(path) if archive => {
-                let mut sent =
-                    self.transfer.send_archived(path, vec![context.remote_addr], options.send).await;
-                sent.pop().map_or(Err(TransferError::ShuttingDown), |sent| sent.into_result())
-            }
-            Opened::File(path) => {
-                self.transfer.send(context.remote_addr, &ChunkSource::File(path), options.send).await
-            }
+        let source = match opened {
+            Opened::Directory(dir, path) => Source::shared(dir, path),
+            Opened::File(path) => ChunkSource::File(path).into(),
         };
+        let sent = self.transfer.execute(source, vec![context.remote_addr], plan).await.pop();
+        let sent = sent.unwrap_or(Err(TransferError::ShuttingDown));
         sent.map(|receipt| PullEvent::Sent(Summary::of(&receipt))).map_err(|error| {
             match (error, &request.content) {
                 (TransferError::Source(error), Requested::Path(path)) => source_status(&error, path),

@@ -7,7 +7,7 @@ use octopii_rpc::{Code, Status};
 use octopii_transfer::{FailureCode, Refusal, TransferError};
 use octopii_transport::ConnectError;
 
-use crate::sharing::refusal_of;
+use super::message::refusal_of;
 
 /// Error of [`OctopiiNode::fetch`](crate::OctopiiNode::fetch) and of listing shared files. Nothing exists under the
 /// final name.

@@ -6,16 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_rpc::{Code, Responses, Status};
-use octopii_transfer::{Digest, SendOptions, TransferError};
-use octopii_transport::{Address, Backoff, Executor};
+use octopii_transfer::{Digest, Retry, TransferError, TransferPlan};
+use octopii_transport::{Address, Executor};
 use serde::de::DeserializeOwned;
 
+use super::arrivals::{ArrivalState, Arrived, History};
 use super::error::FetchError;
+use super::message::{FETCH, FetchPhase, FetchProgress, Requested};
+use super::pull::{PULL, PullEvent, PullRequest, Selected, Summary};
 use super::request::{Fetch, Fetched};
-use crate::sharing::{
-    ArrivalState, Arrived, FETCH, FetchPhase, FetchProgress, FetchRequest, History, PULL, PullEvent,
-    PullRequest, Requested, Summary,
-};
 
 /// Maximum duration of one call: the latest deadline that a call can have, 49 days.
 pub(super) const LONGEST: Duration = Duration::from_millis(u32::MAX as u64);
@@ -25,9 +24,6 @@ const SILENCE: Duration = Duration::from_secs(30);
 
 /// Maximum time for an accepted transfer to end after the peer has ended the call.
 const ENDING: Duration = Duration::from_secs(30);
-
-/// Pauses between retries without progress.
-pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// Responses of the peer in one attempt.
 #[derive(Debug, Default)]
@@ -52,27 +48,20 @@ impl IntoFuture for Fetch {
 impl Fetch {
     /// Fails if patterns or list are invalid.
     pub(super) fn check(&self) -> Result<(), TransferError> {
-        self.to.terms.exclude.check()?;
-        if self.to.options.delete {
-            self.to.terms.exclude.protected()?;
-        }
-        match self.to.options.selected.as_ref().is_none_or(|selected| selected.fits()) {
-            true => Ok(()),
-            false => {
-                Err(TransferError::InvalidOptions("the list of paths is too long for a fetch: split it"))
-            }
-        }
+        self.plan.check_exclude()?;
+        let fits = Selected::of(self.plan.exclude()).is_none_or(|selected| selected.fits());
+        fits.then_some(())
+            .ok_or(TransferError::InvalidOptions("the list of paths is too long for a fetch: split it"))
     }
 
     pub(super) async fn run(&self) -> Result<Fetched, FetchError> {
         self.check()?;
-        match self.timeout {
-            None => self.ask_all().await,
-            Some(limit) => {
-                let outcome = self.node.executor().timeout(limit, self.ask_all()).await;
-                outcome.unwrap_or(Err(FetchError::Timeout(limit)))
-            }
-        }
+        let Some(limit) = self.plan.timeout() else { return self.ask_all().await };
+        self.executor().timeout(limit, self.ask_all()).await.unwrap_or(Err(FetchError::Timeout(limit)))
+    }
+
+    pub(super) fn executor(&self) -> &Executor {
+        self.node.endpoint.executor()
     }
 
     /// Asks the peers in order, until one of them has sent the content.
@@ -96,25 +85,18 @@ impl Fetch {
 
     /// Fetches from one peer, with retries.
     async fn ask(&self, address: &Address) -> Result<Fetched, FetchError> {
-        let history = Arc::default();
-        let (mut best, mut failures, mut was_reached) = (0, 0, false);
+        let (history, mut retry, mut best) = (Arc::default(), Retry::new(self.plan.retries()), 0);
         loop {
             let mut reports = Reports::default();
-            let error = match self.attempt(address, &history, &mut reports).await {
+            let error = match Box::pin(self.attempt(address, &history, &mut reports)).await {
                 Ok(fetched) => return Ok(fetched),
                 Err(error) => error,
             };
-            was_reached |= !matches!(error, FetchError::Connect(_));
-            if reports.verified > best {
-                (best, failures) = (reports.verified, 0);
-            }
-            // If the peer was never reached, report that at once.
-            if failures >= self.retries || !was_reached || !error.is_interruption() {
-                return Err(error);
-            }
+            retry.record(!matches!(error, FetchError::Connect(_)), reports.verified > best);
+            best = best.max(reports.verified);
+            let Some(pause) = retry.pause(error.is_interruption()) else { return Err(error) };
             tracing::info!(peer = %address, "the fetch is tried again: {error}");
-            failures += 1;
-            self.node.executor().sleep(BACKOFF.pause(failures)).await;
+            self.executor().sleep(pause).await;
         }
     }
 
@@ -124,30 +106,23 @@ impl Fetch {
         history: &Arc<History>,
         reports: &mut Reports,
     ) -> Result<Fetched, FetchError> {
-        let (parts, executor) = (&self.node.parts, self.node.executor());
-        let started = executor.now();
-        let connection = parts.endpoint.connect(address).await?;
-        let peer = address.ip().unwrap_or_else(|| connection.remote_addr());
+        let (executor, started) = (self.executor(), self.executor().now());
+        let (peer, node_id) = self.node.connect(address).await?;
         let digest = match &self.content {
             Requested::Path(_) => None,
             Requested::Digest(digest) => Some(Digest(*digest)),
         };
-        let mut expectation =
-            parts.arrivals.expect(connection.peer().node_id, self.to.clone(), Arc::clone(history), digest);
-        let fetch = FetchRequest {
-            transfer: expectation.id.0.to_le_bytes(),
-            content: self.content.clone(),
-            compress: self.compress,
-            rate_limit: self.rate_limit,
-        };
-        let ended = self.call(peer, PullRequest { fetch, options: self.to.options.clone() }, reports).await;
-        if let Some((bytes, digest)) = reports.would_send.filter(|_| self.to.options.dry_run) {
-            let (arrivals, to) = (parts.arrivals.clone(), self.to.clone());
-            let compared = executor.blocking(move || arrivals.compare(&to, bytes, digest)).await;
+        let expectation = self.node.arrivals.expect(node_id, (&self.to, &self.plan), history, digest);
+        let ended = self
+            .call(peer, PullRequest::new(expectation.id, self.content.clone(), &self.plan), reports)
+            .await;
+        if let Some((bytes, digest)) = reports.would_send.filter(|_| self.plan.dry_run()) {
+            let compared = executor.blocking(move || expectation.compare(bytes, digest)).await;
             let (path, is_equal) = compared.map_err(FetchError::of_refusal)?;
             let (resumed, duration) = (if is_equal { bytes } else { 0 }, started.elapsed());
             return Ok(Fetched { path, peer, digest, bytes, resumed, duration, tree: None });
         }
+        let mut state = expectation.state();
         if let Some(pipe) = &self.to.pipe {
             // The transfer ends only after its writer has taken the received blocks.
             pipe.released().await;
@@ -155,9 +130,9 @@ impl Fetch {
         if reports.latest.phase != FetchPhase::Preparing {
             // The content may be complete, although the end of the call was lost.
             let has_ended = |state: &ArrivalState| !matches!(state, ArrivalState::Awaited);
-            let _ = executor.timeout(ENDING, expectation.state.wait_for(has_ended)).await;
+            let _ = executor.timeout(ENDING, state.wait_for(has_ended)).await;
         }
-        let state = expectation.state.borrow().clone();
+        let state = state.borrow().clone();
         let Arrived { path, digest, bytes, mut tree } = match state {
             ArrivalState::Stored(arrived) => arrived,
             // These errors only show that the peer has stopped sending. Its status contains the reason.
@@ -181,7 +156,7 @@ impl Fetch {
         mut request: PullRequest,
         reports: &mut Reports,
     ) -> Result<(), FetchError> {
-        let rpc = &self.node.parts.rpc;
+        let rpc = &self.node.rpc;
         let events = rpc.server_stream(peer, PULL, &request, LONGEST).await;
         let ended = match self.read(peer, events, |event| event, reports).await {
             Err(status) if status.code == Code::Unimplemented => {
@@ -189,7 +164,7 @@ impl Fetch {
                     return Err(FetchError::unsupported(peer, option));
                 }
                 // Version 0.1.0 knows only fixed levels.
-                request.fetch.compress.take_if(|level| *level == SendOptions::COMPRESS_AUTO);
+                request.fetch.compress.take_if(|level| *level == TransferPlan::COMPRESS_AUTO);
                 let progress = rpc.server_stream(peer, FETCH, &request.fetch, LONGEST).await;
                 self.read(peer, progress, PullEvent::Progress, reports).await
             }
@@ -206,15 +181,13 @@ impl Fetch {
         reports: &mut Reports,
     ) -> Result<(), Status> {
         let mut responses = responses?;
-        while let Some(response) = next_response(self.node.executor(), &mut responses).await? {
+        while let Some(response) = next_response(self.executor(), &mut responses).await? {
             match to_event(response) {
                 PullEvent::Sent(summary) => reports.summary = Some(summary),
                 PullEvent::WouldSend(size, digest) => reports.would_send = Some((size, Digest(digest))),
                 PullEvent::Progress(progress) => {
                     (reports.latest, reports.verified) = (progress, reports.verified.max(progress.verified));
-                    if let Some(callback) = &self.progress {
-                        callback(progress.of_peer(peer));
-                    }
+                    self.plan.report_progress(|| progress.of_peer(peer));
                 }
             }
         }

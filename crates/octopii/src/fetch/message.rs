@@ -17,7 +17,7 @@ pub(crate) struct FetchRequest {
     /// Id that the transfer must have. The caller accepts no other transfer.
     pub(crate) transfer: [u8; 16],
     pub(crate) content: Requested,
-    /// Level of zstd compression. In `octopii.pull`, it can also be `SendOptions::COMPRESS_AUTO`.
+    /// Level of zstd compression. In `octopii.pull`, it can also be `TransferPlan::COMPRESS_AUTO`.
     pub(crate) compress: Option<i32>,
     /// Maximum rate in bytes per second.
     pub(crate) rate_limit: Option<u64>,

@@ -14,10 +14,10 @@ use octopii_vfs::{ChangedDirs, EntryKind, Vfs};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::pull::{Changes, WatchRequest, parse_patterns};
 use super::shares::{Opened, Share, io_status, source_status};
+use crate::fetch::pull::{Changes, WatchRequest, parse_patterns};
+use crate::fetch::watched_dir::{Unsent, WatchedDir};
 use crate::service::slots::Slot;
-use crate::watched_dir::{Unsent, WatchedDir};
 
 /// Maximum time between two responses. They also show that this node is alive.
 const HEARTBEAT: Duration = Duration::from_secs(1);

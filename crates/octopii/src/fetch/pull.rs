@@ -4,19 +4,19 @@
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
+use std::num::NonZeroU64;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{
-    Depth, EntryError, Exclude, FailedEntry, FailureReason, Links, Receipt, SendOptions, TreeOptions,
-    TreeReport,
+    Depth, EntryError, Exclude, FailedEntry, FailureReason, Receipt, TransferId, TransferPlan, TreeReport,
 };
 use octopii_vfs::ChangedDirs;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-use super::message::{FetchProgress, FetchRequest};
+use super::message::{FetchProgress, FetchRequest, PURPOSE, Requested};
 
 /// Method that sends content to its caller, with the options of a transfer.
 pub(crate) const PULL: &str = "octopii.pull";
@@ -40,7 +40,10 @@ pub(crate) struct PullRequest {
     pub(crate) options: PullOptions,
 }
 
-/// Options of a fetch. The default is the behaviour of `octopii.fetch`.
+/// The options of a plan that the sharing node acts on. The default is the behaviour of `octopii.fetch`.
+///
+/// The encoding is released. Further options go behind it, and only if one of them is set: every release refuses a
+/// request with bytes left over, and so never ignores an option.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PullOptions {
     pub(crate) no_resume: bool,
@@ -58,53 +61,60 @@ pub(crate) struct PullOptions {
     pub(crate) changed: Option<Changes>,
 }
 
-impl PullOptions {
-    /// Returns the name of an option that `octopii.fetch` does not have, if one is set.
-    pub(crate) fn first_set(&self) -> Option<&'static str> {
-        let Self {
-            no_resume,
-            checksum,
-            delete,
-            dry_run,
-            no_links,
-            strict,
-            archive,
-            exclude,
-            selected,
-            changed,
-        } = self;
-        let options = [
-            (*archive, "archive"),
-            (*delete, "delete"),
-            (*dry_run, "dry-run"),
-            (!exclude.is_empty(), "exclude"),
-            (selected.is_some(), "files-from"),
-            (*checksum, "checksum"),
-            (*strict, "strict"),
-            (*no_links, "no-links"),
-            (*no_resume, "no-resume"),
-            (changed.is_some(), "watch"),
-        ];
-        options.into_iter().find_map(|(is_set, name)| is_set.then_some(name))
+impl PullRequest {
+    pub(super) fn new(id: TransferId, content: Requested, plan: &TransferPlan) -> Self {
+        let (compress, rate_limit) = (plan.compress(), plan.rate_limit().map(NonZeroU64::get));
+        let options = PullOptions {
+            no_resume: !plan.resume(),
+            checksum: plan.checksum(),
+            delete: plan.delete(),
+            dry_run: plan.dry_run(),
+            no_links: !plan.links(),
+            strict: plan.strict(),
+            archive: plan.archive(),
+            exclude: plan.exclude().as_text().to_owned(),
+            selected: Selected::of(plan.exclude()),
+            changed: plan.changed().as_ref().map(Changes::of),
+        };
+        Self { fetch: FetchRequest { transfer: id.0.to_le_bytes(), content, compress, rate_limit }, options }
     }
 
-    /// Returns the options of the transfer that answers the request.
-    pub(super) fn apply(&self, send: SendOptions) -> Result<TreeOptions, Status> {
-        let mut exclude = parse_patterns(&self.exclude)?;
-        if let Some(selected) = &self.selected {
+    /// Returns the plan of the transfer that answers the request.
+    pub(super) fn to_plan(&self) -> Result<TransferPlan, Status> {
+        let (Self { fetch, options }, mut plan) = (self, TransferPlan::push());
+        let mut exclude = parse_patterns(&options.exclude)?;
+        if let Some(selected) = &options.selected {
             exclude.select(selected.to_paths()?);
         }
         exclude.check().map_err(|e| Status::new(Code::InvalidArgument, e.to_string()))?;
-        Ok(TreeOptions {
-            checksum: self.checksum,
-            delete: self.delete,
-            dry_run: self.dry_run,
-            strict: self.strict,
-            links: if self.no_links { Links::Skip } else { Links::KeepInside },
-            exclude,
-            changed: self.changed.as_ref().map_or(Ok(ChangedDirs::all()), Changes::to_dirs)?,
-            ..SendOptions { resume: !self.no_resume, ..send }.into()
-        })
+        plan.set_purpose(PURPOSE.to_owned()).set_id(Some(TransferId(u128::from_le_bytes(fetch.transfer))));
+        plan.set_compress(fetch.compress).set_rate_limit(fetch.rate_limit.and_then(NonZeroU64::new));
+        plan.set_resume(!options.no_resume).set_archive(options.archive).set_dry_run(options.dry_run);
+        plan.set_checksum(options.checksum).set_delete(options.delete).set_strict(options.strict);
+        plan.set_links(!options.no_links).set_exclude(exclude);
+        plan.set_changed(options.changed.as_ref().map(Changes::to_dirs).transpose()?);
+        Ok(plan)
+    }
+}
+
+impl PullOptions {
+    /// Returns the name of an option that `octopii.fetch` does not have, if one is set.
+    pub(super) fn first_set(&self) -> Option<&'static str> {
+        let options = [
+            (self.archive, "archive"),
+            (self.delete, "delete"),
+            (self.dry_run, "dry-run"),
+            (!self.exclude.is_empty(), "exclude"),
+            (self.selected.is_some(), "files-from"),
+            (self.checksum, "checksum"),
+            (self.strict, "strict"),
+            (self.no_links, "no-links"),
+            (self.no_resume, "no-resume"),
+            (self.changed.is_some(), "watch"),
+            // An older peer must not ignore an option that this list lacks.
+            (*self != Self::default(), "unnamed"),
+        ];
+        options.into_iter().find_map(|(is_set, name)| is_set.then_some(name))
     }
 }
 

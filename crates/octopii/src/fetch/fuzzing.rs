@@ -1,7 +1,7 @@
 //! Entry point for fuzzing the messages of a fetch. Not a part of the API.
 
 use octopii_rpc::{Bincode, Codec};
-use octopii_transfer::{Digest, EntryError, FailedEntry, FailureReason, SendOptions, TransferId, TreeReport};
+use octopii_transfer::{Digest, EntryError, FailedEntry, FailureReason, TransferId, TreeReport};
 
 use super::message::{FetchRequest, Requested};
 use super::pull::{
@@ -15,8 +15,7 @@ use super::pull::{
 /// If a result exceeds its limits.
 pub fn decode_fetch_message(bytes: &[u8]) -> bool {
     let pull = Bincode::decode(bytes).is_ok_and(|request: PullRequest| {
-        let options = request.options.apply(SendOptions::new("fuzz"));
-        options.map(|options| options.exclude.matches("a/b.c".as_ref(), true)).is_ok()
+        request.to_plan().map(|plan| plan.exclude().matches("a/b.c".as_ref(), true)).is_ok()
     });
     let watch =
         Bincode::decode(bytes).is_ok_and(|request: WatchRequest| parse_patterns(&request.exclude).is_ok());
@@ -100,6 +99,30 @@ mod tests {
                 changed[at] = byte;
                 decode_fetch_message(&changed);
             }
+        }
+    }
+
+    /// Later options follow the released ones. A peer that would ignore them could remove or replace the wrong files.
+    #[test]
+    fn a_request_with_further_options_is_refused() {
+        let mut request = fetch_messages().remove(0);
+        Bincode::decode::<PullRequest>(&request).unwrap();
+        request.push(1);
+        Bincode::decode::<PullRequest>(&request).unwrap_err();
+    }
+
+    #[test]
+    fn a_request_keeps_its_options_through_a_plan() {
+        let message = fetch_messages().remove(0);
+        let request: PullRequest = Bincode::decode(&message).unwrap();
+        for set in 0..7 {
+            let mut request = request.clone();
+            let PullOptions { no_resume, checksum, delete, dry_run, no_links, strict, archive, .. } =
+                &mut request.options;
+            *[no_resume, checksum, delete, dry_run, no_links, strict, archive][set] ^= true;
+            let plan = request.to_plan().unwrap();
+            let again = PullRequest::new(plan.id().unwrap(), request.fetch.content.clone(), &plan);
+            assert_eq!(Bincode::encode(&again), Bincode::encode(&request), "option {set}");
         }
     }
 

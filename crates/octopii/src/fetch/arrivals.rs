@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_transfer::{
-    Destination, Digest, EntryFn, EntryOutcome, Existing, FailureCode, Location, Offer, Pipe, ReceivePolicy,
-    ReceivedChunk, ReceivedTree, Refusal, Transfer, TransferError, TransferId, TreeDestination, TreeOffer,
-    TreePolicy, TreeReport, TreeTerms, encode_name,
+    Destination, Digest, EntryOutcome, Existing, FailureCode, Location, Offer, Pipe, ReceivePolicy,
+    ReceivedChunk, ReceivedTree, Refusal, Transfer, TransferError, TransferId, TransferPlan, TreeDestination,
+    TreeOffer, TreePolicy, TreeReport, TreeTerms, decode_name, encode_name,
 };
 use octopii_transport::{NodeId, PeerIdentity};
 use octopii_vfs::{FileKind, Vfs};
@@ -18,68 +18,50 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::message::PURPOSE;
-use super::pull::PullOptions;
-use super::shares::Opened;
+use super::sharing::shares::Opened;
 
 /// Requested transfers of a node, by their ids.
 #[derive(Debug, Clone)]
 pub(crate) struct Arrivals {
-    expected: Arc<Mutex<BTreeMap<TransferId, Expected>>>,
+    expected: Arc<Mutex<BTreeMap<TransferId, Arc<Expected>>>>,
     vfs: Arc<dyn Vfs>,
 }
 
 /// A requested transfer.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 struct Expected {
     /// Node that sends it.
     from: NodeId,
-    to: Arc<Target>,
+    to: Target,
+    /// The changes that the caller allows at the destination.
+    plan: TransferPlan,
     history: Arc<History>,
     /// SHA-256 that the content must have.
     digest: Option<Digest>,
     state: watch::Sender<ArrivalState>,
 }
 
-/// Destination of a fetch, and the changes that the caller allows there.
-#[derive(Clone, Default)]
-pub(crate) struct Target {
+/// Destination of a fetch.
+#[derive(Debug, Clone)]
+pub(super) struct Target {
     /// Path as given. A trailing slash means a directory.
-    pub(crate) path: PathBuf,
-    /// Name of the content in a directory.
-    pub(crate) name: OsString,
-    /// Whether the caller has chosen `name`. `path` is then always a directory.
-    pub(crate) is_named: bool,
+    pub(super) path: PathBuf,
+    /// Name of the content in a directory, unless the plan has one.
+    pub(super) name: OsString,
     /// Replaces the path.
-    pub(crate) pipe: Option<Pipe>,
-    /// Treatment of an existing file or directory with the name.
-    pub(crate) existing: Existing,
-    pub(crate) options: PullOptions,
-    pub(crate) terms: TreeTerms,
-    pub(crate) on_entry: Option<EntryFn>,
-}
-
-impl std::fmt::Debug for Target {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Target")
-            .field("path", &self.path)
-            .field("options", &self.options)
-            .finish_non_exhaustive()
-    }
+    pub(super) pipe: Option<Pipe>,
 }
 
 /// Changes by all attempts to fetch a directory.
-#[derive(Debug, Default)]
-pub(crate) struct History(Mutex<Totals>);
+pub(super) type History = Mutex<Totals>;
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Totals {
+pub(super) struct Totals {
     interruptions: u32,
     stored: u64,
     stored_bytes: u64,
     removed: u64,
 }
-
-impl History {}
 
 #[derive(Debug, Clone, Default)]
 pub(crate) enum ArrivalState {
@@ -102,8 +84,30 @@ pub(crate) struct Arrived {
 #[derive(Debug)]
 pub(crate) struct Expectation {
     pub(crate) id: TransferId,
-    pub(crate) state: watch::Receiver<ArrivalState>,
+    expected: Arc<Expected>,
     arrivals: Arrivals,
+}
+
+impl Expectation {
+    pub(super) fn state(&self) -> watch::Receiver<ArrivalState> {
+        self.expected.state.subscribe()
+    }
+
+    /// Returns the path of a file in a dry run, and whether it already has this content. Blocks.
+    pub(super) fn compare(&self, size: u64, digest: Digest) -> Result<(PathBuf, bool), Refusal> {
+        let (Expected { to, plan, .. }, vfs) = (&*self.expected, &self.arrivals.vfs);
+        let (dir, name) = to.split(plan, |path| self.arrivals.is_directory(path));
+        let path = dir.join(name);
+        let Ok(found) = vfs.metadata(&path) else { return Ok((path, false)) };
+        // An unreadable file would not be kept either.
+        let hashed = || Opened::File(Path::new(".").join(&path)).hash(vfs, &|| true).ok().flatten();
+        let is_equal = found.len == size && hashed() == Some((size, digest));
+        match plan.existing() {
+            Existing::Skip if !is_equal => Err(Refusal::new(FailureCode::Skipped, "the name exists")),
+            Existing::Refuse if !is_equal => Err(Refusal::new(FailureCode::Exists, "the name exists")),
+            _ => Ok((path, is_equal)),
+        }
+    }
 }
 
 impl Drop for Expectation {
@@ -122,45 +126,29 @@ impl Arrivals {
     }
 
     /// Permits one transfer from the node `from`.
-    pub(crate) fn expect(
+    pub(super) fn expect(
         &self,
         from: NodeId,
-        to: Target,
-        history: Arc<History>,
+        (to, plan): (&Target, &TransferPlan),
+        history: &Arc<History>,
         digest: Option<Digest>,
     ) -> Expectation {
-        let (id, state) = (TransferId::random(), watch::Sender::default());
-        let expectation = Expectation { id, state: state.subscribe(), arrivals: self.clone() };
-        self.expected.lock().insert(id, Expected { from, to: Arc::new(to), history, digest, state });
-        expectation
+        let (id, state, history) = (TransferId::random(), watch::Sender::default(), Arc::clone(history));
+        let expected =
+            Arc::new(Expected { from, to: to.clone(), plan: plan.clone(), history, digest, state });
+        self.expected.lock().insert(id, Arc::clone(&expected));
+        Expectation { id, expected, arrivals: self.clone() }
     }
 
-    /// Returns the path of a file in a dry run, and whether it already has this content. Blocks.
-    pub(crate) fn compare(&self, to: &Target, size: u64, digest: Digest) -> Result<(PathBuf, bool), Refusal> {
-        let (dir, name) = to.split(|path| self.is_directory(path));
-        let path = dir.join(name);
-        let Ok(found) = self.vfs.metadata(&path) else { return Ok((path, false)) };
-        // An unreadable file would not be kept either.
-        let hashed = || Opened::File(Path::new(".").join(&path)).hash(&self.vfs, &|| true).ok().flatten();
-        let is_equal = found.len == size && hashed() == Some((size, digest));
-        match to.existing {
-            Existing::Skip if !is_equal => Err(Refusal::new(FailureCode::Skipped, "the name exists")),
-            Existing::Refuse if !is_equal => Err(Refusal::new(FailureCode::Exists, "the name exists")),
-            _ => Ok((path, is_equal)),
-        }
-    }
-
-    fn find(&self, id: TransferId, peer: &PeerIdentity) -> Option<Expected> {
+    fn find(&self, id: TransferId, peer: &PeerIdentity) -> Option<Arc<Expected>> {
         self.expected.lock().get(&id).filter(|expected| expected.from == peer.node_id).cloned()
     }
 
     /// Starts an attempt. After a successful one, the permission is used up.
-    fn begin(&self, id: TransferId, peer: &PeerIdentity) -> Result<Expected, Refusal> {
-        let expected = self.find(id, peer).ok_or_else(not_requested)?;
-        match expected.advance(ArrivalState::Awaited) {
-            true => Ok(expected),
-            false => Err(not_requested()),
-        }
+    fn begin(&self, id: TransferId, peer: &PeerIdentity) -> Result<Arc<Expected>, Refusal> {
+        self.find(id, peer)
+            .filter(|expected| expected.advance(ArrivalState::Awaited))
+            .ok_or_else(not_requested)
     }
 
     fn set(&self, id: TransferId, peer: &PeerIdentity, state: ArrivalState) {
@@ -191,14 +179,14 @@ impl Expected {
 impl Target {
     /// Returns the directory and the name for the content. `is_directory` tells whether the whole path is a
     /// directory for it.
-    fn split(&self, is_directory: impl FnOnce(&Path) -> bool) -> (PathBuf, OsString) {
+    fn split(&self, plan: &TransferPlan, is_directory: impl FnOnce(&Path) -> bool) -> (PathBuf, OsString) {
         let ends_with_slash = self.path.as_os_str().as_encoded_bytes().ends_with(b"/");
         match self.path.file_name() {
-            Some(name) if !self.is_named && !ends_with_slash && !is_directory(&self.path) => {
+            Some(name) if plan.name().is_none() && !ends_with_slash && !is_directory(&self.path) => {
                 let parent = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
                 (parent.unwrap_or(Path::new(".")).to_owned(), name.to_owned())
             }
-            _ => (self.path.clone(), self.name.clone()),
+            _ => (self.path.clone(), plan.name().as_deref().map_or_else(|| self.name.clone(), decode_name)),
         }
     }
 }
@@ -209,16 +197,16 @@ fn not_requested() -> Refusal {
 
 impl ReceivePolicy for Arrivals {
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
-        let Expected { to, .. } = self.begin(offer.id, &offer.peer)?;
-        if to.options.dry_run {
+        let Expected { to, plan, .. } = &*self.begin(offer.id, &offer.peer)?;
+        if plan.dry_run() {
             return Err(not_requested());
         }
         if to.pipe.is_some() {
             return Ok(Destination::Memory { limit: u64::MAX });
         }
-        let (dir, name) = to.split(|path| self.is_directory(path));
+        let (dir, name) = to.split(plan, |path| self.is_directory(path));
         let name = encode_name(&name);
-        Ok(Destination::File { dir, name, existing: to.existing })
+        Ok(Destination::File { dir, name, existing: plan.existing() })
     }
 
     fn pipe(&self, offer: &Offer) -> Option<Pipe> {
@@ -226,7 +214,7 @@ impl ReceivePolicy for Arrivals {
     }
 
     fn is_privileged(&self, offer: &Offer) -> bool {
-        self.find(offer.id, &offer.peer).is_some_and(|expected| expected.to.options.archive)
+        self.find(offer.id, &offer.peer).is_some_and(|expected| expected.plan.archive())
     }
 
     fn required_digest(&self, offer: &Offer) -> Option<Digest> {
@@ -249,8 +237,8 @@ impl ReceivePolicy for Arrivals {
 
 impl TreePolicy for Arrivals {
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
-        let Expected { to, digest, .. } = self.begin(offer.id, &offer.peer)?;
-        if digest.is_some() || offer.dry_run != to.options.dry_run {
+        let Expected { to, plan, digest, .. } = &*self.begin(offer.id, &offer.peer)?;
+        if digest.is_some() || offer.dry_run != plan.dry_run() {
             return Err(not_requested());
         }
         if to.pipe.is_some() {
@@ -259,11 +247,11 @@ impl TreePolicy for Arrivals {
             ));
         }
         // An existing directory is the copy of an earlier fetch, which this one continues or updates.
-        let (mut dir, mut name) = to.split(|_| false);
+        let (mut dir, mut name) = to.split(plan, |_| false);
         // The peer decides whether it sends a file or a directory. It must not replace files in a directory that
         // was named as the place for a file.
-        let is_place = to.split(|_| true) != (dir.clone(), name.clone());
-        let existing = match to.existing {
+        let is_place = to.split(plan, |_| true) != (dir.clone(), name.clone());
+        let existing = match plan.existing() {
             Existing::Replace if is_place => Existing::KeepBoth,
             existing => existing,
         };
@@ -274,32 +262,32 @@ impl TreePolicy for Arrivals {
         {
             (dir, name) = (Path::new(".").join(parent), missing.to_owned());
         }
-        let PullOptions { no_links, delete, .. } = to.options;
-        Ok(TreeDestination { existing, links: !no_links, delete, ..TreeDestination::new(dir, name) })
+        let (links, delete) = (plan.links(), plan.delete());
+        Ok(TreeDestination { existing, links, delete, ..TreeDestination::new(dir, name) })
     }
 
     fn terms(&self, offer: &TreeOffer) -> TreeTerms {
-        let expected = self.find(offer.id, &offer.peer);
-        let mut terms = expected.as_ref().map(|expected| expected.to.terms.clone()).unwrap_or_default();
-        terms.max_delete = match expected {
-            Some(expected) => {
-                terms.max_delete.map(|most| most.saturating_sub(expected.history.0.lock().removed))
+        let mut terms = TreeTerms::default();
+        match self.find(offer.id, &offer.peer).as_deref() {
+            Some(Expected { plan, history, .. }) => {
+                (terms.exclude, terms.refuses_empty_source) = (plan.exclude().clone(), !plan.force());
+                terms.max_delete = plan.max_delete().map(|most| most.saturating_sub(history.lock().removed));
             }
             // The fetch was cancelled.
-            None => Some(0),
-        };
+            None => terms.max_delete = Some(0),
+        }
         terms.refuses_archive = !TreePolicy::is_privileged(self, offer);
         (terms.reports_dry_run, terms.uses_empty_directory) = (true, true);
         terms
     }
 
     fn is_privileged(&self, offer: &TreeOffer) -> bool {
-        self.find(offer.id, &offer.peer).is_some_and(|expected| expected.to.options.archive)
+        self.find(offer.id, &offer.peer).is_some_and(|expected| expected.plan.archive())
     }
 
     fn entry(&self, offer: &TreeOffer, path: &Path, outcome: &EntryOutcome) {
-        let Some(Expected { to, history, .. }) = self.find(offer.id, &offer.peer) else { return };
-        match (outcome, history.0.lock()) {
+        let Some(expected) = self.find(offer.id, &offer.peer) else { return };
+        match (outcome, expected.history.lock()) {
             (EntryOutcome::Stored { bytes }, mut totals) => {
                 totals.stored += 1;
                 totals.stored_bytes += bytes;
@@ -307,15 +295,13 @@ impl TreePolicy for Arrivals {
             (EntryOutcome::Removed, mut totals) => totals.removed += 1,
             _ => {}
         }
-        if let Some(on_entry) = &to.on_entry {
-            on_entry(path, outcome);
-        }
+        expected.plan.report_entry(offer.remote_addr, path, outcome);
     }
 
     fn received(&self, received: ReceivedTree) {
         let ReceivedTree { offer, mut path, mut report } = received;
         let Some(expected) = self.find(offer.id, &offer.peer) else { return };
-        let (totals, (dir, name)) = (*expected.history.0.lock(), expected.to.split(|_| false));
+        let (totals, (dir, name)) = (*expected.history.lock(), expected.to.split(&expected.plan, |_| false));
         if offer.dry_run && !self.is_directory(&dir) {
             (path, report.name) = (dir.join(&name), name.into());
         }
@@ -329,7 +315,7 @@ impl TreePolicy for Arrivals {
 
     fn failed(&self, offer: &TreeOffer, error: &TransferError) {
         if let Some(expected) = self.find(offer.id, &offer.peer) {
-            expected.history.0.lock().interruptions += 1;
+            expected.history.lock().interruptions += 1;
             expected.advance(ArrivalState::Failed(error.clone()));
         }
     }
@@ -342,8 +328,8 @@ mod tests {
     #[test]
     fn content_goes_into_a_directory_or_gets_the_last_name() {
         let split = |path: &str, is_directory: bool| {
-            let to = Target { path: path.into(), name: "own".into(), ..Target::default() };
-            let (dir, name) = to.split(|_| is_directory);
+            let to = Target { path: path.into(), name: "own".into(), pipe: None };
+            let (dir, name) = to.split(&TransferPlan::fetch(), |_| is_directory);
             format!("{} {}", dir.display(), name.display())
         };
         assert_eq!(split("copies/", false), "copies/ own");

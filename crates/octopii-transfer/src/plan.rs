@@ -1,0 +1,248 @@
+//! The description of a transfer: what is sent, what is kept, what is removed, and how.
+//!
+//! Every layer gets the whole [`TransferPlan`] and reads its part, so an option is declared only here. An option that
+//! the other side acts on also needs a place in a message: `Open` in `directory/protocol.rs`, and the request of a
+//! fetch.
+
+pub(crate) mod exclude;
+pub(crate) mod existing;
+pub(crate) mod progress;
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use octopii_transport::NodeId;
+use octopii_vfs::ChangedDirs;
+
+use crate::protocol::blocks::compression::{AUTOMATIC, LEVELS};
+use crate::protocol::{MAX_META, MAX_NAME_FIELD, MAX_PURPOSE};
+use crate::{
+    AckLevel, Digest, EntryOutcome, Exclude, Existing, Progress, ProgressFn, TransferError, TransferId,
+};
+
+/// Purpose of chunks and directories for a node's inbox, and the default of every transfer.
+pub const INBOX: &str = "inbox";
+
+type OnEntry = Arc<dyn Fn(SocketAddr, &Path, &EntryOutcome) + Send + Sync>;
+
+/// Declares [`TransferPlan`]. A row has the getter, with `&` if it borrows, the setter, the type and the default.
+macro_rules! options {
+    ($($(#[$doc:meta])* $name:ident($($borrow:tt)?) $set:ident: $type:ty = $default:expr;)*) => {
+        /// All options of a transfer, for a push, a fetch or a watch.
+        ///
+        /// Begin with [`push`](Self::push) or [`fetch`](Self::fetch). The getter of an option describes it. Options for
+        /// directories have no effect on a file, so one plan can serve several sources.
+        ///
+        /// ```
+        /// let mut plan = octopii_transfer::TransferPlan::push();
+        /// plan.set_delete(true).set_max_delete(Some(100)).set_retries(5);
+        /// assert!(plan.delete() && !plan.links());
+        /// ```
+        #[derive(Clone)]
+        pub struct TransferPlan {
+            $(pub(crate) $name: $type,)*
+            pub(crate) on_progress: Option<ProgressFn>,
+            pub(crate) on_entry: Option<OnEntry>,
+        }
+
+        impl TransferPlan {
+            /// Returns the defaults for sending to a peer.
+            pub fn push() -> Self {
+                Self { $($name: $default,)* on_progress: None, on_entry: None }
+            }
+
+            $(
+                $(#[$doc])*
+                pub fn $name(&self) -> $($borrow)? $type {
+                    $($borrow)? self.$name
+                }
+
+                #[doc = concat!("Sets [`", stringify!($name), "`](Self::", stringify!($name), ").")]
+                pub fn $set(&mut self, value: $type) -> &mut Self {
+                    self.$name = value;
+                    self
+                }
+            )*
+        }
+
+        impl fmt::Debug for TransferPlan {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.debug_struct("TransferPlan")$(.field(stringify!($name), &self.$name))*.finish_non_exhaustive()
+            }
+        }
+    };
+}
+
+options! {
+    /// Name at the destination, in the form of [`encode_name`](crate::encode_name). At most 1,024 bytes, or 255 for a
+    /// directory. The destination of a fetch is then the directory that contains it. Default: the name of the source.
+    name(&) set_name: Option<String> = None;
+    /// Time limit of the whole transfer, with all retries. Default: none.
+    timeout() set_timeout: Option<Duration> = None;
+    /// Maximum number of consecutive retries after an interruption. New content at the receiver resets the count.
+    /// Before each retry, the transfer waits for a random time that grows from 0.1 s to 5 s. Default: 0.
+    retries() set_retries: u32 = 0;
+    /// Whether an interrupted file resumes. Files below 4 MiB always start from the beginning. Default: yes.
+    resume() set_resume: bool = true;
+    /// Level of zstd compression, from 1 (fastest) to 19, or [`COMPRESS_AUTO`](Self::COMPRESS_AUTO). Default: no
+    /// compression.
+    compress() set_compress: Option<i32> = None;
+    /// Maximum rate in content bytes per second, as sent. Default: no limit.
+    rate_limit() set_rate_limit: Option<NonZeroU64> = None;
+    /// Whether to keep all symbolic links, hard links, special files, numeric owners, set-id and sticky bits, extended
+    /// attributes and ACLs. Some of these need a [privileged](crate::TreePolicy::is_privileged) receiver. Default: no.
+    archive() set_archive: bool = false;
+
+    /// Whether files of a directory are compared by their SHA-256 instead of their size and modification time.
+    /// Default: no.
+    checksum() set_checksum: bool = false;
+    /// Whether the receiver removes everything from its directory that the source does not have. It must allow that.
+    /// It removes files last, and keeps its version of omitted and failed entries. Default: no.
+    delete() set_delete: bool = false;
+    /// Maximum number of files, links and directories that [`delete`](Self::delete) removes. If there are more, the
+    /// receiver stores the new files, removes nothing, and the transfer fails. Default: no limit.
+    max_delete() set_max_delete: Option<u64> = None;
+    /// Whether the transfer only reports what it would store and remove. A push of anything but a directory then
+    /// fails. Default: no.
+    dry_run() set_dry_run: bool = false;
+    /// Whether to keep the symbolic links that cannot lead out of the directory. Default: only in a fetch.
+    links() set_links: bool = false;
+    /// Whether the first unreadable entry of a directory ends the transfer. Default: the entry is only reported.
+    strict() set_strict: bool = false;
+    /// Entries of a directory that are neither sent nor removed. Default: none.
+    exclude(&) set_exclude: Exclude = Exclude::default();
+    /// The only directories to read. All others must not have changed since the last complete transfer to this
+    /// receiver, and the transfer fails if it lacks one. A watch sets this. Default: all.
+    changed(&) set_changed: Option<ChangedDirs> = None;
+
+    /// Treatment of an existing file or directory with the name of the new one. Only for a fetch: the receiver of a
+    /// push has its own policy. Default: keeps both.
+    existing() set_existing: Existing = Existing::KeepBoth;
+    /// Whether [`delete`](Self::delete) removes everything if the source is empty, as is the mount point of a missing
+    /// disk. Only for a fetch. Default: the fetch fails instead.
+    force() set_force: bool = false;
+
+    /// Selects the policy of the receiver. 1 to 64 bytes. Only for a push. Default: [`INBOX`].
+    purpose(&) set_purpose: String = INBOX.to_owned();
+    /// Data for the policy of the receiver. At most 64 KiB. Only for a push. Default: none.
+    meta(&) set_meta: Bytes = Bytes::new();
+    /// Id of the transfer, for status queries. Only for a push. Default: a random id.
+    id() set_id: Option<TransferId> = None;
+    /// Node id that the receiver must have. Only for a push to one peer. Default: any node of the cluster.
+    node_id() set_node_id: Option<NodeId> = None;
+    /// A push fails after this time without activity of the receiver. Default: 30 s.
+    idle_timeout() set_idle_timeout: Duration = Duration::from_secs(30);
+
+    /// Minimum acknowledgement level of a pushed file. Default: durable for a file, verified for memory.
+    ack() set_ack: Option<AckLevel> = None;
+    /// SHA-256 of a pushed file, if it is known. The receiver can then continue a partial file that it has from
+    /// another sender. Default: unknown.
+    digest() set_digest: Option<Digest> = None;
+    /// How a pushed file reaches several peers. Default: [`Topology::Auto`].
+    topology() set_topology: Topology = Topology::Auto;
+    /// Number of peers with the file after which a push returns. The other transfers continue in the background, with
+    /// the result [`TransferError::Unfinished`]. A directory with a quorum fails. Default: waits for all peers.
+    quorum() set_quorum: Option<usize> = None;
+
+    /// Whether a push fails unless its source is a directory. Default: no.
+    only_directory() set_only_directory: bool = false;
+    /// Identifies a pushed directory at the receiver, which updates a directory only from the same source. Default:
+    /// this machine and the path.
+    source_id(&) set_source_id: Option<String> = None;
+    /// Whether this node has another id in each run. Its id is then no part of the default
+    /// [`source_id`](Self::source_id). Default: no.
+    temporary_node_id() set_temporary_node_id: bool = false;
+    /// Path that the user has named, if the caller has resolved its symbolic links. It is a part of the default
+    /// [`source_id`](Self::source_id). Default: the path of the source.
+    typed_path(&) set_typed_path: Option<PathBuf> = None;
+    /// Device of the file system that must contain a pushed directory. An unmounted file system leaves an empty
+    /// directory, and [`delete`](Self::delete) would remove everything. Default: any.
+    device() set_device: Option<u64> = None;
+}
+
+impl TransferPlan {
+    /// Value of [`compress`](Self::compress) with which the sender decides for each block. It compresses while it
+    /// waits for the link or the rate limit, and the content shrinks. Slower links get higher levels, up to 9.
+    pub const COMPRESS_AUTO: i32 = AUTOMATIC;
+
+    /// Returns the defaults for fetching from a peer. They differ from those of a push in [`links`](Self::links).
+    pub fn fetch() -> Self {
+        Self { links: true, ..Self::push() }
+    }
+
+    /// Sets the callback for the progress of the transfer with each peer. It must return quickly.
+    pub fn on_progress(&mut self, callback: ProgressFn) -> &mut Self {
+        self.on_progress = Some(callback);
+        self
+    }
+
+    /// Sets the callback for the outcome of every entry of a directory, with the address of the peer. It must return
+    /// quickly.
+    pub fn on_entry(&mut self, callback: OnEntry) -> &mut Self {
+        self.on_entry = Some(callback);
+        self
+    }
+
+    /// Calls the callback of [`on_progress`](Self::on_progress), if there is one.
+    pub fn report_progress(&self, progress: impl FnOnce() -> Progress) {
+        self.on_progress.as_ref().inspect(|callback| callback(progress()));
+    }
+
+    /// Calls the callback of [`on_entry`](Self::on_entry), if there is one.
+    pub fn report_entry(&self, peer: SocketAddr, path: &Path, outcome: &EntryOutcome) {
+        self.on_entry.iter().for_each(|callback| callback(peer, path, outcome));
+    }
+
+    /// Fails if the patterns or the list of [`exclude`](Self::exclude) are invalid, or too long for a transfer.
+    pub fn check_exclude(&self) -> Result<(), TransferError> {
+        self.exclude.check()?;
+        self.delete.then(|| self.exclude.protected()).transpose().map(drop)
+    }
+
+    /// Checks the options that every offer contains.
+    pub(crate) fn check(&self) -> Result<(), TransferError> {
+        let defect = if self.purpose.is_empty() || self.purpose.len() > MAX_PURPOSE {
+            "the purpose must be 1 to 64 bytes long"
+        } else if self.name.as_ref().is_some_and(|name| name.len() > MAX_NAME_FIELD) {
+            "the name must not be longer than 1,024 bytes"
+        } else if self.meta.len() > MAX_META {
+            "meta must not be longer than 64 KiB: send it as a chunk"
+        } else if self.compress.is_some_and(|level| level != AUTOMATIC && !LEVELS.contains(&level)) {
+            "the compression level must be 1 to 19"
+        } else if self.idle_timeout.is_zero() {
+            "the idle timeout must not be zero"
+        } else {
+            return Ok(());
+        };
+        Err(TransferError::InvalidOptions(defect))
+    }
+}
+
+/// How a chunk reaches several peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum Topology {
+    /// Selects [`Chain`](Self::Chain) for several peers and a chunk of at least 8 MiB, unless the plan has a
+    /// [node id](TransferPlan::node_id). Otherwise, selects [`Direct`](Self::Direct).
+    #[default]
+    Auto,
+    /// This node sends the chunk to each peer. It uploads the chunk once per peer.
+    Direct,
+    /// This node sends the chunk to the first peer, and the peers relay it to each other.
+    ///
+    /// The node uploads the chunk about once, and all transfers together take about as long as one. Peers
+    /// that are lost, slow or send wrong bytes are bypassed. The sender vouches for every block, so peers
+    /// need not trust each other.
+    ///
+    /// Peers that replace the same older version get one difference, and relay it.
+    ///
+    /// Peers relay chunks that they store in files, but not chunks in memory. Compressed blocks stay
+    /// compressed. Peers must reach each other under the addresses in the list. This node supplies the peers
+    /// that cannot reach another one.
+    Chain,
+}

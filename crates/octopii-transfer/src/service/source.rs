@@ -1,0 +1,120 @@
+//! Content to send.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use octopii_vfs::{FileKind, Vfs};
+use tokio::io::AsyncRead;
+
+use crate::directory::sender::source_dir::SourceDir;
+use crate::sender::block_source::{ByteStream, SendSource};
+use crate::shared::Shared;
+use crate::{ChunkSource, SharedDir, TransferError};
+
+/// Content to send. Text and paths name a file or a directory. Bytes are sent from memory.
+pub struct Source(Content);
+
+enum Content {
+    Path(PathBuf),
+    Chunk(ChunkSource),
+    Stream(ByteStream),
+    Shared(SharedDir, PathBuf),
+}
+
+/// Content of a known kind.
+pub(super) enum Opened {
+    Chunk(SendSource),
+    Stream(ByteStream),
+    Directory(SourceDir),
+}
+
+impl Source {
+    /// Sends a stream of unknown length, for example standard input, to one peer. Give it a
+    /// [name](crate::TransferPlan::name).
+    ///
+    /// The stream is read once, on Octopii's threads. If the transfer is interrupted, it can therefore
+    /// neither be retried nor resumed. The latest 40 MiB stay in memory, to replace damaged blocks. The reader can
+    /// be silent for any time.
+    ///
+    /// The receiver names the file when the reader ends. If the content is incomplete, the reader must return an
+    /// error instead.
+    pub fn stream(reader: impl AsyncRead + Send + 'static) -> Self {
+        Self(Content::Stream(Box::pin(reader)))
+    }
+
+    /// Sends the file or directory at `path` below `dir`. No link can lead the transfer out of `dir`.
+    pub fn shared(dir: SharedDir, path: PathBuf) -> Self {
+        Self(Content::Shared(dir, path))
+    }
+
+    /// Returns the path, if the source was created from one.
+    pub fn path(&self) -> Option<&Path> {
+        match &self.0 {
+            Content::Path(path) | Content::Chunk(ChunkSource::File(path)) => Some(path),
+            _ => None,
+        }
+    }
+
+    pub(super) async fn open(self, shared: &Shared, only_directory: bool) -> Result<Opened, TransferError> {
+        let (vfs, executor) = (Arc::clone(&shared.vfs), shared.executor.clone());
+        let look: Box<dyn FnOnce() -> Result<Opened, TransferError> + Send> = match self.0 {
+            Content::Path(path) => Box::new(move || match only_directory || is_directory(&*vfs, &path) {
+                true => Ok(Opened::Directory(SourceDir::open(&vfs, path)?)),
+                false => Ok(Opened::Chunk(SendSource::Chunk(ChunkSource::File(path)))),
+            }),
+            Content::Shared(dir, path) => Box::new(move || match dir.file(&path)? {
+                Some(file) => Ok(Opened::Chunk(SendSource::DirFile(file))),
+                None => Ok(Opened::Directory(dir.0.open_beneath(&path)?)),
+            }),
+            _ if only_directory => {
+                return Err(TransferError::InvalidOptions("an option is only for directories"));
+            }
+            Content::Chunk(chunk) => return Ok(Opened::Chunk(SendSource::Chunk(chunk))),
+            Content::Stream(bytes) => return Ok(Opened::Stream(bytes)),
+        };
+        let looking = shared.executor.run(async move { executor.blocking(look).await });
+        looking.await.unwrap_or(Err(TransferError::ShuttingDown))
+    }
+}
+
+/// Returns whether the path leads to a directory. The transfer reports the error of a path that cannot be read. Blocks.
+pub(crate) fn is_directory(vfs: &dyn Vfs, path: &Path) -> bool {
+    let found = vfs.canonicalize(path).and_then(|target| vfs.metadata(&target));
+    found.is_ok_and(|found| found.kind == FileKind::Directory)
+}
+
+impl fmt::Debug for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Content::Path(path) | Content::Chunk(ChunkSource::File(path)) | Content::Shared(_, path) => {
+                write!(f, "{path:?}")
+            }
+            Content::Chunk(ChunkSource::Memory(bytes)) => write!(f, "{} bytes", bytes.len()),
+            Content::Stream(_) => f.write_str("stream"),
+        }
+    }
+}
+
+macro_rules! convert {
+    ($($from:ty => |$it:ident| $content:expr;)*) => {
+        $(impl From<$from> for Source {
+            fn from($it: $from) -> Self {
+                Self($content)
+            }
+        })*
+    };
+}
+
+convert! {
+    &str => |path| Content::Path(path.into());
+    String => |path| Content::Path(path.into());
+    &Path => |path| Content::Path(path.into());
+    PathBuf => |path| Content::Path(path);
+    &PathBuf => |path| Content::Path(path.clone());
+    Bytes => |bytes| Content::Chunk(ChunkSource::Memory(bytes));
+    Vec<u8> => |bytes| Content::Chunk(ChunkSource::Memory(bytes.into()));
+    ChunkSource => |chunk| Content::Chunk(chunk);
+    &ChunkSource => |chunk| Content::Chunk(chunk.clone());
+}

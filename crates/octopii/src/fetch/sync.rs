@@ -1,0 +1,129 @@
+//! The loop that keeps a copy of a directory in sync. A watch that pushes and a watch that fetches both run it.
+//!
+//! Every error leads to a transfer of the whole directory, which sends all differences. Nothing is stored on either
+//! side, so a restart has the same effect.
+
+use std::mem::take;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use octopii_transfer::TreeReport;
+use octopii_transport::{Backoff, Executor};
+use octopii_vfs::ChangedDirs;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// Maximum number of events that the application has not read. Transfers wait for it.
+const EVENTS: usize = 64;
+/// Pauses between attempts to transfer an entry that fails, for example an unreadable file.
+const ENTRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(600));
+
+/// The events of a watch. Dropping them ends its task.
+#[derive(Debug)]
+pub(crate) struct Events<E> {
+    pub(crate) queue: mpsc::Receiver<E>,
+    _task: JoinSet<()>,
+}
+
+impl<E> Events<E> {
+    pub(crate) fn spawn(
+        executor: &Executor,
+        task: impl FnOnce(mpsc::Sender<E>) -> BoxFuture<'static, ()>,
+    ) -> Self {
+        let (events, queue) = mpsc::channel(EVENTS);
+        let mut _task = JoinSet::new();
+        _task.spawn_on(task(events), executor.handle());
+        Self { queue, _task }
+    }
+}
+
+/// What follows from a failed transfer.
+pub(crate) enum Failure<E> {
+    /// Only a transfer of the whole directory can succeed, for example because the copy lacks a directory. It follows
+    /// at once, without an event.
+    NeedsAll,
+    /// The whole directory follows after a pause. Only the first of consecutive interruptions sends its event.
+    Interrupted(E),
+    /// The watch ends, after this event.
+    Final(Option<E>),
+}
+
+/// The part of a watch that depends on its direction.
+pub(crate) trait Direction {
+    type Event;
+    /// Result of a successful transfer.
+    type Done;
+    /// Pauses between attempts to reach the peer.
+    const BACKOFF: Backoff;
+
+    /// Transfers the directories in `due`. It can add others that have changed.
+    async fn transfer(&mut self, due: &mut ChangedDirs) -> Result<Self::Done, Failure<Self::Event>>;
+
+    /// Waits for changed directories. Cancel-safe.
+    async fn changes(&mut self) -> ChangedDirs;
+
+    /// Returns whether [`changes`](Self::changes) has something already.
+    fn has_changes(&mut self) -> bool;
+
+    fn report(done: &Self::Done) -> Option<&TreeReport>;
+
+    fn event(&self, done: Self::Done, in_sync: bool) -> Self::Event;
+}
+
+/// Transfers the whole directory and then its changes, until a failure is final or nobody reads the events.
+pub(crate) async fn keep_in_sync<D: Direction>(mut direction: D, events: mpsc::Sender<D::Event>) {
+    // `incomplete` has the directories with failed entries. They are due again at `retry_at`.
+    let (mut due, mut incomplete, mut retry_at) =
+        (ChangedDirs::all(), ChangedDirs::default(), Instant::now());
+    let (mut retries, mut interruptions) = (0_u32, 0_u32);
+    // The failed entries and `in_sync` of the latest event.
+    let mut reported = None;
+    loop {
+        if due.is_all() {
+            // Merged, because only these sets name files that were replaced without a new size or time.
+            due.merge(&take(&mut incomplete));
+        }
+        let done = match direction.transfer(&mut due).await {
+            Ok(done) => done,
+            Err(failure) => {
+                due.merge(&ChangedDirs::all());
+                match failure {
+                    Failure::NeedsAll => {}
+                    Failure::Interrupted(event) => {
+                        if interruptions == 0 && events.send(event).await.is_err() {
+                            return;
+                        }
+                        (interruptions, retries, reported) = (interruptions.saturating_add(1), 0, None);
+                        sleep(D::BACKOFF.jittered(interruptions)).await;
+                    }
+                    // An error means that nobody reads the event.
+                    Failure::Final(Some(event)) => return drop(events.send(event).await),
+                    Failure::Final(None) => return,
+                }
+                continue;
+            }
+        };
+        interruptions = 0;
+        let (changes, failed, omitted) = D::report(&done)
+            .map_or((1, 0, 0), |report| (report.stored + report.removed, report.failed, report.omitted));
+        // Later failures do not postpone the next attempt.
+        if incomplete.is_empty() {
+            retries = if failed > omitted { retries.saturating_add(1) } else { 0 };
+            retry_at = Instant::now() + ENTRY_BACKOFF.jittered(retries);
+        }
+        if failed > omitted {
+            incomplete.merge(&due);
+        }
+        let in_sync = !direction.has_changes() && incomplete.is_empty();
+        let is_news = reported.replace((failed, in_sync)) != Some((failed, in_sync)) || changes > 0;
+        if is_news && events.send(direction.event(done, in_sync)).await.is_err() {
+            return;
+        }
+        due = tokio::select! {
+            biased;
+            () = sleep_until(retry_at), if !incomplete.is_empty() => take(&mut incomplete),
+            changed = direction.changes() => changed,
+        };
+    }
+}

@@ -1,0 +1,201 @@
+//! Keeps a local directory in sync with a shared one.
+//!
+//! One long call reports the changed directories, and an ordinary fetch gets them. After any error, a new call
+//! reports all directories as changed.
+
+use std::net::SocketAddr;
+
+use futures_util::FutureExt;
+use octopii_rpc::{Code, Responses, Status};
+use octopii_transfer::{Existing, Retry, TransferError, TreeReport};
+use octopii_transport::{Address, Backoff};
+use octopii_vfs::ChangedDirs;
+
+use super::error::FetchError;
+use super::message::Requested;
+use super::pull::{Changes, WATCH, WatchRequest};
+use super::request::{Fetch, Fetched};
+use super::run::{LONGEST, next_response};
+use super::sync::{Direction, Events, Failure, keep_in_sync};
+
+/// Keeps a local directory in sync with a shared one, until it is dropped. Returned by [`Fetch::watch`].
+///
+/// Read the events: fetches stop while 64 of them wait.
+#[derive(Debug)]
+pub struct FetchWatch(Events<Result<FetchEvent, FetchError>>);
+
+/// News of a [`FetchWatch`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub enum FetchEvent {
+    /// Changes have arrived.
+    #[non_exhaustive]
+    Fetched {
+        /// Outcome of the fetch. Later fetches count only entries of changed directories.
+        fetched: Fetched,
+        /// Whether this node has all changes that the peer has reported. If not, further fetches follow.
+        in_sync: bool,
+    },
+    /// The peer cannot be reached, or a fetch has failed. Further attempts follow until one succeeds. They cause
+    /// no further event of this kind.
+    #[non_exhaustive]
+    Interrupted {
+        /// Reason of the first failed attempt.
+        error: FetchError,
+    },
+}
+
+impl Fetch {
+    /// Fetches the directory, and then every change in it until the [`FetchWatch`] is dropped. If the peer is
+    /// away, the node tries until it is back. Time limit and `max_delete` apply to each fetch.
+    ///
+    /// ```no_run
+    /// # async fn example(node: octopii::OctopiiNode) -> Result<(), octopii::transfer::FetchError> {
+    /// let mut watch = node.fetch("web1:4700", "logs", "copies/").delete().watch()?;
+    /// while let Some(event) = watch.next().await {
+    ///     println!("{:?}", event?);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn watch(mut self) -> Result<FetchWatch, FetchError> {
+        self.check()?;
+        let (path, address) = match (&self.content, &self.peers[..]) {
+            (Requested::Path(path), [peer]) if self.to.pipe.is_none() && !self.plan.dry_run() => {
+                (path.clone(), peer.clone()?)
+            }
+            _ => {
+                let message = "only a directory can be watched, without a digest, a pipe or a dry run";
+                return Err(TransferError::InvalidOptions(message).into());
+            }
+        };
+        let request = WatchRequest { path, exclude: self.plan.exclude().as_text().to_owned() };
+        // The watch retries on its own, and reports each interruption.
+        self.plan.set_retries(0);
+        let executor = self.executor().clone();
+        let pull = Pull {
+            fetch: self,
+            address,
+            request,
+            call: None,
+            reported: Ok(ChangedDirs::default()),
+            has_copy: false,
+        };
+        Ok(FetchWatch(Events::spawn(&executor, |events| Box::pin(keep_in_sync(pull, events)))))
+    }
+}
+
+impl FetchWatch {
+    /// Waits for the next event. Cancel-safe.
+    ///
+    /// An error ends the watch: the first fetch has failed, and another attempt would not help. Returns `None`
+    /// after it, and after the node has shut down.
+    pub async fn next(&mut self) -> Option<Result<FetchEvent, FetchError>> {
+        self.0.queue.recv().await
+    }
+}
+
+/// Fetches the changes that the peer reports.
+struct Pull {
+    fetch: Fetch,
+    address: Address,
+    request: WatchRequest,
+    /// The call that reports changes, with the address of the peer.
+    call: Option<(SocketAddr, Responses<Changes>)>,
+    /// Changes that the call has reported and nobody has taken, or the error that has ended it.
+    reported: Result<ChangedDirs, FetchError>,
+    /// Whether a fetch has succeeded.
+    has_copy: bool,
+}
+
+impl Direction for Pull {
+    type Event = Result<FetchEvent, FetchError>;
+    type Done = Fetched;
+    const BACKOFF: Backoff = Retry::BACKOFF;
+
+    async fn transfer(&mut self, due: &mut ChangedDirs) -> Result<Fetched, Failure<Self::Event>> {
+        let error = match self.fetch(due).await {
+            Ok(fetched) => {
+                self.has_copy = true;
+                // These policies would refuse the copy that this watch has made.
+                if matches!(self.fetch.plan.existing(), Existing::Skip | Existing::Refuse) {
+                    self.fetch.plan.set_existing(Existing::KeepBoth);
+                }
+                return Ok(fetched);
+            }
+            Err(error) if !due.is_all() && self.reported.is_ok() && !error.is_interruption() => {
+                return Err(Failure::NeedsAll);
+            }
+            Err(error) => error,
+        };
+        (self.call, self.reported) = (None, Ok(ChangedDirs::default()));
+        let can_pass = match &error {
+            FetchError::Connect(e) => TransferError::Connect(e.clone()).is_retryable(),
+            error => error.is_interruption(),
+        };
+        Err(match self.has_copy || can_pass {
+            _ if self.fetch.node.transfer.is_closed() => Failure::Final(None),
+            true => Failure::Interrupted(Ok(FetchEvent::Interrupted { error })),
+            false => Failure::Final(Some(Err(error))),
+        })
+    }
+
+    /// After an error of the call, everything counts as changed. The next transfer fails with that error.
+    async fn changes(&mut self) -> ChangedDirs {
+        while let (Ok(true), Some((_, call))) =
+            (self.reported.as_ref().map(ChangedDirs::is_empty), &mut self.call)
+        {
+            let report = next_response(self.fetch.executor(), call).await;
+            self.add(report);
+        }
+        self.reported.as_mut().map_or_else(|_| ChangedDirs::all(), std::mem::take)
+    }
+
+    fn has_changes(&mut self) -> bool {
+        while self.reported.is_ok()
+            && let Some(report) = self.call.as_mut().and_then(|(_, call)| call.next().now_or_never())
+        {
+            self.add(report.transpose());
+        }
+        !self.reported.as_ref().is_ok_and(ChangedDirs::is_empty)
+    }
+
+    fn report(fetched: &Fetched) -> Option<&TreeReport> {
+        fetched.tree.as_deref()
+    }
+
+    fn event(&self, fetched: Fetched, in_sync: bool) -> Self::Event {
+        Ok(FetchEvent::Fetched { fetched, in_sync })
+    }
+}
+
+impl Pull {
+    async fn fetch(&mut self, due: &mut ChangedDirs) -> Result<Fetched, FetchError> {
+        if self.call.is_none() {
+            let (peer, _) = self.fetch.node.connect(&self.address).await?;
+            let call = self.fetch.node.rpc.server_stream(peer, WATCH, &self.request, LONGEST).await;
+            self.call = Some((peer, call.map_err(|status| call_error(peer, status))?));
+            // The first report shows that the peer watches the directory, so the fetch misses no change.
+            due.merge(&self.changes().await);
+        }
+        self.reported.as_ref().map_err(Clone::clone)?;
+        self.fetch.plan.set_changed(Some(due.clone()));
+        self.fetch.run().await
+    }
+
+    fn add(&mut self, report: Result<Option<Changes>, Status>) {
+        let (Some((peer, _)), Ok(reported)) = (&self.call, &mut self.reported) else { return };
+        let ended = || Status::new(Code::Unavailable, "it no longer reports changes");
+        match report.and_then(|changes| changes.ok_or_else(ended)?.to_dirs()) {
+            Ok(changed) => reported.merge(&changed),
+            Err(status) => self.reported = Err(call_error(*peer, status)),
+        }
+    }
+}
+
+fn call_error(peer: SocketAddr, status: Status) -> FetchError {
+    match status.code {
+        Code::Unimplemented => FetchError::unsupported(peer, "watch"),
+        _ => FetchError::of_call(peer, status),
+    }
+}
