@@ -3,6 +3,7 @@
 mod examples;
 mod names_5af57d0;
 mod names_6830065;
+mod names_ed3d945;
 
 use std::fs;
 use std::os::unix::fs::symlink;

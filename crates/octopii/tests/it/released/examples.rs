@@ -1,5 +1,7 @@
 //! The examples of the releases, as unchanged copies. They only have to compile.
 //!
+//! An example that a release has not changed is here once, under the earlier release. `compat/run examples` checks that.
+//!
 //! Three examples of 5af57d0 are missing: `distribute`, `file_transfer` and `transfers` call `node.transfer()`
 //! without arguments, and 6830065 gave that name to another method.
 #![allow(warnings, reason = "released code cannot change")]
@@ -65,3 +67,7 @@ mod sync_directory_6830065;
 #[rustfmt::skip]
 #[path = "../../fixtures/examples-6830065/wal_alone.rs"]
 mod wal_alone_6830065;
+
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-ed3d945/sync_directory.rs"]
+mod sync_directory_ed3d945;
