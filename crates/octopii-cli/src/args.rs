@@ -17,18 +17,20 @@ use std::time::Duration;
 
 use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser};
 use clap::{Args as ClapArgs, Parser, Subcommand};
-use octopii::Address;
+use octopii::{Address, Client};
 
-pub(crate) use self::client::{Call, Kv, KvCommand};
-pub(crate) use self::cluster::{Cluster, ClusterCommand, MemberName, Token, TokenCommand};
-pub(crate) use self::fetch::{Get, GetFrom, Ls, Share};
-pub(crate) use self::http::{HttpTokenCommand, HttpTokens};
+pub(crate) use self::client::{Call, KvCommand};
+pub(crate) use self::cluster::{ClusterCommand, MemberName, TokenCommand};
+pub(crate) use self::fetch::{Get, Ls, Share};
+pub(crate) use self::http::HttpTokenCommand;
 pub(crate) use self::node::{DEFAULT_PORT, Demo, Node, Sabotage, Up};
 pub(crate) use self::patterns::PatternArg;
-pub(crate) use self::ssh::{Remote, SshArgs, names_peer};
-pub(crate) use self::transfer::{Ack, DirectoryArgs, Recv, Send, TicketArgs};
+pub(crate) use self::ssh::{Remote, SshArgs};
+pub(crate) use self::transfer::{Ack, Recv, Send, TicketArgs, TransferArgs};
 pub(crate) use self::usage::{exit_with_usage_error, parse_or_exit};
-pub(crate) use self::wal::{Wal, WalCommand, WalDump};
+pub(crate) use self::wal::{WalCommand, WalDump};
+use crate::context::Context;
+use crate::exit::Failure;
 
 /// Send files, run a replicated key-value store and manage clusters
 #[derive(Debug, Parser)]
@@ -61,17 +63,19 @@ pub(crate) enum Command {
     /// List files over ssh, or those that a peer shares
     Ls(Ls),
     /// Read and write the replicated key-value store
-    Kv(Kv),
+    Kv(Targeted<KvCommand>),
     /// Call a method of a peer in JSON, or list its methods
     Call(Call),
     /// Manage the members and certificates of a cluster
-    Cluster(Cluster),
+    Cluster(Targeted<ClusterCommand>),
     /// Create, list and revoke join tokens
-    Token(Token),
+    Token(Targeted<TokenCommand>),
     /// Create, list and revoke the bearer tokens of the HTTP gateway
-    HttpToken(HttpTokens),
+    #[command(after_help = "Example:\n  TOKEN=$(octopii http-token create --name billing --prefix billing/)")]
+    HttpToken(Targeted<HttpTokenCommand>),
     /// Inspect, verify and salvage write-ahead logs
-    Wal(Wal),
+    #[command(subcommand)]
+    Wal(WalCommand),
     /// Print the script with which a shell completes commands and options
     Completions {
         /// Shell that will load the script
@@ -95,6 +99,15 @@ pub(crate) struct IdentityArgs {
     pub(crate) identity: Option<PathBuf>,
 }
 
+// A command for a cluster, and the nodes to ask.
+#[derive(Debug, ClapArgs)]
+pub(crate) struct Targeted<C: Subcommand> {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    #[command(subcommand)]
+    pub(crate) command: C,
+}
+
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct Target {
     /// Nodes to ask; the next one is tried if a node does not answer
@@ -114,14 +127,9 @@ type Addresses = Vec<Address>;
 /// The nodes that `octopii up` starts.
 const LOCAL_NODES: &str = "127.0.0.1:4701,127.0.0.1:4702,127.0.0.1:4703";
 
-impl Command {
-    /// Returns whether the user wants to see only errors.
-    pub(crate) fn is_quiet(&self) -> bool {
-        match self {
-            Self::Send(Send { transfer, .. }) | Self::Get(Get { transfer, .. }) => transfer.quiet,
-            Self::Recv(recv) => recv.quiet,
-            _ => false,
-        }
+impl Target {
+    pub(crate) fn client(&self, cx: &mut Context) -> Result<Client, Failure> {
+        cx.client(&self.nodes.concat(), self.identity.as_deref(), self.timeout)
     }
 }
 

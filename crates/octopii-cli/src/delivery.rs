@@ -1,52 +1,126 @@
-//! The steps that every transfer of `send` and `get` takes: resolve the peers, show progress until the end or
+//! The steps that every transfer of `send` and `get` takes: open the route, resolve the peers, wait for the end or
 //! Ctrl-C, print the results, and decide the exit code.
 
-pub(crate) mod list;
-pub(crate) mod patterns;
 pub(crate) mod printer;
-mod resolve;
+mod stream;
 
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::pin::{Pin, pin};
 
-use octopii::transfer::TreeReport;
-use octopii::{OctopiiNode, TransferError};
+use futures_util::future::join_all;
+use octopii::network::{ConnectError, client_bind_address};
+use octopii::transfer::{Pairing, TreeReport};
+use octopii::{Address, NodeId, OctopiiNode, TransferError};
 
 use self::printer::is_skipped;
-pub(crate) use self::resolve::{LabelledPeer, Resolution};
+pub(crate) use self::stream::Producer;
+use crate::context::Context;
 use crate::exit::Failure;
+use crate::identity;
 use crate::output::Output;
-use crate::progress::TransferBars;
+use crate::output::progress::TransferBars;
+use crate::process::signals::Stop;
+use crate::ssh::{Hosts, Session};
+use crate::ticket::Meeting;
 
-/// A started node, and the peers that it sends to or fetches from.
-pub(crate) struct Delivery<'a> {
-    pub(crate) node: &'a OctopiiNode,
-    pub(crate) peers: &'a [LabelledPeer],
-    pub(crate) output: Output,
-    /// Completes when the user stops the command.
-    pub(crate) stop: Pin<&'a mut dyn Future<Output = ()>>,
-    /// A dry run prints its entries instead of bars.
-    pub(crate) dry_run: bool,
+/// How a command reaches the other side.
+pub(crate) enum Route {
+    /// Running nodes. Without an `identity` file, the command has the `id` or that of a client.
+    Peers {
+        peers: Vec<Address>,
+        identity: Option<PathBuf>,
+        id: Option<NodeId>,
+    },
+    Hosts(Hosts),
+    Ticket(Meeting),
 }
 
-impl Delivery<'_> {
-    /// Runs one transfer. If the user stops it, shuts the node down and fails with `advice`.
-    pub(crate) async fn run<T>(
+/// A started node, and the peers that it sends to or fetches from. End it with [`finish`](Self::finish).
+pub(crate) struct Delivery {
+    pub(crate) node: OctopiiNode,
+    /// The peers, after their names in the output. The peer of a ticket is not known yet.
+    pub(crate) peers: Vec<(String, Address)>,
+    pub(crate) output: Output,
+    pub(crate) stop: Stop,
+    pub(crate) session: Option<Session>,
+    pub(crate) pairing: Option<Pairing>,
+}
+
+/// The names of the peers in the output, with their addresses or errors.
+#[derive(Clone, Default)]
+pub(crate) struct Resolution {
+    /// For a host name, the first of its addresses that answered.
+    pub(crate) found: Vec<(String, SocketAddr)>,
+    /// Host names that could not be resolved, or without a peer that answers.
+    pub(crate) missing: Vec<(String, ConnectError)>,
+}
+
+impl Route {
+    /// Returns the number of peers.
+    pub(crate) fn peers(&self) -> usize {
+        match self {
+            Self::Peers { peers, .. } => peers.len(),
+            Self::Hosts(hosts) => hosts.paths.len(),
+            Self::Ticket(_) => 1,
+        }
+    }
+
+    /// Starts the local node. A host that cannot be reached does not stop the others.
+    pub(crate) async fn open(&self, cx: &mut Context, mut stop: Stop) -> Result<Delivery, Failure> {
+        let output = cx.output;
+        Ok(match self {
+            Self::Peers { peers, identity, id } => {
+                identity::require(peers, identity.as_deref())?;
+                let builder = cx.temporary_node(client_bind_address(peers), identity.as_deref(), *id)?;
+                let peers = peers.iter().map(|peer| (peer.to_string(), peer.clone())).collect();
+                Delivery::new(cx.start(builder).await?, peers, output, stop)
+            }
+            Self::Hosts(hosts) => {
+                let session = Box::pin(Session::open(cx, hosts, &mut stop)).await?;
+                let delivery = Delivery::new(session.node().clone(), session.peers(), output, stop);
+                Delivery { session: Some(session), ..delivery }
+            }
+            Self::Ticket(meeting) => {
+                let pairing =
+                    stop.guard("stopped before anything was sent", pin!(meeting.pair(cx))).await??;
+                let delivery = Delivery::new(pairing.node().clone(), Vec::new(), output, stop);
+                Delivery { pairing: Some(pairing), ..delivery }
+            }
+        })
+    }
+}
+
+impl Delivery {
+    pub(crate) fn new(node: OctopiiNode, peers: Vec<(String, Address)>, output: Output, stop: Stop) -> Self {
+        Self { node, peers, output, stop, session: None, pairing: None }
+    }
+
+    /// Resolves all names in parallel. Call it for each transfer, because addresses can change. If the user stops the
+    /// command, fails with `advice`.
+    pub(crate) async fn resolve(&mut self, advice: &str) -> Result<Resolution, Failure> {
+        let resolving = join_all(self.peers.iter().map(async |(_, address)| match address.ip() {
+            Some(addr) => Ok(addr),
+            None => self.node.connect(address).await.map(|peer| peer.addr()),
+        }));
+        let (resolved, mut peers) = (self.stop.guard(advice, pin!(resolving)).await?, Resolution::default());
+        for ((label, _), addr) in self.peers.iter().cloned().zip(resolved) {
+            match addr {
+                Ok(addr) => peers.found.push((label, addr)),
+                Err(e) => peers.missing.push((label, e)),
+            }
+        }
+        Ok(peers)
+    }
+
+    /// Waits for one transfer. If the user stops it, shuts the node down and fails with `advice`.
+    pub(crate) async fn wait<T>(
         &mut self,
         advice: &str,
-        transfer: impl AsyncFnOnce(&Resolution, &TransferBars) -> T,
+        bars: &TransferBars,
+        transfer: Pin<&mut dyn Future<Output = T>>,
     ) -> Result<T, Failure> {
-        let stopped = || Failure::stopped(advice);
-        // Resolve the names again for each transfer, because addresses can change.
-        let peers = tokio::select! {
-            peers = Resolution::of(self.node, self.peers) => peers,
-            () = &mut self.stop => return Err(stopped()),
-        };
-        let bars = TransferBars::new(self.output, peers.found.iter().filter(|_| !self.dry_run).cloned());
-        let mut transfer = pin!(transfer(&peers, &bars));
-        let outcome = tokio::select! {
-            outcome = &mut transfer => Ok(outcome),
-            () = &mut self.stop => Err(stopped()),
-        };
+        let outcome = self.stop.guard(advice, transfer).await;
         bars.clear();
         if outcome.is_err() {
             // Dropping the transfer first would cancel it, and the receiver would remove its partial file.
@@ -54,19 +128,48 @@ impl Delivery<'_> {
         }
         outcome
     }
+
+    /// Ends the logins, and returns the result of the command.
+    pub(crate) async fn finish(self, outcome: Result<(), Failure>) -> Result<(), Failure> {
+        match self.session {
+            Some(session) => session.finish(outcome).await,
+            None => outcome,
+        }
+    }
 }
+
+impl Resolution {
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.found.iter().map(|(_, addr)| *addr)
+    }
+
+    pub(crate) fn label(&self, addr: SocketAddr) -> String {
+        let found = self.found.iter().find(|found| found.1 == addr);
+        found.map_or_else(|| addr.to_string(), |found| found.0.clone())
+    }
+
+    /// Returns the label and the result of each peer. `results` are those of the found ones, which come first.
+    pub(crate) fn with<T>(&self, results: Vec<(SocketAddr, Result<T, TransferError>)>) -> Outcomes<'_, T> {
+        let found = self.found.iter().zip(results).map(|((label, _), (_, result))| (&**label, result));
+        found.chain(self.missing.iter().map(|(label, e)| (&**label, Err(e.clone().into())))).collect()
+    }
+}
+
+/// The label and the result of each peer.
+pub(crate) type Outcomes<'a, T> = Vec<(&'a str, Result<T, TransferError>)>;
 
 /// Fails if too few peers have the file or directory, which `noun` names.
 pub(crate) fn check_peers<T>(
     noun: &str,
-    results: &[Result<T, TransferError>],
+    results: &Outcomes<'_, T>,
     quorum: Option<usize>,
 ) -> Result<(), Failure> {
-    let errors: Vec<_> = results.iter().filter_map(|r| r.as_ref().err().filter(|e| !is_skipped(e))).collect();
+    let errors: Vec<_> =
+        results.iter().filter_map(|(_, r)| r.as_ref().err().filter(|e| !is_skipped(e))).collect();
     let (all, good) = (results.len(), results.len() - errors.len());
     let message = match quorum {
         _ if good >= quorum.unwrap_or(all).min(all) => return Ok(()),
-        _ if all == 1 => errors[0].to_string(),
+        _ if all == 1 => return Err(errors[0].clone().into()),
         _ if good == 0 => format!("no peer received the {noun}"),
         Some(quorum) => format!("{good} of {all} peers received the {noun}, but the quorum is {quorum}"),
         None => format!("{} of {all} peers did not receive the {noun}", errors.len()),

@@ -2,10 +2,13 @@
 
 use std::fmt;
 use std::os::unix::process::ExitStatusExt;
-use std::process::{ExitCode, ExitStatus};
+use std::path::Path;
+use std::process::ExitStatus;
+use std::sync::Arc;
 
-use octopii::transfer::{FetchError, display_text};
-use octopii::{Code, Status};
+use octopii::network::ConnectError;
+use octopii::transfer::{FetchError, display_path, display_text};
+use octopii::{Code, Status, TransferError};
 
 /// Shown at the end of `--help`.
 pub(crate) const HELP_FOOTER: &str =
@@ -32,83 +35,100 @@ Environment, where the option is not given:
 /// Error of a command.
 #[derive(Debug, Clone)]
 pub(crate) struct Failure {
-    kind: Kind,
+    pub(crate) kind: Kind,
+    /// The exit code: that of the kind, or that of a program which the command has started.
+    pub(crate) code: u8,
     message: String,
+    /// The error of a transfer, which names its peer by the address.
+    cause: Option<Arc<FetchError>>,
 }
 
+/// Fails with a usage error if `is_wrong`.
+pub(crate) fn forbid(is_wrong: bool, message: &str) -> Result<(), Failure> {
+    if is_wrong { Err(Failure::usage(message)) } else { Ok(()) }
+}
+
+/// Kinds of errors, with their exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Failed,
-    Usage,
-    Unknown,
-    Unreachable,
-    NoSuchKey,
-    ConditionFailed,
-    Stopped,
-    Child(u8),
+pub(crate) enum Kind {
+    Failed = 1,
+    Usage = 2,
+    Unknown = 3,
+    Unreachable = 4,
+    NoSuchKey = 5,
+    ConditionFailed = 6,
+    /// The command was interrupted before its end, for example with Ctrl-C.
+    Stopped = 130,
 }
 
 impl Failure {
+    pub(crate) fn new(kind: Kind, message: impl fmt::Display) -> Self {
+        Self { kind, code: kind as u8, message: one_line(message), cause: None }
+    }
+
     pub(crate) fn failed(message: impl fmt::Display) -> Self {
-        Self { kind: Kind::Failed, message: one_line(message) }
+        Self::new(Kind::Failed, message)
     }
 
     pub(crate) fn usage(message: impl fmt::Display) -> Self {
-        Self { kind: Kind::Usage, message: one_line(message) }
+        Self::new(Kind::Usage, message)
     }
 
     pub(crate) fn unreachable(message: impl fmt::Display) -> Self {
-        Self { kind: Kind::Unreachable, message: one_line(message) }
+        Self::new(Kind::Unreachable, message)
     }
 
-    /// The command was interrupted before its end, for example with Ctrl-C.
-    pub(crate) fn stopped(message: impl fmt::Display) -> Self {
-        Self { kind: Kind::Stopped, message: one_line(message) }
-    }
-
-    /// Changes the message, and keeps the exit code.
-    pub(crate) fn reworded(self, reword: impl FnOnce(String) -> String) -> Self {
-        Self { message: one_line(reword(self.message)), ..self }
-    }
-
-    pub(crate) fn is_stop(&self) -> bool {
-        self.kind == Kind::Stopped
-    }
-
-    pub(crate) fn is_unreachable(&self) -> bool {
-        self.kind == Kind::Unreachable
-    }
-
-    pub(crate) fn no_such_key(key: &str) -> Self {
-        Self { kind: Kind::NoSuchKey, message: one_line(format!("no such key: {key}")) }
-    }
-
-    pub(crate) fn condition(message: impl fmt::Display) -> Self {
-        Self { kind: Kind::ConditionFailed, message: one_line(message) }
+    /// Names the file that an error is about.
+    pub(crate) fn at(path: &Path, error: impl fmt::Display) -> Self {
+        Self::failed(format_args!("{}: {error}", display_path(path)))
     }
 
     /// A program that this command has started failed. Passes its exit code on, as a shell does.
     #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only `kv lock` starts such a program"))]
     pub(crate) fn child(status: ExitStatus) -> Self {
         let code = status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1);
-        Self { kind: Kind::Child(code as u8), message: format!("the command failed ({status})") }
+        Self { code: code as u8, ..Self::failed(format!("the command failed ({status})")) }
     }
 
-    pub(crate) fn exit_code(&self) -> ExitCode {
-        ExitCode::from(self.code())
+    /// Names the peer of a failed transfer `host`. Over ssh, the user has never seen its address.
+    pub(crate) fn naming(self, host: &str) -> Self {
+        let message = match self.cause.as_deref() {
+            Some(FetchError::Connect(error)) => name_in_dial(error, host),
+            Some(FetchError::Transfer(error)) => name_in_transfer(error, host),
+            Some(FetchError::Refused { status, .. }) => format!("{host}: {}", status.message),
+            Some(FetchError::Interrupted { reason, .. }) => {
+                format!("{host} stopped sending ({reason}): fetch it again to continue")
+            }
+            _ => return self,
+        };
+        Self::new(self.kind, message)
     }
+}
 
-    pub(crate) fn code(&self) -> u8 {
-        match self.kind {
-            Kind::Failed => 1,
-            Kind::Usage => 2,
-            Kind::Unknown => 3,
-            Kind::Unreachable => 4,
-            Kind::NoSuchKey => 5,
-            Kind::ConditionFailed => 6,
-            Kind::Stopped => 130,
-            Kind::Child(code) => code,
+fn name_in_transfer(error: &TransferError, host: &str) -> String {
+    match error {
+        TransferError::Connect(error) => name_in_dial(error, host),
+        TransferError::Refused { refusal, .. } => format!("{host} refused the transfer: {refusal}"),
+        TransferError::PeerFailed { refusal, .. } => {
+            format!("{host} could not complete the transfer: {refusal}")
         }
+        TransferError::OutcomeUnknown { error, .. } => format!(
+            "everything was sent, but whether {host} has stored it is unknown: {}; ask its status later",
+            name_in_transfer(error, host)
+        ),
+        _ => error.to_string(),
+    }
+}
+
+/// The other errors of a dial do not occur with a host that was reached.
+fn name_in_dial(error: &ConnectError, host: &str) -> String {
+    match error {
+        ConnectError::Unreachable(addr) => format!(
+            "no answer from {host}: check that a node runs there, and that its firewall permits UDP port {}",
+            addr.port()
+        ),
+        ConnectError::Refused { reason, .. } => format!("{host} refused the connection: {reason}"),
+        _ => error.to_string(),
     }
 }
 
@@ -125,18 +145,27 @@ impl From<Status> for Failure {
             code if code.is_outcome_unknown() => Kind::Unknown,
             _ => Kind::Failed,
         };
-        Self { kind, message: one_line(status.message) }
+        Self::new(kind, status.message)
     }
 }
 
 impl From<FetchError> for Failure {
     fn from(error: FetchError) -> Self {
-        match &error {
-            FetchError::Connect(_) => Self::unreachable(error),
-            FetchError::NoPeer(errors) if errors.iter().all(|(_, e)| matches!(e, FetchError::Connect(_))) => {
-                Self::unreachable(error)
-            }
-            _ => Self::failed(error),
+        let is_dial = |error: &FetchError| matches!(error, FetchError::Connect(_));
+        let is_unreachable = match &error {
+            FetchError::NoPeer(errors) => errors.iter().all(|(_, error)| is_dial(error)),
+            error => is_dial(error),
+        };
+        let failure = Self::new(if is_unreachable { Kind::Unreachable } else { Kind::Failed }, &error);
+        Self { cause: Some(Arc::new(error)), ..failure }
+    }
+}
+
+impl From<TransferError> for Failure {
+    fn from(error: TransferError) -> Self {
+        match error {
+            TransferError::Connect(error) => FetchError::Connect(error).into(),
+            error => FetchError::Transfer(error).into(),
         }
     }
 }
@@ -157,6 +186,26 @@ mod tests {
     }
 
     #[test]
+    fn a_host_is_named_in_the_words_of_the_library() {
+        let (peer, reason) = (([127, 22, 0, 1], 4700).into(), "why".to_owned());
+        let refusal = octopii::transfer::Refusal::rejected("why");
+        let unreachable = TransferError::Connect(ConnectError::Unreachable(peer));
+        for failure in [
+            Failure::from(TransferError::Refused { peer, refusal: refusal.clone() }),
+            TransferError::PeerFailed { peer, refusal }.into(),
+            TransferError::OutcomeUnknown { peer, error: Arc::new(unreachable.clone()) }.into(),
+            unreachable.into(),
+            FetchError::Connect(ConnectError::Refused { addr: peer, reason: reason.clone() }).into(),
+            FetchError::Refused { peer, status: Status::new(Code::NotFound, "why") }.into(),
+            FetchError::Interrupted { peer, reason }.into(),
+        ] {
+            let named = failure.clone().naming("web1:srv");
+            assert_eq!(named.message, failure.message.replace("127.22.0.1:4700", "web1:srv"));
+            assert!(named.message.contains("web1:srv") && named.kind == failure.kind, "{named}");
+        }
+    }
+
+    #[test]
     fn status_codes_map_to_exit_codes() {
         for (code, exit) in [
             (Code::Unavailable, 4),
@@ -164,7 +213,7 @@ mod tests {
             (Code::Unknown, 3),
             (Code::FailedPrecondition, 1),
         ] {
-            assert_eq!(Failure::from(Status::new(code, "x")).code(), exit, "{code}");
+            assert_eq!(Failure::from(Status::new(code, "x")).code, exit, "{code}");
         }
     }
 }

@@ -8,20 +8,18 @@ use std::sync::OnceLock;
 
 use octopii::identity::{Identity, PeerRole};
 use octopii::network::ConnectError;
-use octopii::transfer::TransferOptions;
 use octopii::vfs::RealVfs;
-use octopii::{Address, Client, Config, IdentitySource, NodeBuilder, NodeId, OctopiiNode, OctopiiRuntime};
+use octopii::{Address, NodeId};
 
-use crate::args::Target;
 use crate::exit::Failure;
 use crate::output::CommandLine;
 
 /// Reads the identity in `file`. Without a file, issues a temporary identity from the authority of the user's
-/// local nodes.
-pub(crate) fn load(file: Option<&Path>, authority_dir: Option<&Path>) -> Result<Identity, Failure> {
+/// local nodes, with `id` or that of a client.
+pub(crate) fn load(file: Option<&Path>, id: Option<NodeId>) -> Result<Identity, Failure> {
     // A command can make several clients, but a pipe can be read only once.
     static READ: OnceLock<(PathBuf, Identity)> = OnceLock::new();
-    let Some(path) = file else { return issue_temporary(authority_dir, client_id()) };
+    let Some(path) = file else { return issue_temporary(None, id) };
     if let Some((_, identity)) = READ.get().filter(|(read, _)| read == path) {
         return Ok(identity.clone());
     }
@@ -32,25 +30,18 @@ pub(crate) fn load(file: Option<&Path>, authority_dir: Option<&Path>) -> Result<
     Ok(identity)
 }
 
-fn issue_temporary(authority_dir: Option<&Path>, id: NodeId) -> Result<Identity, Failure> {
+pub(crate) fn issue_temporary(authority_dir: Option<&Path>, id: Option<NodeId>) -> Result<Identity, Failure> {
     let dir = authority_dir
         .map_or_else(octopii::identity::state_dir, |dir| Ok(dir.to_owned()))
         .map_err(Failure::failed)?;
     let authority = octopii::identity::local_authority(&RealVfs, &dir).map_err(Failure::failed)?;
-    authority.issue_as(id, PeerRole::Operator).map_err(Failure::failed)
+    authority.issue_as(id.unwrap_or_else(client_id), PeerRole::Operator).map_err(Failure::failed)
 }
 
 /// Requires an identity file if any address is on another machine.
-pub(crate) fn require_identity<A: Clone + Into<Address>>(
-    addresses: &[A],
-    identity: Option<&Path>,
-) -> Result<(), Failure> {
-    let Some(addr) = addresses.iter().cloned().map(Into::into).find(|addr| !addr.is_loopback()) else {
-        return Ok(());
-    };
-    if identity.is_some() {
-        return Ok(());
-    }
+pub(crate) fn require(addresses: &[Address], identity: Option<&Path>) -> Result<(), Failure> {
+    let remote = addresses.iter().find(|addr| !addr.is_loopback());
+    let (Some(addr), None) = (remote, identity) else { return Ok(()) };
     // An identity does not help with a wrong host name, so report that first.
     if let Some(host) = addr.host()
         && let Err(e) = host.to_socket_addrs()
@@ -70,94 +61,33 @@ fn client_id() -> NodeId {
 }
 
 /// Returns the id of a receiver, which depends only on its address. A restarted receiver can therefore
-/// continue interrupted transfers. These ids never equal those of [`client_id`].
-fn listener_id(bind: SocketAddr) -> NodeId {
+/// continue interrupted transfers. These ids never equal those of [`client_id`]. Port 0 has none.
+pub(crate) fn listener_id(bind: SocketAddr) -> Option<NodeId> {
     let ip = match bind.ip() {
         IpAddr::V4(ip) => ip.to_bits(),
         // IPv6 has only one loopback address, and 1 is not an IPv4 loopback address.
         IpAddr::V6(_) => 1,
     };
-    (1 << 62) | (1 << 48) | (u64::from(ip) << 16) | u64::from(bind.port())
+    (bind.port() != 0).then_some((1 << 62) | (1 << 48) | (u64::from(ip) << 16) | u64::from(bind.port()))
 }
 
 /// Returns the id of a node that fetches `content` from a peer to `destination`. It stays the same when the command
 /// is repeated, so the peer can continue an interrupted transfer. These ids never equal those above.
-fn fetcher_id(peers: &[Address], content: &str, destination: &Path) -> NodeId {
+pub(crate) fn fetcher_id(peers: &[Address], content: &str, destination: &Path) -> NodeId {
     let mut hasher = DefaultHasher::new();
     (peers.iter().map(Address::to_string).collect::<Vec<_>>(), content).hash(&mut hasher);
     std::path::absolute(destination).unwrap_or_else(|_| destination.to_owned()).hash(&mut hasher);
     (1 << 62) | (1 << 49) | (hasher.finish() >> 16)
 }
 
-/// Starts a temporary node for `octopii get`.
-pub(crate) async fn start_fetching_node(
-    runtime: &OctopiiRuntime,
-    peers: &[Address],
-    identity: Option<&Path>,
-    content: &str,
-    destination: &Path,
-) -> Result<(OctopiiNode, tempfile::TempDir), Failure> {
-    let own = match identity {
-        None => issue_temporary(None, fetcher_id(peers, content, destination))?,
-        Some(_) => load(identity, None)?,
-    };
-    start_as(runtime, octopii::network::client_bind_address(peers), own, |builder| builder).await
-}
-
-/// Starts a temporary node without consensus, for commands that only send or receive.
-pub(crate) async fn start_temporary_node(
-    runtime: &OctopiiRuntime,
-    bind: SocketAddr,
-    identity: Option<&Path>,
-    configure: impl FnOnce(NodeBuilder) -> NodeBuilder,
-) -> Result<(OctopiiNode, tempfile::TempDir), Failure> {
-    let own = match identity {
-        None if bind.port() != 0 => issue_temporary(None, listener_id(bind))?,
-        _ => load(identity, None)?,
-    };
-    start_as(runtime, bind, own, configure).await
-}
-
-async fn start_as(
-    runtime: &OctopiiRuntime,
-    bind: SocketAddr,
-    own: Identity,
-    configure: impl FnOnce(NodeBuilder) -> NodeBuilder,
-) -> Result<(OctopiiNode, tempfile::TempDir), Failure> {
-    let dir = tempfile::tempdir()
-        .map_err(|e| Failure::failed(format!("cannot make a temporary directory: {e}")))?;
-    let config = Config {
-        bind,
-        identity: IdentitySource::Identity(own),
-        consensus: false,
-        transfer: TransferOptions {
-            // Store the state of transfers in the user's state directory, where later processes can continue
-            // them. Without a home directory they start again.
-            state_dir: octopii::identity::state_dir().ok().map(|dir| dir.join("transfers")),
-            ..TransferOptions::default()
-        },
-        ..Config::new(dir.path())
-    };
-    let builder = configure(OctopiiNode::builder(config).temporary_data_dir());
-    let node = builder.start(runtime).await.map_err(Failure::failed)?;
-    Ok((node, dir))
-}
-
-/// Returns a client of the cluster.
-pub(crate) fn client(runtime: &OctopiiRuntime, target: Target) -> Result<Client, Failure> {
-    require_identity(&target.nodes.concat(), target.identity.as_deref())?;
-    let identity = load(target.identity.as_deref(), None)?;
-    Client::new(runtime, &identity, target.nodes.concat(), target.timeout).map_err(Failure::failed)
-}
-
 /// Checks that `octopii recv` or `share` can listen on the address. Otherwise, the error contains a command that works.
 pub(crate) fn check_bind(
     command: &'static str,
-    dirs: &[impl AsRef<Path>],
+    dirs: &[PathBuf],
     bind: SocketAddr,
     identity: Option<&Path>,
 ) -> Result<(), Failure> {
-    let command = dirs.iter().fold(CommandLine::new(command), |command, dir| command.path(dir.as_ref()));
+    let command = dirs.iter().fold(CommandLine::new(command), |command, dir| command.path(dir));
     let command = command.typed(|name| name != "bind").words("--bind");
     if bind.ip().is_loopback() || identity.is_some() {
         return match UdpSocket::bind(bind) {

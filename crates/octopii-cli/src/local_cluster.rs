@@ -9,14 +9,14 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use octopii::{Client, NodeId};
+use octopii::{Client, NodeId, OctopiiRuntime};
 use tokio::time::{Instant, sleep};
 
+use crate::context::HTTP_ANNOUNCEMENT;
 use crate::exit::Failure;
-use crate::http::ANNOUNCEMENT;
-use crate::output::CommandLine;
+use crate::identity::issue_temporary;
 
-/// A node in its own process, started from this executable. Dropping the handle kills it. It also stops if
+/// A node in its own process, started from this executable. Dropping the handle sends SIGKILL. It also stops if
 /// this process ends for any reason.
 pub(crate) struct NodeProcess {
     pub(crate) id: NodeId,
@@ -28,35 +28,45 @@ pub(crate) struct NodeProcess {
     log_start: u64,
 }
 
-/// Configuration shared by the nodes of a local cluster.
+/// The nodes of a local cluster, and a client of them.
 pub(crate) struct LocalCluster {
     pub(crate) dir: PathBuf,
     pub(crate) members: BTreeMap<NodeId, SocketAddr>,
     /// Directory with the authority of these nodes. `None` uses the authority of the user.
-    pub(crate) authority_dir: Option<PathBuf>,
-    /// Addresses of the HTTP ports.
+    authority_dir: Option<PathBuf>,
+    /// Addresses of the HTTP ports, for all nodes or none.
     pub(crate) http: BTreeMap<NodeId, SocketAddr>,
+    pub(crate) client: Client,
+    pub(crate) processes: BTreeMap<NodeId, NodeProcess>,
 }
 
 /// Time limit for the first answer of a started node.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Time in which the nodes must shut down. They are killed after it.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+
 impl LocalCluster {
+    /// Starts no node yet.
+    pub(crate) fn new(
+        runtime: &OctopiiRuntime,
+        dir: PathBuf,
+        addresses: Vec<SocketAddr>,
+        authority_dir: Option<PathBuf>,
+    ) -> Result<Self, Failure> {
+        let (identity, members) =
+            (issue_temporary(authority_dir.as_deref(), None)?, (1..).zip(addresses.clone()).collect());
+        let client =
+            Client::new(runtime, &identity, addresses, Duration::from_secs(5)).map_err(Failure::failed)?;
+        Ok(Self { dir, members, authority_dir, http: BTreeMap::new(), client, processes: BTreeMap::new() })
+    }
+
     pub(crate) fn data_dir(&self, id: NodeId) -> PathBuf {
         self.dir.join(format!("node{id}"))
     }
 
-    /// Returns the shell command that starts a node again. The data directory contains the other options.
-    pub(crate) fn command_line(&self, id: NodeId) -> CommandLine {
-        let line = CommandLine::new("node --data-dir").path(&self.data_dir(id));
-        match self.http.get(&id) {
-            Some(addr) => line.words("--http").arg(addr),
-            None => line,
-        }
-    }
-
-    /// Starts the process of a member. Use [`NodeProcess::wait_until_ready`] to wait for it.
-    pub(crate) fn start(&self, id: NodeId) -> Result<NodeProcess, Failure> {
+    /// Starts the process of a member. Use [`wait_until_ready`](Self::wait_until_ready) to wait for it.
+    pub(crate) fn start(&mut self, id: NodeId) -> Result<(), Failure> {
         let addr = *self.members.get(&id).expect("only members are started");
         let failed = |e: std::io::Error| Failure::failed(format!("cannot start node {id}: {e}"));
         let program = std::env::current_exe().map_err(failed)?;
@@ -84,7 +94,31 @@ impl LocalCluster {
             .stderr(out)
             .spawn()
             .map_err(failed)?;
-        Ok(NodeProcess { id, addr, data_dir: self.data_dir(id), process, log, log_start })
+        self.processes
+            .insert(id, NodeProcess { id, addr, data_dir: self.data_dir(id), process, log, log_start });
+        Ok(())
+    }
+
+    /// Waits until every process answers, and updates the addresses of the HTTP ports.
+    pub(crate) async fn wait_until_ready(&mut self) -> Result<(), Failure> {
+        for process in self.processes.values_mut() {
+            let last_line = if self.http.is_empty() { " listens on " } else { HTTP_ANNOUNCEMENT };
+            process.wait_until_ready(&self.client, last_line).await?;
+            if let Some(addr) = self.http.get_mut(&process.id) {
+                *addr = process.http_addr()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks the nodes to shut down by closing their standard input, all at once because each may need a few seconds.
+    pub(crate) async fn stop(mut self) {
+        self.processes.values_mut().for_each(|node| drop(node.process.stdin.take()));
+        let end = Instant::now() + STOP_TIMEOUT;
+        while !self.processes.values_mut().all(NodeProcess::has_ended) && Instant::now() < end {
+            sleep(Duration::from_millis(20)).await;
+        }
+        self.client.close().await;
     }
 }
 
@@ -100,8 +134,8 @@ impl NodeProcess {
         self.process.id()
     }
 
-    /// Waits until the node answers. Returns an error with the reason if it ends or does not answer in time.
-    pub(crate) async fn wait_until_ready(&mut self, client: &Client) -> Result<(), Failure> {
+    /// Waits until the node has printed `last_line` and answers. Fails with the reason if it ends or is too late.
+    async fn wait_until_ready(&mut self, client: &Client, last_line: &str) -> Result<(), Failure> {
         let end = Instant::now() + START_TIMEOUT;
         loop {
             if self.has_ended() {
@@ -111,7 +145,7 @@ impl NodeProcess {
                 return Err(Failure::failed(format!("node {} ended: {reason}", self.id)));
             }
             // Until the node has opened its port, a node of another program may answer at this address.
-            if !self.output().contains(" listens on ") && Instant::now() < end {
+            if !self.output().contains(last_line) && Instant::now() < end {
                 sleep(Duration::from_millis(20)).await;
                 continue;
             }
@@ -128,17 +162,12 @@ impl NodeProcess {
         }
     }
 
-    /// Returns the address of the HTTP port, as soon as the node has printed it.
-    pub(crate) async fn http_addr(&self) -> Result<SocketAddr, Failure> {
-        let end = Instant::now() + START_TIMEOUT;
-        let parse = |line: &str| line.strip_prefix(ANNOUNCEMENT)?.strip_prefix("http://")?.parse().ok();
-        while Instant::now() < end {
-            if let Some(addr) = self.output().lines().find_map(parse) {
-                return Ok(addr);
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
-        Err(Failure::failed(format!("node {} has no HTTP port: see {}", self.id, self.log.display())))
+    /// Returns the address of the HTTP port, which the node has printed.
+    fn http_addr(&self) -> Result<SocketAddr, Failure> {
+        let parse = |line: &str| line.strip_prefix(HTTP_ANNOUNCEMENT)?.strip_prefix("http://")?.parse().ok();
+        let missing =
+            || Failure::failed(format!("node {} has no HTTP port: see {}", self.id, self.log.display()));
+        self.output().lines().find_map(parse).ok_or_else(missing)
     }
 
     /// Returns the output of the process so far.
@@ -155,33 +184,13 @@ impl NodeProcess {
     pub(crate) fn has_ended(&mut self) -> bool {
         !matches!(self.process.try_wait(), Ok(None))
     }
-
-    /// Kills the process with SIGKILL.
-    pub(crate) fn kill(&mut self) {
-        // An error means that the process has already ended.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-
-    /// Asks the node to shut down by closing its standard input.
-    pub(crate) fn request_stop(&mut self) {
-        drop(self.process.stdin.take());
-    }
-
-    /// Asks the node to shut down, and kills it after `limit`.
-    pub(crate) async fn stop(&mut self, limit: Duration) {
-        self.request_stop();
-        let end = Instant::now() + limit;
-        while !self.has_ended() && Instant::now() < end {
-            sleep(Duration::from_millis(20)).await;
-        }
-        self.kill();
-    }
 }
 
 impl Drop for NodeProcess {
     fn drop(&mut self) {
-        self.kill();
+        // An error means that the process has already ended.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
     }
 }
 

@@ -8,28 +8,32 @@
 mod args;
 mod command;
 mod compat;
+mod context;
 mod delivery;
 mod exit;
-mod http;
+mod files;
 mod identity;
 mod local_cluster;
 mod members;
 mod output;
+mod plan;
 mod process;
-mod progress;
 mod ssh;
 mod ticket;
 
 use std::process::ExitCode;
 
+use futures_util::future::LocalBoxFuture;
 use octopii::OctopiiRuntime;
 
-use crate::args::{Args, Command};
+use crate::args::Command;
 use crate::command::{
     call, cluster, demo, get, http_token, kv, ls, manual, node, recv, send, share, token, up, wal,
 };
-use crate::exit::Failure;
+use crate::context::Context;
+use crate::exit::{Failure, Kind};
 use crate::output::{Output, log};
+use crate::plan::Plan;
 use crate::process::huge_pages;
 
 /// Returns the number of worker threads. An endpoint is a single task, so more threads would not make one node
@@ -57,60 +61,61 @@ fn main() -> ExitCode {
     let delay_ms = if matches!(args.command, Command::Node(_)) { 1 } else { 0 };
     mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, delay_ms);
     log::init();
-    let output = match args.command {
-        Command::Node(_) | Command::Up(_) | Command::Share(_) => Output::new(args.json).of_service(),
-        _ => Output::new(args.json).quiet(args.command.is_quiet()),
-    };
+    let output = Output::new(args.json);
     let output = match &args.command {
-        Command::Get(get) if get.is_piped() => output.aside(),
-        Command::Recv(recv) if recv.stdout => output.aside(),
+        Command::Node(_) | Command::Up(_) | Command::Share(_) => output.of_service(),
+        Command::Send(send) => output.quiet(send.transfer.quiet),
+        Command::Get(get) => output.quiet(get.transfer.quiet).aside(get.is_piped()),
+        Command::Recv(recv) => output.quiet(recv.quiet).aside(recv.stdout),
         _ => output,
     };
-    let threads = threads(&args.command);
-    let start = || OctopiiRuntime::try_new(threads);
-    let outcome = hidden
-        .and_then(|()| start().map_err(|e| Failure::failed(format!("cannot start threads: {e}"))))
-        .and_then(|runtime| {
-            let outcome = runtime
-                .block_on(run(&runtime, &output, args))
-                .and_then(|()| output::write_error().map_or(Ok(()), Err));
-            runtime.shutdown(std::time::Duration::from_secs(2));
-            outcome
-        });
+    let outcome = hidden.and_then(|()| run(output, args.command));
     log::STDOUT.drain(log::LAST_WAIT);
-    let code = match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            output.failure(&failure);
-            failure.exit_code()
-        }
-    };
+    match &outcome {
+        Err(failure) if failure.kind == Kind::Usage => args::exit_with_usage_error(failure),
+        Err(failure) => output.failure(failure),
+        Ok(()) => {}
+    }
     log::STDERR.drain(log::LAST_WAIT);
-    code
+    outcome.map_or_else(|failure| failure.code.into(), |()| ExitCode::SUCCESS)
 }
 
-async fn run(runtime: &OctopiiRuntime, output: &Output, args: Args) -> Result<(), Failure> {
-    // Box the futures: each is large, and only one of them runs.
-    match args.command {
-        Command::Demo(demo) => Box::pin(demo::run(runtime, output, demo)).await,
-        Command::Up(up) => Box::pin(up::run(runtime, output, up)).await,
-        Command::Node(node) => Box::pin(node::run(runtime, output, node)).await,
-        Command::Send(send) => Box::pin(send::run(runtime, output, send)).await,
-        Command::Recv(recv) => Box::pin(recv::run(runtime, output, recv)).await,
-        Command::Get(get) => Box::pin(get::run(runtime, output, get)).await,
-        Command::Share(share) => Box::pin(share::run(runtime, output, share)).await,
-        Command::Ls(ls) => Box::pin(ls::run(runtime, output, ls)).await,
-        Command::Kv(kv) => Box::pin(kv::run(runtime, output, kv)).await,
-        Command::Call(call) => Box::pin(call::run(runtime, output, call)).await,
-        Command::Cluster(cluster) => Box::pin(cluster::run(runtime, output, cluster)).await,
-        Command::Token(token) => Box::pin(token::run(runtime, output, token)).await,
-        Command::HttpToken(token) => Box::pin(http_token::run(runtime, output, token)).await,
-        Command::Remote(remote) => Box::pin(ssh::remote::run(runtime, remote)).await,
-        Command::Wal(wal) => wal::run(output, &wal),
-        Command::Completions { shell } => {
-            manual::print_completions(output, shell);
+fn run(output: Output, command: Command) -> Result<(), Failure> {
+    let runtime = OctopiiRuntime::try_new(threads(&command))
+        .map_err(|e| Failure::failed(format!("cannot start threads: {e}")))?;
+    let mut cx = Context::new(runtime.clone(), output);
+    let outcome = runtime.block_on(async {
+        let outcome = dispatch(&mut cx, command).await;
+        cx.close().await;
+        outcome
+    });
+    runtime.shutdown(std::time::Duration::from_secs(2));
+    outcome.and_then(|()| output::write_error().map_or(Ok(()), Err))
+}
+
+/// The futures are large, and only one of them runs. Behind a pointer, each is compiled on its own.
+fn dispatch(cx: &mut Context, command: Command) -> LocalBoxFuture<'_, Result<(), Failure>> {
+    let output = cx.output;
+    match command {
+        Command::Demo(args) => Box::pin(demo::run(cx, args)),
+        Command::Up(args) => Box::pin(up::run(cx, args)),
+        Command::Node(args) => Box::pin(node::run(cx, args)),
+        Command::Send(args) => Box::pin(async move { send::run(cx, Plan::send(args, output)?).await }),
+        Command::Recv(args) => Box::pin(recv::run(cx, args)),
+        Command::Get(args) => Box::pin(async move { get::run(cx, Plan::get(args)?).await }),
+        Command::Share(args) => Box::pin(share::run(cx, args)),
+        Command::Ls(args) => Box::pin(ls::run(cx, args)),
+        Command::Kv(args) => Box::pin(kv::run(cx, args)),
+        Command::Call(args) => Box::pin(call::run(cx, args)),
+        Command::Cluster(args) => Box::pin(cluster::run(cx, args)),
+        Command::Token(args) => Box::pin(token::run(cx, args)),
+        Command::HttpToken(args) => Box::pin(http_token::run(cx, args)),
+        Command::Remote(args) => Box::pin(ssh::remote::run(cx, args.protocol, args.probe, args.sha256)),
+        Command::Wal(args) => Box::pin(async move { wal::run(&output, &args) }),
+        Command::Completions { shell } => Box::pin(async move {
+            manual::print_completions(&output, shell);
             Ok(())
-        }
-        Command::ManPages { dir } => manual::write_man_pages(&dir),
+        }),
+        Command::ManPages { dir } => Box::pin(async move { manual::write_man_pages(&dir) }),
     }
 }

@@ -3,30 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::future::{FutureExt, LocalBoxFuture};
+use futures_util::stream::FuturesUnordered;
 use octopii::raft::{Member, NodeStatus};
-use octopii::{Address, Client, Code, OctopiiRuntime, Status};
-use tokio::task::JoinSet;
+use octopii::{Address, Client, Code, Status};
 use tokio::time::timeout;
 
-use crate::args::Target;
 use crate::exit::Failure;
-use crate::identity::client;
 
 /// Once a node has answered, the others have this long before they count as unreachable. An answer needs
 /// almost no work.
-pub(crate) const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Returns the addresses of all members.
-pub(crate) async fn members(runtime: &OctopiiRuntime, target: Target) -> Result<BTreeSet<Address>, Failure> {
-    let cluster = ClusterStatus::query(runtime, target).await?;
-    let members: BTreeSet<_> = cluster.members.iter().map(|member| member.addr.clone()).collect();
-    if members.is_empty() {
-        return Err(Failure::failed(
-            "the nodes that answer belong to no cluster: name the peers instead of --to-all",
-        ));
-    }
-    Ok(members)
-}
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Status of the given nodes and of the members that they report.
 pub(crate) struct ClusterStatus {
@@ -39,16 +27,8 @@ pub(crate) struct ClusterStatus {
 const MAX_ASKED: usize = 256;
 
 impl ClusterStatus {
-    pub(crate) async fn query(runtime: &OctopiiRuntime, target: Target) -> Result<Self, Failure> {
-        let client = client(runtime, target)?;
-        let answers = query_nodes(&client).await;
-        client.close().await;
-        Self::from_answers(answers)
-    }
-
-    pub(crate) fn from_answers(
-        answers: BTreeMap<Address, Result<NodeStatus, Status>>,
-    ) -> Result<Self, Failure> {
+    pub(crate) async fn query(client: &Client) -> Result<Self, Failure> {
+        let answers = query_nodes(client).boxed_local().await;
         let latest = answers
             .values()
             .flatten()
@@ -67,33 +47,19 @@ pub(crate) fn is_active(node: &NodeStatus) -> bool {
 }
 
 /// Asks the given nodes and all members that they report, at most [`MAX_ASKED`].
-pub(crate) async fn query_nodes(client: &Client) -> BTreeMap<Address, Result<NodeStatus, Status>> {
-    let mut answers: BTreeMap<Address, _> = BTreeMap::new();
+async fn query_nodes(client: &Client) -> BTreeMap<Address, Result<NodeStatus, Status>> {
+    let mut answers: BTreeMap<Address, Result<NodeStatus, Status>> = BTreeMap::new();
     let mut waiting: BTreeSet<Address> = client.nodes().iter().cloned().collect();
     while !waiting.is_empty() {
-        let mut pending = std::mem::take(&mut waiting);
-        let mut queries = JoinSet::new();
-        for addr in pending.iter().cloned() {
-            let client = client.clone();
-            queries.spawn(async move {
-                let answer = client.status_of(&addr).await;
-                (addr, answer)
-            });
-        }
-        loop {
-            // Until the first answer, only the time limit of the client applies.
-            let limit = if answers.values().any(Result::is_ok) { STRAGGLER_TIMEOUT } else { Duration::MAX };
-            let Ok(Some(answer)) = timeout(limit, queries.join_next()).await else { break };
-            let Ok((addr, answer)) = answer else { continue };
-            if let Ok(status) = &answer {
-                waiting.extend(status.members.iter().map(|member| member.addr.clone()));
-            }
-            pending.remove(&addr);
-            answers.insert(addr, answer);
-        }
-        for addr in pending {
-            let status = Status::new(Code::Unavailable, format!("no answer from {addr}"));
-            answers.insert(addr, Err(status));
+        let asked = std::mem::take(&mut waiting);
+        let queries = asked.iter().map(|addr| client.status_of(addr).boxed_local()).collect();
+        let mut arrived = ask_all(queries, answers.values().any(Result::is_ok)).await;
+        for (at, addr) in asked.iter().enumerate() {
+            let silent = || Err(Status::new(Code::Unavailable, format!("no answer from {addr}")));
+            let answer = arrived.remove(&at).unwrap_or_else(silent);
+            waiting
+                .extend(answer.iter().flat_map(|status| &status.members).map(|member| member.addr.clone()));
+            answers.insert(addr.clone(), answer);
         }
         waiting.retain(|addr| !answers.contains_key(addr));
         // The limit stops a faulty member that reports ever more members.
@@ -111,4 +77,22 @@ pub(crate) async fn query_nodes(client: &Client) -> BTreeMap<Address, Result<Nod
     }
     answers.retain(|addr, answer| answer.is_err() || kept.values().any(|kept| kept == addr));
     answers
+}
+
+/// Sends all requests at once. Returns the answers by the position of their request, without those of stragglers.
+/// `has_answer` is whether a node has answered before.
+pub(crate) async fn ask_all<T>(
+    requests: Vec<LocalBoxFuture<'_, Result<T, Status>>>,
+    has_answer: bool,
+) -> BTreeMap<usize, Result<T, Status>> {
+    let numbered =
+        requests.into_iter().enumerate().map(|(at, request)| request.map(move |answer| (at, answer)));
+    let (mut pending, mut answers) = (numbered.collect::<FuturesUnordered<_>>(), BTreeMap::new());
+    loop {
+        // Until the first answer, only the time limit of the client applies.
+        let limit =
+            if has_answer || answers.values().any(Result::is_ok) { STRAGGLER_TIMEOUT } else { Duration::MAX };
+        let Ok(Some((at, answer))) = timeout(limit, pending.next()).await else { return answers };
+        answers.insert(at, answer);
+    }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod command_line;
 pub(crate) mod log;
+pub(crate) mod progress;
 
 use std::ffi::OsStr;
 use std::fmt::Display;
@@ -45,9 +46,9 @@ impl Output {
         Self { is_service: true, ..self }
     }
 
-    /// Returns an output that prints on standard error, beside data on standard output.
-    pub(crate) fn aside(self) -> Self {
-        Self { is_aside: true, ..self }
+    /// Returns an output that prints on standard error, beside data on standard output, or one that does not.
+    pub(crate) fn aside(self, is_aside: bool) -> Self {
+        Self { is_aside, ..self }
     }
 
     /// Returns whether to show progress bars: only for text output on a terminal.
@@ -104,29 +105,24 @@ impl Output {
     pub(crate) fn metadata(self, metadata: &Metadata) {
         for (name, value) in metadata.iter() {
             let text = std::str::from_utf8(value).ok().filter(|text| !text.contains(char::is_control));
-            let hex = || HEXLOWER.encode(value);
-            let line = match (self.json, text) {
-                (true, Some(text)) => json!({ "metadata": name, "value": text }).to_string(),
-                (true, None) => json!({ "metadata": name, "value_hex": hex() }).to_string(),
-                (false, Some(text)) => format!("{name}: {text}"),
-                (false, None) => format!("{name}: 0x{}", hex()),
+            let (field, prefix, shown) = match text {
+                Some(text) => ("value", "", text.to_owned()),
+                None => ("value_hex", "0x", HEXLOWER.encode(value)),
             };
-            self.notice(line);
+            self.notice(format!("{name}: {prefix}{shown}"), &json!({ "metadata": name, field: shown }));
         }
     }
 
     /// Prints the error of a command on standard error.
     pub(crate) fn failure(self, failure: &Failure) {
-        let line = if self.json {
-            json!({ "error": failure.to_string(), "code": failure.code() }).to_string()
-        } else {
-            format!("octopii: {failure}")
-        };
-        self.notice(line);
+        self.notice(
+            format!("octopii: {failure}"),
+            &json!({ "error": failure.to_string(), "code": failure.code }),
+        );
     }
 
-    fn notice(self, line: String) {
-        STDERR.line(if self.json { escape_json(&line) } else { display_text(line) });
+    fn notice(self, line: String, value: &Value) {
+        STDERR.line(if self.json { escape_json(&value.to_string()) } else { display_text(line) });
     }
 
     fn print(self, line: impl Display) {

@@ -16,17 +16,7 @@ mod process;
 pub(crate) mod remote;
 mod session;
 
-use std::ffi::OsStr;
-
 pub(crate) use self::address::HostPath;
+pub(crate) use self::login::Hosts;
 pub(crate) use self::message::Task;
-pub(crate) use self::session::{Plan, Session};
-use crate::args::{exit_with_usage_error, names_peer};
-
-/// Returns the host that `get` or `ls` reads from, or `None` for a peer.
-pub(crate) fn source(typed: &OsStr) -> Option<HostPath> {
-    if names_peer(typed) {
-        return None;
-    }
-    HostPath::parse(typed).unwrap_or_else(|error| exit_with_usage_error(error))
-}
+pub(crate) use self::session::Session;

@@ -2,21 +2,22 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
-use std::io::{self, Read};
+use std::io;
 use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use octopii::OctopiiRuntime;
+use futures_util::FutureExt;
 use octopii::transfer::{Pairing, PairingError, PairingOptions, Ticket, TicketError, TicketUse};
 use octopii::vfs::{decode_text, describe_content};
 use serde_json::json;
 
-use crate::args::{TicketArgs, exit_with_usage_error};
+use crate::context::Context;
 use crate::exit::Failure;
-use crate::output::{CommandLine, Output};
+use crate::files::read_limited;
+use crate::output::CommandLine;
 
 /// Environment variable with a ticket.
 pub(crate) const VARIABLE: &str = "OCTOPII_TICKET";
@@ -88,7 +89,7 @@ async fn resolve((host, port): &(String, u16)) -> Result<Vec<SocketAddr>, Failur
 pub(crate) fn read(typed: Option<&OsStr>, permits: TicketUse) -> Result<Option<Ticket>, Failure> {
     let text = match typed {
         Some(typed) if typed == "-" => {
-            let reading = read_bounded(io::stdin(), 2 * Ticket::MAX_TEXT);
+            let reading = read_bounded(None, 2 * Ticket::MAX_TEXT);
             reading.map_err(|e| Failure::failed(format!("cannot read the ticket: {e}")))?
         }
         Some(typed) => typed.to_string_lossy().into_owned(),
@@ -109,49 +110,55 @@ pub(crate) fn read(typed: Option<&OsStr>, permits: TicketUse) -> Result<Option<T
     }
 }
 
-/// Connects to the issuer of `ticket`. Without a ticket, issues one and prints it after `other`, the command for
-/// the other machine. `permits` is the use of the printed ticket.
-pub(crate) async fn pair(
-    runtime: &OctopiiRuntime,
-    output: Output,
-    ticket: Option<Ticket>,
-    permits: TicketUse,
-    other: CommandLine,
-    args: &TicketArgs,
-) -> Result<Pairing, Failure> {
-    let options = PairingOptions {
-        bind: args.listen,
-        lifetime: args.ttl,
-        reusable: args.keep,
-        ..PairingOptions::default()
-    };
-    if let Some(ticket) = ticket {
-        if args.advertise.is_some() {
-            exit_with_usage_error("--advertise is for the machine that prints the ticket");
+/// How two machines meet: with the ticket of the other one, or with one that this command prints.
+pub(crate) struct Meeting {
+    pub(crate) ticket: Option<Ticket>,
+    /// The use of a printed ticket.
+    pub(crate) permits: TicketUse,
+    /// The command for the other machine, without the ticket.
+    pub(crate) other: CommandLine,
+    pub(crate) options: PairingOptions,
+    pub(crate) advertise: Option<(String, u16)>,
+}
+
+impl Meeting {
+    /// Returns whether the command waits for further machines after the first one.
+    pub(crate) fn serves_many(&self) -> bool {
+        self.options.reusable && self.ticket.is_none()
+    }
+
+    /// Connects to the issuer of the ticket. Without a ticket, issues and prints one.
+    pub(crate) async fn pair(&self, cx: &mut Context) -> Result<Pairing, Failure> {
+        let (runtime, options) = (&cx.runtime, self.options.clone());
+        let advertised = match &self.advertise {
+            Some(address) => resolve(address).await?,
+            None => Vec::new(),
+        };
+        let pairing = match &self.ticket {
+            Some(ticket) => Pairing::join(runtime, ticket, options).boxed_local(),
+            None => Pairing::issue_advertised(runtime, self.permits, options, &advertised).boxed_local(),
+        };
+        let pairing = pairing.await.map_err(failure)?;
+        cx.nodes.push(pairing.node().clone());
+        if self.ticket.is_some() {
+            return Ok(pairing);
         }
-        return Pairing::join(runtime, &ticket, options).await.map_err(failure);
+        let (text, port) = (pairing.ticket().expose(), pairing.node().local_addr().port());
+        let through = advertised.first().map(|addr| SocketAddr::new(addr.ip(), pairing.ticket().port()));
+        let through = through.map_or(String::new(), |addr| format!(", through {addr}"));
+        let command = self.other.clone().arg(&text).to_string();
+        let uses = if self.options.reusable { "until you stop this command" } else { "once" };
+        cx.output.quiet(false).result(
+            format_args!(
+                "On the other machine, type:\n\n    {command}\n\nThis works {uses}. The other machine connects to UDP port {port} here{through}."
+            ),
+            &json!({ "event": "ticket", "ticket": text, "command": command, "port": port }),
+        );
+        if !cx.output.is_open() {
+            return Err(Failure::failed("cannot print the ticket: check where standard output goes"));
+        }
+        Ok(pairing)
     }
-    let advertised = match &args.advertise {
-        Some(address) => resolve(address).await?,
-        None => Vec::new(),
-    };
-    let pairing = Pairing::issue_advertised(runtime, permits, options, &advertised).await.map_err(failure)?;
-    let (text, port) = (pairing.ticket().expose(), pairing.node().local_addr().port());
-    let through = advertised.first().map(|addr| SocketAddr::new(addr.ip(), pairing.ticket().port()));
-    let through = through.map_or(String::new(), |addr| format!(", through {addr}"));
-    let command = other.arg(&text).to_string();
-    let uses = if args.keep { "until you stop this command" } else { "once" };
-    output.quiet(false).result(
-        format_args!(
-            "On the other machine, type:\n\n    {command}\n\nThis works {uses}. The other machine connects to UDP port {port} here{through}."
-        ),
-        &json!({ "event": "ticket", "ticket": text, "command": command, "port": port }),
-    );
-    if !output.is_open() {
-        pairing.close().await;
-        return Err(Failure::failed("cannot print the ticket: check where standard output goes"));
-    }
-    Ok(pairing)
 }
 
 pub(crate) fn failure(error: PairingError) -> Failure {
@@ -161,10 +168,10 @@ pub(crate) fn failure(error: PairingError) -> Failure {
     }
 }
 
-/// Reads a text of at most `limit` bytes. The error describes any other content.
-pub(crate) fn read_bounded(from: impl Read, limit: usize) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    if from.take(limit as u64 + 1).read_to_end(&mut bytes)? > limit {
+/// Reads a text of at most `limit` bytes, from a file or else from standard input. The error describes any other content.
+pub(crate) fn read_bounded(file: Option<&Path>, limit: usize) -> io::Result<String> {
+    let bytes = read_limited(file, limit)?;
+    if bytes.len() > limit {
         let found = describe_content(&bytes).unwrap_or("binary data");
         return Err(io::Error::other(format!("it has more than {limit} bytes, and seems to be {found}")));
     }

@@ -7,15 +7,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use octopii::Address;
 
-use super::{IdentityArgs, Target, parse};
-
-#[derive(Debug, Args)]
-pub(crate) struct Kv {
-    #[command(flatten)]
-    pub(crate) target: Target,
-    #[command(subcommand)]
-    pub(crate) command: KvCommand,
-}
+use super::{IdentityArgs, parse};
+use crate::exit::{Failure, forbid};
 
 const TRANSACTION_HELP: &str = "\
 Conditions: value KEY VALUE, revision KEY REVISION, absent KEY
@@ -116,11 +109,10 @@ pub(crate) struct Prefix {
 
 impl Prefix {
     /// Returns the prefix, which is empty for all keys.
-    pub(crate) fn text(self) -> OsString {
-        match (self.prefix, self.option.flatten()) {
-            (Some(_), Some(_)) => super::exit_with_usage_error("name only one prefix"),
-            (argument, option) => argument.or(option).unwrap_or_default(),
-        }
+    pub(crate) fn text(self) -> Result<OsString, Failure> {
+        let option = self.option.flatten();
+        forbid(self.prefix.is_some() && option.is_some(), "name only one prefix")?;
+        Ok(self.prefix.or(option).unwrap_or_default())
     }
 }
 

@@ -3,19 +3,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use octopii::identity::{CertificateHash, PeerRole};
 use octopii::{Address, NodeId};
 
-use super::{Target, parse};
-
-#[derive(Debug, Args)]
-pub(crate) struct Cluster {
-    #[command(flatten)]
-    pub(crate) target: Target,
-    #[command(subcommand)]
-    pub(crate) command: ClusterCommand,
-}
+use super::parse;
 
 /// A member, as the user names it.
 #[derive(Debug, Clone)]
@@ -147,14 +139,6 @@ pub(crate) enum ClusterCommand {
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
     },
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Token {
-    #[command(flatten)]
-    pub(crate) target: Target,
-    #[command(subcommand)]
-    pub(crate) command: TokenCommand,
 }
 
 #[derive(Debug, Subcommand)]

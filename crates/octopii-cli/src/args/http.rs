@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use octopii::HttpSettings;
 use octopii::identity::PeerRole;
 
-use super::{Target, parse};
+use super::parse;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "HTTP")]
@@ -38,15 +38,6 @@ impl HttpArgs {
         settings.token_file = self.http_token_file.clone().or(settings.token_file);
         settings
     }
-}
-
-#[derive(Debug, Args)]
-#[command(after_help = "Example:\n  TOKEN=$(octopii http-token create --name billing --prefix billing/)")]
-pub(crate) struct HttpTokens {
-    #[command(flatten)]
-    pub(crate) target: Target,
-    #[command(subcommand)]
-    pub(crate) command: HttpTokenCommand,
 }
 
 #[derive(Debug, Subcommand)]

@@ -71,14 +71,6 @@ pub(super) fn timeout(text: &str) -> Result<Duration, String> {
     duration(text).map(|limit| if limit.is_zero() { Duration::from_millis(u32::MAX.into()) } else { limit })
 }
 
-/// Splits `PEER:PATH` after the port. The path can be missing.
-pub(super) fn shared(text: &str) -> Result<(Address, String), String> {
-    let splits = text.match_indices(':').map(|(at, _)| (&text[..at], &text[at + 1..]));
-    let mut splits = splits.chain([(text, "")]);
-    let found = splits.find_map(|(address, path)| Some((peer(address).ok()?, path.to_owned())));
-    found.ok_or_else(|| format!("{text:?} should look like web1:4700:logs/today.log"))
-}
-
 pub(super) fn digest(text: &str) -> Result<Digest, String> {
     let digest = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
     digest

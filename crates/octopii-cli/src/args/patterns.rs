@@ -10,12 +10,12 @@ use super::parse;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PatternArgs(pub(crate) Vec<PatternArg>);
 
+/// One option, with its patterns as `text` or in a `file`.
 #[derive(Debug, Clone)]
-pub(crate) enum PatternArg {
-    Exclude(String),
-    Include(String),
-    ExcludeFrom(PathBuf),
-    IncludeFrom(PathBuf),
+pub(crate) struct PatternArg {
+    pub(crate) is_include: bool,
+    pub(crate) text: String,
+    pub(crate) file: Option<PathBuf>,
 }
 
 impl Args for PatternArgs {
@@ -46,10 +46,13 @@ impl Args for PatternArgs {
 impl FromArgMatches for PatternArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut typed = Vec::new();
-        typed.extend(positioned(matches, "exclude", PatternArg::Exclude));
-        typed.extend(positioned(matches, "include", PatternArg::Include));
-        typed.extend(positioned(matches, "exclude_from", PatternArg::ExcludeFrom));
-        typed.extend(positioned(matches, "include_from", PatternArg::IncludeFrom));
+        for (is_include, texts, files) in
+            [(false, "exclude", "exclude_from"), (true, "include", "include_from")]
+        {
+            let arg = |text, file| PatternArg { is_include, text, file };
+            typed.extend(positioned(matches, texts).map(|(at, text)| (at, arg(text, None))));
+            typed.extend(positioned(matches, files).map(|(at, file)| (at, arg(String::new(), Some(file)))));
+        }
         typed.sort_by_key(|(position, _)| *position);
         Ok(Self(typed.into_iter().map(|(_, arg)| arg).collect()))
     }
@@ -63,8 +66,6 @@ impl FromArgMatches for PatternArgs {
 fn positioned<T: Clone + Send + Sync + 'static>(
     matches: &ArgMatches,
     id: &str,
-    wrap: fn(T) -> PatternArg,
-) -> impl Iterator<Item = (usize, PatternArg)> {
-    let values = matches.get_many::<T>(id).into_iter().flatten().cloned().map(wrap);
-    matches.indices_of(id).into_iter().flatten().zip(values)
+) -> impl Iterator<Item = (usize, T)> {
+    matches.indices_of(id).into_iter().flatten().zip(matches.get_many::<T>(id).into_iter().flatten().cloned())
 }

@@ -1,6 +1,6 @@
 //! Arguments for hosts that ssh reaches.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 
 use clap::Args;
 use octopii::transfer::Digest;
@@ -27,9 +27,4 @@ pub(crate) struct Remote {
     /// With --probe: fail unless this program has this SHA-256
     #[arg(long, value_name = "HEX", value_parser = parse::digest, requires = "probe")]
     pub(crate) sha256: Option<Digest>,
-}
-
-/// Returns whether an argument has the form `HOST:PORT[:PATH]`, which takes precedence over ssh.
-pub(crate) fn names_peer(typed: &OsStr) -> bool {
-    parse::shared(&typed.to_string_lossy()).is_ok()
 }

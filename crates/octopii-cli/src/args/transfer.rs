@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
-use octopii::Address;
 
 use super::http::HttpArgs;
 use super::patterns::PatternArgs;
@@ -39,34 +38,19 @@ pub(crate) struct Send {
     pub(crate) nodes: Vec<Addresses>,
     /// Files: succeed once N peers have the file. Slower peers are disconnected; sending again continues
     /// there
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", conflicts_with = "watch")]
     pub(crate) quorum: Option<NonZeroUsize>,
     /// Send standard input to one peer. A pipe does not show that its writer has failed, so prefer --exec
-    #[arg(long, conflicts_with_all = ["exclude_from", "include_from", "files_from", "dry_run"])]
+    #[arg(long, conflicts_with_all = ["watch", "exclude_from", "include_from", "files_from", "dry_run"])]
     pub(crate) stdin: bool,
     /// Run a shell command and send its output to one peer. The peer keeps it only if the command succeeds, with
     /// every part of a pipeline
     #[arg(long, value_name = "COMMAND", conflicts_with_all = ["stdin", "watch", "exclude_from", "include_from", "files_from", "dry_run"])]
     pub(crate) exec: Option<OsString>,
-    /// Files: send everything again, even if a peer has a partial file
-    #[arg(long, overrides_with = "resume")]
-    pub(crate) no_resume: bool,
-    /// Files: continue with the partial file of a peer (default)
-    #[arg(long, overrides_with = "no_resume")]
-    pub(crate) resume: bool,
-    /// One directory: send only the paths in this file (- for standard input), which begin below the directory. One
-    /// per line, or between NUL characters
-    #[arg(long, value_name = "FILE")]
-    pub(crate) files_from: Option<PathBuf>,
     /// Files: acknowledgement to wait for at each peer (directories are always durable) [default: durable, or
     /// verified if the peer stores no file]
     #[arg(long, value_enum, value_name = "LEVEL")]
     pub(crate) ack: Option<Ack>,
-    /// One directory: send it, then send every change in it until Ctrl-C
-    #[arg(long, conflicts_with_all = ["stdin", "dry_run", "quorum"])]
-    pub(crate) watch: bool,
-    #[command(flatten)]
-    pub(crate) directory: DirectoryArgs,
     /// Directories: let every sender with this identity and NAME update the same directory at the peer, such as
     /// changing build machines [default: only this machine and path]
     #[arg(long, value_name = "NAME")]
@@ -74,61 +58,25 @@ pub(crate) struct Send {
     #[command(flatten)]
     pub(crate) transfer: TransferArgs,
     #[command(flatten)]
-    pub(crate) ssh: SshArgs,
-    #[command(flatten)]
     pub(crate) issued: TicketArgs,
-    #[command(flatten)]
-    pub(crate) identity: IdentityArgs,
 }
 
-/// Options of both `send` and `get`.
+/// Options of both `send` and `get`. `plan.rs` gives them their meaning.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TransferArgs {
-    /// Time limit of each transfer, such as 90s or 1h30m; by default and with 0, none. A transfer that stalls always
-    /// ends
-    #[arg(long, value_name = "TIME", value_parser = parse::duration)]
-    timeout: Option<Duration>,
-    /// Maximum number of consecutive attempts to continue after a lost connection
-    #[arg(long, value_name = "N", default_value_t = 5)]
-    pub(crate) retries: u32,
-    /// Always compress with zstd; LEVEL is 1 to 19, by default 3. Without this option, the sender compresses while
-    /// the link is the limit, and selects the level
-    #[arg(long, short = 'z', value_name = "LEVEL", num_args = 0..=1, require_equals = true, default_missing_value = "3",
-          value_parser = clap::value_parser!(i32).range(1..=19))]
-    pub(crate) compress: Option<i32>,
-    /// Never compress
-    #[arg(long, overrides_with = "compress")]
-    no_compress: bool,
-    /// Maximum rate for each peer in bytes per second, such as 500k, 1.5G (powers of 1024) or 10MB (of 1000)
-    #[arg(long, value_name = "RATE", value_parser = parse::rate)]
-    pub(crate) limit_rate: Option<NonZeroU64>,
-    /// Print only errors and tickets
-    #[arg(long, short)]
-    pub(crate) quiet: bool,
-    /// Directories: print each file that is stored or removed
-    #[arg(long, short, action = ArgAction::Count)]
-    pub(crate) verbose: u8,
-    /// No effect, like -p and -t: a terminal shows the progress, and partial files, modes and times are kept
-    #[arg(long = "progress", short = 'P', aliases = ["partial", "perms", "times"], short_aliases = ['p', 't'],
-          action = ArgAction::Count)]
-    _defaults: u8,
-}
-
-impl TransferArgs {
-    /// Returns whether the sender decides about compression.
-    pub(crate) fn is_compression_automatic(&self) -> bool {
-        self.compress.is_none() && !self.no_compress
-    }
-
-    /// Returns the time limit of a transfer, if there is one.
-    pub(crate) fn timeout(&self) -> Option<Duration> {
-        self.timeout.filter(|limit| !limit.is_zero())
-    }
-}
-
-/// Options for directories.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct DirectoryArgs {
+    /// Files: transfer everything again, even if the receiver has a partial file
+    #[arg(long, overrides_with = "resume")]
+    pub(crate) no_resume: bool,
+    /// Files: continue with a partial file (default)
+    #[arg(long, overrides_with = "no_resume")]
+    resume: bool,
+    /// One directory: transfer only the paths in this file (- for standard input), which begin below the directory.
+    /// One per line, or between NUL characters
+    #[arg(long, value_name = "FILE")]
+    pub(crate) files_from: Option<PathBuf>,
+    /// One directory: transfer it, then every change in it until Ctrl-C
+    #[arg(long, conflicts_with = "dry_run")]
+    pub(crate) watch: bool,
     /// Directories: compare files by SHA-256 instead of size and time
     #[arg(long, short)]
     pub(crate) checksum: bool,
@@ -158,6 +106,38 @@ pub(crate) struct DirectoryArgs {
     /// Directories: fail at the first unreadable entry, and if symbolic links or special files were omitted
     #[arg(long)]
     pub(crate) strict: bool,
+    /// Time limit of each transfer, such as 90s or 1h30m; by default and with 0, none. A transfer that stalls always
+    /// ends
+    #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+    pub(crate) timeout: Option<Duration>,
+    /// Maximum number of consecutive attempts to continue after a lost connection
+    #[arg(long, value_name = "N", default_value_t = 5)]
+    pub(crate) retries: u32,
+    /// Always compress with zstd; LEVEL is 1 to 19, by default 3. Without this option, the sender compresses while
+    /// the link is the limit, and selects the level
+    #[arg(long, short = 'z', value_name = "LEVEL", num_args = 0..=1, require_equals = true, default_missing_value = "3",
+          value_parser = clap::value_parser!(i32).range(1..=19))]
+    pub(crate) compress: Option<i32>,
+    /// Never compress
+    #[arg(long, overrides_with = "compress")]
+    pub(crate) no_compress: bool,
+    /// Maximum rate for each peer in bytes per second, such as 500k, 1.5G (powers of 1024) or 10MB (of 1000)
+    #[arg(long, value_name = "RATE", value_parser = parse::rate)]
+    pub(crate) limit_rate: Option<NonZeroU64>,
+    /// Print only errors and tickets
+    #[arg(long, short)]
+    pub(crate) quiet: bool,
+    /// Directories: print each file that is stored or removed
+    #[arg(long, short, action = ArgAction::Count)]
+    pub(crate) verbose: u8,
+    /// No effect, like -p and -t: a terminal shows the progress, and partial files, modes and times are kept
+    #[arg(long = "progress", short = 'P', aliases = ["partial", "perms", "times"], short_aliases = ['p', 't'],
+          action = ArgAction::Count)]
+    _defaults: u8,
+    #[command(flatten)]
+    pub(crate) ssh: SshArgs,
+    #[command(flatten)]
+    pub(crate) identity: IdentityArgs,
 }
 
 /// Options for the ticket that a command prints.
@@ -175,20 +155,6 @@ pub(crate) struct TicketArgs {
     /// Printed ticket: address that is forwarded to this machine, such as that of its router
     #[arg(long, value_name = "HOST[:PORT]", value_parser = parse::advertised)]
     pub(crate) advertise: Option<(String, u16)>,
-}
-
-impl Send {
-    /// Splits the positional arguments. The addresses at the end are the peers, everything before them the
-    /// paths.
-    pub(crate) fn split_peers(&self) -> (Vec<PathBuf>, Vec<Address>) {
-        let address = |typed: &OsString| typed.to_str().and_then(|typed| parse::peer(typed).ok());
-        let peers: Vec<_> = self.paths_and_peers.iter().rev().map_while(address).collect();
-        let paths = self.paths_and_peers[..self.paths_and_peers.len() - peers.len()]
-            .iter()
-            .map(PathBuf::from)
-            .collect();
-        (paths, peers.into_iter().rev().collect())
-    }
 }
 
 /// Acknowledgement to wait for.
@@ -245,14 +211,4 @@ pub(crate) struct Recv {
     pub(crate) identity: IdentityArgs,
     #[command(flatten)]
     pub(crate) http: HttpArgs,
-}
-
-impl Recv {
-    /// Splits the positional arguments into directory and ticket. In `octopii recv -`, the directory is missing.
-    pub(crate) fn split_ticket(&self) -> (PathBuf, Option<OsString>) {
-        match &self.ticket {
-            None if self.dir.as_os_str() == "-" => (PathBuf::from("."), Some("-".into())),
-            ticket => (self.dir.clone(), ticket.clone()),
-        }
-    }
 }

@@ -4,12 +4,6 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-#[derive(Debug, Args)]
-pub(crate) struct Wal {
-    #[command(subcommand)]
-    pub(crate) command: WalCommand,
-}
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum WalCommand {
     /// Show segments and topics; works while a node uses the log

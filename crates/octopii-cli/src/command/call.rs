@@ -7,23 +7,20 @@ use std::io::BufRead;
 use octopii::rpc::{
     CallOptions, Encoding, METHODS, MethodInfo, ResponseMetadata, Responses, RpcClient, Sender,
 };
-use octopii::{Client, Code, OctopiiRuntime, Status};
+use octopii::{Code, Status};
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::args::Call;
+use crate::context::Context;
 use crate::exit::Failure;
-use crate::identity;
 use crate::output::{CommandLine, Output};
 
-pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Call) -> Result<(), Failure> {
-    identity::require_identity(std::slice::from_ref(&args.peer), args.identity.identity.as_deref())?;
-    let identity = identity::load(args.identity.identity.as_deref(), None)?;
-    let client = Client::new(runtime, &identity, [&args.peer], args.timeout).map_err(Failure::failed)?;
-    let outcome = call(client.rpc(), *output, &args).await;
-    client.close().await;
-    outcome
+pub(crate) async fn run(cx: &mut Context, args: Call) -> Result<(), Failure> {
+    let client =
+        cx.client(std::slice::from_ref(&args.peer), args.identity.identity.as_deref(), args.timeout)?;
+    call(client.rpc(), cx.output, &args).await
 }
 
 async fn call(rpc: &RpcClient, output: Output, args: &Call) -> Result<(), Failure> {

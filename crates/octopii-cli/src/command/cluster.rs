@@ -10,58 +10,56 @@ use octopii::identity::{ClusterAuthority, IssuedSummary, PeerRole, RevocationSub
 use octopii::raft::MembershipChange;
 use octopii::transfer::display_path;
 use octopii::vfs::{RealVfs, create_file_durable};
-use octopii::{Address, Client, NodeId, OctopiiRuntime};
+use octopii::{Address, Client, NodeId};
 use serde_json::json;
 
-use crate::args::{Cluster, ClusterCommand, Target};
+use crate::args::{ClusterCommand, Targeted};
+use crate::context::Context;
 use crate::exit::{Failure, one_line};
-use crate::identity::client;
+use crate::members::ClusterStatus;
 use crate::output::{CommandLine, Output, WithName, relative_time, unix_seconds};
 
-pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Cluster) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Result<(), Failure> {
+    let output = cx.output;
+    let mut client = || args.target.client(cx);
     let change = match args.command {
-        ClusterCommand::Status => return status::show(runtime, *output, args.target).await,
-        ClusterCommand::Init { authority, operator } => return init(*output, &authority, &operator),
-        ClusterCommand::Rotate { issuer } => return rotate(runtime, *output, args.target, issuer).await,
+        ClusterCommand::Status => return status::show(&client()?, output).await,
+        ClusterCommand::Init { authority, operator } => return init(output, &authority, &operator),
+        ClusterCommand::Rotate { issuer } => return rotate(&client()?, output, issuer).await,
         ClusterCommand::Revoke { id, certificate, authority } => {
-            let subject = match (certificate, id) {
-                (Some(hash), _) => RevocationSubject::Certificate(hash),
-                (None, Some(id)) => RevocationSubject::Node(id),
-                (None, None) => return Err(Failure::failed("name the node to revoke")),
-            };
-            return revoke(runtime, *output, args.target, subject, authority.as_deref()).await;
+            let subject = certificate.map(RevocationSubject::Certificate).or(id.map(RevocationSubject::Node));
+            let subject = subject.ok_or_else(|| Failure::failed("name the node to revoke"))?;
+            let request = revoke_request(subject, authority.as_deref())?;
+            return revoke(&client()?, output, subject, &request).await;
         }
         ClusterCommand::ReplaceAuthority { authority, out } => {
-            return replace_authority(*output, &authority, &out);
+            return replace_authority(output, &authority, &out);
         }
-        ClusterCommand::Revoked => return revoked(runtime, *output, args.target).await,
-        ClusterCommand::Issued { id } => return issued(runtime, *output, args.target, id).await,
+        ClusterCommand::Revoked => return revoked(&client()?, output).await,
+        ClusterCommand::Issued { id } => return issued(&client()?, output, id).await,
         ClusterCommand::Issue { authority, id, role, out } => {
-            return issue(*output, &authority, (id, role), &out);
+            return issue(output, &authority, id, role, &out);
         }
-        ClusterCommand::Backup { file } => return backup::save(runtime, *output, args.target, &file).await,
-        ClusterCommand::Restore { file, data_dir } => return backup::restore(*output, &file, &data_dir),
-        ClusterCommand::Recover { data_dir, yes } => return backup::recover(*output, &data_dir, yes),
+        ClusterCommand::Backup { file } => return backup::save(&client()?, output, &file).await,
+        ClusterCommand::Restore { file, data_dir } => return backup::restore(output, &file, &data_dir),
+        ClusterCommand::Recover { data_dir, yes } => return backup::recover(output, &data_dir, yes),
         ClusterCommand::Add { id, addr } => MembershipChange::Add { id, addr },
         ClusterCommand::Promote { id } => MembershipChange::Promote { id },
         ClusterCommand::Remove { member } => {
-            MembershipChange::Remove { id: status::member_id(runtime, &args.target, member).await? }
+            let cluster = ClusterStatus::query(&client()?).await?;
+            MembershipChange::Remove { id: status::member_id(&cluster, member)? }
         }
         ClusterCommand::Replace { old, new } => {
-            let old = status::member_id(runtime, &args.target, old).await?;
-            let new = match new {
-                Some(new) => new,
-                None => status::spare(runtime, &args.target, old).await?,
-            };
-            MembershipChange::Replace { old, new }
+            let cluster = ClusterStatus::query(&client()?).await?;
+            let old = status::member_id(&cluster, old)?;
+            MembershipChange::Replace { old, new: new.map_or_else(|| status::spare(&cluster, old), Ok)? }
         }
         ClusterCommand::Move { id, addr } => MembershipChange::Move { id, addr },
         ClusterCommand::TransferLeader { id } => MembershipChange::TransferLeader { to: id },
     };
-    let client = client(runtime, args.target)?;
-    let outcome = client.change_membership(&change).await;
-    client.close().await;
-    outcome?;
+    // Two clients would have the same node id.
+    cx.close().await;
+    args.target.client(cx)?.change_membership(&change).await?;
     output.result("ok", &json!({ "ok": true }));
     Ok(())
 }
@@ -124,14 +122,8 @@ fn replace_authority(output: Output, authority: &Path, out: &Path) -> Result<(),
 /// Id of the first operator. It is above the usual ids of nodes and below the ids of local commands.
 const OPERATOR: NodeId = 1 << 61;
 
-async fn revoke(
-    runtime: &OctopiiRuntime,
-    output: Output,
-    target: Target,
-    subject: RevocationSubject,
-    authority: Option<&Path>,
-) -> Result<(), Failure> {
-    let request = match (authority, subject) {
+fn revoke_request(subject: RevocationSubject, authority: Option<&Path>) -> Result<RevokeRequest, Failure> {
+    Ok(match (authority, subject) {
         (Some(path), _) => {
             let now = unix_seconds(SystemTime::now());
             let revocation = read_authority(path)?.revoke(subject, now).map_err(Failure::failed)?;
@@ -139,17 +131,20 @@ async fn revoke(
         }
         (None, RevocationSubject::Node(id)) => RevokeRequest::Node(id),
         (None, RevocationSubject::Certificate(hash)) => RevokeRequest::Certificate(hash.to_string()),
+    })
+}
+
+async fn revoke(
+    client: &Client,
+    output: Output,
+    subject: RevocationSubject,
+    request: &RevokeRequest,
+) -> Result<(), Failure> {
+    client.revoke(request).await?;
+    let others = match subject {
+        RevocationSubject::Certificate(hash) => other_certificates(client, &hash.to_string()).await,
+        RevocationSubject::Node(_) => None,
     };
-    let client = client(runtime, target)?;
-    let outcome = client.revoke(&request).await;
-    let others = match (&outcome, subject) {
-        (Ok(()), RevocationSubject::Certificate(hash)) => {
-            other_certificates(&client, &hash.to_string()).await
-        }
-        _ => None,
-    };
-    client.close().await;
-    outcome?;
     let still_valid = others.as_ref().map(|(id, others)| json!({ "node": id, "certificates": others }));
     output.result("ok", &json!({ "ok": true, "still_valid": still_valid }));
     match (others, subject) {
@@ -181,16 +176,8 @@ async fn other_certificates(client: &Client, hash: &str) -> Option<(NodeId, Vec<
     Some((id, list.entries.into_iter().filter(good).collect()))
 }
 
-async fn issued(
-    runtime: &OctopiiRuntime,
-    output: Output,
-    target: Target,
-    id: Option<NodeId>,
-) -> Result<(), Failure> {
-    let client = client(runtime, target)?;
-    let list = client.issued(id).await;
-    client.close().await;
-    let list = list?;
+async fn issued(client: &Client, output: Output, id: Option<NodeId>) -> Result<(), Failure> {
+    let list = client.issued(id).await?;
     for entry in &list.entries {
         output.result(format_args!("node {:>7}  {}", entry.node_id, certificate_line(entry)), &json!(entry));
     }
@@ -212,11 +199,8 @@ fn certificate_line(entry: &IssuedSummary) -> String {
     )
 }
 
-async fn revoked(runtime: &OctopiiRuntime, output: Output, target: Target) -> Result<(), Failure> {
-    let client = client(runtime, target)?;
-    let revoked = client.revoked().await;
-    client.close().await;
-    for entry in revoked? {
+async fn revoked(client: &Client, output: Output) -> Result<(), Failure> {
+    for entry in client.revoked().await? {
         let line = match (&entry.node_id, &entry.certificate) {
             (Some(id), _) => format!("node {id}"),
             (None, hash) => format!("certificate {}", hash.as_deref().unwrap_or("?")),
@@ -226,13 +210,7 @@ async fn revoked(runtime: &OctopiiRuntime, output: Output, target: Target) -> Re
     Ok(())
 }
 
-async fn rotate(
-    runtime: &OctopiiRuntime,
-    output: Output,
-    target: Target,
-    issuer: Option<Address>,
-) -> Result<(), Failure> {
-    let client = client(runtime, target)?;
+async fn rotate(client: &Client, output: Output, issuer: Option<Address>) -> Result<(), Failure> {
     let mut failed = None;
     for node in client.nodes() {
         match client.rotate_identity_of(node, issuer.clone()).await {
@@ -246,16 +224,10 @@ async fn rotate(
             }
         }
     }
-    client.close().await;
     failed.map_or(Ok(()), |status| Err(status.into()))
 }
 
-fn issue(
-    output: Output,
-    authority: &Path,
-    (id, role): (NodeId, PeerRole),
-    out: &Path,
-) -> Result<(), Failure> {
+fn issue(output: Output, authority: &Path, id: NodeId, role: PeerRole, out: &Path) -> Result<(), Failure> {
     let authority = read_authority(authority)?;
     write_secret(out, &authority.issue_as(id, role).map_err(Failure::failed)?.to_pem())?;
     output.result(

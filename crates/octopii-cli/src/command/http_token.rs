@@ -3,23 +3,16 @@
 use std::os::unix::ffi::OsStringExt;
 
 use octopii::identity::{HttpToken, HttpTokenRequest, PeerRole};
-use octopii::{Client, OctopiiRuntime};
 use serde_json::{Value, json};
 
-use crate::args::{HttpTokenCommand, HttpTokens};
+use crate::args::{HttpTokenCommand, Targeted};
+use crate::context::Context;
 use crate::exit::Failure;
-use crate::identity::client;
-use crate::output::{CommandLine, Output, display_name, relative_time};
+use crate::output::{CommandLine, display_name, relative_time};
 
-pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: HttpTokens) -> Result<(), Failure> {
-    let client = client(runtime, args.target)?;
-    let outcome = ask(&client, *output, args.command).await;
-    client.close().await;
-    outcome
-}
-
-async fn ask(client: &Client, output: Output, command: HttpTokenCommand) -> Result<(), Failure> {
-    match command {
+pub(crate) async fn run(cx: &mut Context, args: Targeted<HttpTokenCommand>) -> Result<(), Failure> {
+    let (client, output) = (args.target.client(cx)?, cx.output);
+    match args.command {
         HttpTokenCommand::Create { name, role, ttl, read_only, prefixes } => {
             if role == PeerRole::Member {
                 return Err(Failure::failed(

@@ -11,33 +11,30 @@ mod print;
 mod transaction;
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal, Read};
+use std::io::{self, IsTerminal};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
+use std::pin::pin;
 use std::time::Duration;
 
-use octopii::OctopiiRuntime;
 use octopii::kv::{KeyRange, KeyWatch, WatchError};
 
-use crate::args::{Kv, KvCommand};
-use crate::exit::Failure;
-use crate::identity::client;
+use crate::args::{KvCommand, Targeted};
+use crate::context::Context;
+use crate::exit::{Failure, Kind};
+use crate::files::read_limited;
 use crate::output::{Output, display_name};
-use crate::process::signals::stop_signal;
+use crate::process::signals::Stop;
 
 /// No cluster accepts a longer value.
-const MAX_VALUE: u64 = 8 << 20;
+const MAX_VALUE: usize = 8 << 20;
 
-pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Kv) -> Result<(), Failure> {
-    let client = client(runtime, args.target)?;
-    let outcome = ask(&client.kv(), *output, args.command).await;
-    client.close().await;
-    outcome
-}
-
-async fn ask(kv: &octopii::Kv, output: Output, command: KvCommand) -> Result<(), Failure> {
-    let missing = |key: &OsString| Failure::no_such_key(&display_name(key.as_bytes()));
-    match command {
+pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(), Failure> {
+    let (kv, output) = (&args.target.client(cx)?.kv(), cx.output);
+    let missing = |key: &OsString| {
+        Failure::new(Kind::NoSuchKey, format!("no such key: {}", display_name(key.as_bytes())))
+    };
+    match args.command {
         KvCommand::Get { key, raw } => {
             let (revision, entry) = kv.entry(key.as_bytes()).await?;
             let entry = entry.ok_or_else(|| missing(&key))?;
@@ -57,32 +54,22 @@ async fn ask(kv: &octopii::Kv, output: Output, command: KvCommand) -> Result<(),
             );
         }
         KvCommand::List { prefix, keys } => {
-            let mut list = kv.list(KeyRange::prefix(prefix.text().as_bytes())).await?;
+            let mut list = kv.list(KeyRange::prefix(prefix.text()?.as_bytes())).await?;
             while output.is_open()
                 && let Some(entry) = list.next().await.transpose()?
             {
-                match keys {
-                    true => {
-                        output
-                            .result(print::line(&entry.key, None), &print::key(list.revision(), &entry.key));
-                    }
-                    false => output.result(
-                        print::line(&entry.key, Some(&entry.value)),
-                        &print::entry(list.revision(), &entry),
-                    ),
-                }
+                let (revision, key) = (list.revision(), &entry.key);
+                let object = if keys { print::key(revision, key) } else { print::entry(revision, &entry) };
+                output.result(print::line(key, (!keys).then_some(&entry.value)), &object);
             }
         }
         KvCommand::Watch { prefix, exact, from, count } => {
-            let (stop, key) = (stop_signal(false)?, prefix.text().into_vec());
+            let (mut stop, key) = (Stop::listen()?, prefix.text()?.into_vec());
             // This also reports an unreachable cluster, for which a watch would wait.
             let from = from.unwrap_or(kv.revision().await? + 1);
             let changes =
                 kv.watch(if exact { KeyRange::key(key) } else { KeyRange::prefix(key) }).from(from).await?;
-            tokio::select! {
-                () = stop => {}
-                watched = watch(changes, output, count.unwrap_or(u64::MAX)) => watched?,
-            }
+            stop.end(pin!(watch(changes, output, count.unwrap_or(u64::MAX)))).await?;
         }
         KvCommand::Txn { words } => transaction::run(kv, output, &words).await?,
         #[cfg(target_os = "linux")]
@@ -116,33 +103,26 @@ async fn put(
         transaction = transaction.when_revision(key, revision).otherwise().get(key);
     }
     let mut done = transaction.commit().await?;
-    match done.entries.pop().flatten() {
+    let unmet = match done.entries.pop().flatten() {
         previous if done.succeeded => {
             let previous = previous.map(|entry| entry.value);
             output.result("ok", &print::object(done.revision, key, "previous", previous.as_deref()));
-            Ok(())
+            return Ok(());
         }
-        Some(entry) => {
-            Err(Failure::condition(format!("not set: the key was changed at revision {}", entry.modified)))
-        }
-        None => Err(Failure::condition("not set: the key does not exist")),
-    }
+        Some(entry) => format!("not set: the key was changed at revision {}", entry.modified),
+        None => "not set: the key does not exist".to_owned(),
+    };
+    Err(Failure::new(Kind::ConditionFailed, unmet))
 }
 
-#[expect(clippy::disallowed_methods, reason = "the file can be a pipe")]
 fn read_value(file: Option<&Path>) -> Result<Vec<u8>, Failure> {
-    let mut value = Vec::new();
-    let read = match file {
-        Some(path) => {
-            std::fs::File::open(path).and_then(|file| file.take(MAX_VALUE + 1).read_to_end(&mut value))
-        }
-        None if io::stdin().is_terminal() => {
-            return Err(Failure::failed("give a value, --file PATH, or a pipe"));
-        }
-        None => io::stdin().take(MAX_VALUE + 1).read_to_end(&mut value),
-    };
+    if file.is_none() && io::stdin().is_terminal() {
+        return Err(Failure::failed("give a value, --file PATH, or a pipe"));
+    }
     let source = file.unwrap_or(Path::new("standard input")).display();
-    if read.map_err(|e| Failure::failed(format!("cannot read {source}: {e}")))? as u64 > MAX_VALUE {
+    let value =
+        read_limited(file, MAX_VALUE).map_err(|e| Failure::failed(format!("cannot read {source}: {e}")))?;
+    if value.len() > MAX_VALUE {
         return Err(Failure::failed(format!(
             "{source} is too large for a value: copy it with `octopii send`"
         )));

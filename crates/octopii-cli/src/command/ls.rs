@@ -3,62 +3,35 @@
 use std::pin::pin;
 
 use octopii::transfer::{SharedFile, SharedKind, decode_name, display_path};
-use octopii::{Address, OctopiiNode, OctopiiRuntime};
 use serde_json::json;
 
-use crate::args::{Ls, exit_with_usage_error};
+use crate::args::Ls;
+use crate::context::Context;
+use crate::delivery::Route;
 use crate::exit::Failure;
-use crate::identity::{require_identity, start_temporary_node};
 use crate::output::{Output, WithName, bytes};
-use crate::process::signals::stop_signal;
-use crate::ssh::{self, HostPath, Plan, Session, Task};
+use crate::plan;
+use crate::process::signals::Stop;
+use crate::ssh::Session;
 
-pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Ls) -> Result<(), Failure> {
-    if let Some(host) = ssh::source(&args.from) {
-        return list_host(runtime, *output, &args, host).await;
-    }
-    let (peer, path) = args.shared().unwrap_or_else(|e| exit_with_usage_error(e));
-    let identity = args.identity.identity.as_deref();
-    require_identity(std::slice::from_ref(&peer), identity)?;
-    let bind = octopii::network::client_bind_address(std::slice::from_ref(&peer));
-    let (node, _dir) = start_temporary_node(runtime, bind, identity, |builder| builder).await?;
-    let outcome = list(&node, *output, peer, path).await;
-    node.shutdown().await;
-    outcome
-}
-
-async fn list_host(
-    runtime: &OctopiiRuntime,
-    output: Output,
-    args: &Ls,
-    host: HostPath,
-) -> Result<(), Failure> {
-    let mut stop = pin!(stop_signal(false)?);
-    let plan = Plan {
-        hosts: &[host],
-        task: Task::Share { archive: false },
-        args: &args.ssh,
-        retries: 0,
-        output: output.aside(),
-    };
-    let session = Session::open(runtime, plan, stop.as_mut()).await?;
-    let (addr, path) = session.shared();
-    let outcome = tokio::select! {
-        outcome = list(session.node(), output, addr.into(), path) => outcome,
-        () = stop => Err(Failure::stopped("stopped before the end of the list")),
-    };
-    session.finish(outcome).await
-}
-
-async fn list(node: &OctopiiNode, output: Output, peer: Address, path: String) -> Result<(), Failure> {
-    let mut files = node.list_shared(&peer, path).await.map_err(Failure::from)?;
-    while let Some(file) = files.next().await {
-        print_file(output, &file?);
-        if !output.is_open() {
-            break;
+pub(crate) async fn run(cx: &mut Context, args: Ls) -> Result<(), Failure> {
+    let ((route, path), output) = (plan::listing(args)?, cx.output);
+    // Only a login needs an orderly end. Its messages are no part of the list.
+    let stop = if matches!(route, Route::Hosts(_)) { Stop::listen()? } else { Stop::never() };
+    cx.output = output.aside(true);
+    let mut delivery = route.open(cx, stop).await?;
+    let path = path.or(delivery.session.as_ref().map(Session::shared)).unwrap_or_default();
+    let listing = async {
+        let mut files = delivery.node.list_shared(&delivery.peers[0].1, path).await?;
+        while output.is_open()
+            && let Some(file) = files.next().await
+        {
+            print_file(output, &file?);
         }
-    }
-    Ok(())
+        Ok(())
+    };
+    let outcome = delivery.stop.guard("stopped before the end of the list", pin!(listing)).await;
+    delivery.finish(outcome.flatten()).await
 }
 
 fn print_file(output: Output, file: &SharedFile) {

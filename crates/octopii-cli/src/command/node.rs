@@ -2,25 +2,28 @@
 
 mod join_token;
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::pin::pin;
 
 use octopii::raft::BootstrapError;
 use octopii::transfer::{InboxPolicy, display_path};
-use octopii::{Address, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
+use octopii::{Address, Config, IdentitySource, NodeId, OctopiiNode, Settings};
 use serde_json::json;
+use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
 
 use crate::args::Node;
 use crate::command::node::join_token::read_join_token;
+use crate::context::Context;
 use crate::delivery::printer;
 use crate::exit::Failure;
-use crate::http::HttpPort;
 use crate::output::{CommandLine, Output};
-use crate::process::signals::{reload_signal, stop_signal};
+use crate::process::signals::{Stop, listen};
 
-pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
     let Node { until_eof, replace, no_add, .. } = args;
-    let has_join = args.join.is_some();
+    let (has_join, output) = (args.join.is_some(), cx.output);
     let (config, settings) = config(args)?;
     let is_token_gone = has_join && !matches!(config.identity, IdentitySource::Token(_));
     let members: Vec<Address> = match &config.identity {
@@ -38,98 +41,95 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Node) -
             let _ = arrived.blocking_send(chunk);
         });
     // Listen for signals before writing to disk, so that a signal during recovery stops the node.
-    let stop = stop_signal(until_eof)?;
-    tokio::pin!(stop);
-    let mut reload = reload_signal()?;
+    let mut stop = if until_eof { Stop::listen()?.or_end_of_input() } else { Stop::listen()? };
+    let mut hangup = listen(SignalKind::hangup())?;
     let http = settings.http.clone();
-    let builder = OctopiiNode::builder(config).settings(settings);
-    let starting = builder.receive(octopii::transfer::INBOX, policy).start(runtime);
-    let node = tokio::select! {
-        node = starting => node.map_err(Failure::failed)?,
-        () = &mut stop => return Ok(()),
-    };
-    let http = HttpPort::open(&node, &http).await?;
-    output.result(
-        format_args!(
-            "node {} listens on {}, data in {}",
-            node.node_id(),
-            node.local_addr(),
-            display_path(node.data_dir())
-        ),
-        &json!({ "event": "listening", "node": node.node_id(), "addr": node.local_addr() }),
-    );
-    http.announce(*output);
-    let (joined, added) = (node.joined(), node.join_cluster(&members, replace));
-    tokio::pin!(joined, added);
-    let (mut joining, mut adding) = (true, false);
+    let builder = OctopiiNode::builder(config).settings(settings).receive(octopii::transfer::INBOX, policy);
+    let Ok(node) = stop.guard("", pin!(cx.start(builder))).await else { return Ok(()) };
+    let node = node?;
+    let (id, addr) = (node.node_id(), node.local_addr());
+    let line = format!("node {id} listens on {addr}, data in {}", display_path(node.data_dir()));
+    cx.announce(&node, &http, &line, &json!({ "event": "listening", "node": id, "addr": addr })).await?;
     let is_outside = node.consensus_status().is_some_and(|status| status.members.is_empty());
     if is_token_gone && is_outside && !no_add {
-        let (id, addr) = (node.node_id(), node.local_addr());
         tracing::warn!(
             "the token is gone, so this node cannot add itself: run `{}`",
             CommandLine::new("cluster add").arg(id).arg(addr)
         );
     }
+    let mut joining = pin!(async {
+        join(output, &node, &members, replace).await?;
+        std::future::pending::<Result<Infallible, Failure>>().await
+    });
     let outcome = loop {
         tokio::select! {
-            () = &mut stop => break Ok(()),
-            () = reload.requested() => {
-                http.reload_certificate().await;
-                match node.reload_identity().await {
-                    Ok(changed) => output.result(
-                        if changed { "a new identity is in use" } else { "the identity has not changed" },
-                        &json!({ "event": "reloaded", "changed": changed }),
-                    ),
-                    Err(e) => tracing::error!("cannot reload the identity, so the current one stays in use: {e}"),
-                }
-            }
-            outcome = &mut joined, if joining => {
-                joining = false;
-                match outcome {
-                    Ok(()) => match node.unreachable_member_address() {
-                        None if members.is_empty() => ready(*output, &node),
-                        None => adding = true,
-                        Some(listed) => unreachable(*output, &node, &listed),
-                    },
-                    // The node has logged the removal, and redirects clients to other nodes.
-                    Err(BootstrapError::Removed { node }) => {
-                        let event = json!({ "event": "removed", "node": node });
-                        output.result("not ready: removed from the cluster", &event);
-                    }
-                    Err(e) => break Err(Failure::failed(e)),
-                }
-            }
-            outcome = &mut added, if adding => {
-                adding = false;
-                match outcome {
-                    Ok(true) => output.line("joined the cluster as a voter"),
-                    Ok(false) => output.line("joined the cluster as a learner, because it has enough voters"),
-                    // A member must keep running, because the quorum may depend on it.
-                    Err(e) if node.consensus_status().is_some_and(|status| !status.members.is_empty()) => {
-                        tracing::warn!("the join is incomplete: {}; see `octopii cluster status`", e.message);
-                    }
-                    Err(e) => break Err(Failure::failed(format!("cannot join the cluster: {}", e.message))),
-                }
-                ready(*output, &node);
-            }
+            () = &mut stop.0 => break Ok(()),
+            Some(()) = hangup.recv() => reload(cx, &node).await,
+            Err(failure) = &mut joining => break Err(failure),
             reason = node.consensus_stopped() => {
                 let advice = "fix the cause, then start the node again";
                 break Err(Failure::failed(format!("consensus on this node has stopped: {reason} ({advice})")));
             }
-            Some(chunk) = arrivals.recv() => printer::received_file(*output, &chunk),
+            Some(chunk) = arrivals.recv() => printer::received_file(output, &chunk),
         }
     };
-    http.close().await;
-    node.shutdown().await;
+    cx.close().await;
     // Report files that were acknowledged during the shutdown.
     while let Ok(chunk) = arrivals.try_recv() {
-        printer::received_file(*output, &chunk);
+        printer::received_file(output, &chunk);
     }
     outcome
 }
 
-fn ready(output: Output, node: &OctopiiNode) {
+/// Waits until the node has its place in the cluster, and prints whether it is ready. With `members`, it adds itself.
+async fn join(
+    output: Output,
+    node: &OctopiiNode,
+    members: &[Address],
+    replace: Option<NodeId>,
+) -> Result<(), Failure> {
+    match node.joined().await {
+        // The node has logged the removal, and redirects clients to other nodes.
+        Err(BootstrapError::Removed { node }) => {
+            output
+                .result("not ready: removed from the cluster", &json!({ "event": "removed", "node": node }));
+            return Ok(());
+        }
+        joined => joined.map_err(Failure::failed)?,
+    }
+    if let Some(listed) = node.unreachable_member_address() {
+        unreachable(output, node, &listed);
+        return Ok(());
+    }
+    if !members.is_empty() {
+        match node.join_cluster(members, replace).await {
+            Ok(true) => output.line("joined the cluster as a voter"),
+            Ok(false) => output.line("joined the cluster as a learner, because it has enough voters"),
+            // A member must keep running, because the quorum may depend on it.
+            Err(e) if node.consensus_status().is_some_and(|status| !status.members.is_empty()) => {
+                tracing::warn!("the join is incomplete: {}; see `octopii cluster status`", e.message);
+            }
+            Err(e) => return Err(Failure::failed(format!("cannot join the cluster: {}", e.message))),
+        }
+    }
     output.result("ready", &json!({ "event": "ready", "node": node.node_id() }));
+    Ok(())
+}
+
+/// Reads the certificates again.
+async fn reload(cx: &Context, node: &OctopiiNode) {
+    if let Some(server) = &cx.http
+        && let Err(e) = server.reload_certificate().await
+    {
+        tracing::error!("cannot reload the certificate of HTTP, so the current one stays in use: {e}");
+    }
+    match node.reload_identity().await {
+        Ok(changed) => cx.output.result(
+            if changed { "a new identity is in use" } else { "the identity has not changed" },
+            &json!({ "event": "reloaded", "changed": changed }),
+        ),
+        Err(e) => tracing::error!("cannot reload the identity, so the current one stays in use: {e}"),
+    }
 }
 
 /// Reports that the members expect the node at another address, and explains how to start it there.
@@ -152,12 +152,8 @@ fn config(args: Node) -> Result<(Config, Settings), Failure> {
     settings.advertise = args.advertise.or(settings.advertise);
     settings.no_form |= args.no_form;
     settings.http = args.http.apply(settings.http);
-    if let Some(dir) = args.data_dir {
-        config.data_dir = dir;
-    }
-    if let Some(bind) = args.bind {
-        config.bind = bind;
-    }
+    config.data_dir = args.data_dir.unwrap_or(config.data_dir);
+    config.bind = args.bind.unwrap_or(config.bind);
     config.authority = args.authority.or(config.authority);
     let token =
         if args.identity.is_some() { None } else { read_join_token(args.join.as_deref(), &config.data_dir)? };

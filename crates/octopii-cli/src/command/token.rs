@@ -1,23 +1,16 @@
 //! `octopii token`.
 
-use octopii::OctopiiRuntime;
 use octopii::identity::{TokenRequest, TokenState};
 use serde_json::json;
 
-use crate::args::{Token, TokenCommand};
+use crate::args::{Targeted, TokenCommand};
+use crate::context::Context;
 use crate::exit::Failure;
-use crate::identity::client;
-use crate::output::{CommandLine, Output, relative_time, unix_seconds};
+use crate::output::{CommandLine, relative_time, unix_seconds};
 
-pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Token) -> Result<(), Failure> {
-    let client = client(runtime, args.target)?;
-    let outcome = ask(&client, *output, args.command).await;
-    client.close().await;
-    outcome
-}
-
-async fn ask(client: &octopii::Client, output: Output, command: TokenCommand) -> Result<(), Failure> {
-    match command {
+pub(crate) async fn run(cx: &mut Context, args: Targeted<TokenCommand>) -> Result<(), Failure> {
+    let (client, output) = (args.target.client(cx)?, cx.output);
+    match args.command {
         TokenCommand::Create { role, ttl, id, addresses } => {
             let request =
                 TokenRequest { role: role.to_string(), lifetime_secs: ttl.as_secs(), node_id: id, addresses };

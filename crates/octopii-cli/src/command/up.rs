@@ -2,57 +2,59 @@
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
+use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
+use octopii::Client;
 use octopii::identity::HttpTokenRequest;
 use octopii::raft::KvCommand;
 use octopii::transfer::display_path;
 use octopii::vfs::{RealVfs, create_file_durable};
-use octopii::{Client, OctopiiRuntime};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
 
 use crate::args::Up;
+use crate::context::Context;
 use crate::exit::Failure;
-use crate::identity;
-use crate::local_cluster::{LocalCluster, NodeProcess, START_TIMEOUT};
-use crate::output::{Output, WithName, quoted, unix_seconds};
-use crate::process::signals::stop_signal;
+use crate::local_cluster::{LocalCluster, START_TIMEOUT};
+use crate::output::{CommandLine, Output, WithName, quoted, unix_seconds};
+use crate::process::signals::Stop;
 
-pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Up) -> Result<(), Failure> {
-    let stop = stop_signal(false)?;
-    tokio::pin!(stop);
+pub(crate) async fn run(cx: &mut Context, args: Up) -> Result<(), Failure> {
+    let mut stop = Stop::listen()?;
     if args.base_port > u16::MAX - 2 {
         return Err(Failure::failed("--base-port is the first of three ports, so it must be below 65534"));
     }
-    std::fs::create_dir_all(&args.dir)
-        .map_err(|e| Failure::failed(format!("{}: {e}", args.dir.display())))?;
-    let members = (1u16..=3).map(|n| (n.into(), ([127, 0, 0, 1], args.base_port + n - 1).into())).collect();
-    let http = (1u16..=3).map(|n| (n.into(), http_addr(args.base_port, n))).collect();
-    let mut cluster = LocalCluster { dir: args.dir, members, authority_dir: None, http };
-    let nodes = cluster.members.values().copied();
-    let client = Client::new(runtime, &identity::load(None, None)?, nodes, Duration::from_secs(5))
-        .map_err(Failure::failed)?;
-    let mut processes = Vec::new();
-    for id in cluster.members.keys() {
-        processes.push(cluster.start(*id)?);
+    std::fs::create_dir_all(&args.dir).map_err(|e| Failure::at(&args.dir, e))?;
+    let addresses = (0..3).map(|n| ([127, 0, 0, 1], args.base_port + n).into()).collect();
+    let mut cluster = LocalCluster::new(&cx.runtime, args.dir, addresses, None)?;
+    for n in 1..=3 {
+        cluster.http.insert(n.into(), http_addr(args.base_port, n));
+        cluster.start(n.into())?;
     }
-    let outcome = tokio::select! {
-        () = &mut stop => Ok(()),
-        outcome = ready(&mut cluster, &mut processes, &client) => outcome,
-    };
-    if outcome.is_ok() {
-        describe(*output, &cluster, &processes);
-        watch(*output, &cluster, &mut processes, stop).await;
-    }
-    // Stop all nodes at the same time, because each may need a few seconds.
-    processes.iter_mut().for_each(NodeProcess::request_stop);
-    for process in &mut processes {
-        process.stop(Duration::from_secs(5)).await;
-    }
-    client.close().await;
+    let outcome = stop.end(pin!(supervise(cx.output, &mut cluster))).await;
+    cluster.stop().await;
     outcome
+}
+
+/// Describes the cluster when it is ready. Then reports nodes that end, and does not restart them, so that users can
+/// test failures.
+async fn supervise(output: Output, cluster: &mut LocalCluster) -> Result<(), Failure> {
+    cluster.wait_until_ready().await?;
+    wait_for_writes(cluster).await?;
+    describe(output, cluster);
+    loop {
+        for (id, process) in cluster.processes.extract_if(.., |_, process| process.has_ended()) {
+            // The data directory contains the other options.
+            let start = CommandLine::new("node --data-dir").path(&process.data_dir).words("--http");
+            output.result(
+                format_args!("node {id} is down; start it again with:\n  {}", start.arg(cluster.http[&id])),
+                &json!({ "event": "down", "node": id }),
+            );
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
 }
 
 /// Returns the usual HTTP address of the node `n`, or any free port if another cluster may need that one.
@@ -62,21 +64,13 @@ fn http_addr(base_port: u16, n: u16) -> SocketAddr {
     if is_free { usual } else { SocketAddr::new(usual.ip(), 0) }
 }
 
-/// Waits until every node answers and the cluster accepts writes.
-async fn ready(
-    cluster: &mut LocalCluster,
-    processes: &mut [NodeProcess],
-    client: &Client,
-) -> Result<(), Failure> {
-    for process in processes {
-        process.wait_until_ready(client).await?;
-        cluster.http.insert(process.id, process.http_addr().await?);
-    }
+/// Waits until the cluster accepts writes, and has the token.
+async fn wait_for_writes(cluster: &LocalCluster) -> Result<(), Failure> {
     // Replaces a value with the same value. This goes through the log like every write, but changes nothing.
     let value = Some(Vec::new());
     let write = KvCommand::CompareAndSet { key: Vec::new(), expected: value.clone(), value }.encode();
     let end = Instant::now() + START_TIMEOUT;
-    while let Err(status) = client.propose(write.clone()).await {
+    while let Err(status) = cluster.client.propose(write.clone()).await {
         if Instant::now() > end {
             return Err(Failure::failed(format!(
                 "the nodes answer, but the cluster accepts no writes: {}",
@@ -87,7 +81,7 @@ async fn ready(
     }
     // Tokens need a cluster version, which rises only when all nodes answer.
     loop {
-        match provide_token(&cluster.dir.join(TOKEN_FILE), client).await {
+        match provide_token(&cluster.dir.join(TOKEN_FILE), &cluster.client).await {
             Err(failure) if Instant::now() > end => return Err(failure),
             Err(_) => sleep(Duration::from_millis(200)).await,
             Ok(()) => return Ok(()),
@@ -119,8 +113,8 @@ async fn provide_token(path: &Path, client: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
-fn describe(output: Output, cluster: &LocalCluster, processes: &[NodeProcess]) {
-    for process in processes {
+fn describe(output: Output, cluster: &LocalCluster) {
+    for process in cluster.processes.values() {
         let url = format!("http://{}", cluster.http[&process.id]);
         output.result(
             format_args!(
@@ -149,34 +143,4 @@ fn describe(output: Output, cluster: &LocalCluster, processes: &[NodeProcess]) {
         cluster.http[&1],
         display_path(&cluster.dir)
     ));
-}
-
-/// Reports nodes that end, until the command is stopped. Does not restart them, so that users can test
-/// failures.
-async fn watch(
-    output: Output,
-    cluster: &LocalCluster,
-    processes: &mut [NodeProcess],
-    mut stop: std::pin::Pin<&mut impl Future<Output = ()>>,
-) {
-    let mut reported = vec![false; processes.len()];
-    loop {
-        for (process, is_reported) in processes.iter_mut().zip(&mut reported) {
-            if !*is_reported && process.has_ended() {
-                *is_reported = true;
-                output.result(
-                    format_args!(
-                        "node {} is down; start it again with:\n  {}",
-                        process.id,
-                        cluster.command_line(process.id)
-                    ),
-                    &json!({ "event": "down", "node": process.id }),
-                );
-            }
-        }
-        tokio::select! {
-            () = &mut stop => return,
-            () = sleep(Duration::from_millis(200)) => {}
-        }
-    }
 }

@@ -13,7 +13,7 @@ use octopii::wal::{
 };
 use serde_json::{Value, json};
 
-use crate::args::{Wal, WalCommand, WalDump};
+use crate::args::{WalCommand, WalDump};
 use crate::exit::{Failure, one_line};
 use crate::output::{CommandLine, Output, WithName, bytes, counted, display_name};
 
@@ -22,8 +22,8 @@ const MAX_SHOWN: usize = 60;
 /// Advice for a log that lost data. The other members rely on everything that this one has acknowledged.
 const MEMBER_ADVICE: &str = "if this node is a member of a cluster, remove it and join again under a new id";
 
-pub(crate) fn run(output: &Output, args: &Wal) -> Result<(), Failure> {
-    match &args.command {
+pub(crate) fn run(output: &Output, command: &WalCommand) -> Result<(), Failure> {
+    match command {
         WalCommand::Inspect { dir } => run_inspect(output, &find_log(dir)?),
         WalCommand::Verify { dir } => run_verify(output, &find_log(dir)?),
         WalCommand::Dump(args) => run_dump(output, &find_log(&args.dir)?, args),
@@ -162,10 +162,10 @@ fn run_salvage(output: &Output, dir: &Path, out: &Path) -> Result<(), Failure> {
 
 fn print_salvaged(output: &Output, topic: &SalvagedTopic) {
     let name = if topic.name.is_empty() { "(unknown name)" } else { &topic.name };
-    let mut line = format!("  topic {:<20}  entries {}", display_name(name), format_range(&topic.kept));
+    let mut line = format!("  topic {:<20}  entries {:?}", display_name(name), topic.kept);
     for (ranges, label) in [(&topic.lost, "lost"), (&topic.omitted, "omitted")] {
         if !ranges.is_empty() {
-            let ranges: Vec<_> = ranges.iter().map(format_range).collect();
+            let ranges: Vec<_> = ranges.iter().map(|range| format!("{range:?}")).collect();
             line = format!("{line}; {label}: {}", ranges.join(", "));
         }
     }
@@ -181,10 +181,6 @@ fn print_salvaged(output: &Output, topic: &SalvagedTopic) {
             "left_out": values(&topic.omitted), "doubtful": topic.may_be_incomplete, "whole": topic.is_complete(),
         }),
     );
-}
-
-fn format_range(range: &Range<u64>) -> String {
-    format!("{}..{}", range.start, range.end)
 }
 
 fn print_damage(output: &Output, damage: &Damage) {
@@ -270,11 +266,8 @@ fn print_record(output: &Output, record: &DumpedRecord) {
         }
         other => (format!("{other:?}"), json!({ "kind": "unknown" })),
     };
-    if let Some(fields) = value.as_object_mut() {
-        fields.insert("topic".to_owned(), json!(&*record.topic));
-        fields.insert("segment".to_owned(), json!(record.segment));
-        fields.insert("offset".to_owned(), json!(record.offset));
-    }
+    value["topic"] = json!(&*record.topic);
+    (value["segment"], value["offset"]) = (json!(record.segment), json!(record.offset));
     output.result(
         format_args!(
             "{:>4} {:>10}  {:<16} {description}",

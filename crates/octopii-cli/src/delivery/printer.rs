@@ -1,7 +1,7 @@
 //! Results of transfers, as text and as JSON.
 
+use std::fmt::Display;
 use std::path::Path;
-use std::time::Duration;
 
 use octopii::transfer::{
     EntryOutcome, FailedEntry, FailureCode, FailureReason, Fetched, Location, ReceivedChunk, ReceivedTree,
@@ -9,11 +9,12 @@ use octopii::transfer::{
 };
 use octopii::{Receipt, TransferError};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use crate::compat;
 use crate::exit::one_line;
+use crate::output::progress::Tally;
 use crate::output::{Output, WithName, bytes, counted};
-use crate::progress::Tally;
 
 /// Maximum number of failed entries in text output. `--json` prints more.
 const MAX_SHOWN: usize = 20;
@@ -26,8 +27,8 @@ pub(crate) struct Printer<'a> {
     pub(crate) has_several: bool,
     /// The error of the only peer is that of the command, and needs no other line.
     pub(crate) has_one_peer: bool,
-    /// Time that a failed transfer has taken.
-    pub(crate) elapsed: Duration,
+    /// A failed transfer has no receipt with its duration.
+    pub(crate) started: Instant,
 }
 
 impl Printer<'_> {
@@ -44,7 +45,7 @@ impl Printer<'_> {
             "sent_bytes": receipt.map(|receipt| receipt.sent_bytes),
             "sha256": receipt.map(|receipt| receipt.digest.to_string()),
             "level": receipt.map(|receipt| receipt.level.to_string()),
-            "seconds": receipt.map_or(self.elapsed, |receipt| receipt.duration).as_secs_f64(),
+            "seconds": receipt.map_or(self.started.elapsed(), |receipt| receipt.duration).as_secs_f64(),
             "error": null,
         }))
         .with_name("path", self.path);
@@ -75,8 +76,7 @@ impl Printer<'_> {
         match result {
             Ok(report) => {
                 failed_entries(self.output, peer, report);
-                let subject = format!("{peer}  {}", display_path(&report.name));
-                let line = directory_line(&subject, "sent", report, dry_run);
+                let line = directory_line(peer, &report.name, "sent", report, dry_run);
                 self.output.result(line, &directory_object(peer, report, dry_run));
             }
             Err(error) => self.error(peer, error, json!({ "peer": peer, "success": false })),
@@ -85,16 +85,12 @@ impl Printer<'_> {
 
     /// Prints what a transfer would do with a file of `size` bytes.
     pub(crate) fn dry_run_file(&self, peer: &str, is_needed: &Result<bool, TransferError>, size: u64) {
-        let path = display_path(self.path);
-        let mut object = json!({ "peer": peer, "dry_run": true, "success": is_needed.is_ok() })
+        let object = json!({ "peer": peer, "dry_run": true, "success": is_needed.is_ok() })
             .with_name("path", self.path);
-        let (action, size, line) = match is_needed {
-            Ok(true) => ("send", size, format!("would send {path} ({})", bytes(size))),
-            Ok(false) => ("keep", 0, format!("{path} is unchanged")),
-            Err(error) => return self.error(peer, error, object),
-        };
-        (object["would"], object["bytes"]) = (json!(action), json!(size));
-        self.output.result(format_args!("{peer}  {line}"), &object);
+        match is_needed {
+            Ok(is_needed) => dry_run_file(self.output, peer, self.path, is_needed.then_some(size), object),
+            Err(error) => self.error(peer, error, object),
+        }
     }
 
     fn error(&self, peer: &str, error: &TransferError, mut object: Value) {
@@ -124,61 +120,55 @@ pub(crate) fn is_skipped(error: &TransferError) -> bool {
 }
 
 /// Returns whether an entry has vanished, or has a type that the options of the transfer leave out.
-pub(crate) fn is_omitted(entry: &FailedEntry) -> bool {
+fn is_omitted(entry: &FailedEntry) -> bool {
     matches!(
         entry.error.reason,
         FailureReason::Link | FailureReason::UnsupportedType | FailureReason::Vanished
     )
 }
 
-/// Prints what a transfer would do with an entry.
-pub(crate) fn dry_run_entry(output: Output, peer: &str, path: &Path, outcome: &EntryOutcome) {
-    let (action, size) = match outcome {
-        EntryOutcome::Stored { bytes } => ("send", *bytes),
-        EntryOutcome::Removed => ("remove", 0),
+/// Prints a stored or removed entry, or what a dry run would do with it.
+pub(crate) fn entry(output: Output, peer: &str, path: &Path, outcome: &EntryOutcome, dry_run: bool) {
+    let (event, action, size) = match outcome {
+        EntryOutcome::Stored { bytes } => ("stored", "send", *bytes),
+        EntryOutcome::Removed => ("removed", "remove", 0),
         EntryOutcome::Directory | EntryOutcome::Unchanged | EntryOutcome::Failed(_) => return,
     };
-    let object = json!({ "peer": peer, "would": action, "bytes": size }).with_name("path", path);
-    output.result(format_args!("{peer}  would {action} {}", display_path(path)), &object);
+    let (field, prefix, word) = if dry_run { ("would", "would ", action) } else { ("event", "", event) };
+    let object = json!({ field: word, "peer": peer, "bytes": size }).with_name("path", path);
+    output.result(format_args!("{peer}  {prefix}{word} {}", display_path(path)), &object);
 }
 
-/// Prints a stored or removed entry, for `--verbose`.
-pub(crate) fn changed_entry(output: Output, peer: &str, path: &Path, outcome: &EntryOutcome) {
-    let (event, size) = match outcome {
-        EntryOutcome::Stored { bytes } => ("stored", *bytes),
-        EntryOutcome::Removed => ("removed", 0),
-        EntryOutcome::Directory | EntryOutcome::Unchanged | EntryOutcome::Failed(_) => return,
+/// Prints that a dry run would send a file of `size` bytes. `None` means that the file is unchanged.
+fn dry_run_file(output: Output, peer: &str, path: &Path, size: Option<u64>, mut object: Value) {
+    let (action, line) = match size {
+        Some(size) => ("send", format!("would send {} ({})", display_path(path), bytes(size))),
+        None => ("keep", format!("{} is unchanged", display_path(path))),
     };
-    let object = json!({ "event": event, "peer": peer, "bytes": size }).with_name("path", path);
-    output.result(format_args!("{peer}  {event} {}", display_path(path)), &object);
+    (object["would"], object["bytes"]) = (json!(action), json!(size.unwrap_or(0)));
+    output.result(format_args!("{peer}  {line}"), &object);
 }
 
-/// Prints one transfer of `send --watch`.
-pub(crate) fn sent_changes(output: Output, peer: &str, report: &TreeReport, state: (bool, bool)) {
-    changes(output, (peer, "sent"), report, state);
+/// Prints that `--watch` has lost a peer.
+pub(crate) fn interruption(output: Output, peer: &str, error: &dyn Display) {
+    output.result(
+        format_args!("{peer}  interrupted: {}; trying again until it succeeds", one_line(error)),
+        &json!({ "event": "interrupted", "peer": peer, "error": error.to_string() }),
+    );
 }
 
-/// Prints one fetch of `get --watch`.
-pub(crate) fn fetched_changes(output: Output, peer: &str, fetched: &Fetched, state: (bool, bool)) {
-    fetched.tree.iter().for_each(|report| changes(output, (peer, "fetched"), report, state));
-}
-
-fn changes(
+/// Prints one transfer of `--watch`. `is_back` is whether it is the first one after an interruption.
+pub(crate) fn changes(
     output: Output,
-    (peer, verb): (&str, &str),
+    peer: &str,
+    verb: &str,
     report: &TreeReport,
-    (in_step, is_back): (bool, bool),
+    in_step: bool,
+    is_back: bool,
 ) {
     failed_entries(output, peer, report);
     let back = if is_back { "connected again, " } else { "" };
-    let removed = match report.removed {
-        0 => String::new(),
-        n => format!(", {n} removed"),
-    };
-    let failed = match report.failed - report.omitted {
-        0 => String::new(),
-        n => format!(", {n} failed"),
-    };
+    let (removed, failed) = (also(report.removed, "removed"), also(report.failed - report.omitted, "failed"));
     let state = if in_step { "in sync" } else { "more to send" };
     let (stored, size, duration) = (report.stored, bytes(report.stored_bytes), report.duration);
     let mut value = directory_object(peer, report, false);
@@ -193,18 +183,22 @@ fn changes(
     );
 }
 
-pub(crate) fn fetched_file(output: Output, label: &str, fetched: &Fetched, dry_run: bool) {
-    let Fetched { path, peer, digest, bytes: size, resumed, duration, .. } = fetched;
+/// Returns an addition to a list of counts, which is empty for 0.
+pub(crate) fn also(count: u64, what: &str) -> String {
+    if count == 0 { String::new() } else { format!(", {count} {what}") }
+}
+
+pub(crate) fn fetched(output: Output, label: &str, fetched: &Fetched, dry_run: bool) {
+    let Fetched { path, peer, digest, bytes: size, resumed, duration, tree } = fetched;
+    if let Some(report) = tree {
+        let object = directory_object(&peer.to_string(), report, dry_run).with_name("path", path);
+        failed_entries(output, label, report);
+        return output.result(directory_line(label, path, "fetched", report, dry_run), &object);
+    }
     if dry_run {
         let is_unchanged = resumed == size && path.metadata().is_ok_and(|found| found.len() == *size);
-        let shown = display_path(path);
-        let (action, size, line) = match is_unchanged {
-            true => ("keep", 0, format!("{shown} is unchanged")),
-            false => ("send", *size, format!("would send {shown} ({})", bytes(*size))),
-        };
-        let object =
-            json!({ "peer": peer, "would": action, "bytes": size, "dry_run": true }).with_name("path", path);
-        return output.result(format_args!("{label}  {line}"), &object);
+        let object = json!({ "peer": peer, "dry_run": true }).with_name("path", path);
+        return dry_run_file(output, label, path, (!is_unchanged).then_some(*size), object);
     }
     let notes = if *resumed > 0 { format!(" ({} already here)", bytes(*resumed)) } else { String::new() };
     output.result(
@@ -224,26 +218,16 @@ pub(crate) fn fetched_file(output: Output, label: &str, fetched: &Fetched, dry_r
     );
 }
 
-pub(crate) fn fetched_directory(
-    output: Output,
-    label: &str,
-    fetched: &Fetched,
-    report: &TreeReport,
-    dry_run: bool,
-) {
-    failed_entries(output, label, report);
-    let object =
-        directory_object(&fetched.peer.to_string(), report, dry_run).with_name("path", &fetched.path);
-    let subject = format!("{label}  {}", display_path(&fetched.path));
-    output.result(directory_line(&subject, "fetched", report, dry_run), &object);
-}
-
 pub(crate) fn received_directory(output: Output, ReceivedTree { path, report, offer, .. }: &ReceivedTree) {
-    let (from, failed) = (offer.peer.node_id, report.failed);
+    let (from, failed, unchanged) = (offer.peer.node_id, report.failed, report.unchanged);
     let object = counts(report, json!({ "event": "received_tree", "failed": failed, "from": from }))
         .with_name("path", path);
+    let (path, files, size) =
+        (display_path(path), counted(report.stored, "file"), bytes(report.stored_bytes));
     output.result(
-        format_args!("{}  {}, {failed} not received, from node {from}", display_path(path), arrived(report)),
+        format_args!(
+            "{path}  {files} ({size}), {unchanged} unchanged, {failed} not received, from node {from}"
+        ),
         &compat::received_directory(object, report),
     );
 }
@@ -284,15 +268,6 @@ fn failed_entries(output: Output, peer: &str, report: &TreeReport) {
     report.warnings().for_each(|entry| output.line(format_args!("{peer}  warning: {entry}")));
 }
 
-fn arrived(report: &TreeReport) -> String {
-    format!(
-        "{} ({}), {} unchanged",
-        counted(report.stored, "file"),
-        bytes(report.stored_bytes),
-        report.unchanged
-    )
-}
-
 /// Adds the fields that both sides print for a directory.
 fn counts(report: &TreeReport, mut object: Value) -> Value {
     object["stored"] = json!(report.stored);
@@ -303,12 +278,12 @@ fn counts(report: &TreeReport, mut object: Value) -> Value {
     object
 }
 
-fn directory_line(subject: &str, verb: &str, report: &TreeReport, dry_run: bool) -> String {
-    let (stored, size) = (report.stored, bytes(report.stored_bytes));
+fn directory_line(peer: &str, path: &Path, verb: &str, report: &TreeReport, dry_run: bool) -> String {
+    let (subject, size) = (format!("{peer}  {}", display_path(path)), bytes(report.stored_bytes));
     let TreeReport { unchanged, directories, omitted, duration, .. } = report;
     let failed = report.failed - omitted;
     let failed = if *omitted > 0 { format!("{omitted} omitted, {failed}") } else { failed.to_string() };
-    let stored = counted(stored, "file");
+    let stored = counted(report.stored, "file");
     let directories =
         format!("{directories} {}", if *directories == 1 { "directory" } else { "directories" });
     if dry_run {
@@ -326,13 +301,10 @@ fn directory_line(subject: &str, verb: &str, report: &TreeReport, dry_run: bool)
         1 => format!(" ({} of them sent before an interruption)", report.stored_before),
         n => format!(" ({} of them sent before {n} interruptions)", report.stored_before),
     };
-    let removed = match (report.removed, report.removed_before) {
-        (0, 0) => String::new(),
-        (n, 0) => format!(", {n} removed"),
-        (n, earlier) => {
-            format!(", {} removed ({earlier} of them before an interruption)", n + earlier)
-        }
-    };
+    let mut removed = also(report.removed + report.removed_before, "removed");
+    if report.removed_before > 0 {
+        removed += &format!(" ({} of them before an interruption)", report.removed_before);
+    }
     format!(
         "{subject}: {stored} {verb} ({size}), {unchanged} unchanged{before}, {failed} failed, \
          {directories}{removed}, in {duration:.2?}, durable"

@@ -1,67 +1,85 @@
-//! Signals that stop or reload a running command.
+//! Signals that stop a running command.
 
-use std::future::Future;
 use std::io::Read;
+use std::pin::Pin;
 
+use futures_util::future::{BoxFuture, Either, select};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
-use crate::exit::Failure;
+use crate::exit::{Failure, Kind};
 
-/// Receives SIGHUP, the request to reload files.
-pub(crate) struct Reload(Signal);
+/// The request to end the command. Do not wait for it again after it has arrived.
+pub(crate) struct Stop(pub(crate) BoxFuture<'static, ()>);
 
-pub(crate) fn reload_signal() -> Result<Reload, Failure> {
-    listen(SignalKind::hangup()).map(Reload)
-}
-
-/// Returns a future that completes on SIGHUP. If the signal is ignored, as under `nohup`, it stays ignored.
-///
-/// Without `/proc`, as on macOS, the signal keeps its inherited effect, and the future never completes.
-pub(crate) fn hangup_signal() -> Result<impl Future<Output = ()>, Failure> {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored =
-        status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    let hangup = ignored.is_some_and(|signals| signals & 1 == 0).then(reload_signal).transpose()?;
-    Ok(async move {
-        match hangup {
-            Some(mut hangup) => hangup.requested().await,
-            None => std::future::pending().await,
-        }
-    })
-}
-
-impl Reload {
-    /// Waits for the next request. Cancel safe.
-    pub(crate) async fn requested(&mut self) {
-        if self.0.recv().await.is_none() {
-            std::future::pending::<()>().await;
-        }
+impl Stop {
+    /// Listens for Ctrl-C and SIGTERM.
+    pub(crate) fn listen() -> Result<Self, Failure> {
+        let (mut interrupt, mut terminate) =
+            (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+        let interrupt = Self(Box::pin(async move { interrupt.recv().await.unwrap_or_default() }));
+        Ok(interrupt.or(Box::pin(async move { terminate.recv().await.unwrap_or_default() })))
     }
-}
 
-fn listen(kind: SignalKind) -> Result<Signal, Failure> {
-    signal(kind).map_err(|e| Failure::failed(format!("cannot listen for signals: {e}")))
-}
+    /// Returns a request that never arrives. Signals keep their effect.
+    pub(crate) fn never() -> Self {
+        Self(Box::pin(std::future::pending()))
+    }
 
-/// Returns a future that completes on Ctrl-C or SIGTERM. With `until_eof` it also completes at the end of
-/// standard input.
-pub(crate) fn stop_signal(until_eof: bool) -> Result<impl Future<Output = ()>, Failure> {
-    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
-    let (eof, at_eof) = oneshot::channel::<()>();
-    if until_eof {
+    /// Also listens for SIGHUP. If the signal is ignored, as under `nohup`, it stays ignored.
+    ///
+    /// Without `/proc`, as on macOS, the signal keeps its inherited effect.
+    pub(crate) fn or_hangup(self) -> Result<Self, Failure> {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let ignored = status
+            .lines()
+            .find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+        if ignored.is_none_or(|signals| signals & 1 != 0) {
+            return Ok(self);
+        }
+        let mut hangup = listen(SignalKind::hangup())?;
+        Ok(self.or(Box::pin(async move { hangup.recv().await.unwrap_or_default() })))
+    }
+
+    /// Also stops at the end of standard input.
+    pub(crate) fn or_end_of_input(self) -> Self {
+        let (eof, at_eof) = oneshot::channel::<()>();
         // Use a separate thread, because a read from standard input cannot be cancelled.
         std::thread::spawn(move || {
             let mut nothing = [0; 1024];
             while matches!(std::io::stdin().read(&mut nothing), Ok(n) if n > 0) {}
             drop(eof);
         });
+        self.or(Box::pin(async { at_eof.await.unwrap_or_default() }))
     }
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-            _ = at_eof, if until_eof => {}
+
+    fn or(self, other: BoxFuture<'static, ()>) -> Self {
+        Self(Box::pin(async { drop(select(self.0, other).await) }))
+    }
+
+    /// Waits for `work`. If the request arrives first, fails with `message`.
+    ///
+    /// The request takes precedence: Ctrl-C also ends child processes, and the errors that follow are not the cause.
+    pub(crate) async fn guard<T>(
+        &mut self,
+        message: &str,
+        work: Pin<&mut dyn Future<Output = T>>,
+    ) -> Result<T, Failure> {
+        match select(&mut self.0, work).await {
+            Either::Left(_) => Err(Failure::new(Kind::Stopped, message)),
+            Either::Right((outcome, _)) => Ok(outcome),
         }
-    })
+    }
+
+    /// Waits for `work` of a command for which the request is the regular end.
+    pub(crate) async fn end(
+        &mut self,
+        work: Pin<&mut dyn Future<Output = Result<(), Failure>>>,
+    ) -> Result<(), Failure> {
+        self.guard("", work).await.unwrap_or(Ok(()))
+    }
+}
+
+pub(crate) fn listen(kind: SignalKind) -> Result<Signal, Failure> {
+    signal(kind).map_err(|e| Failure::failed(format!("cannot listen for signals: {e}")))
 }

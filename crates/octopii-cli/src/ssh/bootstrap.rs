@@ -4,13 +4,12 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::time::Duration;
 
-use octopii::transfer::Digest;
-use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{ChildStdin, ChildStdout};
 use tokio::time::timeout;
 
 use super::message::{MARKER, PROTOCOL};
+use crate::files::Measured;
 
 /// Maximum number of bytes that login scripts can print before a line of the script.
 const MAX_TEXT: u64 = 1 << 20;
@@ -52,36 +51,16 @@ pub(super) fn command() -> String {
 pub(super) enum Step {
     /// The remote side runs. Frames follow.
     Ready,
-    /// No suitable Octopii is installed. The script asks for the [`Binary`].
+    /// No suitable Octopii is installed. The script asks for the digest and the size of this one.
     Which,
     /// The binary is not in the cache either. The script waits for it on this system, as `uname -sm` prints it.
     Absent(String),
-}
-
-/// The file of this program.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Binary {
-    pub(super) digest: Digest,
-    pub(super) size: u64,
 }
 
 /// The streams of the script.
 pub(super) struct Dialogue {
     pub(super) stdout: BufReader<ChildStdout>,
     pub(super) stdin: ChildStdin,
-}
-
-impl Binary {
-    /// Reads the whole file. Blocks.
-    pub(super) fn measure() -> io::Result<Self> {
-        let (mut file, mut piece) = (open_own_binary()?, vec![0; 256 << 10]);
-        let (mut hasher, mut size) = (Sha256::new(), 0);
-        while let len @ 1.. = file.read(&mut piece)? {
-            hasher.update(&piece[..len]);
-            size += len as u64;
-        }
-        Ok(Self { digest: Digest(hasher.finalize().into()), size })
-    }
 }
 
 /// Opens this program. On Linux, that works even if its file has been replaced. Elsewhere, the host detects a
@@ -132,7 +111,7 @@ impl Dialogue {
     }
 
     /// Answers [`Step::Which`].
-    pub(super) async fn name(&mut self, binary: Binary) -> io::Result<()> {
+    pub(super) async fn name(&mut self, binary: Measured) -> io::Result<()> {
         self.stdin.write_all(format!("{} {}\n", binary.digest, binary.size).as_bytes()).await
     }
 

@@ -1,5 +1,6 @@
 //! Logs in to a host, and starts the remote side there.
 
+use std::ffi::OsString;
 use std::io;
 use std::time::Duration;
 
@@ -11,12 +12,12 @@ use tokio::sync::{Mutex, OnceCell, Semaphore};
 use tokio::time::timeout;
 
 use super::address::HostPath;
-use super::bootstrap::{self, Binary, Dialogue, Step};
-use super::message::{Message, Request, Started};
+use super::bootstrap::{self, Dialogue, Step, open_own_binary};
+use super::message::{Message, Request, Started, Task};
 use super::pipe::{Channel, unexpected};
 use super::process::{Process, Program};
-use crate::args::SshArgs;
 use crate::exit::Failure;
+use crate::files::{Measured, measure};
 use crate::output::{Output, bytes};
 
 /// Maximum number of logins in progress. By default, the sshd of a jump host refuses more than ten.
@@ -31,9 +32,16 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which a terminal shows the messages of a login. They may ask the user to do something.
 const SHOW_MESSAGES: Duration = Duration::from_secs(2);
 
-/// Messages of OpenSSH that an answer of the user can avoid.
-const NEEDS_ANSWER: [&str; 3] =
-    ["Permission denied", "Host key verification failed", "authentication failures"];
+/// The hosts of a command, and what it needs from them.
+pub(crate) struct Hosts {
+    pub(crate) paths: Vec<HostPath>,
+    pub(crate) task: Task,
+    /// The command that logs in, as a line of the shell.
+    pub(crate) program: OsString,
+    pub(crate) may_upload: bool,
+    /// Maximum number of consecutive logins that fail after a lost connection.
+    pub(crate) retries: u32,
+}
 
 /// Logs in to the hosts of one command.
 pub(super) struct Logins {
@@ -44,7 +52,7 @@ pub(super) struct Logins {
     in_progress: Semaphore,
     /// Held by the login that may ask questions. `None` if logins cannot disturb each other.
     terminal: Option<Mutex<()>>,
-    binary: OnceCell<Binary>,
+    binary: OnceCell<Measured>,
 }
 
 /// A running remote side.
@@ -69,12 +77,13 @@ impl From<io::Error> for Obstacle {
 }
 
 impl Logins {
-    pub(super) fn new(args: &SshArgs, hosts: usize, output: Output, executor: Executor) -> Self {
-        let program = Program(args.rsh.clone());
-        let takes_turns = hosts > 1 && program.is_openssh() && std::fs::File::open("/dev/tty").is_ok();
+    pub(super) fn new(hosts: &Hosts, output: Output, executor: Executor) -> Self {
+        let program = Program(hosts.program.clone());
+        let takes_turns =
+            hosts.paths.len() > 1 && program.is_openssh() && std::fs::File::open("/dev/tty").is_ok();
         Self {
             program,
-            may_upload: !args.no_upload,
+            may_upload: hosts.may_upload,
             output,
             executor,
             in_progress: Semaphore::new(MAX_LOGINS),
@@ -131,19 +140,22 @@ impl Logins {
         let _permit = self.in_progress.acquire().await.map_err(Failure::failed)?;
         // Several hosts log in at once, without questions. Those that need an answer then take turns.
         let mut outcome = self.attempt(login, self.terminal.is_none()).await;
-        if let (Err(failure), Some(terminal)) = (&outcome, &self.terminal)
-            && NEEDS_ANSWER.iter().any(|words| failure.to_string().contains(words))
-        {
+        if let (Err((_, true)), Some(terminal)) = (&outcome, &self.terminal) {
             let _turn = terminal.lock().await;
             outcome = self.attempt(login, true).await;
         }
-        outcome
+        outcome.map_err(|(failure, _)| failure)
     }
 
-    async fn attempt(&self, login: &str, may_ask: bool) -> Result<(Process, Dialogue, Step), Failure> {
+    /// After a failure, also returns whether an answer of the user can avoid it.
+    async fn attempt(
+        &self,
+        login: &str,
+        may_ask: bool,
+    ) -> Result<(Process, Dialogue, Step), (Failure, bool)> {
         let spawned = self.program.spawn(login, &bootstrap::command(), may_ask);
         let (process, stdout, stdin) =
-            spawned.map_err(|e| Failure::failed(format!("cannot run ssh: {e}")))?;
+            spawned.map_err(|e| (Failure::failed(format!("cannot run ssh: {e}")), false))?;
         let mut dialogue = Dialogue { stdout: BufReader::new(stdout), stdin };
         let showing = async {
             tokio::time::sleep(SHOW_MESSAGES).await;
@@ -162,7 +174,7 @@ impl Logins {
         drop(dialogue);
         let ending = process.end().await;
         let reason = ending.reason(&error);
-        Err(match ending.status.and_then(|status| status.code()) {
+        let failure = match ending.status.and_then(|status| status.code()) {
             // The codes of a shell that cannot run a program.
             Some(126 | 127) => Failure::failed(format!(
                 "cannot log in to {login}: {reason}; install ssh, or name another command with -e"
@@ -172,7 +184,8 @@ impl Logins {
                 reason.trim_end_matches('.'),
                 self.program.0.display()
             )),
-        })
+        };
+        Err((failure, ending.needs_answer()))
     }
 
     /// Answers the script until the remote side runs.
@@ -180,7 +193,8 @@ impl Logins {
         if first == Step::Ready {
             return Ok(());
         }
-        let binary = self.binary.get_or_try_init(|| self.executor.blocking(Binary::measure)).await;
+        let binary =
+            self.binary.get_or_try_init(|| self.executor.blocking(|| measure(open_own_binary()?))).await;
         let binary = *binary.map_err(|e| Obstacle::Missing(format!("this program cannot be read ({e})")))?;
         dialogue.name(binary).await?;
         let system = match timeout(ANSWER_TIMEOUT, dialogue.next()).await.map_err(io::Error::from)?? {

@@ -24,6 +24,10 @@ use crate::ticket;
 const OPENSSH_OPTIONS: [&str; 5] =
     ["-T", "-x", "-oClearAllForwardings=yes", "-oPermitLocalCommand=no", "-oRemoteCommand=none"];
 
+/// Messages of OpenSSH that an answer of the user can avoid. Its exit code is the same for every error.
+const NEEDS_ANSWER: [&str; 3] =
+    ["Permission denied", "Host key verification failed", "authentication failures"];
+
 /// Maximum number and length of the kept lines of standard error.
 const MAX_LINES: usize = 40;
 const MAX_LINE: u64 = 1024;
@@ -61,7 +65,7 @@ pub(super) struct Ending {
     /// `None` if the program had to be stopped.
     pub(super) status: Option<ExitStatus>,
     /// Its last messages, on one line.
-    pub(super) messages: String,
+    messages: String,
 }
 
 impl Program {
@@ -164,6 +168,11 @@ impl Drop for Process {
 }
 
 impl Ending {
+    /// Returns whether the login could succeed if it may ask the user.
+    pub(super) fn needs_answer(&self) -> bool {
+        NEEDS_ANSWER.iter().any(|words| self.messages.contains(words))
+    }
+
     /// Returns the messages of the program. Without any, returns its exit status or else `error`.
     pub(super) fn reason(&self, error: &io::Error) -> String {
         let is_end = matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe);

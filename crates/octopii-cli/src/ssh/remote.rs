@@ -11,22 +11,23 @@ use std::time::Duration;
 use octopii::identity::Identity;
 use octopii::network::Tunnels;
 use octopii::transfer::{
-    Destination, Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
-    SharedPath, TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeTerms, display_path, encode_name,
+    Destination, Digest, Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree,
+    Refusal, SharedPath, TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeTerms, display_path,
+    encode_name,
 };
-use octopii::vfs::{RealVfs, Vfs};
-use octopii::{NodeBuilder, NodeId, OctopiiNode, OctopiiRuntime};
+use octopii::{NodeBuilder, NodeId, OctopiiNode};
 use tempfile::TempDir;
 use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio::time::Instant;
 
-use super::bootstrap::{Binary, open_own_binary};
+use super::bootstrap::open_own_binary;
 use super::message::{MARKER, Message, PROTOCOL, Pong, Request, Started, Task};
-use super::node::{self, SILENCE, not_requested};
+use super::node::{self, NOT_REQUESTED, SILENCE};
 use super::pipe::{self, Channel, Pipe, unexpected};
-use crate::args::Remote;
+use crate::context::Context;
 use crate::exit::Failure;
-use crate::process::signals::{hangup_signal, stop_signal};
+use crate::files::{create_dir_durable, measure};
+use crate::process::signals::Stop;
 
 /// Time for an earlier remote side to free its port and its partial files, and interval of the checks.
 const HANDOVER: Duration = Duration::from_secs(5);
@@ -35,20 +36,26 @@ const HANDOVER_CHECK: Duration = Duration::from_millis(50);
 /// Port in the address that stands for the command in its tunnel. No UDP client has this port.
 const TUNNEL_PORT: u16 = 22;
 
-pub(crate) async fn run(runtime: &OctopiiRuntime, args: Remote) -> Result<(), Failure> {
-    if args.protocol != PROTOCOL {
+/// Serves a command that speaks `protocol`. A probe only confirms it.
+pub(crate) async fn run(
+    cx: &mut Context,
+    protocol: u32,
+    is_probe: bool,
+    sha256: Option<Digest>,
+) -> Result<(), Failure> {
+    if protocol != PROTOCOL {
         return Err(Failure::failed(format!("this Octopii has only protocol {PROTOCOL} for ssh")));
     }
-    if args.probe {
-        return probe(&args).map_err(Failure::failed);
+    if is_probe {
+        return probe(sha256).map_err(Failure::failed);
     }
-    let (stop, hangup) = (stop_signal(false)?, hangup_signal()?);
+    let stop = Stop::listen()?.or_hangup()?;
     let mut channel = open_channel().map_err(Failure::failed)?;
     let Message::Start(request) = channel.receive(SILENCE).await.map_err(Failure::failed)? else {
         return Err(Failure::failed(unexpected()));
     };
     let (pipe, tunnels) = (Arc::new(Pipe::new()), Tunnels::default());
-    let (node, _dir, started) = match start(runtime, request, &tunnels).await {
+    let (node, started) = match start(cx, request, &tunnels).await {
         Ok(started) => started,
         Err(failure) => {
             return channel.send(&Message::Failed(failure.to_string())).await.map_err(Failure::failed);
@@ -69,19 +76,17 @@ pub(crate) async fn run(runtime: &OctopiiRuntime, args: Remote) -> Result<(), Fa
     });
     let ended = tokio::select! {
         ended = serving => ended.unwrap_or(Ok(())),
-        () = stop => Ok(()),
-        () = hangup => Ok(()),
+        () = stop.0 => Ok(()),
     };
     // Otherwise, the shutdown would wait for transfers that cannot end. Their partial files stay.
     node.connections().iter().for_each(|connection| node.peer(connection.remote).disconnect());
-    node.shutdown().await;
     ended.map_err(Failure::failed)
 }
 
 /// Prints the protocol. With a digest, first checks and syncs the uploaded file.
-fn probe(args: &Remote) -> io::Result<()> {
-    if let Some(expected) = args.sha256 {
-        if Binary::measure()?.digest != expected {
+fn probe(sha256: Option<Digest>) -> io::Result<()> {
+    if let Some(expected) = sha256 {
+        if measure(open_own_binary()?)?.digest != expected {
             return Err(io::Error::other("the uploaded file is damaged"));
         }
         open_own_binary()?.sync_all()?;
@@ -103,10 +108,10 @@ fn open_channel() -> io::Result<Channel<Receiver, Sender>> {
 }
 
 async fn start(
-    runtime: &OctopiiRuntime,
+    cx: &mut Context,
     request: Request,
     tunnels: &Tunnels,
-) -> Result<(OctopiiNode, Option<TempDir>, Started), Failure> {
+) -> Result<(OctopiiNode, Started), Failure> {
     let Request { identity, client, port, path, task } = request;
     let identity = Identity::from_pem(&identity).map_err(Failure::failed)?;
     let path = expand(&path)?;
@@ -132,14 +137,14 @@ async fn start(
             Ok(builder.receive(INBOX, files).receive_trees(INBOX, trees))
         }
         Task::Share { archive } => {
-            path.metadata().map_err(|e| Failure::failed(format!("{}: {e}", display_path(&path))))?;
-            let share = SharedPath::new(path).name(&shared).permits(move |peer| peer.node_id == client);
+            path.metadata().map_err(|e| Failure::at(&path, e))?;
+            let share = SharedPath::new(&path).name(&shared).permits(move |peer| peer.node_id == client);
             Ok(builder.share_path(if archive { share.archive() } else { share }))
         }
     };
-    let (node, dir) = node::start(runtime, identity, bind, true, tunnels, permit).await?;
+    let node = node::start(cx, identity, bind, true, tunnels, &permit).await?;
     let started = Started { addr: node.local_addr(), is_known: known.is_some(), shared };
-    Ok((node, dir, started))
+    Ok((node, started))
 }
 
 /// Replaces `~` by the home directory. No shell sees the path.
@@ -174,15 +179,9 @@ fn prepare_directory(dir: &Path, dry_run: bool) -> Result<Option<TempDir>, Strin
             "{shown} is not a directory: name its directory, and add --as NAME to replace it"
         ));
     }
-    let create = || {
-        let dir = std::path::absolute(dir)?;
-        let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
-        std::fs::create_dir_all(&dir)?;
-        dir.ancestors().skip(1).take(missing).try_for_each(|parent| RealVfs.sync_dir(parent))
-    };
     let prepared = match dry_run {
         true => (!dir.exists()).then(tempfile::tempdir).transpose(),
-        false => create().map(|()| None),
+        false => create_dir_durable(dir).map(|()| None),
     };
     prepared.map_err(|e| format!("cannot create {shown}: {e}; choose another directory or user"))
 }
@@ -201,7 +200,11 @@ struct ClientFiles {
 
 impl ReceivePolicy for ClientFiles {
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
-        if offer.peer.node_id == self.client { self.inbox.accept(offer) } else { Err(not_requested()) }
+        if offer.peer.node_id == self.client {
+            self.inbox.accept(offer)
+        } else {
+            Err(Refusal::rejected(NOT_REQUESTED))
+        }
     }
 
     fn received(&self, _: ReceivedChunk) {}
@@ -225,7 +228,7 @@ impl TreePolicy for ClientTrees {
         if (offer.peer.node_id, offer.dry_run) == (self.client, self.dry_run) {
             self.inbox.accept(offer)
         } else {
-            Err(not_requested())
+            Err(Refusal::rejected(NOT_REQUESTED))
         }
     }
 
@@ -249,9 +252,11 @@ impl TreePolicy for ClientTrees {
 
 #[cfg(test)]
 mod tests {
+    use octopii::OctopiiRuntime;
     use octopii::identity::{ClusterAuthority, PeerRole};
 
     use super::*;
+    use crate::output::Output;
 
     const CLIENT: NodeId = 1;
     const HOST: NodeId = 2;
@@ -278,17 +283,21 @@ mod tests {
             self.dir.path().join(name)
         }
 
+        fn context(&self) -> Context {
+            Context::new(self.runtime.clone(), Output::new(false))
+        }
+
         async fn remote(&self, task: Task) -> OctopiiNode {
             let identity = self.authority.issue_as(HOST, PeerRole::Client).unwrap().to_pem();
             let request =
                 Request { identity, client: CLIENT, port: 0, path: self.path("there").into(), task };
-            start(&self.runtime, request, &Tunnels::default()).await.unwrap().0
+            start(&mut self.context(), request, &Tunnels::default()).await.unwrap().0
         }
 
         async fn node(&self, authority: &ClusterAuthority, id: NodeId) -> OctopiiNode {
             let (identity, bind) =
                 (authority.issue_as(id, PeerRole::Client).unwrap(), ([127, 0, 0, 1], 0).into());
-            node::start(&self.runtime, identity, bind, false, &Tunnels::default(), Ok).await.unwrap().0
+            node::start(&mut self.context(), identity, bind, false, &Tunnels::default(), &Ok).await.unwrap()
         }
 
         /// Sends a file and a directory, and checks that both fail with these words.

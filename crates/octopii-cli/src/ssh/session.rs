@@ -1,38 +1,24 @@
 //! The local node of a command, connected to all its hosts.
 
-use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::pin;
 use std::sync::Arc;
 
 use octopii::identity::{ClusterAuthority, PeerRole};
 use octopii::network::{Tunnels, client_bind_address};
-use octopii::{Address, NodeId, OctopiiNode, OctopiiRuntime};
+use octopii::{Address, NodeId, OctopiiNode};
 use serde_json::json;
 use sha2::{Digest, Sha256};
-use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::address::HostPath;
 use super::host::{Common, Host, Reached, State};
-use super::login::Logins;
-use super::message::{Request, Task};
+use super::login::{Hosts, Logins};
+use super::message::Request;
 use super::node;
-use crate::args::SshArgs;
-use crate::delivery::LabelledPeer;
-use crate::exit::Failure;
-use crate::output::Output;
-
-/// What a command needs from its hosts.
-pub(crate) struct Plan<'a> {
-    pub(crate) hosts: &'a [HostPath],
-    pub(crate) task: Task,
-    pub(crate) args: &'a SshArgs,
-    /// Maximum number of consecutive logins that fail after a lost connection.
-    pub(crate) retries: u32,
-    /// Receives the uploads, the paths and the losses.
-    pub(crate) output: Output,
-}
+use crate::context::Context;
+use crate::exit::{Failure, Kind};
+use crate::process::signals::Stop;
 
 /// A node with a temporary authority, and the remote sides of its hosts. End it with [`finish`](Self::finish).
 pub(crate) struct Session {
@@ -40,33 +26,28 @@ pub(crate) struct Session {
     /// The hosts that the node has reached.
     hosts: Vec<(HostPath, Reached, watch::Receiver<State>)>,
     tasks: JoinSet<()>,
-    _dir: Option<TempDir>,
 }
 
 impl Session {
     /// Logs in to all hosts and connects to them. Fails if none is reached, or when `stop` completes. Prints the
     /// error of each host if there are several.
-    pub(crate) async fn open(
-        runtime: &OctopiiRuntime,
-        plan: Plan<'_>,
-        stop: Pin<&mut dyn Future<Output = ()>>,
-    ) -> Result<Self, Failure> {
-        let Plan { hosts, task, args, retries, output } = plan;
+    pub(crate) async fn open(cx: &mut Context, hosts: &Hosts, stop: &mut Stop) -> Result<Self, Failure> {
+        let (&Hosts { ref paths, task, retries, .. }, output) = (hosts, cx.output);
         let authority = ClusterAuthority::generate().map_err(Failure::failed)?;
         let issue = |id| authority.issue_as(id, PeerRole::Client).map_err(Failure::failed);
         let client = node_id("client", rustix::system::uname().nodename().to_bytes());
         let tunnels = Tunnels::default();
         // A host name selects both address families.
         let bind = client_bind_address(&["localhost:1".parse::<Address>().map_err(Failure::failed)?]);
-        let (node, dir) = node::start(runtime, issue(client)?, bind, false, &tunnels, Ok).await?;
-        let logins = Logins::new(args, hosts.len(), output, node.executor().clone());
+        let node = node::start(cx, issue(client)?, bind, false, &tunnels, &Ok).await?;
+        let logins = Logins::new(hosts, output, node.executor().clone());
         let is_closing = watch::Sender::new(false);
         let common = Arc::new(Common { logins, node, tunnels, output, retries, is_closing });
-        let mut session = Self { common, hosts: Vec::new(), tasks: JoinSet::new(), _dir: dir };
+        let mut session = Self { common, hosts: Vec::new(), tasks: JoinSet::new() };
         let mut states = Vec::new();
-        for (index, target) in hosts.iter().cloned().enumerate() {
+        for (index, target) in paths.iter().cloned().enumerate() {
             // A command can name a host several times, with different directories.
-            let earlier = hosts[..index].iter().filter(|other| other.login() == target.login()).count();
+            let earlier = paths[..index].iter().filter(|other| other.login() == target.login()).count();
             let node_id = node_id("host", format!("{} {earlier}", target.login()).as_bytes());
             let path = target.path.clone().into();
             let request = Request { identity: issue(node_id)?.to_pem(), client, port: 0, path, task };
@@ -75,18 +56,12 @@ impl Session {
             let host = Host { common, target, index, node_id, request, state };
             session.tasks.spawn_on(host.run(), session.common.node.executor().handle());
         }
-        let outcome = tokio::select! {
-            biased;
-            () = stop => Err(Failure::stopped("stopped before the transfer began")),
-            outcome = session.wait_for(states) => outcome,
-        };
-        match outcome {
-            Ok(()) => Ok(session),
-            Err(failure) => {
-                session.close().await;
-                Err(failure)
-            }
+        let waited = stop.guard("stopped before the transfer began", pin!(session.wait_for(states))).await;
+        if let Err(failure) = waited.flatten() {
+            session.close().await;
+            return Err(failure);
         }
+        Ok(session)
     }
 
     async fn wait_for(&mut self, states: Vec<(HostPath, watch::Receiver<State>)>) -> Result<(), Failure> {
@@ -108,7 +83,7 @@ impl Session {
             failures.push(failure);
         }
         match failures.len() == all {
-            true if failures.iter().all(Failure::is_unreachable) => {
+            true if failures.iter().all(|failure| failure.kind == Kind::Unreachable) => {
                 Err(Failure::unreachable("no host could be reached"))
             }
             true => Err(Failure::failed("no host is ready for the transfer")),
@@ -121,31 +96,24 @@ impl Session {
     }
 
     /// Returns the hosts that the node has reached.
-    pub(crate) fn peers(&self) -> Vec<LabelledPeer> {
-        let hosts = self.hosts.iter();
-        hosts
-            .map(|(target, reached, _)| LabelledPeer {
-                label: target.to_string(),
-                address: reached.addr.into(),
-            })
-            .collect()
+    pub(crate) fn peers(&self) -> Vec<(String, Address)> {
+        self.hosts.iter().map(|(target, reached, _)| (target.to_string(), reached.addr.into())).collect()
     }
 
-    /// Returns the address of the first host, and the path with which the node fetches or lists its share.
-    pub(crate) fn shared(&self) -> (SocketAddr, String) {
-        let (_, Reached { addr, shared }, _) = &self.hosts[0];
-        (*addr, shared.clone())
+    /// Returns the path with which the node fetches or lists the share of the first host.
+    pub(crate) fn shared(&self) -> String {
+        self.hosts[0].1.shared.clone()
     }
 
     /// Closes the session, and returns the result of the command in terms of its hosts.
     pub(crate) async fn finish(self, outcome: Result<(), Failure>) -> Result<(), Failure> {
         let outcome = outcome.map_err(|failure| match &self.hosts[..] {
-            [(target, reached, state)] if !failure.is_stop() => match &state.borrow().loss {
+            [(target, _, state)] if failure.kind != Kind::Stopped => match &state.borrow().loss {
                 // The error of the transfer is only a consequence.
                 Some(loss) => {
-                    loss.clone().reworded(|text| format!("{target}: {text}; repeat the command to continue"))
+                    Failure::new(loss.kind, format!("{target}: {loss}; repeat the command to continue"))
                 }
-                None => failure.reworded(|text| text.replace(&reached.addr.to_string(), &target.to_string())),
+                None => failure.naming(&target.to_string()),
             },
             _ => failure,
         });

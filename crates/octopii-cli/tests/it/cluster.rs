@@ -228,6 +228,20 @@ fn up_runs_a_cluster_until_it_is_stopped() {
     }
 }
 
+/// The command must not wait for the signal a second time.
+#[test]
+fn up_can_be_stopped_while_its_nodes_start() {
+    let home = Home::new();
+    let mut command = home.command(&["up", "--base-port", &three_free_ports().to_string()]);
+    let mut up = command.stdout(std::process::Stdio::null()).spawn().unwrap();
+    while !home.path().join("octopii-cluster/node1.log").exists() {
+        assert_eq!(up.try_wait().unwrap(), None);
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    succeeded(&home.program("kill", &["-INT", &up.id().to_string()]).output().unwrap());
+    assert!(up.wait().unwrap().success());
+}
+
 #[test]
 fn status_lists_missing_voters() {
     let mut cluster = Cluster::start();

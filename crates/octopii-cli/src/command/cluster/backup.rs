@@ -3,43 +3,34 @@
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::path::Path;
 
+use octopii::Client;
 use octopii::raft::Recovery;
 use octopii::transfer::{Digest, display_path};
 use octopii::vfs::{RealVfs, Vfs};
-use octopii::{Client, OctopiiRuntime};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::args::Target;
-use crate::exit::Failure;
-use crate::identity::client;
+use crate::exit::{Failure, Kind};
 use crate::output::log::STDERR;
 use crate::output::{CommandLine, Output, bytes};
-use crate::process::signals::stop_signal;
+use crate::process::signals::Stop;
 
-pub(super) async fn save(
-    runtime: &OctopiiRuntime,
-    output: Output,
-    target: Target,
-    path: &Path,
-) -> Result<(), Failure> {
-    let (client, stop) = (client(runtime, target)?, stop_signal(false)?);
+pub(super) async fn save(client: &Client, output: Output, path: &Path) -> Result<(), Failure> {
+    let stop = Stop::listen()?;
     let saving = async {
         if path != "-" {
-            save_file(&client, path).await.map(|(line, object)| output.result(line, &object))
+            save_file(client, path).await.map(|(line, object)| output.result(line, &object))
         } else if io::stdout().is_terminal() {
             Err(Failure::failed("a backup is not text: name a file, or use a pipe"))
         } else {
-            copy(&client, &mut io::stdout()).await.map(|(line, _)| STDERR.line(line))
+            copy(client, &mut io::stdout()).await.map(|(line, _)| STDERR.line(line))
         }
     };
-    let outcome = tokio::select! {
+    tokio::select! {
         biased;
         saved = saving => saved,
-        () = stop => Err(Failure::stopped("the backup was interrupted")),
-    };
-    client.close().await;
-    outcome
+        () = stop.0 => Err(Failure::new(Kind::Stopped, "the backup was interrupted")),
+    }
 }
 
 /// Gives the file its name only when it is complete, verified and durable.

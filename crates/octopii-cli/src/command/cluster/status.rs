@@ -5,62 +5,43 @@ mod health;
 use std::collections::BTreeSet;
 
 use octopii::raft::{Member, NodeStatus};
-use octopii::{Address, Client, NodeId, OctopiiRuntime};
+use octopii::{Address, Client, NodeId};
 use serde_json::json;
 
-use crate::args::{MemberName, Target};
+use crate::args::MemberName;
 use crate::exit::{Failure, one_line};
-use crate::identity::client;
-use crate::members::{ClusterStatus, is_active, query_nodes};
+use crate::members::{ClusterStatus, is_active};
 use crate::output::{CommandLine, Output};
 
-pub(super) async fn show(runtime: &OctopiiRuntime, output: Output, target: Target) -> Result<(), Failure> {
-    let client = client(runtime, target)?;
-    let examined = examine(&client).await;
-    client.close().await;
-    let (cluster, health) = examined?;
-    output.line(format_args!(
-        "{:<8} {:<21} {:<11} {:>6} {:>10} {:>10} {:>8}",
-        "NODE", "ADDRESS", "ROLE", "TERM", "LAST LOG", "APPLIED", "LAG"
-    ));
-    let position = |p: Option<u64>| p.map_or_else(|| "-".to_owned(), |p| p.to_string());
+pub(super) async fn show(client: &Client, output: Output) -> Result<(), Failure> {
+    let mut cluster = ClusterStatus::query(client).await?;
+    let health = health::check(client, &cluster.answering_at().collect::<Vec<_>>(), &cluster.members).await;
+    // The check has waited for an election.
+    if health.is_ok() && cluster.answering().all(|node| node.role != "leader") {
+        cluster = ClusterStatus::query(client).await?;
+    }
+    output.line(row(["NODE", "ADDRESS", "ROLE", "TERM", "LAST LOG", "APPLIED", "LAG"]));
+    let number = |n: Option<u64>| n.map_or_else(|| "-".to_owned(), |n| n.to_string());
     for (addr, answer) in &cluster.answers {
-        match answer {
-            Ok(s) => {
-                let mut object = json!(s);
-                object["lag"] = json!(cluster.lag(s.node_id));
-                object["listens"] = json!(s.addr);
-                if s.addr.ip().is_unspecified() {
-                    object["addr"] = json!(addr.to_string());
+        let member = || cluster.members.iter().find(|member| member.addr == *addr).map(|member| member.id);
+        let id = answer.as_ref().map_or_else(|_| member(), |node| Some(node.node_id));
+        let (addr, lag) = (addr.to_string(), id.and_then(|id| cluster.lag(id)));
+        let shown_id = id.map_or_else(|| "?".to_owned(), |id| id.to_string());
+        let (role, [term, last_log, applied], object) = match answer {
+            Ok(node) => {
+                let mut object = json!(node);
+                (object["lag"], object["listens"]) = (json!(lag), json!(node.addr));
+                if node.addr.ip().is_unspecified() {
+                    object["addr"] = json!(addr);
                 }
-                output.result(
-                    format_args!(
-                        "{:<8} {:<21} {:<11} {:>6} {:>10} {:>10} {:>8}",
-                        s.node_id,
-                        addr.to_string(),
-                        one_line(&s.role),
-                        s.term,
-                        position(s.last_log),
-                        position(s.applied),
-                        position(cluster.lag(s.node_id))
-                    ),
-                    &object,
-                );
+                (one_line(&node.role), [Some(node.term), node.last_log, node.applied].map(number), object)
             }
             Err(e) => {
-                let id = cluster.member_at(addr).map(|member| member.id);
-                let lag = id.and_then(|id| cluster.lag(id));
-                output.result(
-                    format_args!(
-                        "{:<8} {:<21} unreachable {:>37}",
-                        id.map_or_else(|| "?".to_owned(), |id| id.to_string()),
-                        addr.to_string(),
-                        position(lag)
-                    ),
-                    &json!({ "node_id": id, "addr": addr.to_string(), "lag": lag, "error": e.message }),
-                );
+                let object = json!({ "node_id": id, "addr": addr, "lag": lag, "error": e.message });
+                ("unreachable".to_owned(), Default::default(), object)
             }
-        }
+        };
+        output.result(row([&shown_id, &addr, &role, &term, &last_log, &applied, &number(lag)]), &object);
     }
     for (addr, node) in cluster.non_members() {
         output.line(format_args!(
@@ -76,24 +57,12 @@ pub(super) async fn show(runtime: &OctopiiRuntime, output: Output, target: Targe
     Ok(())
 }
 
-/// Returns the status of the cluster, and the result of [`health::check`].
-async fn examine(client: &Client) -> Result<(ClusterStatus, Result<BTreeSet<NodeId>, Failure>), Failure> {
-    let mut cluster = ClusterStatus::from_answers(query_nodes(client).await)?;
-    let health = health::check(client, &cluster.answering_at().collect::<Vec<_>>(), &cluster.members).await;
-    // The check has waited for an election.
-    if health.is_ok() && cluster.answering().all(|node| node.role != "leader") {
-        cluster = ClusterStatus::from_answers(query_nodes(client).await)?;
-    }
-    Ok((cluster, health))
+fn row([node, addr, role, term, last_log, applied, lag]: [&str; 7]) -> String {
+    format!("{node:<8} {addr:<21} {role:<11} {term:>6} {last_log:>10} {applied:>10} {lag:>8}")
 }
 
 /// Returns the id of a member. Fails if there is no such member.
-pub(super) async fn member_id(
-    runtime: &OctopiiRuntime,
-    target: &Target,
-    name: MemberName,
-) -> Result<NodeId, Failure> {
-    let cluster = ClusterStatus::query(runtime, target.clone()).await?;
+pub(super) fn member_id(cluster: &ClusterStatus, name: MemberName) -> Result<NodeId, Failure> {
     let status = CommandLine::new("cluster status").same_peers();
     let addr = match name {
         MemberName::Id(id) if cluster.members.iter().any(|member| member.id == id) => return Ok(id),
@@ -114,8 +83,7 @@ pub(super) async fn member_id(
 }
 
 /// Returns the running learner that is best suited to replace `old`.
-pub(super) async fn spare(runtime: &OctopiiRuntime, target: &Target, old: NodeId) -> Result<NodeId, Failure> {
-    let cluster = ClusterStatus::query(runtime, target.clone()).await?;
+pub(super) fn spare(cluster: &ClusterStatus, old: NodeId) -> Result<NodeId, Failure> {
     let is_spare = |id| id != old && cluster.members.iter().any(|member| member.id == id && !member.voter);
     let best = cluster.answering().filter(|node| is_spare(node.node_id)).max_by_key(|node| node.applied);
     let none = || {
@@ -133,10 +101,6 @@ impl ClusterStatus {
 
     fn answering_at(&self) -> impl Iterator<Item = (&Address, &NodeStatus)> {
         self.answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?)))
-    }
-
-    fn member_at(&self, addr: &Address) -> Option<&Member> {
-        self.members.iter().find(|member| member.addr == *addr)
     }
 
     /// Returns nodes that could join: they do not belong to a cluster, but there is one.

@@ -1,12 +1,11 @@
 //! Kills the leader during a stream of puts and restarts it from its log.
 
-use std::sync::Arc;
+use std::cell::OnceCell;
 use std::time::Duration;
 
 use octopii::{NodeId, OctopiiNode};
-use parking_lot::Mutex;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::keys::{Acknowledged, check, put};
 use super::{DemoCluster, OWN, claim_failed};
@@ -23,25 +22,32 @@ const FAILOVER_LIMIT: Duration = Duration::from_secs(10);
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(20);
 
 pub(super) async fn show(
-    demo: &mut DemoCluster<'_>,
+    demo: &mut DemoCluster,
     mut acknowledged: Acknowledged,
     sabotage: Option<Sabotage>,
 ) -> Result<(), Failure> {
     let leader = leader_in_a_process(demo).await?;
-    let puts = PutStream::start(&demo.node);
-    sleep(BEFORE).await;
-    let process =
-        demo.processes.iter_mut().find(|p| p.id == leader).expect("the leader is one of the processes");
-    let pid = process.pid();
-    let killed_at = Instant::now();
-    process.kill();
-    demo.print_step(
-        format_args!("kill -9 {pid}: the leader, node {leader}, is killed during a stream of puts"),
-        &json!({ "event": "killed", "node": leader }),
-    );
-    let recovered_at = puts.acknowledged_after(killed_at).await?;
-    sleep(AFTER).await;
-    let written = puts.end().await?;
+    let (mut puts, killed_at) =
+        (Puts { node: demo.node.clone(), next: 0, written: Acknowledged::new() }, OnceCell::new());
+    let killing = async {
+        sleep(BEFORE).await;
+        let process = demo.cluster.processes.remove(&leader).expect("the leader is one of the processes");
+        let (pid, at) = (process.pid(), *killed_at.get_or_init(Instant::now));
+        drop(process);
+        demo.print_step(
+            format_args!("kill -9 {pid}: the leader, node {leader}, is killed during a stream of puts"),
+            &json!({ "event": "killed", "node": leader }),
+        );
+        at
+    };
+    // Only a put that starts after the kill shows the recovery.
+    let recovering = async { while (killed_at.get().is_some(), puts.put_next().await) != (true, true) {} };
+    let (killed_at, recovered) = tokio::join!(killing, timeout(BEFORE + FAILOVER_LIMIT, recovering));
+    recovered.map_err(|_| claim_failed("puts are acknowledged again within 10 s after the kill"))?;
+    let recovered_at = Instant::now();
+    while recovered_at.elapsed() < AFTER {
+        puts.put_next().await;
+    }
     let successor = demo.leader().await?;
     if successor == leader {
         return Err(claim_failed("another node becomes the leader after the kill"));
@@ -54,8 +60,8 @@ pub(super) async fn show(
         &json!({ "event": "failover", "leader": successor, "seconds": (recovered_at - killed_at).as_secs_f64() }),
     );
 
-    let during = written.len();
-    acknowledged.extend(written);
+    let during = puts.written.len();
+    acknowledged.extend(puts.written);
     for (id, addr) in demo.cluster.members.iter().filter(|(id, _)| **id != leader) {
         check(demo, &acknowledged, &format!("surviving node {id}"), *addr).await?;
     }
@@ -69,7 +75,8 @@ pub(super) async fn show(
 
     let started = Instant::now();
     if sabotage != Some(Sabotage::Restart) {
-        restart(demo, leader).await?;
+        demo.cluster.start(leader)?;
+        demo.cluster.wait_until_ready().await?;
     }
     let applied = catch_up(demo, leader).await?;
     check(demo, &acknowledged, &format!("restarted node {leader}"), demo.cluster.members[&leader]).await?;
@@ -84,7 +91,7 @@ pub(super) async fn show(
 }
 
 /// Ensures that the leader runs in a separate process, because this process cannot be killed.
-async fn leader_in_a_process(demo: &DemoCluster<'_>) -> Result<NodeId, Failure> {
+async fn leader_in_a_process(demo: &DemoCluster) -> Result<NodeId, Failure> {
     let end = Instant::now() + FAILOVER_LIMIT;
     loop {
         let leader = demo.leader().await?;
@@ -94,7 +101,7 @@ async fn leader_in_a_process(demo: &DemoCluster<'_>) -> Result<NodeId, Failure> 
         if Instant::now() > end {
             return Err(claim_failed("leadership can be transferred"));
         }
-        let to = demo.processes.first().map_or(OWN, |p| p.id);
+        let to = OWN + 1;
         demo.print_step(
             format_args!(
                 "node {OWN} transfers leadership to node {to}, which has its own process and can be killed"
@@ -109,21 +116,12 @@ async fn leader_in_a_process(demo: &DemoCluster<'_>) -> Result<NodeId, Failure> 
     }
 }
 
-async fn restart(demo: &mut DemoCluster<'_>, id: NodeId) -> Result<(), Failure> {
-    let mut process = demo.cluster.start(id)?;
-    process.wait_until_ready(&demo.client).await?;
-    if let Some(old) = demo.processes.iter_mut().find(|p| p.id == id) {
-        *old = process;
-    }
-    Ok(())
-}
-
 /// Waits until the node has applied everything that is committed now.
-async fn catch_up(demo: &DemoCluster<'_>, id: NodeId) -> Result<u64, Failure> {
+async fn catch_up(demo: &DemoCluster, id: NodeId) -> Result<u64, Failure> {
     let committed = demo.node.consensus_status().and_then(|s| s.committed);
     let end = Instant::now() + CATCH_UP_LIMIT;
     loop {
-        match demo.client.status_of(demo.cluster.members[&id]).await {
+        match demo.cluster.client.status_of(demo.cluster.members[&id]).await {
             Ok(status) if status.applied >= committed => return Ok(status.applied.unwrap_or(0)),
             outcome if Instant::now() > end => {
                 let reason =
@@ -135,59 +133,24 @@ async fn catch_up(demo: &DemoCluster<'_>, id: NodeId) -> Result<u64, Failure> {
     }
 }
 
-/// An acknowledged put.
-struct Put {
-    started: Instant,
-    ended: Instant,
-    key: String,
-    value: String,
+/// A stream of puts through one node.
+struct Puts {
+    node: OctopiiNode,
+    next: u64,
+    written: Acknowledged,
 }
 
-/// A continuous stream of puts through one node, with the acknowledged ones.
-struct PutStream {
-    done: Arc<Mutex<Vec<Put>>>,
-    stop: tokio::sync::watch::Sender<bool>,
-    task: tokio::task::JoinHandle<()>,
-}
-
-impl PutStream {
-    fn start(node: &OctopiiNode) -> Self {
-        let done: Arc<Mutex<Vec<_>>> = Arc::default();
-        let (stop, stopped) = tokio::sync::watch::channel(false);
-        let (writer, acknowledged) = (node.clone(), Arc::clone(&done));
-        let task = node.executor().spawn(async move {
-            let mut n = 0;
-            while !*stopped.borrow() {
-                let (key, value) = (format!("stream-{n:06}"), format!("value-{n}"));
-                let started = Instant::now();
-                // After an error the key may or may not exist.
-                if put(&writer, &key, &value).await.is_ok() {
-                    acknowledged.lock().push(Put { started, ended: Instant::now(), key, value });
-                }
-                n += 1;
-            }
-        });
-        Self { done, stop, task }
-    }
-
-    /// Waits for the first acknowledged put that started after `at`. Returns the time of its acknowledgement.
-    async fn acknowledged_after(&self, at: Instant) -> Result<Instant, Failure> {
-        let first = |done: &[Put]| done.iter().find(|put| put.started > at).map(|put| put.ended);
-        loop {
-            if let Some(when) = first(&self.done.lock()) {
-                return Ok(when);
-            }
-            if at.elapsed() > FAILOVER_LIMIT {
-                return Err(claim_failed("puts are acknowledged again within 10 s after the kill"));
-            }
-            sleep(Duration::from_millis(5)).await;
+impl Puts {
+    /// Returns whether the put was acknowledged. After an error, the key may or may not exist.
+    async fn put_next(&mut self) -> bool {
+        let (key, value) = (format!("stream-{:06}", self.next), format!("value-{}", self.next));
+        self.next += 1;
+        let is_acknowledged = put(&self.node, &key, &value).await.is_ok();
+        match is_acknowledged {
+            true => drop(self.written.insert(key, value)),
+            // An error can arrive without a wait, and the timers of the caller must run.
+            false => tokio::task::yield_now().await,
         }
-    }
-
-    async fn end(self) -> Result<Acknowledged, Failure> {
-        self.stop.send_replace(true);
-        self.task.await.map_err(Failure::failed)?;
-        let done = std::mem::take(&mut *self.done.lock());
-        Ok(done.into_iter().map(|put| (put.key, put.value)).collect())
+        is_acknowledged
     }
 }

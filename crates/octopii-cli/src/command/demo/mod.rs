@@ -5,89 +5,64 @@ mod keys;
 mod transfer;
 
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::Duration;
 
-use octopii::{Client, Config, IdentitySource, NodeId, OctopiiNode, OctopiiRuntime};
+use octopii::{Config, IdentitySource, NodeId, OctopiiNode, OctopiiRuntime};
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::args::Demo;
+use crate::context::Context;
 use crate::exit::Failure;
-use crate::identity;
-use crate::local_cluster::{LocalCluster, NodeProcess, free_addresses};
+use crate::local_cluster::{LocalCluster, free_addresses};
 use crate::output::Output;
-use crate::process::signals::stop_signal;
+use crate::process::signals::Stop;
 
 /// The three nodes of the demo. The first runs in this process on its own runtime. The others run in separate
 /// processes, so that the demo can kill one of them.
-struct DemoCluster<'a> {
-    output: &'a Output,
+struct DemoCluster {
+    output: Output,
     started: Instant,
     cluster: LocalCluster,
     // Dropped before the runtime on which it runs.
     node: OctopiiNode,
-    client: Client,
-    processes: Vec<NodeProcess>,
 }
 
 const NODES: usize = 3;
 const OWN: NodeId = 1;
 
-pub(crate) async fn run(runtime: &OctopiiRuntime, output: &Output, args: Demo) -> Result<(), Failure> {
-    if let Some(path) = &args.file {
-        let metadata =
-            std::fs::metadata(path).map_err(|e| Failure::failed(format!("{}: {e}", path.display())))?;
-        if !metadata.is_file() {
-            return Err(Failure::failed(format!("{} is not a file", path.display())));
-        }
+const STOPPED: &str = "stopped before the end of the demo";
+
+pub(crate) async fn run(cx: &mut Context, args: Demo) -> Result<(), Failure> {
+    if let Some(path) = &args.file
+        && !path.metadata().map_err(|e| Failure::at(path, e))?.is_file()
+    {
+        return Err(Failure::failed(format!("{} is not a file", path.display())));
     }
-    let stopped = || Failure::stopped("stopped before the end of the demo");
-    let stop = stop_signal(false)?;
-    tokio::pin!(stop);
-    let (dir, _temporary) = demo_directory(args.dir.as_deref())?;
-    // Check Ctrl-C first: it also ends the other processes, and the resulting errors are not failed claims.
-    let mut demo = tokio::select! {
-        biased;
-        () = &mut stop => return Err(stopped()),
-        demo = DemoCluster::start(runtime, output, dir.clone()) => demo?,
-    };
-    let outcome = tokio::select! {
-        biased;
-        () = &mut stop => Err(stopped()),
-        outcome = run_steps(&mut demo, &args) => outcome,
-    };
-    if outcome.is_ok() {
-        demo.print_commands();
-    }
-    demo.shut_down().await;
-    outcome
+    let mut stop = Stop::listen()?;
+    let dir = demo_directory(cx, args.dir.as_deref())?;
+    let mut demo = stop.guard(STOPPED, pin!(DemoCluster::start(cx, dir))).await??;
+    let outcome = stop.guard(STOPPED, pin!(run_steps(&mut demo, &args))).await;
+    tokio::join!(demo.cluster.stop(), demo.node.shutdown());
+    outcome?
 }
 
-async fn run_steps(demo: &mut DemoCluster<'_>, args: &Demo) -> Result<(), Failure> {
+async fn run_steps(demo: &mut DemoCluster, args: &Demo) -> Result<(), Failure> {
     transfer::show(demo, args.file.as_deref(), args.sabotage).await?;
     let acknowledged = keys::show(demo, args.sabotage).await?;
-    failover::show(demo, acknowledged, args.sabotage).await
+    failover::show(demo, acknowledged, args.sabotage).await?;
+    demo.print_commands();
+    Ok(())
 }
 
-impl<'a> DemoCluster<'a> {
-    async fn start(runtime: &OctopiiRuntime, output: &'a Output, dir: PathBuf) -> Result<Self, Failure> {
+impl DemoCluster {
+    async fn start(cx: &Context, dir: PathBuf) -> Result<Self, Failure> {
         let started = Instant::now();
         let authority_dir = dir.join("authority");
-        let members = (1..).zip(free_addresses(NODES)?).collect();
-        let cluster = LocalCluster {
-            dir,
-            members,
-            authority_dir: Some(authority_dir.clone()),
-            http: Default::default(),
-        };
-        let identity = identity::load(None, Some(&authority_dir))?;
-        let nodes = cluster.members.values().copied();
-        let client =
-            Client::new(runtime, &identity, nodes, Duration::from_secs(5)).map_err(Failure::failed)?;
-        let mut processes = Vec::new();
-        for id in cluster.members.keys().filter(|id| **id != OWN) {
-            processes.push(cluster.start(*id)?);
-        }
+        let mut cluster =
+            LocalCluster::new(&cx.runtime, dir, free_addresses(NODES)?, Some(authority_dir.clone()))?;
+        (OWN + 1..=NODES as NodeId).try_for_each(|id| cluster.start(id))?;
         let config = Config {
             bind: cluster.members[&OWN],
             node_id: Some(OWN),
@@ -97,14 +72,12 @@ impl<'a> DemoCluster<'a> {
         };
         let own_threads = OctopiiRuntime::try_new(2).map_err(Failure::failed)?;
         let node = OctopiiNode::start(config, &own_threads).await.map_err(Failure::failed)?;
-        let mut demo = Self { output, started, cluster, node, client, processes };
-        for process in &mut demo.processes {
-            process.wait_until_ready(&demo.client).await?;
-        }
+        let mut demo = Self { output: cx.output, started, cluster, node };
+        demo.cluster.wait_until_ready().await?;
         demo.node.joined().await.map_err(Failure::failed)?;
         let leader = demo.leader().await?;
         for (id, addr) in &demo.cluster.members {
-            let place = match demo.processes.iter().find(|p| p.id == *id) {
+            let place = match demo.cluster.processes.get(id) {
                 Some(process) => format!("process {}", process.pid()),
                 None => "in this process".to_owned(),
             };
@@ -151,15 +124,6 @@ impl<'a> DemoCluster<'a> {
              (If Octopii is not installed, `octopii` is target/release/octopii.)",
         );
     }
-
-    async fn shut_down(mut self) {
-        self.processes.iter_mut().for_each(NodeProcess::request_stop);
-        self.node.shutdown().await;
-        for process in &mut self.processes {
-            process.stop(Duration::from_secs(5)).await;
-        }
-        self.client.close().await;
-    }
 }
 
 /// Returns the error for a claim that did not hold.
@@ -167,18 +131,13 @@ fn claim_failed(claim: impl std::fmt::Display) -> Failure {
     Failure::failed(format!("this claim failed: {claim}"))
 }
 
-fn demo_directory(requested: Option<&Path>) -> Result<(PathBuf, Option<tempfile::TempDir>), Failure> {
-    match requested {
-        Some(dir) => {
-            std::fs::create_dir(dir).map_err(|e| Failure::failed(format!("{}: {e}", dir.display())))?;
-            Ok((dir.to_owned(), None))
-        }
-        None => {
-            let temporary = tempfile::Builder::new()
-                .prefix("octopii-demo-")
-                .tempdir()
-                .map_err(|e| Failure::failed(format!("cannot create a temporary directory: {e}")))?;
-            Ok((temporary.path().to_owned(), Some(temporary)))
-        }
+fn demo_directory(cx: &mut Context, requested: Option<&Path>) -> Result<PathBuf, Failure> {
+    if let Some(dir) = requested {
+        return std::fs::create_dir(dir).map(|()| dir.to_owned()).map_err(|e| Failure::at(dir, e));
     }
+    let temporary = tempfile::TempDir::with_prefix("octopii-demo-")
+        .map_err(|e| Failure::failed(format!("cannot create a temporary directory: {e}")))?;
+    let dir = temporary.path().to_owned();
+    cx.dirs.push(temporary);
+    Ok(dir)
 }

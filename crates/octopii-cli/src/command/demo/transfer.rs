@@ -1,30 +1,29 @@
 //! Sends a file to the two other nodes, and makes RPC calls meanwhile.
 
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii::OctopiiNode;
-use octopii::rpc::ECHO;
+use octopii::rpc::{ECHO, RpcClient};
 use serde_json::json;
-use sha2::{Digest, Sha256};
-use tokio::task::JoinHandle;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{DemoCluster, claim_failed};
 use crate::args::Sabotage;
 use crate::exit::Failure;
+use crate::files::measure;
+use crate::output::progress::TransferBars;
 use crate::output::{WithName, bytes};
-use crate::progress::TransferBars;
 
 /// Size of the generated file in bytes.
 const SAMPLE: usize = 256 << 20;
 
 pub(super) async fn show(
-    demo: &DemoCluster<'_>,
+    demo: &DemoCluster,
     file: Option<&Path>,
     sabotage: Option<Sabotage>,
 ) -> Result<(), Failure> {
@@ -33,9 +32,8 @@ pub(super) async fn show(
         None => sample(&demo.cluster.dir.join("sample.bin"))?,
     };
     let name = file.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
-    let size =
-        std::fs::metadata(&file).map_err(|e| Failure::failed(format!("{}: {e}", file.display())))?.len();
-    let peers: Vec<_> = demo.processes.iter().map(|p| p.addr).collect();
+    let size = file.metadata().map_err(|e| Failure::at(&file, e))?.len();
+    let peers: Vec<_> = demo.cluster.processes.values().map(|p| p.addr).collect();
     demo.print_step(
         format_args!(
             "sending {name} ({}) to {} and {}, with RPC calls on the same connections",
@@ -46,13 +44,17 @@ pub(super) async fn show(
         &json!({ "event": "sending", "bytes": size }).with_name("file", &file),
     );
 
-    let calls: Vec<_> = peers.iter().map(|peer| CallStream::start(&demo.node, *peer)).collect();
-    let bars = TransferBars::new(*demo.output, peers.iter().map(|addr| (addr, *addr)));
+    let (is_sent, executor) = (watch::Sender::new(false), demo.node.executor());
+    let call = |peer| executor.spawn(call_until(demo.node.rpc().clone(), peer, is_sent.subscribe()));
+    let calls: Vec<_> = peers.iter().copied().map(call).collect();
+    let bars =
+        TransferBars::new(demo.output, &Vec::from_iter(peers.iter().map(|addr| (addr.to_string(), *addr))));
     let results = demo.node.transfer_to_all(&file, peers).on_progress(bars.callback()).await;
     bars.clear();
+    is_sent.send_replace(true);
     let mut round_trips = Vec::new();
     for call in calls {
-        round_trips.extend(call.end().await?);
+        round_trips.extend(call.await.map_err(Failure::failed)??);
     }
 
     let expected = digest(&file)?;
@@ -60,7 +62,7 @@ pub(super) async fn show(
         format_args!("{expected}  {name} at node 1"),
         &json!({ "event": "digest", "node": 1, "sha256": expected }),
     );
-    for (process, (_, result)) in demo.processes.iter().zip(results) {
+    for (process, (_, result)) in demo.cluster.processes.values().zip(results) {
         let receipt =
             result.map_err(|e| claim_failed(format!("node {} receives the file: {e}", process.id)))?;
         let received = received_file(&process.data_dir)?;
@@ -92,39 +94,24 @@ pub(super) async fn show(
     Ok(())
 }
 
-/// Calls a peer repeatedly until it is stopped.
-struct CallStream {
-    stop: tokio::sync::watch::Sender<bool>,
-    task: JoinHandle<Result<Vec<Duration>, Failure>>,
-}
-
-impl CallStream {
-    fn start(node: &OctopiiNode, peer: SocketAddr) -> Self {
-        let (stop, stopped) = tokio::sync::watch::channel(false);
-        let rpc = node.rpc().clone();
-        let calling = async move {
-            let mut round_trips = Vec::new();
-            // Make at least one call, even if the transfer is very short.
-            loop {
-                let started = Instant::now();
-                rpc.call_raw(peer, ECHO, Bytes::from_static(&[7; 64]), Duration::from_secs(10))
-                    .await
-                    .map_err(|e| {
-                        claim_failed(format!("RPC calls to {peer} succeed during the transfer: {e}"))
-                    })?;
-                round_trips.push(started.elapsed());
-                if *stopped.borrow() {
-                    return Ok(round_trips);
-                }
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        };
-        Self { stop, task: node.executor().spawn(calling) }
-    }
-
-    async fn end(self) -> Result<Vec<Duration>, Failure> {
-        self.stop.send_replace(true);
-        self.task.await.map_err(Failure::failed)?
+/// Calls a peer until the file is sent, and at least once. Returns the round trips.
+async fn call_until(
+    rpc: RpcClient,
+    peer: SocketAddr,
+    is_sent: watch::Receiver<bool>,
+) -> Result<Vec<Duration>, Failure> {
+    let failed = |e| claim_failed(format!("RPC calls to {peer} succeed during the transfer: {e}"));
+    let mut round_trips = Vec::new();
+    loop {
+        let started = Instant::now();
+        rpc.call_raw(peer, ECHO, Bytes::from_static(&[7; 64]), Duration::from_secs(10))
+            .await
+            .map_err(failed)?;
+        round_trips.push(started.elapsed());
+        if *is_sent.borrow() {
+            return Ok(round_trips);
+        }
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
@@ -166,15 +153,7 @@ fn received_file(data_dir: &Path) -> Result<PathBuf, Failure> {
 
 /// Returns the SHA-256 of a file in the format of `sha256sum`.
 fn digest(path: &Path) -> Result<String, Failure> {
-    let failed = |e: std::io::Error| Failure::failed(format!("{}: {e}", path.display()));
-    let mut file = File::open(path).map_err(failed)?;
-    let (mut hash, mut block) = (Sha256::new(), vec![0; 1 << 20]);
-    loop {
-        match file.read(&mut block).map_err(failed)? {
-            0 => return Ok(data_encoding::HEXLOWER.encode(&hash.finalize())),
-            n => hash.update(&block[..n]),
-        }
-    }
+    Ok(File::open(path).and_then(measure).map_err(|e| Failure::at(path, e))?.digest.to_string())
 }
 
 fn flip_a_byte(path: &Path) -> Result<(), Failure> {
@@ -185,5 +164,5 @@ fn flip_a_byte(path: &Path) -> Result<(), Failure> {
         file.read_exact_at(&mut byte, 0)?;
         file.write_all_at(&[byte[0] ^ 1], 0)
     };
-    flip().map_err(|e: std::io::Error| Failure::failed(format!("{}: {e}", path.display())))
+    flip().map_err(|e: std::io::Error| Failure::at(path, e))
 }

@@ -18,9 +18,9 @@ use tokio::time::sleep;
 
 use super::descendants::Descendants;
 use super::guard::{self, Order, Report};
-use crate::exit::Failure;
+use crate::exit::{Failure, Kind};
 use crate::process::huge_pages;
-use crate::process::signals::{hangup_signal, stop_signal};
+use crate::process::signals::Stop;
 
 pub(super) async fn run(
     kv: &Kv,
@@ -30,13 +30,7 @@ pub(super) async fn run(
     command: &[OsString],
 ) -> Result<(), Failure> {
     let cannot_run = |e| Failure::failed(format!("cannot run {}: {e}", command[0].display()));
-    let (stop, hangup) = (stop_signal(false)?, hangup_signal()?);
-    let mut stop = pin!(async {
-        tokio::select! {
-            () = stop => {}
-            () = hangup => {}
-        }
-    });
+    let mut stop = Stop::listen()?.or_hangup()?;
     let descendants = Descendants::adopt().map_err(cannot_run)?;
     let locking = async {
         match wait {
@@ -44,10 +38,9 @@ pub(super) async fn run(
             None => kv.lock_with_ttl(name, ttl).await.map(Some),
         }
     };
-    let lock = tokio::select! {
-        () = &mut stop => return Err(Failure::stopped("interrupted while waiting for the lock")),
-        lock = locking => lock?.ok_or_else(|| Failure::condition("another process has the lock: try later, or raise --wait"))?,
-    };
+    let lock = stop.guard("interrupted while waiting for the lock", pin!(locking)).await??;
+    let taken = "another process has the lock: try later, or raise --wait";
+    let lock = lock.ok_or_else(|| Failure::new(Kind::ConditionFailed, taken))?;
     let report = tokio::select! {
         biased;
         report = run_guarded(&lock, ttl, command, stop) => report,
@@ -81,12 +74,7 @@ pub(super) async fn run(
 }
 
 /// Runs the command below a guard, and sends the guard the end of the lock and the request to stop.
-async fn run_guarded(
-    lock: &Lock,
-    ttl: Duration,
-    command: &[OsString],
-    mut stop: impl Future<Output = ()> + Unpin,
-) -> io::Result<Report> {
+async fn run_guarded(lock: &Lock, ttl: Duration, command: &[OsString], mut stop: Stop) -> io::Result<Report> {
     let name = format!("lock-{:016x}", RandomState::new().hash_one(()));
     let listener = std::os::unix::net::UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
     listener.set_nonblocking(true)?;
@@ -101,7 +89,7 @@ async fn run_guarded(
         while guard::send(&mut orders, &Order::RunUntil(guard::now() + lock.remaining())).await.is_ok() {
             tokio::select! {
                 () = sleep(ttl / 20) => {}
-                () = &mut stop, if !is_stopping => {
+                () = &mut stop.0, if !is_stopping => {
                     is_stopping = true;
                     // The next message fails as well.
                     let _ = guard::send(&mut orders, &Order::Stop).await;

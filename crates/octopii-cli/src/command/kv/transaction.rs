@@ -8,7 +8,7 @@ use octopii::kv::Transaction;
 use serde_json::json;
 
 use super::print;
-use crate::exit::Failure;
+use crate::exit::{Failure, Kind};
 use crate::output::{Output, display_name};
 
 pub(super) async fn run(kv: &Kv, output: Output, words: &[OsString]) -> Result<(), Failure> {
@@ -20,7 +20,7 @@ pub(super) async fn run(kv: &Kv, output: Output, words: &[OsString]) -> Result<(
         done.entries.iter().map(|entry| Some(print::entry(done.revision, entry.as_ref()?))).collect();
     output.object(&json!({ "revision": done.revision, "succeeded": done.succeeded, "deleted": done.deleted, "entries": entries }));
     if !done.succeeded {
-        return Err(Failure::condition("a condition does not hold"));
+        return Err(Failure::new(Kind::ConditionFailed, "a condition does not hold"));
     }
     output.line("ok");
     Ok(())

@@ -22,10 +22,8 @@ pub(super) fn read_join_token(source: Option<&Path>, data_dir: &Path) -> Result<
                  standard input, or set OCTOPII_JOIN. Revoke this token if other people use the machine",
             ));
         }
-        Some(path) if path.as_os_str() == "-" => {
-            (Path::new("standard input"), read_bounded(io::stdin(), LIMIT))
-        }
-        Some(path) => (path, std::fs::File::open(path).and_then(|file| read_bounded(file, LIMIT))),
+        Some(path) if path.as_os_str() == "-" => (Path::new("standard input"), read_bounded(None, LIMIT)),
+        Some(path) => (path, read_bounded(Some(path), LIMIT)),
         None => match std::env::var("OCTOPII_JOIN") {
             Ok(text) if !text.is_empty() => (Path::new("OCTOPII_JOIN"), Ok(text)),
             _ => return Ok(None),

@@ -11,8 +11,8 @@ use octopii::transfer::{
 };
 use parking_lot::Mutex;
 
+use crate::output::progress::{Bar, Bars};
 use crate::output::{Output, bytes};
-use crate::progress::{Bar, Bars};
 
 /// Identifies a transfer: the sender chooses the second part.
 type Key = (NodeId, TransferId);
@@ -46,7 +46,7 @@ impl ReceiveBars {
     }
 
     /// Returns a policy that shows the transfers of `policy`.
-    pub(super) fn watch<P>(&self, policy: P) -> Watched<P> {
+    pub(super) fn watch<P: ?Sized>(&self, policy: Box<P>) -> Watched<P> {
         Watched { policy, bars: self.clone() }
     }
 
@@ -68,12 +68,12 @@ impl ReceiveBars {
 }
 
 /// A policy with progress bars.
-pub(super) struct Watched<P> {
-    policy: P,
+pub(super) struct Watched<P: ?Sized> {
+    policy: Box<P>,
     bars: ReceiveBars,
 }
 
-impl<P: ReceivePolicy> ReceivePolicy for Watched<P> {
+impl ReceivePolicy for Watched<dyn ReceivePolicy> {
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
         self.policy.accept(offer)
     }
@@ -122,7 +122,7 @@ impl<P: ReceivePolicy> ReceivePolicy for Watched<P> {
     }
 }
 
-impl<P: TreePolicy> TreePolicy for Watched<P> {
+impl TreePolicy for Watched<dyn TreePolicy> {
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
         self.policy.accept(offer)
     }

@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use octopii::transfer::{
-    Destination, Location, Offer, Pipe, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, TransferError,
-    TreeDestination, TreeOffer, TreePolicy,
+    Destination, Location, Offer, Pipe, ReceivePolicy, ReceivedChunk, Refusal, TransferError,
 };
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -18,7 +17,7 @@ use crate::exit::Failure;
 /// Time in which the sender of a file can continue after an interruption. Its retries are up to 5 s apart.
 const RESUME: Duration = Duration::from_secs(15);
 
-/// A policy that writes the first file to standard output, and refuses everything else.
+/// A policy that writes the first file to standard output, and refuses the others.
 #[derive(Clone)]
 pub(super) struct Stdout {
     pipe: Pipe,
@@ -36,9 +35,9 @@ impl Stdout {
         Self { pipe, arrived, is_complete: Arc::default(), failures: Arc::default(), runtime, ends: false }
     }
 
-    /// Returns the same policy for a node, which would otherwise wait for further peers.
-    pub(super) fn ending(&self) -> Self {
-        Self { ends: true, ..self.clone() }
+    /// Returns the same policy. A node `ends` with the file, because it would otherwise wait for further peers.
+    pub(super) fn ending(&self, ends: bool) -> Self {
+        Self { ends, ..self.clone() }
     }
 
     /// Fails unless the whole file was written.
@@ -100,14 +99,4 @@ impl ReceivePolicy for Stdout {
             let _ = this.arrived.send(Arrival::End(Err(failure))).await;
         });
     }
-}
-
-impl TreePolicy for Stdout {
-    fn accept(&self, _: &TreeOffer) -> Result<TreeDestination, Refusal> {
-        Err(Refusal::rejected(
-            "`recv --stdout` takes no directory: send an archive, as in `send --exec 'tar -c DIR' dir.tar`",
-        ))
-    }
-
-    fn received(&self, _: ReceivedTree) {}
 }

@@ -1,15 +1,13 @@
 //! Decides whether the nodes that answer are one cluster that can commit a write.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeSet;
 
+use futures_util::FutureExt;
 use octopii::raft::{Member, NodeStatus};
-use octopii::{Address, Client, NodeId, Status};
-use tokio::task::JoinSet;
-use tokio::time::timeout;
+use octopii::{Address, Client, NodeId};
 
 use crate::exit::Failure;
-use crate::members::{STRAGGLER_TIMEOUT, is_active};
+use crate::members::{ask_all, is_active};
 
 /// A node, with the address at which it has answered.
 type Node<'a> = (&'a Address, &'a NodeStatus);
@@ -23,7 +21,8 @@ pub(super) async fn check(
     let active: Vec<_> = nodes.iter().copied().filter(|(_, node)| is_active(node)).collect();
     check_one_cluster(client, &active).await?;
     check_quorum(&active, members)?;
-    let checks = ask(client, &active, |client, addr| async move { client.check_commit_at(addr).await }).await;
+    let checks = active.iter().map(|(addr, _)| client.check_commit_at(*addr).boxed_local());
+    let checks = ask_all(checks.collect(), false).await;
     let committing: BTreeSet<_> =
         checks.iter().filter(|(_, check)| check.is_ok()).map(|(at, _)| active[*at].1.node_id).collect();
     if !committing.is_empty() {
@@ -37,7 +36,8 @@ pub(super) async fn check(
 }
 
 async fn check_one_cluster(client: &Client, nodes: &[Node<'_>]) -> Result<(), Failure> {
-    let known = ask(client, nodes, |client, addr| async move { client.incarnations_of(addr).await }).await;
+    let known = nodes.iter().map(|(addr, _)| client.incarnations_of(*addr).boxed_local());
+    let known = ask_all(known.collect(), false).await;
     for (a, (first_addr, first)) in nodes.iter().enumerate() {
         for (b, (second_addr, second)) in nodes.iter().enumerate().skip(a + 1) {
             let are_separate = match (known.get(&a), known.get(&b)) {
@@ -88,26 +88,4 @@ fn check_quorum(active: &[Node<'_>], members: &[Member]) -> Result<(), Failure> 
         voters / 2 + 1,
         down.join(", ")
     )))
-}
-
-/// Asks all nodes at once. Returns the answers by the position of their node, without those of stragglers.
-async fn ask<T, F>(
-    client: &Client,
-    nodes: &[Node<'_>],
-    request: impl Fn(Client, Address) -> F,
-) -> BTreeMap<usize, Result<T, Status>>
-where
-    T: Send + 'static,
-    F: Future<Output = Result<T, Status>> + Send + 'static,
-{
-    let (mut requests, mut answers) = (JoinSet::new(), BTreeMap::new());
-    for (at, (addr, _)) in nodes.iter().enumerate() {
-        let answer = request(client.clone(), (*addr).clone());
-        requests.spawn(async move { (at, answer.await) });
-    }
-    loop {
-        let limit = if answers.values().any(Result::is_ok) { STRAGGLER_TIMEOUT } else { Duration::MAX };
-        let Ok(Some(answer)) = timeout(limit, requests.join_next()).await else { return answers };
-        answers.extend(answer);
-    }
 }

@@ -17,10 +17,9 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::args::Send as SendArgs;
 use crate::exit::Failure;
 use crate::process::huge_pages;
-use crate::process::signals::stop_signal;
+use crate::process::signals::Stop;
 use crate::ticket;
 
 /// Time to wait for a signal after the end of the bytes. A terminal or a service manager signals the processes of
@@ -31,14 +30,14 @@ const SIGNAL_DELAY: Duration = Duration::from_millis(250);
 const SHELLS: [&str; 2] = ["bash", "/bin/sh"];
 
 /// Origin of a stream.
-#[derive(Debug, Clone)]
-pub(super) enum Producer {
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Producer {
     Stdin,
     Command { shell: &'static str, has_pipefail: bool, script: OsString },
 }
 
 /// Bytes of a producer. The stream ends only if the producer has succeeded and no signal has arrived.
-pub(super) struct Stream {
+pub(crate) struct Stream {
     /// `None` after their end.
     bytes: Option<Pin<Box<dyn AsyncRead + Send>>>,
     outcome: Outcome,
@@ -48,10 +47,10 @@ type Outcome = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 
 impl Producer {
     /// Returns `None` if the command sends files.
-    pub(super) fn of(args: &SendArgs) -> Result<Option<Self>, Failure> {
-        match &args.exec {
+    pub(crate) fn of(exec: Option<&OsStr>, is_stdin: bool) -> Result<Option<Self>, Failure> {
+        match exec {
             Some(script) => Self::command(script, &SHELLS).map(Some),
-            None => Ok(args.stdin.then_some(Self::Stdin)),
+            None => Ok(is_stdin.then_some(Self::Stdin)),
         }
     }
 
@@ -75,8 +74,8 @@ impl Producer {
     }
 
     /// Starts the command, if there is one. Dropping the stream ends it.
-    pub(super) fn start(self) -> Result<Stream, Failure> {
-        let stop = stop_signal(false)?;
+    pub(crate) fn start(self) -> Result<Stream, Failure> {
+        let stop = Stop::listen()?;
         let (bytes, ended): (Pin<Box<dyn AsyncRead + Send>>, Outcome) = match self {
             Self::Stdin => (Box::pin(tokio::io::stdin()), Box::pin(ready(Ok(())))),
             Self::Command { shell, has_pipefail, script } => {
@@ -91,7 +90,7 @@ impl Producer {
             tokio::select! {
                 biased;
                 // The command has the same signal, and cancels the transfer.
-                () = stop => pending().await,
+                () = stop.0 => pending().await,
                 () = tokio::time::sleep(SIGNAL_DELAY) => outcome,
             }
         };

@@ -131,12 +131,9 @@ impl Tally {
 
 impl TransferBars {
     /// Creates a bar with a label for each peer.
-    pub(crate) fn new(
-        output: Output,
-        peers: impl IntoIterator<Item = (impl fmt::Display, SocketAddr)>,
-    ) -> Self {
+    pub(crate) fn new(output: Output, peers: &[(String, SocketAddr)]) -> Self {
         let all = Bars::new(output);
-        let bars = peers.into_iter().map(|(label, addr)| (addr, all.add(label))).collect();
+        let bars = peers.iter().map(|(label, addr)| (*addr, all.add(label))).collect();
         Self { bars, tallies: Arc::default() }
     }
 

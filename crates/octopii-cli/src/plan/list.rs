@@ -16,10 +16,10 @@ const MAX_LIST: usize = 64 << 20;
 
 /// Reads a list, and checks that `dir` contains all its paths. As in rsync, a listed directory includes its content
 /// only if `is_recursive`, and its direct content if it ends with a slash.
-pub(crate) fn read(list: &Path, dir: &Path, is_recursive: bool) -> Result<Vec<(PathBuf, Depth)>, Failure> {
+pub(super) fn read(list: &Path, dir: &Path, is_recursive: bool) -> Result<Vec<(PathBuf, Depth)>, Failure> {
     let failed = |why| failure(list, why);
     let bytes = read_bounded(list)?;
-    let real = dir.canonicalize().map_err(|e| Failure::failed(format!("{}: {e}", display_path(dir))))?;
+    let real = dir.canonicalize().map_err(|e| Failure::at(dir, e))?;
     let mut paths = Vec::new();
     for (line, number) in lines(&bytes).zip(1..) {
         let trimmed = line.trim_ascii();
@@ -33,33 +33,31 @@ pub(crate) fn read(list: &Path, dir: &Path, is_recursive: bool) -> Result<Vec<(P
                 return Err(failed(format!("line {number}, {line}: {why}")));
             }
         };
-        let depth = match std::fs::symlink_metadata(real.join(&path)).is_ok_and(|found| found.is_dir()) {
-            true if is_recursive => Depth::All,
-            true if trimmed.ends_with(b"/") => Depth::Children,
-            _ => Depth::Entry,
-        };
-        paths.push((path, depth));
+        let is_directory = std::fs::symlink_metadata(real.join(&path)).is_ok_and(|found| found.is_dir());
+        paths.push((path, if is_directory { depth(trimmed, is_recursive) } else { Depth::Entry }));
     }
     Ok(paths)
 }
 
 /// Reads a list of paths in the directory of a peer, which checks them. Each line is the exact path.
-pub(crate) fn read_for_peer(list: &Path, is_recursive: bool) -> Result<Vec<(PathBuf, Depth)>, Failure> {
+pub(super) fn read_for_peer(list: &Path, is_recursive: bool) -> Result<Vec<(PathBuf, Depth)>, Failure> {
     let bytes = read_bounded(list)?;
     // The peer must not get the lines of a key.
     if !bytes.is_empty() && !bytes.contains(&0) {
         check_is_text(list, &bytes)?;
     }
     let lines = lines(&bytes).map(|line| line.strip_suffix(b"\r").unwrap_or(line));
-    let paths = lines.filter(|line| !matches!(line.trim_ascii(), [] | [b'#' | b';', ..])).map(|line| {
-        let depth = match line.ends_with(b"/") {
-            _ if is_recursive => Depth::All,
-            true => Depth::Children,
-            false => Depth::Entry,
-        };
-        (relative(as_path(line)), depth)
-    });
-    Ok(paths.collect())
+    let paths = lines.filter(|line| !matches!(line.trim_ascii(), [] | [b'#' | b';', ..]));
+    Ok(paths.map(|line| (relative(as_path(line)), depth(line, is_recursive))).collect())
+}
+
+/// Returns how much of a directory a line selects.
+fn depth(line: &[u8], is_recursive: bool) -> Depth {
+    match line.ends_with(b"/") {
+        _ if is_recursive => Depth::All,
+        true => Depth::Children,
+        false => Depth::Entry,
+    }
 }
 
 fn failure(list: &Path, why: String) -> Failure {

@@ -7,15 +7,14 @@
 //! they write the paths, from the current directory. Both readings apply.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
 use octopii::transfer::{Exclude, display_path};
 
-use crate::args::{DirectoryArgs, PatternArg};
+use crate::args::PatternArg;
 use crate::exit::Failure;
+use crate::files::read_limited;
 
 /// Maximum size of a file of patterns, with its comments, in bytes.
 const MAX_FILE: usize = 64 << 10;
@@ -28,7 +27,7 @@ const OTHERS: [&str; 2] = ["/*", "*.*"];
 
 /// All patterns of the command: those in the order of git, and those for the rest that no `--include` matches.
 #[derive(Debug, Default)]
-pub(crate) struct Patterns(Exclude, Vec<String>);
+pub(super) struct Patterns(Exclude, Vec<String>);
 
 /// A pattern with its place on the command line.
 struct Line {
@@ -40,9 +39,9 @@ struct Line {
 
 impl Patterns {
     /// Reads and checks the patterns. Those of `--exclude` override those of files.
-    pub(crate) fn read(args: &DirectoryArgs) -> Result<Self, Failure> {
+    pub(super) fn read(args: &[PatternArg]) -> Result<Self, Failure> {
         let mut lines = Vec::new();
-        for arg in &args.patterns.0 {
+        for arg in args {
             lines.extend(lines_of(arg)?);
         }
         let mut patterns = Self::default();
@@ -94,7 +93,7 @@ impl Patterns {
 
     /// Returns whether a path of the command line is left out. If it is the only one and ends with a slash, the
     /// patterns apply only to its content.
-    pub(crate) fn excludes(&self, path: &Path, is_alone: bool) -> bool {
+    pub(super) fn excludes(&self, path: &Path, is_alone: bool) -> bool {
         let typed = path.as_os_str().as_bytes();
         if is_alone && (typed.ends_with(b"/") || typed.ends_with(b"/.")) {
             return false;
@@ -108,7 +107,7 @@ impl Patterns {
     /// Returns the patterns for the content of a directory. For `conf`, the pattern `conf/key` also yields `/key`.
     ///
     /// If the directory is not alone on the command line, its name can match wildcards, as in `*/key`.
-    pub(crate) fn inside(&self, dir: &Path, is_alone: bool) -> Result<Exclude, Failure> {
+    pub(super) fn inside(&self, dir: &Path, is_alone: bool) -> Result<Exclude, Failure> {
         let spellings = spellings(dir);
         let names_dir = |head: &str| {
             let name = Path::new(head.trim_start_matches("**/"));
@@ -130,7 +129,7 @@ impl Patterns {
             }
         }
         let inside = self.with_rest(&inside);
-        inside.check().map_err(|error| Failure::failed(format!("{}: {error}", display_path(dir))))?;
+        inside.check().map_err(|error| Failure::at(dir, error))?;
         Ok(inside)
     }
 
@@ -154,48 +153,30 @@ impl Patterns {
 }
 
 /// Returns the patterns of an option. In a file, `+ ` and `- ` mark patterns to include and to exclude, as in rsync.
-fn lines_of(arg: &PatternArg) -> Result<Vec<Line>, Failure> {
-    let is_include = matches!(arg, PatternArg::Include(_) | PatternArg::IncludeFrom(_));
+fn lines_of(&PatternArg { is_include, ref text, ref file }: &PatternArg) -> Result<Vec<Line>, Failure> {
     let option = if is_include { "--include" } else { "--exclude" };
-    let mut lines = Vec::new();
-    match arg {
-        PatternArg::Exclude(text) | PatternArg::Include(text) => {
-            for text in text.split('\n') {
-                let origin = format!("{option} {text}");
-                lines.push(Line { text: text.to_owned(), is_include, is_from_file: false, origin });
-            }
-        }
-        PatternArg::ExcludeFrom(path) | PatternArg::IncludeFrom(path) => {
-            let file = format!("{option}-from {}", display_path(path));
-            let content = read_text(path).map_err(|why| Failure::failed(format!("{file}: {why}")))?;
-            for (line, number) in content.split('\n').zip(1..) {
-                let line = line.trim_start_matches('\u{feff}');
-                let (text, is_include) = match line.split_at_checked(2) {
-                    Some((sign @ ("+ " | "- "), text)) => (text, sign == "+ "),
-                    _ => (line, is_include),
-                };
-                let origin = format!("{file}: line {number}");
-                lines.push(Line { text: text.to_owned(), is_include, is_from_file: true, origin });
-            }
+    let typed = |text: &str| Line {
+        text: text.to_owned(),
+        is_include,
+        is_from_file: false,
+        origin: format!("{option} {text}"),
+    };
+    let mut lines: Vec<_> = text.split('\n').map(typed).collect();
+    if let Some(path) = file {
+        let file = format!("{option}-from {}", display_path(path));
+        let content = read_text(path).map_err(|why| Failure::failed(format!("{file}: {why}")))?;
+        for (line, number) in content.split('\n').zip(1..) {
+            let line = line.trim_start_matches('\u{feff}');
+            let (text, is_include) = match line.split_at_checked(2) {
+                Some((sign @ ("+ " | "- "), text)) => (text, sign == "+ "),
+                _ => (line, is_include),
+            };
+            let origin = format!("{file}: line {number}");
+            lines.push(Line { text: text.to_owned(), is_include, is_from_file: true, origin });
         }
     }
     lines.retain(|line| !line.text.trim().is_empty() && !line.text.starts_with('#'));
     Ok(lines)
-}
-
-/// Exits if two inputs would share standard input. The second one would be empty. `others` counts those beside
-/// patterns and list.
-pub(crate) fn check_standard_input(args: &DirectoryArgs, list: &Option<PathBuf>, others: usize) {
-    let patterns = args.patterns.0.iter().filter_map(|arg| match arg {
-        PatternArg::ExcludeFrom(file) | PatternArg::IncludeFrom(file) => Some(file),
-        PatternArg::Exclude(_) | PatternArg::Include(_) => None,
-    });
-    let files = patterns.chain(list).filter(|file| *file == "-" || *file == "/dev/stdin");
-    if files.count() + others > 1 {
-        crate::args::exit_with_usage_error(
-            "standard input can be read only once: use a file, or OCTOPII_TICKET for a ticket",
-        );
-    }
 }
 
 fn split_negation(line: &str) -> (&str, &str) {
@@ -209,13 +190,8 @@ fn spellings(path: &Path) -> Vec<PathBuf> {
 }
 
 /// Reads a file, a pipe or standard input (`-`). Stops one byte after `limit`.
-pub(crate) fn read_input(path: &Path, limit: usize) -> Result<Vec<u8>, String> {
-    let input: Box<dyn Read> = match path == "-" {
-        true => Box::new(std::io::stdin()),
-        false => Box::new(File::open(path).map_err(|e| e.to_string())?),
-    };
-    let mut bytes = Vec::new();
-    input.take(limit as u64 + 1).read_to_end(&mut bytes).map_err(|e| e.to_string())?;
+pub(super) fn read_input(path: &Path, limit: usize) -> Result<Vec<u8>, String> {
+    let mut bytes = read_limited((path != "-").then_some(path), limit).map_err(|e| e.to_string())?;
     // Some programs end lines with a carriage return alone. As one line, the patterns would leave nothing out.
     if !bytes.contains(&b'\n') && !bytes.contains(&0) {
         bytes.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');

@@ -1,0 +1,146 @@
+//! What a command runs with, and what it has opened.
+
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use octopii::identity::Identity;
+use octopii::transfer::{
+    Destination, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, TreeDestination, TreeOffer,
+    TreePolicy, display_path,
+};
+use octopii::{
+    Address, Client, Config, HttpSettings, IdentitySource, NodeBuilder, NodeId, OctopiiNode, OctopiiRuntime,
+};
+use octopii_http::HttpServer;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::exit::Failure;
+use crate::identity;
+use crate::output::{Output, WithName};
+
+/// Start of the line with the URL of the HTTP port.
+pub(crate) const HTTP_ANNOUNCEMENT: &str = "HTTP on ";
+
+/// Owns the nodes, clients and HTTP port of a command. `main` closes them, so a command can return at any point.
+pub(crate) struct Context {
+    pub(crate) runtime: OctopiiRuntime,
+    pub(crate) output: Output,
+    pub(crate) http: Option<HttpServer>,
+    pub(crate) nodes: Vec<OctopiiNode>,
+    clients: Vec<Client>,
+    /// Data directories, which are removed after the nodes have stopped.
+    pub(crate) dirs: Vec<TempDir>,
+}
+
+impl Context {
+    pub(crate) fn new(runtime: OctopiiRuntime, output: Output) -> Self {
+        Self { runtime, output, http: None, nodes: Vec::new(), clients: Vec::new(), dirs: Vec::new() }
+    }
+
+    /// Returns a client of `nodes`, with the identity in `file` or a temporary one.
+    pub(crate) fn client(
+        &mut self,
+        nodes: &[Address],
+        file: Option<&Path>,
+        timeout: Duration,
+    ) -> Result<Client, Failure> {
+        identity::require(nodes, file)?;
+        let own = identity::load(file, None)?;
+        let client = Client::new(&self.runtime, &own, nodes, timeout).map_err(Failure::failed)?;
+        self.clients.push(client.clone());
+        Ok(client)
+    }
+
+    /// Prepares a node that only sends or receives. Without an identity `file`, it has the `id` or that of a client.
+    pub(crate) fn temporary_node(
+        &mut self,
+        bind: SocketAddr,
+        file: Option<&Path>,
+        id: Option<NodeId>,
+    ) -> Result<NodeBuilder, Failure> {
+        let own = identity::load(file, id)?;
+        let dir = tempfile::tempdir().map_err(no_temporary_directory)?;
+        let config = temporary_config(dir.path(), bind, own);
+        self.dirs.push(dir);
+        Ok(OctopiiNode::builder(config).temporary_data_dir())
+    }
+
+    pub(crate) async fn start(&mut self, builder: NodeBuilder) -> Result<OctopiiNode, Failure> {
+        let node = builder.start(&self.runtime).await.map_err(Failure::failed)?;
+        self.nodes.push(node.clone());
+        Ok(node)
+    }
+
+    /// Opens the HTTP port if `http` has an address. Then prints that the node listens, and the URL.
+    pub(crate) async fn announce(
+        &mut self,
+        node: &OctopiiNode,
+        http: &HttpSettings,
+        line: &dyn Display,
+        event: &Value,
+    ) -> Result<(), Failure> {
+        if http.bind.is_some() {
+            self.http = Some(HttpServer::start(node, http).await.map_err(Failure::failed)?);
+        }
+        self.output.result(line, event);
+        let Some(server) = &self.http else { return Ok(()) };
+        let mut line = format!("{HTTP_ANNOUNCEMENT}{}", server.url());
+        let mut event = json!({ "event": "http", "url": server.url() });
+        // The output can be a log, so it names only the file of a token.
+        if let Some(file) = server.token_file() {
+            line = format!("{line} with the token in {}", display_path(file));
+            event = event.with_name("token_file", file);
+        }
+        self.output.result(line, &event);
+        Ok(())
+    }
+
+    /// Closes everything that is open.
+    pub(crate) async fn close(&mut self) {
+        if let Some(server) = self.http.take() {
+            server.shutdown().await;
+        }
+        for node in self.nodes.drain(..) {
+            node.shutdown().await;
+        }
+        for client in self.clients.drain(..) {
+            client.close().await;
+        }
+        self.dirs.clear();
+    }
+}
+
+/// Returns the configuration of a node without consensus, whose `dir` ends with the command.
+pub(crate) fn temporary_config(dir: &Path, bind: SocketAddr, own: Identity) -> Config {
+    let mut config =
+        Config { bind, identity: IdentitySource::Identity(own), consensus: false, ..Config::new(dir) };
+    // In the user's state directory, later processes can continue the transfers. Without one, they start again.
+    config.transfer.state_dir = octopii::identity::state_dir().ok().map(|dir| dir.join("transfers"));
+    config
+}
+
+pub(crate) fn no_temporary_directory(error: std::io::Error) -> Failure {
+    Failure::failed(format!("cannot make a temporary directory: {error}"))
+}
+
+/// A policy that refuses every file or directory with this reason.
+pub(crate) struct Refuse(pub(crate) &'static str);
+
+impl ReceivePolicy for Refuse {
+    fn accept(&self, _: &Offer) -> Result<Destination, Refusal> {
+        Err(Refusal::rejected(self.0))
+    }
+
+    fn received(&self, _: ReceivedChunk) {}
+}
+
+impl TreePolicy for Refuse {
+    fn accept(&self, _: &TreeOffer) -> Result<TreeDestination, Refusal> {
+        Err(Refusal::rejected(self.0))
+    }
+
+    fn received(&self, _: ReceivedTree) {}
+}

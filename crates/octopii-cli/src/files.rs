@@ -1,0 +1,43 @@
+//! Files that the user names. All of these functions block.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use octopii::transfer::Digest;
+use octopii::vfs::{RealVfs, Vfs};
+use sha2::{Digest as _, Sha256};
+
+/// The SHA-256 and the size of a file.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Measured {
+    pub(crate) digest: Digest,
+    pub(crate) size: u64,
+}
+
+pub(crate) fn measure(mut file: File) -> io::Result<Measured> {
+    let (mut hasher, mut size, mut piece) = (Sha256::new(), 0, vec![0; 256 << 10]);
+    while let len @ 1.. = file.read(&mut piece)? {
+        hasher.update(&piece[..len]);
+        size += len as u64;
+    }
+    Ok(Measured { digest: Digest(hasher.finalize().into()), size })
+}
+
+/// Reads a file or a pipe, or else standard input. Stops one byte after `limit`.
+pub(crate) fn read_limited(file: Option<&Path>, limit: usize) -> io::Result<Vec<u8>> {
+    let (mut bytes, limit) = (Vec::new(), limit as u64 + 1);
+    match file {
+        Some(path) => File::open(path)?.take(limit).read_to_end(&mut bytes)?,
+        None => io::stdin().take(limit).read_to_end(&mut bytes)?,
+    };
+    Ok(bytes)
+}
+
+/// Creates a directory like `mkdir -p`. Received files are durable only if the names of the directories above them are.
+pub(crate) fn create_dir_durable(dir: &Path) -> io::Result<()> {
+    let is_new = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+    let new: Vec<_> = dir.ancestors().take_while(is_new).collect();
+    std::fs::create_dir_all(dir)?;
+    new.iter().try_for_each(|dir| RealVfs.sync_dir(&dir.join("..")))
+}

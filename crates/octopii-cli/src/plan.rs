@@ -1,0 +1,96 @@
+//! What the flags of `send` and `get` mean.
+//!
+//! A command resolves its arguments once, into a [`Plan`]. That finds the usage errors and checks the local files, but
+//! uses no network. The code that runs a plan never sees the arguments.
+
+mod list;
+mod patterns;
+mod pull;
+mod push;
+#[cfg(test)]
+mod tests;
+
+use octopii::transfer::{PairingOptions, Ticket, TicketUse, TransferPlan};
+use octopii::{Address, NodeId};
+
+pub(crate) use self::pull::{Pull, listing};
+pub(crate) use self::push::{Item, ItemKind, Push};
+use crate::args::{IdentityArgs, SshArgs, TicketArgs, TransferArgs};
+use crate::delivery::Route;
+use crate::exit::{Failure, forbid};
+use crate::output::CommandLine;
+use crate::ssh::{HostPath, Hosts, Task};
+use crate::ticket::Meeting;
+
+/// A [`Push`] or a [`Pull`], with the way to its peers and its options.
+pub(crate) struct Plan<C> {
+    pub(crate) content: C,
+    pub(crate) route: Route,
+    pub(crate) options: TransferPlan,
+    /// Whether to transfer every change, until the user stops the command.
+    pub(crate) is_watch: bool,
+    /// Whether to print the entries of a directory, instead of progress bars.
+    pub(crate) lists_entries: bool,
+}
+
+impl<C> Plan<C> {
+    fn new(content: C, route: Route, options: TransferPlan, args: &TransferArgs) -> Self {
+        Self {
+            content,
+            route,
+            options,
+            is_watch: args.watch,
+            lists_entries: args.verbose > 0 || args.dry_run,
+        }
+    }
+}
+
+/// Applies the flags that `send` and `get` share to the defaults of one of them.
+fn options(args: &TransferArgs, mut options: TransferPlan) -> TransferPlan {
+    options.set_archive(args.archive);
+    options.set_checksum(args.checksum);
+    options.set_compress(args.compress.or((!args.no_compress).then_some(TransferPlan::COMPRESS_AUTO)));
+    options.set_delete(args.delete);
+    options.set_dry_run(args.dry_run);
+    options.set_links(args.links || options.links());
+    options.set_max_delete(args.max_delete);
+    options.set_rate_limit(args.limit_rate);
+    options.set_resume(!args.no_resume);
+    // A second attempt of a dry run would print all entries again.
+    options.set_retries(if args.dry_run { 0 } else { args.retries });
+    options.set_strict(args.strict);
+    options.set_timeout(args.timeout.filter(|limit| !limit.is_zero()));
+    options
+}
+
+fn to_peers(peers: Vec<Address>, args: &IdentityArgs, id: Option<NodeId>) -> Route {
+    Route::Peers { peers, identity: args.identity.clone(), id }
+}
+
+/// Only a `transfer` logs in again after a lost connection.
+fn over_ssh(paths: Vec<HostPath>, task: Task, args: &SshArgs, transfer: Option<&TransferArgs>) -> Route {
+    let retries = transfer.map_or(0, |args| if args.watch { u32::MAX } else { args.retries });
+    Route::Hosts(Hosts { paths, task, program: args.rsh.clone(), may_upload: !args.no_upload, retries })
+}
+
+/// Resolves the flags for a ticket. Without a `ticket`, the command prints one that `permits` the `other` command.
+pub(crate) fn meeting(
+    args: &TicketArgs,
+    ticket: Option<Ticket>,
+    permits: TicketUse,
+    other: CommandLine,
+) -> Result<Meeting, Failure> {
+    let TicketArgs { keep: reusable, ttl: lifetime, listen: bind, advertise } = args.clone();
+    forbid(ticket.is_some() && advertise.is_some(), "--advertise is for the machine that prints the ticket")?;
+    let options = PairingOptions { bind, lifetime, reusable, ..PairingOptions::default() };
+    Ok(Meeting { ticket, permits, other, options, advertise })
+}
+
+/// Fails if two inputs would share standard input. The second one would be empty. `others` counts those beside
+/// patterns and list.
+fn check_standard_input(args: &TransferArgs, others: usize) -> Result<(), Failure> {
+    let patterns = args.patterns.0.iter().filter_map(|arg| arg.file.as_ref());
+    let files = patterns.chain(&args.files_from).filter(|file| *file == "-" || *file == "/dev/stdin");
+    let message = "standard input can be read only once: use a file, or OCTOPII_TICKET for a ticket";
+    forbid(files.count() + others > 1, message)
+}

@@ -1,0 +1,163 @@
+//! The plans of `octopii get` and `ls`.
+
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
+
+use octopii::Address;
+use octopii::transfer::{Depth, Digest, Exclude, Existing, TransferPlan, display_path, encode_name};
+
+use super::patterns::Patterns;
+use super::{Plan, check_standard_input, list, options, over_ssh, to_peers};
+use crate::args::{Get, Ls};
+use crate::delivery::Route;
+use crate::exit::{Failure, forbid};
+use crate::identity::fetcher_id;
+use crate::output::CommandLine;
+use crate::ssh::{HostPath, Task};
+
+/// The source and the destination of a plan. Its route names the peers that have the source.
+pub(crate) struct Pull {
+    /// Path of the source at the peer. `None` for a digest, and if only the host knows the name.
+    pub(crate) path: Option<String>,
+    pub(crate) digest: Option<Digest>,
+    pub(crate) destination: PathBuf,
+    /// Whether the destination is standard output.
+    pub(crate) is_piped: bool,
+    patterns: Patterns,
+    list: Option<Vec<(PathBuf, Depth)>>,
+}
+
+enum Source {
+    /// A path that a peer shares, or a digest that one of several peers has.
+    Peers(Vec<Address>, Option<String>),
+    Host(HostPath),
+}
+
+impl Plan<Pull> {
+    pub(crate) fn get(args: Get) -> Result<Self, Failure> {
+        let ((source, mut destination), is_piped) = (split(&args)?, args.is_piped());
+        let (flags, mut name) = (args.transfer, args.name);
+        let needs_disk = flags.watch || name.is_some() || flags.dry_run || flags.delete;
+        forbid(
+            is_piped && needs_disk,
+            "--as, --delete, --dry-run and --watch need a destination on disk, not -",
+        )?;
+        // The file would get a numbered name beside the device, or be refused after connecting.
+        if !is_piped && destination.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()) {
+            return Err(Failure::failed(format!(
+                "{} is a device, a pipe or a socket: name a file or a directory as the destination, or - for standard output",
+                display_path(&destination)
+            )));
+        }
+        check_standard_input(&flags, 0)?;
+        let patterns = Patterns::read(&flags.patterns.0)?;
+        let list =
+            flags.files_from.as_ref().map(|list| list::read_for_peer(list, flags.recursive)).transpose()?;
+        let mut options = options(&flags, TransferPlan::fetch());
+        let (route, path, existing) = match source {
+            Source::Peers(peers, path) => {
+                let content =
+                    args.sha256.map(|digest| digest.to_string()).or(path.clone()).unwrap_or_default();
+                let id = Some(fetcher_id(&peers, &content, &destination));
+                (to_peers(peers, &flags.identity, id), path, Existing::KeepBoth)
+            }
+            Source::Host(host) => {
+                let requested =
+                    host.path.file_name().filter(|_| host.path != Path::new("~")).map(encode_name);
+                if name.is_none() && !is_piped {
+                    name = name_for_host(&host.path, requested.is_some(), &mut destination)?;
+                }
+                let task = Task::Share { archive: flags.archive };
+                (over_ssh(vec![host], task, &flags.ssh, Some(&flags)), requested, Existing::Replace)
+            }
+        };
+        // Unlike `send`, `get` creates symbolic links by default, decides about existing names itself, and needs
+        // --force to mirror an empty source on every route.
+        options.set_links(!args.no_links).set_existing(args.existing.unwrap_or(existing));
+        options.set_force(args.force).set_name(name.map(encode_name));
+        let content = Pull { path, digest: args.sha256, destination, is_piped, patterns, list };
+        Ok(Self::new(content, route, options, &flags))
+    }
+}
+
+impl Pull {
+    /// Returns the patterns and the list for the content of `path`. A pattern can begin with the name of the source.
+    pub(crate) fn exclude(&self, path: &str) -> Result<Exclude, Failure> {
+        let mut exclude = self.patterns.inside(Path::new(path), true)?;
+        if let Some(list) = self.list.clone() {
+            exclude.select(list);
+        }
+        Ok(exclude)
+    }
+}
+
+/// Returns the route of `ls`, and the path to list unless the host names it.
+pub(crate) fn listing(args: Ls) -> Result<(Route, Option<String>), Failure> {
+    Ok(match locate(&args.from)?.ok_or_else(|| no_source(&args.from))? {
+        Source::Peers(peers, path) => (to_peers(peers, &args.identity, None), path),
+        Source::Host(host) => (over_ssh(vec![host], Task::Share { archive: false }, &args.ssh, None), None),
+    })
+}
+
+/// Splits the positional arguments into the source and the destination.
+fn split(args: &Get) -> Result<(Source, PathBuf), Failure> {
+    let (source, rest) = match locate(&args.from[0])? {
+        _ if args.sha256.is_some() => {
+            let peers: Vec<_> = args.from.iter().map_while(|typed| typed.to_str()?.parse().ok()).collect();
+            forbid(peers.is_empty(), "name a peer, such as 127.0.0.1:4700")?;
+            let rest = &args.from[peers.len()..];
+            (Source::Peers(peers, None), rest)
+        }
+        Some(Source::Peers(peers, Some(path))) if path.is_empty() => {
+            let (peer, ls) = (&peers[0], CommandLine::new("ls").arg(&peers[0]).same_peers());
+            let message = format!("name a file or directory, such as {peer}:logs; `{ls}` lists them");
+            return Err(Failure::usage(message));
+        }
+        source => (source.ok_or_else(|| no_source(&args.from[0]))?, &args.from[1..]),
+    };
+    match rest {
+        [_, other, ..] => Err(Failure::usage(format!("unexpected {other:?} after the destination"))),
+        _ => Ok((source, rest.first().map_or_else(|| ".".into(), PathBuf::from))),
+    }
+}
+
+/// Parses `HOST:PORT[:PATH]` as a peer, and other text with a colon as a path on a host.
+fn locate(typed: &OsStr) -> Result<Option<Source>, Failure> {
+    let text = encode_name(typed);
+    let splits = text.match_indices(':').map(|(at, _)| (&text[..at], &text[at + 1..]));
+    match splits.chain([(&*text, "")]).find_map(|(peer, path)| Some((peer.parse().ok()?, path))) {
+        Some((peer, path)) => Ok(Some(Source::Peers(vec![peer], Some(path.to_owned())))),
+        None => Ok(HostPath::parse(typed).map_err(Failure::usage)?.map(Source::Host)),
+    }
+}
+
+fn no_source(typed: &OsStr) -> Failure {
+    Failure::usage(format!("{:?} should look like web1:4700:logs/today.log", encode_name(typed)))
+}
+
+/// Returns the name that a pull from a host may replace, if `destination` ends with it. `destination` then becomes its
+/// parent.
+fn name_for_host(
+    source: &Path,
+    has_name: bool,
+    destination: &mut PathBuf,
+) -> Result<Option<OsString>, Failure> {
+    // An existing directory can be meant as the place for a file, so a fetch replaces nothing in it. With a slash
+    // after the source, the user has asked for a directory.
+    let ends_with_slash = |path: &Path| path.as_os_str().as_encoded_bytes().ends_with(b"/");
+    if ends_with_slash(source)
+        && !ends_with_slash(destination)
+        && let (Some(parent), Some(name)) =
+            (destination.parent(), destination.file_name().map(OsStr::to_owned))
+    {
+        *destination = Path::new(".").join(parent);
+        return Ok(Some(name));
+    }
+    // The host must not choose what is replaced here.
+    if !has_name && (ends_with_slash(destination) || destination.is_dir()) {
+        return Err(Failure::failed(
+            "the path on the host has no name: add --as NAME, or write the whole path",
+        ));
+    }
+    Ok(None)
+}

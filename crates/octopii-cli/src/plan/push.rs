@@ -1,0 +1,268 @@
+//! The plan of `octopii send`.
+
+use std::collections::{BTreeMap, HashSet};
+use std::path::{Path, PathBuf};
+
+use octopii::Address;
+use octopii::transfer::{AckLevel, TicketUse, TransferPlan, check_file_name, display_path, encode_name};
+use serde_json::json;
+
+use super::patterns::Patterns;
+use super::{Plan, check_standard_input, list, meeting, options, over_ssh, to_peers};
+use crate::args::{Ack, Send};
+use crate::delivery::{Producer, Route};
+use crate::exit::{Failure, forbid};
+use crate::output::{CommandLine, Output, WithName};
+use crate::ssh::{HostPath, Task};
+use crate::ticket;
+
+/// The sources of a plan. Its route names the destinations.
+pub(crate) struct Push {
+    pub(crate) items: Vec<Item>,
+    /// Whether the peers of the route only name the destinations, which are the members of their cluster.
+    pub(crate) is_to_all: bool,
+}
+
+/// Something to send.
+pub(crate) struct Item {
+    /// For a stream, its name at the peer.
+    pub(crate) path: PathBuf,
+    pub(crate) kind: ItemKind,
+    /// The options of the plan, as they apply to this item.
+    pub(crate) options: TransferPlan,
+}
+
+#[derive(PartialEq)]
+pub(crate) enum ItemKind {
+    File,
+    Stream(Producer),
+    Directory,
+}
+
+impl Plan<Push> {
+    /// Resolves the arguments, and prints the paths that the patterns exclude.
+    pub(crate) fn send(args: Send, output: Output) -> Result<Self, Failure> {
+        let mut paths: Vec<_> = args.paths_and_peers.iter().map(PathBuf::from).collect();
+        let peers = take_peers(&mut paths);
+        let hosts = take_hosts(&mut paths, !peers.is_empty() || args.to_all)?;
+        let receivers = peers.len() + hosts.len();
+        let uses_ticket = receivers == 0 && !args.to_all;
+        let ticket = paths.pop_if(|last| uses_ticket && last.as_os_str() == "-");
+        forbid(paths.is_empty(), "name the files to send first")?;
+        let has_ticket = std::env::var_os(ticket::VARIABLE).is_some();
+        forbid(has_ticket && !uses_ticket, "use either a ticket or peers, not both")?;
+        forbid(args.to_all && receivers > 0, "use either --to-all or the addresses of peers, not both")?;
+        forbid(args.name.is_some() && paths.len() > 1, "--as works for one file or directory")?;
+        let has_stray_peer = paths.iter().any(|path| address(path).is_some() && !path.exists());
+        forbid(uses_ticket && has_stray_peer, "name all files first, and then the peers")?;
+        check_standard_input(&args.transfer, usize::from(ticket.is_some()) + usize::from(args.stdin))?;
+        let options = send_options(&args);
+        let items = items(&args, paths, &options, receivers, output)?;
+        let has_directory = items.iter().any(|item| item.kind == ItemKind::Directory);
+        if args.quorum.is_some() && has_directory {
+            return Err(Failure::failed(
+                "a directory has no quorum: leave out --quorum, and wait for all peers",
+            ));
+        }
+        let advertises = args.issued.advertise.is_some();
+        forbid(
+            advertises && !uses_ticket,
+            "--advertise is for a printed ticket: leave it out, or the peers",
+        )?;
+        let can_watch = has_directory && items.len() == 1 && !uses_ticket;
+        forbid(
+            args.transfer.watch && !can_watch,
+            "--watch works for one directory, and hosts or the addresses of peers",
+        )?;
+        let flags = args.transfer;
+        let route = if uses_ticket {
+            let ticket = ticket::read(ticket.as_deref().map(Path::as_os_str), TicketUse::Send)?;
+            Route::Ticket(meeting(&args.issued, ticket, TicketUse::Receive, consenting_recv(&options))?)
+        } else if hosts.is_empty() {
+            to_peers(if args.to_all { args.nodes.concat() } else { peers }, &flags.identity, None)
+        } else {
+            // Unlike `get`, only a host refuses to mirror an empty source, so --force concerns only hosts.
+            let (delete, archive, dry_run) = (flags.delete, flags.archive, flags.dry_run);
+            let task = Task::Receive { delete, force: args.force, archive, dry_run };
+            over_ssh(hosts, task, &flags.ssh, Some(&flags))
+        };
+        let plan = Self::new(Push { items, is_to_all: args.to_all }, route, options, &flags);
+        if !args.to_all {
+            plan.check_quorum()?;
+        }
+        Ok(plan)
+    }
+
+    /// Fails if the route has too few peers.
+    pub(crate) fn check_quorum(&self) -> Result<(), Failure> {
+        let peers = self.route.peers();
+        let message = format!("the quorum is larger than the number of peers, {peers}");
+        forbid(self.options.quorum() > Some(peers), &message)
+    }
+}
+
+/// Unlike `get`, `send` omits symbolic links by default, and the receiver decides about existing names.
+fn send_options(args: &Send) -> TransferPlan {
+    let mut options = options(&args.transfer, TransferPlan::push());
+    options.set_name(args.name.clone());
+    options.set_quorum(args.quorum.map(usize::from));
+    options.set_source_id(args.source_id.clone());
+    // Without an identity file, the command has a new node id each time.
+    options.set_temporary_node_id(args.transfer.identity.identity.is_none());
+    options.set_ack(args.ack.map(|ack| match ack {
+        Ack::Received => AckLevel::Received,
+        Ack::Verified => AckLevel::Verified,
+        Ack::Durable => AckLevel::Durable,
+    }));
+    if args.transfer.watch {
+        // The watch reports each interruption, and retries without a limit.
+        options.set_retries(0);
+    }
+    options
+}
+
+/// Returns the command of a receiver that allows these options.
+fn consenting_recv(options: &TransferPlan) -> CommandLine {
+    let flags = [(options.links() || options.archive(), "--links"), (options.delete(), "--delete")];
+    let needed = flags.into_iter().filter_map(|(is_needed, flag)| is_needed.then_some(flag));
+    needed.fold(CommandLine::new("recv"), CommandLine::words)
+}
+
+fn address(typed: &Path) -> Option<Address> {
+    typed.to_str()?.parse().ok()
+}
+
+/// Takes the addresses from the end of the paths.
+fn take_peers(paths: &mut Vec<PathBuf>) -> Vec<Address> {
+    let count = paths.iter().rev().map_while(|path| address(path)).count();
+    paths.drain(paths.len() - count..).filter_map(|path| address(&path)).collect()
+}
+
+/// Takes the hosts from the end of the paths. An existing file is no host, and neither is the first argument: with
+/// `--stdin` it is any name.
+fn take_hosts(paths: &mut Vec<PathBuf>, mut has_peers: bool) -> Result<Vec<HostPath>, Failure> {
+    let mut hosts = Vec::new();
+    while let [_, .., last] = &paths[..]
+        && last.symlink_metadata().is_err()
+    {
+        has_peers |= address(last).is_some();
+        match HostPath::parse(last.as_os_str()) {
+            Ok(Some(host)) => hosts.insert(0, host),
+            Err(error) if !has_peers => return Err(Failure::usage(error)),
+            _ => break,
+        }
+        paths.pop();
+    }
+    forbid(
+        has_peers && !hosts.is_empty(),
+        "send to hosts over ssh and to other peers with separate commands",
+    )?;
+    let mut known = HashSet::new();
+    hosts.retain(|host| known.insert(host.clone()));
+    Ok(hosts)
+}
+
+/// Checks the paths. Prints and omits those that the patterns exclude.
+fn items(
+    args: &Send,
+    paths: Vec<PathBuf>,
+    options: &TransferPlan,
+    receivers: usize,
+    output: Output,
+) -> Result<Vec<Item>, Failure> {
+    if let Some(producer) = Producer::of(args.exec.as_deref(), args.stdin)? {
+        return Ok(vec![stream_item(&paths, producer, options.clone(), receivers)?]);
+    }
+    let (patterns, is_alone) = (Patterns::read(&args.transfer.patterns.0)?, paths.len() == 1);
+    let (excluded, paths): (Vec<_>, Vec<_>) =
+        paths.into_iter().partition(|path| patterns.excludes(path, is_alone));
+    if paths.is_empty() {
+        return Err(Failure::failed(
+            "the patterns exclude every path, so nothing was sent; to apply them only inside a directory, name it alone, with a slash at the end",
+        ));
+    }
+    for path in &excluded {
+        let object = json!({ "event": "excluded" }).with_name("path", path);
+        output.result(format_args!("{}  excluded", display_path(path)), &object);
+    }
+    let mut items = Vec::new();
+    for path in &paths {
+        let (kind, mut options) = (kind_of(path, receivers)?, options.clone());
+        if kind == ItemKind::Directory {
+            // --no-resume and --ack are only for the files on the command line.
+            options.set_only_directory(true).set_resume(true).set_ack(None);
+            options.set_exclude(patterns.inside(path, is_alone)?);
+        }
+        items.push(Item { path: path.clone(), kind, options });
+    }
+    check_names_differ(&paths)?;
+    if let Some(list) = &args.transfer.files_from {
+        let [Item { path, kind: ItemKind::Directory, options }] = &mut items[..] else {
+            let message = "with --files-from, name the one directory below which its paths begin, such as .";
+            return Err(Failure::usage(message));
+        };
+        let mut exclude = options.exclude().clone();
+        exclude.select(list::read(list, path, args.transfer.recursive)?);
+        if options.delete() {
+            exclude.protected().map_err(Failure::failed)?;
+        }
+        options.set_exclude(exclude);
+    }
+    Ok(items)
+}
+
+fn stream_item(
+    names: &[PathBuf],
+    producer: Producer,
+    mut options: TransferPlan,
+    receivers: usize,
+) -> Result<Item, Failure> {
+    let (option, what) = match producer {
+        Producer::Stdin => ("--stdin", "standard input"),
+        Producer::Command { .. } => ("--exec", "the output of a command"),
+    };
+    let [name] = names else {
+        return Err(Failure::failed(format!("{option} takes one name for the received file")));
+    };
+    if receivers > 1 {
+        let advice = "write it to a file, and send that file";
+        return Err(Failure::failed(format!("{what} can be sent to one peer only: {advice}")));
+    }
+    // The peer would refuse the name only after the command has started.
+    check_file_name(&encode_name(name))
+        .map_err(|why| Failure::at(name, format!("{why}; choose another one")))?;
+    options.set_name(Some(encode_name(name)));
+    Ok(Item { path: name.clone(), kind: ItemKind::Stream(producer), options })
+}
+
+/// Fails unless `path` is a readable file or directory.
+fn kind_of(path: &Path, receivers: usize) -> Result<ItemKind, Failure> {
+    let hint = "a host has a colon, as in web1:, and the address of a peer has a port, such as web1:4700";
+    let missing = |e| Failure::at(path, if receivers == 0 { format!("{e}; {hint}") } else { format!("{e}") });
+    let (metadata, shown) = (path.metadata().map_err(missing)?, display_path(path));
+    if !metadata.is_dir() && !metadata.is_file() {
+        return Err(Failure::failed(format!("{shown} is neither a file nor a directory")));
+    }
+    std::fs::File::open(path).map_err(|e| Failure::failed(format!("cannot read {shown}: {e}")))?;
+    Ok(if metadata.is_dir() { ItemKind::Directory } else { ItemKind::File })
+}
+
+/// Fails if two sources have one name. At a peer that replaces, the second would destroy the first.
+fn check_names_differ(paths: &[PathBuf]) -> Result<(), Failure> {
+    let mut known = BTreeMap::new();
+    for path in paths {
+        let real = path.canonicalize().map_err(|e| Failure::at(path, e))?;
+        let name = path.file_name().or(real.file_name()).unwrap_or_default().to_owned();
+        if let Some((other, other_real)) = known.insert(name.clone(), (path, real.clone()))
+            && other_real != real
+        {
+            return Err(Failure::failed(format!(
+                "{} and {} would both arrive as {}: rename one, or send the directories above them",
+                display_path(other),
+                display_path(path),
+                display_path(Path::new(&name)),
+            )));
+        }
+    }
+    Ok(())
+}
