@@ -25,9 +25,9 @@ dist:
 dist-check *parts:
     dist/check {{parts}}
 
-# Check the API, a rolling upgrade and transfers against the latest release: `just compat cluster`
-compat *parts:
-    compat/run {{parts}}
+# Check the API, flags, routes, upgrades and transfers against the releases: `just compat ed3d945 cluster`
+compat *releases_and_parts:
+    compat/run {{releases_and_parts}}
 
 # Send, resume, replace and delete on each file system that can be mounted, as root: `just file-systems xfs`
 file-systems *names:
