@@ -14,3 +14,4 @@ mod monitoring;
 mod retries;
 mod store;
 mod support;
+mod third_fixture;

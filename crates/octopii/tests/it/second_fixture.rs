@@ -2,19 +2,20 @@
 
 #[path = "../fixtures/data-dir-2/ledger.rs"]
 mod ledger;
+#[path = "../fixtures/unpack.rs"]
+mod unpack;
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use octopii::raft::{KvCommand, Migration};
 use octopii::transfer::Digest;
 use octopii::{Config, Kv, OctopiiNode, OctopiiRuntime, Replicated, testing};
 use serde::{Deserialize, Serialize};
-use tempfile::{TempDir, tempdir};
 
 use self::ledger::{Account, Command, Ledger};
+use self::unpack::{adopt_copy, hashed, unpack};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -23,25 +24,6 @@ const EARLY_LEASE: u64 = 2;
 const BACKUP: u64 = 53;
 const LATE_LEASE: u64 = 65;
 const LAST: u64 = 66;
-
-/// Copies the fixture, and restores its empty directories, its modes and the lengths of its files.
-fn unpack() -> TempDir {
-    let (from, to) =
-        (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/data-dir-2"), tempdir().unwrap());
-    for line in fs::read_to_string(from.join("files.txt")).unwrap().lines() {
-        let (len, path) = line.split_once(' ').unwrap();
-        let target = to.path().join(path);
-        if len == "-" {
-            fs::create_dir(target).unwrap();
-            continue;
-        }
-        let mut bytes = fs::read(from.join("files").join(path)).unwrap();
-        bytes.resize(len.parse().unwrap(), bytes.last().copied().unwrap_or_default());
-        fs::write(&target, bytes).unwrap();
-        fs::set_permissions(target, fs::Permissions::from_mode(0o600)).unwrap();
-    }
-    to
-}
 
 fn config(home: &Path, dir: &str) -> Config {
     let mut config = Config {
@@ -72,7 +54,7 @@ async fn lease_of(kv: &Kv, key: &str) -> Option<u64> {
 
 #[test]
 fn store_has_its_values_history_and_leases() {
-    let (home, runtime) = (unpack(), OctopiiRuntime::new(2));
+    let (home, runtime) = (unpack("data-dir-2"), OctopiiRuntime::new(2));
     // The second start reads the files that this version has written.
     for round in 1..=2 {
         runtime.block_on(async {
@@ -118,7 +100,7 @@ fn rent() -> (String, Account) {
 
 #[test]
 fn replicated_type_has_its_snapshot_and_the_commands_after_it() {
-    let (home, runtime) = (unpack(), OctopiiRuntime::new(2));
+    let (home, runtime) = (unpack("data-dir-2"), OctopiiRuntime::new(2));
     for round in 0..2 {
         runtime.block_on(async {
             let builder = OctopiiNode::builder(config(home.path(), "ledger")).replicate(Ledger::default());
@@ -164,7 +146,7 @@ impl Replicated for Longer {
 
 #[test]
 fn changed_types_are_refused_and_a_migration_opens_the_data() {
-    let (home, runtime) = (unpack(), OctopiiRuntime::new(2));
+    let (home, runtime) = (unpack("data-dir-2"), OctopiiRuntime::new(2));
     let builder = || OctopiiNode::builder(config(home.path(), "ledger"));
     runtime.block_on(async {
         let refused =
@@ -184,7 +166,7 @@ fn changed_types_are_refused_and_a_migration_opens_the_data() {
 
 #[test]
 fn backups_restore() {
-    let (home, runtime) = (unpack(), OctopiiRuntime::new(2));
+    let (home, runtime) = (unpack("data-dir-2"), OctopiiRuntime::new(2));
     let restore = |name: &str| {
         let configs = testing::configs(1);
         let mut config = configs[0].clone();
@@ -209,24 +191,11 @@ fn backups_restore() {
     });
 }
 
-/// The record of a received directory contains its inode and its time of creation, which an upgrade keeps. A
-/// copy has others, so this writes them into the record.
-fn adopt_copy(inbox: &Path, name: &str) {
-    let record =
-        inbox.join(".octopii-trees").join(&Digest::of(name.as_bytes()).to_string()[..32]).join("owner");
-    let (mut bytes, copy) = (fs::read(&record).unwrap(), fs::metadata(inbox.join(name)).unwrap());
-    let created = copy.created().unwrap_or(UNIX_EPOCH).duration_since(UNIX_EPOCH).unwrap();
-    bytes[2..10].copy_from_slice(&copy.ino().to_le_bytes());
-    bytes[10..18].copy_from_slice(&created.as_secs().to_le_bytes());
-    bytes[18..22].copy_from_slice(&created.subsec_nanos().to_le_bytes());
-    fs::write(record, bytes).unwrap();
-}
-
 #[test]
 fn partial_file_resumes_and_received_directory_is_updated() {
-    let (home, runtime) = (unpack(), OctopiiRuntime::new(2));
+    let (home, runtime) = (unpack("data-dir-2"), OctopiiRuntime::new(2));
     let (home, inbox) = (home.path(), home.path().join("store/inbox"));
-    adopt_copy(&inbox, "photos");
+    adopt_copy(&inbox.join(".octopii-trees").join(hashed("photos")).join("owner"), &inbox.join("photos"));
     let large = [&b"first"[..], &vec![7; 8 << 20], b"last"].concat();
     fs::create_dir(home.join("shared")).unwrap();
     fs::write(home.join("shared/large"), &large).unwrap();
