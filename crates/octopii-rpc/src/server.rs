@@ -19,7 +19,7 @@ pub use crate::server::admission::ServerStats;
 /// Limits of a [`Server`].
 #[derive(Debug, Clone)]
 pub struct ServerOptions {
-    /// Maximum number of concurrent calls, for all peers together. Default: 4,096.
+    /// Maximum number of concurrent calls, for all peers together. Default: 6,656.
     ///
     /// From three quarters of this limit on, only peers with less than an equal share can start more. The
     /// server refuses calls beyond the limit, and their callers wait
@@ -28,16 +28,16 @@ pub struct ServerOptions {
     /// Calls with streams get five eighths of this limit, and of that for one peer. Beyond it, they fail at
     /// once. The rest stays free for unary calls.
     pub concurrent_calls: usize,
-    /// Maximum number of concurrent calls of one peer, over all its connections. Default: 1,024.
+    /// Maximum number of concurrent calls of one peer, over all its connections. Default: 1,664.
     pub concurrent_calls_per_peer: usize,
     /// Maximum length of a request, and of each message in a stream of requests, in bytes. Chunks can be
     /// larger. Default: 16 MiB.
     pub max_request: usize,
     /// Maximum memory for requests over 4 KiB, for all peers together, in bytes. It counts a request from its
-    /// announced length until the handler no longer needs it. Default: 256 MiB.
+    /// announced length until the handler no longer needs it. Default: 416 MiB.
     pub request_memory: usize,
     /// Maximum memory for requests over 4 KiB of one peer, in bytes. A single request can exceed it. Default:
-    /// 64 MiB.
+    /// 104 MiB.
     ///
     /// Streams of requests leave three eighths of both limits to other requests.
     pub request_memory_per_peer: usize,
@@ -60,11 +60,12 @@ pub struct ServerOptions {
 impl Default for ServerOptions {
     fn default() -> Self {
         Self {
-            concurrent_calls: 4096,
-            concurrent_calls_per_peer: 1024,
+            // The five eighths for streams hold 4,096 and 1,024 calls, and 256 and 64 MiB. Programs rely on these.
+            concurrent_calls: 6656,
+            concurrent_calls_per_peer: 1664,
             max_request: 16 << 20,
-            request_memory: 256 << 20,
-            request_memory_per_peer: 64 << 20,
+            request_memory: 416 << 20,
+            request_memory_per_peer: 104 << 20,
             request_timeout: Duration::from_secs(10),
             stream_idle: Duration::from_secs(300),
             max_deadline: Duration::from_secs(600),

@@ -48,8 +48,8 @@ pub(crate) struct State {
     pub(crate) credit: Arc<Credit>,
     receive_window: AtomicU32,
     slots: OnceLock<Slots>,
-    /// This node's limit of open streams. It is assumed for a peer that does not state its own.
-    own_streams: u32,
+    /// Limit of open streams for a peer that does not state its own.
+    assumed_streams: u32,
     // 0 until the instance of the peer is known.
     instance: AtomicU64,
     queues: [RequestQueue; StreamKind::ALL.len()],
@@ -91,7 +91,7 @@ impl Connection {
             credit: Credit::new(inner.clone(), limits.send_window, limits.streams_per_connection),
             receive_window: AtomicU32::new(limits.initial_window()),
             slots: OnceLock::new(),
-            own_streams: limits.streams_per_connection,
+            assumed_streams: limits.assumed_streams(),
             instance: AtomicU64::new(0),
             queues: Default::default(),
             attached: OnceLock::new(),
@@ -181,7 +181,7 @@ impl Connection {
         first: &[u8],
         rest: Bytes,
     ) -> Result<(SendStream, RecvStream), StreamError> {
-        let slots = self.state.slots.get_or_init(|| Slots::new(self.state.own_streams));
+        let slots = self.state.slots.get_or_init(|| Slots::new(self.state.assumed_streams));
         let slot = match class {
             Some(class) => tokio::select! {
                 biased;

@@ -32,17 +32,17 @@ pub struct Limits {
     ///
     /// The limits for one connection apply to each of these connections.
     pub connections_per_peer: usize,
-    /// Streams that a peer can have open on one connection. Default: 1,024.
+    /// Streams that a peer can have open on one connection. Default: 1,664, which leaves more than 1,024 to calls.
     ///
     /// The peer divides them, so that its application cannot take the streams that consensus needs:
     ///
     /// | streams | share | default | beyond it |
     /// |---|---|---|---|
-    /// | calls with streams | 10/16 | 640 | fail at once |
-    /// | messages | 8/16 | 512 | wait |
-    /// | both | 11/16 | 704 | calls fail, and messages wait |
-    /// | these and transfers | 12/16 | 768 | wait |
-    /// | these and unary calls | 13/16 | 832 | wait |
+    /// | calls with streams | 10/16 | 1,040 | fail at once |
+    /// | messages | 8/16 | 832 | wait |
+    /// | both | 11/16 | 1,144 | calls fail, and messages wait |
+    /// | these and transfers | 12/16 | 1,248 | wait |
+    /// | these and unary calls | 13/16 | 1,352 | wait |
     pub streams_per_connection: u32,
     /// Timeout for the first byte of a new stream, and then for a free place in its
     /// [`accept_queue`](Self::accept_queue). Default: 5 s.
@@ -58,7 +58,7 @@ pub struct Limits {
     ///
     /// Messages, transfers and calls with streams share half of it, and one of them takes at most a quarter.
     /// A quarter of that half is only for transfers.
-    /// Each also has a small part of its own, 32 KiB by default, so that unread streams never stop it. The
+    /// Each also has a small part of its own, 20 KiB by default, so that unread streams never stop it. The
     /// rest stays free for consensus and unary calls.
     ///
     /// Four connections of a node id get this window. Its further connections get two stream windows each.
@@ -68,7 +68,15 @@ pub struct Limits {
     pub send_window: u64,
 }
 
+const DEFAULT_STREAMS: u32 = 1664;
+
 impl Limits {
+    /// Returns the limit of streams that is assumed for a peer of version 0.1.0, which does not state its own:
+    /// the default of that version, or the setting of this node.
+    pub(crate) fn assumed_streams(&self) -> u32 {
+        if self.streams_per_connection == DEFAULT_STREAMS { 1024 } else { self.streams_per_connection }
+    }
+
     /// Returns the window with which every connection starts.
     pub(crate) fn initial_window(&self) -> u32 {
         self.connection_window.min(self.stream_window.saturating_mul(2))
@@ -85,12 +93,24 @@ impl Default for Limits {
             joins: 16,
             connections: 4096,
             connections_per_peer: 64,
-            streams_per_connection: 1024,
+            streams_per_connection: DEFAULT_STREAMS,
             stream_header_timeout: Duration::from_secs(5),
             accept_queue: 1024,
             stream_window: 16 << 20,
             connection_window: 256 << 20,
             send_window: 64 << 20,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// With a higher guess, the calls of this node could take the streams that consensus needs.
+    #[test]
+    fn a_peer_that_states_no_limit_is_assumed_to_have_its_own_default() {
+        assert_eq!(Limits::default().assumed_streams(), 1024);
+        assert_eq!(Limits { streams_per_connection: 4000, ..Limits::default() }.assumed_streams(), 4000);
     }
 }

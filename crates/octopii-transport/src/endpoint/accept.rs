@@ -128,7 +128,8 @@ async fn accept_connection(
     };
     let Ok(_held) = connections.try_acquire() else {
         shared.monitor.hit("connections");
-        return quic.close(TOO_MANY_CONNECTIONS.into(), b"too many connections");
+        let reason = b"too many connections: raise limits.connections there";
+        return quic.close(TOO_MANY_CONNECTIONS.into(), reason);
     };
     match shared.connections.enter(&connection) {
         Ok(()) => {}
@@ -137,7 +138,10 @@ async fn accept_connection(
         }
         Err(PeerRejection::TooMany) => {
             shared.monitor.hit("connections_per_peer");
-            return quic.close(TOO_MANY_CONNECTIONS.into(), b"too many connections from this node");
+            let reason =
+                b"too many connections from this node id: raise limits.connections_per_peer there, or give \
+                           each program a certificate of its own";
+            return quic.close(TOO_MANY_CONNECTIONS.into(), reason);
         }
     }
     let welcoming = timeout(shared.options.limits.handshake_timeout, welcome(&quic, &shared));

@@ -57,7 +57,9 @@ impl Dialer for Shared {
                     }
                     PeerRejection::TooMany => ConnectError::Refused {
                         addr,
-                        reason: "this node has too many connections to it".to_owned(),
+                        reason:
+                            "this node has too many connections to it: raise limits.connections_per_peer here"
+                                .to_owned(),
                     },
                 })
             }

@@ -17,6 +17,7 @@ mod isolation;
 mod joining;
 mod kv;
 mod kv_watches;
+mod limits;
 mod locks;
 mod manual;
 mod metrics;
@@ -45,7 +46,7 @@ use std::time::Duration;
 use octopii::network::BindError;
 use octopii::vfs::{RealVfs, create_file_durable};
 use octopii::wal::OpenError;
-use octopii::{Config, DataDirError, IdentitySource, StartError};
+use octopii::{Config, DataDirError, IdentitySource, NodeBuilder, OctopiiNode, StartError};
 
 /// Writes a key with the file mode that `octopii cluster` uses: only the owner can read it.
 fn write_secret(path: &Path, pem: &str) {
@@ -67,6 +68,29 @@ fn until_unlocked<T>(mut start: impl FnMut() -> Result<T, StartError>) -> Result
         }
     }
     start()
+}
+
+/// Much longer than any step takes, even on a busy machine.
+const SOON: Duration = Duration::from_secs(30);
+
+/// Awaits `future`, and fails the test if it hangs.
+async fn soon<F: IntoFuture>(what: &str, future: F) -> F::Output {
+    tokio::time::timeout(SOON, future).await.unwrap_or_else(|_| panic!("no end after {SOON:?}: {what}"))
+}
+
+/// Waits until `condition` is true.
+async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+    let waiting = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    soon(what, waiting).await;
+}
+
+/// Returns a builder for a node without consensus.
+fn plain_node(home: &Path, name: &str) -> NodeBuilder {
+    OctopiiNode::builder(Config { consensus: false, ..config(home, name) })
 }
 
 /// Returns a configuration with the authority in the directory of the test, not in that of the user.

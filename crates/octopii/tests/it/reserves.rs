@@ -89,7 +89,7 @@ fn subscriptions_fail_at_their_limit_and_leave_room_for_calls_and_consensus() {
             };
             assert_eq!(status.code, Code::ResourceExhausted, "{status}");
         }
-        assert_eq!(open.len(), 2 * 640);
+        assert_eq!(open.len(), 2 * 1040);
         assert_both_work(&nodes).await;
     });
 }
