@@ -1,5 +1,6 @@
 //! Octopii's threads, isolated from those of the application.
 
+use std::cell::Cell;
 use std::future::Future;
 use std::io;
 use std::pin::pin;
@@ -12,7 +13,7 @@ use std::time::Duration;
 use octopii_transport::Executor;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, block_in_place, unconstrained};
 
 /// Threads for the work of nodes, isolated from those of the application.
 ///
@@ -75,6 +76,14 @@ struct Threads {
 /// Default of [`RuntimeOptions::blocking_threads`].
 const MAX_BLOCKING_THREADS: usize = 64;
 
+/// Longest sleep of `block_on` inside a runtime. tokio leaves the wake-up of `yield_now` to the blocked scheduler.
+const DEFERRED_WAKE: Duration = Duration::from_millis(10);
+
+thread_local! {
+    /// Whether an [`OctopiiRuntime`] has started this thread.
+    static IS_OWN_THREAD: Cell<bool> = const { Cell::new(false) };
+}
+
 impl OctopiiRuntime {
     /// Starts `threads` worker threads, at least one, with the names `octopii-0` and so on. Up to 64
     /// additional threads start when needed for blocking work.
@@ -102,9 +111,10 @@ impl OctopiiRuntime {
             .max_blocking_threads(blocking_threads.max(1))
             .thread_name_fn(move || format!("{name}-{}", counter.fetch_add(1, Ordering::Relaxed)))
             .enable_all();
-        if let Some(prepare) = prepare {
-            builder.on_thread_start(move || prepare());
-        }
+        builder.on_thread_start(move || {
+            IS_OWN_THREAD.set(true);
+            prepare.iter().for_each(|prepare| prepare());
+        });
         let runtime = builder.build()?;
         let executor = Executor::new(runtime.handle().clone());
         Ok(Self { threads: Arc::new(Threads { owned: Mutex::new(Some(runtime)) }), executor })
@@ -124,19 +134,25 @@ impl OctopiiRuntime {
     /// Runs `future` to completion and blocks the calling thread. The calling thread polls the future, so the
     /// future may borrow. Spawned tasks and the work of nodes run on this runtime's threads.
     ///
-    /// Inside async code of another runtime, this blocks one of that runtime's threads. Prefer `.await`
-    /// there.
+    /// Inside async code of another runtime, this blocks one of that runtime's threads, so `future` must not wait for
+    /// tasks of that runtime. This includes nodes on a runtime [from its handle](Self::from_handle). Prefer `.await`
+    /// there. In a handler, another thread takes over the work of the blocked one.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
+        let is_nested = Handle::try_current().is_ok();
         let _entered = self.executor.handle().enter();
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         let mut cx = Context::from_waker(&waker);
-        let mut future = pin!(future);
-        loop {
+        // The cooperative budget of a calling task is refilled only when that task yields, which it cannot do now.
+        let mut future = pin!(unconstrained(future));
+        let mut run = || loop {
             match future.as_mut().poll(&mut cx) {
                 Poll::Ready(output) => return output,
+                Poll::Pending if is_nested => thread::park_timeout(DEFERRED_WAKE),
                 Poll::Pending => thread::park(),
             }
-        }
+        };
+        // On the threads of other runtimes, `block_in_place` can panic.
+        if IS_OWN_THREAD.get() { block_in_place(run) } else { run() }
     }
 
     /// Runs `future` on this runtime's threads.

@@ -108,3 +108,59 @@ fn nodes_use_only_their_own_threads() {
     });
     assert!(name.starts_with("octopii-"), "{name}");
 }
+
+/// Runs `test` on another thread, because a hanging `block_on` cannot be interrupted.
+fn without_a_hang(test: impl FnOnce() + Send + 'static) {
+    let (done, ended) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        test();
+        done.send(()).unwrap();
+    });
+    ended.recv_timeout(crate::SOON).expect("the test ends without a panic");
+}
+
+/// Awaits more often than the cooperative budget of a task permits, and yields.
+fn block_on_many_steps(runtime: &OctopiiRuntime) {
+    runtime.block_on(async {
+        for n in 0..300 {
+            assert_eq!(runtime.spawn(async move { n }).await.unwrap(), n);
+        }
+        tokio::task::yield_now().await;
+    });
+}
+
+#[test]
+fn block_on_works_inside_other_runtimes() {
+    use tokio::runtime::Builder;
+    for mut builder in [Builder::new_multi_thread(), Builder::new_current_thread()] {
+        without_a_hang(move || {
+            let (application, runtime) = (builder.build().unwrap(), OctopiiRuntime::new(1));
+            application.block_on(async {
+                block_on_many_steps(&runtime);
+                tokio::task::LocalSet::new().run_until(async { block_on_many_steps(&runtime) }).await;
+                tokio::spawn(async move { block_on_many_steps(&runtime) }).await.unwrap();
+            });
+        });
+    }
+}
+
+#[test]
+fn block_on_works_on_the_only_thread_of_its_own_runtime() {
+    without_a_hang(|| {
+        let runtime = OctopiiRuntime::new(1);
+        let own = runtime.clone();
+        runtime.block_on(runtime.spawn(async move { block_on_many_steps(&own) })).unwrap();
+    });
+}
+
+#[tokio::test]
+async fn a_peer_keeps_its_node_and_its_runtime() {
+    let home = tempdir().unwrap();
+    let start =
+        async |name| crate::plain_node(home.path(), name).start(&OctopiiRuntime::new(1)).await.unwrap();
+    let receiver = start("a").await;
+    let peer = start("b").await.peer(receiver.local_addr());
+    let (sent, received) =
+        crate::soon("a message", async { tokio::join!(peer.send("hi"), receiver.recv()) }).await;
+    assert_eq!((sent, &received.1[..]), (Ok(()), &b"hi"[..]));
+}
