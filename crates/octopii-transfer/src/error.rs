@@ -167,6 +167,7 @@ impl TransferError {
                     | ConnectError::WireVersion(_)
                     | ConnectError::InvalidAddress { .. }
                     | ConnectError::NotAnAddress(_)
+                    | ConnectError::EndpointClosed
             ),
             Self::Refused { refusal, .. } | Self::PeerFailed { refusal, .. } => matches!(
                 refusal.code,

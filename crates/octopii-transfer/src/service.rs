@@ -376,5 +376,6 @@ async fn accept_streams(
             }
         }
     }
+    trees.remove_policies();
     phases.send_replace(ServicePhase::Ended);
 }

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::AbortOnDropHandle;
@@ -80,7 +81,7 @@ impl Executor {
     /// Runs blocking work, such as disk access or hashing, outside the async threads. Waits for the result.
     ///
     /// A panic of `work` resumes in the caller. Dropping the returned future does not stop work that has
-    /// started.
+    /// started. After the end of the runtime, the work runs on the thread of the caller.
     pub fn blocking<T, W>(&self, work: W) -> impl Future<Output = T>
     where
         T: Send + 'static,
@@ -93,15 +94,18 @@ impl Executor {
         if self.blocking == Blocking::Inline {
             return restore(work());
         }
-        match output(self.spawn_work(work).await) {
+        let work = Arc::new(Mutex::new(Some(work)));
+        match output(self.spawn_work(Arc::clone(&work)).await) {
             Some(output) => restore(output),
             // The runtime is shutting down and never started the work. It drops this task too.
-            None => std::future::pending().await,
+            None if self.is_own_task() => std::future::pending().await,
+            // A caller on another executor would wait for ever.
+            None => restore(run_once(&work)),
         }
     }
 
-    fn spawn_work(&self, work: Work) -> JoinHandle<Erased> {
-        self.handle.spawn_blocking(work)
+    fn spawn_work(&self, work: Arc<Mutex<Option<Work>>>) -> JoinHandle<Erased> {
+        self.handle.spawn_blocking(move || run_once(&work))
     }
 
     /// Waits for `future`, but at most for `limit`. Returns `None` after that time, or if the executor's
@@ -180,6 +184,10 @@ fn output(ended: Result<Erased, JoinError>) -> Option<Erased> {
         Err(e) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
         ended => ended.ok(),
     }
+}
+
+fn run_once(work: &Mutex<Option<Work>>) -> Erased {
+    work.lock().take().expect("the work has not started")()
 }
 
 /// Thirty years. The clocks of some systems cannot represent much later times.

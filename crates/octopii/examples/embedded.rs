@@ -8,8 +8,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let nodes = testing::cluster(2, &runtime).await?;
         let peer = nodes[0].connect(nodes[1].local_addr()).await?;
         peer.transfer("Cargo.toml").await?;
-        let (sent, (_, message)) = tokio::join!(peer.send("hello"), nodes[1].recv());
+        let (sent, received) = tokio::join!(peer.send("hello"), nodes[1].next_message());
         sent?;
+        let (_, message) = received.ok_or("the node has shut down")?;
         nodes[0].kv().put("greeting", message).await?;
         println!("{:?}", nodes[1].kv().get("greeting").await?);
         nodes.shutdown().await;

@@ -88,7 +88,7 @@ impl Guest {
         self.node.parts.transfer.receive_local(offer, digest, content.boxed()).await
     }
 
-    /// Lists a shared directory page by page, or all shares for the empty path.
+    /// Lists a shared directory page by page, or all shares for the empty path. Cancel-safe.
     pub async fn list_shared(
         &self,
         path: String,
@@ -97,6 +97,7 @@ impl Guest {
     }
 
     /// Opens a shared file. It counts as a fetch, so this can wait up to 20 s for a slot. Needs a tokio runtime.
+    /// Cancel-safe.
     pub async fn open_shared(&self, path: String) -> Result<Download, Status> {
         self.node.parts.shares.download(self.peer, path).await
     }

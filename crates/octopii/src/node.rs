@@ -20,7 +20,7 @@ use octopii_transport::{
     Address, CertificateHash, Endpoint, Executor, Identity, NodeId, PeerStats, Revocation, RevokeError,
 };
 use octopii_wal::WriteAheadLog;
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 use tokio::task::AbortHandle;
 
 pub use self::builder::NodeBuilder;
@@ -56,6 +56,8 @@ pub(crate) struct Parts {
     pub(crate) started: std::time::SystemTime,
     pub(crate) vfs: Arc<dyn octopii_vfs::Vfs>,
     pub(crate) measuring_disk: Arc<tokio::sync::Mutex<()>>,
+    /// Set when the shutdown is complete.
+    stopped: OnceCell<()>,
     joining: AbortHandle,
     joined: Joined,
     pub(crate) server: Server,
@@ -109,7 +111,7 @@ async fn close(executor: &Executor, wal: Option<&WriteAheadLog>) {
 
 impl OctopiiNode {
     /// Starts a node with the key-value store and without RPC handlers of the application. Use
-    /// [`builder`](Self::builder) for other options.
+    /// [`builder`](Self::builder) for other options. [`NodeBuilder::start`] describes the cancel safety.
     pub async fn start(config: Config, runtime: &OctopiiRuntime) -> Result<Self, StartError> {
         Self::builder(config).start(runtime).await
     }
@@ -170,7 +172,8 @@ impl OctopiiNode {
     /// Applies a revocation that the authority has signed. On return, it is durable and in force on this
     /// node. From here it spreads to all nodes.
     ///
-    /// Does not change the membership of consensus; see [`remove_member`](Self::remove_member).
+    /// Does not change the membership of consensus; see [`remove_member`](Self::remove_member). Dropping the future
+    /// does not cancel the revocation.
     pub async fn revoke(&self, revocation: &Revocation) -> Result<(), RevokeError> {
         self.parts.endpoint.revoke(revocation).await
     }
@@ -181,7 +184,7 @@ impl OctopiiNode {
     }
 
     /// Reads this node's identity from its file again, and uses it for new connections. Returns whether it
-    /// has changed.
+    /// has changed. If the future is dropped, the node uses either identity: call this again.
     pub async fn reload_identity(&self) -> Result<bool, RotateError> {
         self.parts.rotation.reload().await
     }
@@ -216,7 +219,8 @@ impl OctopiiNode {
     /// Waits until the cluster uses the newest formats and types of this program. The leader switches to them by itself
     /// when every member supports them; this call asks it to try now.
     ///
-    /// Returns [`ConsensusError::Refused`] with a member that lacks them or does not answer.
+    /// Returns [`ConsensusError::Refused`] with a member that lacks them or does not answer. If the future is dropped,
+    /// the upgrade may still happen.
     pub async fn upgrade(&self) -> Result<(), ConsensusError> {
         self.consensus()?.upgrade().await
     }
@@ -232,11 +236,14 @@ impl OctopiiNode {
     }
 
     /// Waits until consensus has stopped, for example after a failed write, and returns the reason. The node is then
-    /// useless for its cluster until it restarts. Never returns without consensus. Cancel-safe.
+    /// useless for its cluster until it restarts. Without consensus, waits for the shutdown. Cancel-safe.
     pub async fn consensus_stopped(&self) -> String {
         match &self.parts.consensus {
             Some(consensus) => consensus.stopped().await,
-            None => std::future::pending().await,
+            None => {
+                self.parts.endpoint.closed().await;
+                SHUT_DOWN.to_owned()
+            }
         }
     }
 
@@ -252,7 +259,7 @@ impl OctopiiNode {
         let mut joined = self.parts.joined.clone();
         match joined.wait_for(Option::is_some).await {
             Ok(outcome) => outcome.clone().expect("waited for some"),
-            Err(_) => Err(BootstrapError::Stopped("the node has been shut down".to_owned())),
+            Err(_) => Err(BootstrapError::Stopped(SHUT_DOWN.to_owned())),
         }
     }
 
@@ -271,8 +278,26 @@ impl OctopiiNode {
     /// 5. The write-ahead log, which is synced.
     ///
     /// On return, the port and the data directory are free, even if other handles and [`Peer`](crate::Peer)s still exist.
-    /// Their methods then fail. Idempotent. Takes a few seconds only if calls or transfers are in progress.
+    /// Their calls, transfers and streams end, and later ones fail. Only [`recv`](Self::recv) keeps waiting. Idempotent.
+    /// Takes a few seconds only if calls or transfers are in progress.
+    ///
+    /// Once the future has been polled, the shutdown completes even if the future is dropped. A handler of this node can
+    /// therefore call it. Step 1 then waits for that handler and interrupts it, so its caller gets no answer. To answer,
+    /// let the handler spawn the shutdown on the [`executor`](Self::executor).
     pub async fn shutdown(&self) {
+        let node = self.clone();
+        let stopping = async move {
+            node.parts.stopped.get_or_init(|| node.stop()).await;
+        };
+        // Any other error means that the runtime has ended, and the node with it.
+        if let Err(error) = self.executor().spawn(stopping).await
+            && error.is_panic()
+        {
+            std::panic::resume_unwind(error.into_panic());
+        }
+    }
+
+    async fn stop(&self) {
         self.parts.joining.abort();
         // The streams of watches never end by themselves.
         self.parts.publisher.iter().for_each(Publisher::close);
@@ -316,6 +341,8 @@ fn is_reachable_at(local: SocketAddr, listed: &Address, advertised: Option<&Addr
     let same_side = |listed: SocketAddr| listed.ip().is_loopback() == local.ip().is_loopback();
     listed.port() == local.port() && (local.ip().is_unspecified() || listed.ip().is_none_or(same_side))
 }
+
+const SHUT_DOWN: &str = "the node has been shut down";
 
 const NO_CONSENSUS: &str = "this node was configured without consensus";
 

@@ -52,7 +52,7 @@ impl Context {
     }
 
     /// Runs `future`. Calls made in it inherit the deadline and the trace of this call. For tasks that a
-    /// handler spawns.
+    /// handler spawns. As cancel-safe as `future`.
     pub async fn scope<F: Future>(&self, future: F) -> F::Output {
         self.inherited().scope(future).await
     }

@@ -28,7 +28,7 @@ impl Client {
     /// exist or refuses the call, the first response is an error.
     ///
     /// Calls with streams never wait for room. At the limit of the connection or of the peer, they fail with
-    /// [`Code::ResourceExhausted`].
+    /// [`Code::ResourceExhausted`]. Dropping the future or the responses cancels the handler.
     pub async fn server_stream<Req, Resp>(
         &self,
         addr: impl Into<Address>,
@@ -51,7 +51,7 @@ impl Client {
         Ok(responses)
     }
 
-    /// Calls a method with a stream of requests and one response.
+    /// Calls a method with a stream of requests and one response. Dropping the future cancels the handler.
     pub async fn client_stream<Req, Resp>(
         &self,
         addr: impl Into<Address>,
@@ -71,7 +71,7 @@ impl Client {
     /// Calls a method with a stream of requests and a stream of responses.
     ///
     /// Use the two halves from different tasks. In a single task, both peers can block: each waits to write,
-    /// and neither reads.
+    /// and neither reads. Dropping the future cancels the handler.
     pub async fn bidirectional<Req, Resp>(
         &self,
         addr: impl Into<Address>,
@@ -278,12 +278,13 @@ impl<T: Serialize> Sender<T> {
         self.inner.feed(body).await
     }
 
-    /// Sends the requests that [`feed`](Self::feed) has buffered.
+    /// Sends the requests that [`feed`](Self::feed) has buffered. Not cancel-safe, like [`send`](Self::send).
     pub async fn flush(&mut self) -> Result<(), Status> {
         self.inner.flush().await
     }
 
-    /// Ends the stream of requests. The remaining responses still arrive.
+    /// Ends the stream of requests. The remaining responses still arrive. If the future is dropped, the handler
+    /// receives an error instead of the end.
     pub async fn finish(mut self) -> Result<(), Status> {
         self.inner.flush().await?;
         self.inner.end();
@@ -316,7 +317,7 @@ impl<Req: Serialize, Resp: DeserializeOwned> Upload<Req, Resp> {
         (self.sender, self.responses)
     }
 
-    /// Ends the stream of requests and waits for the response.
+    /// Ends the stream of requests and waits for the response. Dropping the future cancels the handler.
     pub async fn finish(self) -> Result<Resp, Status> {
         let Self { sender, mut responses } = self;
         let sent = sender.finish().await;

@@ -39,7 +39,7 @@ impl LocalCall {
     }
 }
 
-/// `None` is the regular end. Without it, the runtime has shut down.
+/// `None` is the regular end. Without it, the node has shut down.
 type Responses = mpsc::Sender<Option<Result<Bytes, Status>>>;
 
 impl Server {
@@ -57,10 +57,12 @@ impl Server {
             return stream::iter([Err(Status::new(Code::Unavailable, "this node has shut down"))]).boxed();
         };
         let (responses, received) = mpsc::channel(1);
+        let closed = self.endpoint.closed();
         self.endpoint.executor().spawn(async move {
             let outcome = tokio::select! {
                 biased;
                 () = responses.closed() => return,
+                () = closed => return,
                 outcome = run(&shared, peer, addr, call, &responses) => outcome,
             };
             // An error means that the caller has given up.

@@ -77,6 +77,12 @@ impl Trees {
         self.policies.read().get(purpose).cloned()
     }
 
+    /// Drops the policies for directories and for chunks. A policy can own the service, which would then never be freed.
+    pub(crate) fn remove_policies(&self) {
+        let _dropped_without_the_lock = std::mem::take(&mut *self.policies.write());
+        self.receiver.remove_policies();
+    }
+
     pub(crate) fn install(&self, purpose: &str, policy: Arc<dyn TreePolicy>) {
         self.policies.write().insert(purpose.to_owned(), policy);
     }

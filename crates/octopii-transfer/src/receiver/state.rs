@@ -120,6 +120,10 @@ impl ReceiverState {
         policies.get(purpose).map(|installed| Arc::clone(&installed.policy))
     }
 
+    pub(crate) fn remove_policies(&self) {
+        let _dropped_without_the_lock = std::mem::take(&mut *self.policies.write());
+    }
+
     pub(crate) fn policies(&self) -> Vec<Arc<dyn ReceivePolicy>> {
         let policies = self.policies.read();
         policies.values().map(|installed| Arc::clone(&installed.policy)).collect()

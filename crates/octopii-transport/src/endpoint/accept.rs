@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::DropGuard;
 
 use super::Incoming;
 use super::revocations::{REVOCATION_STREAM, receive_revocations, send_revocations};
@@ -30,8 +31,8 @@ const TOO_MANY_CONNECTIONS: u32 = 2;
 pub(super) const LIMITS: [&str; 5] =
     ["handshakes", "joins", "connections", "connections_per_peer", "accept_queue"];
 
-/// Accepts connections until the endpoint is closed.
-pub(super) async fn accept_connections(shared: Arc<Shared>) {
+/// Accepts connections until the endpoint is closed. `_running` reports the end of the runtime, which drops this task.
+pub(super) async fn accept_connections(shared: Arc<Shared>, _running: DropGuard) {
     let handshakes = HandshakeLimiter::new(shared.options.limits.handshakes);
     let connections = Arc::new(Semaphore::new(shared.options.limits.connections.min(Semaphore::MAX_PERMITS)));
     let sampling = shared.executor.spawn(sample(Arc::clone(&shared)));

@@ -11,11 +11,13 @@ mod shared;
 mod welcome;
 
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn_proto::HashedConnectionIdGenerator;
+use tokio_util::sync::CancellationToken;
 
 use self::accept::accept_connections;
 use self::acceptor::Dispatch;
@@ -50,6 +52,8 @@ pub struct Endpoint {
     // Only the handles of users hold this. Background tasks hold `shared`.
     _open: Arc<CloseOnDrop>,
 }
+
+type Dial = Pin<Box<dyn Future<Output = Result<Connection, ConnectError>> + Send>>;
 
 #[derive(Debug)]
 struct CloseOnDrop(Arc<Shared>);
@@ -137,6 +141,7 @@ impl Endpoint {
             tunnels,
             monitor: Arc::new(Monitor::new(identity.node_id())),
             closing: OnceLock::new(),
+            ended: CancellationToken::new(),
             closed: tokio::sync::OnceCell::new(),
             node_id: identity.node_id(),
             cluster: identity.cluster(),
@@ -153,7 +158,7 @@ impl Endpoint {
             pool,
         });
         shared.monitor.declare_limits(&accept::LIMITS);
-        executor.spawn(accept_connections(Arc::clone(&shared)));
+        executor.spawn(accept_connections(Arc::clone(&shared), shared.ended.clone().drop_guard()));
         Ok(Self { _open: Arc::new(CloseOnDrop(Arc::clone(&shared))), shared })
     }
 
@@ -169,14 +174,23 @@ impl Endpoint {
     /// A look-up takes at most [`connect_timeout`](EndpointOptions::connect_timeout). A failed look-up has
     /// the same backoff as a failed dial.
     pub async fn connect(&self, address: impl Into<Address>) -> Result<Connection, ConnectError> {
+        // After the end of the runtime, no task marks the connections as closed.
+        if self.shared.ended.is_cancelled() {
+            return Err(ConnectError::EndpointClosed);
+        }
         let address = address.into();
         let Some(addr) = address.ip().map(canonical) else { return self.connect_host(address, None).await };
         if let Some(connection) = self.shared.pool.live(addr) {
             return Ok(connection);
         }
         let shared = Arc::clone(&self.shared);
-        let connect = async move { shared.pool.connect(&shared, addr).await };
-        self.shared.executor.run(connect).await.unwrap_or(Err(ConnectError::EndpointClosed))
+        self.dial(Box::pin(async move { shared.pool.connect(&shared, addr).await })).await
+    }
+
+    /// Runs a dial on the executor. A closed endpoint waits neither for a backoff nor for a look-up.
+    async fn dial(&self, dial: Dial) -> Result<Connection, ConnectError> {
+        let dialled = self.shared.ended.run_until_cancelled(self.shared.executor.run(dial)).await;
+        dialled.flatten().unwrap_or(Err(ConnectError::EndpointClosed))
     }
 
     /// Dials `address` now, even if it has a connection. For a peer that no longer answers: another process may have
@@ -192,7 +206,7 @@ impl Endpoint {
                 None => shared.names.redial(&shared, address.host().unwrap_or_default()).await,
             }
         };
-        self.shared.executor.run(redial).await.unwrap_or(Err(ConnectError::EndpointClosed))
+        self.dial(Box::pin(redial)).await
     }
 
     /// Closes all connections to `addr`, so that their streams fail now. For a peer that is known to be gone.
@@ -222,7 +236,7 @@ impl Endpoint {
         let shared = Arc::clone(&self.shared);
         let connect =
             async move { shared.names.connect(&shared, address.host().unwrap_or_default(), node).await };
-        self.shared.executor.run(connect).await.unwrap_or(Err(ConnectError::EndpointClosed))
+        self.dial(Box::pin(connect)).await
     }
 
     /// Connects like [`connect`](Self::connect), but only to the node with the id `node`. Tries the addresses
@@ -388,6 +402,12 @@ impl Endpoint {
     /// Returns the monitor of this node.
     pub fn monitor(&self) -> &Arc<Monitor> {
         &self.shared.monitor
+    }
+
+    /// Waits until the endpoint begins to close, or its runtime ends. The future does not keep the endpoint open.
+    /// Cancel-safe.
+    pub fn closed(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.shared.ended.clone().cancelled_owned()
     }
 
     /// Closes all connections without waiting. The port is free within 100 ms. Idempotent.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::acceptor::Dispatch;
 use super::credentials::Credentials;
@@ -26,6 +27,8 @@ pub(crate) struct Shared {
     pub(super) tunnels: Option<Tunnels>,
     /// The connections that were open when the endpoint began to close.
     pub(super) closing: OnceLock<Vec<Connection>>,
+    /// Cancelled when the endpoint begins to close, or its runtime ends.
+    pub(super) ended: CancellationToken,
     pub(super) closed: tokio::sync::OnceCell<()>,
     pub(super) node_id: NodeId,
     pub(super) cluster: ClusterId,
@@ -71,6 +74,7 @@ impl Shared {
     fn disconnect(&self) -> &[Connection] {
         let open = self.closing.get_or_init(|| self.connections.live());
         self.quic.close(0u32.into(), b"the node is shutting down");
+        self.ended.cancel();
         open
     }
 

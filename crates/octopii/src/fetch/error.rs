@@ -50,6 +50,7 @@ impl FetchError {
     /// Returns whether the same fetch can continue later.
     pub(super) fn is_interruption(&self) -> bool {
         match self {
+            Self::Connect(ConnectError::EndpointClosed) => false,
             Self::Interrupted { .. } | Self::Connect(_) => true,
             Self::Refused { status, .. } => status.code.is_retryable(),
             _ => false,

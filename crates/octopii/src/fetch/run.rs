@@ -125,7 +125,11 @@ impl Fetch {
         let mut state = expectation.state();
         if let Some(pipe) = &self.to.pipe {
             // The transfer ends only after its writer has taken the received blocks.
-            pipe.released().await;
+            tokio::select! {
+                biased;
+                () = pipe.released() => {}
+                () = self.node.endpoint.closed() => return Err(TransferError::ShuttingDown.into()),
+            }
         }
         if reports.latest.phase != FetchPhase::Preparing {
             // The content may be complete, although the end of the call was lost.

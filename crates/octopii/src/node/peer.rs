@@ -54,14 +54,22 @@ impl Peer {
 
     /// Returns the oldest message from this peer, and waits for one if necessary. The peer's `send` completes
     /// at this moment. Cancel-safe.
+    ///
+    /// Fails if the peer cannot be reached, and with [`ConnectError::EndpointClosed`] when this node shuts down.
     pub async fn recv(&self) -> Result<Bytes, ConnectError> {
         let id = self.node_id().await?;
-        Ok(self.node.parts.messenger.recv_from(id).await.payload)
+        tokio::select! {
+            biased;
+            () = self.node.parts.endpoint.closed() => Err(ConnectError::EndpointClosed),
+            message = self.node.parts.messenger.recv_from(id) => Ok(message.payload),
+        }
     }
 
     /// Calls a method of the peer with a typed request and response. The types must match those of the
     /// method: `&700` is an `i32`, `&700u64` is a `u64`. Otherwise the call fails with
     /// [`Code::InvalidArgument`](crate::Code) before the request is sent.
+    ///
+    /// Dropping the future cancels the handler, which may already have had its effect.
     pub async fn call<Req, Resp>(
         &self,
         method: &str,
@@ -96,7 +104,16 @@ impl OctopiiNode {
     }
 
     /// Returns the oldest message from any peer, and waits for one if necessary. The peer's `send` completes
-    /// at this moment. Cancel-safe.
+    /// at this moment. Returns `None` when this node shuts down. Cancel-safe.
+    pub async fn next_message(&self) -> Option<(Peer, Bytes)> {
+        tokio::select! {
+            biased;
+            () = self.parts.endpoint.closed() => None,
+            message = self.recv() => Some(message),
+        }
+    }
+
+    /// Like [`next_message`](Self::next_message), but never returns after a shutdown. Cancel-safe.
     pub async fn recv(&self) -> (Peer, Bytes) {
         let Message { remote_addr, payload, .. } = self.parts.messenger.recv().await;
         (self.peer(remote_addr), payload)

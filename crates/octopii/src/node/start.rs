@@ -16,7 +16,7 @@ use octopii_transport::{
 };
 use octopii_vfs::Vfs;
 use octopii_wal::{Committer, Options as WalOptions, WriteAheadLog};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{OnceCell, oneshot, watch};
 use tokio::task::AbortHandle;
 
 use super::advertise::Advertiser;
@@ -43,6 +43,9 @@ impl NodeBuilder {
     ///
     /// The first start of a node that is the only initial member takes 2.5 s longer, unless the node uses the local
     /// authority. If it has lost the data of a cluster, the other members call it meanwhile, and it forms no second one.
+    ///
+    /// Dropping the future ends the start. The port and the data directory become free a moment later, and the next start
+    /// continues with the stored data.
     pub async fn start(self, runtime: &OctopiiRuntime) -> Result<OctopiiNode, StartError> {
         let executor = runtime.executor().clone();
         let runtime = runtime.clone();
@@ -101,6 +104,7 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
         started: SystemTime::now(),
         vfs,
         measuring_disk: Arc::default(),
+        stopped: OnceCell::new(),
         joining,
         joined,
         server,

@@ -59,7 +59,7 @@ impl IntoFuture for Transfer<One> {
 
 impl<P> Transfer<All<P>> {
     /// Asks each peer whether it needs the content of a file, and sends none. `false` means that the peer has it.
-    /// A refusal is an error. For a directory, use [`dry_run`](Self::dry_run).
+    /// A refusal is an error. For a directory, use [`dry_run`](Self::dry_run). Cancel-safe.
     pub async fn would_send(self) -> Vec<(P, Result<bool, TransferError>)> {
         let answers = would_send(self.node, self.source, self.to.addresses, self.plan).await;
         self.to.peers.into_iter().zip(answers).collect()

@@ -127,6 +127,8 @@ async fn run(
         join_all(pushes).await;
     };
     tokio::select! {
+        biased;
+        () = node.parts.endpoint.closed() => {}
         never = dir.watch(&unsent, unwatched) => match never {},
         () = sending => {}
     }

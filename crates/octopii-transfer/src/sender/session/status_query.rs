@@ -112,6 +112,7 @@ pub(crate) async fn final_status(
                 }
             }
             Ok(status) => return Some(status),
+            Err(TransferError::Connect(ConnectError::EndpointClosed)) => break,
             Err(_) => {}
         }
         sleep(PERIOD).await;

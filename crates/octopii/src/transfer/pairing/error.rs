@@ -54,6 +54,9 @@ pub enum PairingError {
     /// Another process of this user has used the same ticket since then.
     #[error("another process on this machine continues with the same ticket")]
     Replaced,
+    /// The node of this pairing has been shut down.
+    #[error("the node of this pairing has been shut down: start a new pairing")]
+    ShutDown,
     /// No ticket can be made of the addresses.
     #[error(transparent)]
     Ticket(#[from] TicketError),

@@ -131,6 +131,7 @@ const LAST_WORD: Duration = Duration::from_secs(3);
 
 impl Pairing {
     /// Creates a ticket and listens for its holder. `permits` states whether the holder receives or sends files.
+    /// Cancel-safe.
     pub async fn issue(
         runtime: &OctopiiRuntime,
         permits: TicketUse,
@@ -144,6 +145,7 @@ impl Pairing {
     ///
     /// A ticket has one port: that of the first address, where 0 stands for the port of this machine. Without
     /// [`PairingOptions::bind`], fails if port 4710 is in use, because no forwarding leads to a random port.
+    /// Cancel-safe.
     pub async fn issue_advertised(
         runtime: &OctopiiRuntime,
         permits: TicketUse,
@@ -184,7 +186,8 @@ impl Pairing {
         Ok(Self { node, ticket, role: Role::Issuer { patience }, _dir: dir })
     }
 
-    /// Connects to the issuer of a ticket. Tries all its addresses at once.
+    /// Connects to the issuer of a ticket. Tries all its addresses at once. If the future is dropped, the issuer may
+    /// already count the ticket as used.
     pub async fn join(
         runtime: &OctopiiRuntime,
         ticket: &Ticket,
@@ -220,7 +223,8 @@ impl Pairing {
     /// [`receive`](Self::receive). Waits until the other side is connected.
     ///
     /// Returns the result of each item. After a lost connection, waits for the next one, and calls `send` again
-    /// for the interrupted item. Interrupted files resume.
+    /// for the interrupted item. Interrupted files resume. Dropping the future cancels the current item, and the other side
+    /// keeps waiting.
     pub async fn send<I, T, E>(
         &self,
         items: &[I],
@@ -269,6 +273,8 @@ impl Pairing {
     ///
     /// Call [`accept`](Self::accept) first. If several machines use the ticket, each call returns when one of
     /// them has sent everything.
+    ///
+    /// Not cancel-safe: a dropped future can have taken the report of the end. The received files stay.
     pub async fn receive(&self) -> Result<u32, PairingError> {
         match self.role {
             Role::Issuer { patience } => loop {
@@ -301,7 +307,7 @@ impl Pairing {
         }
     }
 
-    /// Stops the temporary node and closes its connections.
+    /// Stops the temporary node and closes its connections, like [`OctopiiNode::shutdown`].
     pub async fn close(self) {
         self.node.shutdown().await;
     }
@@ -350,6 +356,7 @@ impl Pairing {
                             tracing::debug!("{e}");
                             return Err(PairingError::Stranger(issuer.to_string()));
                         }
+                        Err(ConnectError::EndpointClosed) => return Err(PairingError::ShutDown),
                         Err(e) => e,
                     };
                     if executor.now() >= end {
@@ -403,10 +410,11 @@ impl Pairing {
     /// Receives the next message of a holder. Fails if none is connected for `patience`.
     async fn hear(&self, patience: Duration) -> Result<(SocketAddr, Message), PairingError> {
         loop {
-            match self.node.executor().timeout(patience, self.node.parts.messenger.recv()).await {
+            match self.node.executor().timeout(patience, self.node.next_message()).await {
                 Some(received) => {
-                    if let Some(message) = Message::decode(&received.payload) {
-                        return Ok((received.remote_addr, message));
+                    let (from, payload) = received.ok_or(PairingError::ShutDown)?;
+                    if let Some(message) = Message::decode(&payload) {
+                        return Ok((from.addr(), message));
                     }
                 }
                 None if self.node.connections().is_empty() => return Err(PairingError::Unused),
