@@ -1,6 +1,6 @@
 //! One-way messages. The receiver acknowledges a message after its application has taken it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +20,8 @@ use crate::{Code, Status};
 pub struct MessengerOptions {
     /// Maximum number of received messages that the application has not taken yet. Beyond it, senders wait
     /// until their deadline, and their messages are not read. Default: 1,024.
+    ///
+    /// Each further peer adds one place that only it can use, so unread messages never block another peer.
     pub queue: usize,
     /// Maximum length of a message in bytes. Together with `queue`, it limits the memory of the inbox.
     /// Default: 1 MiB.
@@ -59,6 +61,7 @@ pub struct Messenger {
 struct Inbox {
     waiting: Mutex<VecDeque<QueuedMessage>>,
     arrived: Notify,
+    /// The places that all peers share.
     room: Semaphore,
     options: MessengerOptions,
 }
@@ -93,17 +96,22 @@ impl Messenger {
         let inbox = Arc::new(Inbox {
             waiting: Mutex::default(),
             arrived: Notify::new(),
-            room: Semaphore::new(options.queue),
+            room: Semaphore::new(options.queue.saturating_sub(1)),
             options,
         });
         let executor = endpoint.executor().clone();
         let accepting = {
             let inbox = Arc::clone(&inbox);
             executor.clone().spawn(async move {
-                let mut id = 0;
+                let (mut id, mut places) = (0, BTreeMap::<NodeId, Arc<Semaphore>>::new());
                 while let Some(incoming) = acceptor.accept().await {
                     id += 1;
-                    executor.spawn(receive(Arc::clone(&inbox), incoming, id));
+                    let peer = incoming.connection.peer().node_id;
+                    if !places.contains_key(&peer) {
+                        places.retain(|_, place| Arc::strong_count(place) > 1);
+                    }
+                    let own = places.entry(peer).or_insert_with(|| Arc::new(Semaphore::new(1)));
+                    executor.spawn(receive(Arc::clone(&inbox), Arc::clone(own), incoming, id));
                 }
             })
         };
@@ -179,11 +187,14 @@ impl Inbox {
     }
 }
 
-async fn receive(inbox: Arc<Inbox>, mut incoming: Incoming, id: u64) {
+/// Receives one message. `own` is the place that is reserved for its sender.
+async fn receive(inbox: Arc<Inbox>, own: Arc<Semaphore>, mut incoming: Incoming, id: u64) {
     // Reads the message only after there is room for it.
     let room = tokio::select! {
-        room = inbox.room.acquire() => room,
+        biased;
         _ = incoming.send.stopped() => return,
+        room = own.acquire() => room,
+        room = inbox.room.acquire() => room,
     };
     let Ok(room) = room else { return incoming.send.reset(REFUSED) };
     let (limit, time) = (inbox.options.max_message, inbox.options.receive_timeout);

@@ -56,8 +56,8 @@ pub struct Config {
     /// Time that [`Peer::send`](crate::Peer::send) waits for the receiving application. Default: 10 s.
     pub call_timeout: Duration,
     /// Maximum number of received chunks that wait for
-    /// [`Peer::recv_chunk_verified`](crate::Peer::recv_chunk_verified). Beyond it, the oldest chunk leaves
-    /// the queue, but its file stays in the inbox. Default: 1,024.
+    /// [`Peer::recv_chunk_verified`](crate::Peer::recv_chunk_verified). Beyond it, the peer with the most chunks
+    /// loses its oldest one. The file stays in the inbox, and the next call logs a warning. Default: 1,024.
     pub chunk_queue: usize,
     /// Treatment of received files and directories whose name exists in the inbox. Default: keep both.
     pub existing: Existing,

@@ -1,11 +1,12 @@
 //! Queue of received chunks for the application.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 pub use octopii_transfer::INBOX;
-use octopii_transfer::{InboxPolicy, ReceivedChunk};
+use octopii_transfer::{InboxPolicy, Offer, ReceivedChunk};
 use octopii_transport::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -13,13 +14,15 @@ use tokio::sync::Notify;
 #[derive(Debug)]
 pub(crate) struct Inbox {
     received: Mutex<VecDeque<ReceivedChunk>>,
+    /// Number of chunks that the limit has removed since the application last asked for one.
+    displaced: AtomicU64,
     arrived: Notify,
     limit: usize,
 }
 
 impl Inbox {
     pub(crate) fn new(limit: usize) -> Self {
-        Self { received: Mutex::default(), arrived: Notify::new(), limit }
+        Self { received: Mutex::default(), displaced: AtomicU64::new(0), arrived: Notify::new(), limit }
     }
 
     pub(crate) fn policy(self: &Arc<Self>, dir: PathBuf) -> InboxPolicy {
@@ -29,31 +32,45 @@ impl Inbox {
 
     fn push(&self, chunk: ReceivedChunk) {
         let mut received = self.received.lock();
-        // Some applications never read this queue, so it has a limit. The files stay in the inbox.
-        if received.len() >= self.limit {
-            received.pop_front();
-        }
-        if self.limit > 0 {
-            received.push_back(chunk);
+        received.push_back(chunk);
+        // Some applications never read this queue, so it has a limit. The sender with the most chunks gives way, so that
+        // it cannot displace those of another one.
+        if received.len() > self.limit {
+            let mut counts = BTreeMap::<NodeId, usize>::new();
+            received.iter().for_each(|chunk| *counts.entry(chunk.offer.peer.node_id).or_default() += 1);
+            let most = counts.values().max();
+            let oldest = received.iter().position(|chunk| counts.get(&chunk.offer.peer.node_id) == most);
+            received.remove(oldest.expect("some sender has the most chunks"));
+            self.displaced.fetch_add(1, Ordering::Relaxed);
         }
         drop(received);
         self.arrived.notify_waiters();
     }
 
+    /// Waits for the oldest chunk of `node`. Cancel-safe.
     pub(crate) async fn take_from(&self, node: NodeId) -> ReceivedChunk {
         loop {
-            let mut arrived = std::pin::pin!(self.arrived.notified());
-            arrived.as_mut().enable();
-            if let Some(chunk) = self.pop(node) {
+            let arrived = self.arrived.notified();
+            if let Some(chunk) = self.try_take(|offer| offer.peer.node_id == node) {
                 return chunk;
             }
             arrived.await;
         }
     }
 
-    fn pop(&self, node: NodeId) -> Option<ReceivedChunk> {
+    /// Returns the oldest chunk with a wanted offer, if one waits.
+    pub(crate) fn try_take(&self, is_wanted: impl Fn(&Offer) -> bool) -> Option<ReceivedChunk> {
+        let displaced = self.displaced.swap(0, Ordering::Relaxed);
+        // Not logged on arrival, because an application that never asks for chunks misses nothing.
+        if displaced > 0 {
+            tracing::warn!(
+                "`recv_chunk_verified` skips {displaced} received chunks, because more than {} were waiting. Their files \
+                 are in the inbox: take chunks sooner, or raise chunk_queue",
+                self.limit
+            );
+        }
         let mut received = self.received.lock();
-        let at = received.iter().position(|chunk| chunk.offer.peer.node_id == node)?;
+        let at = received.iter().position(|chunk| is_wanted(&chunk.offer))?;
         received.remove(at)
     }
 }

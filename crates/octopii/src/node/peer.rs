@@ -1,11 +1,13 @@
 //! A peer of a node, for messages, calls and transfers.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_rpc::{Message, Status};
-use octopii_transport::{Address, ConnectError, NodeId};
+use octopii_transport::{Address, ConnectError, Connection, NodeId};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -17,6 +19,8 @@ use crate::OctopiiNode;
 pub struct Peer {
     pub(crate) node: OctopiiNode,
     addr: SocketAddr,
+    /// Id of the node that has last answered this handle.
+    pub(crate) last_id: Arc<Mutex<Option<NodeId>>>,
 }
 
 impl Peer {
@@ -27,13 +31,17 @@ impl Peer {
 
     /// Returns the node id in the peer's certificate. Connects if necessary. Cancel-safe.
     pub async fn node_id(&self) -> Result<NodeId, ConnectError> {
-        Ok(self.node.parts.endpoint.connect(self.addr).await?.peer().node_id)
+        Ok(self.identify(&self.node.parts.endpoint.connect(self.addr).await?))
     }
 
     /// Dials the peer now, even if it has a connection, and returns its node id. Later calls and transfers use the
     /// new connection, and those in progress continue on the old one. Dropping the future ends the dial.
     pub async fn reconnect(&self) -> Result<NodeId, ConnectError> {
-        Ok(self.node.parts.endpoint.reconnect(self.addr).await?.peer().node_id)
+        Ok(self.identify(&self.node.parts.endpoint.reconnect(self.addr).await?))
+    }
+
+    fn identify(&self, connection: &Connection) -> NodeId {
+        *self.last_id.lock().insert(connection.peer().node_id)
     }
 
     /// Closes the connections to the peer. Calls and transfers in progress fail or retry at once, instead of after
@@ -87,7 +95,7 @@ impl Peer {
 impl OctopiiNode {
     /// Returns the peer at an address. Sends nothing.
     pub fn peer(&self, addr: SocketAddr) -> Peer {
-        Peer { node: self.clone(), addr }
+        Peer { node: self.clone(), addr, last_id: Arc::default() }
     }
 
     /// Connects to the peer at an address, such as `"web1:4700"`. Fails if the peer has no certificate of the
@@ -100,7 +108,9 @@ impl OctopiiNode {
     ) -> Result<Peer, ConnectError> {
         let address = address.try_into().map_err(Into::into)?;
         let connection = self.parts.endpoint.connect(&address).await?;
-        Ok(self.peer(address.ip().unwrap_or_else(|| connection.remote_addr())))
+        let peer = self.peer(address.ip().unwrap_or_else(|| connection.remote_addr()));
+        peer.identify(&connection);
+        Ok(peer)
     }
 
     /// Returns the oldest message from any peer, and waits for one if necessary. The peer's `send` completes

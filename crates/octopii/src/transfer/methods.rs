@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use octopii_transfer::{
-    ChunkSource, Digest, Pipe, Receipt, ReceivedChunk, SendOptions, Source, TransferError, TransferId,
+    ChunkSource, Digest, Offer, Pipe, Receipt, ReceivedChunk, SendOptions, Source, TransferError, TransferId,
     TransferResult, TransferStatus,
 };
 use octopii_transport::{Address, ConnectError};
 use tokio::io::AsyncWrite;
 
 use super::options::{All, One, Transfer};
+use super::send::distinct;
 use crate::fetch::caller::Caller;
 use crate::fetch::error::FetchError;
 use crate::fetch::list::SharedFiles;
@@ -44,7 +45,7 @@ impl OctopiiNode {
     /// [options](crate::transfer::Transfer) if necessary, then await one result per peer, in the given order.
     ///
     /// The peers relay the content to each other, so this node uploads it about once. A failure of one peer
-    /// does not affect the others.
+    /// does not affect the others. An address that is named twice receives the content once, and has its result twice.
     ///
     /// ```no_run
     /// # async fn example(node: octopii::OctopiiNode) {
@@ -70,7 +71,7 @@ impl OctopiiNode {
     }
 
     /// Sends a chunk to the inboxes of several peers, like [`transfer_to_all`](Self::transfer_to_all).
-    /// `timeout` limits each transfer as a whole.
+    /// `timeout` limits each transfer as a whole. Dropping the future cancels the transfers.
     pub async fn transfer_chunk_to_peers(
         &self,
         chunk: ChunkSource,
@@ -78,7 +79,8 @@ impl OctopiiNode {
         timeout: Duration,
     ) -> Vec<TransferResult> {
         let options = SendOptions { timeout: Some(timeout), ..SendOptions::new(INBOX) };
-        self.parts.transfer.send_to_all(&chunk, peers, options).await
+        let results = self.parts.transfer.send_to_all(&chunk, distinct(&peers), options).await;
+        peers.iter().filter_map(|peer| results.iter().find(|result| result.peer == *peer)).cloned().collect()
     }
 
     /// Fetches a file or directory that a peer [shares](crate::NodeBuilder::share). Set [options](Fetch) if necessary,
@@ -160,6 +162,7 @@ impl OctopiiNode {
     }
 
     /// Lists a directory that a peer shares. For an empty path, lists the shared directories themselves.
+    /// Cancel-safe.
     pub async fn list_shared(
         &self,
         peer: impl TryInto<Address, Error: Into<ConnectError>>,
@@ -183,20 +186,37 @@ impl Peer {
     }
 
     /// Returns the status of a transfer to the peer with this [id](Transfer::id), for example after
-    /// [`TransferError::OutcomeUnknown`].
+    /// [`TransferError::OutcomeUnknown`]. Cancel-safe.
     pub async fn transfer_status(&self, id: TransferId) -> Result<TransferStatus, TransferError> {
         self.node.parts.transfer.status(self.addr(), id).await
     }
 
-    /// Sends a chunk to the peer's inbox, like [`transfer`](Self::transfer).
+    /// Sends a chunk to the peer's inbox, like [`transfer`](Self::transfer). Dropping the future cancels the transfer,
+    /// unless the peer already has the whole chunk.
     pub async fn send_chunk_verified(&self, chunk: &ChunkSource) -> Result<Receipt, TransferError> {
         self.transfer(chunk).await
     }
 
     /// Waits for the next chunk from this peer. The chunk is verified, durable in the inbox and acknowledged.
     /// Cancel-safe.
+    ///
+    /// Returns a waiting chunk even if the peer has left. Without one, fails if the peer cannot be reached, and with
+    /// [`ConnectError::EndpointClosed`] when this node shuts down.
     pub async fn recv_chunk_verified(&self) -> Result<ReceivedChunk, ConnectError> {
-        let id = self.node_id().await?;
-        Ok(self.node.parts.inbox.take_from(id).await)
+        let (parts, last_id) = (&self.node.parts, *self.last_id.lock());
+        let is_own =
+            |offer: &Offer| last_id.map_or(offer.remote_addr == self.addr(), |id| id == offer.peer.node_id);
+        if let Some(chunk) = parts.inbox.try_take(is_own) {
+            return Ok(chunk);
+        }
+        match self.node_id().await {
+            Ok(id) => tokio::select! {
+                biased;
+                chunk = parts.inbox.take_from(id) => Ok(chunk),
+                () = parts.endpoint.closed() => Err(ConnectError::EndpointClosed),
+            },
+            // The peer can have come and left during the dial.
+            Err(error) => parts.inbox.try_take(is_own).ok_or(error),
+        }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! The futures are boxed, so that a crate which awaits one does not compile the transfer again.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use futures_util::future::{BoxFuture, join_all};
@@ -39,15 +40,23 @@ pub(super) fn would_send(
 }
 
 /// Looks the host names up, and runs a transfer with the addresses that have answered.
-async fn with_peers<'a, T>(
+async fn with_peers<'a, T: Clone>(
     node: &OctopiiNode,
     addresses: Addresses,
     run: impl FnOnce(Vec<SocketAddr>) -> BoxFuture<'a, Results<T>>,
 ) -> Results<T> {
     let resolved = join_all(addresses.into_iter().map(|address| resolve(node, address))).await;
-    let mut results = run(resolved.iter().flatten().copied().collect()).await.into_iter();
-    let mut next = || results.next().unwrap_or(Err(TransferError::ShuttingDown));
-    resolved.into_iter().map(|addr| addr.map_err(Into::into).and_then(|_| next())).collect()
+    let peers = distinct(resolved.iter().flatten());
+    let results: BTreeMap<_, _> = peers.clone().into_iter().zip(run(peers).await).collect();
+    let result_of = |addr| results.get(&addr).cloned().unwrap_or(Err(TransferError::ShuttingDown));
+    resolved.into_iter().map(|addr| result_of(addr?)).collect()
+}
+
+/// Returns each peer once, in their order. Two transfers to one peer would compete for its files, and count twice in a
+/// quorum.
+pub(super) fn distinct<'a, P: Ord + Clone + 'a>(peers: impl IntoIterator<Item = &'a P>) -> Vec<P> {
+    let mut seen = BTreeSet::new();
+    peers.into_iter().filter(|peer| seen.insert(*peer)).cloned().collect()
 }
 
 async fn resolve(

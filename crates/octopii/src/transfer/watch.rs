@@ -15,7 +15,7 @@ use octopii_transport::{Address, Backoff};
 use octopii_vfs::ChangedDirs;
 use tokio::sync::mpsc;
 
-use super::send::send;
+use super::send::{distinct, send};
 use crate::OctopiiNode;
 use crate::fetch::sync::{Direction, Events, Failure, keep_in_sync};
 use crate::fetch::watched_dir::{Unsent, WatchedDir};
@@ -68,7 +68,7 @@ impl Watch {
             let message = "only a directory can be watched, without a quorum or a dry run";
             return Err(TransferError::InvalidOptions(message));
         };
-        let executor = node.executor().clone();
+        let (executor, peers) = (node.executor().clone(), distinct(&peers));
         Ok(Self(Events::spawn(&executor, |events| Box::pin(run(node, path.to_owned(), plan, peers, events)))))
     }
 

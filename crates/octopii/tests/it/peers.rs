@@ -1,18 +1,22 @@
 //! Tests of messages and chunks between peers, and of their errors.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use octopii::rpc::{Context, Router};
-use octopii::transfer::Location;
+use octopii::transfer::{
+    Destination, EntryOutcome, Location, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
+    Topology, TransferError, TreeDestination, TreeInbox, TreeOffer, TreePolicy,
+};
 use octopii::vfs::{RealVfs, Vfs};
-use octopii::{ChunkSource, Code, OctopiiNode, OctopiiRuntime};
+use octopii::{ChunkSource, Code, Config, OctopiiNode, OctopiiRuntime};
 use octopii_vfs::VfsLayer;
 use tempfile::tempdir;
 
-use crate::config;
+use crate::{config, plain_node, soon, until};
 
 #[test]
 fn chunks_and_messages_are_received_by_sender() {
@@ -68,7 +72,7 @@ fn failed_peer_does_not_affect_the_others() {
     runtime.block_on(async {
         let a = OctopiiNode::start(config(home.path(), "a"), &runtime).await.unwrap();
         let b = OctopiiNode::start(config(home.path(), "b"), &runtime).await.unwrap();
-        let stranger_config = octopii::Config {
+        let stranger_config = Config {
             identity: octopii::IdentitySource::LocalAuthority(home.path().join("another")),
             ..config(home.path(), "stranger")
         };
@@ -119,4 +123,103 @@ fn received_files_reserve_space_for_consensus() {
         let c = start(less).await.unwrap();
         a.peer(c.local_addr()).send_chunk_verified(&chunk).await.unwrap();
     });
+}
+
+fn chunk(text: &str) -> ChunkSource {
+    ChunkSource::Memory(text.to_owned().into())
+}
+
+fn content(chunk: ReceivedChunk) -> String {
+    let Location::File(path) = chunk.location else { panic!("a received chunk must be a file") };
+    std::fs::read_to_string(path).unwrap()
+}
+
+#[tokio::test]
+async fn chunks_can_be_taken_after_both_nodes_have_stopped() {
+    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+    let sender = plain_node(home.path(), "a").start(&runtime).await.unwrap();
+    let receiver = plain_node(home.path(), "b").start(&runtime).await.unwrap();
+    let connected = receiver.connect(sender.local_addr()).await.unwrap();
+    for text in ["1", "2", "3"] {
+        sender.peer(receiver.local_addr()).send_chunk_verified(&chunk(text)).await.unwrap();
+    }
+    sender.shutdown().await;
+    until("the end of the connection", || receiver.connections().is_empty()).await;
+    assert_eq!(content(connected.recv_chunk_verified().await.unwrap()), "1");
+    assert_eq!(content(receiver.peer(sender.local_addr()).recv_chunk_verified().await.unwrap()), "2");
+    receiver.shutdown().await;
+    assert_eq!(content(connected.recv_chunk_verified().await.unwrap()), "3");
+    assert!(connected.recv_chunk_verified().await.is_err());
+}
+
+#[tokio::test]
+async fn a_busy_peer_displaces_only_its_own_chunks() {
+    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+    let receiver = Config { chunk_queue: 3, consensus: false, ..config(home.path(), "a") };
+    let receiver = OctopiiNode::start(receiver, &runtime).await.unwrap();
+    let quiet = plain_node(home.path(), "b").start(&runtime).await.unwrap();
+    let busy = plain_node(home.path(), "c").start(&runtime).await.unwrap();
+    for (sender, text) in [(&quiet, "only"), (&busy, "1"), (&busy, "2"), (&busy, "3"), (&busy, "4")] {
+        sender.peer(receiver.local_addr()).send_chunk_verified(&chunk(text)).await.unwrap();
+    }
+    for (sender, text) in [(&quiet, "only"), (&busy, "3"), (&busy, "4")] {
+        let taken = soon(text, receiver.peer(sender.local_addr()).recv_chunk_verified()).await;
+        assert_eq!(content(taken.unwrap()), text);
+    }
+}
+
+#[tokio::test]
+async fn unread_messages_of_one_peer_block_no_other() {
+    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+    let mut receiver = Config { consensus: false, ..config(home.path(), "a") };
+    receiver.messages.queue = 4;
+    let receiver = OctopiiNode::start(receiver, &runtime).await.unwrap();
+    let quiet = plain_node(home.path(), "b").start(&runtime).await.unwrap();
+    let busy = Config { consensus: false, call_timeout: crate::SOON * 2, ..config(home.path(), "c") };
+    let busy = OctopiiNode::start(busy, &runtime).await.unwrap();
+    let noise: Vec<_> = (0..20)
+        .map(|_| busy.peer(receiver.local_addr()))
+        .map(|peer| tokio::spawn(async move { peer.send("noise").await }))
+        .collect();
+    until("the noise", || receiver.connections().iter().any(|peer| peer.streams_open >= 20)).await;
+    let (to, from) = (quiet.peer(receiver.local_addr()), receiver.peer(quiet.local_addr()));
+    for _ in 0..3 {
+        let (sent, received) =
+            soon("a message", async { tokio::join!(to.send("urgent"), from.recv()) }).await;
+        assert_eq!((sent, received.unwrap()), (Ok(()), "urgent".into()));
+    }
+    for _ in &noise {
+        assert_eq!(soon("the noise", receiver.next_message()).await.unwrap().1, "noise");
+    }
+    for sending in noise {
+        sending.await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_peer_that_is_named_twice_receives_once() {
+    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+    let sender = plain_node(home.path(), "a").start(&runtime).await.unwrap();
+    let receiver = plain_node(home.path(), "b").start(&runtime).await.unwrap();
+    let (to, tree) = (receiver.local_addr(), home.path().join("tree"));
+    std::fs::create_dir(&tree).unwrap();
+    std::fs::write(tree.join("file"), vec![7; 2 << 20]).unwrap();
+
+    let mut outcomes = sender.transfer_to_all(&tree, [to, to]).await;
+    for (name, topology) in [("direct", Topology::Direct), ("chain", Topology::Chain)] {
+        outcomes
+            .extend(sender.transfer_to_all(tree.join("file"), [to, to]).name(name).topology(topology).await);
+    }
+    assert!(outcomes.len() == 6 && outcomes.iter().all(|(_, outcome)| outcome.is_ok()), "{outcomes:?}");
+    let results = sender.transfer_chunk_to_peers(chunk("memory"), vec![to, to], crate::SOON).await;
+    assert!(results.len() == 2 && results.iter().all(|result| result.success), "{results:?}");
+    let names = std::fs::read_dir(receiver.inbox_dir()).unwrap().map(|entry| entry.unwrap().file_name());
+    let names: Vec<_> = names.filter(|name| !name.as_encoded_bytes().starts_with(b".")).collect();
+    assert_eq!(names.len(), 4, "{names:?}");
+
+    // The silent socket stands for a peer that is away. One receiver must not make a quorum of two.
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let sending = sender.transfer_to_all(chunk("quorum"), [to, to, silent.local_addr().unwrap()]).quorum(2);
+    let outcomes = sending.timeout(Duration::from_secs(1)).await;
+    assert!(!matches!(outcomes[2].1, Ok(_) | Err(TransferError::Unfinished)), "{outcomes:?}");
 }
