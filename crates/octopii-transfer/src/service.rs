@@ -4,11 +4,13 @@ pub(crate) mod source;
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::BoxStream;
 use octopii_transport::{Acceptor, Endpoint, Executor, StreamKind};
@@ -22,6 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 use self::source::{Opened, Source};
 use crate::directory::sender::source_dir::SourceDir;
 use crate::directory::{self, TreePolicy, Trees};
+use crate::receiver::policy::panicked;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::{local, session};
 use crate::sender::block_source::SendSource;
@@ -147,11 +150,15 @@ impl Transfer {
                 return Err(stopped());
             }
             let receiving = local::receive(Arc::clone(&self.service.receiver), offer, digest, content);
-            let received =
-                self.service.shared.executor.spawn(receiving).await.unwrap_or_else(|e| match e.is_panic() {
-                    true => Err(Refusal::new(FailureCode::Io, "the receive policy has panicked")),
-                    false => Err(stopped()),
-                });
+            let closed = self.service.shared.endpoint.closed();
+            let receiving = async move {
+                tokio::select! {
+                    biased;
+                    received = AssertUnwindSafe(receiving).catch_unwind() => received.unwrap_or_else(panicked),
+                    () = closed => Err(stopped()),
+                }
+            };
+            let received = self.executor().spawn(receiving).await.unwrap_or_else(|_| Err(stopped()));
             received.inspect_err(|refusal| count_refusal(self.service.shared.endpoint.monitor(), refusal))
         })
     }

@@ -1,6 +1,5 @@
 //! Receives a chunk from this process, for a sender without a certificate.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -11,6 +10,7 @@ use tokio::time::timeout;
 use crate::digest::PrefixHasher;
 use crate::receiver::admission::track;
 use crate::receiver::partial::partial_file::{check_destination_name, check_name_is_free};
+use crate::receiver::policy::notify;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::write::destination::{Finished, OpenDestination, Opened};
 use crate::receiver::write::storage::{Announced, Resources};
@@ -41,7 +41,7 @@ pub(crate) async fn receive(
     let sink = shared.executor.blocking(move || open(&state, &*deciding, &offered)).await?;
     let tracked = track(&shared, &offer);
     let report = |size| {
-        policy.progress(&offer, size);
+        notify(|| policy.progress(&offer, size));
         tracked.advance(size, 0);
     };
     let (sink, stored) = store(&shared, report, &offer, sink, content).await;
@@ -61,11 +61,9 @@ pub(crate) async fn receive(
             }
         });
         let Finished { location, digest, level, size } =
-            finished.inspect_err(|error| policy.failed(&offer, error))?;
+            finished.inspect_err(|error| notify(|| policy.failed(&offer, error)))?;
         let received = ReceivedChunk { offer: Offer::clone(&offer), location, digest, level, size };
-        if catch_unwind(AssertUnwindSafe(|| policy.received(received.clone()))).is_err() {
-            tracing::error!(id = %offer.id, "a receive policy panicked after a chunk had arrived");
-        }
+        notify(|| policy.received(received.clone()));
         Ok::<_, TransferError>(received)
     });
     finishing.await.inspect(|_| tracked.end(true)).map_err(|error| error.to_peer())
@@ -102,7 +100,7 @@ fn open(
             }
         }
     };
-    opening().inspect_err(|error| policy.failed(offer, error)).map_err(|error| error.to_peer())
+    opening().inspect_err(|error| notify(|| policy.failed(offer, error))).map_err(|error| error.to_peer())
 }
 
 /// Hashes and writes each block while the next one arrives.

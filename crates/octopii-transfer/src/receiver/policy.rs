@@ -3,14 +3,16 @@
 pub(crate) mod file_name;
 pub(crate) mod inbox;
 
+use std::any::Any;
 use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 
 use bytes::Bytes;
 use octopii_transport::PeerIdentity;
 use octopii_vfs::FileHandle;
 
-use crate::{AckLevel, Digest, Existing, Pipe, Refusal, TransferError, TransferId};
+use crate::{AckLevel, Digest, Existing, FailureCode, Pipe, Refusal, TransferError, TransferId};
 
 /// Offer of a chunk.
 ///
@@ -87,6 +89,8 @@ pub struct ReceivedChunk {
 ///
 /// All methods except `progress` run on blocking threads, possibly several at once. For each transfer, `accept` is called
 /// first, then `received` or `failed`.
+///
+/// A panic during the decision refuses the transfer. A panic in `progress`, `received` or `failed` is only logged.
 pub trait ReceivePolicy: Send + Sync + 'static {
     /// Accepts or refuses an offer. The sender receives the message of the refusal.
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal>;
@@ -190,4 +194,17 @@ where
     }
 
     fn received(&self, _: ReceivedChunk) {}
+}
+
+/// Returns the refusal after a panic of a policy. The text of the panic stays on this node.
+pub(crate) fn panicked<T>(_: Box<dyn Any + Send>) -> Result<T, Refusal> {
+    tracing::error!("a receive policy panicked, so its transfer failed");
+    Err(Refusal::new(FailureCode::Io, "the receive policy has panicked: see the log of the receiver"))
+}
+
+/// Tells a policy about a transfer. A panic must not change the outcome: the sender would repeat a stored transfer.
+pub(crate) fn notify(call: impl FnOnce()) {
+    if catch_unwind(AssertUnwindSafe(call)).is_err() {
+        tracing::error!("a receive policy panicked when it was told about a transfer");
+    }
 }

@@ -12,6 +12,7 @@ use crate::protocol::relay::Need;
 use crate::protocol::{self, Acceptance, MAX_REPAIRS, Span};
 use crate::receiver::admission::Session;
 use crate::receiver::pipe::Pipe;
+use crate::receiver::policy::notify;
 use crate::receiver::write::older_version::OlderVersion;
 
 /// Maximum interval between progress messages.
@@ -84,7 +85,7 @@ pub(crate) fn respond(
                 _ = timeout_at(next_progress, advanced) => {
                     let before = std::mem::replace(&mut reported, *verified.borrow());
                     omitted_before = omitted();
-                    policy.progress(&offer, reported);
+                    notify(|| policy.progress(&offer, reported));
                     tracked.advance(reported, 0);
                     send.write_all(&protocol::progress(reported)).await?;
                     if reported == before && pipe.as_ref().is_some_and(Pipe::is_writing) {

@@ -5,10 +5,11 @@
 
 mod receiving;
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use octopii_transport::{Connection, Incoming, SendStream};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{sleep, timeout};
@@ -18,6 +19,7 @@ use crate::protocol::relay::Fetch;
 use crate::protocol::stream::MessageReader;
 use crate::protocol::{self, AckLevel, Acknowledgement, OfferBody, Tag};
 use crate::receiver::admission::{Accepted, Content, Session, accept};
+use crate::receiver::policy::{notify, panicked};
 use crate::receiver::relay::{self, store::RelayOffer};
 use crate::receiver::replies::{Responding, answer_and_finish, respond};
 use crate::receiver::state::ReceiverState;
@@ -82,12 +84,12 @@ async fn decide(
     connection: &Connection,
     send: &mut SendStream,
 ) -> Result<Accepted, Refusal> {
-    let deciding = accept(shared, body, connection);
+    let deciding = AssertUnwindSafe(accept(shared, body, connection)).catch_unwind();
     tokio::pin!(deciding);
     loop {
         tokio::select! {
             biased;
-            decided = &mut deciding => return decided,
+            decided = &mut deciding => return decided.unwrap_or_else(panicked),
             // Older senders expect only the answer.
             () = sleep(DECISION_PERIOD), if body.extension.is_some() => {
                 if send.write_all(&protocol::progress(0)).await.is_err() {
@@ -204,11 +206,7 @@ impl Stored {
                 _ => None,
             };
             let received = ReceivedChunk { offer: Offer::clone(&offer), location, digest, level, size };
-            // The chunk is stored even if the policy panics. Without an acknowledgement, the
-            // sender would send it again.
-            if catch_unwind(AssertUnwindSafe(|| policy.received(received))).is_err() {
-                tracing::error!(id = %offer.id, "a receive policy panicked after a chunk had arrived");
-            }
+            notify(|| policy.received(received));
             if let (AckLevel::Durable, Some(outcomes)) = (level, &service.outcomes) {
                 let outcome = FinishedTransfer { peer: offer.peer.node_id, id: offer.id, size, digest };
                 if let Err(e) = outcomes.record(&outcome) {
@@ -249,7 +247,7 @@ impl Published {
                 tracing::debug!(id = %offer.id, "transfer failed: {error}");
                 count_refusal(shared.endpoint.monitor(), &refusal);
                 recv.stop(u32::from(refusal.code.to_u16()));
-                shared.executor.blocking(move || policy.failed(&offer, &error)).await;
+                shared.executor.blocking(move || notify(|| policy.failed(&offer, &error))).await;
                 drop(relay_offer);
                 (protocol::fail(&refusal), None)
             }

@@ -223,3 +223,81 @@ async fn a_peer_that_is_named_twice_receives_once() {
     let outcomes = sending.timeout(Duration::from_secs(1)).await;
     assert!(!matches!(outcomes[2].1, Ok(_) | Err(TransferError::Unfinished)), "{outcomes:?}");
 }
+
+/// Panics in the method with this name, and counts that.
+#[derive(Clone)]
+struct Panics(&'static str, PathBuf, Arc<AtomicUsize>);
+
+impl Panics {
+    fn at(&self, method: &str) {
+        if method == self.0 {
+            self.2.fetch_add(1, Ordering::SeqCst);
+            panic!("a defect of the application");
+        }
+    }
+}
+
+impl ReceivePolicy for Panics {
+    fn accept(&self, _: &Offer) -> Result<Destination, Refusal> {
+        self.at("accept");
+        Ok(Destination::Memory { limit: 1 << 30 })
+    }
+
+    fn min_free_space(&self) -> Option<u64> {
+        self.at("terms");
+        None
+    }
+
+    fn progress(&self, _: &Offer, _: u64) {
+        self.at("progress");
+    }
+
+    fn received(&self, _: ReceivedChunk) {
+        self.at("received");
+    }
+}
+
+impl TreePolicy for Panics {
+    fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
+        self.at("accept");
+        TreeInbox::new(&self.1).accept(offer)
+    }
+
+    fn is_fresh(&self) -> bool {
+        self.at("terms");
+        false
+    }
+
+    fn entry(&self, _: &TreeOffer, _: &Path, _: &EntryOutcome) {
+        self.at("progress");
+    }
+
+    fn received(&self, _: ReceivedTree) {
+        self.at("received");
+    }
+}
+
+/// A panic in a decision refuses the transfer. A panic in a notification does not affect it.
+#[tokio::test]
+async fn a_panic_of_a_receive_policy_does_not_look_like_a_lost_connection() {
+    let (home, runtime) = (tempdir().unwrap(), OctopiiRuntime::new(2));
+    let sender = plain_node(home.path(), "a").start(&runtime).await.unwrap();
+    let tree = home.path().join("tree");
+    std::fs::create_dir(&tree).unwrap();
+    std::fs::write(tree.join("file"), vec![7; 6 << 20]).unwrap();
+    for (method, decides) in [("accept", true), ("terms", true), ("progress", false), ("received", false)] {
+        let policy = Panics(method, home.path().join(method).join("trees"), Arc::default());
+        let receiver = plain_node(home.path(), method).receive("own", policy.clone());
+        let receiver = receiver.receive_trees("own", policy.clone()).start(&runtime).await.unwrap();
+        for source in [tree.join("file"), tree.clone()] {
+            match sender.transfer(&source, receiver.local_addr()).purpose("own").rate_limit(20 << 20).await {
+                Ok(_) => assert!(!decides, "{method}"),
+                Err(error) => {
+                    let is_named = error.to_string().contains("the receive policy has panicked");
+                    assert!(decides && is_named && !error.is_retryable(), "{method}: {error}");
+                }
+            }
+            assert!(policy.2.swap(0, Ordering::SeqCst) > 0, "{method} was not called for {source:?}");
+        }
+    }
+}

@@ -2,10 +2,12 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use octopii_transport::{Connection, Incoming};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
@@ -23,6 +25,7 @@ use crate::directory::policy::{TreeDestination, TreeOffer};
 use crate::directory::protocol::chunk::{LARGE_AT_ONCE, PACKS_AT_ONCE};
 use crate::directory::protocol::{self, Open};
 use crate::protocol::blocks::compression::Decompressor;
+use crate::receiver::policy::panicked;
 use crate::tracker::count_refusal;
 use crate::{FailureCode, Refusal, TransferError};
 
@@ -44,7 +47,9 @@ pub(crate) async fn serve(trees: Arc<Trees>, incoming: Incoming) {
     let limit = shared.options.offer_timeout;
     let opened = timeout(limit, read_opening(&mut recv)).await;
     let accepted = match opened.unwrap_or(Err(TransferError::Stalled { idle: limit })) {
-        Ok(open) => accept(&trees, &connection, open).await,
+        Ok(open) => {
+            AssertUnwindSafe(accept(&trees, &connection, open)).catch_unwind().await.unwrap_or_else(panicked)
+        }
         Err(e) => Err(e.to_peer()),
     };
     match accepted {

@@ -18,6 +18,7 @@ use crate::directory::receiver::target_dir::Root;
 use crate::directory::report::OutcomeLog;
 use crate::protocol::blocks::compression::Decompressor;
 use crate::protocol::framing::{HEADER_LEN, Malformed};
+use crate::receiver::policy::notify;
 use crate::{EntryError, EntryOutcome, FailureCode, FailureReason, TransferError};
 
 /// State for the disk operations. It is locked on blocking threads, or for a short time only.
@@ -284,7 +285,7 @@ impl ReceiverDisk {
     /// Counts an outcome and reports it to the policy.
     fn record(&mut self, path: &Path, outcome: &EntryOutcome) {
         if let Some(policy) = &self.policy {
-            policy.entry(&self.offer, path, outcome);
+            notify(|| policy.entry(&self.offer, path, outcome));
         }
         self.ledger.settle(path, outcome);
     }

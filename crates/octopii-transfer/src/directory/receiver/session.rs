@@ -29,6 +29,7 @@ use crate::directory::protocol::{self, ATTRIBUTE_WINDOW, Format, RECORDS, Ready,
 use crate::directory::report::PreviousAttempts;
 use crate::plan::exclude::Exclude;
 use crate::protocol::transfer_activity::TransferActivity;
+use crate::receiver::policy::notify;
 use crate::receiver::state::ReceiverState;
 use crate::tracker::{Subject, Tracked, count_refusal};
 use crate::{Digest, TransferError};
@@ -135,7 +136,7 @@ pub(in crate::directory) async fn receive(
                 if !dry_run {
                     work.abandon();
                 }
-                policy.failed(&work.offer, &error);
+                notify(|| policy.failed(&work.offer, &error));
             });
             ending.await;
             protocol::fail(&refusal)
@@ -396,7 +397,7 @@ impl TreeReceiver<'_> {
                 PreviousAttempts::default(),
             );
             let path = root.base_path.join(&root.path);
-            policy.received(ReceivedTree { offer: offer.clone(), path, report });
+            notify(|| policy.received(ReceivedTree { offer: offer.clone(), path, report }));
             Ok(protocol::done(&tally, manifest))
         })
         .await
