@@ -6,11 +6,13 @@
 //! [`Fatal::Stopped`].
 
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 
 use futures_util::FutureExt;
 use openraft::errors::Fatal;
 
 use crate::apply::adapter::RaftMachine;
+use crate::protocol::muting::{mute, polled_with};
 use crate::protocol::types::TypeConfig;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, RaftMachine>;
@@ -20,11 +22,13 @@ pub(crate) async fn catch_core_panic<T, E>(call: impl Future<Output = Result<T, 
 where
     E: From<Fatal<TypeConfig>>,
 {
+    let call = pin!(call);
+    let call = polled_with(mute, call);
     AssertUnwindSafe(call).catch_unwind().await.unwrap_or_else(|_| Err(Fatal::Stopped.into()))
 }
 
 /// Stops the core and waits for its end. Idempotent.
 pub(crate) async fn shutdown(raft: &Raft) {
     // The core has stopped, whether the call succeeds, fails or panics.
-    let _ = AssertUnwindSafe(raft.shutdown()).catch_unwind().await;
+    let _ = AssertUnwindSafe(polled_with(mute, pin!(raft.shutdown()))).catch_unwind().await;
 }

@@ -1,6 +1,7 @@
 //! Data that all members share: members, proposals, sessions, and their encodings.
 
 pub(crate) mod member;
+pub(crate) mod muting;
 pub(crate) mod proposal;
 pub(crate) mod session;
 pub(crate) mod types;

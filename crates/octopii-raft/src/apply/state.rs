@@ -16,6 +16,7 @@ use crate::apply::growth::LogGrowth;
 use crate::apply::replicated::{Application, ReplicatedState, catch_panic};
 use crate::apply::room::Room;
 use crate::error::{ConsensusError, SHUT_DOWN};
+use crate::protocol::muting::unmute;
 use crate::protocol::proposal::Outcome;
 use crate::protocol::types::Entry;
 use crate::snapshot::checkpoint::{Checkpoint, CheckpointStore};
@@ -158,6 +159,7 @@ impl SharedMachine {
         if was_slow || self.state.try_lock().is_none() {
             self.executor.blocking(timed).await
         } else {
+            let _audible = unmute();
             timed()
         }
     }

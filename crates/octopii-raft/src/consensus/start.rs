@@ -44,6 +44,7 @@ use crate::network::append_order::AppendOrder;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
 use crate::network::removal::Removal;
+use crate::protocol::muting::{mute, polled_with};
 use crate::protocol::proposal::Proposer;
 use crate::protocol::types::TypeConfig;
 use crate::snapshot::checkpoint::record_path;
@@ -105,9 +106,8 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
     };
     let old_log_end = new_cluster::begin(&wal, &mut log, node_id, incarnation).await?;
     let raft =
-        Raft::new(node_id, library_config, network.clone(), log.clone(), RaftMachine { shared: machine })
-            .await;
-    let raft = raft.map_err(invalid_state)?;
+        Raft::new(node_id, library_config, network.clone(), log.clone(), RaftMachine { shared: machine });
+    let raft = polled_with(mute, Box::pin(raft)).await.map_err(invalid_state)?;
     // openraft publishes the state on disk before it answers its first request. Until then the membership
     // looks empty, and this node could not check the senders of requests.
     catch_core_panic(raft.with_raft_state(|_| ())).await.map_err(invalid_state)?;

@@ -28,6 +28,7 @@ use crate::config::RaftConfig;
 use crate::network::commit_notice::merge_notices;
 use crate::network::message::{self, Append, AppendPosition, AppendReply, Request, RequestHeader};
 use crate::protocol::member::Member;
+use crate::protocol::muting::{polled_with, unmute};
 use crate::protocol::types::{LeaderId, LogId, ServerMetrics, TypeConfig, Vote};
 use crate::protocol::wire;
 use crate::snapshot::store::SnapshotData;
@@ -308,7 +309,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = sending => {
+            sent = polled_with(unmute, Box::pin(sending)) => {
                 let timeout = self.network.config.snapshot_timeout;
                 let vote = sent.map_err(|status| self.to_rpc_error(RPCTypes::InstallSnapshot, &status, timeout))?;
                 Ok(SnapshotResponse { vote: vote.into() })

@@ -3,6 +3,7 @@
 use openraft::type_config::alias;
 
 use crate::protocol::member::Member;
+use crate::protocol::muting::MutedRuntime;
 use crate::protocol::proposal::{Commands, Outcome};
 
 openraft::declare_raft_types!(
@@ -10,6 +11,7 @@ openraft::declare_raft_types!(
         D = Commands,
         R = Vec<Outcome>,
         Node = Member,
+        AsyncRuntime = MutedRuntime,
 );
 
 pub(crate) type LogId = alias::LogIdOf<TypeConfig>;

@@ -19,6 +19,7 @@ mod kv;
 mod kv_watches;
 mod limits;
 mod locks;
+mod logs;
 mod manual;
 mod metrics;
 mod module_cycles;

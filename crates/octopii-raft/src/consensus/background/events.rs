@@ -8,9 +8,11 @@ use std::time::Duration;
 use octopii_transport::{EventKind, NodeId};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::Fatal;
 use tokio::time::{Instant, timeout};
 
 use crate::config::RaftConfig;
+use crate::consensus::status;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
 use crate::network::removal::Removal;
@@ -40,7 +42,7 @@ pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal
     loop {
         let metrics = local.raft.metrics().borrow_watched().clone();
         if metrics.running_state.is_err() {
-            return;
+            break;
         }
         if !removal.is_removed() {
             observer.observe(&metrics, silence(&metrics, &removal));
@@ -52,8 +54,12 @@ pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal
             false => timeout(TICK, changes.changed()).await,
         };
         if let Ok(Err(_)) = changed {
-            return;
+            break;
         }
+    }
+    let state = local.raft.metrics().borrow_watched().running_state.clone();
+    if let Some(error) = state.err().filter(|error| !matches!(error, Fatal::Stopped)) {
+        tracing::error!(target: "octopii::node", node = local.node_id, "consensus has stopped: {}", status::cause(&error));
     }
 }
 

@@ -1,0 +1,94 @@
+//! What an application with an ordinary subscriber sees in its log.
+
+use std::process::Command;
+
+use octopii::raft::{DiskStateMachine, MachineError, StateView, StateWriter};
+use octopii::{Bytes, ChunkSource, Config, OctopiiNode, OctopiiRuntime, testing};
+
+use crate::{plain_node, soon};
+
+/// Returns the log of `scenario`. The subscriber is global, so the current test runs again in a child process.
+fn log_of(filter: &str, scenario: impl AsyncFnOnce(&OctopiiRuntime)) -> String {
+    const CHILD: &str = "OCTOPII_TEST_LOG";
+    if std::env::var_os(CHILD).is_some() {
+        tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+        let runtime = OctopiiRuntime::new(2);
+        runtime.block_on(scenario(&runtime));
+        std::process::exit(0);
+    }
+    let (mut child, temporary) =
+        (Command::new(std::env::current_exe().unwrap()), tempfile::tempdir().unwrap());
+    child.args(["--exact", std::thread::current().name().unwrap(), "--nocapture"]);
+    let output = child.env(CHILD, "1").env("TMPDIR", temporary.path()).output().unwrap();
+    let log = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{log}");
+    log
+}
+
+#[test]
+fn a_clean_life_cycle_logs_events_but_no_errors_and_no_internals() {
+    let log = log_of("info", async |runtime| {
+        for leader_first in [false, true] {
+            let cluster = testing::cluster(3, runtime).await.unwrap();
+            cluster[0].kv().put("key", "value").await.unwrap();
+            let first = cluster.iter().find(|node| node.is_leader() == leader_first);
+            first.unwrap_or(&cluster[0]).shutdown().await;
+            cluster.shutdown().await;
+        }
+    });
+    assert!(log.contains("is the leader in term"), "{log}");
+    let is_noise = |line: &&str| line.contains("ERROR") || !line.contains(" octopii");
+    assert_eq!(log.lines().filter(is_noise).collect::<Vec<_>>(), [""; 0]);
+}
+
+#[test]
+fn the_level_debug_shows_the_lines_of_openraft() {
+    let log = log_of("openraft=debug", async |runtime| {
+        testing::cluster(1, runtime).await.unwrap().shutdown().await
+    });
+    assert!(log.contains("openraft::core::raft_core"), "{log}");
+}
+
+#[test]
+fn the_lines_of_a_state_machine_and_its_failure_are_logged() {
+    struct Failing;
+    impl DiskStateMachine for Failing {
+        fn apply(&self, _: &mut StateWriter<'_>, _: &[u8]) -> Result<Bytes, MachineError> {
+            tracing::info!("a line of the application");
+            panic!("a defect of the application");
+        }
+
+        fn query(&self, _: &StateView, _: &[u8]) -> Result<Bytes, MachineError> {
+            Ok(Bytes::new())
+        }
+    }
+    let log = log_of("info", async |runtime| {
+        let configs = testing::configs(1);
+        let node = OctopiiNode::builder(configs[0].clone()).disk_state_machine(Failing);
+        let node = node.start(runtime).await.unwrap();
+        node.propose("command").await.unwrap_err();
+        soon("the stop", node.consensus_stopped()).await;
+        // Another task logs the stop.
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+    });
+    assert!(log.contains("a line of the application"), "{log}");
+    assert!(
+        log.lines().any(|line| line.contains("ERROR") && line.contains("consensus has stopped")),
+        "{log}"
+    );
+}
+
+#[test]
+fn a_reader_of_chunks_is_warned_of_those_that_it_has_missed() {
+    let log = log_of("warn", async |runtime| {
+        let home = tempfile::tempdir().unwrap();
+        let receiver = Config { chunk_queue: 1, consensus: false, ..crate::config(home.path(), "a") };
+        let receiver = OctopiiNode::start(receiver, runtime).await.unwrap();
+        let sender = plain_node(home.path(), "b").start(runtime).await.unwrap();
+        for text in ["1", "2", "3"] {
+            sender.transfer(ChunkSource::Memory(text.into()), receiver.local_addr()).await.unwrap();
+        }
+        receiver.peer(sender.local_addr()).recv_chunk_verified().await.unwrap();
+    });
+    assert!(log.contains("skips 2 received chunks") && log.contains("chunk_queue"), "{log}");
+}
