@@ -63,7 +63,8 @@ pub struct Cluster {
     configs: Configs,
 }
 
-/// Starts a cluster of `count` nodes with the key-value store and waits until it has a leader.
+/// Starts a cluster of `count` nodes with the key-value store and waits until it has a leader. Dropping the future
+/// stops the nodes and removes their directories.
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -90,6 +91,38 @@ pub async fn cluster(count: usize, runtime: &OctopiiRuntime) -> Result<Cluster, 
     Ok(cluster)
 }
 
+/// Cuts the network between two groups of nodes, until [`heal`]. A node in both groups belongs to the first.
+///
+/// The nodes drop their datagrams to the other group, so they notice the cut only by timeouts, as in a real
+/// network. Other nodes and clients still reach both groups. Several cuts add up.
+///
+/// ```no_run
+/// # use octopii::testing::{self, Cluster};
+/// # async fn example(cluster: Cluster) {
+/// testing::partition([&cluster[0]], cluster.iter());
+/// assert!(cluster[0].kv().put("key", "value").await.is_err());
+/// testing::heal(cluster.iter());
+/// # }
+/// ```
+pub fn partition<'a>(
+    first: impl IntoIterator<Item = &'a OctopiiNode>,
+    second: impl IntoIterator<Item = &'a OctopiiNode>,
+) {
+    let first: Vec<_> = first.into_iter().collect();
+    for other in second.into_iter().filter(|other| first.iter().all(|n| n.local_addr() != other.local_addr()))
+    {
+        for node in &first {
+            node.parts.endpoint.block(other.local_addr());
+            other.parts.endpoint.block(node.local_addr());
+        }
+    }
+}
+
+/// Removes the cuts of [`partition`] from these nodes. Name the nodes of both groups.
+pub fn heal<'a>(nodes: impl IntoIterator<Item = &'a OctopiiNode>) {
+    nodes.into_iter().for_each(|node| node.parts.endpoint.unblock_all());
+}
+
 /// Time limit for the election of a leader. It is sufficient on a busy machine.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -99,7 +132,7 @@ impl Cluster {
         &self.configs
     }
 
-    /// Shuts down all nodes and removes their directories.
+    /// Shuts down all nodes and removes their directories. Dropping the future stops them without waiting.
     pub async fn shutdown(self) {
         for node in &self.nodes {
             node.shutdown().await;

@@ -410,6 +410,18 @@ impl Endpoint {
         self.shared.ended.clone().cancelled_owned()
     }
 
+    /// Drops all datagrams to `addr` from now on, like a broken network. For `octopii::testing`.
+    #[doc(hidden)]
+    pub fn block(&self, addr: SocketAddr) {
+        self.shared.port.blocked.write().push(canonical(addr));
+    }
+
+    /// Ends the effect of [`block`](Self::block) for all addresses.
+    #[doc(hidden)]
+    pub fn unblock_all(&self) {
+        self.shared.port.blocked.write().clear();
+    }
+
     /// Closes all connections without waiting. The port is free within 100 ms. Idempotent.
     ///
     /// Dropping the last handle does the same. Use this method if other handles can still exist: a handler,

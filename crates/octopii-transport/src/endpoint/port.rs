@@ -11,7 +11,7 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
 use crate::congestion::acks::Arrivals;
-use crate::socket::batch;
+use crate::socket::{batch, canonical};
 
 /// UDP socket of an endpoint, in the form that quinn requires.
 ///
@@ -23,12 +23,15 @@ pub(crate) struct Port {
     socket: RwLock<Option<Arc<dyn AsyncUdpSocket>>>,
     local_addr: SocketAddr,
     pub(crate) arrivals: Arrivals,
+    /// Destinations that a test has cut off. An unspecified address stands for all with its port.
+    pub(crate) blocked: RwLock<Vec<SocketAddr>>,
 }
 
 impl Port {
     pub(crate) fn new(socket: Arc<dyn AsyncUdpSocket>) -> io::Result<Arc<Self>> {
         let local_addr = socket.local_addr()?;
-        Ok(Arc::new(Self { socket: RwLock::new(Some(socket)), local_addr, arrivals: Arrivals::default() }))
+        let (socket, blocked) = (RwLock::new(Some(socket)), RwLock::default());
+        Ok(Arc::new(Self { socket, local_addr, arrivals: Arrivals::default(), blocked }))
     }
 
     /// Closes the socket. From then on, drops all outgoing datagrams and receives none.
@@ -51,6 +54,12 @@ impl AsyncUdpSocket for Port {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let to = canonical(transmit.destination);
+        let covers =
+            |addr: &SocketAddr| *addr == to || addr.ip().is_unspecified() && addr.port() == to.port();
+        if self.blocked.read().iter().any(covers) {
+            return Ok(());
+        }
         self.with(Ok(()), |socket| batch::send(&**socket, transmit))
     }
 

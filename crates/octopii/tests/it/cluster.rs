@@ -262,3 +262,28 @@ fn client_address_reaches_every_node() {
         assert_eq!(octopii::network::client_bind_address(&addresses), bound.parse().unwrap(), "{nodes:?}");
     }
 }
+
+#[tokio::test]
+async fn a_partition_cuts_the_leader_off_until_it_heals() {
+    let cluster = octopii::testing::cluster(3, &OctopiiRuntime::new(2)).await.unwrap();
+    cluster[0].kv().put("key", "old").await.unwrap();
+    let lonely = cluster.iter().find(|node| node.is_leader()).unwrap_or(&cluster[0]);
+    let other = cluster.iter().find(|node| node.node_id() != lonely.node_id()).unwrap();
+    octopii::testing::partition([lonely], cluster.iter());
+    let echo = async |from: &OctopiiNode, to: &OctopiiNode| {
+        let limit = Duration::from_millis(300);
+        from.peer(to.local_addr()).call::<_, ()>(octopii::rpc::ECHO, &(), limit).await
+    };
+    assert!(echo(lonely, other).await.is_err() && echo(other, lonely).await.is_err());
+    crate::soon("a write of the majority", async { while other.kv().put("key", "new").await.is_err() {} })
+        .await;
+    assert!(!matches!(
+        tokio::time::timeout(Duration::from_millis(300), lonely.kv().get("key")).await,
+        Ok(Ok(_))
+    ));
+
+    octopii::testing::heal(cluster.iter());
+    crate::soon("a call", async { while echo(lonely, other).await.is_err() {} }).await;
+    crate::soon("a read", async { while lonely.kv().get("key").await.is_err() {} }).await;
+    assert_eq!(lonely.kv().get("key").await.unwrap().unwrap(), b"new");
+}
