@@ -11,3 +11,4 @@ pub(crate) mod message;
 mod renewals;
 mod streams;
 mod token_requests;
+pub mod watch;

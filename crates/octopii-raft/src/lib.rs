@@ -33,9 +33,6 @@ mod state_machine;
 mod stats;
 mod store;
 pub mod testing;
-mod version;
-#[doc(hidden)]
-pub mod watch;
 
 #[doc(hidden)]
 pub use compat::*;
@@ -51,6 +48,8 @@ pub use kv::message::{
     Condition, KeyRange, KvChange, KvCommand, KvDecodeError, KvEntry, KvEvent, KvQuery, KvReply, KvResponse,
     KvTransaction, Operation,
 };
+#[doc(hidden)]
+pub use kv::watch;
 pub use log::incarnation::{ensure_incarnation, incarnation};
 pub use protocol::proposal::{OpenProposal, Proposer};
 pub use snapshot::restore::{Survivor, adopt_backup, stage_backup};

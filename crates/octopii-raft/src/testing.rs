@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::protocol::version;
 use crate::protocol::wire::read_array;
 use crate::snapshot::header::FIRST_REVISION;
 use crate::snapshot::stream::{encode_entries, read_entry};
@@ -23,7 +24,6 @@ use crate::state_machine::{Rejected, SnapshotSource, StateMachine};
 use crate::store::disk_machine::{DiskStateMachine, MachineError};
 use crate::store::state::StateView;
 use crate::store::{Changes, Key};
-use crate::version;
 
 /// A rule that a state machine breaks. The numbers are positions in the list of commands.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

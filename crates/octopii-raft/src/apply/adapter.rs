@@ -104,8 +104,8 @@ mod tests {
     use super::*;
     use crate::protocol::proposal::{Command, Commands, Outcome, ProposalId};
     use crate::protocol::types::Entry;
+    use crate::protocol::version::{LATEST, Upgrade};
     use crate::snapshot::store::SnapshotStore;
-    use crate::version::{LATEST, Upgrade};
     use crate::{KvCommand, KvResponse};
 
     impl RaftMachine {

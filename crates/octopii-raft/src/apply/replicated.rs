@@ -9,12 +9,12 @@ use openraft::EntryPayload;
 use crate::protocol::proposal::{Command, Commands, Outcome};
 use crate::protocol::session::MAX_REPLY_BYTES;
 use crate::protocol::types::{Entry, StoredMembership};
+use crate::protocol::version::{self, ClusterVersion, Upgrade};
 use crate::snapshot::header::Header;
 use crate::state_machine::typed::{TypedMachine, check_types};
 use crate::state_machine::{Rejected, StateMachine};
 use crate::store::disk_machine::{DiskStateMachine, MachineError};
 use crate::store::state::StateView;
-use crate::version::{self, ClusterVersion, Upgrade};
 
 /// Revisions that a restored or recovered cluster skips if its clock is behind. At 30,000 commands per second, they last a year.
 const SKIPPED_REVISIONS: u64 = 1_000_000_000_000;

@@ -19,6 +19,7 @@ use crate::error::{ConsensusError, SHUT_DOWN};
 use crate::protocol::muting::unmute;
 use crate::protocol::proposal::Outcome;
 use crate::protocol::types::Entry;
+use crate::protocol::version::{self, ClusterVersion, Support};
 use crate::snapshot::checkpoint::{Checkpoint, CheckpointStore};
 use crate::snapshot::header::Header;
 use crate::snapshot::store::SnapshotStore;
@@ -27,7 +28,6 @@ use crate::state_machine::{Rejected, StateMachine};
 use crate::store::REPLACED;
 use crate::store::disk_machine::{DiskStateMachine, MachineError};
 use crate::store::state::StateView;
-use crate::version::ClusterVersion;
 
 /// Work that takes longer than this sends the next [`STEPS_AFTER_SLOW`] steps to blocking threads.
 const SLOW: Duration = Duration::from_millis(5);
@@ -185,6 +185,12 @@ impl SharedMachine {
     /// Returns the cluster version as of the last applied entry.
     pub(crate) fn version(&self) -> Arc<ClusterVersion> {
         Arc::clone(&self.version.lock())
+    }
+
+    /// Returns the versions that this program supports.
+    pub(crate) fn support(&self) -> Support {
+        let types = self.typed.as_ref().map(|typed| typed.supported().to_vec());
+        Support { number: version::LATEST, types: types.unwrap_or_default() }
     }
 
     /// Applies an entry of the log.

@@ -29,7 +29,6 @@ use crate::network::removal::Removal;
 use crate::protocol::types::TypeConfig;
 use crate::protocol::wire::{self, WireVote};
 use crate::snapshot::received::ReceivedSnapshots;
-use crate::state_machine::typed::support;
 
 /// State that all request handlers share.
 pub(crate) struct Service {
@@ -282,7 +281,7 @@ impl Service {
 
     async fn version(&self, context: Context, request: Request<()>) -> Response<message::VersionReply> {
         self.local.check(&context, request.header)?;
-        let support = support(self.machine.typed.as_deref());
+        let support = self.machine.support();
         Ok(message::VersionReply { support, applied: self.machine.applied().borrow().index })
     }
 

@@ -15,8 +15,8 @@ use crate::apply::state::SharedMachine;
 use crate::error::StartError;
 use crate::log::store::{LogStore, TOPIC};
 use crate::protocol::proposal::Commands;
+use crate::protocol::version;
 use crate::state_machine::typed::{TypedMachine, check_types};
-use crate::version;
 
 /// Length of one part of the recorded types, as the metadata of the log allows. A shorter part is the last one.
 const PART: usize = 64 << 10;

@@ -10,7 +10,7 @@ use crate::consensus::request::leader_client::{LeaderAnswer, LeaderRequest};
 use crate::error::ConsensusError;
 use crate::network::message::Upgraded;
 use crate::protocol::proposal::Command;
-use crate::version;
+use crate::protocol::version;
 
 impl Consensus {
     /// Asks the leader to raise the cluster version now, and waits until this node has applied the result. The leader

@@ -10,13 +10,13 @@ use crate::kv::command::{LockCommand, StoreCommand};
 use crate::kv::leases::{Lease, MAX_WEIGHT, weight};
 use crate::kv::message::{KeyRange, KvCommand, KvQuery, KvReply, KvResponse, KvTransaction, Operation};
 use crate::kv::{guard, keys, locks};
+use crate::protocol::version;
 use crate::protocol::wire::{read_array, read_bytes};
 use crate::snapshot::header::FIRST_REVISION;
 use crate::state_machine::Rejected;
 use crate::store::disk_machine::{DiskStateMachine, MachineError};
 use crate::store::state::{StateView, StateWriter};
 use crate::store::{Entries, damaged};
-use crate::version;
 
 /// A sorted key-value store on disk. It applies [`KvCommand`]s, answers [`KvQuery`]s and returns [`KvReply`]s.
 #[derive(Debug, Clone, Copy, Default)]

@@ -5,8 +5,8 @@ use std::io;
 use crate::consensus::Consensus;
 use crate::error::ConsensusError;
 use crate::kv::leases::Lease;
+use crate::protocol::version;
 use crate::state_machine::Rejected;
-use crate::version;
 
 impl Consensus {
     /// Maximum number of leases in one call of [`renew_leases`](Self::renew_leases).

@@ -102,7 +102,7 @@ mod tests {
     use crate::protocol::member::Member;
     use crate::protocol::proposal::ProposalId;
     use crate::protocol::types::Membership;
-    use crate::version::Upgrade;
+    use crate::protocol::version::Upgrade;
 
     fn round_trip(payload: EntryPayload<Commands, u64, Member>) {
         let entry =

@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 use crate::log::entry;
 use crate::protocol::proposal::{Command, Outcome, decode_batch, encode_batch, take_part};
 use crate::protocol::types::TypeConfig;
+use crate::protocol::version::Support;
 use crate::protocol::wire::{self, WireLogId, WireSnapshotMeta, WireVote};
 use crate::snapshot::segment::Segment;
-use crate::version::Support;
 
 /// Sends entries of the leader's log; see [`Append`].
 pub(crate) const APPEND: &str = "raft.append";

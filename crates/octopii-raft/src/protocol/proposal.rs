@@ -11,8 +11,8 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 
+use crate::protocol::version::Upgrade;
 use crate::state_machine::Rejected;
-use crate::version::Upgrade;
 
 /// Identifies a proposal. All its copies have the same client and sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use octopii_vfs::{Vfs, write_file_durable};
 
+use crate::protocol::version::ClusterVersion;
 use crate::snapshot::file::{VerifiedSnapshot, trailer};
 use crate::snapshot::header::Header;
 use crate::snapshot::segment::{Segment, Segments};
@@ -17,7 +18,6 @@ use crate::snapshot::stream::{self, Parts};
 use crate::store::disk_machine::DiskStateMachine;
 use crate::store::state::{Space, StateView};
 use crate::store::{Changes, Entries, HEADER_KEY, MIN_HEADER, Store, StoreView, damaged};
-use crate::version::ClusterVersion;
 
 /// Returns the path of the record in the directory of the snapshots.
 pub(crate) fn record_path(dir: &Path) -> PathBuf {

@@ -202,7 +202,7 @@ mod tests {
 
     use super::*;
     use crate::protocol::types::{LeaderId, LogId};
-    use crate::version::{ClusterVersion, LATEST};
+    use crate::protocol::version::{ClusterVersion, LATEST};
 
     static OPEN: AtomicBool = AtomicBool::new(false);
 

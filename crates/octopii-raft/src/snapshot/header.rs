@@ -7,8 +7,8 @@ use std::sync::Arc;
 use crate::error::SnapshotError;
 use crate::protocol::session::Sessions;
 use crate::protocol::types::SnapshotMeta;
+use crate::protocol::version::{self, ClusterVersion};
 use crate::protocol::wire::{self, WireSnapshotMeta, read_array, read_bytes};
-use crate::version::{self, ClusterVersion};
 
 const MAGIC: &[u8; 8] = b"OCTOSNAP";
 

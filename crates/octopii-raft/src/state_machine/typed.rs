@@ -5,8 +5,6 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use octopii_transport::NodeId;
 
-use crate::version::{self, Support};
-
 /// A state machine that lets the members agree on its types. It is the base of `octopii::Replicated`, and not a part of
 /// the API.
 ///
@@ -48,14 +46,6 @@ pub trait TypedMachine: Send + Sync {
 
     /// Replaces the state by a snapshot in `types`. The inner error means that it does not fit this program.
     fn restore(&self, types: &[u8], snapshot: &mut dyn Read) -> io::Result<Result<(), String>>;
-}
-
-/// Returns the versions that this program supports.
-pub(crate) fn support(typed: Option<&dyn TypedMachine>) -> Support {
-    Support {
-        number: version::LATEST,
-        types: typed.map(|typed| typed.supported().to_vec()).unwrap_or_default(),
-    }
 }
 
 /// Checks that this program can read all data of `types`.

@@ -11,9 +11,9 @@ use crate::config::COMMAND_LIMIT;
 use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
 use crate::network::message;
 use crate::protocol::proposal::{Command, Commands, Outcome};
+use crate::protocol::version::{self, ClusterVersion};
 use crate::state_machine::typed::TypedMachine;
 use crate::store::disk_machine::DiskStateMachine;
-use crate::version::{self, ClusterVersion};
 
 /// A command for the log, or the reason why it is refused.
 type Checked = Result<Command, String>;

@@ -19,7 +19,7 @@ use crate::network::removal::Removal;
 use crate::protocol::member::Member;
 use crate::protocol::proposal::{Command, Outcome};
 use crate::protocol::types::ServerMetrics;
-use crate::version::runs_older_release;
+use crate::protocol::version::runs_older_release;
 
 /// A request that only the leader can answer.
 pub(crate) enum LeaderRequest {

@@ -11,8 +11,7 @@ use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
 use crate::network::message::{self, Upgraded, VersionReply};
 use crate::protocol::member::Member;
 use crate::protocol::proposal::Commands;
-use crate::state_machine::typed::support;
-use crate::version::{self, Support, Upgrade, runs_older_release};
+use crate::protocol::version::{self, Support, Upgrade, runs_older_release};
 
 /// Pause between two attempts, while this program supports more than the cluster uses.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -165,7 +164,7 @@ impl LeaderOperations {
 
     async fn support_of(&self, id: NodeId, member: &Member) -> Result<Support, Status> {
         if id == self.local.node_id {
-            return Ok(support(self.network.machine.typed.as_deref()));
+            return Ok(self.network.machine.support());
         }
         let reply = self.ask_version(id, member).await?;
         Ok(reply.map_or(Support { number: version::FIRST, types: Vec::new() }, |reply| reply.support))

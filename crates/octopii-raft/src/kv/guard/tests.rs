@@ -7,9 +7,10 @@ use crate::kv::access::idempotency::{BATCH, LIFETIME, MAX_TOKEN_WEIGHT};
 use crate::kv::access::message::{AccessCommand, Guarded, HttpToken, Idempotency, TokenRefusal};
 use crate::kv::access::tokens::{self, MAX_TOKENS};
 use crate::kv::keys;
+use crate::protocol::version;
 use crate::protocol::wire;
 use crate::store::Changes;
-use crate::{KvCommand, KvReply, KvStore, KvTransaction, MachineError, Operation, StateView, version};
+use crate::{KvCommand, KvReply, KvStore, KvTransaction, MachineError, Operation, StateView};
 
 struct Store(StateView);
 

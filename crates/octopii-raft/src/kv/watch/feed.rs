@@ -16,8 +16,8 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
 use crate::kv::message::KeyRange;
-use crate::watch::message::{Request, Update};
-use crate::watch::subscriptions::{Delivery, Subscriptions};
+use crate::kv::watch::message::{Request, Update};
+use crate::kv::watch::subscriptions::{Delivery, Subscriptions};
 
 /// Time without a change or a confirmation after which the feed looks for a node with a quorum.
 const SILENCE: Duration = Duration::from_millis(500);

@@ -10,9 +10,9 @@ use tokio::sync::Notify;
 use crate::apply::state::Observer;
 use crate::kv::keys::split_event;
 use crate::kv::message::{KeyRange, KvEvent};
+use crate::kv::watch::index::RangeIndex;
+use crate::kv::watch::message::{SelectedEvent, event_bytes, range_bytes};
 use crate::store::history::next_event;
-use crate::watch::index::RangeIndex;
-use crate::watch::message::{SelectedEvent, event_bytes, range_bytes};
 
 /// Numbers about the watches that a node pushes changes to. Watches that poll do not count.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

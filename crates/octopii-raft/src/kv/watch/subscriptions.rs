@@ -8,7 +8,7 @@ use octopii_rpc::{Code, Status};
 
 use crate::kv::keys::KEY_LIMIT;
 use crate::kv::message::{KeyRange, KvChange, KvEvent};
-use crate::watch::message::{NewSubscription, Progress, Request, Update, event_bytes, range_bytes};
+use crate::kv::watch::message::{NewSubscription, Progress, Request, Update, event_bytes, range_bytes};
 
 /// Size after which a request ends, in bytes.
 const REQUEST_BYTES: usize = 32 << 10;

@@ -18,9 +18,9 @@ use crate::apply::state::Observer;
 use crate::consensus::Consensus;
 use crate::kv::keys;
 use crate::kv::message::{KeyRange, KvChange, KvResponse};
-use crate::watch::index::RangeIndex;
-use crate::watch::message::{NewSubscription, Progress, Request, SelectedEvent, Update, event_bytes};
-use crate::watch::registry::{Registry, WatchStats};
+use crate::kv::watch::index::RangeIndex;
+use crate::kv::watch::message::{NewSubscription, Progress, Request, SelectedEvent, Update, event_bytes};
+use crate::kv::watch::registry::{Registry, WatchStats};
 
 /// Interval at which a session confirms with a quorum that its node is current.
 const CONFIRM_EVERY: Duration = Duration::from_millis(300);
