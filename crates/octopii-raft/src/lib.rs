@@ -51,6 +51,8 @@ pub use kv::message::{
 #[doc(hidden)]
 pub use kv::watch;
 pub use log::incarnation::{ensure_incarnation, incarnation};
+#[doc(hidden)]
+pub use log::store::TOPIC;
 pub use protocol::proposal::{OpenProposal, Proposer};
 pub use snapshot::restore::{Survivor, adopt_backup, stage_backup};
 pub use snapshot::stream::BackupVerifier;

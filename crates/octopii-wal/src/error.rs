@@ -80,6 +80,12 @@ pub enum Error {
         /// Name of the cursor.
         cursor: String,
     },
+    /// The topic belongs to the node that shares its log with the application. Nothing changed.
+    #[error("topic {topic:?} belongs to the node, which purges it by itself; use a topic with another name")]
+    ProtectedTopic {
+        /// Name of the topic.
+        topic: String,
+    },
     /// The batch contains a topic of another log.
     #[error("topic {topic:?} belongs to another log; open it on the log that commits the batch")]
     ForeignTopic {

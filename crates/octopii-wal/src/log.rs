@@ -38,6 +38,8 @@ const LOCK_FILE: &str = "lock";
 #[derive(Debug, Clone)]
 pub struct WriteAheadLog {
     handle: Arc<Handle>,
+    /// Topic of the log's owner, if this handle is only lent; see [`Self::protecting`].
+    protected: Option<&'static str>,
 }
 
 /// Counters since the log was opened, and current sizes. Returned by [`WriteAheadLog::stats`].
@@ -132,7 +134,14 @@ impl WriteAheadLog {
                 Some(committer::spawn(&shared).map_err(|e| io("start a thread for", &dir, e))?)
             }
         };
-        Ok(Self { handle: Handle::new(shared, thread) })
+        Ok(Self { handle: Handle::new(shared, thread), protected: None })
+    }
+
+    /// Returns a handle that can neither change the entries or metadata of `topic`, nor close the log.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn protecting(&self, topic: &'static str) -> Self {
+        Self { handle: Arc::clone(&self.handle), protected: Some(topic) }
     }
 
     /// Returns the durability of acknowledged operations.
@@ -143,8 +152,9 @@ impl WriteAheadLog {
     /// Opens the topic `name`, 1 to 255 bytes long. Creates it if it does not exist.
     pub fn topic(&self, name: &str) -> Result<Topic, Error> {
         check_length("the topic's name", name.len(), NAME_LENGTHS)?;
+        let is_protected = self.protected == Some(name);
         if let Some((name, id)) = self.handle.shared.state().names.get_key_value(name) {
-            return Ok(Topic::new(Arc::clone(&self.handle), *id, Arc::clone(name)));
+            return Ok(Topic::new(Arc::clone(&self.handle), *id, Arc::clone(name), is_protected));
         }
         let mut found = None;
         // Later operations on the topic are durable only after its creation, so no wait is necessary.
@@ -153,7 +163,7 @@ impl WriteAheadLog {
             Ok(None)
         })?);
         let (id, name) = found.ok_or(Error::Closed)?;
-        Ok(Topic::new(Arc::clone(&self.handle), id, name))
+        Ok(Topic::new(Arc::clone(&self.handle), id, name, is_protected))
     }
 
     /// Returns the names of all topics, sorted.
@@ -210,12 +220,14 @@ impl WriteAheadLog {
     }
 
     /// Returns the topics with entries in sealed segments, the oldest entries first. These topics keep the
-    /// log from shrinking.
+    /// log from shrinking. The log of a node omits the node's own topic.
     ///
     /// The effect is limited: if the segments take more than twice the size of their live entries, the log
     /// moves the remaining entries of the oldest segment.
     pub fn lagging_topics(&self) -> Vec<LaggingTopic> {
-        self.handle.shared.state().lagging_topics()
+        let mut topics = self.handle.shared.state().lagging_topics();
+        topics.retain(|lagging| self.protected != Some(&lagging.topic));
+        topics
     }
 
     /// Returns the canonical path of the log's directory.
@@ -235,8 +247,16 @@ impl WriteAheadLog {
     /// Makes all operations durable, stops the log for all handles and topics, and unlocks the directory.
     ///
     /// Dropping the last handle does the same, but discards errors. Closing a closed log succeeds.
+    ///
+    /// The log of a node is only synced, because consensus needs it until the node shuts down.
     pub fn close(&self) -> Result<(), Error> {
-        self.handle.close()
+        if self.protected.is_none() {
+            return self.handle.close();
+        }
+        match self.sync().and_then(Ticket::wait) {
+            Err(Error::Closed) => Ok(()),
+            synced => synced,
+        }
     }
 }
 

@@ -73,6 +73,8 @@ pub(crate) struct Parts {
     pub(crate) arrivals: Arrivals,
     pub(crate) renewals: Renewals,
     wal: Option<WriteAheadLog>,
+    /// The same log for the application, with the topic of consensus protected.
+    lent_wal: Option<WriteAheadLog>,
     rotation: Rotation,
     pub(crate) endpoint: Endpoint,
     _runtime: OctopiiRuntime,
@@ -199,10 +201,12 @@ impl OctopiiNode {
         self.parts.endpoint.executor()
     }
 
-    /// Returns the write-ahead log, for additional topics of the application. Consensus uses the topic
-    /// `raft`. `None` without consensus.
+    /// Returns the write-ahead log, for additional topics of the application. `None` without consensus.
+    ///
+    /// The topic `raft` belongs to consensus. You can read it, but changes fail with
+    /// [`ProtectedTopic`](crate::wal::Error::ProtectedTopic). Only [`shutdown`](Self::shutdown) closes this log.
     pub fn wal(&self) -> Option<&WriteAheadLog> {
-        self.parts.wal.as_ref()
+        self.parts.lent_wal.as_ref()
     }
 
     /// Proposes a command to the replicated state machine and returns its reply. Works on every node. A reply

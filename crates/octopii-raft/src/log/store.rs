@@ -30,7 +30,7 @@ use crate::protocol::types::{Entry, LogId, TypeConfig, Vote};
 use crate::protocol::wire::{self, WireLogId, WireVote};
 
 /// Topic that holds the log.
-pub(crate) const TOPIC: &str = "raft";
+pub const TOPIC: &str = "raft";
 
 pub(super) const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";

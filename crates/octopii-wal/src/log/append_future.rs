@@ -58,7 +58,7 @@ impl Topic {
     /// Polling still blocks for a write in two cases: if the disk was full at the last commit, and with
     /// [`Committer::Caller`](crate::Committer::Caller), which commits to make space.
     pub fn append_async(&self, entry: impl Into<Bytes>) -> AppendFuture {
-        let entry = self.entry(entry.into());
+        let entry = self.check_unprotected().and_then(|()| self.entry(entry.into()));
         let request = SpaceRequest::of_topic(self.id(), entry.as_ref().map_or(0, Operation::len), true);
         AppendFuture::new(self.handle(), request, entry.map(|entry| PendingWork::Operation(Some(entry))))
     }

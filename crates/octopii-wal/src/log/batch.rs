@@ -133,6 +133,11 @@ impl Batch {
     }
 
     fn push(&mut self, topic: &Topic, kind: RecordKind, index: u64, payload: Bytes) -> &mut Self {
+        if kind != RecordKind::Cursor
+            && let Err(error) = topic.check_unprotected()
+        {
+            self.first_error.get_or_insert(error);
+        }
         let operation = Operation::new(kind, topic.id(), index, payload);
         self.bytes += operation.len();
         self.operations.push((topic.clone(), operation));

@@ -287,6 +287,7 @@ impl Topic {
 
     /// Purges the entries that all cursors have acknowledged. Purges nothing if the topic has no cursors.
     pub fn purge_acknowledged(&self) -> Result<Ticket, Error> {
+        self.check_unprotected()?;
         self.handle().submit(&SpaceRequest::of_topic(self.id(), HEADER_LEN, false), |state| {
             let topic = state.topic(self.id());
             let to = topic.cursors().values().min().copied();

@@ -22,11 +22,17 @@ pub struct Topic {
     handle: Arc<Handle>,
     id: u32,
     name: Arc<str>,
+    is_protected: bool,
 }
 
 impl Topic {
-    pub(crate) fn new(handle: Arc<Handle>, id: u32, name: Arc<str>) -> Self {
-        Self { handle, id, name }
+    pub(crate) fn new(handle: Arc<Handle>, id: u32, name: Arc<str>, is_protected: bool) -> Self {
+        Self { handle, id, name, is_protected }
+    }
+
+    /// Checks that this handle may change the entries and the metadata. Cursors affect neither, so they need no check.
+    pub(crate) fn check_unprotected(&self) -> Result<(), Error> {
+        if self.is_protected { Err(Error::ProtectedTopic { topic: self.name.to_string() }) } else { Ok(()) }
     }
 
     pub(crate) fn id(&self) -> u32 {
@@ -125,6 +131,7 @@ impl Topic {
     }
 
     fn submit(&self, operation: Operation) -> Result<Ticket, Error> {
+        self.check_unprotected()?;
         let has_entry = operation.kind == RecordKind::Append;
         self.handle.submit(&SpaceRequest::of_topic(self.id, operation.len(), has_entry), |state| {
             let index = state.enqueue(operation);

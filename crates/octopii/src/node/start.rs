@@ -118,6 +118,7 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
         inbox,
         arrivals,
         renewals: service::renewals::Renewals::default(),
+        lent_wal: wal.as_ref().map(|wal| wal.protecting(octopii_raft::TOPIC)),
         wal,
         rotation,
         endpoint,

@@ -36,6 +36,7 @@ mod rotation;
 mod second_fixture;
 mod settings;
 mod shared_connection;
+mod shared_log;
 mod shutdown;
 mod snippets;
 mod transfer;
