@@ -80,6 +80,17 @@ pub enum Error {
         /// Name of the cursor.
         cursor: String,
     },
+    /// Another open cursor with the same name has acknowledged some of these entries. Nothing changed.
+    #[error(
+        "another cursor {cursor:?} of topic {topic:?} has acknowledged these entries; drop the results, then stop this \
+         consumer or open its cursor again"
+    )]
+    CursorOvertaken {
+        /// Name of the topic.
+        topic: String,
+        /// Name of the cursor.
+        cursor: String,
+    },
     /// The topic belongs to the node that shares its log with the application. Nothing changed.
     #[error("topic {topic:?} belongs to the node, which purges it by itself; use a topic with another name")]
     ProtectedTopic {

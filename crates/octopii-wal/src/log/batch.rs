@@ -111,8 +111,9 @@ impl Batch {
     ///
     /// Keeps the readers in `self`: dropping one locks the state, which the caller has already locked.
     pub(crate) fn run(&mut self, state: &mut State) -> Result<Option<u64>, Error> {
-        for reader in &self.acknowledging {
-            reader.check_acknowledge(state)?;
+        let records = self.operations.iter().filter(|(_, operation)| operation.kind == RecordKind::Cursor);
+        for (reader, (_, record)) in self.acknowledging.iter().zip(records) {
+            reader.check_acknowledge(state, record.index)?;
         }
         let mut acknowledging = self.acknowledging.iter();
         let mut last = None;

@@ -68,7 +68,8 @@ use crate::state::{Operation, State};
 ///   The read position stays; [`Self::seek`] can move it back. Without `Synced`, the cursor may have returned
 ///   entries that then failed. It also returns their replacements.
 ///
-/// Cursors with the same name share the acknowledged position, but each has its own read position. A cursor
+/// Cursors with the same name share the acknowledged position, but each has its own read position. Only one
+/// of them can acknowledge an entry: the other gets [`Error::CursorOvertaken`], and its batch has no effect. A cursor
 /// keeps its log open.
 #[derive(Debug)]
 pub struct Cursor {
@@ -94,8 +95,8 @@ impl Reader {
         self.id
     }
 
-    pub(crate) fn check_acknowledge(&self, state: &State) -> Result<(), Error> {
-        state.topic(self.topic.id()).check_acknowledge(self.id)
+    pub(crate) fn check_acknowledge(&self, state: &State, upto: u64) -> Result<(), Error> {
+        state.topic(self.topic.id()).check_acknowledge(self.id, upto)
     }
 }
 
@@ -204,12 +205,13 @@ impl Cursor {
     /// acknowledged position changes nothing.
     ///
     /// # Errors
-    /// [`Error::CursorRemoved`] if the cursor was removed. The other errors are those of [`Topic::append`].
+    /// [`Error::CursorRemoved`] if the cursor was removed, and [`Error::CursorOvertaken`] if another cursor with this
+    /// name has acknowledged the entries. The other errors are those of [`Topic::append`].
     pub fn ack(&self, upto: u64) -> Result<Ticket, Error> {
         let operation = Operation::new(RecordKind::Cursor, self.topic().id(), upto, self.reader.name.clone());
         let request = SpaceRequest::of_topic(self.topic().id(), operation.len(), false);
         self.topic().handle().submit(&request, |state| {
-            self.reader.check_acknowledge(state)?;
+            self.reader.check_acknowledge(state, upto)?;
             state.acknowledge(self.reader.id, operation);
             Ok(None)
         })

@@ -28,6 +28,10 @@ pub(crate) struct ReadPosition {
     pub(crate) skipped: u64,
     /// Whether the cursor was removed after it was opened.
     removed: bool,
+    /// First entry that this reader has received, or will receive, without having acknowledged it.
+    unacknowledged: u64,
+    /// Whether another reader with the same name has acknowledged entries since this one was opened.
+    has_rival: bool,
 }
 
 /// Applies an operation to the cursors of a topic with the entries `first..next` after the operation.
@@ -62,7 +66,15 @@ impl TopicState {
     /// Opens a cursor at its acknowledged position. Returns the number of the reader.
     pub(crate) fn open_reader(&mut self, name: Bytes) -> u64 {
         let at = self.cursor(&name).unwrap_or(self.first);
-        let reader = ReadPosition { name, next: at, next_written: at, skipped: 0, removed: false };
+        let reader = ReadPosition {
+            name,
+            next: at,
+            next_written: at,
+            skipped: 0,
+            removed: false,
+            unacknowledged: at,
+            has_rival: false,
+        };
         self.next_reader += 1;
         self.readers.insert(self.next_reader, reader);
         self.next_reader
@@ -79,6 +91,10 @@ impl TopicState {
     /// Advances a reader to `to` after it received `returned` entries. Counts the others as skipped.
     pub(crate) fn advance_reader(&mut self, reader: u64, to: u64, returned: u64) {
         if let Some(reader) = self.readers.get_mut(&reader) {
+            if reader.unacknowledged == reader.next {
+                // The reader has not received the purged entries in between.
+                reader.unacknowledged = to - returned;
+            }
             reader.skipped += (to - reader.next).saturating_sub(returned);
             (reader.next, reader.next_written) = (to, to);
         }
@@ -88,16 +104,20 @@ impl TopicState {
     pub(crate) fn seek(&mut self, reader: u64, to: u64) {
         let to = to.clamp(self.first, self.next);
         if let Some(reader) = self.readers.get_mut(&reader) {
-            (reader.next, reader.next_written) = (to, to);
+            (reader.next, reader.next_written, reader.unacknowledged) = (to, to, to);
         }
     }
 
-    /// Checks that the cursor of a reader was not removed.
-    pub(crate) fn check_acknowledge(&self, reader: u64) -> Result<(), Error> {
+    /// Checks that the cursor of a reader was not removed, and that no rival has acknowledged the entries before `upto`.
+    pub(crate) fn check_acknowledge(&self, reader: u64, upto: u64) -> Result<(), Error> {
         let reader = self.reader(reader);
+        let cursor = || String::from_utf8_lossy(&reader.name).into_owned();
         if reader.removed {
-            let cursor = String::from_utf8_lossy(&reader.name).into_owned();
-            return Err(Error::CursorRemoved { topic: self.name.to_string(), cursor });
+            return Err(Error::CursorRemoved { topic: self.name.to_string(), cursor: cursor() });
+        }
+        let acknowledged = self.cursor(&reader.name).unwrap_or(self.first);
+        if reader.has_rival && reader.unacknowledged < upto.min(reader.next).min(acknowledged) {
+            return Err(Error::CursorOvertaken { topic: self.name.to_string(), cursor: cursor() });
         }
         self.check_cursor(&reader.name)
     }
@@ -120,7 +140,10 @@ impl TopicState {
             }
             RecordKind::Truncate => {
                 self.removal_count += 1;
-                self.readers.values_mut().for_each(|reader| reader.next = reader.next.min(self.next));
+                for reader in self.readers.values_mut() {
+                    reader.next = reader.next.min(self.next);
+                    reader.unacknowledged = reader.unacknowledged.min(self.next);
+                }
             }
             _ => {}
         }
@@ -143,6 +166,8 @@ impl TopicState {
             reader.removed &= !self.cursors.contains_key(&reader.name);
             reader.next = reader.next_written.min(end);
             reader.next_written = reader.next;
+            let acknowledged = self.cursors.get(&reader.name).copied();
+            reader.unacknowledged = reader.unacknowledged.min(acknowledged.unwrap_or(0));
         }
     }
 }
@@ -161,9 +186,17 @@ impl State {
     /// Queues an acknowledgement of the entries before `operation.index`. The index is limited to entries
     /// that the reader has received. A cursor never moves back.
     pub(crate) fn acknowledge(&mut self, reader: u64, mut operation: Operation) {
-        let topic = self.topic(operation.topic);
+        let topic = self.topic_mut(operation.topic);
         let at = topic.cursor(&operation.payload).unwrap_or(topic.first());
-        operation.index = operation.index.min(topic.reader(reader).next).max(at);
+        let upto = operation.index.min(topic.reader(reader).next);
+        for (id, open) in topic.readers.iter_mut().filter(|(_, open)| open.name == operation.payload) {
+            if *id == reader {
+                open.unacknowledged = open.unacknowledged.max(upto);
+            } else {
+                open.has_rival |= upto > at;
+            }
+        }
+        operation.index = upto.max(at);
         self.enqueue(operation);
     }
 }

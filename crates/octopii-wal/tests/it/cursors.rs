@@ -148,6 +148,41 @@ fn purge_acknowledged_waits_for_the_slowest_cursor() {
     assert_eq!((topic.first_index(), topic.next_index()), (3, 10));
 }
 
+/// A restarted task runs beside its predecessor.
+#[test]
+fn only_one_cursor_of_a_name_commits_an_entry() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = WriteAheadLog::open(dir.path(), Options::default()).unwrap();
+    let (orders, payments) = (log.topic("orders").unwrap(), log.topic("payments").unwrap());
+    let pay = |cursor: &mut Cursor| {
+        let (index, order) = cursor.next_batch(0).unwrap().remove(0);
+        let mut batch = log.batch();
+        batch.append(&payments, order).ack(cursor, index + 1);
+        log.commit(batch).map(|_| index)
+    };
+    let is_overtaken = |error| matches!(error, Error::CursorOvertaken { .. });
+    fill(&orders, 0..6);
+    log.sync().unwrap().wait().unwrap();
+    let [mut old, mut new, mut idle] = ["payer"; 3].map(|name| orders.cursor(name).unwrap());
+    assert_eq!(pay(&mut new).unwrap(), 0);
+    assert!(is_overtaken(pay(&mut old).unwrap_err()));
+    assert!(is_overtaken(pay(&mut old).unwrap_err()), "this would also acknowledge entry 0");
+    assert!(is_overtaken(old.ack(u64::MAX).unwrap_err()));
+    old.seek(old.acknowledged());
+    assert_eq!(pay(&mut old).unwrap(), 1);
+    assert!(is_overtaken(pay(&mut new).unwrap_err()));
+    assert_eq!(pay(&mut old).unwrap(), 2);
+    orders.purge_acknowledged().unwrap().wait().unwrap();
+    assert_eq!(pay(&mut idle).unwrap(), 3, "it has never received the entries of the others");
+
+    drop((old, new, idle));
+    let mut alone = orders.cursor("payer").unwrap();
+    assert_eq!(pay(&mut alone).unwrap(), 4);
+    assert_eq!(payments.next_index(), 5);
+    alone.seek(3);
+    assert_eq!(pay(&mut alone).unwrap(), 3, "a single consumer may repeat entries on purpose");
+}
+
 #[test]
 fn cursors_can_be_removed_and_are_limited() {
     let disk = Disk::with_dir("/wal");
@@ -307,6 +342,11 @@ fn drive(log: &WriteAheadLog, seed: u64, states: &mut Vec<Model>, durable: &mut 
                 let outcome = match log.commit(batch) {
                     // The cursor was removed and created again after this one was opened.
                     Err(Error::CursorRemoved { .. }) => {
+                        cursors.remove(at);
+                        continue;
+                    }
+                    Err(Error::CursorOvertaken { .. }) => {
+                        assert_eq!(Model::observe(&topic)?, model);
                         cursors.remove(at);
                         continue;
                     }
