@@ -144,7 +144,7 @@ impl<M: DiskStateMachine> StateMachine for InMemory<M> {
     }
 
     fn query(&self, query: &[u8]) -> Result<Bytes, Rejected> {
-        self.machine.query(&self.state, query).map_err(rejection)
+        self.state.query(&self.machine, query).map_err(rejection)
     }
 
     fn capture(&self) -> Box<dyn SnapshotSource> {

@@ -150,6 +150,15 @@ impl ReplicatedState {
                 Outcome::Reply(reply)
             }
             Err(MachineError::Rejected(rejected)) => Outcome::Rejected(rejected),
+            // The error may come from a file or a socket of the application, so other members may not have it.
+            Err(MachineError::Io(error)) if self.on_disk().is_some_and(|state| !state.has_failed()) => {
+                let (len, start) = (command.payload.len(), &command.payload[..command.payload.len().min(32)]);
+                return Err(io::Error::other(format!(
+                    "`apply` has failed at the command of {len} bytes that begins with \"{}\": {error}. The store is \
+                     intact. If the command is invalid, let `apply` return `Rejected`, and start the node again",
+                    start.escape_ascii()
+                )));
+            }
             Err(error) => return Err(io::Error::other(error)),
         };
         self.header.sessions.finish(command.id, outcome.clone());

@@ -224,7 +224,7 @@ impl SharedMachine {
             Application::OnDisk(machine, state) => {
                 let (machine, state) = (Arc::clone(machine), state.clone());
                 drop(locked);
-                answer_all(&|query| machine.query(&state, query))
+                answer_all(&|query| state.query(&*machine, query))
             }
         }
     }

@@ -29,7 +29,8 @@ impl KvStore {
 
 impl DiskStateMachine for KvStore {
     fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError> {
-        apply(state, StoreCommand::decode(command, state.cluster_version)?)
+        let reply = apply(state, StoreCommand::decode(command, state.cluster_version)?);
+        reply.inspect_err(|error| record_damage(state, error))
     }
 
     fn validate(&self, command: &[u8]) -> Result<(), Rejected> {
@@ -66,18 +67,7 @@ impl DiskStateMachine for KvStore {
     }
 
     fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
-        let response = match KvQuery::decode(query).map_err(Rejected::new)? {
-            KvQuery::Get { key } => KvResponse::Value(keys::get(state, &key)?.map(|entry| entry.value)),
-            KvQuery::Entry(key) => KvResponse::Found(keys::get(state, &key)?.into_iter().collect()),
-            KvQuery::Range { start, end, limit } => {
-                let mut rest = keys::range(state, &KeyRange { start, end });
-                let page = keys::page(rest.by_ref().take(limit as usize))?;
-                let entries = page.into_iter().map(|entry| (entry.key, entry.value)).collect();
-                KvResponse::Entries { entries, more: rest.next().is_some() }
-            }
-            KvQuery::Revision => KvResponse::Done,
-        };
-        Ok(KvReply { revision: state.revision(), response }.encode())
+        answer(state, query).inspect_err(|error| record_damage(state, error))
     }
 
     /// Reads the snapshot of the earlier store in memory: the number of keys, then each key and value.
@@ -97,6 +87,28 @@ impl DiskStateMachine for KvStore {
         };
         Ok(Box::new(std::iter::from_fn(move || next().transpose())))
     }
+}
+
+/// Malformed requests are rejected, so content that does not decode is damaged.
+fn record_damage(state: &StateView, error: &MachineError) {
+    if let MachineError::Io(error) = error {
+        state.record_failure(error);
+    }
+}
+
+fn answer(state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
+    let response = match KvQuery::decode(query).map_err(Rejected::new)? {
+        KvQuery::Get { key } => KvResponse::Value(keys::get(state, &key)?.map(|entry| entry.value)),
+        KvQuery::Entry(key) => KvResponse::Found(keys::get(state, &key)?.into_iter().collect()),
+        KvQuery::Range { start, end, limit } => {
+            let mut rest = keys::range(state, &KeyRange { start, end });
+            let page = keys::page(rest.by_ref().take(limit as usize))?;
+            let entries = page.into_iter().map(|entry| (entry.key, entry.value)).collect();
+            KvResponse::Entries { entries, more: rest.next().is_some() }
+        }
+        KvQuery::Revision => KvResponse::Done,
+    };
+    Ok(KvReply { revision: state.revision(), response }.encode())
 }
 
 fn returns_values(command: &[u8]) -> bool {
@@ -219,5 +231,42 @@ mod tests {
         let mut state = StateView::new(Arc::new(stored), 1);
         let error = state.apply(&KvStore, 2, version::LATEST, &command, &mut Vec::new()).unwrap_err();
         assert!(error.to_string().contains("at most 4 MiB"), "{error}");
+    }
+
+    /// Reads a key and a range, and turns their errors into an answer or a rejection.
+    struct Careless;
+
+    impl DiskStateMachine for Careless {
+        fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError> {
+            self.query(state, command)
+        }
+
+        fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
+            match query {
+                b"get" => Ok(state.get(b"key").map_err(Rejected::new)?.unwrap_or_default()),
+                b"count" => Ok(state.range(b"", None).count().to_string().into()),
+                _ => Ok(Bytes::new()),
+            }
+        }
+    }
+
+    /// The other members can read their stores, so this one would diverge.
+    #[test]
+    fn error_of_the_store_is_never_a_rejection() {
+        let apply = |state: &mut StateView, machine: &dyn DiskStateMachine, command: &[u8]| {
+            state.apply(machine, 2, version::LATEST, command, &mut Vec::new())
+        };
+        let mut state = StateView::new(Arc::new(UnreadableValues(Changes::new())), 1);
+        for request in [&b"get"[..], b"count"] {
+            assert!(matches!(state.query(&Careless, request), Err(MachineError::Io(_))));
+            assert!(matches!(apply(&mut state, &Careless, request), Err(MachineError::Io(_))));
+            assert!(state.has_failed());
+            assert!(apply(&mut state, &Careless, b"nothing").is_ok());
+        }
+        let truncated = Changes::unit(Space::Application.key(&keys::stored_key(b"k")), Some("x".into()));
+        let mut state = StateView::new(Arc::new(truncated), 1);
+        let (delete, get) = (KvCommand::Delete { key: "k".into() }, KvQuery::Get { key: "k".into() });
+        assert!(matches!(state.query(&KvStore, &get.encode()), Err(MachineError::Io(_))));
+        assert!(matches!(apply(&mut state, &KvStore, &delete.encode()), Err(MachineError::Io(_))));
     }
 }

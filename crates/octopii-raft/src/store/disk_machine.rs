@@ -58,7 +58,11 @@ pub enum MachineError {
     /// The request is invalid. Only its sender receives the error.
     #[error(transparent)]
     Rejected(#[from] Rejected),
-    /// The state cannot be read. During a command, this stops consensus on the node.
+    /// The state cannot be read. During a command, this stops consensus on the node, even if the state machine ignores
+    /// the error.
+    ///
+    /// If the store has not failed, an error of the kind `UnexpectedEof`, `InvalidData` or `InvalidInput` is a rejection
+    /// instead. You can therefore parse a request with `read_exact(..)?`.
     #[error("cannot read the store: {0}. {HOW_TO_REPAIR}")]
     Io(#[from] io::Error),
 }
@@ -93,7 +97,31 @@ impl StateView {
         command: &[u8],
         events: &mut Vec<u8>,
     ) -> Result<Bytes, MachineError> {
+        // Readers have clones of this view, and their errors do not concern the command.
+        self.failure = Arc::default();
         let mut writer = StateWriter::new(self, revision, cluster_version, events);
-        machine.apply(&mut writer, command).inspect_err(|_| writer.roll_back())
+        let result = machine.apply(&mut writer, command);
+        writer.classify(result).inspect_err(|_| writer.roll_back())
+    }
+
+    /// Answers a query.
+    pub(crate) fn query(&self, machine: &dyn DiskStateMachine, query: &[u8]) -> Result<Bytes, MachineError> {
+        let mut state = self.clone();
+        state.failure = Arc::default();
+        state.classify(machine.query(&state, query))
+    }
+
+    /// Tells an error of the store, which only this member has, from a malformed request, which every member rejects.
+    fn classify(&self, result: Result<Bytes, MachineError>) -> Result<Bytes, MachineError> {
+        use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
+        match (self.failure.get(), result) {
+            (Some(failure), _) => Err(io::Error::new(failure.kind(), failure.to_string()).into()),
+            (None, Err(MachineError::Io(e)))
+                if matches!(e.kind(), UnexpectedEof | InvalidData | InvalidInput) =>
+            {
+                Err(Rejected::new(format_args!("the request is malformed: {e}")).into())
+            }
+            (None, result) => result,
+        }
     }
 }

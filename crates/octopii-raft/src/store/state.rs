@@ -6,7 +6,7 @@
 
 use std::io;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -52,6 +52,13 @@ pub struct StateView {
     pub(crate) latest_timer: u64,
     /// Approximate size of the entries that commands have deleted since then.
     pub(crate) deleted_bytes: u64,
+    /// First error of the store during the current command or query. The state machine may hide it, or return others.
+    pub(super) failure: Arc<OnceLock<io::Error>>,
+}
+
+/// Records a copy of an error in `failure`.
+fn record(failure: &OnceLock<io::Error>, error: &io::Error) {
+    failure.get_or_init(|| io::Error::new(error.kind(), error.to_string()));
 }
 
 /// Approximate memory of a change without its key and value, in bytes.
@@ -76,13 +83,29 @@ impl StateView {
 
     /// Returns the value of `key`.
     pub fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
-        if key.len() > Self::MAX_KEY { Ok(None) } else { self.read(&Space::Application.key(key)) }
+        if key.len() > Self::MAX_KEY {
+            return Ok(None);
+        }
+        self.read(&Space::Application.key(key)).inspect_err(|error| self.record_failure(error))
     }
 
     /// Returns the entries from `start` up to, but without, `end`. Later changes do not affect the result.
     pub fn range(&self, start: &[u8], end: Option<&[u8]>) -> Entries<'static> {
         let (start, end) = Self::stored_range(start, end);
-        Box::new(self.scan(start, end).map(|entry| entry.map(|(key, value)| (key.slice(1..), value))))
+        let failure = Arc::clone(&self.failure);
+        Box::new(self.scan(start, end).map(move |entry| {
+            entry.map(|(key, value)| (key.slice(1..), value)).inspect_err(|error| record(&failure, error))
+        }))
+    }
+
+    /// Marks an error as one of the store, so that it cannot become a rejection.
+    pub(crate) fn record_failure(&self, error: &io::Error) {
+        record(&self.failure, error);
+    }
+
+    /// Returns whether the store has failed during the latest command.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.failure.get().is_some()
     }
 
     /// Like [`range`](Self::range), but does not read long values from the disk.
@@ -111,6 +134,7 @@ impl StateView {
             recent_bytes: 0,
             latest_timer: 0,
             deleted_bytes: 0,
+            failure: Arc::default(),
         }
     }
 

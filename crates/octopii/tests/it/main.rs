@@ -39,6 +39,7 @@ mod shared_connection;
 mod shared_log;
 mod shutdown;
 mod snippets;
+mod state_machines;
 mod transfer;
 mod watch;
 
