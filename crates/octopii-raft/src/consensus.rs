@@ -40,7 +40,7 @@ use crate::error::{BootstrapError, ConsensusError, SHUT_DOWN, StartError};
 use crate::log::store::LogStore;
 use crate::network::message::Change;
 use crate::network::removal::Removal;
-use crate::protocol::proposal::{Command, OpenProposal, ProposalId, Proposer};
+use crate::protocol::proposal::{Command, ProposalId, Proposer};
 use crate::snapshot::stream::to_stream;
 use crate::state_machine::Rejected;
 use crate::stats::{self, Stats};
@@ -69,8 +69,14 @@ pub struct ConsensusOptions {
 
 /// Handle to the consensus of one node. Clones refer to the same instance.
 ///
-/// The methods can be awaited on any executor; the work runs on the executor of the endpoint. Dropping a
-/// returned future is safe, but its proposal or membership change may still take effect.
+/// The methods can be awaited on any executor; the work runs on the executor of the endpoint.
+///
+/// # Cancel safety
+///
+/// Every future can be dropped. Reads and waits then have no effect. A command of [`propose`](Self::propose) is applied
+/// before the later commands of this instance, or never. That also holds after an error. A change of the membership or of the
+/// version, and a [`bootstrap`](Self::bootstrap), may still take effect. After a dropped
+/// [`shutdown`](Self::shutdown), call it again.
 ///
 /// Consensus stops on [`shutdown`](Consensus::shutdown), or when the last handle is dropped.
 #[derive(Clone)]
@@ -164,7 +170,7 @@ impl Consensus {
     pub async fn check_commit(&self) -> Result<(), ConsensusError> {
         // The members take a command that is settled already for a copy.
         let id = ProposalId { client: 0, sequence: 0, settled: 1 };
-        match self.submit_unchecked(Command::new(id, Bytes::new()), None).await {
+        match self.submit_unchecked(Command::new(id, Bytes::new()), false).await {
             Ok(_) | Err(ConsensusError::ReplyLost) => Ok(()),
             Err(error) => Err(error),
         }
@@ -178,8 +184,7 @@ impl Consensus {
     /// Works on every node: the node forwards the command to the leader. If the leader fails, the node asks
     /// the next one. Fails after [`request_timeout`](RaftConfig::request_timeout).
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Bytes, ConsensusError> {
-        let open = self.inner.proposer.open();
-        self.submit(Command::new(open.id(), command.into()), Some(open)).await
+        self.submit(Command::new(ProposalId::default(), command.into()), true).await
     }
 
     /// Proposes a command that a client has numbered with a [`Proposer`](crate::Proposer). Otherwise like
@@ -187,31 +192,27 @@ impl Consensus {
     /// several members.
     pub async fn propose_numbered(&self, numbered: Bytes) -> Result<Bytes, ConsensusError> {
         match Command::decode(numbered) {
-            Ok(command) => self.submit(command, None).await,
+            Ok(command) => self.submit(command, false).await,
             Err(error) => Err(Rejected::new(error.to_string()).into()),
         }
     }
 
     /// Proposes a command that [`propose`](Self::propose) refuses, because any client can send its bytes.
     pub(crate) async fn propose_reserved(&self, command: Bytes) -> Result<Bytes, ConsensusError> {
-        let open = self.inner.proposer.open();
-        self.submit_any(Command::new(open.id(), command), Some(open)).await
+        self.submit_any(Command::new(ProposalId::default(), command), true).await
     }
 
-    async fn submit(&self, command: Command, open: Option<OpenProposal>) -> Result<Bytes, ConsensusError> {
+    /// If the command `is_own`, this node sets its id when it enters the queue. Otherwise a client has numbered it.
+    async fn submit(&self, command: Command, is_own: bool) -> Result<Bytes, ConsensusError> {
         if self.inner.machine.is_reserved(&command.payload) {
             return Err(
                 Rejected::new("this command is reserved for HTTP tokens: use `octopii http-token`").into()
             );
         }
-        self.submit_any(command, open).await
+        self.submit_any(command, is_own).await
     }
 
-    async fn submit_any(
-        &self,
-        command: Command,
-        open: Option<OpenProposal>,
-    ) -> Result<Bytes, ConsensusError> {
+    async fn submit_any(&self, command: Command, is_own: bool) -> Result<Bytes, ConsensusError> {
         let (size, limit) = (command.payload.len(), self.inner.config.max_command);
         if size > limit {
             self.inner.leader.network.endpoint.monitor().hit(stats::COMMAND_SIZE);
@@ -223,20 +224,32 @@ impl Consensus {
         // With agreed types, the leader checks the commands of clients. Other types may have accepted an earlier copy.
         if let Some(typed) = &self.inner.machine.typed
             && !command.is_typed
-            && (open.is_some() || self.inner.machine.version().types.is_empty())
+            && (is_own || self.inner.machine.version().types.is_empty())
         {
             typed.check(&command.payload, false).map_err(Rejected::new)?;
         }
-        self.submit_unchecked(command, open).await
+        self.submit_unchecked(command, is_own).await
     }
 
-    async fn submit_unchecked(
-        &self,
-        command: Command,
-        open: Option<OpenProposal>,
-    ) -> Result<Bytes, ConsensusError> {
-        let proposal = |_permit, deadline, reply| Proposal { command, _open: open, _permit, deadline, reply };
-        self.inner.enqueue(&self.inner.proposals, proposal).await
+    async fn submit_unchecked(&self, mut command: Command, is_own: bool) -> Result<Bytes, ConsensusError> {
+        let Inner { executor, proposer, proposals, config, .. } = &*self.inner;
+        let waited = config.request_timeout;
+        let (deadline, mut awaited) = (executor.deadline(waited), None);
+        if is_own && !proposer.wait_for_turn(executor, waited).await {
+            return Err(ConsensusError::NoLeader { waited });
+        }
+        let proposal = |_permit, reply| {
+            let _open = is_own.then(|| proposer.open());
+            if let Some(open) = &_open {
+                (command.id, awaited) = (open.id(), Some(open.awaited()));
+            }
+            Proposal { command, _open, _permit, deadline, reply }
+        };
+        let answer = self.inner.enqueue(proposals, deadline, proposal).await;
+        if let Some(awaited) = &mut awaited {
+            awaited.set_awaited(!matches!(answer, Ok(_) | Err(ConsensusError::Rejected(_))));
+        }
+        answer
     }
 
     /// Sends a query to the state machine. Queries are linearizable: the answer reflects every command that
@@ -259,8 +272,9 @@ impl Consensus {
     }
 
     async fn read(&self, query: Option<Bytes>) -> Result<Bytes, ConsensusError> {
-        let query = |_permit, deadline, reply| Query { query, _permit, deadline, reply };
-        self.inner.enqueue(&self.inner.queries, query).await
+        let deadline = self.inner.executor.deadline(self.inner.config.request_timeout);
+        let query = |_permit, reply| Query { query, _permit, deadline, reply };
+        self.inner.enqueue(&self.inner.queries, deadline, query).await
     }
 
     /// Returns a backup with its revision. It contains every command that was acknowledged before this call.
@@ -483,27 +497,24 @@ impl Inner {
     async fn enqueue<T>(
         &self,
         queue: &Queue<T>,
-        request: impl FnOnce(OwnedSemaphorePermit, Instant, oneshot::Sender<Result<Bytes, ConsensusError>>) -> T,
+        deadline: Instant,
+        request: impl FnOnce(OwnedSemaphorePermit, oneshot::Sender<Result<Bytes, ConsensusError>>) -> T,
     ) -> Result<Bytes, ConsensusError> {
         let waited = self.config.request_timeout;
-        let deadline = self.executor.deadline(waited);
         let permit = match Arc::clone(&queue.permits).try_acquire_owned() {
             Ok(permit) => Some(permit),
             Err(_) => {
                 self.leader.network.endpoint.monitor().hit(stats::IN_FLIGHT);
+                let left = deadline.saturating_duration_since(self.executor.now());
                 self.executor
-                    .timeout(waited, Arc::clone(&queue.permits).acquire_owned())
+                    .timeout(left, Arc::clone(&queue.permits).acquire_owned())
                     .await
                     .and_then(Result::ok)
             }
         };
         let (reply, answer) = oneshot::channel();
         // After a shutdown, this drops `reply`.
-        drop(queue.requests.send(request(
-            permit.ok_or(ConsensusError::NoLeader { waited })?,
-            deadline,
-            reply,
-        )));
+        drop(queue.requests.send(request(permit.ok_or(ConsensusError::NoLeader { waited })?, reply)));
         answer.await.unwrap_or_else(|_| Err(ConsensusError::stopped(SHUT_DOWN)))
     }
 }

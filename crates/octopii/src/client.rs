@@ -40,6 +40,9 @@ const LONG_READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Longest search for a member with a quorum, before a change of the membership.
 const QUORUM_SEARCH: Duration = Duration::from_secs(10);
 
+/// Longest wait of a command for those that began before an abandoned one. Their callers may have stopped polling them.
+const TURN_PATIENCE: Duration = Duration::from_secs(2);
+
 /// Longest delay of [`Client::close`] by waiters that leave the queue of a lock.
 const CLOSE_DELAY: Duration = Duration::from_secs(1);
 
@@ -55,6 +58,14 @@ const CLOSE_DELAY: Duration = Duration::from_secs(1);
 /// - Any other change: the call fails, and the error says whether the change may have been made.
 ///
 /// Only members answer for the cluster. The client skips other certificate holders at the given addresses.
+///
+/// # Cancel safety
+///
+/// Every future can be dropped. A read then has no effect. A command, also one of [`kv`](Self::kv), is applied before the
+/// later commands of this client and its clones, or never. That also holds after an error. Any other change may still be
+/// made. After a dropped [`close`](Self::close), call it again.
+///
+/// # Example
 ///
 /// ```no_run
 /// use std::path::Path;
@@ -142,14 +153,26 @@ impl Client {
     /// [`Code::Unavailable`] means that the command was not applied. [`Code::Unknown`] and
     /// [`Code::DeadlineExceeded`] mean that it may have been applied, or may still be.
     pub async fn propose(&self, command: Bytes) -> Result<Bytes, Status> {
-        let proposal = self.proposer.open();
-        match self.ask(PROPOSE_NUMBERED, proposal.numbered(command.clone()), RetryRule::Numbered).await {
+        let end = self.executor().deadline(self.timeout);
+        self.proposer.wait_for_turn(self.executor(), (self.timeout / 2).min(TURN_PATIENCE)).await;
+        let mut proposal = self.proposer.open();
+        proposal.set_awaited(true);
+        let numbered = proposal.numbered(command.clone());
+        let answer = match self.ask_until(end, PROPOSE_NUMBERED, numbered, RetryRule::Numbered).await {
             // A node of an earlier release lacks this method, so it has not proposed the command.
             Err(status) if status.code == Code::Unimplemented => {
                 self.ask(PROPOSE, command, RetryRule::OnlyIfNotExecuted).await
             }
+            // The node would claim that the command was applied.
+            Err(status) if status.code == Code::Unknown && proposal.is_overtaken() => {
+                let message =
+                    "later commands have overtaken this one, which may have been applied: read the state";
+                Err(Status::new(Code::Unknown, message).nested())
+            }
             answered => answered,
-        }
+        };
+        proposal.set_awaited(answer.as_ref().is_err_and(|status| status.code.is_outcome_unknown()));
+        answer
     }
 
     /// Queries the replicated state machine, linearizably.

@@ -49,6 +49,12 @@ use crate::{Client, OctopiiNode};
 /// After an error, check [`Status::code`]. With [`Code::Unavailable`], the change was not made. If
 /// [`Code::is_outcome_unknown`] returns true, the change may have been made, or may still be. A handler can pass
 /// the errors on with `?`: they are [nested](Status::nested).
+///
+/// # Cancel safety
+///
+/// Every future of the store can be dropped, for example by a timeout. A read then has no effect. A change is made before
+/// the later changes of the same node or client, or never. That also holds after an error. The methods for leases and locks
+/// say what remains of them.
 #[derive(Debug, Clone)]
 pub struct Kv {
     store: Store,

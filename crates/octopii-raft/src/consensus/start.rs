@@ -248,7 +248,8 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
     spawn(Box::pin(operations.clone().upgrade_when_possible()));
     spawn(Box::pin(operations.complete_changes()));
     if machine.is_on_disk {
-        spawn(Box::pin(timers::run(leader.clone(), Arc::clone(&proposer))));
+        // Their proposals have no deadline, so those of the application must not wait for them.
+        spawn(Box::pin(timers::run(leader.clone(), Proposer::new(rand::random()))));
         spawn(Box::pin(space::watch(local, network)));
         spawn(Box::pin(space::reclaim(Arc::clone(&machine), log.wal().clone())));
     }

@@ -9,7 +9,7 @@ use super::{Consensus, Inner, SHUTTING_DOWN};
 use crate::consensus::request::leader_client::{LeaderAnswer, LeaderRequest};
 use crate::error::ConsensusError;
 use crate::network::message::Upgraded;
-use crate::protocol::proposal::Command;
+use crate::protocol::proposal::{Command, ProposalId};
 use crate::protocol::version;
 
 impl Consensus {
@@ -34,8 +34,7 @@ impl Consensus {
     /// Proposes a command that the [`TypedMachine`](crate::TypedMachine) has encoded for the agreed types.
     #[doc(hidden)]
     pub async fn propose_typed(&self, command: Bytes) -> Result<Bytes, ConsensusError> {
-        let open = self.inner.proposer.open();
-        self.submit(Command { is_typed: true, ..Command::new(open.id(), command) }, Some(open)).await
+        self.submit(Command { is_typed: true, ..Command::new(ProposalId::default(), command) }, true).await
     }
 }
 

@@ -2,20 +2,26 @@
 //!
 //! Every [`Consensus`](crate::Consensus) is a client with a random id, and numbers its proposals. The
 //! replicated state machine recognizes a retry by its number and applies the command once; see `session`.
+//!
+//! A proposal is *abandoned* if its caller has left without knowing the outcome. Copies of it can still be on their way.
+//! Later proposals of the client wait until they can settle it, so the members apply it before them or never.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use octopii_transport::Executor;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::protocol::version::Upgrade;
 use crate::state_machine::Rejected;
 
 /// Identifies a proposal. All its copies have the same client and sequence number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ProposalId {
     pub(crate) client: u128,
     pub(crate) sequence: u64,
@@ -173,12 +179,16 @@ impl Outcome {
 pub struct Proposer {
     client: u128,
     state: Mutex<OpenProposals>,
+    /// Signals the end of a proposal before an abandoned one.
+    ended: Notify,
 }
 
 #[derive(Debug, Default)]
 struct OpenProposals {
     next: u64,
     open: BTreeSet<u64>,
+    /// Sequence number after the latest abandoned proposal.
+    abandoned_end: u64,
 }
 
 /// A proposal in progress. Keep it until the answer arrives: after the drop, the members ignore further
@@ -187,13 +197,38 @@ struct OpenProposals {
 pub struct OpenProposal {
     proposer: Arc<Proposer>,
     sequence: u64,
+    /// Whether a drop abandons the proposal.
+    is_awaited: bool,
 }
 
 impl Proposer {
     /// Creates a proposer for the client `client`. The id must be random, because it distinguishes the
     /// clients.
     pub fn new(client: u128) -> Arc<Self> {
-        Arc::new(Self { client, state: Mutex::default() })
+        Arc::new(Self { client, state: Mutex::default(), ended: Notify::new() })
+    }
+
+    /// Waits until a new proposal settles all that were abandoned before this call. That takes until the proposals before
+    /// them have ended.
+    ///
+    /// After `patience`, [overtakes](OpenProposal::is_overtaken) those and returns false. Their callers may never poll them.
+    #[doc(hidden)]
+    pub async fn wait_for_turn(&self, executor: &Executor, patience: Duration) -> bool {
+        let end = self.state.lock().abandoned_end;
+        let must_wait = || self.state.lock().open.first().is_some_and(|first| *first < end);
+        let waiting = async {
+            while let ended = self.ended.notified()
+                && must_wait()
+            {
+                ended.await;
+            }
+        };
+        if !must_wait() || Box::pin(executor.timeout(patience, waiting)).await.is_some() {
+            return true;
+        }
+        self.state.lock().open.retain(|sequence| *sequence >= end);
+        self.ended.notify_waiters();
+        false
     }
 
     /// Starts a proposal.
@@ -202,7 +237,7 @@ impl Proposer {
         let sequence = state.next;
         state.next += 1;
         state.open.insert(sequence);
-        OpenProposal { proposer: Arc::clone(self), sequence }
+        OpenProposal { proposer: Arc::clone(self), sequence, is_awaited: false }
     }
 }
 
@@ -213,6 +248,23 @@ impl OpenProposal {
         let mut out = BytesMut::with_capacity(command.encoded_len());
         command.encode_to(&mut out);
         out.freeze()
+    }
+
+    /// Sets whether the caller still waits for the outcome. If so, a drop abandons the proposal.
+    #[doc(hidden)]
+    pub fn set_awaited(&mut self, is_awaited: bool) {
+        self.is_awaited = is_awaited;
+    }
+
+    /// Returns whether later proposals have settled this one. The members then take it for a copy, even if it is the first.
+    #[doc(hidden)]
+    pub fn is_overtaken(&self) -> bool {
+        !self.proposer.state.lock().open.contains(&self.sequence)
+    }
+
+    /// Returns a handle for the caller, beside the task that sends the proposal. The first drop of either ends it.
+    pub(crate) fn awaited(&self) -> Self {
+        Self { proposer: Arc::clone(&self.proposer), sequence: self.sequence, is_awaited: true }
     }
 
     /// Returns the id for the next attempt. Its `settled` can be higher than in the previous attempt.
@@ -227,6 +279,14 @@ impl Drop for OpenProposal {
     fn drop(&mut self) {
         let mut state = self.proposer.state.lock();
         state.open.remove(&self.sequence);
+        if self.is_awaited {
+            state.abandoned_end = state.abandoned_end.max(self.sequence + 1);
+        }
+        let is_waited_for = self.sequence < state.abandoned_end;
+        drop(state);
+        if is_waited_for {
+            self.proposer.ended.notify_waiters();
+        }
     }
 }
 
@@ -243,5 +303,28 @@ mod tests {
         assert_eq!(c.id().settled, 0);
         drop(a);
         assert_eq!(c.id(), ProposalId { client: 3, sequence: 2, settled: 2 });
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn later_proposals_settle_an_abandoned_one() {
+        use futures_util::FutureExt;
+
+        let (proposer, patience) = (Proposer::new(3), Duration::from_secs(1));
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let turn = || Box::pin(proposer.wait_for_turn(&executor, patience));
+        let (earlier, sent, later) = (proposer.open(), proposer.open(), proposer.open());
+        assert_eq!(turn().now_or_never(), Some(true), "concurrent proposals do not wait for each other");
+        drop(sent.awaited());
+        let mut waiting = turn();
+        assert_eq!((&mut waiting).now_or_never(), None);
+        drop(earlier);
+        assert_eq!(waiting.now_or_never(), Some(true));
+        assert_eq!(proposer.open().id().settled, 2);
+
+        drop(proposer.open().awaited());
+        let concurrent = proposer.open();
+        assert!(!turn().await, "nobody ends `later`");
+        assert!(later.is_overtaken() && !concurrent.is_overtaken());
+        assert_eq!(proposer.open().id().settled, 5);
     }
 }

@@ -31,7 +31,7 @@ impl Backup {
         self.revision
     }
 
-    /// Returns the next part. `None` means that the backup is complete, and that its checksum matches.
+    /// Returns the next part. `None` means that the backup is complete, and that its checksum matches. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let part = self.parts.next().await.transpose()?;
         match &part {
@@ -53,14 +53,14 @@ impl Backup {
 }
 
 impl OctopiiNode {
-    /// Starts a backup of the replicated state. The cluster continues to work meanwhile.
+    /// Starts a backup of the replicated state. The cluster continues to work meanwhile. Cancel-safe.
     pub async fn backup(&self) -> Result<Backup, Status> {
         convert(self.consensus().map_err(nested_query_status)?.backup().await).map(Backup::new)
     }
 }
 
 impl Client {
-    /// Starts a backup of the replicated state. Requires the role `operator` or `member`.
+    /// Starts a backup of the replicated state. Requires the role `operator` or `member`. Cancel-safe.
     pub async fn backup(&self) -> Result<Backup, Status> {
         self.long_read(BACKUP, &()).await.map(Backup::new)
     }

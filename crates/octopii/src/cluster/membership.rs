@@ -22,7 +22,7 @@ impl OctopiiNode {
     /// caught up, and returns whether it votes.
     ///
     /// The node takes the place of the member `replaces`. Without one, it becomes a voter if the cluster has
-    /// fewer than [`voters`](crate::raft::RaftConfig::voters). After an interruption, call this again.
+    /// fewer than [`voters`](crate::raft::RaftConfig::voters). After an error or a dropped future, call this again.
     ///
     /// The members store the [advertised](crate::Settings::advertise) address of the node, or else the IP address that
     /// it calls from.
@@ -54,31 +54,43 @@ impl OctopiiNode {
 
     /// Adds a running, empty node as a learner, which receives the log but does not vote. Works on every
     /// node.
+    ///
+    /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn add_learner(&self, id: NodeId, addr: impl Into<Address>) -> Result<(), ConsensusError> {
         self.consensus()?.add_learner(id, addr).await
     }
 
     /// Makes a learner a voter after it has caught up. Works on every node.
+    ///
+    /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn promote_learner(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.consensus()?.promote_learner(id).await
     }
 
     /// Removes a member, unless a majority of the remaining voters does not work. Works on every node.
+    ///
+    /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn remove_member(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.consensus()?.remove(id).await
     }
 
     /// Asks the leader to transfer its leadership to another voter. Works on every node.
+    ///
+    /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ConsensusError> {
         self.consensus()?.transfer_leader(to).await
     }
 
     /// Gives the vote of `old` to the learner `new` and removes `old`, in one change. Works on every node.
+    ///
+    /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn replace_member(&self, old: NodeId, new: NodeId) -> Result<(), ConsensusError> {
         self.consensus()?.replace(old, new).await
     }
 
     /// Changes the address of a member that already runs at `addr`, with its data. Works on every node.
+    ///
+    /// If the future is dropped, the change may still take effect. It is safe to repeat.
     pub async fn move_member(&self, id: NodeId, addr: impl Into<Address>) -> Result<(), ConsensusError> {
         self.consensus()?.move_member(id, addr).await
     }

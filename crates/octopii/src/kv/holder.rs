@@ -20,18 +20,19 @@ pub(super) struct Holder {
 
 impl OctopiiNode {
     /// Creates a token for the HTTP gateway, and returns it with its secret. The cluster stores only the hash of the secret.
+    /// If the future is dropped, the token may exist, but nobody has its secret.
     pub async fn create_http_token(&self, request: &HttpTokenRequest) -> Result<(String, HttpToken), Status> {
         let (secret, token) = request.generate();
         self.consensus()?.create_http_token(token.clone(), now()).await?;
         Ok((secret, token))
     }
 
-    /// Revokes the HTTP token with this id. Returns whether it existed.
+    /// Revokes the HTTP token with this id. Returns whether it existed. If the future is dropped, call this again.
     pub async fn revoke_http_token(&self, id: u64) -> Result<bool, Status> {
         Ok(self.consensus()?.revoke_http_token(id).await?)
     }
 
-    /// Returns the HTTP token with this secret. It may have expired.
+    /// Returns the HTTP token with this secret. It may have expired. Cancel-safe.
     ///
     /// The node answers from its own state, so a known token also works without a quorum. Before it returns `None`, it catches
     /// up with the cluster, because the token can be new.

@@ -15,20 +15,21 @@ use crate::service::renewals::Renewals;
 impl Kv {
     /// Creates a lease with a time to live from 100 ms to 24 h, and renews it in the background.
     ///
-    /// Choose several seconds: no renewal is possible during an election.
+    /// Choose several seconds: no renewal is possible during an election. If the future is dropped, a lease that it has
+    /// created ends after `ttl`.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Status> {
         let asked = self.executor().now();
         Ok(Lease::keep(self, self.grant_lease(ttl).await?, ttl, asked))
     }
 
     /// Creates a lease with a time to live from 100 ms to 24 h, and returns its id. The caller must
-    /// [renew](Self::renew_lease) it.
+    /// [renew](Self::renew_lease) it. If the future is dropped, a lease that it has created ends after `ttl`.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<u64, Status> {
         Ok(self.propose(&KvCommand::GrantLease(ttl)).await?.revision)
     }
 
     /// Renews the lease with this id. It then lasts for its time to live, counted from the start of this call. Fails with
-    /// [`Code::FailedPrecondition`] if the lease has ended.
+    /// [`Code::FailedPrecondition`] if the lease has ended. If the future is dropped, the lease may be renewed.
     ///
     /// Concurrent renewals of a client or node share one request. When every member runs 0.1.1, they write nothing to disk.
     pub async fn renew_lease(&self, id: u64) -> Result<(), Status> {
@@ -68,7 +69,7 @@ impl Kv {
 /// Dropping this value stops the renewals, so the lease ends after its time to live.
 #[derive(Debug)]
 pub struct Lease {
-    kv: Kv,
+    pub(super) kv: Kv,
     id: u64,
     pub(super) ttl: Duration,
     /// Closed when the renewals have ended.
@@ -82,7 +83,7 @@ impl Lease {
         self.id
     }
 
-    /// Sets `key` until this lease ends, and returns the revision of the change.
+    /// Sets `key` until this lease ends, and returns the revision of the change. As cancel-safe as [`Kv::put`].
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<u64, Status> {
         Ok(self.kv.transaction().put_leased(key, value, self.id).commit().await?.revision)
     }
@@ -101,7 +102,7 @@ impl Lease {
         }
     }
 
-    /// Ends the lease now.
+    /// Ends the lease now. After an error or a dropped future, it ends after its time to live at the latest.
     pub async fn revoke(self) -> Result<(), Status> {
         self.kv.revoke_lease(self.id).await
     }

@@ -13,7 +13,7 @@ use crate::service::nested_query_status;
 use crate::service::streams::{LIST, convert};
 
 impl Kv {
-    /// Lists the keys with a prefix, or in a [`KeyRange`], in their order and at one revision.
+    /// Lists the keys with a prefix, or in a [`KeyRange`], in their order and at one revision. Cancel-safe.
     pub async fn list(&self, keys: impl Into<KeyRange>) -> Result<List, Status> {
         let (revision, pages) = match &self.store {
             Store::Node(node) => {

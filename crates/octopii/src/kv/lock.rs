@@ -37,8 +37,8 @@ impl Kv {
     /// Fails if the cluster does not answer at first. After that, waits through every outage, until the client is
     /// closed or the node is shut down.
     ///
-    /// Waiters get the lock in the order of their requests. Dropping the future leaves the queue. A waiter that is gone or
-    /// cut off loses its place after `ttl`, or after 10 s if that is shorter.
+    /// Waiters get the lock in the order of their requests. Dropping the future leaves the queue, and frees a lock that it has
+    /// just got. Both happen in the background. A waiter that is gone or cut off loses its place after `ttl`, or after 10 s if that is shorter.
     pub async fn lock_with_ttl(&self, name: &str, ttl: Duration) -> Result<Lock, Status> {
         self.wait_for_lock(name, ttl, None).await?.ok_or_else(|| unavailable("the runtime has shut down"))
     }
@@ -52,7 +52,8 @@ impl Kv {
     }
 
     /// Waits for the lock `name`, and holds it as long as `lease` lasts. Fails if the lease ends during the wait,
-    /// for example in an outage. Otherwise like [`lock_with_ttl`](Self::lock_with_ttl).
+    /// for example in an outage. Otherwise like [`lock_with_ttl`](Self::lock_with_ttl), but a dropped future
+    /// frees a lock that it has just got only when the lease ends.
     pub async fn lock_with(&self, name: &str, lease: Lease) -> Result<Lock, Status> {
         let token = tokio::select! {
             biased;
@@ -212,7 +213,7 @@ impl Kv {
                 _ = kv.wait_for_change(key.as_bytes(), token..=token) => {}
             }
         });
-        Lock { key: key_of(name), token, lease, is_held }
+        Lock { key: key_of(name), token, lease, is_held, revocation: None }
     }
 }
 
@@ -222,7 +223,8 @@ fn lease_lost() -> Status {
     )
 }
 
-/// A lock that this process holds. Dropping it frees the lock only when its lease ends.
+/// A lock that this process holds. Dropping it frees the lock only when its lease ends, unless you call
+/// [`release_on_drop`](Self::release_on_drop).
 ///
 /// A paused process can lose a lock without noticing. Protect each write with [`Transaction::when_holding`], or
 /// with the [`token`](Self::token).
@@ -233,6 +235,7 @@ pub struct Lock {
     lease: Lease,
     /// Closed when the key has changed.
     is_held: watch::Receiver<()>,
+    revocation: Option<Departure>,
 }
 
 impl Lock {
@@ -259,9 +262,24 @@ impl Lock {
         self.is_held.has_changed().map_or(Duration::ZERO, |_| self.lease.remaining())
     }
 
+    /// Lets a drop [release](Self::release) the lock in the background. Use it in a handler, which is dropped when its caller
+    /// gives up.
+    ///
+    /// The next holder can then start at once, so work that continues after the drop needs the [`token`](Self::token).
+    /// Guard your changes of the store with [`Transaction::when_holding`].
+    #[must_use = "dropping the result releases the lock"]
+    pub fn release_on_drop(mut self) -> Self {
+        self.revocation.get_or_insert_with(|| Departure::revoking(&self.lease.kv, self.lease.id()));
+        self
+    }
+
     /// Ends the lease of the lock. The same command gives the lock to the first waiter.
+    ///
+    /// After an error or a dropped future, the lock behaves as if it had been dropped.
     pub async fn release(self) -> Result<(), Status> {
-        self.lease.revoke().await
+        self.lease.revoke().await?;
+        self.revocation.into_iter().for_each(Departure::cancel);
+        Ok(())
     }
 }
 

@@ -40,7 +40,7 @@ impl Kv {
     }
 
     async fn enter_now(&self, name: String, ttl: Duration, waits: bool) -> Result<Option<Candidate>, Status> {
-        let revocation = |lease| Departure::new(self, KvCommand::RevokeLease(lease).encode());
+        let revocation = |lease| Departure::revoking(self, lease);
         let asked = Instant::now();
         let command = LockCommand::Acquire { name: name.clone(), lease: LockLease::New(ttl), waits };
         match self.ask_queue(&command).await? {
@@ -162,7 +162,8 @@ fn is_grant(change: &KvChange) -> bool {
     values.eq([Some(LockState::GRANTED), None])
 }
 
-/// The command with which a waiter leaves the queue. Dropping this value proposes it in the background.
+/// The command with which a lease leaves a queue or a lock. Dropping this value proposes it in the background.
+#[derive(Debug)]
 pub(super) struct Departure {
     kv: Kv,
     command: Option<Bytes>,
@@ -171,6 +172,10 @@ pub(super) struct Departure {
 impl Departure {
     pub(super) fn new(kv: &Kv, command: Bytes) -> Self {
         Self { kv: kv.clone(), command: Some(command) }
+    }
+
+    pub(super) fn revoking(kv: &Kv, lease: u64) -> Self {
+        Self::new(kv, KvCommand::RevokeLease(lease).encode())
     }
 
     pub(super) fn cancel(mut self) {
@@ -184,7 +189,9 @@ impl Drop for Departure {
         let (kv, closing) = (self.kv.clone(), self.kv.delay_close());
         self.kv.executor().spawn(async move {
             if let Err(status) = kv.propose_encoded(command).await {
-                tracing::debug!("a waiter may keep its place until its lease ends: {status}");
+                tracing::debug!(
+                    "a lease may keep its lock or its place in the queue until it ends: {status}"
+                );
             }
             drop(closing);
         });

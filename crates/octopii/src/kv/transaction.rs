@@ -85,6 +85,8 @@ impl Transaction<'_> {
     }
 
     /// Runs the transaction. A condition that does not hold is no error: check [`Committed::succeeded`].
+    ///
+    /// If the future is dropped, the whole transaction runs [before later changes, or never](Kv#cancel-safety).
     pub async fn commit(self) -> Result<Committed, Status> {
         match self.kv.propose(&KvCommand::Transaction(self.steps)).await? {
             KvReply { revision, response: KvResponse::Committed { succeeded, deleted, entries } } => {

@@ -52,7 +52,7 @@ impl OctopiiNode {
     }
 }
 
-/// A watch that has not started yet. Await it.
+/// A watch that has not started yet. Await it, which is cancel-safe.
 #[derive(Debug)]
 #[must_use = "a watch starts when it is awaited"]
 pub struct WatchRequest {

@@ -1,0 +1,101 @@
+//! Tests of dropped futures of the store.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use octopii::identity::{ClusterAuthority, PeerRole};
+use octopii::rpc::{Context, Router, ServerOptions};
+use octopii::{Bytes, Client, Code, Kv, OctopiiRuntime, Status};
+use octopii_rpc::{Server, StreamKind};
+use octopii_transport::{Endpoint, EndpointOptions, Executor};
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use crate::evolution::eventually;
+use crate::kv::with_cluster;
+
+const LONG: Duration = Duration::from_secs(3600);
+
+/// Gives up puts at different stages, and follows each with a short one. Large values travel more slowly.
+async fn overwrite_abandoned_puts(kv: &Kv, task: u64) {
+    for n in 0..12 {
+        let key = format!("{task}/{n}");
+        let old = kv.put(&key, vec![1; if n % 4 == 0 { 3 } else { 400_000 }]);
+        let _ = timeout(Duration::from_millis(n % 3), old).await;
+        kv.put(&key, "new").await.unwrap();
+    }
+}
+
+#[test]
+fn cancelled_put_does_not_overtake_a_later_one() {
+    with_cluster(3, async |nodes, client| {
+        client.kv().put("ready", "").await.unwrap();
+        let follower = nodes.iter().find(|node| !node.is_leader()).unwrap();
+        for (first, kv) in [(0, follower.kv()), (3, client.kv())] {
+            // The open puts of the other tasks keep a put from settling the abandoned one.
+            join_all((first..first + 3).map(|task| overwrite_abandoned_puts(&kv, task))).await;
+        }
+        for key in (0..6).flat_map(|task| (0..12).map(move |n| format!("{task}/{n}"))) {
+            assert!(client.kv().get(&key).await.unwrap().unwrap() == b"new", "{key} has the older value");
+        }
+    });
+}
+
+/// The node never answers `slow`, and has no reply for `lost`.
+#[test]
+fn client_settles_a_command_with_an_unknown_outcome_before_later_ones() {
+    let (runtime, authority) = (OctopiiRuntime::new(2), ClusterAuthority::generate().unwrap());
+    runtime.block_on(async {
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let node =
+            Endpoint::bind(&executor, &authority.issue(1).unwrap(), EndpointOptions::default()).unwrap();
+        let (mut router, received) = (Router::new(), Arc::new(Mutex::new(Vec::new())));
+        let recording = Arc::clone(&received);
+        router.register_raw("octopii.propose_numbered", move |_: Context, command: Bytes| {
+            let number = |at: usize| u64::from_le_bytes(command[at..at + 8].try_into().unwrap());
+            recording.lock().push((number(16), number(24)));
+            async move {
+                match &command[32..] {
+                    b"slow" => std::future::pending().await,
+                    b"lost" => Err(Status::new(Code::Unknown, "no reply")),
+                    _ => Ok(Bytes::new()),
+                }
+            }
+        });
+        router.register_raw("octopii.quorum", |_: Context, _: Bytes| async { Ok(Bytes::new()) });
+        let _server = Server::spawn(&node, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
+        let identity = authority.issue_as(9, PeerRole::Client).unwrap();
+        let client = Client::new(&runtime, &identity, [node.local_addr()], LONG).unwrap();
+
+        let mut parked = Box::pin(client.propose("slow".into()));
+        eventually("the first command", async || {
+            (&mut parked).now_or_never().is_none() && received.lock().len() == 1
+        })
+        .await;
+        client.propose("concurrent".into()).await.unwrap();
+        client.propose("lost".into()).await.unwrap_err();
+        client.propose("later".into()).await.unwrap();
+        assert_eq!(
+            *received.lock(),
+            [(0, 0), (1, 0), (2, 0), (3, 3)],
+            "sequence numbers, and what they settle"
+        );
+    });
+}
+
+#[test]
+fn dropped_lock_is_released_only_on_request() {
+    with_cluster(1, async |nodes, client| {
+        for (name, kv) in [("own", nodes[0].kv()), ("remote", client.kv())] {
+            drop(kv.lock_with_ttl(name, LONG).await.unwrap().release_on_drop());
+            let lock = kv.lock_with_ttl(name, LONG).await.unwrap().release_on_drop().release_on_drop();
+            assert!(kv.transaction().when_holding(&lock).commit().await.unwrap().succeeded);
+            drop(lock.release());
+            kv.lock_with_ttl(name, LONG).await.unwrap().release_on_drop().release().await.unwrap();
+            drop(kv.lock_with_ttl(name, LONG).await.unwrap());
+            assert!(kv.try_lock(name, LONG, Duration::from_millis(200)).await.unwrap().is_none());
+        }
+    });
+}
