@@ -6,7 +6,6 @@ mod feed;
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,7 +27,7 @@ use crate::certificates::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, Revok
 use crate::certificates::rotation::ROTATE;
 use crate::http_tokens::{self, HttpTokenRequest};
 use crate::service::renewals::{RENEW, Renewals};
-use crate::service::streams::{LongRead, Part, WATCH};
+use crate::service::streams::{LongRead, Part, WATCH, keep_alive};
 use crate::service::{
     MEMBER, MembershipChange, NodeStatus, PROPOSE, PROPOSE_NUMBERED, QUERY, STATUS, connect_to_member,
 };
@@ -92,12 +91,15 @@ pub struct Client {
     pub(crate) renewals: Arc<Renewals>,
     /// Each receiver delays [`close`](Self::close).
     closing: watch::Sender<()>,
-    is_closed: Arc<AtomicBool>,
+    is_closed: watch::Sender<bool>,
     feed: Arc<Feed>,
+    /// `None` in the simulator. Dropped last, because the other fields use it.
+    _runtime: Option<OctopiiRuntime>,
 }
 
 impl Client {
-    /// Creates a client for the cluster with the given nodes. Each operation takes at most `timeout`.
+    /// Creates a client for the cluster with the given nodes. Each operation takes at most `timeout`. The client
+    /// keeps `runtime` alive.
     pub fn new(
         runtime: &OctopiiRuntime,
         identity: &Identity,
@@ -121,7 +123,7 @@ impl Client {
         let options = EndpointOptions { bind: client_bind_address(&nodes), ..EndpointOptions::default() };
         let options = settings.endpoint.apply(options).map_err(BindError::InvalidOption)?;
         let endpoint = Endpoint::bind(runtime.executor(), identity, options)?;
-        Ok(Self::on_endpoint(endpoint, nodes, timeout, settings))
+        Ok(Self { _runtime: Some(runtime.clone()), ..Self::on_endpoint(endpoint, nodes, timeout, settings) })
     }
 
     /// Creates a client on an endpoint of the simulator.
@@ -143,8 +145,9 @@ impl Client {
             proposer,
             renewals: Arc::default(),
             closing: watch::Sender::new(()),
-            is_closed: Arc::default(),
+            is_closed: watch::Sender::new(false),
             feed: Arc::new(Feed::new(settings.watches.buffer)),
+            _runtime: None,
         }
     }
 
@@ -283,11 +286,11 @@ impl Client {
         &self.nodes
     }
 
-    /// Closes the connections of this client. Idempotent. A dropped wait for a lock first gets up to a second to leave its
-    /// queue.
+    /// Closes the connections of this client, and ends its calls, watches and renewals. Idempotent. A dropped wait for a lock,
+    /// or a lock that is [released on drop](crate::kv::Lock::release_on_drop), first gets up to a second.
     pub async fn close(&self) {
         self.executor().timeout(CLOSE_DELAY, self.closing.closed()).await;
-        self.is_closed.store(true, Ordering::Relaxed);
+        self.is_closed.send_replace(true);
         self.endpoint.close(Duration::ZERO).await;
     }
 
@@ -306,7 +309,12 @@ impl Client {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.is_closed.load(Ordering::Relaxed)
+        *self.is_closed.borrow()
+    }
+
+    pub(crate) async fn closed(&self) {
+        // The wait cannot fail, because `self` owns the sender.
+        let _ = self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await;
     }
 
     pub(crate) fn executor(&self) -> &Executor {
@@ -337,7 +345,7 @@ impl Client {
                     Part::Content(content) => Ok(Bytes::from(content)),
                     Part::Revision(_) => Err(malformed()),
                 };
-                Ok((revision, parts.map(content).boxed()))
+                Ok(keep_alive(Box::new(self.clone()), (revision, parts.map(content).boxed())))
             };
             match self
                 .executor()

@@ -136,6 +136,14 @@ impl Kv {
         }
     }
 
+    /// Waits until the client is closed, or consensus has stopped on the node.
+    async fn closed(&self) {
+        match &self.store {
+            Store::Node(node) => drop(node.consensus_stopped().await),
+            Store::Remote(client) => client.closed().await,
+        }
+    }
+
     async fn replace(&self, command: KvCommand) -> Result<Option<Vec<u8>>, Status> {
         match self.propose(&command).await?.response {
             KvResponse::Previous(value) => Ok(value),

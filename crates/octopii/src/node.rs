@@ -77,7 +77,7 @@ pub(crate) struct Parts {
     lent_wal: Option<WriteAheadLog>,
     rotation: Rotation,
     pub(crate) endpoint: Endpoint,
-    _runtime: OctopiiRuntime,
+    pub(crate) runtime: OctopiiRuntime,
     data_dir: DataDir,
 }
 

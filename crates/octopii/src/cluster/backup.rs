@@ -15,7 +15,7 @@ use octopii_wal::{OpenError, Options, WriteAheadLog};
 use crate::data_dir::{NodeRecord, lock_dir};
 use crate::error::io_error;
 use crate::service::nested_query_status;
-use crate::service::streams::{BACKUP, LongRead, convert};
+use crate::service::streams::{BACKUP, LongRead, convert, keep_alive};
 use crate::{Client, DataDirError, OctopiiNode};
 
 /// The replicated state at one revision, in parts. Write them to a file for [`restore`].
@@ -55,7 +55,8 @@ impl Backup {
 impl OctopiiNode {
     /// Starts a backup of the replicated state. The cluster continues to work meanwhile. Cancel-safe.
     pub async fn backup(&self) -> Result<Backup, Status> {
-        convert(self.consensus().map_err(nested_query_status)?.backup().await).map(Backup::new)
+        let read = convert(self.consensus().map_err(nested_query_status)?.backup().await)?;
+        Ok(Backup::new(keep_alive(Box::new(self.parts.runtime.clone()), read)))
     }
 }
 

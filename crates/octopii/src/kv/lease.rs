@@ -88,7 +88,8 @@ impl Lease {
         Ok(self.kv.transaction().put_leased(key, value, self.id).commit().await?.revision)
     }
 
-    /// Waits until the lease has ended or is about to end, because no renewal has succeeded in time. Cancel-safe.
+    /// Waits until the lease has ended or is about to end, because no renewal has succeeded in time. Also returns
+    /// when the node is shut down or the client is closed, which ends the renewals. Cancel-safe.
     pub async fn lost(&self) {
         // This returns when the channel is closed.
         let _ = self.end.clone().wait_for(|_| false).await;
@@ -110,7 +111,14 @@ impl Lease {
     /// Starts to renew a lease. The request that has granted it began at `asked`.
     pub(super) fn keep(kv: &Kv, id: u64, ttl: Duration, asked: Instant) -> Self {
         let (extend, end) = watch::channel(safe_end(asked, ttl));
-        let renewing = kv.executor().spawn(keep_alive(kv.clone(), id, ttl, asked, extend));
+        let own = kv.clone();
+        let renewing = kv.executor().spawn(async move {
+            tokio::select! {
+                biased;
+                () = own.closed() => {}
+                () = keep_alive(&own, id, ttl, asked, extend) => {}
+            }
+        });
         Self { kv: kv.clone(), id, ttl, end, renewing }
     }
 }
@@ -128,7 +136,7 @@ fn safe_end(asked: Instant, ttl: Duration) -> Instant {
 }
 
 /// Renews a lease until that fails.
-async fn keep_alive(kv: Kv, id: u64, ttl: Duration, mut renewed: Instant, end: watch::Sender<Instant>) {
+async fn keep_alive(kv: &Kv, id: u64, ttl: Duration, mut renewed: Instant, end: watch::Sender<Instant>) {
     loop {
         sleep_until(kv.renewals().align(renewed + ttl / 3, ttl / 6)).await;
         let renewing = async {

@@ -10,14 +10,16 @@ use octopii_rpc::Status;
 
 use super::{Kv, Store, decode, other_machine};
 use crate::service::nested_query_status;
-use crate::service::streams::{LIST, convert};
+use crate::service::streams::{LIST, convert, keep_alive};
 
 impl Kv {
     /// Lists the keys with a prefix, or in a [`KeyRange`], in their order and at one revision. Cancel-safe.
     pub async fn list(&self, keys: impl Into<KeyRange>) -> Result<List, Status> {
         let (revision, pages) = match &self.store {
             Store::Node(node) => {
-                convert(node.consensus().map_err(nested_query_status)?.list_keys(keys.into()).await)?
+                let read =
+                    convert(node.consensus().map_err(nested_query_status)?.list_keys(keys.into()).await)?;
+                keep_alive(Box::new(node.parts.runtime.clone()), read)
             }
             Store::Remote(client) => client.long_read(LIST, &keys.into()).await?,
         };

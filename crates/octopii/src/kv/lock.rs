@@ -60,7 +60,7 @@ impl Kv {
             () = lease.lost() => None,
             token = self.lock_by_lease(name, lease.id(), Duration::MAX) => token?,
         };
-        Ok(self.hold(name, token.ok_or_else(lease_lost)?, lease))
+        Ok(self.hold(name, token.ok_or_else(|| self.lease_lost())?, lease))
     }
 
     /// Takes the lock `name` for the lease with this id, and returns the [fencing token](Lock::token). Waits in the queue
@@ -165,15 +165,15 @@ impl Kv {
     ) -> Result<Option<Lock>, Status> {
         let state = tokio::select! {
             biased;
-            () = lease.lost() => return Err(lease_lost()),
+            () = lease.lost() => return Err(self.lease_lost()),
             state = self.wait_in_queue(name, reply, end) => state,
         };
         if lease.remaining().is_zero() {
-            return Err(lease_lost());
+            return Err(self.lease_lost());
         }
         let token = match state? {
             LockState::Held { token } => token,
-            LockState::LeaseEnded => return Err(lease_lost()),
+            LockState::LeaseEnded => return Err(self.lease_lost()),
             _ => {
                 self.within(LAST_ATTEMPT, Box::pin(lease.revoke())).await?;
                 revocation.cancel();
@@ -185,7 +185,7 @@ impl Kv {
             let reply =
                 self.ask_queue(&LockCommand::Prolong { name: name.to_owned(), lease: id, ttl }).await?;
             if reply.is_none_or(|reply| reply.state != LockState::Held { token }) {
-                return Err(lease_lost());
+                return Err(self.lease_lost());
             }
             lease = Lease::keep(self, id, ttl, asked);
         }
@@ -215,12 +215,15 @@ impl Kv {
         });
         Lock { key: key_of(name), token, lease, is_held, revocation: None }
     }
-}
 
-fn lease_lost() -> Status {
-    unavailable(
-        "the lease has ended during the wait for the lock: check the cluster, or raise the time to live",
-    )
+    fn lease_lost(&self) -> Status {
+        unavailable(match self.is_closed() {
+            true => "the node has stopped or the client was closed during the wait for the lock",
+            false => {
+                "the lease has ended during the wait for the lock: check the cluster, or raise the time to live"
+            }
+        })
+    }
 }
 
 /// A lock that this process holds. Dropping it frees the lock only when its lease ends, unless you call

@@ -92,6 +92,9 @@ impl IntoFuture for WatchRequest {
                 let mut cursor = cursor?;
                 Some(match cursor.next().await {
                     Ok(changes) => (changes.into_iter().map(Ok).collect(), Some(cursor)),
+                    Err(WatchError::Interrupted(status)) if cursor.kv.is_closed() => {
+                        (vec![Err(WatchError::Refused(status))], None)
+                    }
                     Err(error @ WatchError::Interrupted(_)) => (vec![Err(error)], Some(cursor)),
                     Err(error) => (vec![Err(error)], None),
                 })
@@ -248,6 +251,7 @@ pub enum WatchError {
     #[error("the watch is interrupted: {}", .0.message)]
     Interrupted(Status),
     /// The cluster refuses the watch. It has ended. [`Code::ResourceExhausted`] means that the node is at its limit.
+    /// [`Code::Unavailable`] means that the node of this handle has stopped or was removed, or that its client is closed.
     #[error(transparent)]
     Refused(Status),
 }

@@ -122,7 +122,7 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
         wal,
         rotation,
         endpoint,
-        _runtime: runtime,
+        runtime,
         data_dir,
     };
     // The wait is part of the start, so that it does not use up the time of the first requests.

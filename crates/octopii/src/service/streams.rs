@@ -76,6 +76,18 @@ pub(crate) fn convert(read: Result<LongRead<io::Error>, ConsensusError>) -> Resu
     Ok((revision, parts.map_err(unreadable).boxed()))
 }
 
+/// Lets a read own the client or the runtime that it needs.
+pub(crate) fn keep_alive(needed: Box<dyn Send>, (revision, parts): LongRead) -> LongRead {
+    (
+        revision,
+        parts
+            .inspect(move |_| {
+                let _held = &needed;
+            })
+            .boxed(),
+    )
+}
+
 /// Returns the responses of a read. Its errors keep their codes, so that the client asks the next node.
 fn respond(
     slot: Slot,

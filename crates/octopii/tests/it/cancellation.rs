@@ -1,4 +1,4 @@
-//! Tests of dropped futures of the store.
+//! Tests of dropped futures and handles of the store, and of its end.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,14 +6,15 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use octopii::identity::{ClusterAuthority, PeerRole};
+use octopii::kv::WatchError;
 use octopii::rpc::{Context, Router, ServerOptions};
-use octopii::{Bytes, Client, Code, Kv, OctopiiRuntime, Status};
+use octopii::{Bytes, Client, Code, Config, IdentitySource, Kv, OctopiiNode, OctopiiRuntime, Status};
 use octopii_rpc::{Server, StreamKind};
 use octopii_transport::{Endpoint, EndpointOptions, Executor};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::evolution::eventually;
+use crate::evolution::{configs, eventually};
 use crate::kv::with_cluster;
 
 const LONG: Duration = Duration::from_secs(3600);
@@ -98,4 +99,74 @@ fn dropped_lock_is_released_only_on_request() {
             assert!(kv.try_lock(name, LONG, Duration::from_millis(200)).await.unwrap().is_none());
         }
     });
+}
+
+#[test]
+fn watches_leases_and_locks_end_with_their_client_or_node() {
+    with_cluster(1, async |nodes, client| {
+        for (name, kv) in [("remote", client.kv()), ("own", nodes[0].kv())] {
+            let (lease, lock) = (kv.lease(LONG).await.unwrap(), kv.lock_with_ttl(name, LONG).await.unwrap());
+            let (rival, early) = (kv.grant_lease(LONG).await.unwrap(), kv.watch("none").await.unwrap());
+            let ends = async |mut watch: octopii::kv::KeyWatch| {
+                let end = loop {
+                    match watch.next().await {
+                        Some(Err(WatchError::Interrupted(_))) => {}
+                        end => break end,
+                    }
+                };
+                assert!(
+                    matches!(&end, Some(Err(WatchError::Refused(s))) if s.code == Code::Unavailable),
+                    "{end:?}"
+                );
+                assert!(watch.next().await.is_none());
+            };
+            let ending = async {
+                let queue = format!("lock-queue/{name}/");
+                let waiters = async || futures_util::StreamExt::count(kv.list(&*queue).await.unwrap()).await;
+                eventually("both waiters", async || waiters().await == 2).await;
+                if name == "own" { nodes[0].shutdown().await } else { client.close().await }
+            };
+            let waits =
+                async { tokio::join!(kv.lock_with_ttl(name, LONG), kv.lock_by_lease(name, rival, LONG)) };
+            let ((waiter, by_lease), ..) =
+                tokio::join!(waits, ending, ends(early), lease.lost(), lock.lost());
+            assert!(waiter.is_err() && by_lease.is_err(), "{waiter:?} {by_lease:?}");
+            assert_eq!((lease.remaining(), lock.remaining()), (Duration::ZERO, Duration::ZERO));
+            ends(kv.watch("none").from(1).await.unwrap()).await;
+            assert!(
+                kv.put("key", "").await.is_err()
+                    && kv.get("key").await.is_err()
+                    && kv.list("").await.is_err()
+            );
+            assert!(kv.renew_lease(rival).await.is_err() && lock.release().await.is_err());
+        }
+    });
+}
+
+#[test]
+fn handles_keep_their_runtime_alive() {
+    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 100_000));
+    let authority = ClusterAuthority::generate().unwrap();
+    let test = async {
+        let identity = IdentitySource::Identity(authority.issue(1).unwrap());
+        let config = Config { identity, ..configs[0].clone() };
+        let node = OctopiiNode::start(config, &OctopiiRuntime::new(1)).await.unwrap();
+        let client = || {
+            let identity = authority.issue_as(9, PeerRole::Operator).unwrap();
+            Client::new(&OctopiiRuntime::new(1), &identity, [node.local_addr()], LONG).unwrap()
+        };
+        let kv = client().kv();
+        for key in 0..8 {
+            kv.put([key], vec![key; 700_000]).await.unwrap();
+        }
+        let remote = client().kv().list("").await.unwrap();
+        let mut backup = client().backup().await.unwrap();
+        assert_eq!(futures_util::TryStreamExt::try_collect::<Vec<_>>(remote).await.unwrap().len(), 8);
+        while backup.next().await.unwrap().is_some() {}
+
+        let mut own = node.kv().list("").await.unwrap();
+        drop(node);
+        assert_eq!(own.next().await.unwrap().unwrap().key, [0]);
+    };
+    runtime.block_on(async { timeout(Duration::from_secs(100), test).await.unwrap() });
 }
