@@ -10,6 +10,8 @@ mod pack;
 mod removed;
 mod unpack;
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
 
 pub(crate) use self::entry::{Entry, Format, MAX_TARGET, encode_special, put_entry};
@@ -25,7 +27,10 @@ use self::unpack::UNPACK_FIXED;
 pub(crate) use self::unpack::{Unpack, decode_unpack, unpack};
 use super::path::MAX_NAME;
 use super::report::Tally;
-use crate::protocol::framing::{self, MAX_MESSAGE, Malformed, Reader, cut, messages, put_refusal};
+pub(crate) use crate::protocol::decode_refusal;
+use crate::protocol::framing::{
+    self, Field, MAX_MESSAGE, Malformed, Reader, cut, decode, fields, flags, messages, put,
+};
 pub(crate) use crate::warnings::MAX_WARNINGS;
 use crate::{Digest, EntryError, Exclude, FailureReason, Refusal, TransferId};
 
@@ -59,6 +64,9 @@ const FLAG_COMPRESSED: u8 = 8;
 const FLAG_MAX_DELETE: u8 = 16;
 const FLAG_ORIGIN: u8 = 128;
 const FLAG_EXTENDED: u8 = 32;
+/// The only free flag, and so the one for a list of further options. Every release refuses it, and so never ignores an
+/// option that it does not know.
+const FLAG_RESERVED: u8 = 64;
 
 /// Flag of the ready message: packs can be compressed.
 const FLAG_DECOMPRESSES: u8 = 1;
@@ -157,58 +165,45 @@ fn message(tag: Tag, body: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     framing::message(tag, body).into()
 }
 
+fn encode(tag: Tag, fields: &[&dyn Field]) -> Bytes {
+    framing::encode(tag, fields).into()
+}
+
 /// Encodes the version and the open message. The caller checks the lengths of purpose, name and meta.
 pub(crate) fn opening(open: &Open) -> Bytes {
+    let flags = flags(&[
+        (open.checksum, FLAG_CHECKSUM),
+        (open.delete, FLAG_DELETE),
+        (open.dry_run, FLAG_DRY_RUN),
+        (open.compressed, FLAG_COMPRESSED),
+        (open.max_delete.is_some(), FLAG_MAX_DELETE),
+        (open.origin.is_some(), FLAG_ORIGIN),
+        (open.is_extended, FLAG_EXTENDED),
+    ]);
     let opening = message(Tag::Open, |out| {
-        let flag = |set, flag| if set { flag } else { 0 };
-        let (checksum, delete) = (flag(open.checksum, FLAG_CHECKSUM), flag(open.delete, FLAG_DELETE));
-        let compressed = flag(open.compressed, FLAG_COMPRESSED);
-        let max_delete = flag(open.max_delete.is_some(), FLAG_MAX_DELETE);
-        let origin = flag(open.origin.is_some(), FLAG_ORIGIN);
-        out.push(
-            checksum
-                | delete
-                | flag(open.dry_run, FLAG_DRY_RUN)
-                | compressed
-                | max_delete
-                | origin
-                | flag(open.is_extended, FLAG_EXTENDED),
-        );
-        out.extend_from_slice(&open.id.0.to_le_bytes());
-        out.extend_from_slice(&open.source);
-        out.push(open.purpose.len() as u8);
-        out.push(open.name.len() as u8);
-        out.extend_from_slice(&(open.meta.len() as u32).to_le_bytes());
-        out.extend_from_slice(open.purpose.as_bytes());
-        out.extend_from_slice(&open.name);
-        out.extend_from_slice(&open.meta);
-        out.extend(open.max_delete.iter().flat_map(|most| most.to_le_bytes()));
+        let Open { id, source, purpose, name, meta, .. } = open;
+        put(out, &[&flags, &id.0, source, &(purpose.len() as u8), &(name.len() as u8), &(meta.len() as u32)]);
+        put(out, &[&purpose.as_bytes(), name, &&meta[..], &open.max_delete]);
         open.origin.iter().for_each(|origin| origin.put(out));
     });
     [&[VERSION][..], &opening].concat().into()
 }
 
 pub(crate) fn ready(Ready { decompresses, name }: &Ready) -> Bytes {
-    message(Tag::Ready, |out| {
-        out.push(if *decompresses { FLAG_DECOMPRESSES } else { 0 });
-        put_name(out, name);
-    })
+    encode(Tag::Ready, &[&flags(&[(*decompresses, FLAG_DECOMPRESSES)]), &Name(name)])
 }
 
 pub(crate) fn refuse(refusal: &Refusal) -> Bytes {
-    message(Tag::Refuse, |out| put_refusal(out, refusal))
+    encode(Tag::Refuse, &[refusal])
 }
 
 pub(crate) fn fail(refusal: &Refusal) -> Bytes {
-    message(Tag::Fail, |out| put_refusal(out, refusal))
+    encode(Tag::Fail, &[refusal])
 }
 
 /// Encodes a page. `entries` contains `count` entries, encoded with [`put_entry`].
 pub(crate) fn page(count: usize, entries: &[u8], format: Format) -> Bytes {
-    message(page_tag(format), |out| {
-        out.extend_from_slice(&(count as u16).to_le_bytes());
-        out.extend_from_slice(entries);
-    })
+    encode(page_tag(format), &[&(count as u16), &entries])
 }
 
 pub(crate) fn page_tag(format: Format) -> Tag {
@@ -218,232 +213,136 @@ pub(crate) fn page_tag(format: Format) -> Tag {
 /// Encodes the verdicts for one page. `first` is the number of its first entry.
 pub(crate) fn verdicts(first: u64, verdicts: &[Verdict]) -> Bytes {
     message(Tag::Verdicts, |out| {
-        out.extend_from_slice(&first.to_le_bytes());
-        out.extend_from_slice(&(verdicts.len() as u16).to_le_bytes());
-        for verdict in verdicts {
-            match verdict {
-                Verdict::Noted => out.push(0),
-                Verdict::Unchanged => out.push(1),
-                Verdict::Wanted => out.push(2),
-                Verdict::Refused(why) => {
-                    out.push(3);
-                    put_entry_error(out, why);
-                }
-            }
-        }
+        put(out, &[&first, &(verdicts.len() as u16)]);
+        verdicts.iter().for_each(|verdict| match verdict {
+            Verdict::Noted => out.push(0),
+            Verdict::Unchanged => out.push(1),
+            Verdict::Wanted => out.push(2),
+            Verdict::Refused(why) => put(out, &[&3_u8, why]),
+        });
     })
 }
 
 /// Encodes at most [`RECORDS`] results.
 pub(crate) fn results(outcomes: &[EntryResult]) -> Bytes {
     message(Tag::Results, |out| {
-        out.extend_from_slice(&(outcomes.len() as u16).to_le_bytes());
-        for EntryResult { entry, result } in outcomes {
-            out.extend_from_slice(&entry.to_le_bytes());
-            match result {
-                Ok(()) => out.push(0),
-                Err(why) => {
-                    out.push(1);
-                    put_entry_error(out, why);
-                }
-            }
-        }
+        (outcomes.len() as u16).put(out);
+        outcomes.iter().for_each(|EntryResult { entry, result }| match result {
+            Ok(()) => put(out, &[entry, &0_u8]),
+            Err(why) => put(out, &[entry, &1_u8, why]),
+        });
     })
 }
 
 /// Encodes the new length of a wanted file.
 pub(crate) fn grown(entry: u64, size: u64) -> Bytes {
-    message(Tag::Grown, |out| out.extend([entry, size].iter().flat_map(|n| n.to_le_bytes())))
+    encode(Tag::Grown, &[&entry, &size])
 }
 
 /// Encodes the end of the manifest. `is_complete` is whether the manifest is complete.
 pub(crate) fn end(entries: u64, manifest: Digest, is_complete: bool) -> Bytes {
-    message(Tag::End, |out| {
-        out.extend_from_slice(&entries.to_le_bytes());
-        out.extend_from_slice(&manifest.0);
-        out.push(u8::from(!is_complete));
-    })
+    encode(Tag::End, &[&entries, &manifest, &u8::from(!is_complete)])
 }
 
 pub(crate) fn done(tally: &Tally, manifest: Digest) -> Bytes {
-    message(Tag::Done, |out| {
-        let Tally { stored, stored_bytes, unchanged, directories, failed, removed } = *tally;
-        for n in [stored, stored_bytes, unchanged, directories, failed, removed] {
-            out.extend_from_slice(&n.to_le_bytes());
-        }
-        out.extend_from_slice(&manifest.0);
-    })
+    let Tally { stored, stored_bytes, unchanged, directories, failed, removed } = tally;
+    encode(Tag::Done, &[stored, stored_bytes, unchanged, directories, failed, removed, &manifest])
 }
 
 /// Encodes the patterns of files that the receiver must not remove.
 pub(crate) fn exclude(patterns: &Exclude) -> Bytes {
-    message(Tag::Exclude, |out| out.extend_from_slice(patterns.as_text().as_bytes()))
+    encode(Tag::Exclude, &[&patterns.as_text().as_bytes()])
 }
 
 /// Encodes an alive message. `works` is whether this side has worked since the last one.
 pub(crate) fn alive(works: bool) -> Bytes {
-    message(Tag::Alive, |out| out.push(u8::from(works)))
+    encode(Tag::Alive, &[&u8::from(works)])
 }
 
-fn put_name(out: &mut Vec<u8>, name: &[u8]) {
-    out.push(name.len() as u8);
-    out.extend_from_slice(name);
-}
+/// Up to 255 bytes, behind their length.
+struct Name<'a>(&'a [u8]);
 
-fn put_entry_error(out: &mut Vec<u8>, why: &EntryError) {
-    let text = cut(&why.message, MAX_REASON);
-    out.extend_from_slice(&why.reason.to_u16().to_le_bytes());
-    out.push(text.len() as u8);
-    out.extend_from_slice(text.as_bytes());
+fields! {
+    Name<'_> => |name, out| put(out, &[&(name.0.len() as u8), &name.0]);
+    EntryError => |why, out| put(out, &[&why.reason.to_u16(), &Name(cut(&why.message, MAX_REASON).as_bytes())]);
 }
 
 pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
-    let mut r = Reader(body);
-    let flags = r.u8()?;
-    if flags
-        & !(FLAG_CHECKSUM
-            | FLAG_DELETE
-            | FLAG_DRY_RUN
-            | FLAG_COMPRESSED
-            | FLAG_MAX_DELETE
-            | FLAG_EXTENDED
-            | FLAG_ORIGIN)
-        != 0
-    {
-        return Err(Malformed("reserved flags are set in the open message"));
-    }
-    let id = TransferId(u128::from_le_bytes(r.array()?));
-    let source = r.array()?;
-    let (purpose, name) = (r.u8()? as usize, r.u8()? as usize);
-    let meta = r.u32()? as usize;
-    if purpose > MAX_PURPOSE || meta > MAX_META {
-        return Err(Malformed("a field of the open message is too long"));
-    }
-    let purpose = r.text(purpose)?;
-    let name = r.take(name)?.to_vec();
-    let meta = Bytes::copy_from_slice(r.take(meta)?);
-    let max_delete = if flags & FLAG_MAX_DELETE != 0 { Some(r.u64()?) } else { None };
-    let origin = if flags & FLAG_ORIGIN != 0 { Some(Origin::read(&mut r)?) } else { None };
-    r.end()?;
-    let (checksum, delete) = (flags & FLAG_CHECKSUM != 0, flags & FLAG_DELETE != 0);
-    let (dry_run, compressed) = (flags & FLAG_DRY_RUN != 0, flags & FLAG_COMPRESSED != 0);
-    let is_extended = flags & FLAG_EXTENDED != 0;
-    Ok(Open {
-        id,
-        source,
-        origin,
-        is_extended,
-        checksum,
-        delete,
-        max_delete,
-        dry_run,
-        compressed,
-        purpose,
-        name,
-        meta,
+    decode(body, |r| {
+        let flags = r.flags(!FLAG_RESERVED, "reserved flags are set in the open message")?;
+        let has = |flag: u8| flags & flag != 0;
+        let (id, source) = (TransferId(r.u128()?), r.array()?);
+        let (purpose, name, meta) = (r.u8()? as usize, r.u8()? as usize, r.u32()? as usize);
+        if purpose > MAX_PURPOSE || meta > MAX_META {
+            return Err(Malformed("a field of the open message is too long"));
+        }
+        Ok(Open {
+            id,
+            source,
+            purpose: r.text(purpose)?,
+            name: r.take(name)?.to_vec(),
+            meta: Bytes::copy_from_slice(r.take(meta)?),
+            max_delete: has(FLAG_MAX_DELETE).then(|| r.u64()).transpose()?,
+            origin: has(FLAG_ORIGIN).then(|| Origin::read(r)).transpose()?,
+            checksum: has(FLAG_CHECKSUM),
+            delete: has(FLAG_DELETE),
+            dry_run: has(FLAG_DRY_RUN),
+            compressed: has(FLAG_COMPRESSED),
+            is_extended: has(FLAG_EXTENDED),
+        })
     })
 }
 
 pub(crate) fn decode_ready(body: &[u8]) -> Result<Ready, Malformed> {
-    let mut r = Reader(body);
-    let flags = r.u8()?;
-    if flags & !FLAG_DECOMPRESSES != 0 {
-        return Err(Malformed("reserved flags are set in the answer to the open message"));
-    }
-    let name = r.name()?;
-    r.end()?;
-    Ok(Ready { decompresses: flags & FLAG_DECOMPRESSES != 0, name })
-}
-
-pub(crate) fn decode_refusal(body: &[u8]) -> Result<Refusal, Malformed> {
-    let mut r = Reader(body);
-    let refusal = r.refusal()?;
-    r.end()?;
-    Ok(refusal)
+    decode(body, |r| {
+        let flags = r.flags(FLAG_DECOMPRESSES, "reserved flags are set in the answer to the open message")?;
+        Ok(Ready { decompresses: flags != 0, name: r.name()? })
+    })
 }
 
 pub(crate) fn decode_page(body: &[u8], format: Format) -> Result<Vec<Entry>, Malformed> {
-    let mut r = Reader(body);
-    let count = r.u16()? as usize;
-    if count == 0 || count > PAGE_ENTRIES {
-        return Err(Malformed("a page must have 1 to 1,024 entries"));
-    }
-    let entries = (0..count).map(|_| r.entry(format)).collect::<Result<Vec<_>, _>>()?;
-    r.end()?;
-    Ok(entries)
+    decode(body, |r| r.list(1..=PAGE_ENTRIES, "a page must have 1 to 1,024 entries", |r| r.entry(format)))
 }
 
 pub(crate) fn decode_verdicts(body: &[u8]) -> Result<(u64, Vec<Verdict>), Malformed> {
-    let mut r = Reader(body);
-    let first = r.u64()?;
-    let count = r.u16()? as usize;
-    if count == 0 || count > PAGE_ENTRIES {
-        return Err(Malformed("a message must have 1 to 1,024 verdicts"));
-    }
-    let verdict = |r: &mut Reader<'_>| {
-        Ok(match r.u8()? {
-            0 => Verdict::Noted,
-            1 => Verdict::Unchanged,
-            2 => Verdict::Wanted,
-            3 => Verdict::Refused(r.entry_error()?),
-            _ => return Err(Malformed("unknown verdict")),
-        })
+    let verdict = |r: &mut Reader<'_>| match r.u8()? {
+        0 => Ok(Verdict::Noted),
+        1 => Ok(Verdict::Unchanged),
+        2 => Ok(Verdict::Wanted),
+        3 => r.entry_error().map(Verdict::Refused),
+        _ => Err(Malformed("unknown verdict")),
     };
-    let verdicts = (0..count).map(|_| verdict(&mut r)).collect::<Result<Vec<_>, _>>()?;
-    r.end()?;
-    Ok((first, verdicts))
+    decode(body, |r| {
+        Ok((r.u64()?, r.list(1..=PAGE_ENTRIES, "a message must have 1 to 1,024 verdicts", verdict)?))
+    })
 }
 
 pub(crate) fn decode_results(body: &[u8]) -> Result<Vec<EntryResult>, Malformed> {
-    let mut r = Reader(body);
-    let count = r.records()?;
-    let mut outcomes = Vec::with_capacity(count.min(body.len() / 9));
-    for _ in 0..count {
-        let entry = r.u64()?;
-        let result = match r.u8()? {
-            0 => Ok(()),
-            1 => Err(r.entry_error()?),
-            _ => return Err(Malformed("unknown result")),
-        };
-        outcomes.push(EntryResult { entry, result });
-    }
-    r.end()?;
-    Ok(outcomes)
+    decode_records(body, |r| match (r.u64()?, r.u8()?) {
+        (entry, 0) => Ok(EntryResult { entry, result: Ok(()) }),
+        (entry, 1) => Ok(EntryResult { entry, result: Err(r.entry_error()?) }),
+        _ => Err(Malformed("unknown result")),
+    })
 }
 
 /// Returns the entry and its new length.
 pub(crate) fn decode_grown(body: &[u8]) -> Result<(u64, u64), Malformed> {
-    let mut r = Reader(body);
-    let (entry, size) = (r.u64()?, r.u64()?);
-    r.end()?;
+    let (entry, size) = decode(body, |r| Ok((r.u64()?, r.u64()?)))?;
     if i64::try_from(size).is_ok() { Ok((entry, size)) } else { Err(Malformed("a file is too long")) }
 }
 
 pub(crate) fn decode_end(body: &[u8]) -> Result<(u64, Digest, bool), Malformed> {
-    let mut r = Reader(body);
-    let (entries, manifest) = (r.u64()?, Digest(r.array()?));
-    let is_complete = match r.u8()? {
-        0 => true,
-        1 => false,
-        _ => return Err(Malformed("the end message has an invalid flag")),
-    };
-    r.end()?;
-    Ok((entries, manifest, is_complete))
+    decode(body, |r| {
+        Ok((r.u64()?, Digest(r.array()?), r.flags(1, "the end message has an invalid flag")? == 0))
+    })
 }
 
 pub(crate) fn decode_done(body: &[u8]) -> Result<(Tally, Digest), Malformed> {
-    let mut r = Reader(body);
-    let tally = Tally {
-        stored: r.u64()?,
-        stored_bytes: r.u64()?,
-        unchanged: r.u64()?,
-        directories: r.u64()?,
-        failed: r.u64()?,
-        removed: r.u64()?,
-    };
-    let manifest = Digest(r.array()?);
-    r.end()?;
-    Ok((tally, manifest))
+    decode(body, |r| {
+        let (stored, stored_bytes, unchanged) = (r.u64()?, r.u64()?, r.u64()?);
+        let (directories, failed, removed) = (r.u64()?, r.u64()?, r.u64()?);
+        Ok((Tally { stored, stored_bytes, unchanged, directories, failed, removed }, Digest(r.array()?)))
+    })
 }
 
 pub(crate) fn decode_exclude(body: &[u8]) -> Result<Exclude, Malformed> {
@@ -454,17 +353,29 @@ pub(crate) fn decode_exclude(body: &[u8]) -> Result<Exclude, Malformed> {
 }
 
 pub(crate) fn decode_alive(body: &[u8]) -> Result<bool, Malformed> {
-    match body {
-        [0] => Ok(false),
-        [1] => Ok(true),
-        _ => Err(Malformed("an alive message has an invalid flag")),
-    }
+    decode(body, |r| Ok(r.flags(1, "an alive message has an invalid flag")? == 1))
+}
+
+/// Decodes a body that consists of a count and this number of records.
+fn decode_records<'a, T>(
+    body: &'a [u8],
+    record: impl Fn(&mut Reader<'a>) -> Result<T, Malformed>,
+) -> Result<Vec<T>, Malformed> {
+    decode(body, |r| r.list(0..=RECORDS, "more than 4,096 records in a message", record))
 }
 
 impl Reader<'_> {
-    fn records(&mut self) -> Result<usize, Malformed> {
-        let count = self.u16()? as usize;
-        if count <= RECORDS { Ok(count) } else { Err(Malformed("more than 4,096 records in a message")) }
+    /// Reads a count and this number of items. Fails with `defect` if the count is out of its `limits`. The list grows
+    /// only as items are read.
+    fn list<T>(
+        &mut self,
+        limits: RangeInclusive<usize>,
+        defect: &'static str,
+        item: impl Fn(&mut Self) -> Result<T, Malformed>,
+    ) -> Result<Vec<T>, Malformed> {
+        let count =
+            Some(self.u16()? as usize).filter(|count| limits.contains(count)).ok_or(Malformed(defect))?;
+        (0..count).map(|_| item(self)).collect()
     }
 
     fn name(&mut self) -> Result<Vec<u8>, Malformed> {

@@ -10,7 +10,7 @@ pub(crate) mod zero_pages;
 
 use super::blocks::difference::Difference;
 use super::blocks::zero_pages::ZeroPageMap;
-use super::framing::{HEADER_LEN, Malformed, Reader, message};
+use super::framing::{HEADER_LEN, Malformed, decode, encode, message};
 use super::tags::{DATA_SUFFIX, MAX_BLOCK, PAGE, Tag};
 
 /// A part of the content that the receiver requests again.
@@ -21,10 +21,7 @@ pub(crate) struct Span {
 }
 
 pub(crate) fn again(span: Span) -> Vec<u8> {
-    message(Tag::Again, |out| {
-        out.extend_from_slice(&span.offset.to_le_bytes());
-        out.extend_from_slice(&span.len.to_le_bytes());
-    })
+    encode(Tag::Again, &[&span.offset, &span.len])
 }
 
 /// Encodes a request for the wrong pages of a damaged block, with the hashes of all its pages.
@@ -89,17 +86,14 @@ fn start(tag: Tag, more: usize, fields: &[&[u8]]) -> Vec<u8> {
 }
 
 pub(crate) fn decode_pages(body: &[u8]) -> Result<(Span, Vec<u64>), Malformed> {
-    let mut r = Reader(body);
-    let span = decode_again(r.take(12)?)?;
-    let hashes = (0..span.len.div_ceil(PAGE as u32)).map(|_| r.u64()).collect::<Result<_, _>>()?;
-    r.end()?;
-    Ok((span, hashes))
+    decode(body, |r| {
+        let span = decode_again(r.take(12)?)?;
+        Ok((span, (0..span.len.div_ceil(PAGE as u32)).map(|_| r.u64()).collect::<Result<_, _>>()?))
+    })
 }
 
 pub(crate) fn decode_again(body: &[u8]) -> Result<Span, Malformed> {
-    let mut r = Reader(body);
-    let out = Span { offset: u64::from_le_bytes(r.array()?), len: u32::from_le_bytes(r.array()?) };
-    r.end()?;
+    let out = decode(body, |r| Ok(Span { offset: r.u64()?, len: r.u32()? }))?;
     if out.len == 0 || out.len > MAX_BLOCK || out.offset.checked_add(out.len.into()).is_none() {
         return Err(Malformed("a repair request is out of range"));
     }

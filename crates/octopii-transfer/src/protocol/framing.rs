@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use octopii_vfs::Timestamp;
 
-use crate::{FailureCode, Refusal};
+use crate::{Digest, FailureCode, Refusal};
 
 /// Length of a message header in bytes.
 pub(crate) const HEADER_LEN: usize = 5;
@@ -86,11 +86,63 @@ pub(crate) fn message(tag: impl MessageTag, body: impl FnOnce(&mut Vec<u8>)) -> 
     out
 }
 
-pub(crate) fn put_refusal(out: &mut Vec<u8>, refusal: &Refusal) {
-    let text = cut(&refusal.message, MAX_MESSAGE);
-    out.extend_from_slice(&refusal.code.to_u16().to_le_bytes());
-    out.extend_from_slice(&(text.len() as u16).to_le_bytes());
-    out.extend_from_slice(text.as_bytes());
+/// Encodes a message whose body consists of these fields.
+pub(crate) fn encode(tag: impl MessageTag, fields: &[&dyn Field]) -> Vec<u8> {
+    message(tag, |out| put(out, fields))
+}
+
+/// Decodes the body of a message. Fails if `read` leaves bytes over.
+pub(crate) fn decode<'a, T>(
+    body: &'a [u8],
+    read: impl FnOnce(&mut Reader<'a>) -> Result<T, Malformed>,
+) -> Result<T, Malformed> {
+    let mut r = Reader(body);
+    read(&mut r).and_then(|value| r.end().map(|()| value))
+}
+
+pub(crate) fn put(out: &mut Vec<u8>, fields: &[&dyn Field]) {
+    fields.iter().for_each(|field| field.put(out));
+}
+
+/// Returns the byte with those flags whose condition is true.
+pub(crate) fn flags(flags: &[(bool, u8)]) -> u8 {
+    flags.iter().filter(|(is_set, _)| *is_set).fold(0, |all, (_, flag)| all | flag)
+}
+
+/// A value in a message. Numbers are little-endian with the width of their type, and bytes have no length before them.
+pub(crate) trait Field {
+    fn put(&self, out: &mut Vec<u8>);
+}
+
+/// Implements [`Field`] for types, with a statement that appends the value to `out`.
+macro_rules! fields {
+    ($($($type:ty),+ => |$value:ident, $out:ident| $put:expr;)*) => {
+        $($(impl $crate::protocol::framing::Field for $type {
+            fn put(&self, $out: &mut Vec<u8>) {
+                let $value = self;
+                $put;
+            }
+        })+)*
+    };
+}
+pub(crate) use fields;
+
+fields! {
+    u8, u16, u32, u64, u128, i64 => |number, out| out.extend_from_slice(&number.to_le_bytes());
+    &[u8], Vec<u8>, [u8; 16], [u8; 32] => |bytes, out| out.extend_from_slice(bytes);
+    Digest => |digest, out| digest.0.put(out);
+    Timestamp => |time, out| put(out, &[&time.seconds, &time.nanoseconds]);
+    Refusal => |refusal, out| {
+        let text = cut(&refusal.message, MAX_MESSAGE);
+        put(out, &[&refusal.code.to_u16(), &(text.len() as u16), &text.as_bytes()]);
+    };
+}
+
+/// `None` has no bytes, so a flag must announce the value.
+impl<T: Field> Field for Option<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.iter().for_each(|value| value.put(out));
+    }
 }
 
 /// Appends a number in groups of 7 bits, lowest first. The highest bit of a byte states that another one follows.
@@ -103,8 +155,7 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
 }
 
 pub(crate) fn put_time(out: &mut Vec<u8>, time: Timestamp) {
-    out.extend_from_slice(&time.seconds.to_le_bytes());
-    out.extend_from_slice(&time.nanoseconds.to_le_bytes());
+    time.put(out);
 }
 
 /// Returns the longest part of `text` that fits into `limit` bytes.
@@ -142,6 +193,15 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn u64(&mut self) -> Result<u64, Malformed> {
         Ok(u64::from_le_bytes(self.array()?))
+    }
+
+    pub(crate) fn u128(&mut self) -> Result<u128, Malformed> {
+        Ok(u128::from_le_bytes(self.array()?))
+    }
+
+    /// Reads a byte of flags. Fails with `reserved` if it has other flags than the `known` ones.
+    pub(crate) fn flags(&mut self, known: u8, reserved: &'static str) -> Result<u8, Malformed> {
+        Some(self.u8()?).filter(|flags| flags & !known == 0).ok_or(Malformed(reserved))
     }
 
     /// Reads a number of [`put_varint`].

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use octopii_vfs::{ExtendedAttributes, Status, Timestamp};
 
-use super::framing::{Malformed, Reader, put_time};
+use super::framing::{Malformed, Reader, fields, put};
 
 /// Maximum [cost](Inode::cost) of the extended attributes of one inode, in bytes.
 const MAX_COST: usize = 128 << 10;
@@ -65,19 +65,14 @@ pub(crate) fn is_portable(name: &OsStr) -> bool {
     !is_local || ACLS.iter().any(|acl| name == *acl)
 }
 
-pub(crate) fn put_inode(out: &mut Vec<u8>, inode: &Inode) {
-    out.extend_from_slice(&(inode.mode as u16).to_le_bytes());
-    put_time(out, inode.modified);
-    let (user, group) = inode.owner.unwrap_or((u32::MAX, u32::MAX));
-    out.extend_from_slice(&user.to_le_bytes());
-    out.extend_from_slice(&group.to_le_bytes());
-    out.extend_from_slice(&(inode.attributes.len() as u16).to_le_bytes());
-    for (name, value) in &inode.attributes {
-        out.push(name.len() as u8);
-        out.extend_from_slice(name.as_bytes());
-        out.extend_from_slice(&(value.len() as u32).to_le_bytes());
-        out.extend_from_slice(value);
-    }
+fields! {
+    Inode => |inode, out| {
+        let (user, group) = inode.owner.unwrap_or((u32::MAX, u32::MAX));
+        put(out, &[&(inode.mode as u16), &inode.modified, &user, &group, &(inode.attributes.len() as u16)]);
+        for (name, value) in &inode.attributes {
+            put(out, &[&(name.len() as u8), &name.as_bytes(), &(value.len() as u32), value]);
+        }
+    };
 }
 
 impl Reader<'_> {

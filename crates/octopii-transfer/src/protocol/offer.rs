@@ -5,8 +5,8 @@ use std::fmt;
 use bytes::Bytes;
 use octopii_vfs::Timestamp;
 
-use super::framing::{Malformed, Reader, message, put_time};
-use super::inode::{Inode, put_inode};
+use super::framing::{Malformed, Reader, encode, flags, message, put};
+use super::inode::Inode;
 use super::outcome::AckLevel;
 use super::relay::RelayKey;
 use super::tags::{
@@ -137,61 +137,56 @@ impl ResumePoint {
 /// Encodes an offer. The caller has checked the lengths of purpose, name and meta.
 pub(crate) fn offer(offer: &OfferBody) -> Vec<u8> {
     message(Tag::Offer, |out| {
-        let mut flags = 0;
-        flags |= if offer.size.is_some() { FLAG_SIZE } else { 0 };
-        flags |= if offer.name.is_some() { FLAG_NAME } else { 0 };
-        flags |= if offer.relay.is_some() { FLAG_RELAY } else { 0 };
-        flags |= if offer.resume.is_some() { FLAG_RESUME } else { 0 };
-        flags |= if offer.compressed { FLAG_COMPRESSED } else { 0 };
-        flags |= if offer.stored.is_some() { FLAG_HOLES } else { 0 };
-        flags |= offer.ack.map_or(0, AckLevel::to_u8) << ACK_SHIFT;
-        let name = offer.name.as_deref().unwrap_or_default();
-        out.push(flags);
-        out.extend_from_slice(&offer.id.0.to_le_bytes());
-        out.extend_from_slice(&offer.block_size.to_le_bytes());
-        out.extend_from_slice(&offer.size.unwrap_or(0).to_le_bytes());
-        out.push(offer.purpose.len() as u8);
-        out.extend_from_slice(&(name.len() as u16).to_le_bytes());
-        out.extend_from_slice(&(offer.meta.len() as u32).to_le_bytes());
-        out.extend_from_slice(offer.purpose.as_bytes());
-        out.extend_from_slice(name.as_bytes());
-        out.extend_from_slice(&offer.meta);
-        out.extend(offer.relay.iter().flat_map(|key| key.0.to_le_bytes()));
-        out.extend(offer.resume.iter().flat_map(|key| key.0));
-        out.extend(offer.stored.iter().flat_map(|stored| stored.to_le_bytes()));
-        if let Some(Extension { attributes, sample, references, differences }) = &offer.extension {
-            let mut flags = if attributes.is_some() { FLAG_ATTRIBUTES } else { 0 };
-            flags |= if sample.is_some() { FLAG_SAMPLE } else { 0 };
-            flags |= if *references { FLAG_REFERENCES } else { 0 };
-            flags |= if *differences { FLAG_DIFFERENCES } else { 0 };
-            flags |= if offer.inode.is_some() { FLAG_INODE } else { 0 };
-            out.push(flags);
-            if let Some((mode, modified)) = attributes {
-                out.extend_from_slice(&mode.to_le_bytes());
-                put_time(out, *modified);
-            }
-            out.extend(sample.iter().flat_map(|sample| sample.0));
-            offer.inode.iter().for_each(|inode| put_inode(out, inode));
+        let OfferBody { id, block_size, size, purpose, name, meta, relay, resume, stored, .. } = offer;
+        out.push(flags(&[
+            (size.is_some(), FLAG_SIZE),
+            (name.is_some(), FLAG_NAME),
+            (relay.is_some(), FLAG_RELAY),
+            (resume.is_some(), FLAG_RESUME),
+            (offer.compressed, FLAG_COMPRESSED),
+            (stored.is_some(), FLAG_HOLES),
+            (true, offer.ack.map_or(0, AckLevel::to_u8) << ACK_SHIFT),
+        ]));
+        let (purpose, name) = (purpose.as_bytes(), name.as_deref().unwrap_or_default().as_bytes());
+        put(out, &[&id.0, block_size, &size.unwrap_or(0)]);
+        put(
+            out,
+            &[
+                &(purpose.len() as u8),
+                &(name.len() as u16),
+                &(meta.len() as u32),
+                &purpose,
+                &name,
+                &&meta[..],
+            ],
+        );
+        put(out, &[&relay.map(|key| key.0), &resume.map(|key| key.0), stored]);
+        if let Some(Extension { attributes, sample, references, differences }) = offer.extension {
+            let flags = flags(&[
+                (attributes.is_some(), FLAG_ATTRIBUTES),
+                (sample.is_some(), FLAG_SAMPLE),
+                (references, FLAG_REFERENCES),
+                (differences, FLAG_DIFFERENCES),
+                (offer.inode.is_some(), FLAG_INODE),
+            ]);
+            let (mode, modified) = attributes.unzip();
+            put(out, &[&flags, &mode, &modified, &sample, &offer.inode]);
         }
     })
 }
 
 pub(crate) fn accept(acceptance: &Acceptance) -> Vec<u8> {
-    message(Tag::Accept, |out| {
-        let mut flags = if acceptance.shares { FLAG_SHARES } else { 0 };
-        flags |= if acceptance.decompresses { FLAG_DECOMPRESSES } else { 0 };
-        flags |= if acceptance.exists { FLAG_EXISTS } else { 0 };
-        flags |= if acceptance.lists_older { FLAG_OLDER } else { 0 };
-        flags |= if acceptance.older_len.is_some() { FLAG_SIGNS } else { 0 };
-        flags |= if acceptance.older_sample.is_some() { FLAG_OLDER_SAMPLE } else { 0 };
-        out.push(flags);
-        out.extend_from_slice(&acceptance.have.bytes.to_le_bytes());
-        if acceptance.have.bytes > 0 {
-            out.extend_from_slice(&acceptance.have.prefix.0);
-        }
-        out.extend(acceptance.older_len.iter().flat_map(|len| len.to_le_bytes()));
-        out.extend(acceptance.older_sample.iter().flat_map(|sample| sample.0));
-    })
+    let Acceptance { shares, decompresses, exists, lists_older, older_len, older_sample, have } = *acceptance;
+    let flags = flags(&[
+        (shares, FLAG_SHARES),
+        (decompresses, FLAG_DECOMPRESSES),
+        (exists, FLAG_EXISTS),
+        (lists_older, FLAG_OLDER),
+        (older_len.is_some(), FLAG_SIGNS),
+        (older_sample.is_some(), FLAG_OLDER_SAMPLE),
+    ]);
+    let prefix = (have.bytes > 0).then_some(have.prefix);
+    encode(Tag::Accept, &[&flags, &have.bytes, &prefix, &older_len, &older_sample])
 }
 
 /// Decodes an offer on a stream of this version.
@@ -201,33 +196,24 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
     if version < EXTENDED_VERSION && flags & (FLAG_RELAY | FLAG_COMPRESSED) == FLAG_RELAY | FLAG_COMPRESSED {
         return Err(Malformed("a relayed chunk of version 1 cannot be compressed"));
     }
-    let id = TransferId(u128::from_le_bytes(r.array()?));
-    let block_size = u32::from_le_bytes(r.array()?);
+    let id = TransferId(r.u128()?);
+    let block_size = r.u32()?;
     if !(MIN_BLOCK..=MAX_BLOCK).contains(&block_size) || !block_size.is_power_of_two() {
         return Err(Malformed("the block size is out of range or not a power of two"));
     }
-    let size = u64::from_le_bytes(r.array()?);
+    let size = r.u64()?;
     let purpose_len = r.u8()? as usize;
-    let name_len = u16::from_le_bytes(r.array()?) as usize;
-    let meta_len = u32::from_le_bytes(r.array()?) as usize;
+    let name_len = r.u16()? as usize;
+    let meta_len = r.u32()? as usize;
     if purpose_len > MAX_PURPOSE || name_len > MAX_NAME_FIELD || meta_len > MAX_META {
         return Err(Malformed("a field of the offer is too long"));
     }
     let purpose = r.text(purpose_len)?;
     let name = r.text(name_len)?;
     let meta = Bytes::copy_from_slice(r.take(meta_len)?);
-    let relay = match flags & FLAG_RELAY {
-        0 => None,
-        _ => Some(RelayKey(u128::from_le_bytes(r.array()?))),
-    };
-    let resume = match flags & FLAG_RESUME {
-        0 => None,
-        _ => Some(ResumeKey(r.array()?)),
-    };
-    let stored = match flags & FLAG_HOLES {
-        0 => None,
-        _ => Some(u64::from_le_bytes(r.array()?)),
-    };
+    let relay = (flags & FLAG_RELAY != 0).then(|| r.u128().map(RelayKey)).transpose()?;
+    let resume = (flags & FLAG_RESUME != 0).then(|| r.array().map(ResumeKey)).transpose()?;
+    let stored = (flags & FLAG_HOLES != 0).then(|| r.u64()).transpose()?;
     if stored.is_some_and(|stored| flags & FLAG_SIZE == 0 || stored > size) {
         return Err(Malformed("a chunk with holes has no size, or more content than its size"));
     }
@@ -252,10 +238,8 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
 }
 
 fn decode_extension(r: &mut Reader<'_>) -> Result<(Extension, Option<Inode>), Malformed> {
-    let flags = r.u8()?;
-    if flags & !(FLAG_ATTRIBUTES | FLAG_SAMPLE | FLAG_REFERENCES | FLAG_INODE | FLAG_DIFFERENCES) != 0 {
-        return Err(Malformed("reserved flags are set in the extension of an offer"));
-    }
+    let known = FLAG_ATTRIBUTES | FLAG_SAMPLE | FLAG_REFERENCES | FLAG_INODE | FLAG_DIFFERENCES;
+    let flags = r.flags(known, "reserved flags are set in the extension of an offer")?;
     let (references, differences) = (flags & FLAG_REFERENCES != 0, flags & FLAG_DIFFERENCES != 0);
     let mut extension = Extension { references, differences, ..Extension::default() };
     if flags & FLAG_ATTRIBUTES != 0 {
@@ -269,13 +253,9 @@ fn decode_extension(r: &mut Reader<'_>) -> Result<(Extension, Option<Inode>), Ma
 
 pub(crate) fn decode_accept(body: &[u8]) -> Result<Acceptance, Malformed> {
     let mut r = Reader(body);
-    let flags = r.u8()?;
-    if flags & !(FLAG_SHARES | FLAG_DECOMPRESSES | FLAG_EXISTS | FLAG_OLDER | FLAG_SIGNS | FLAG_OLDER_SAMPLE)
-        != 0
-    {
-        return Err(Malformed("reserved flags are set in the acceptance"));
-    }
-    let have = match u64::from_le_bytes(r.array()?) {
+    let known = FLAG_SHARES | FLAG_DECOMPRESSES | FLAG_EXISTS | FLAG_OLDER | FLAG_SIGNS | FLAG_OLDER_SAMPLE;
+    let flags = r.flags(known, "reserved flags are set in the acceptance")?;
+    let have = match r.u64()? {
         0 => ResumePoint::nothing(),
         bytes => ResumePoint { bytes, prefix: Digest(r.array()?) },
     };

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 
-use super::framing::{Malformed, Reader, message, put_refusal};
+use super::framing::{Malformed, Reader, decode, encode, fields, put};
 use super::name::{decode_name, encode_name};
 use super::tags::Tag;
 use crate::{Digest, Refusal, TransferId};
@@ -92,74 +92,56 @@ pub enum TransferStatus {
 }
 
 pub(crate) fn done(size: u64, digest: Digest) -> Vec<u8> {
-    message(Tag::Done, |out| {
-        out.extend_from_slice(&size.to_le_bytes());
-        out.extend_from_slice(&digest.0);
-    })
+    encode(Tag::Done, &[&size, &digest])
 }
 
 pub(crate) fn progress(verified: u64) -> Vec<u8> {
-    message(Tag::Progress, |out| out.extend_from_slice(&verified.to_le_bytes()))
+    encode(Tag::Progress, &[&verified])
 }
 
 pub(crate) fn ack(ack: &Acknowledgement) -> Vec<u8> {
-    message(Tag::Ack, |out| put_ack(out, ack))
+    encode(Tag::Ack, &[ack])
 }
 
 pub(crate) fn refuse(refusal: &Refusal) -> Vec<u8> {
-    message(Tag::Refuse, |out| put_refusal(out, refusal))
+    encode(Tag::Refuse, &[refusal])
 }
 
 pub(crate) fn fail(refusal: &Refusal) -> Vec<u8> {
-    message(Tag::Fail, |out| put_refusal(out, refusal))
+    encode(Tag::Fail, &[refusal])
 }
 
 pub(crate) fn query(id: TransferId) -> Vec<u8> {
-    message(Tag::Query, |out| out.extend_from_slice(&id.0.to_le_bytes()))
+    encode(Tag::Query, &[&id.0])
 }
 
 pub(crate) fn status(status: &TransferStatus) -> Vec<u8> {
-    message(Tag::Status, |out| match status {
-        TransferStatus::Unknown => out.push(0),
-        TransferStatus::Receiving { verified } => {
-            out.push(1);
-            out.extend_from_slice(&verified.to_le_bytes());
-        }
-        TransferStatus::Finished(ack) => {
-            out.push(2);
-            put_ack(out, ack);
-        }
-        TransferStatus::Failed(refusal) => {
-            out.push(3);
-            put_refusal(out, refusal);
-        }
-    })
+    match status {
+        TransferStatus::Unknown => encode(Tag::Status, &[&0_u8]),
+        TransferStatus::Receiving { verified } => encode(Tag::Status, &[&1_u8, verified]),
+        TransferStatus::Finished(ack) => encode(Tag::Status, &[&2_u8, ack]),
+        TransferStatus::Failed(refusal) => encode(Tag::Status, &[&3_u8, refusal]),
+    }
 }
 
-fn put_ack(out: &mut Vec<u8>, ack: &Acknowledgement) {
-    out.push(ack.level.to_u8());
-    out.extend_from_slice(&ack.size.to_le_bytes());
-    out.extend_from_slice(&ack.digest.0);
-    out.extend_from_slice(decode_name(ack.name.as_deref().unwrap_or_default()).as_bytes());
+fields! {
+    Acknowledgement => |ack, out| {
+        let name = decode_name(ack.name.as_deref().unwrap_or_default());
+        put(out, &[&ack.level.to_u8(), &ack.size, &ack.digest, &name.as_bytes()]);
+    };
 }
 
 pub(crate) fn decode_done(body: &[u8]) -> Result<(u64, Digest), Malformed> {
-    let mut r = Reader(body);
-    let out = (u64::from_le_bytes(r.array()?), Digest(r.array()?));
-    r.end()?;
-    Ok(out)
+    decode(body, |r| Ok((r.u64()?, Digest(r.array()?))))
 }
 
 pub(crate) fn decode_progress(body: &[u8]) -> Result<u64, Malformed> {
-    let mut r = Reader(body);
-    let out = u64::from_le_bytes(r.array()?);
-    r.end()?;
-    Ok(out)
+    decode(body, Reader::u64)
 }
 
 /// Encodes the cause for which a file lacks a part of its inode.
 pub(crate) fn warning(cause: &str) -> Vec<u8> {
-    message(Tag::Warning, |out| out.extend_from_slice(cause.as_bytes()))
+    encode(Tag::Warning, &[&cause.as_bytes()])
 }
 
 pub(crate) fn decode_warning(body: &[u8]) -> Result<String, Malformed> {
@@ -168,37 +150,25 @@ pub(crate) fn decode_warning(body: &[u8]) -> Result<String, Malformed> {
 }
 
 pub(crate) fn decode_ack(body: &[u8]) -> Result<Acknowledgement, Malformed> {
-    let mut r = Reader(body);
-    let out = r.ack()?;
-    r.end()?;
-    Ok(out)
+    decode(body, Reader::ack)
 }
 
 pub(crate) fn decode_refusal(body: &[u8]) -> Result<Refusal, Malformed> {
-    let mut r = Reader(body);
-    let out = r.refusal()?;
-    r.end()?;
-    Ok(out)
+    decode(body, Reader::refusal)
 }
 
 pub(crate) fn decode_query(body: &[u8]) -> Result<TransferId, Malformed> {
-    let mut r = Reader(body);
-    let out = TransferId(u128::from_le_bytes(r.array()?));
-    r.end()?;
-    Ok(out)
+    decode(body, Reader::u128).map(TransferId)
 }
 
 pub(crate) fn decode_status(body: &[u8]) -> Result<TransferStatus, Malformed> {
-    let mut r = Reader(body);
-    let out = match r.u8()? {
-        0 => TransferStatus::Unknown,
-        1 => TransferStatus::Receiving { verified: u64::from_le_bytes(r.array()?) },
-        2 => TransferStatus::Finished(r.ack()?),
-        3 => TransferStatus::Failed(r.refusal()?),
-        _ => return Err(Malformed("unknown status")),
-    };
-    r.end()?;
-    Ok(out)
+    decode(body, |r| match r.u8()? {
+        0 => Ok(TransferStatus::Unknown),
+        1 => Ok(TransferStatus::Receiving { verified: r.u64()? }),
+        2 => r.ack().map(TransferStatus::Finished),
+        3 => r.refusal().map(TransferStatus::Failed),
+        _ => Err(Malformed("unknown status")),
+    })
 }
 
 impl Reader<'_> {

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use octopii_transport::NodeId;
 
-use super::framing::{Malformed, Reader, message};
+use super::framing::{Malformed, Reader, decode, encode};
 use super::tags::Tag;
 use crate::{Digest, FailureCode};
 
@@ -53,8 +53,8 @@ impl Encodings {
     }
 
     /// Appends the last field of a message. It is absent without encodings.
-    fn put(self, out: &mut Vec<u8>) {
-        out.extend(Some(self.bits()).filter(|bits| *bits != 0));
+    fn field(self) -> Option<u8> {
+        Some(self.bits()).filter(|bits| *bits != 0)
     }
 
     fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
@@ -106,84 +106,53 @@ impl fmt::Debug for RelayKey {
 }
 
 pub(crate) fn vouch(block: &Vouched) -> Vec<u8> {
-    message(Tag::Vouch, |out| {
-        out.extend_from_slice(&block.offset.to_le_bytes());
-        out.extend_from_slice(&block.len.to_le_bytes());
-        out.extend_from_slice(&block.prefix.0);
-    })
+    encode(Tag::Vouch, &[&block.offset, &block.len, &block.prefix])
 }
 
 pub(crate) fn supplier(supplier: &Supplier) -> Vec<u8> {
-    message(Tag::Supplier, |out| match supplier {
-        Supplier::Sender => out.push(0),
-        Supplier::Receiver { node, addr, encodings } => {
-            let ip = match addr.ip() {
-                IpAddr::V4(ip) => ip.to_ipv6_mapped(),
-                IpAddr::V6(ip) => ip,
-            };
-            out.push(1);
-            out.extend_from_slice(&node.to_le_bytes());
-            out.extend_from_slice(&ip.octets());
-            out.extend_from_slice(&addr.port().to_le_bytes());
-            encodings.put(out);
-        }
-    })
+    let Supplier::Receiver { node, addr, encodings } = supplier else {
+        return encode(Tag::Supplier, &[&0_u8]);
+    };
+    let ip = match addr.ip() {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+        IpAddr::V6(ip) => ip,
+    };
+    encode(Tag::Supplier, &[&1_u8, node, &ip.octets(), &addr.port(), &encodings.field()])
 }
 
 pub(crate) fn need(need: &Need) -> Vec<u8> {
-    message(Tag::Need, |out| {
-        out.extend_from_slice(&need.offset.to_le_bytes());
-        out.extend_from_slice(&need.why.to_u16().to_le_bytes());
-    })
+    encode(Tag::Need, &[&need.offset, &need.why.to_u16()])
 }
 
 pub(crate) fn fetch(Fetch { key, offset, encodings }: Fetch) -> Vec<u8> {
-    message(Tag::Fetch, |out| {
-        out.extend_from_slice(&key.0.to_le_bytes());
-        out.extend_from_slice(&offset.to_le_bytes());
-        encodings.put(out);
-    })
+    encode(Tag::Fetch, &[&key.0, &offset, &encodings.field()])
 }
 
 pub(crate) fn decode_vouch(body: &[u8]) -> Result<Vouched, Malformed> {
-    let mut r = Reader(body);
-    let offset = u64::from_le_bytes(r.array()?);
-    let out = Vouched { offset, len: u32::from_le_bytes(r.array()?), prefix: Digest(r.array()?) };
-    r.end()?;
-    Ok(out)
+    decode(body, |r| Ok(Vouched { offset: r.u64()?, len: r.u32()?, prefix: Digest(r.array()?) }))
 }
 
 pub(crate) fn decode_supplier(body: &[u8]) -> Result<Supplier, Malformed> {
-    let mut r = Reader(body);
-    let out = match r.u8()? {
-        0 => Supplier::Sender,
+    decode(body, |r| match r.u8()? {
+        0 => Ok(Supplier::Sender),
         1 => {
-            let node = NodeId::from_le_bytes(r.array()?);
-            let ip = Ipv6Addr::from(r.array::<16>()?).to_canonical();
-            let addr = SocketAddr::new(ip, u16::from_le_bytes(r.array()?));
-            Supplier::Receiver { node, addr, encodings: Encodings::read(&mut r)? }
+            let (node, ip) = (r.u64()?, Ipv6Addr::from(r.array::<16>()?).to_canonical());
+            Ok(Supplier::Receiver {
+                node,
+                addr: SocketAddr::new(ip, r.u16()?),
+                encodings: Encodings::read(r)?,
+            })
         }
-        _ => return Err(Malformed("unknown kind of supplier")),
-    };
-    r.end()?;
-    Ok(out)
+        _ => Err(Malformed("unknown kind of supplier")),
+    })
 }
 
 pub(crate) fn decode_need(body: &[u8]) -> Result<Need, Malformed> {
-    let mut r = Reader(body);
-    let offset = u64::from_le_bytes(r.array()?);
-    let out = Need { offset, why: FailureCode::from_u16(u16::from_le_bytes(r.array()?)) };
-    r.end()?;
-    Ok(out)
+    decode(body, |r| Ok(Need { offset: r.u64()?, why: FailureCode::from_u16(r.u16()?) }))
 }
 
 pub(crate) fn decode_fetch(body: &[u8]) -> Result<Fetch, Malformed> {
-    let mut r = Reader(body);
-    let key = RelayKey(u128::from_le_bytes(r.array()?));
-    let offset = u64::from_le_bytes(r.array()?);
-    let encodings = Encodings::read(&mut r)?;
-    r.end()?;
-    Ok(Fetch { key, offset, encodings })
+    decode(body, |r| Ok(Fetch { key: RelayKey(r.u128()?), offset: r.u64()?, encodings: Encodings::read(r)? }))
 }
 
 #[cfg(test)]

@@ -20,15 +20,10 @@ pub(crate) const PACKS_AT_ONCE: usize = 2;
 /// Maximum size of a chunk of packs, in bytes.
 pub(crate) const MAX_PACKS: u64 = 32 << 20;
 
-const META_LEN: usize = 16 + 8;
-
 /// Returns the meta of the offer for a chunk. `which` is the entry of a large file, or the number of a chunk
 /// of packs.
 pub(crate) fn chunk_meta(tree: TransferId, which: u64) -> Bytes {
-    let mut meta = Vec::with_capacity(META_LEN);
-    meta.extend_from_slice(&tree.0.to_le_bytes());
-    meta.extend_from_slice(&which.to_le_bytes());
-    meta.into()
+    [&tree.0.to_le_bytes()[..], &which.to_le_bytes()].concat().into()
 }
 
 /// Decodes the result of [`chunk_meta`].

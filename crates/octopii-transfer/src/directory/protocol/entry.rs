@@ -2,10 +2,10 @@
 
 use octopii_vfs::{SpecialFile, Timestamp};
 
-use super::put_name;
+use super::Name;
 use crate::directory::path::{MAX_DIRECTORY_PATH, MAX_NAME};
-use crate::protocol::framing::{Malformed, Reader, put_time};
-use crate::protocol::inode::{Inode, MAX_INODE, put_inode};
+use crate::protocol::framing::{Malformed, Reader, flags, put};
+use crate::protocol::inode::{Inode, MAX_INODE};
 use crate::{Digest, FailureReason};
 
 /// Maximum length of the target of a symbolic link, in bytes.
@@ -101,65 +101,34 @@ impl Entry {
 
 /// Appends an entry to the body of a page. The caller checks the lengths of names and targets.
 pub(crate) fn put_entry(out: &mut Vec<u8>, entry: &Entry, format: Format) {
-    let put_extension = |out: &mut Vec<u8>, flag: bool, inode: &Option<Inode>| {
+    let extend = |out: &mut Vec<u8>, flag: bool, inode: &Option<Inode>| {
         if format == Format::Extended {
-            out.push(if inode.is_some() { FLAG_INODE } else { 0 } | if flag { FLAG_OF_KIND } else { 0 });
-            inode.iter().for_each(|inode| put_inode(out, inode));
+            put(out, &[&flags(&[(inode.is_some(), FLAG_INODE), (flag, FLAG_OF_KIND)]), inode]);
         }
     };
     match entry {
         Entry::File { name, size, mode, modified, digest, inode } => {
-            out.push(1);
-            put_name(out, name);
-            out.extend_from_slice(&mode.to_le_bytes());
-            put_time(out, *modified);
-            out.extend_from_slice(&size.to_le_bytes());
-            put_extension(out, digest.is_some(), inode);
-            if let Some(digest) = digest {
-                out.extend_from_slice(&digest.0);
-            }
+            put(out, &[&1_u8, &Name(name), mode, modified, size]);
+            extend(out, digest.is_some(), inode);
+            put(out, &[digest]);
         }
-        Entry::Directory { name } => {
-            out.push(2);
-            put_name(out, name);
-        }
+        Entry::Directory { name } => put(out, &[&2_u8, &Name(name)]),
         Entry::End { mode, modified, is_incomplete, inode } => {
-            out.push(3);
-            out.extend_from_slice(&mode.to_le_bytes());
-            put_time(out, *modified);
-            put_extension(out, *is_incomplete, inode);
+            put(out, &[&3_u8, mode, modified]);
+            extend(out, *is_incomplete, inode);
         }
         Entry::Link { name, target, is_direct, inode } => {
-            out.push(4);
-            put_name(out, name);
-            out.extend_from_slice(&(target.len() as u16).to_le_bytes());
-            out.extend_from_slice(target);
-            put_extension(out, *is_direct, inode);
+            put(out, &[&4_u8, &Name(name), &(target.len() as u16), target]);
+            extend(out, *is_direct, inode);
         }
-        Entry::Kept { name } => {
-            out.push(6);
-            put_name(out, name);
-        }
-        Entry::LeftOut { name, why } => {
-            out.push(5);
-            put_name(out, name);
-            out.extend_from_slice(&why.to_u16().to_le_bytes());
-        }
+        Entry::LeftOut { name, why } => put(out, &[&5_u8, &Name(name), &why.to_u16()]),
+        Entry::Kept { name } => put(out, &[&6_u8, &Name(name)]),
         Entry::HardLink { name, first, first_path } => {
-            out.push(7);
-            put_name(out, name);
-            out.extend_from_slice(&first.to_le_bytes());
-            out.extend_from_slice(&(first_path.len() as u16).to_le_bytes());
-            out.extend_from_slice(first_path);
+            put(out, &[&7_u8, &Name(name), first, &(first_path.len() as u16), first_path]);
         }
         Entry::Special { name, kind, inode } => {
-            out.push(8);
-            put_name(out, name);
             let (code, major, minor) = encode_special(*kind).unwrap_or_default();
-            out.push(code);
-            out.extend_from_slice(&major.to_le_bytes());
-            out.extend_from_slice(&minor.to_le_bytes());
-            put_inode(out, inode);
+            put(out, &[&8_u8, &Name(name), &code, &major, &minor, inode]);
         }
     }
 }
@@ -231,10 +200,8 @@ impl Reader<'_> {
 
     /// Returns the flag of the entry's kind, and the inode.
     fn entry_extension(&mut self, format: Format) -> Result<(bool, Option<Inode>), Malformed> {
-        let flags = if format == Format::Extended { self.u8()? } else { 0 };
-        if flags & !(FLAG_INODE | FLAG_OF_KIND) != 0 {
-            return Err(Malformed("reserved flags are set in an entry"));
-        }
+        let (known, reserved) = (FLAG_INODE | FLAG_OF_KIND, "reserved flags are set in an entry");
+        let flags = if format == Format::Extended { self.flags(known, reserved)? } else { 0 };
         let inode = if flags & FLAG_INODE != 0 { Some(self.inode()?) } else { None };
         Ok((flags & FLAG_OF_KIND != 0, inode))
     }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use super::{RECORDS, SMALL, Tag, message, put_entry_error};
-use crate::protocol::framing::{HEADER_LEN, Malformed, Reader};
+use super::{RECORDS, SMALL, Tag, decode_records, encode};
+use crate::protocol::framing::{HEADER_LEN, Malformed, Reader, put};
 use crate::{Digest, EntryError};
 
 /// Maximum length of the body of a pack, in bytes.
@@ -21,18 +21,9 @@ pub(crate) struct Packed {
 
 /// Appends a record to the body of a pack.
 pub(crate) fn put_packed(out: &mut Vec<u8>, entry: u64, content: Result<(Digest, &[u8]), &EntryError>) {
-    out.extend_from_slice(&entry.to_le_bytes());
     match content {
-        Ok((digest, bytes)) => {
-            out.push(0);
-            out.extend_from_slice(&digest.0);
-            out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
-            out.extend_from_slice(bytes);
-        }
-        Err(why) => {
-            out.push(1);
-            put_entry_error(out, why);
-        }
+        Ok((digest, bytes)) => put(out, &[&entry, &0_u8, &digest, &(bytes.len() as u32), &bytes]),
+        Err(why) => put(out, &[&entry, &1_u8, why]),
     }
 }
 
@@ -51,35 +42,22 @@ pub(crate) fn finish_pack(mut pack: Vec<u8>, count: usize) -> Bytes {
 
 /// Encodes a compressed pack. `frame` is the compressed body of `pack`.
 pub(crate) fn compressed_pack(pack: &[u8], frame: &[u8]) -> Bytes {
-    message(Tag::Compressed, |out| {
-        out.extend_from_slice(&((pack.len() - HEADER_LEN) as u32).to_le_bytes());
-        out.extend_from_slice(frame);
-    })
+    encode(Tag::Compressed, &[&((pack.len() - HEADER_LEN) as u32), &frame])
 }
 
 /// Decodes a pack. The contents are slices of `body`, without a copy.
 pub(crate) fn decode_pack(body: &Bytes) -> Result<Vec<Packed>, Malformed> {
-    let mut r = Reader(body);
-    let count = r.records()?;
-    let mut packed = Vec::with_capacity(count.min(body.len() / 12));
-    for _ in 0..count {
-        let entry = r.u64()?;
-        let content = match r.u8()? {
-            0 => {
-                let digest = Digest(r.array()?);
-                let len = r.u32()? as usize;
-                if len as u64 > SMALL {
-                    return Err(Malformed("a packed file is too large"));
-                }
-                Ok((digest, body.slice_ref(r.take(len)?)))
+    decode_records(body, |r| match (r.u64()?, r.u8()?) {
+        (entry, 0) => {
+            let (digest, len) = (Digest(r.array()?), r.u32()?);
+            if u64::from(len) > SMALL {
+                return Err(Malformed("a packed file is too large"));
             }
-            1 => Err(r.entry_error()?),
-            _ => return Err(Malformed("unknown kind of record in a pack")),
-        };
-        packed.push(Packed { entry, content });
-    }
-    r.end()?;
-    Ok(packed)
+            Ok(Packed { entry, content: Ok((digest, body.slice_ref(r.take(len as usize)?))) })
+        }
+        (entry, 1) => Ok(Packed { entry, content: Err(r.entry_error()?) }),
+        _ => Err(Malformed("unknown kind of record in a pack")),
+    })
 }
 
 /// Returns the uncompressed length, within the limits of a pack, and the compressed frame.

@@ -1,13 +1,14 @@
 //! Messages about removed files, and warnings. Both name their entries by path.
 
 use std::ffi::OsString;
+use std::mem::take;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use super::{PAGE_BYTES, RECORDS, Tag, message, put_entry_error};
-use crate::protocol::framing::{Malformed, Reader};
+use super::{PAGE_BYTES, RECORDS, Tag, decode_records, encode};
+use crate::protocol::framing::{Malformed, Reader, decode, fields, put};
 use crate::{EntryOutcome, FailedEntry, FailureReason};
 
 /// Maximum length of a path, in bytes.
@@ -15,39 +16,29 @@ pub(super) const MAX_REMOVED: usize = 4096;
 
 /// Encodes the outcomes of removals. Paths are relative to the root.
 pub(crate) fn removed(outcomes: &[(PathBuf, EntryOutcome)]) -> Vec<Bytes> {
-    let mut messages = Vec::new();
-    let (mut body, mut count) = (Vec::new(), 0u16);
-    for (path, outcome) in outcomes {
-        put_path(&mut body, path);
+    let (mut messages, mut body, mut count) = (Vec::new(), Vec::new(), 0_u16);
+    for (at, (path, outcome)) in outcomes.iter().enumerate() {
         match outcome {
-            EntryOutcome::Failed(why) => {
-                body.push(1);
-                put_entry_error(&mut body, why);
-            }
-            _ => body.push(0),
+            EntryOutcome::Failed(why) => put(&mut body, &[path, &1_u8, why]),
+            _ => put(&mut body, &[path, &0_u8]),
         }
         count += 1;
-        if body.len() >= PAGE_BYTES || usize::from(count) == RECORDS {
-            messages.push(finish_removed(&mut body, &mut count));
+        if body.len() >= PAGE_BYTES || usize::from(count) == RECORDS || at + 1 == outcomes.len() {
+            messages.push(encode(Tag::Removed, &[&take(&mut count), &take(&mut body)]));
         }
-    }
-    if count > 0 {
-        messages.push(finish_removed(&mut body, &mut count));
     }
     messages
 }
 
 pub(crate) fn warning(FailedEntry { path, error }: &FailedEntry) -> Bytes {
-    message(Tag::Warning, |out| {
-        put_path(out, path);
-        put_entry_error(out, error);
-    })
+    encode(Tag::Warning, &[path, error])
 }
 
-fn put_path(out: &mut Vec<u8>, path: &Path) {
-    let path = fitting(path.as_os_str().as_bytes());
-    out.extend_from_slice(&(path.len() as u16).to_le_bytes());
-    out.extend_from_slice(path);
+fields! {
+    PathBuf => |path, out| {
+        let path = fitting(path.as_os_str().as_bytes());
+        put(out, &[&(path.len() as u16), &path]);
+    };
 }
 
 /// Returns the path, or the longest parent directory that is within the limit.
@@ -58,42 +49,22 @@ fn fitting(path: &[u8]) -> &[u8] {
     }
 }
 
-fn finish_removed(body: &mut Vec<u8>, count: &mut u16) -> Bytes {
-    let message = message(Tag::Removed, |out| {
-        out.extend_from_slice(&count.to_le_bytes());
-        out.append(body);
-    });
-    *count = 0;
-    message
-}
-
 pub(crate) fn decode_removed(body: &[u8]) -> Result<Vec<(PathBuf, EntryOutcome)>, Malformed> {
-    let mut r = Reader(body);
-    let count = r.records()?;
-    let mut outcomes = Vec::with_capacity(count.min(body.len() / 3));
-    for _ in 0..count {
-        let path = read_path(&mut r)?;
-        let outcome = match r.u8()? {
-            0 if path.as_os_str().is_empty() => {
-                return Err(Malformed("the sent directory itself cannot be removed"));
-            }
-            0 => EntryOutcome::Removed,
-            1 => EntryOutcome::Failed(r.entry_error()?),
-            _ => return Err(Malformed("unknown outcome of a removal")),
-        };
-        outcomes.push((path, outcome));
-    }
-    r.end()?;
-    Ok(outcomes)
+    decode_records(body, |r| match (read_path(r)?, r.u8()?) {
+        (path, 0) if path.as_os_str().is_empty() => {
+            Err(Malformed("the sent directory itself cannot be removed"))
+        }
+        (path, 0) => Ok((path, EntryOutcome::Removed)),
+        (path, 1) => Ok((path, EntryOutcome::Failed(r.entry_error()?))),
+        _ => Err(Malformed("unknown outcome of a removal")),
+    })
 }
 
 pub(crate) fn decode_warning(body: &[u8]) -> Result<FailedEntry, Malformed> {
-    let mut r = Reader(body);
-    let (path, error) = (read_path(&mut r)?, r.entry_error()?);
+    let (path, error) = decode(body, |r| Ok((read_path(r)?, r.entry_error()?)))?;
     if error.reason != FailureReason::Attributes {
         return Err(Malformed("a warning has the reason of a failure"));
     }
-    r.end()?;
     Ok(FailedEntry { path, error })
 }
 

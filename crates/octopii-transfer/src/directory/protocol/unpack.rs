@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{RECORDS, Tag, message};
-use crate::protocol::framing::{Malformed, Reader};
+use crate::protocol::framing::{Malformed, Reader, decode, flags, put};
 
 const FLAG_LAST: u8 = 1;
 
@@ -27,22 +27,17 @@ pub(crate) struct Unpack {
 
 pub(crate) fn unpack(unpack: &Unpack) -> Bytes {
     message(Tag::Unpack, |out| {
-        out.extend_from_slice(&unpack.chunk.to_le_bytes());
-        out.extend_from_slice(&unpack.offset.to_le_bytes());
-        out.push(if unpack.last { FLAG_LAST } else { 0 });
-        out.extend_from_slice(&(unpack.entries.len() as u16).to_le_bytes());
-        unpack.entries.iter().for_each(|entry| out.extend_from_slice(&entry.unwrap_or(NONE).to_le_bytes()));
+        let Unpack { chunk, offset, last, entries } = unpack;
+        put(out, &[chunk, offset, &flags(&[(*last, FLAG_LAST)]), &(entries.len() as u16)]);
+        entries.iter().for_each(|entry| put(out, &[&entry.unwrap_or(NONE)]));
     })
 }
 
 pub(crate) fn decode_unpack(body: &[u8]) -> Result<Unpack, Malformed> {
-    let mut r = Reader(body);
-    let (chunk, offset, flags, count) = (r.u64()?, r.u64()?, r.u8()?, r.u16()? as usize);
-    if flags & !FLAG_LAST != 0 || count > RECORDS {
-        return Err(Malformed("an unpack message is invalid"));
-    }
+    let invalid = "an unpack message is invalid";
     let entry = |r: &mut Reader<'_>| r.u64().map(|entry| Some(entry).filter(|entry| *entry != NONE));
-    let entries = (0..count).map(|_| entry(&mut r)).collect::<Result<_, _>>()?;
-    r.end()?;
-    Ok(Unpack { chunk, offset, last: flags & FLAG_LAST != 0, entries })
+    decode(body, |r| {
+        let (chunk, offset, last) = (r.u64()?, r.u64()?, r.flags(FLAG_LAST, invalid)? != 0);
+        Ok(Unpack { chunk, offset, last, entries: r.list(0..=RECORDS, invalid, entry)? })
+    })
 }
