@@ -29,6 +29,7 @@ use crate::receiver::state::ReceiverState;
 use crate::receiver::{local, session};
 use crate::sender::block_source::SendSource;
 use crate::sender::checkpoints;
+use crate::sender::dry_run::would_send;
 use crate::sender::session::status_query;
 use crate::sender::{self, SendOutcome};
 use crate::shared::{OptionalDirSync, Shared, TransferOptions};
@@ -181,9 +182,8 @@ impl Transfer {
             let (shared, invalid) = (self.shared(), TransferError::InvalidOptions);
             let error = match (source.open(&shared, plan.only_directory || plan.dry_run).await, &peers[..]) {
                 (Ok(Opened::Chunk(chunk)), &[addr]) if plan.quorum.is_none() && !plan.archive => {
-                    return vec![
-                        self.run(async move { sender::send(shared, addr, chunk, plan).await.result }).await,
-                    ];
+                    let sending = async move { sender::send(shared, addr, chunk, plan).await.result };
+                    return vec![self.run(sending).await];
                 }
                 (Ok(Opened::Chunk(chunk)), _) => {
                     let outcomes = self.distribute(chunk, peers, plan).await;
@@ -220,14 +220,7 @@ impl Transfer {
         Box::pin(async move {
             let error = match source.open(&self.shared(), plan.only_directory).await {
                 Ok(Opened::Chunk(chunk)) => {
-                    let ask = |addr| {
-                        self.run(sender::dry_run::would_send(
-                            self.shared(),
-                            addr,
-                            chunk.clone(),
-                            plan.clone(),
-                        ))
-                    };
+                    let ask = |addr| self.run(would_send(self.shared(), addr, chunk.clone(), plan.clone()));
                     return join_all(peers.into_iter().map(ask)).await;
                 }
                 Ok(_) => TransferError::InvalidOptions("`would_send` works only for files and memory"),

@@ -41,7 +41,7 @@ pub(super) struct DistributionContext {
 }
 
 /// A change of a receiver's supplier.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct SupplierChange {
     pub(super) supplier: Upstream,
     /// Offset from which the receiver needs content, if it is known.
@@ -59,11 +59,6 @@ pub(super) struct RelayPeer {
 }
 
 impl RelayPeer {
-    fn new(addr: SocketAddr) -> Self {
-        let none = SupplierChange { supplier: Upstream::Sender, from: None, is_repair: false };
-        Self { addr, changes: watch::Sender::new(none) }
-    }
-
     /// Changes the supplier. Replaces a change that has not taken effect.
     pub(super) fn supply(&self, change: SupplierChange) {
         self.changes.send_replace(change);
@@ -88,7 +83,10 @@ impl DistributionContext {
             digests: Arc::new(BlockDigests::new(size, block_size)),
             hashing: Mutex::default(),
             plan: Mutex::new(SupplierPlan::new(peers.len(), block_size)),
-            peers: peers.into_iter().map(RelayPeer::new).collect(),
+            peers: peers
+                .into_iter()
+                .map(|addr| RelayPeer { addr, changes: watch::Sender::default() })
+                .collect(),
             started,
         }
     }

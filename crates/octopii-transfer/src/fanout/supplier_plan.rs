@@ -44,23 +44,25 @@ const STRIKES: u32 = 3;
 const UNREPORTED: u64 = 4 << 20;
 
 /// Supplier of a receiver.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Upstream {
+    #[default]
     Sender,
     /// The receiver with this index.
     Receiver(usize),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum ReceiverPhase {
     /// The receiver has not answered the offer.
+    #[default]
     Offered,
     Receiving,
     Finished,
     Gone,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Receiver {
     phase: ReceiverPhase,
     /// Known after the first connection.
@@ -101,29 +103,8 @@ pub(crate) struct SupplierPlan {
 
 impl SupplierPlan {
     pub(crate) fn new(receivers: usize, block_size: u32) -> Self {
-        let one = || Receiver {
-            phase: ReceiverPhase::Offered,
-            node: None,
-            shares: false,
-            decompresses: false,
-            older: None,
-            supplied: Supplied::default(),
-            stays_with_sender: false,
-            verified: 0,
-            last_progress: Duration::ZERO,
-            last_report: Duration::ZERO,
-            supply: Upstream::Sender,
-            supplier_since: Duration::ZERO,
-            verified_then: 0,
-            behind_then: 0,
-            failed_fetches: 0,
-            lag_moves: 0,
-        };
-        Self {
-            receivers: std::iter::repeat_with(one).take(receivers).collect(),
-            block_size: u64::from(block_size),
-            tail: None,
-        }
+        let receivers = std::iter::repeat_with(Receiver::default).take(receivers).collect();
+        Self { receivers, block_size: block_size.into(), tail: None }
     }
 
     /// Records the node of a receiver. Returns whether no other receiver is the same node.

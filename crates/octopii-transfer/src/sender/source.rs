@@ -373,14 +373,7 @@ impl BlockReader {
         block_size: u32,
         wanted: usize,
     ) -> Result<Vec<Block>, TransferError> {
-        let mut blocks = Vec::with_capacity(wanted);
-        while blocks.len() < wanted {
-            match self.next_block(block_size)? {
-                Some(block) => blocks.push(block),
-                None => break,
-            }
-        }
-        Ok(blocks)
+        std::iter::from_fn(|| self.next_block(block_size).transpose()).take(wanted).collect()
     }
 
     /// Reads the next block, or returns `None` at the end. The last block can be shorter than `block_size`.

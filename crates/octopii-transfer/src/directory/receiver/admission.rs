@@ -9,14 +9,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use octopii_transport::{Connection, Incoming};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::compare::{Checker, Terms};
+use super::compare::Checker;
 use super::disk::ReceiverDisk;
-use super::incoming_files::{ReceivedPacks, Session};
+use super::incoming_files::Session;
 use super::place::owner::WriteRequest;
-use super::requested::RequestedFiles;
 use super::session::{Accepted, receive};
 use super::target_dir::Root;
 use crate::directory::Trees;
@@ -53,7 +52,7 @@ pub(crate) async fn serve(trees: Arc<Trees>, incoming: Incoming) {
         Err(e) => Err(e.to_peer()),
     };
     match accepted {
-        Ok((accepted, slot)) => receive(shared, accepted, slot, send, recv).await,
+        Ok(accepted) => receive(shared, accepted, send, recv).await,
         Err(refusal) => {
             count_refusal(shared.endpoint.monitor(), &refusal);
             // The timeout for a peer that does not read the answer is the same as for a peer without an
@@ -69,28 +68,10 @@ pub(crate) async fn serve(trees: Arc<Trees>, incoming: Incoming) {
     }
 }
 
-async fn accept(
-    trees: &Arc<Trees>,
-    connection: &Connection,
-    open: Open,
-) -> Result<(Accepted, OwnedSemaphorePermit), Refusal> {
+async fn accept(trees: &Arc<Trees>, connection: &Connection, mut open: Open) -> Result<Accepted, Refusal> {
     let shared = &trees.receiver;
-    let format = open.format();
-    let Open {
-        id,
-        source,
-        origin,
-        checksum: _,
-        delete,
-        max_delete,
-        dry_run,
-        compressed,
-        is_extended,
-        purpose,
-        name,
-        meta,
-    } = open;
-    let Some(policy) = trees.policy(&purpose) else {
+    let Open { id, delete, dry_run, .. } = open;
+    let Some(policy) = trees.policy(&open.purpose) else {
         return Err(Refusal::new(
             FailureCode::UnknownPurpose,
             "no policy here accepts directories with this purpose",
@@ -102,7 +83,8 @@ async fn accept(
         return Err(Refusal::new(FailureCode::Busy, message));
     };
     let (peer, remote_addr) = (*connection.peer(), connection.remote_addr());
-    let name = PathBuf::from(OsString::from_vec(name));
+    let name = PathBuf::from(OsString::from_vec(open.name.clone()));
+    let (purpose, meta) = (open.purpose.clone(), open.meta.clone());
     let offer = TreeOffer { id, delete, dry_run, purpose, name, meta, peer, remote_addr };
     let (asked, question) = (Arc::clone(&policy), offer.clone());
     let deciding = move || {
@@ -110,7 +92,7 @@ async fn accept(
         Ok::<_, Refusal>((to, asked.is_fresh(), asked.is_privileged(&question), asked.terms(&question)))
     };
     let (mut to, is_fresh, is_privileged, own) = shared.executor.blocking(deciding).await?;
-    let max_delete = max_delete.into_iter().chain(own.max_delete).min();
+    open.max_delete = open.max_delete.into_iter().chain(own.max_delete).min();
     // Only archive transfers have set-id and sticky bits.
     to.mode_mask &= 0o777;
     if delete && !to.delete {
@@ -119,8 +101,8 @@ async fn accept(
     }
     let claim = WriteRequest {
         transfer: id,
-        source,
-        origin: origin.unwrap_or_default(),
+        source: open.source,
+        origin: open.origin.unwrap_or_default(),
         peer,
         delete,
         dry_run,
@@ -134,42 +116,38 @@ async fn accept(
         tracing::debug!(%id, "cannot receive a directory: {e}");
         e.to_peer()
     })?;
-    let awaited = Arc::new(RequestedFiles::default());
-    let (vfs, min_free_space) = (Arc::clone(&shared.vfs), shared.options.min_free_space);
-    let asked = Arc::clone(&awaited);
-    let terms = Terms { delete, dry_run, is_extended, is_privileged };
-    let checking =
-        move || Checker::new(&root, to, asked, vfs, min_free_space, terms).map(|checker| (root, checker));
-    let (root, mut checker) = shared.executor.blocking(checking).await.map_err(|e| e.to_peer())?;
-    (checker.exclude, checker.refuses_archive) = (own.exclude, own.refuses_archive);
-    let packs = Arc::new(ReceivedPacks::default());
+    let policy = (!dry_run || own.reports_dry_run).then_some(policy);
+    let service = Arc::clone(shared);
+    let preparing = move || {
+        let checker = Checker::new(service, &root, Arc::new(open), (to, own, is_privileged))?;
+        Ok::<_, TransferError>(ReceiverDisk::new(offer, policy, root, checker))
+    };
+    let mut work = shared.executor.blocking(preparing).await.map_err(|e| e.to_peer())?;
     let (arrived, arrivals) = mpsc::unbounded_channel();
     // In a dry run, the verdicts are the result. No file is requested.
-    let (mut session, mut decompressor) = (None, None);
+    let mut session = None;
     if !dry_run {
         let state = Session {
-            awaited: Arc::clone(&awaited),
-            base: Arc::clone(&root.base),
-            staging: Arc::clone(&root.staging),
-            syncs_each: Arc::clone(&root.syncs_each),
+            awaited: Arc::clone(&work.checker.awaited),
+            base: Arc::clone(&work.root.base),
+            staging: Arc::clone(&work.root.staging),
+            syncs_each: Arc::clone(&work.root.syncs_each),
             arrived,
             superseded: Notify::new(),
             places: Arc::new(Semaphore::new(LARGE_AT_ONCE)),
             packs_places: Arc::new(Semaphore::new(PACKS_AT_ONCE)),
-            packs: Arc::clone(&packs),
+            packs: Arc::clone(&work.packs),
         };
         session = trees.sessions.register(peer.node_id, id, state);
         if session.is_none() {
             let message = "a transfer of a directory with this id is in progress";
             return Err(Refusal::new(FailureCode::DuplicateId, message));
         }
-        if compressed && shared.options.decompress {
-            decompressor = Decompressor::new();
+        if work.checker.open.compressed && shared.options.decompress {
+            work.decompressor = Decompressor::new();
         }
     }
-    let receiving_policy = (!dry_run || own.reports_dry_run).then_some(policy);
-    let work = ReceiverDisk::new(offer, receiving_policy, root, checker, (awaited, packs), decompressor);
-    Ok((Accepted { work, format, knows_warnings: origin.is_some(), max_delete, arrivals, session }, slot))
+    Ok(Accepted { work, arrivals, session, slot })
 }
 
 /// Opens the root of the directory. Waits for its lock, up to `patience`.

@@ -11,14 +11,14 @@
 //! rename, and each directory above it afterwards.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, OpenMode, Timestamp};
 
-use super::compare::{Closing, Node};
-use super::hard_link::HardLink;
+use super::compare::{Closing, Deferred, Node};
 use super::place::staging::Staging;
 use super::requested::{RequestedFile, RequestedFiles};
 use super::target_dir::Root;
@@ -47,20 +47,10 @@ pub(crate) struct Staged {
     pub(crate) archived: Option<Arc<Archived>>,
 }
 
-/// Work that waits until all earlier entries have their names.
-#[derive(Debug)]
-pub(crate) enum Deferred {
-    Close(Closing),
-    /// A hard link, and its hidden path.
-    HardLink(HardLink, PathBuf),
-}
-
-impl Deferred {
-    pub(crate) fn entry(&self) -> u64 {
-        match self {
-            Self::Close(closing) => closing.entry,
-            Self::HardLink(link, _) => link.entry,
-        }
+impl Staged {
+    /// Returns a regular file that has all its metadata.
+    pub(crate) fn new(entry: u64, at: PathBuf, path: PathBuf, bytes: u64) -> Self {
+        Self { entry, at, path, bytes, attributes: None, is_link: false, archived: None }
     }
 }
 
@@ -118,18 +108,7 @@ pub(crate) fn stage(
             write(root, &wanted, &content)
         });
         match done {
-            Ok(at) => {
-                let RequestedFile { path, size, .. } = wanted;
-                staged.push(Staged {
-                    entry,
-                    at,
-                    path,
-                    bytes: size,
-                    attributes: None,
-                    is_link: false,
-                    archived: None,
-                });
-            }
+            Ok(at) => staged.push(Staged::new(entry, at, wanted.path, wanted.size)),
             Err(why) => settled.push(Settled::failed(entry, wanted.path, why)),
         }
     }
@@ -160,17 +139,13 @@ fn write(root: &Root, wanted: &RequestedFile, content: &[u8]) -> Result<PathBuf,
 /// Creates a symbolic link or a special file under a hidden name. Blocks.
 pub(crate) fn stage_node(root: &Root, path: &Path, node: &Node) -> Result<PathBuf, EntryError> {
     let at = root.staging.beside(path);
-    match node {
+    let created = match node {
         Node::Link(target) => {
-            root.base
-                .create_link(&at, std::ffi::OsStr::from_bytes(target))
-                .map_err(failed("making a link"))?;
+            root.base.create_link(&at, OsStr::from_bytes(target)).map_err(failed("making a link"))
         }
-        Node::Special(kind) => {
-            root.base.create_special(&at, *kind).map_err(failed("making a special file"))?;
-        }
-    }
-    Ok(at)
+        Node::Special(kind) => root.base.create_special(&at, *kind).map_err(failed("making a special file")),
+    };
+    created.map(|()| at)
 }
 
 /// Renames the files in `staged`, and then does the `deferred` work. Durable when this returns. Blocks.

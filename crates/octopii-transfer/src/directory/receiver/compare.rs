@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{EntryKind, Names, Timestamp, Vfs};
+use octopii_vfs::{EntryKind, Names, Timestamp};
 
 pub(crate) use self::links::Node;
 use super::hard_link::{HardLink, Originals};
@@ -19,15 +19,14 @@ use super::place::probe::SimilarNames;
 use super::requested::{RequestedFile, RequestedFiles};
 use super::target_dir::Root;
 use super::unlisted::UnlistedPaths;
-use crate::directory::path::{MAX_DEPTH, MAX_DIRECTORY_PATH};
-use crate::directory::path::{MAX_NAME, check_entry_name};
-use crate::directory::policy::TreeDestination;
-use crate::directory::protocol::{Entry, Verdict};
+use crate::directory::path::{MAX_DEPTH, MAX_DIRECTORY_PATH, MAX_NAME, check_entry_name};
+use crate::directory::policy::{TreeDestination, TreeTerms};
+use crate::directory::protocol::{Entry, Open, Verdict};
 use crate::directory::report::failed;
-use crate::plan::exclude::Exclude;
 use crate::protocol::framing::Malformed;
 use crate::protocol::name::TEMPORARY_PREFIX;
 use crate::protocol::transfer_activity::TransferActivity;
+use crate::receiver::state::ReceiverState;
 use crate::receiver::write::archived::{ArchiveRules, Archived};
 use crate::{EntryError, EntryOutcome, FailureCode, FailureReason, TransferError};
 
@@ -112,15 +111,21 @@ pub(crate) struct Replaced {
     pub(crate) is_empty: bool,
 }
 
-/// Work for an entry after its verdict.
+/// Work that waits until all earlier entries have their names.
 #[derive(Debug)]
-pub(crate) enum Task {
-    /// Create a symbolic link or a special file.
-    Create { entry: u64, path: PathBuf, node: Node, archived: Option<Arc<Archived>> },
-    /// Create a hard link, when all entries before it have an outcome.
-    HardLink(HardLink),
-    /// Set mode and time of a directory, when all entries before its end have an outcome.
+pub(crate) enum Deferred {
     Close(Closing),
+    /// A hard link, and its hidden path.
+    HardLink(HardLink, PathBuf),
+}
+
+impl Deferred {
+    pub(crate) fn entry(&self) -> u64 {
+        match self {
+            Self::Close(closing) => closing.entry,
+            Self::HardLink(link, _) => link.entry,
+        }
+    }
 }
 
 /// Result for one page.
@@ -128,65 +133,45 @@ pub(crate) enum Task {
 pub(crate) struct PageResult {
     pub(crate) first: u64,
     pub(crate) verdicts: Vec<Verdict>,
-    pub(crate) tasks: Vec<Task>,
-    /// Numbers of the directory ends and hard links in the page.
-    pub(crate) closing: Vec<u64>,
+    /// Symbolic links and special files to create, with the numbers of their entries.
+    pub(crate) nodes: Vec<(u64, PathBuf, Node, Option<Arc<Archived>>)>,
+    pub(crate) deferred: Vec<Deferred>,
     /// Directories that wanted entries replace, by the number of the entry.
     pub(crate) in_the_way: Vec<(u64, Replaced)>,
     /// Entries that already have an outcome.
     pub(crate) settled: Vec<(PathBuf, EntryOutcome)>,
 }
 
-/// Options of the sender, and its rights.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Terms {
-    pub(crate) delete: bool,
-    pub(crate) dry_run: bool,
-    pub(crate) is_extended: bool,
-    pub(crate) is_privileged: bool,
-}
-
 /// Checks the pages of a manifest in order. All methods block.
-#[derive(Debug)]
 pub(crate) struct Checker {
+    service: Arc<ReceiverState>,
+    /// The options of the sender. In a dry run, wanted entries count as stored, because nothing follows.
+    pub(crate) open: Arc<Open>,
     to: TreeDestination,
     levels: Vec<OpenDir>,
     next: u64,
     wanted_bytes: u64,
-    awaited: Arc<RequestedFiles>,
-    min_free_space: u64,
-    vfs: Arc<dyn Vfs>,
-    delete: bool,
-    /// Whether wanted entries count as stored, because nothing follows.
-    dry_run: bool,
-    is_extended: bool,
+    pub(crate) awaited: Arc<RequestedFiles>,
     pub(crate) rules: Arc<ArchiveRules>,
     pub(crate) originals: Arc<Originals>,
     pub(crate) extras: UnlistedPaths,
-    /// Patterns of the receiver. A sender that lists a matching entry ignores the request.
-    pub(crate) exclude: Exclude,
-    pub(crate) refuses_archive: bool,
+    /// Rules of the receiver. A sender that lists an excluded entry ignores the request.
+    pub(crate) terms: TreeTerms,
     /// Activity of the transfer.
     pub(crate) pulse: Arc<TransferActivity>,
 }
 
 impl Checker {
+    /// The last argument has the answers of the policy.
     pub(crate) fn new(
+        service: Arc<ReceiverState>,
         root: &Root,
-        to: TreeDestination,
-        awaited: Arc<RequestedFiles>,
-        vfs: Arc<dyn Vfs>,
-        min_free_space: u64,
-        Terms { delete, dry_run, is_extended, is_privileged }: Terms,
+        open: Arc<Open>,
+        (to, terms, is_privileged): (TreeDestination, TreeTerms, bool),
     ) -> Result<Self, TransferError> {
         let state = if root.fresh { DirState::Fresh } else { DirState::Existing };
-        let present = match state {
-            DirState::Existing if delete => {
-                let names = root.base.list(&root.path);
-                Some(names.map_err(|e| TransferError::store("listing", &root.base_path, e))?)
-            }
-            _ => None,
-        };
+        let present = (open.delete && !root.fresh).then(|| root.base.list(&root.path)).transpose();
+        let present = present.map_err(|e| TransferError::store("listing", &root.base_path, e))?;
         // In a dry run, a new root does not exist.
         let special =
             root.base.attributes(&root.path).map_or(0, |found| found.mode & (SET_GROUP_ID | STICKY));
@@ -198,16 +183,12 @@ impl Checker {
             levels,
             next: 0,
             wanted_bytes: 0,
-            awaited,
-            min_free_space,
-            vfs,
-            delete,
-            dry_run,
-            is_extended,
+            service,
+            open,
+            terms,
+            awaited: Arc::default(),
             originals: Arc::default(),
             extras,
-            exclude: Exclude::default(),
-            refuses_archive: false,
             pulse: Arc::default(),
         })
     }
@@ -251,7 +232,7 @@ impl Checker {
         free: &mut Option<(Option<PathBuf>, u64)>,
         checked: &mut PageResult,
     ) -> Result<Verdict, TransferError> {
-        if self.refuses_archive && entry.is_archived() {
+        if self.terms.refuses_archive && entry.is_archived() {
             return Err(Malformed("the sender sends an archive, which the receiver has not requested").into());
         }
         let number = self.next;
@@ -270,7 +251,7 @@ impl Checker {
                 if level.state == DirState::Refused {
                     return Ok(Verdict::Noted);
                 }
-                if self.dry_run {
+                if self.open.dry_run {
                     let path = root.within(&level.path).to_owned();
                     checked.settled.push((path, EntryOutcome::Directory));
                     return Ok(Verdict::Wanted);
@@ -286,7 +267,7 @@ impl Checker {
                     archived,
                     is_existing,
                 };
-                checked.tasks.push(Task::Close(closing));
+                checked.deferred.push(Deferred::Close(closing));
                 return Ok(Verdict::Wanted);
             }
             Entry::File { name, .. }
@@ -315,7 +296,7 @@ impl Checker {
             return Err(Malformed("directories are nested too deeply").into());
         }
         let is_written = !matches!(entry, Entry::Kept { .. } | Entry::LeftOut { .. });
-        if is_written && self.exclude.matches(root.within(&path), is_directory) {
+        if is_written && self.terms.exclude.matches(root.within(&path), is_directory) {
             return Err(Malformed("the sender lists an entry that the receiver has excluded").into());
         }
         if matches!(entry, Entry::Kept { .. }) && parent != DirState::Refused {
@@ -366,7 +347,7 @@ impl Checker {
                 checked.settled.push((root.within(&path).to_owned(), EntryOutcome::Unchanged));
                 Ok(Verdict::Unchanged)
             }
-            Ok(Verdict::Wanted) if self.dry_run => {
+            Ok(Verdict::Wanted) if self.open.dry_run => {
                 checked.settled.push((root.within(&path).to_owned(), EntryOutcome::Stored { bytes }));
                 Ok(Verdict::Wanted)
             }
@@ -406,7 +387,7 @@ impl Checker {
         let mut special = self.levels.last().map_or(0, |parent| parent.special & SET_GROUP_ID);
         // In a dry run, a file can still have the name of the directory above.
         let created =
-            if self.dry_run && self.is_parent_fresh() { Ok(()) } else { root.base.create_dir(path) };
+            if self.open.dry_run && self.is_parent_fresh() { Ok(()) } else { root.base.create_dir(path) };
         let state = match created {
             Ok(()) => DirState::Fresh,
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => 'existing: {
@@ -422,7 +403,9 @@ impl Checker {
             Err(e) => return Err(failed("creating the directory")(e)),
         };
         let present = match state {
-            DirState::Existing if self.delete => Some(root.base.list(path).map_err(failed("listing it"))?),
+            DirState::Existing if self.open.delete => {
+                Some(root.base.list(path).map_err(failed("listing it"))?)
+            }
             _ => None,
         };
         self.levels.push(OpenDir { special, ..OpenDir::new(path.to_owned(), state, present, &self.extras) });

@@ -9,11 +9,11 @@ use octopii_vfs::OpenMode;
 
 use crate::directory::policy::{TreeOffer, TreePolicy};
 use crate::directory::protocol::{self, Entry, Header, Packed, Tag, Unpack};
-use crate::directory::receiver::commit::{self, Deferred, Settled, Staged};
-use crate::directory::receiver::compare::{Checker, PageResult, Task};
+use crate::directory::receiver::commit::{self, Settled, Staged};
+use crate::directory::receiver::compare::{Checker, Deferred, PageResult};
 use crate::directory::receiver::incoming_files::{Arrival, ReceivedPacks};
 use crate::directory::receiver::removal::Removal;
-use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
+use crate::directory::receiver::requested::RequestedFile;
 use crate::directory::receiver::target_dir::Root;
 use crate::directory::report::OutcomeLog;
 use crate::protocol::blocks::compression::Decompressor;
@@ -22,13 +22,12 @@ use crate::receiver::policy::notify;
 use crate::{EntryError, EntryOutcome, FailureCode, FailureReason, TransferError};
 
 /// State for the disk operations. It is locked on blocking threads, or for a short time only.
-pub(in crate::directory) struct ReceiverDisk {
+pub(super) struct ReceiverDisk {
     pub(super) offer: TreeOffer,
     /// `None` in a dry run, unless the policy wants its result.
     pub(super) policy: Option<Arc<dyn TreePolicy>>,
     pub(super) root: Root,
     pub(super) checker: Checker,
-    pub(super) awaited: Arc<RequestedFiles>,
     pub(super) packs: Arc<ReceivedPacks>,
     /// Decompresses packs. `None` if compression was not agreed.
     pub(super) decompressor: Option<Decompressor>,
@@ -40,22 +39,19 @@ pub(in crate::directory) struct ReceiverDisk {
 }
 
 impl ReceiverDisk {
-    pub(in crate::directory) fn new(
+    pub(super) fn new(
         offer: TreeOffer,
         policy: Option<Arc<dyn TreePolicy>>,
         root: Root,
         checker: Checker,
-        (awaited, packs): (Arc<RequestedFiles>, Arc<ReceivedPacks>),
-        decompressor: Option<Decompressor>,
     ) -> Self {
         Self {
             offer,
             policy,
             root,
             checker,
-            awaited,
-            packs,
-            decompressor,
+            packs: Arc::default(),
+            decompressor: None,
             ledger: OutcomeLog::default(),
             staged: Vec::new(),
             staged_bytes: 0,
@@ -69,33 +65,12 @@ impl ReceiverDisk {
         self.root.check_predictable()?;
         checked.settled.iter().for_each(|(path, outcome)| self.record(path, outcome));
         let mut failed = Vec::new();
-        for task in std::mem::take(&mut checked.tasks) {
-            match task {
-                Task::Create { entry, path, node, archived } => {
-                    match commit::stage_node(&self.root, &path, &node) {
-                        Ok(at) => {
-                            self.staged.push(Staged {
-                                entry,
-                                at,
-                                path,
-                                bytes: 0,
-                                attributes: None,
-                                is_link: true,
-                                archived,
-                            });
-                        }
-                        Err(why) => failed.push(Settled::failed(entry, path, why)),
-                    }
+        for (entry, path, node, archived) in checked.nodes.drain(..) {
+            match commit::stage_node(&self.root, &path, &node) {
+                Ok(at) => {
+                    self.staged.push(Staged { is_link: true, archived, ..Staged::new(entry, at, path, 0) })
                 }
-                Task::Close(closing) => {
-                    checked.closing.push(closing.entry);
-                    self.closing.push_back(Deferred::Close(closing));
-                }
-                Task::HardLink(link) => {
-                    checked.closing.push(link.entry);
-                    let at = self.root.staging.beside(&link.path);
-                    self.closing.push_back(Deferred::HardLink(link, at));
-                }
+                Err(why) => failed.push(Settled::failed(entry, path, why)),
             }
         }
         Ok((checked, failed))
@@ -103,7 +78,7 @@ impl ReceiverDisk {
 
     /// Requests a file with its new length. Returns `None` if it has arrived meanwhile.
     pub(super) fn grow(&mut self, entry: u64, size: u64) -> Result<Option<Result<(), Settled>>, Malformed> {
-        let Some(listed) = self.awaited.take(entry) else { return Ok(None) };
+        let Some(listed) = self.checker.awaited.take(entry) else { return Ok(None) };
         if listed.has_grown || size <= listed.size {
             return Err(Malformed("a file has grown twice, or is not longer"));
         }
@@ -115,25 +90,23 @@ impl ReceiverDisk {
     pub(super) fn stage(&mut self, pack: Vec<Packed>) -> Result<Vec<Settled>, TransferError> {
         let before = self.staged.len();
         let told = self.checker.next();
-        let settled = commit::stage(&self.root, &self.awaited, told, pack, &mut self.staged)?;
+        let settled = commit::stage(&self.root, &self.checker.awaited, told, pack, &mut self.staged)?;
         self.staged_bytes += self.staged[before..].iter().map(|file| file.bytes).sum::<u64>();
         Ok(settled)
     }
 
-    pub(super) fn stage_compressed(&mut self, body: &Bytes) -> Result<Vec<Settled>, TransferError> {
-        let pack = self.decompress(body)?;
-        self.stage(protocol::decode_pack(&pack)?)
-    }
-
-    fn decompress(&mut self, body: &Bytes) -> Result<Bytes, TransferError> {
-        let (len, frame) = protocol::decode_compressed(body)?;
-        let Some(decompressor) = &mut self.decompressor else {
-            return Err(TransferError::Protocol(
-                "a compressed pack arrived, but compression was not agreed on",
-            ));
-        };
-        let pack = decompressor.decompress(&[frame], len);
-        Ok(pack.ok_or(Malformed("a compressed pack is damaged"))?)
+    /// Decodes a message that contains a pack.
+    pub(super) fn decode_pack(&mut self, tag: Tag, body: &Bytes) -> Result<Vec<Packed>, Malformed> {
+        match tag {
+            Tag::Pack => protocol::decode_pack(body),
+            Tag::Compressed => {
+                let (len, frame) = protocol::decode_compressed(body)?;
+                let unexpected = Malformed("a compressed pack arrived, but compression was not agreed on");
+                let pack = self.decompressor.as_mut().ok_or(unexpected)?.decompress(&[frame], len);
+                protocol::decode_pack(&pack.ok_or(Malformed("a compressed pack is damaged"))?)
+            }
+            _ => Err(Malformed("a chunk of packs contains another message")),
+        }
     }
 
     /// Processes one pack from a chunk of packs, like a pack from the stream.
@@ -183,12 +156,7 @@ impl ReceiverDisk {
         }
         let mut body = vec![0; header.len];
         file.read_exact_at(&mut body, offset + HEADER_LEN as u64).map_err(reading)?;
-        let body = Bytes::from(body);
-        match header.tag {
-            Tag::Pack => Ok(protocol::decode_pack(&body)?),
-            Tag::Compressed => Ok(protocol::decode_pack(&self.decompress(&body)?)?),
-            _ => Err(TransferError::Protocol("a chunk of packs contains another message")),
-        }
+        Ok(self.decode_pack(header.tag, &body.into())?)
     }
 
     pub(super) fn arrived(&mut self, Arrival { entry, wanted, digest }: Arrival) -> Option<Settled> {
@@ -202,13 +170,9 @@ impl ReceiverDisk {
         }
         self.staged_bytes += size;
         self.staged.push(Staged {
-            entry,
-            at,
-            path,
-            bytes: size,
             attributes: Some((mode, modified)),
             archived,
-            is_link: false,
+            ..Staged::new(entry, at, path, size)
         });
         None
     }
@@ -217,7 +181,6 @@ impl ReceiverDisk {
     pub(super) fn limit(
         &self,
         removal: Removal,
-        max_delete: Option<u64>,
         advance: &dyn Fn() -> bool,
     ) -> Result<Removal, TransferError> {
         let terms = self.policy.as_ref().map(|policy| policy.terms(&self.offer)).unwrap_or_default();
@@ -232,7 +195,7 @@ impl ReceiverDisk {
                 error => error,
             });
         }
-        let removed = self.ledger.tally.removed;
+        let (removed, max_delete) = (self.ledger.tally.removed, self.checker.open.max_delete);
         match max_delete.into_iter().chain(terms.max_delete.map(|more| more.saturating_add(removed))).min() {
             Some(most) => removal.limited(most, removed, advance),
             None => Ok(removal),

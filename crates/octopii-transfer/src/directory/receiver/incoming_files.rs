@@ -138,11 +138,7 @@ impl Sessions {
     /// Signals an earlier transfer with the same sender and id to end. Returns whether there is one.
     pub(crate) fn supersede(&self, peer: NodeId, id: TransferId) -> bool {
         let sessions = self.0.lock();
-        let found = sessions.get(&(peer, id));
-        if let Some(session) = found {
-            session.superseded.notify_one();
-        }
-        found.is_some()
+        sessions.get(&(peer, id)).inspect(|session| session.superseded.notify_one()).is_some()
     }
 
     /// Returns the permits for a chunk that belongs to an incoming directory.

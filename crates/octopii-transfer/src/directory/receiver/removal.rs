@@ -99,12 +99,7 @@ impl Removal {
 
     /// Removes up to `most` entries and returns their outcomes. Returns nothing at the end.
     pub(crate) fn step(&mut self, most: usize) -> Vec<(PathBuf, EntryOutcome)> {
-        let mut outcomes = Vec::new();
-        while outcomes.len() < most {
-            let Some(outcome) = self.next() else { break };
-            outcomes.push(outcome);
-        }
-        outcomes
+        std::iter::from_fn(|| self.next()).take(most).collect()
     }
 
     fn next(&mut self) -> Option<(PathBuf, EntryOutcome)> {

@@ -25,7 +25,7 @@ use super::incoming_files::{Arrival, Registered};
 use super::unlisted::UnlistedPaths;
 use crate::directory::messages::{Message, enqueue, read_messages, send_last, write_messages};
 use crate::directory::policy::ReceivedTree;
-use crate::directory::protocol::{self, ATTRIBUTE_WINDOW, Format, RECORDS, Ready, Tag, Verdict, WINDOW};
+use crate::directory::protocol::{self, ATTRIBUTE_WINDOW, Open, RECORDS, Ready, Tag, Verdict, WINDOW};
 use crate::directory::report::PreviousAttempts;
 use crate::plan::exclude::Exclude;
 use crate::protocol::transfer_activity::TransferActivity;
@@ -45,27 +45,22 @@ const COMMIT_IDLE: Duration = Duration::from_millis(100);
 const QUEUE: usize = 2;
 
 /// An accepted directory.
-pub(in crate::directory) struct Accepted {
-    pub(in crate::directory) work: ReceiverDisk,
-    pub(in crate::directory) format: Format,
-    /// Whether the sender can read warnings.
-    pub(in crate::directory) knows_warnings: bool,
-    /// Maximum number of entries to remove.
-    pub(in crate::directory) max_delete: Option<u64>,
-    pub(in crate::directory) arrivals: mpsc::UnboundedReceiver<Arrival>,
+pub(super) struct Accepted {
+    pub(super) work: ReceiverDisk,
+    pub(super) arrivals: mpsc::UnboundedReceiver<Arrival>,
     /// `None` in a dry run, which requests no large files.
-    pub(in crate::directory) session: Option<Registered>,
+    pub(super) session: Option<Registered>,
+    pub(super) slot: OwnedSemaphorePermit,
 }
 
 /// Receives the directory. Reports the result to the policy, then to the sender.
-pub(in crate::directory) async fn receive(
+pub(super) async fn receive(
     shared: &Arc<ReceiverState>,
     accepted: Accepted,
-    slot: OwnedSemaphorePermit,
     send: SendStream,
     mut recv: RecvStream,
 ) {
-    let Accepted { work, format, knows_warnings, max_delete, arrivals, session } = accepted;
+    let Accepted { work, arrivals, session, slot } = accepted;
     let (out, queued) = mpsc::channel(QUEUE);
     let pulse = Arc::clone(&work.checker.pulse);
     let idle = shared.options.idle_timeout;
@@ -74,7 +69,7 @@ pub(in crate::directory) async fn receive(
     let (messages, incoming) = mpsc::channel(QUEUE);
     let name = work.root.path.as_os_str().as_bytes().to_vec();
     let ready = protocol::ready(&Ready { decompresses: work.decompressor.is_some(), name });
-    let dry_run = work.offer.dry_run;
+    let (request, dry_run) = (Arc::clone(&work.checker.open), work.offer.dry_run);
     let (peer, purpose, name) = (work.offer.remote_addr, &work.offer.purpose, Some(&*work.offer.name));
     let tracked =
         shared.tracker.begin_directory(&Subject { is_incoming: true, peer, purpose, name }, work.offer.id);
@@ -87,10 +82,7 @@ pub(in crate::directory) async fn receive(
         work: Arc::clone(&work),
         out: &out,
         pulse: Arc::clone(&pulse),
-        format,
-        knows_warnings,
-        max_delete,
-        dry_run,
+        request,
         started: Instant::now(),
         manifest: Sha256::new(),
         open: BTreeSet::new(),
@@ -153,10 +145,8 @@ struct TreeReceiver<'a> {
     work: Arc<Mutex<ReceiverDisk>>,
     out: &'a mpsc::Sender<Bytes>,
     pulse: Arc<TransferActivity>,
-    format: Format,
-    knows_warnings: bool,
-    max_delete: Option<u64>,
-    dry_run: bool,
+    /// The options of the sender.
+    request: Arc<Open>,
     started: Instant,
     manifest: Sha256,
     /// Wanted files and links without an outcome.
@@ -199,7 +189,11 @@ impl TreeReceiver<'_> {
                 let full = work.staged.len() >= COMMIT_FILES || work.staged_bytes >= COMMIT_BYTES;
                 let earliest = self.open.first().copied().unwrap_or(u64::MAX);
                 let closable = work.closing.front().is_some_and(|first| first.entry() < earliest);
-                (full, closable || !work.staged.is_empty(), self.ended.is_some() && work.awaited.is_empty())
+                (
+                    full,
+                    closable || !work.staged.is_empty(),
+                    self.ended.is_some() && work.checker.awaited.is_empty(),
+                )
             };
             if self.committing.is_none() && has_work && (full || nothing_awaited) {
                 self.start_commit().await?;
@@ -211,7 +205,10 @@ impl TreeReceiver<'_> {
                     self.committing = None;
                     self.report_outcomes(settled?).await?;
                 }
-                Some(arrival) = arrivals.recv() => self.arrived(arrival).await?,
+                Some(arrival) = arrivals.recv() => {
+                    let failed = self.with_disk(move |work| work.arrived(arrival)).await;
+                    self.report_outcomes(Vec::from_iter(failed)).await?;
+                }
                 message = incoming.recv(), if !full => match message {
                     Some(message) => self.handle_message(message).await?,
                     // The reader has failed. Its future returns the error.
@@ -228,14 +225,13 @@ impl TreeReceiver<'_> {
                 self.exclude = protocol::decode_exclude(&body)?;
                 Ok(())
             }
-            _ if tag == protocol::page_tag(self.format) && self.ended.is_none() => self.page(&body).await,
-            Tag::Pack => {
-                let pack = protocol::decode_pack(&body)?;
-                let settled = self.with_disk(move |work| work.stage(pack)).await?;
-                self.report_outcomes(settled).await
+            _ if tag == protocol::page_tag(self.request.format()) && self.ended.is_none() => {
+                self.page(&body).await
             }
-            Tag::Compressed => {
-                let settled = self.with_disk(move |work| work.stage_compressed(&body)).await?;
+            Tag::Pack | Tag::Compressed => {
+                let stage =
+                    move |work: &mut ReceiverDisk| work.decode_pack(tag, &body).map(|pack| work.stage(pack));
+                let settled = self.with_disk(stage).await??;
                 self.report_outcomes(settled).await
             }
             Tag::Unpack => {
@@ -275,7 +271,7 @@ impl TreeReceiver<'_> {
     }
 
     async fn page(&mut self, body: &Bytes) -> Result<(), TransferError> {
-        let entries = protocol::decode_page(body, self.format)?;
+        let entries = protocol::decode_page(body, self.request.format())?;
         // The digest covers the encoded entries, but not their division into pages.
         self.manifest.update(&body[2..]);
         let (next, cost) = {
@@ -288,27 +284,22 @@ impl TreeReceiver<'_> {
             return Err(TransferError::Protocol("too many entries are in progress"));
         }
         let (checked, settled) = self.with_disk(move |work| work.check(entries)).await?;
-        let PageResult { first, verdicts, closing, in_the_way, .. } = checked;
+        let PageResult { first, verdicts, deferred, in_the_way, .. } = checked;
         // In a dry run, no result follows a verdict.
-        let is_open = |verdict: &Verdict| *verdict == Verdict::Wanted && !self.dry_run;
+        let is_open = |verdict: &Verdict| *verdict == Verdict::Wanted && !self.request.dry_run;
         let wanted = verdicts.iter().enumerate().filter(|(_, verdict)| is_open(verdict));
         self.open.extend(wanted.map(|(at, _)| first + at as u64));
-        for end in closing {
-            self.open.remove(&end);
-            self.unclosed.insert(end);
+        for work in &deferred {
+            self.open.remove(&work.entry());
+            self.unclosed.insert(work.entry());
         }
+        self.work.lock().closing.extend(deferred);
         enqueue(self.out, protocol::verdicts(first, &verdicts)).await?;
-        match self.dry_run {
+        match self.request.dry_run {
             true => self.remove_replaced(in_the_way.into_iter().map(|(_, dir)| dir).collect()).await?,
             false => self.in_the_way.extend(in_the_way),
         }
         self.report_outcomes(settled).await
-    }
-
-    /// Processes a large file that is verified under its hidden name.
-    async fn arrived(&mut self, arrival: Arrival) -> Result<(), TransferError> {
-        let settled = self.with_disk(move |work| work.arrived(arrival)).await;
-        self.report_outcomes(settled.into_iter().collect()).await
     }
 
     /// Starts to make written files durable, as a separate task.
@@ -325,24 +316,20 @@ impl TreeReceiver<'_> {
         while let Some(first) = work.closing.pop_front_if(|first| first.entry() < earliest) {
             closing.push(first);
         }
-        let (base, base_path) = (Arc::clone(&work.root.base), work.root.base_path.clone());
-        let syncs_each = work.root.syncs_each();
+        let (base, base_path, syncs_each) =
+            (Arc::clone(&work.root.base), work.root.base_path.clone(), work.root.syncs_each());
         let (staging, warnings) = (Arc::clone(&work.root.staging), Arc::clone(&work.root.warnings));
         // A slow disk can continue after the transfer has failed. The lock protects the files that it then
         // renames.
         let locked = work.root.lock();
-        let working = self.pulse.working();
-        let executor = self.shared.executor.clone();
+        let committing = move || {
+            let _locked = locked;
+            commit::commit(&base, &base_path, syncs_each, (&staging, &warnings), staged, closing)
+        };
+        let (executor, working) = (self.shared.executor.clone(), self.pulse.working());
         self.committing = Some(AbortOnDropHandle::new(self.shared.executor.spawn(async move {
-            let committing = executor.blocking(move || {
-                let settled =
-                    commit::commit(&base, &base_path, syncs_each, (&staging, &warnings), staged, closing);
-                drop(locked);
-                settled
-            });
-            let settled = committing.await;
-            drop(working);
-            settled
+            let _working = working;
+            executor.blocking(committing).await
         })));
         Ok(())
     }
@@ -359,11 +346,8 @@ impl TreeReceiver<'_> {
             self.unclosed.remove(&entry.entry);
             self.in_the_way.remove(&entry.entry);
         }
-        for some in settled.chunks(RECORDS) {
-            let results: Vec<_> = some.iter().map(Settled::to_wire).collect();
-            enqueue(self.out, protocol::results(&results)).await?;
-        }
-        Ok(())
+        let results: Vec<_> = settled.iter().map(Settled::to_wire).collect();
+        self.tell(results.chunks(RECORDS).map(protocol::results).collect()).await
     }
 
     /// Adds the warnings to the report of the policy, and sends them to the sender.
@@ -371,8 +355,18 @@ impl TreeReceiver<'_> {
         let messages: Vec<_> = {
             let mut work = self.work.lock();
             work.ledger.warnings = work.root.warnings.take(&work.root.path);
-            work.ledger.warnings.iter().filter(|_| self.knows_warnings).map(protocol::warning).collect()
+            // Only a sender that states its origin can read warnings.
+            work.ledger
+                .warnings
+                .iter()
+                .filter(|_| self.request.origin.is_some())
+                .map(protocol::warning)
+                .collect()
         };
+        self.tell(messages).await
+    }
+
+    async fn tell(&self, messages: Vec<Bytes>) -> Result<(), TransferError> {
         for message in messages {
             enqueue(self.out, message).await?;
         }
@@ -389,13 +383,8 @@ impl TreeReceiver<'_> {
             if !offer.dry_run {
                 root.complete().map_err(|e| TransferError::store("remembering", &root.base_path, e))?;
             }
-            let report = std::mem::take(ledger).report(
-                offer.id,
-                root.path.clone(),
-                manifest,
-                duration,
-                PreviousAttempts::default(),
-            );
+            let (name, earlier) = (root.path.clone(), PreviousAttempts::default());
+            let report = std::mem::take(ledger).report(offer.id, name, manifest, duration, earlier);
             let path = root.base_path.join(&root.path);
             notify(|| policy.received(ReceivedTree { offer: offer.clone(), path, report }));
             Ok(protocol::done(&tally, manifest))
@@ -408,10 +397,8 @@ impl TreeReceiver<'_> {
         f: impl FnOnce(&mut ReceiverDisk) -> T + Send + 'static,
     ) -> T {
         let work = Arc::clone(&self.work);
-        let working = self.pulse.working();
-        let done = self.shared.executor.blocking(move || f(&mut work.lock())).await;
-        drop(working);
-        done
+        let _working = self.pulse.working();
+        self.shared.executor.blocking(move || f(&mut work.lock())).await
     }
 }
 

@@ -4,17 +4,18 @@
 //! longer one would be a damaged file. The sender therefore announces the new length, and takes a sample. The sample
 //! shows whether any further change is growth.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, OpenMode, Timestamp};
 
-use super::walk::nanoseconds;
-use crate::Digest;
+use super::walk::{changed, nanoseconds, vanished};
 use crate::protocol::MAX_BLOCK;
 use crate::protocol::sample::sample;
 use crate::sender::checkpoints::Checkpoints;
 use crate::sender::source::{BlockReader, DirFile, OpenSource};
+use crate::{Digest, EntryError, FailureReason};
 
 /// A file that the receiver has requested.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,6 +62,26 @@ impl FileRequest {
         };
         let (sample, modified) = (Some(sample(now.len, read).ok()?), Timestamp::from_nanos(now.modified_ns));
         Some(Self { size: now.len, modified, digest: None, sample, ..self.clone() })
+    }
+
+    /// Reads a small file into `content`, and returns its digest. Fails if size or time differ from the manifest. Blocks.
+    pub(crate) fn read_small(&self, root: &DirHandle, content: &mut Vec<u8>) -> Result<Digest, EntryError> {
+        let unreadable = |e: io::Error| match e.kind() {
+            io::ErrorKind::NotFound => vanished(),
+            _ => EntryError::new(FailureReason::Unreadable, format!("cannot be read: {e}")),
+        };
+        let file = root.open(&self.path, OpenMode::Read).map_err(unreadable)?;
+        content.clear();
+        content.resize(self.size as usize, 0);
+        file.read_exact_at(content, 0).map_err(|e| match e.kind() {
+            io::ErrorKind::UnexpectedEof => changed(),
+            _ => unreadable(e),
+        })?;
+        let seen = file.version().map_err(unreadable)?;
+        if seen.len != self.size || seen.modified_ns != nanoseconds(self.modified) {
+            return Err(changed());
+        }
+        Ok(Digest::of(content))
     }
 
     /// Reads the announced part of a small file that has grown further into `content`, and returns its digest.

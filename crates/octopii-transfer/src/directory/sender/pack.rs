@@ -7,7 +7,7 @@ use bytes::Bytes;
 use octopii_vfs::DirHandle;
 
 pub(crate) use super::growing::FileRequest;
-use super::walk::{changed, read_small, vanished};
+use super::walk::{changed, vanished};
 use crate::directory::protocol;
 use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::framing::HEADER_LEN;
@@ -44,9 +44,8 @@ pub(crate) fn pack(root: &DirHandle, jobs: &[FileRequest], compressor: Option<&m
     pack.reserve(jobs.iter().map(|job| job.size + RECORD_COST).sum::<u64>() as usize);
     let (mut content, mut bytes, mut omitted) = (Vec::new(), 0, Vec::new());
     for (at, job) in jobs.iter().enumerate() {
-        content.clear();
-        let read = read_small(root, &job.path, job.size, job.modified, &mut content)
-            .or_else(|why| job.read_grown(root, &mut content).ok_or(why));
+        let read =
+            job.read_small(root, &mut content).or_else(|why| job.read_grown(root, &mut content).ok_or(why));
         match read {
             Ok(own) if job.digest.is_none_or(|told| told == own) => {
                 bytes += content.len() as u64;

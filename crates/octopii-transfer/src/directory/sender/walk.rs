@@ -13,7 +13,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{Attributes, ChangedDirs, DirHandle, EntryKind, Names, OpenMode, Status, Timestamp, Vfs};
+use octopii_vfs::{Attributes, ChangedDirs, DirHandle, EntryKind, Names, Status, Timestamp, Vfs};
 
 use self::hard_links::FirstNames;
 use crate::directory::hash::hash_file;
@@ -23,7 +23,7 @@ use crate::directory::path::{
 use crate::directory::protocol::Entry;
 use crate::protocol::inode::Inode;
 use crate::warnings::Warnings;
-use crate::{Digest, EntryError, FailureReason, SourceError, TransferError, TransferPlan};
+use crate::{EntryError, FailureReason, SourceError, TransferError, TransferPlan};
 
 /// An entry of the manifest with its path.
 #[derive(Debug)]
@@ -322,32 +322,6 @@ fn left_out(name: Vec<u8>, path: PathBuf, why: EntryError) -> ListedEntry {
 /// Returns the permission bits. Only an [`Inode`] has set-id and sticky bits.
 fn permissions(mode: u32) -> u16 {
     (mode & 0o777) as u16
-}
-
-/// Reads a small file and returns its digest. Fails if size or time differ from the manifest.
-pub(crate) fn read_small(
-    root: &DirHandle,
-    path: &Path,
-    size: u64,
-    modified: Timestamp,
-    buffer: &mut Vec<u8>,
-) -> Result<Digest, EntryError> {
-    let unreadable = |e: io::Error| match e.kind() {
-        io::ErrorKind::NotFound => vanished(),
-        _ => EntryError::new(FailureReason::Unreadable, format!("cannot be read: {e}")),
-    };
-    let file = root.open(path, OpenMode::Read).map_err(unreadable)?;
-    let (start, size) = (buffer.len(), size as usize);
-    buffer.resize(start + size, 0);
-    file.read_exact_at(&mut buffer[start..], 0).map_err(|e| match e.kind() {
-        io::ErrorKind::UnexpectedEof => changed(),
-        _ => unreadable(e),
-    })?;
-    let seen = file.version().map_err(unreadable)?;
-    if seen.len != size as u64 || seen.modified_ns != nanoseconds(modified) {
-        return Err(changed());
-    }
-    Ok(Digest::of(&buffer[start..]))
 }
 
 /// Converts a time to the format of a file version.

@@ -33,7 +33,7 @@ impl Checker {
             return Ok(Some(found));
         }
         let is_empty = root.base.list(path).is_ok_and(|mut names| names.next().is_none());
-        if !(is_empty || self.delete && self.is_extended) {
+        if !(is_empty || self.open.delete && self.open.is_extended) {
             let why =
                 "a directory with this name exists and is not empty: only the option `delete` replaces it";
             return Err(EntryError::new(FailureReason::NameConflict, why));
@@ -51,7 +51,7 @@ impl Checker {
                 "the name exists and is not a directory",
             ));
         }
-        if !self.dry_run {
+        if !self.open.dry_run {
             root.base.remove_file(path).map_err(failed("removing the file with this name"))?;
             root.base.create_dir(path).map_err(failed("creating the directory"))?;
         }

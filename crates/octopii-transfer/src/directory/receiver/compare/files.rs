@@ -56,19 +56,24 @@ impl Checker {
             Some((asked, free)) if *asked == mount => *free,
             _ => {
                 let dir = root.base_path.join(mount.as_deref().unwrap_or(Path::new("")));
-                free.insert((mount, self.vfs.free_space(&dir).map_err(failed("asking the free space"))?)).1
+                free.insert((
+                    mount,
+                    self.service.vfs.free_space(&dir).map_err(failed("asking the free space"))?,
+                ))
+                .1
             }
         };
         // With several file systems, the requested files can be for another one.
         let requested_bytes = self.awaited.requested_bytes.load(Ordering::Relaxed);
         let requested_bytes = if root.staging.has_inner_mounts() { 0 } else { requested_bytes };
-        let room = free.saturating_sub(self.min_free_space).saturating_sub(requested_bytes);
+        let reserve = self.service.options.min_free_space;
+        let room = free.saturating_sub(reserve).saturating_sub(requested_bytes);
         if wanted.size > room {
-            let why = crate::error::lack_of_space(wanted.size, room, self.min_free_space);
+            let why = crate::error::lack_of_space(wanted.size, room, reserve);
             return Err(EntryError::new(FailureReason::StorageFull, why));
         }
         self.wanted_bytes = total;
-        match self.dry_run {
+        match self.open.dry_run {
             true => drop(self.awaited.requested_bytes.fetch_add(wanted.size, Ordering::Relaxed)),
             false => self.awaited.add(entry, wanted),
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use octopii_vfs::{EntryKind, SpecialFile, Status};
 
-use super::{Checker, PageResult, Task};
+use super::{Checker, Deferred, PageResult};
 use crate::directory::path::{check_entry_name, direct_target, stays_inside};
 use crate::directory::protocol::Verdict;
 use crate::directory::receiver::hard_link::HardLink;
@@ -79,8 +79,8 @@ impl Checker {
                 return Ok(Verdict::Unchanged);
             }
         }
-        if !self.dry_run {
-            checked.tasks.push(Task::Create { entry: self.next, path: path.to_owned(), node, archived });
+        if !self.open.dry_run {
+            checked.nodes.push((self.next, path.to_owned(), node, archived));
         }
         Ok(Verdict::Wanted)
     }
@@ -106,8 +106,8 @@ impl Checker {
         {
             return Ok(Verdict::Unchanged);
         }
-        if !self.dry_run {
-            checked.tasks.push(Task::HardLink(HardLink {
+        if !self.open.dry_run {
+            let link = HardLink {
                 entry: self.next,
                 path: path.to_owned(),
                 depth: self.levels.len() - 1,
@@ -116,7 +116,8 @@ impl Checker {
                 originals: Arc::clone(&self.originals),
                 rules: Arc::clone(&self.rules),
                 allows_links: self.to.links,
-            }));
+            };
+            checked.deferred.push(Deferred::HardLink(link, root.staging.beside(path)));
         }
         Ok(Verdict::Wanted)
     }
@@ -128,6 +129,6 @@ impl Checker {
             // A change would also apply to its other names, which can lie outside the directory.
             return is_current && self.originals.keep(found.attributes.id);
         }
-        is_current || self.dry_run || archived.apply(root.base.open_inode(path), path)
+        is_current || self.open.dry_run || archived.apply(root.base.open_inode(path), path)
     }
 }

@@ -1,18 +1,15 @@
 //! Removes entries within the limits of sender and policy, and reports each removal.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::TreeReceiver;
-use crate::directory::messages::enqueue;
-use crate::directory::protocol::{self, Format};
-use crate::directory::receiver::commit::Deferred;
-use crate::directory::receiver::compare::Replaced;
+use crate::directory::protocol;
+use crate::directory::receiver::compare::{Deferred, Replaced};
 use crate::directory::receiver::disk::ReceiverDisk;
 use crate::directory::receiver::removal::Removal;
 use crate::directory::receiver::unlisted::UnlistedPaths;
-use crate::{EntryOutcome, FailureCode, TransferError};
+use crate::{FailureCode, TransferError};
 
 /// Maximum number of entries that one call on a blocking thread removes.
 const REMOVED_AT_ONCE: usize = 1024;
@@ -53,7 +50,7 @@ impl TreeReceiver<'_> {
         if dirs.is_empty() || self.over_limit.is_some() {
             return Ok(());
         }
-        if self.max_delete.is_some() {
+        if self.request.max_delete.is_some() {
             let mut known = self.work.lock().checker.extras.clone();
             dirs.iter().try_for_each(|dir| known.add(&dir.path))?;
             match self.prepare(known).await {
@@ -77,7 +74,7 @@ impl TreeReceiver<'_> {
             (std::mem::take(&mut work.checker.extras), work.ledger.tally.failed > 0)
         };
         // Senders of version 0.1.0 promise their users that a failed entry prevents all removals.
-        if extras.is_empty() || (has_failures && self.format != Format::Extended) {
+        if extras.is_empty() || (has_failures && !self.request.is_extended) {
             return Ok(());
         }
         self.remove(extras).await
@@ -87,11 +84,11 @@ impl TreeReceiver<'_> {
     async fn prepare(&self, paths: UnlistedPaths) -> Result<Removal, TransferError> {
         let removal = {
             let work = self.work.lock();
-            let own = Some(work.checker.exclude.protected()?).filter(|own| !own.as_text().is_empty());
+            let own = Some(work.checker.terms.exclude.protected()?).filter(|own| !own.as_text().is_empty());
             Removal::new(&work.root, paths, own.unwrap_or_else(|| self.exclude.clone()))
         };
-        let (pulse, max_delete) = (Arc::clone(&self.pulse), self.max_delete);
-        self.with_disk(move |work| work.limit(removal, max_delete, &|| pulse.work())).await
+        let pulse = Arc::clone(&self.pulse);
+        self.with_disk(move |work| work.limit(removal, &|| pulse.work())).await
     }
 
     async fn remove(&self, paths: UnlistedPaths) -> Result<(), TransferError> {
@@ -105,7 +102,7 @@ impl TreeReceiver<'_> {
             if outcomes.is_empty() {
                 break;
             }
-            self.tell_removed(&outcomes).await?;
+            self.tell(protocol::removed(&outcomes)).await?;
         }
         let finish = move |work: &mut ReceiverDisk| {
             let outcomes = removal
@@ -114,13 +111,6 @@ impl TreeReceiver<'_> {
             Ok::<_, TransferError>(work.settle_removed(outcomes))
         };
         let outcomes = self.with_disk(finish).await?;
-        self.tell_removed(&outcomes).await
-    }
-
-    async fn tell_removed(&self, outcomes: &[(PathBuf, EntryOutcome)]) -> Result<(), TransferError> {
-        for message in protocol::removed(outcomes) {
-            enqueue(self.out, message).await?;
-        }
-        Ok(())
+        self.tell(protocol::removed(&outcomes)).await
     }
 }

@@ -41,20 +41,13 @@ pub(super) struct FileSender<'a> {
 struct GroupRequests {
     link: GroupLink,
     deliveries: mpsc::UnboundedReceiver<Delivery>,
-    /// Number of small files without a delivery.
-    small: usize,
-    /// Number of large files without a delivery.
+    /// Number of files without a delivery, and of the large ones among them.
+    waiting: usize,
     large: usize,
     /// All wanted files below this entry were requested.
     requested_below: u64,
     /// Suppresses the stall detection while files have no delivery. The group has time limits of its own.
     working: Option<[StallGuard; 2]>,
-}
-
-impl GroupRequests {
-    fn is_waiting(&self) -> bool {
-        self.small + self.large > 0
-    }
 }
 
 impl<'a> FileSender<'a> {
@@ -81,7 +74,7 @@ impl<'a> FileSender<'a> {
             group = Some(GroupRequests {
                 link,
                 deliveries,
-                small: 0,
+                waiting: 0,
                 large: 0,
                 requested_below: 0,
                 working: None,
@@ -102,7 +95,7 @@ impl<'a> FileSender<'a> {
                 self.large_ended(ended.map_err(|_| TransferError::ShuttingDown)?).await?;
             }
             let is_waiting =
-                !self.large.is_empty() || self.group.as_ref().is_some_and(GroupRequests::is_waiting);
+                !self.large.is_empty() || self.group.as_ref().is_some_and(|group| group.waiting > 0);
             let (has_group, is_limited) = (self.group.is_some(), sending.plan.rate_limit.is_some());
             let has_room =
                 self.large.len() + self.group.as_ref().map_or(0, |group| group.large) < LARGE_AT_ONCE;
@@ -139,7 +132,7 @@ impl<'a> FileSender<'a> {
                 Some(ended) = self.large.join_next() => {
                     self.large_ended(ended.map_err(|_| TransferError::ShuttingDown)?).await?;
                 }
-                Some(delivery) = next_delivery(&mut self.group) => self.deliver(delivery, portion).await?,
+                Some(delivery) = async { self.group.as_mut()?.deliveries.recv().await } => self.deliver(delivery, portion).await?,
                 () = changed => {}
             }
         }
@@ -153,9 +146,8 @@ impl<'a> FileSender<'a> {
             return;
         }
         if !files.is_empty() {
-            let small = files.iter().filter(|file| is_small(file.size)).count();
-            group.small += small;
-            group.large += files.len() - small;
+            group.waiting += files.len();
+            group.large += count_large(&files);
             group.working.get_or_insert_with(|| self.sending.pulse.working());
         }
         group.requested_below = below;
@@ -209,18 +201,15 @@ impl<'a> FileSender<'a> {
 
     /// Processes a delivery of the group.
     async fn deliver(&mut self, delivery: Delivery, portion: u64) -> Result<(), TransferError> {
-        let (small, large) = match &delivery {
+        let (files, large) = match &delivery {
             Delivery::Packs(packs) => (packs.files, 0),
-            Delivery::Large(_) => (0, 1),
-            Delivery::Direct { files, .. } => {
-                let small = files.iter().filter(|file| is_small(file.size)).count();
-                (small, files.len() - small)
-            }
+            Delivery::Large(_) => (1, 1),
+            Delivery::Direct { files, .. } => (files.len(), count_large(files)),
         };
         if let Some(group) = &mut self.group {
-            group.small = group.small.saturating_sub(small);
-            group.large = group.large.saturating_sub(large);
-            if !group.is_waiting() {
+            (group.waiting, group.large) =
+                (group.waiting.saturating_sub(files), group.large.saturating_sub(large));
+            if group.waiting == 0 {
                 group.working = None;
             }
         }
@@ -274,9 +263,8 @@ impl<'a> FileSender<'a> {
         // The chunk has an idle timeout of its own.
         let working = sending.pulse.working();
         let sent = async move {
-            let sent = sent.await;
-            drop(working);
-            (file, sent)
+            let _working = working;
+            (file, sent.await)
         };
         self.large.spawn_on(sent, sending.shared.executor.handle());
     }
@@ -293,20 +281,14 @@ impl<'a> FileSender<'a> {
         &self,
         (file, outcome): (FileRequest, Result<SentFile, EntryError>),
     ) -> Result<(), TransferError> {
-        match outcome {
-            Ok(sent) => {
-                self.large_sent(sent);
-                Ok(())
-            }
+        match outcome.map(|sent| self.large_sent(sent)) {
+            Ok(()) => Ok(()),
             Err(why) if why.reason == FailureReason::Changed => self.announce_growth(file).await,
             Err(why) => self.give_up(file.entry, &why).await,
         }
     }
 }
 
-async fn next_delivery(group: &mut Option<GroupRequests>) -> Option<Delivery> {
-    match group {
-        Some(group) => group.deliveries.recv().await,
-        None => std::future::pending().await,
-    }
+fn count_large(files: &[FileRequest]) -> usize {
+    files.iter().filter(|file| !is_small(file.size)).count()
 }

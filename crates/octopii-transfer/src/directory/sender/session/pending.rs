@@ -3,8 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 
-use octopii_vfs::Timestamp;
-
 use crate::directory::protocol::chunk::is_small;
 use crate::directory::protocol::{self, Entry, RECORDS, Verdict};
 use crate::directory::report::OutcomeLog;
@@ -33,22 +31,29 @@ enum Stage {
     Sent,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 enum PendingKind {
-    File {
-        size: u64,
-        mode: u16,
-        modified: Timestamp,
-        digest: Option<Digest>,
-        owner: Option<(u32, u32)>,
-    },
+    /// The request gets its path only if the receiver wants the file, so that the others need no second copy of it.
+    File(FileRequest),
     /// A symbolic link, a hard link or a special file.
     Link,
     Directory,
     /// Start of a directory, or an unchanged directory. Its verdict is its outcome.
     Beginning,
-    /// Omitted by the sender. The receiver always refuses it, so that both sides count it.
-    LeftOut,
+    /// Omitted by the sender, for a reason that is more precise than the one in the manifest. The receiver always
+    /// refuses it, so that both sides count it.
+    LeftOut(Option<EntryError>),
+}
+
+impl PendingKind {
+    /// Returns the outcome of a wanted entry that has not failed.
+    fn success(&self) -> EntryOutcome {
+        match self {
+            Self::File(file) => EntryOutcome::Stored { bytes: file.size },
+            Self::Link => EntryOutcome::Stored { bytes: 0 },
+            _ => EntryOutcome::Directory,
+        }
+    }
 }
 
 /// State shared by the futures of an attempt.
@@ -71,8 +76,6 @@ pub(crate) struct SenderState {
     large: VecDeque<FileRequest>,
     /// Files that wait for the verdict on their new length.
     grown: BTreeMap<u64, FileRequest>,
-    /// Reasons for omitted entries. They are more precise than those in the manifest.
-    pub(super) left_out: BTreeMap<u64, EntryError>,
     pub(crate) ledger: OutcomeLog,
     pub(super) progress: TreeProgress,
     /// Digest of the manifest, after its end was read.
@@ -101,23 +104,22 @@ impl SenderState {
                 Entry::File { size, mode, modified, digest, inode, .. } => {
                     self.progress.found += 1;
                     self.progress.found_bytes += size;
-                    PendingKind::File {
+                    let (path, owner) = (PathBuf::new(), inode.and_then(|inode| inode.owner));
+                    PendingKind::File(FileRequest {
+                        entry: self.next,
+                        path,
                         size,
                         mode,
                         modified,
                         digest,
-                        owner: inode.and_then(|inode| inode.owner),
-                    }
+                        owner,
+                        sample: None,
+                    })
                 }
                 Entry::Link { .. } | Entry::HardLink { .. } | Entry::Special { .. } => PendingKind::Link,
                 Entry::End { .. } => PendingKind::Directory,
                 Entry::Directory { .. } | Entry::Kept { .. } => PendingKind::Beginning,
-                Entry::LeftOut { .. } => {
-                    if let Some(why) = left_out {
-                        self.left_out.insert(self.next, why);
-                    }
-                    PendingKind::LeftOut
-                }
+                Entry::LeftOut { .. } => PendingKind::LeftOut(left_out),
             };
             self.unsettled.insert(self.next, PendingEntry { path, what, stage: Stage::Told, cost });
             self.next += 1;
@@ -135,7 +137,7 @@ impl SenderState {
             let Some(PendingEntry { what, path, stage, .. }) = self.unsettled.get_mut(&entry) else {
                 return Err(TransferError::Protocol("the receiver sent a verdict for an unknown entry"));
             };
-            if let (Verdict::Wanted, PendingKind::File { size, .. }) = (&verdict, &mut *what)
+            if let (Verdict::Wanted, PendingKind::File(FileRequest { size, .. })) = (&verdict, &mut *what)
                 && let Some(file) = self.grown.remove(&entry)
             {
                 self.progress.found_bytes += file.size - std::mem::replace(size, file.size);
@@ -150,42 +152,30 @@ impl SenderState {
             if verdict == Verdict::Wanted {
                 *stage = Stage::Wanted;
             }
-            match (verdict, *what) {
-                (Verdict::Wanted, PendingKind::File { size: bytes, .. }) if self.dry_run => {
-                    settled.extend(self.settle(entry, EntryOutcome::Stored { bytes }));
+            match (verdict, &*what) {
+                (Verdict::Wanted, PendingKind::File(_) | PendingKind::Link | PendingKind::Directory)
+                    if self.dry_run =>
+                {
+                    let outcome = what.success();
+                    settled.extend(self.settle(entry, outcome));
                 }
-                (Verdict::Wanted, PendingKind::Link) if self.dry_run => {
-                    settled.extend(self.settle(entry, EntryOutcome::Stored { bytes: 0 }));
-                }
-                (Verdict::Wanted, PendingKind::Directory) if self.dry_run => {
-                    settled.extend(self.settle(entry, EntryOutcome::Directory));
-                }
-                (Verdict::Wanted, PendingKind::File { size, mode, modified, digest, owner }) => {
-                    let file = FileRequest {
-                        entry,
-                        path: path.clone(),
-                        size,
-                        mode,
-                        modified,
-                        digest,
-                        owner,
-                        sample: None,
-                    };
-                    self.queue(size).push_back(file);
+                (Verdict::Wanted, PendingKind::File(listed)) => {
+                    let file = FileRequest { path: path.clone(), ..listed.clone() };
+                    self.queue(file.size).push_back(file);
                 }
                 (Verdict::Wanted, PendingKind::Link | PendingKind::Directory) => {}
                 (Verdict::Noted, PendingKind::Beginning | PendingKind::Directory) => {
                     self.remove(entry);
                 }
-                (Verdict::Unchanged, PendingKind::File { .. } | PendingKind::Link) => {
+                (Verdict::Unchanged, PendingKind::File(_) | PendingKind::Link) => {
                     settled.extend(self.settle(entry, EntryOutcome::Unchanged));
                 }
-                (Verdict::Refused(why), kind) => {
-                    let why = self.left_out.remove(&entry).unwrap_or(why);
-                    let by_option =
-                        matches!(why.reason, FailureReason::Link | FailureReason::UnsupportedType);
-                    if by_option && matches!(kind, PendingKind::LeftOut) {
-                        self.ledger.omitted += 1;
+                (Verdict::Refused(mut why), kind) => {
+                    if let PendingKind::LeftOut(own) = kind {
+                        why = own.clone().unwrap_or(why);
+                        let by_option =
+                            matches!(why.reason, FailureReason::Link | FailureReason::UnsupportedType);
+                        self.ledger.omitted += u64::from(by_option);
                     }
                     settled.extend(self.settle(entry, EntryOutcome::Failed(why)));
                 }
@@ -211,21 +201,16 @@ impl SenderState {
                 ));
             };
             let expected = match unsettled.what {
-                PendingKind::File { .. } => unsettled.stage == Stage::Sent,
+                PendingKind::File(_) => unsettled.stage == Stage::Sent,
                 PendingKind::Link | PendingKind::Directory => unsettled.stage == Stage::Wanted,
-                PendingKind::Beginning | PendingKind::LeftOut => false,
+                PendingKind::Beginning | PendingKind::LeftOut(_) => false,
             };
             if !expected {
                 return Err(TransferError::Protocol(
                     "the receiver sent a result for an entry before its content",
                 ));
             }
-            let outcome = match (result, unsettled.what) {
-                (Err(why), _) => EntryOutcome::Failed(why),
-                (Ok(()), PendingKind::File { size, .. }) => EntryOutcome::Stored { bytes: size },
-                (Ok(()), PendingKind::Link) => EntryOutcome::Stored { bytes: 0 },
-                (Ok(()), _) => EntryOutcome::Directory,
-            };
+            let outcome = result.map_or_else(EntryOutcome::Failed, |()| unsettled.what.success());
             if matches!(&outcome, EntryOutcome::Failed(why) if why.reason == FailureReason::Vanished) {
                 self.ledger.omitted += 1;
             }
@@ -265,7 +250,7 @@ impl SenderState {
 
     fn settle(&mut self, entry: u64, outcome: EntryOutcome) -> Option<(PathBuf, EntryOutcome)> {
         let PendingEntry { path, what, .. } = self.remove(entry)?;
-        if let PendingKind::File { size, .. } = what {
+        if let PendingKind::File(FileRequest { size, .. }) = what {
             self.progress.settled += 1;
             self.progress.settled_bytes += size;
         }
@@ -308,7 +293,7 @@ impl SenderState {
             return Jobs::Small(small);
         }
         // Only files need more data from the sender.
-        let is_file = |unsettled: &PendingEntry| matches!(unsettled.what, PendingKind::File { .. });
+        let is_file = |unsettled: &PendingEntry| matches!(unsettled.what, PendingKind::File(_));
         if self.manifest.is_some() && !self.unsettled.values().any(is_file) {
             Jobs::End
         } else {
