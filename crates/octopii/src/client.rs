@@ -20,12 +20,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::failover::RetryRule;
+use crate::certificates::http_tokens::{self, HttpTokenRequest};
 use crate::certificates::issuing::{
     CREATE_TOKEN, IssuedList, LIST_ISSUED, LIST_TOKENS, REVOKE_TOKEN, TokenRequest, TokenSummary,
 };
 use crate::certificates::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, RevokedSummary};
 use crate::certificates::rotation::ROTATE;
-use crate::http_tokens::{self, HttpTokenRequest};
 use crate::service::renewals::{RENEW, Renewals};
 use crate::service::streams::{LongRead, Part, WATCH, keep_alive};
 use crate::service::{

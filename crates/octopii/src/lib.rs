@@ -89,8 +89,6 @@ mod config;
 mod data_dir;
 mod error;
 mod fetch;
-mod guest;
-mod http_tokens;
 pub mod kv;
 #[cfg(doctest)]
 mod manual;
@@ -117,8 +115,8 @@ pub use error::{DataDirError, StartError};
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub use fetch::fuzzing;
-pub use guest::Guest;
 pub use kv::Kv;
+pub use node::guest::Guest;
 pub use node::peer::Peer;
 pub use node::{NodeBuilder, OctopiiNode};
 pub use octopii_raft::ConsensusError;
@@ -203,6 +201,7 @@ pub mod identity {
         JoinToken, NameRules, PeerIdentity, PeerRole, Revocation, RevocationSubject, RevokeError, TokenError,
     };
 
+    pub use crate::certificates::http_tokens::HttpTokenRequest;
     pub use crate::certificates::issuing::{
         IssuedBy, IssuedList, IssuedSummary, TokenRequest, TokenState, TokenSummary,
     };
@@ -212,7 +211,6 @@ pub mod identity {
     pub use crate::data_dir::identity_files::{read_authority, read_identity};
     pub use crate::data_dir::local_authority::{local_authority, state_dir};
     pub use crate::error::JoinClusterError;
-    pub use crate::http_tokens::HttpTokenRequest;
 }
 
 /// Connections: addresses, limits, profiles, statistics, and the parts that a test can replace.

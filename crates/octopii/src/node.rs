@@ -2,6 +2,7 @@
 
 mod advertise;
 mod builder;
+pub(crate) mod guest;
 pub(crate) mod inbox;
 pub(crate) mod peer;
 mod start;

@@ -127,3 +127,63 @@ pub(crate) async fn keep_in_sync<D: Direction>(mut direction: D, events: mpsc::S
         };
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+    use std::path::Path;
+
+    use super::*;
+
+    type Outcome = Result<(), Failure<&'static str>>;
+
+    /// Has the same change again and again, and notes what is due.
+    struct Script<'a> {
+        outcomes: VecDeque<Outcome>,
+        due: &'a mut Vec<(bool, bool)>,
+    }
+
+    impl Direction for Script<'_> {
+        type Event = &'static str;
+        type Done = ();
+        const BACKOFF: Backoff = ENTRY_BACKOFF;
+
+        async fn transfer(&mut self, due: &mut ChangedDirs) -> Outcome {
+            self.due.push((due.is_all(), due.is_replaced(Path::new("a/file"))));
+            self.outcomes.pop_front().unwrap_or(Err(Failure::Final(Some("end"))))
+        }
+
+        async fn changes(&mut self) -> ChangedDirs {
+            let mut changed = ChangedDirs::default();
+            changed.add(Path::new("a"));
+            changed.add_replaced(Path::new("a/file"));
+            changed
+        }
+
+        fn has_changes(&mut self) -> bool {
+            false
+        }
+
+        fn report((): &()) -> Option<&TreeReport> {
+            None
+        }
+
+        fn event(&self, (): (), _: bool) -> &'static str {
+            "done"
+        }
+    }
+
+    /// Without the names of replaced files, the whole directory would count them as unchanged.
+    #[tokio::test(start_paused = true)]
+    async fn failures_lead_to_the_whole_directory_and_keep_the_replaced_files() {
+        let lost = |event| Err(Failure::Interrupted(event));
+        let outcomes =
+            [Ok(()), Err(Failure::NeedsAll), lost("first"), lost("second"), Ok(()), lost("again")].into();
+        let (mut due, (events, mut queue)) = (Vec::new(), mpsc::channel(EVENTS));
+        keep_in_sync(Script { outcomes, due: &mut due }, events).await;
+        let (part, all) = ((false, true), (true, true));
+        assert_eq!(due, [(true, false), part, all, all, all, part, all]);
+        let events: Vec<_> = std::iter::from_fn(|| queue.try_recv().ok()).collect();
+        assert_eq!(events, ["done", "first", "done", "again", "end"]);
+    }
+}

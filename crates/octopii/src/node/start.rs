@@ -23,6 +23,7 @@ use super::advertise::Advertiser;
 use super::builder::{NetworkInterfaces, NodeBuilder};
 use super::inbox::{INBOX, Inbox};
 use super::{CLOSE_TIMEOUT, Joined, OctopiiNode, Parts, close, is_reachable_at, unreachable_member_address};
+use crate::certificates::http_tokens;
 use crate::certificates::issuing::{self, IssuedRecord, Issuer, TokenStore};
 use crate::certificates::joining::join_into;
 use crate::certificates::revocation::{self, RevocationFile};
@@ -32,7 +33,7 @@ use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
 use crate::fetch::arrivals::Arrivals;
 use crate::fetch::sharing::serve;
 use crate::fetch::sharing::shares::Shares;
-use crate::{Config, IdentitySource, OctopiiRuntime, Settings, http_tokens, service};
+use crate::{Config, IdentitySource, OctopiiRuntime, Settings, service};
 
 /// Reason why a layer can take its kind of streams.
 const FRESH: &str = "the endpoint is new";

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use octopii_transfer::{
     Destination, FailureCode, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, TransferOptions,
     TreeDestination, TreeOffer, TreePolicy,
@@ -27,7 +28,7 @@ use self::message::Message;
 use crate::client::has_ipv6;
 use crate::data_dir::local_authority::{state_dir, user_key};
 use crate::node::inbox::INBOX;
-use crate::{Config, IdentitySource, NodeBuilder, OctopiiNode, OctopiiRuntime, Peer, StartError};
+use crate::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Peer, StartError};
 
 /// One of two machines that a [`Ticket`] connects. No cluster and no identity files are necessary.
 ///
@@ -159,11 +160,7 @@ impl Pairing {
         let identity = authority.own_identity(key).map_err(own)?;
         let any: IpAddr =
             if has_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-        let start_at = |bind| {
-            let authority = Arc::<TicketAuthority>::clone(&authority);
-            let admitting = move |builder: NodeBuilder| builder.admission(authority);
-            start(runtime, &identity, bind, Limits::default(), &options, admitting)
-        };
+        let start_at = |bind| start(runtime, &identity, bind, &options, Some(Arc::clone(&authority)));
         let started = match options.bind {
             Some(bind) => start_at(bind).await,
             None => match start_at(SocketAddr::new(any, PORT)).await {
@@ -196,10 +193,8 @@ impl Pairing {
         let key = own_key(runtime, &options).await?;
         let joined = join_with_ticket(runtime.executor(), ticket, key, JOIN_TIMEOUT).await;
         let (identity, issuer) = joined.map_err(|e| PairingError::of_join(e, ticket))?;
-        // Only the holder opens connections. Other holders of the same ticket cannot connect to this one.
-        let limits = Limits { handshakes: 0, ..Limits::default() };
         let bind = crate::client::client_bind_address(&[issuer]);
-        let (node, dir) = start(runtime, &identity, bind, limits, &options, |builder| builder).await?;
+        let (node, dir) = start(runtime, &identity, bind, &options, None).await?;
         Ok(Self { node, ticket: ticket.clone(), role: Role::Holder { issuer }, _dir: dir })
     }
 
@@ -320,8 +315,13 @@ impl Pairing {
         self.connect().await
     }
 
-    /// Waits for the next connection of the holder, or connects to the issuer.
-    async fn connect(&self) -> Result<Connected, PairingError> {
+    /// Waits for the next connection of the holder, or connects to the issuer. Boxed, so that the callers of
+    /// [`send`](Self::send) do not compile it again.
+    fn connect(&self) -> BoxFuture<'_, Result<Connected, PairingError>> {
+        Box::pin(self.meet())
+    }
+
+    async fn meet(&self) -> Result<Connected, PairingError> {
         match self.role {
             Role::Issuer { patience } => loop {
                 let (addr, message) = self.hear(patience).await?;
@@ -453,34 +453,32 @@ async fn own_key(runtime: &OctopiiRuntime, options: &PairingOptions) -> Result<N
     }
 }
 
-/// Starts the temporary node of one side. It refuses all files until it has a policy.
-async fn start(
-    runtime: &OctopiiRuntime,
+/// Starts the temporary node of one side. Only the issuer has an `authority`. The node refuses all files until it has
+/// a policy.
+fn start<'a>(
+    runtime: &'a OctopiiRuntime,
     identity: &Identity,
     bind: SocketAddr,
-    limits: Limits,
     options: &PairingOptions,
-    with: impl FnOnce(NodeBuilder) -> NodeBuilder,
-) -> Result<(OctopiiNode, TempDir), PairingError> {
-    let dir = runtime.executor().blocking(tempfile::tempdir).await;
-    let dir = dir.map_err(PairingError::TemporaryDirectory)?;
-    let transfer = TransferOptions {
-        state_dir: options.state_dir.as_ref().map(|dir| dir.join("transfers")),
-        ..TransferOptions::default()
-    };
-    let config = Config {
-        bind,
-        identity: IdentitySource::Identity(identity.clone()),
-        consensus: false,
-        limits,
-        transfer,
-        ..Config::new(dir.path())
-    };
-    let builder = OctopiiNode::builder(config)
-        .temporary_data_dir()
-        .receive(INBOX, RefuseAll)
-        .receive_trees(INBOX, RefuseAll);
-    Ok((with(builder).start(runtime).await?, dir))
+    authority: Option<Arc<TicketAuthority>>,
+) -> BoxFuture<'a, Result<(OctopiiNode, TempDir), PairingError>> {
+    let state_dir = options.state_dir.as_ref().map(|dir| dir.join("transfers"));
+    let transfer = TransferOptions { state_dir, ..TransferOptions::default() };
+    let (identity, mut limits) = (IdentitySource::Identity(identity.clone()), Limits::default());
+    if authority.is_none() {
+        // Only the holder opens connections. Other holders of the same ticket cannot connect to this one.
+        limits.handshakes = 0;
+    }
+    Box::pin(async move {
+        let dir = runtime.executor().blocking(tempfile::tempdir).await;
+        let dir = dir.map_err(PairingError::TemporaryDirectory)?;
+        let config = Config { bind, identity, consensus: false, limits, transfer, ..Config::new(dir.path()) };
+        let mut builder = OctopiiNode::builder(config).temporary_data_dir();
+        if let Some(authority) = authority {
+            builder = builder.admission(authority);
+        }
+        Ok((builder.receive(INBOX, RefuseAll).receive_trees(INBOX, RefuseAll).start(runtime).await?, dir))
+    })
 }
 
 /// Policy of the side that only sends.
