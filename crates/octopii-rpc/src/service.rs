@@ -91,40 +91,58 @@ macro_rules! service {
         $crate::service! { @method [$(#[$meta])* $vis mod $module = $name] [] $($methods)* }
     };
 
-    // Converts one method after the other to {kind idempotent (doc) name (argument: type, ...) (response)}.
+    // Converts one method after the other to the parts that depend on its shape. The last rule names them.
     (@method [$($head:tt)*] [$($done:tt)*]
         $(#[doc = $doc:expr])* idempotent fn $($rest:tt)*
     ) => { $crate::service! { @shape [$($head)*] [$($done)*] true ($($doc),*) $($rest)* } };
     (@method [$($head:tt)*] [$($done:tt)*]
         $(#[doc = $doc:expr])* fn $($rest:tt)*
     ) => { $crate::service! { @shape [$($head)*] [$($done)*] false ($($doc),*) $($rest)* } };
-    (@shape [$($head:tt)*] [$($done:tt)*] $idempotent:ident $doc:tt
+    (@shape $head:tt [$($done:tt)*] $idempotent:ident $doc:tt
         $method:ident ($argument:ident : stream $request:ty) -> stream $response:ty; $($rest:tt)*
     ) => {
-        $crate::service! { @method [$($head)*]
-            [$($done)* {bidirectional $idempotent $doc $method ($argument: $request) ($response)}] $($rest)* }
+        $crate::service! { @method $head [$($done)* {
+            register_bidirectional bidirectional $idempotent $doc $method (stringify!(($argument: stream $request) -> stream $response))
+            ($argument: $request) ($argument: $crate::Requests<$request>) []
+            ($response) ($crate::ResponseStream<$response>) (($crate::Sender<$request>, $crate::Responses<$response>))
+        }] $($rest)* }
     };
-    (@shape [$($head:tt)*] [$($done:tt)*] $idempotent:ident $doc:tt
+    (@shape $head:tt [$($done:tt)*] $idempotent:ident $doc:tt
         $method:ident ($argument:ident : stream $request:ty) -> $response:ty; $($rest:tt)*
     ) => {
-        $crate::service! { @method [$($head)*]
-            [$($done)* {client_stream $idempotent $doc $method ($argument: $request) ($response)}] $($rest)* }
+        $crate::service! { @method $head [$($done)* {
+            register_client_stream client_stream $idempotent $doc $method (stringify!(($argument: stream $request) -> $response))
+            ($argument: $request) ($argument: $crate::Requests<$request>) []
+            ($response) ($response) ($crate::Upload<$request, $response>)
+        }] $($rest)* }
     };
-    (@shape [$($head:tt)*] [$($done:tt)*] $idempotent:ident $doc:tt
+    (@shape $head:tt [$($done:tt)*] $idempotent:ident $doc:tt
         $method:ident ($($argument:ident : $request:ty),* $(,)?) -> stream $response:ty; $($rest:tt)*
     ) => {
-        $crate::service! { @method [$($head)*]
-            [$($done)* {server_stream $idempotent $doc $method ($($argument: $request),*) ($response)}] $($rest)* }
+        $crate::service! { @method $head [$($done)* {
+            register_server_stream server_stream $idempotent $doc $method (stringify!(($($argument: $request),*) -> stream $response))
+            ($($argument: $request),*) ($($argument: $request),*) [($($argument: $request),*)]
+            ($response) ($crate::ResponseStream<$response>) ($crate::Responses<$response>)
+        }] $($rest)* }
     };
-    (@shape [$($head:tt)*] [$($done:tt)*] $idempotent:ident $doc:tt
+    (@shape $head:tt [$($done:tt)*] $idempotent:ident $doc:tt
         $method:ident ($($argument:ident : $request:ty),* $(,)?) -> $response:ty; $($rest:tt)*
     ) => {
-        $crate::service! { @method [$($head)*]
-            [$($done)* {unary $idempotent $doc $method ($($argument: $request),*) ($response)}] $($rest)* }
+        $crate::service! { @method $head [$($done)* {
+            register call $idempotent $doc $method (stringify!(($($argument: $request),*) -> $response))
+            ($($argument: $request),*) ($($argument: $request),*) [($($argument: $request),*)]
+            ($response) ($response) ($response)
+        }] $($rest)* }
     };
 
     (@method [$(#[$meta:meta])* $vis:vis mod $module:ident = $name:literal]
-        [$({$kind:ident $idempotent:ident ($($doc:expr),*) $method:ident $arguments:tt $response:tt})*]
+        [$({
+            $register:ident $call:ident $idempotent:ident ($($doc:expr),*) $method:ident ($signature:expr)
+            // The arguments: as they are encoded, as the handler takes them, and as the client takes them unless they are a stream.
+            ($($argument:ident : $request:ty),*) ($($taken:ident : $taken_type:ty),*) [$(($($sent:ident : $sent_type:ty),*))?]
+            // The response: as it is encoded, as the handler returns it, and as the client returns it.
+            ($response:ty) ($served:ty) ($received:ty)
+        })*]
     ) => {
         $(#[$meta])*
         $vis mod $module {
@@ -133,21 +151,25 @@ macro_rules! service {
 
             /// Server side of this service. Its methods run like the handlers of a router.
             pub trait Service: Send + Sync + 'static {
-                $($crate::service! { @serve $kind ($($doc),*) $method $arguments $response })*
+                $($(#[doc = $doc])*
+                fn $method(&self, context: $crate::Context $(, $taken: $taken_type)*)
+                    -> impl ::std::future::Future<Output = Result<$served, $crate::Status>> + Send;)*
             }
 
             /// Registers an implementation of this service.
             pub fn register<S: Service>(router: &mut $crate::Router, service: S) {
                 let service = ::std::sync::Arc::new(service);
                 $(
-                    $crate::service! { @register $kind router service $name $method $arguments $response }
-                    router.describe(
-                        concat!($name, ".", stringify!($method)),
-                        $crate::service!(@signature $kind $arguments $response),
-                        concat!($($doc, "\n"),*),
-                        $idempotent,
-                    );
-                    $crate::service! { @types router $name $method $arguments $response }
+                    let (method, shared) = (concat!($name, ".", stringify!($method)), ::std::sync::Arc::clone(&service));
+                    router
+                        .$register(method, move |context: $crate::Context, ($($taken),*): ($($taken_type),*)| {
+                            let service = ::std::sync::Arc::clone(&shared);
+                            async move { service.$method(context $(, $taken)*).await }
+                        })
+                        .describe(method, $signature, concat!($($doc, "\n"),*), $idempotent)
+                        .describe_arguments(method, &[$(stringify!($argument)),*])
+                        .verify_requests::<($($request),*)>(method)
+                        .describe_response::<$response>(method);
                 )*
             }
 
@@ -176,7 +198,12 @@ macro_rules! service {
                     Self::new(&self.rpc, &self.addr, options)
                 }
 
-                $($crate::service! { @call $kind $idempotent ($($doc),*) $name $method $arguments $response })*
+                $($(#[doc = $doc])*
+                pub async fn $method(&self $($(, $sent: $sent_type)*)?) -> Result<$received, $crate::Status> {
+                    let method = concat!($name, ".", stringify!($method));
+                    let rpc = self.rpc.verifying::<$response>();
+                    rpc.$call(&self.addr, method, $(&($($sent),*),)? self.options($idempotent)).await
+                })*
 
                 #[allow(dead_code, reason = "there may be no methods")]
                 fn options(&self, idempotent: bool) -> $crate::CallOptions {
@@ -185,141 +212,6 @@ macro_rules! service {
                     options
                 }
             }
-        }
-    };
-
-    (@serve unary ($($doc:expr),*) $method:ident ($($argument:ident : $request:ty),*) ($response:ty)) => {
-        $(#[doc = $doc])*
-        fn $method(&self, context: $crate::Context $(, $argument: $request)*)
-            -> impl ::std::future::Future<Output = Result<$response, $crate::Status>> + Send;
-    };
-    (@serve server_stream ($($doc:expr),*) $method:ident ($($argument:ident : $request:ty),*) ($response:ty)) => {
-        $(#[doc = $doc])*
-        fn $method(&self, context: $crate::Context $(, $argument: $request)*)
-            -> impl ::std::future::Future<Output = Result<$crate::ResponseStream<$response>, $crate::Status>> + Send;
-    };
-    (@serve client_stream ($($doc:expr),*) $method:ident ($argument:ident : $request:ty) ($response:ty)) => {
-        $(#[doc = $doc])*
-        fn $method(&self, context: $crate::Context, $argument: $crate::Requests<$request>)
-            -> impl ::std::future::Future<Output = Result<$response, $crate::Status>> + Send;
-    };
-    (@serve bidirectional ($($doc:expr),*) $method:ident ($argument:ident : $request:ty) ($response:ty)) => {
-        $(#[doc = $doc])*
-        fn $method(&self, context: $crate::Context, $argument: $crate::Requests<$request>)
-            -> impl ::std::future::Future<Output = Result<$crate::ResponseStream<$response>, $crate::Status>> + Send;
-    };
-
-    (@register unary $router:ident $service:ident $name:literal $method:ident
-        ($($argument:ident : $request:ty),*) $response:tt
-    ) => {
-        let shared = ::std::sync::Arc::clone(&$service);
-        $router.register(
-            concat!($name, ".", stringify!($method)),
-            move |context: $crate::Context, ($($argument),*): ($($request),*)| {
-                let service = ::std::sync::Arc::clone(&shared);
-                async move { service.$method(context $(, $argument)*).await }
-            },
-        );
-    };
-    (@register server_stream $router:ident $service:ident $name:literal $method:ident
-        ($($argument:ident : $request:ty),*) $response:tt
-    ) => {
-        let shared = ::std::sync::Arc::clone(&$service);
-        $router.register_server_stream(
-            concat!($name, ".", stringify!($method)),
-            move |context: $crate::Context, ($($argument),*): ($($request),*)| {
-                let service = ::std::sync::Arc::clone(&shared);
-                async move { service.$method(context $(, $argument)*).await }
-            },
-        );
-    };
-    (@register client_stream $router:ident $service:ident $name:literal $method:ident
-        ($argument:ident : $request:ty) $response:tt
-    ) => {
-        let shared = ::std::sync::Arc::clone(&$service);
-        $router.register_client_stream(
-            concat!($name, ".", stringify!($method)),
-            move |context: $crate::Context, $argument: $crate::Requests<$request>| {
-                let service = ::std::sync::Arc::clone(&shared);
-                async move { service.$method(context, $argument).await }
-            },
-        );
-    };
-    (@register bidirectional $router:ident $service:ident $name:literal $method:ident
-        ($argument:ident : $request:ty) $response:tt
-    ) => {
-        let shared = ::std::sync::Arc::clone(&$service);
-        $router.register_bidirectional(
-            concat!($name, ".", stringify!($method)),
-            move |context: $crate::Context, $argument: $crate::Requests<$request>| {
-                let service = ::std::sync::Arc::clone(&shared);
-                async move { service.$method(context, $argument).await }
-            },
-        );
-    };
-
-    (@types $router:ident $name:literal $method:ident ($($argument:ident : $request:ty),*) ($response:ty)) => {
-        $router
-            .describe_arguments(concat!($name, ".", stringify!($method)), &[$(stringify!($argument)),*])
-            .verify_requests::<($($request),*)>(concat!($name, ".", stringify!($method)))
-            .describe_response::<$response>(concat!($name, ".", stringify!($method)));
-    };
-
-    (@signature unary ($($argument:ident : $request:ty),*) ($response:ty)) => {
-        stringify!(($($argument: $request),*) -> $response)
-    };
-    (@signature server_stream ($($argument:ident : $request:ty),*) ($response:ty)) => {
-        stringify!(($($argument: $request),*) -> stream $response)
-    };
-    (@signature client_stream ($argument:ident : $request:ty) ($response:ty)) => {
-        stringify!(($argument: stream $request) -> $response)
-    };
-    (@signature bidirectional ($argument:ident : $request:ty) ($response:ty)) => {
-        stringify!(($argument: stream $request) -> stream $response)
-    };
-
-    (@call unary $idempotent:ident ($($doc:expr),*) $name:literal $method:ident
-        ($($argument:ident : $request:ty),*) ($response:ty)
-    ) => {
-        $(#[doc = $doc])*
-        pub async fn $method(&self $(, $argument: $request)*) -> Result<$response, $crate::Status> {
-            let method = concat!($name, ".", stringify!($method));
-            let rpc = self.rpc.verifying::<$response>();
-            rpc.call(&self.addr, method, &($($argument),*), self.options($idempotent)).await
-        }
-    };
-    (@call server_stream $idempotent:ident ($($doc:expr),*) $name:literal $method:ident
-        ($($argument:ident : $request:ty),*) ($response:ty)
-    ) => {
-        $(#[doc = $doc])*
-        pub async fn $method(
-            &self $(, $argument: $request)*
-        ) -> Result<$crate::Responses<$response>, $crate::Status> {
-            let method = concat!($name, ".", stringify!($method));
-            let rpc = self.rpc.verifying::<$response>();
-            rpc.server_stream(&self.addr, method, &($($argument),*), self.options($idempotent)).await
-        }
-    };
-    (@call client_stream $idempotent:ident ($($doc:expr),*) $name:literal $method:ident
-        ($argument:ident : $request:ty) ($response:ty)
-    ) => {
-        $(#[doc = $doc])*
-        pub async fn $method(&self) -> Result<$crate::Upload<$request, $response>, $crate::Status> {
-            let method = concat!($name, ".", stringify!($method));
-            let rpc = self.rpc.verifying::<$response>();
-            rpc.client_stream(&self.addr, method, self.options($idempotent)).await
-        }
-    };
-    (@call bidirectional $idempotent:ident ($($doc:expr),*) $name:literal $method:ident
-        ($argument:ident : $request:ty) ($response:ty)
-    ) => {
-        $(#[doc = $doc])*
-        pub async fn $method(
-            &self,
-        ) -> Result<($crate::Sender<$request>, $crate::Responses<$response>), $crate::Status> {
-            let method = concat!($name, ".", stringify!($method));
-            let rpc = self.rpc.verifying::<$response>();
-            rpc.bidirectional(&self.addr, method, self.options($idempotent)).await
         }
     };
 }
