@@ -25,7 +25,7 @@ pub use self::options::{CallOptions, ClientOptions, RetryPolicy};
 use self::prepared::Progress;
 use self::retry::RetryBudget;
 pub use self::stream::{Responses, Sender, Upload};
-use self::typed::{CallTypes, Encoded, only_bincode};
+use self::typed::{CallTypes, TypedRequest};
 use crate::codec::{Reencode, reencode};
 use crate::reflection::explore;
 use crate::wire::body::Format;
@@ -110,15 +110,15 @@ impl Client {
     {
         let prepared = &self.prepare(options.into(), Progress::default());
         let encoding = prepared.options.encoding;
-        let encoded = encoding.encode(request);
-        let typed = Encoded { value: request, bincode: encoded.as_ref() };
-        let types = CallTypes { request: Some(&typed), response: explore::<Resp> };
+        let encoded = encoding.encode(&request);
+        let typed = TypedRequest { value: &request, bincode: &encoded };
+        let types = CallTypes { request: Some(typed), response: explore::<Resp> };
         let request = self.first_body(encoding, &encoded)?;
         let types = self.checks(encoding).then_some(types);
         let response =
             Attempt { client: self, method, request, prepared, types }.with_retries(addr.into()).await;
         let format = Format { encoding, reader: prepared.reader(), reencode: self.reencode };
-        format.decode(&response.map_err(with_remedy)?).map_err(|e| malformed(&e))
+        format.decode(&response?).map_err(|e| malformed(&e))
     }
 
     /// Returns the body of a request before the check of its types. The check decides about a request that
@@ -168,12 +168,4 @@ impl Client {
 
 fn malformed(e: &CodecError) -> Status {
     Status::new(Code::DataLoss, format!("the handler has run, but its response is malformed: {e}"))
-}
-
-/// Adds the remedy to the error of a peer of 0.1.0 for a type that bincode cannot decode.
-fn with_remedy(status: Status) -> Status {
-    if status.code == Code::InvalidArgument && status.message == "cannot decode: Serde(AnyNotSupported)" {
-        return only_bincode("the peer cannot decode this type from bincode");
-    }
-    status
 }

@@ -3,10 +3,13 @@
 //! bincode 2.0.1 is final and its format is frozen, as wire formats and files require.
 
 mod bounded;
-mod checked;
+mod json;
 mod limits;
+mod part;
+pub(crate) mod position;
 mod self_describing;
 pub(crate) mod type_info;
+mod writer;
 
 use std::fmt::Display;
 use std::marker::PhantomData;
@@ -16,9 +19,11 @@ use serde::Serialize;
 use serde::de::{DeserializeOwned, DeserializeSeed};
 
 use self::bounded::Bounded;
-use self::checked::Checked;
-pub(crate) use self::limits::{Level, Limits};
+use self::json::JsonEncoder;
+pub(crate) use self::limits::Limits;
+pub(crate) use self::part::{Name, Part};
 use self::self_describing::{Decoder, Encoder};
+pub(crate) use self::writer::{Sink, Writable};
 use crate::codec::type_info::TypeInfo;
 
 /// An encoding of typed values.
@@ -85,10 +90,10 @@ impl Encoding {
         [Self::Native, Self::Json].into_iter().find(|e| e.to_byte() == byte)
     }
 
-    pub(crate) fn encode<T: Serialize + ?Sized>(self, value: &T) -> Result<Bytes, CodecError> {
+    pub(crate) fn encode(self, value: &dyn Writable) -> Result<Bytes, CodecError> {
         Ok(match self {
-            Self::Native => Bincode::encode(&value)?.into(),
-            Self::Json => Json::encode(&value)?.into(),
+            Self::Native => Bincode::encode_within(value, Limits::UNTRUSTED)?.into(),
+            Self::Json => Json::encode_any(value)?.into(),
         })
     }
 
@@ -137,11 +142,11 @@ impl Bincode {
         Self::decode_within(bytes, Limits::STORED)
     }
 
-    fn encode_within<T: Serialize>(value: &T, limits: Limits) -> Result<Vec<u8>, CodecError> {
+    pub(crate) fn encode_within(value: &dyn Writable, limits: Limits) -> Result<Vec<u8>, CodecError> {
         let encoded = limits.run(|level| {
             // Most values are small. Growing to this size would take four allocations.
-            let (value, mut out) = (Checked::<_, true>::new(value, level), Vec::with_capacity(128));
-            bincode::serde::encode_into_std_write(value, &mut out, bincode::config::standard()).map(|_| out)
+            let mut out = Vec::with_capacity(128);
+            value.write(Sink::Bincode(&mut out), level).map(|()| out)
         });
         encoded.map_err(cannot_encode)?.map_err(cannot_encode)
     }
@@ -218,10 +223,10 @@ impl SelfDescribing {
         narrowed.map_err(cannot_decode)?.map_err(cannot_decode)
     }
 
-    fn encode_within<T: Serialize>(value: &T, limits: Limits) -> Result<Vec<u8>, CodecError> {
+    pub(crate) fn encode_within(value: &dyn Writable, limits: Limits) -> Result<Vec<u8>, CodecError> {
         let encoded = limits.run(|level| {
             let mut encoder = Encoder::default();
-            Checked::<_, false>::new(value, level).serialize(&mut encoder).map(|()| encoder.into_bytes())
+            value.write(Sink::Named(&mut encoder), level).map(|()| encoder.out)
         });
         encoded.map_err(cannot_encode)?.map_err(cannot_encode)
     }
@@ -269,9 +274,7 @@ pub(crate) fn reencode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<
 
 impl Codec for Json {
     fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-        let encoded =
-            Limits::UNTRUSTED.run(|level| serde_json::to_vec(&Checked::<_, false>::new(value, level)));
-        encoded.map_err(cannot_encode)?.map_err(cannot_encode)
+        Self::encode_any(value)
     }
 
     fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
@@ -281,6 +284,17 @@ impl Codec for Json {
             decoder.end().map(|()| value)
         });
         decoded.map_err(cannot_decode)?.map_err(cannot_decode)
+    }
+}
+
+impl Json {
+    fn encode_any(value: &dyn Writable) -> Result<Vec<u8>, CodecError> {
+        let encoded = Limits::UNTRUSTED.run(|level| {
+            let mut encoder = JsonEncoder::default();
+            encoder.out.reserve(128);
+            value.write(Sink::Json(&mut encoder), level).map(|()| encoder.out)
+        });
+        encoded.map_err(cannot_encode)?.map_err(cannot_encode)
     }
 }
 

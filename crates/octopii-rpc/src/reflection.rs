@@ -2,7 +2,6 @@
 
 mod compare;
 mod explore;
-mod fill;
 mod probe;
 mod render;
 mod run;
@@ -10,17 +9,17 @@ mod run;
 mod tests;
 mod value;
 
-use std::collections::BTreeSet;
-
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use self::compare::{At, Comparison, MethodTypes, TypeMismatch};
+use self::compare::TypeMismatch;
 use self::explore::TypeList;
 pub(crate) use self::probe::explore;
 pub(crate) use self::run::ProbeFn;
 pub(crate) use self::value::Fit;
 use crate::Shape;
+use crate::codec::Writable;
+use crate::codec::position::Types;
 use crate::codec::type_info::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
 
 /// Method that lists all methods, including itself. It takes no request and returns a `Vec<MethodInfo>`.
@@ -129,12 +128,9 @@ pub fn describe<T: DeserializeOwned>() -> (Vec<TypeInfo>, u32) {
 }
 
 /// Compares a request with a method from [`SCHEMA`].
-pub(crate) fn request_fits<T: Serialize + ?Sized>(
-    method: &MethodInfo,
-    request: &T,
-) -> Result<Fit, TypeMismatch> {
+pub(crate) fn request_fits(method: &MethodInfo, request: &dyn Writable) -> Result<Fit, TypeMismatch> {
     let Some(expected) = method.request else { return Ok(Fit::Unproven) };
-    value::fit(MethodTypes(&method.types), expected, request, "the request")
+    value::fit(Types(&method.types), expected, request, "the request")
 }
 
 /// A response type, as bincode decodes it.
@@ -158,16 +154,13 @@ impl Layout {
     }
 
     /// Compares a response with this type.
-    pub(crate) fn fit<T: Serialize>(&self, response: &T) -> Result<Fit, TypeMismatch> {
-        value::fit(MethodTypes(&self.types), self.root, response, "the response")
+    pub(crate) fn fit(&self, response: &dyn Writable) -> Result<Fit, TypeMismatch> {
+        value::fit(Types(&self.types), self.root, response, "the response")
     }
 
     /// Compares this type with the response of a method from [`SCHEMA`].
     pub(crate) fn compare(&self, method: &MethodInfo) -> Result<(), TypeMismatch> {
-        let Some(root) = method.response else { return Ok(()) };
-        let (given, expected) = (MethodTypes(&self.types), MethodTypes(&method.types));
-        let mut comparison = Comparison { given, expected, seen: BTreeSet::new() };
-        comparison.compare(At::Type(self.root), At::Type(root), "the response", 0)
+        compare::compare(Types(&self.types), self.root, method)
     }
 }
 

@@ -31,10 +31,12 @@ impl Attempt<'_> {
         if first && let Some(outcome) = self.at_once(addr, &mut waited).await {
             return outcome;
         }
-        let (connection, _, named) = self.connect(addr).await?;
-        Attempt { request: named.as_ref().unwrap_or(self.request), ..*self }
+        let (connection, agreement, named) = self.connect(addr).await?;
+        let attempt = Attempt { request: named.as_ref().unwrap_or(self.request), ..*self };
+        attempt
             .in_turn(&connection, waited)
             .await
+            .map_err(|status| Agreement::explain(agreement.as_deref(), status))
     }
 
     /// Connects and agrees on the types. Also returns the request with names, if the peer needs that.
@@ -52,7 +54,7 @@ impl Attempt<'_> {
     }
 
     /// Sends a small request on an existing lane. Returns `None` if there is no lane, if the request needs
-    /// another body, or if the peer has not executed the call.
+    /// another body or its error an explanation, or if the peer has not executed the call.
     async fn at_once(&self, addr: &Address, waited: &mut bool) -> Option<Result<Bytes, Status>> {
         let Self { client, method, prepared, types, .. } = *self;
         let progress = &prepared.progress;
@@ -66,7 +68,7 @@ impl Attempt<'_> {
         if let Some(types) = types {
             let check = |agreement: &Arc<Agreement>| {
                 prepared.set_reader(agreement.reader);
-                types.needs_names(agreement)
+                types.needs_names(agreement).map(|needs_names| needs_names || agreement.is_doubtful())
             };
             match connection.attached::<Agreements>()?.known(method, types.response, check)? {
                 Ok(false) => {}

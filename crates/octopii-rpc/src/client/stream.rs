@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use super::attempt::Attempt;
 use super::prepared::Progress;
-use super::typed::{Agreement, CallTypes, Encoded, TypedRequest};
-use super::{CallOptions, Client, malformed, with_remedy};
+use super::typed::{Agreement, CallTypes, TypedRequest};
+use super::{CallOptions, Client, malformed};
 use crate::reflection::explore;
 use crate::wire::body::{Format, named};
 use crate::wire::{INLINE, Response};
@@ -41,11 +41,11 @@ impl Client {
         Resp: DeserializeOwned,
     {
         let options = options.into();
-        let encoded = options.encoding.encode(request);
+        let encoded = options.encoding.encode(&request);
         let body = self.first_body(options.encoding, &encoded)?;
-        let typed = Encoded { value: request, bincode: encoded.as_ref() };
+        let typed = TypedRequest { value: &request, bincode: &encoded };
         let (mut sender, responses) = self
-            .open_typed::<(), Resp>(addr.into(), method, Shape::ServerStream, body, options, Some(&typed))
+            .open_typed::<(), Resp>(addr.into(), method, Shape::ServerStream, body, options, Some(typed))
             .await?;
         sender.inner.end();
         Ok(responses)
@@ -92,7 +92,7 @@ impl Client {
         shape: Shape,
         body: &Bytes,
         options: CallOptions,
-        request: Option<&dyn TypedRequest>,
+        request: Option<TypedRequest<'_>>,
     ) -> Result<(Sender<Req>, Responses<Resp>), Status> {
         let (encoding, reencode) = (options.encoding, self.reencode);
         let types = self.checks(encoding).then_some(CallTypes { request, response: explore::<Resp> });
@@ -151,6 +151,7 @@ impl Client {
             received,
             timer: Box::pin(timer),
             single: !shape.streams_responses(),
+            agreement: agreement.clone(),
         };
         let responses = futures_util::stream::unfold(Some(state), |state| async move {
             let mut state = state?;
@@ -175,6 +176,7 @@ struct Reading {
     timer: Pin<Box<dyn Future<Output = ()> + Send>>,
     /// Whether the call has a single response.
     single: bool,
+    agreement: Option<Arc<Agreement>>,
 }
 
 impl Reading {
@@ -190,7 +192,7 @@ impl Reading {
             Response::Item(body) if !self.single => Ok(Some(body)),
             Response::Done(body) if self.single => Ok(Some(body)),
             Response::Done(_) if !self.single => Ok(None),
-            Response::Failed(status) => Err(status),
+            Response::Failed(status) => Err(Agreement::explain(self.agreement.as_deref(), status)),
             Response::Item(_) | Response::Done(_) | Response::Extras(_) => {
                 Err(Status::new(Code::Unknown, "the response has another shape than the call"))
             }
@@ -230,7 +232,7 @@ impl<T: DeserializeOwned> Stream for Responses<T> {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut TaskContext<'_>) -> Poll<Option<Result<T, Status>>> {
         let item = ready!(self.inner.poll_next_unpin(cx));
         let format = self.format;
-        Poll::Ready(item.map(|item| format.decode(&item.map_err(with_remedy)?).map_err(|e| malformed(&e))))
+        Poll::Ready(item.map(|item| format.decode(&item?).map_err(|e| malformed(&e))))
     }
 }
 
@@ -270,9 +272,7 @@ impl<T: Serialize> Sender<T> {
     pub async fn feed(&mut self, request: &T) -> Result<(), Status> {
         let encoded = self.encoding.encode(request);
         let body = match &self.agreement {
-            Some(terms) if terms.needs_names(&Encoded { value: request, bincode: encoded.as_ref() })? => {
-                named(request)?
-            }
+            Some(terms) if terms.needs_names(request, &encoded)? => named(request)?,
             _ => encoded?,
         };
         self.inner.feed(body).await

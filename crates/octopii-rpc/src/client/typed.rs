@@ -9,64 +9,45 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
-use serde::Serialize;
 use tokio::sync::OnceCell;
 
+use crate::codec::Writable;
 use crate::reflection::{Fit, ProbeFn, request_fits};
 use crate::wire::body::{ONLY_BINCODE, ReaderId, is_marked, named};
-use crate::{Code, CodecError, MethodInfo, Status};
+use crate::{Code, CodecError, MethodInfo, Status, TypeInfo};
 
 /// Maximum number of methods cached per connection.
 const MAX_METHODS: usize = 1024;
 /// Maximum number of response types cached per method.
 const MAX_RESPONSES: usize = 64;
 
-/// A request of any type.
-pub(super) trait TypedRequest: Sync {
-    /// Returns whether the request must be self-describing. Fails if the method cannot receive it.
-    fn needs_names(&self, agreement: &Agreement) -> Result<bool, Status>;
-
-    fn named(&self) -> Result<Bytes, CodecError>;
-}
-
 /// A request, and the result of encoding it in bincode.
-pub(super) struct Encoded<'a, T: ?Sized> {
-    pub(super) value: &'a T,
-    pub(super) bincode: Result<&'a Bytes, &'a CodecError>,
-}
-
-impl<T: Serialize + Sync + ?Sized> TypedRequest for Encoded<'_, T> {
-    fn needs_names(&self, agreement: &Agreement) -> Result<bool, Status> {
-        agreement.needs_names(self)
-    }
-
-    fn named(&self) -> Result<Bytes, CodecError> {
-        named(self.value)
-    }
+#[derive(Clone, Copy)]
+pub(super) struct TypedRequest<'a> {
+    pub(super) value: &'a (dyn Writable + Sync),
+    pub(super) bincode: &'a Result<Bytes, CodecError>,
 }
 
 /// Rust types of a call.
 #[derive(Clone, Copy)]
 pub(super) struct CallTypes<'a> {
     /// `None` for a stream of requests. Its sender checks each of them.
-    pub(super) request: Option<&'a dyn TypedRequest>,
+    pub(super) request: Option<TypedRequest<'a>>,
     pub(super) response: ProbeFn,
 }
 
 impl CallTypes<'_> {
     /// Returns the self-describing body of the request, if it needs one.
     pub(super) fn named(self, agreement: &Agreement) -> Result<Option<Bytes>, Status> {
-        match self.request {
-            Some(request) if self.needs_names(agreement)? => Ok(Some(request.named()?)),
-            _ => agreement.refusal.clone().map_or(Ok(None), Err),
-        }
+        let needs_names = self.needs_names(agreement)?;
+        Ok(self.request.filter(|_| needs_names).map(|request| named(request.value)).transpose()?)
     }
 
     pub(super) fn needs_names(self, agreement: &Agreement) -> Result<bool, Status> {
         if let Some(refusal) = &agreement.refusal {
             return Err(refusal.clone());
         }
-        self.request.map_or(Ok(false), |request| request.needs_names(agreement))
+        self.request.map_or(Ok(false), |request| agreement.needs_names(request.value, request.bincode))
     }
 }
 
@@ -82,15 +63,18 @@ pub(super) struct Agreement {
 }
 
 impl Agreement {
-    /// Checks a request. No earlier one proves anything: the parts of a type can depend on its value.
-    pub(super) fn needs_names<T>(&self, request: &Encoded<'_, T>) -> Result<bool, Status>
-    where
-        T: Serialize + ?Sized,
-    {
+    /// Returns whether a request must be self-describing. Fails if the method cannot receive it.
+    ///
+    /// No earlier request proves anything: the parts of a type can depend on its value.
+    pub(super) fn needs_names(
+        &self,
+        value: &dyn Writable,
+        bincode: &Result<Bytes, CodecError>,
+    ) -> Result<bool, Status> {
         let has_names = self.reader.is_some();
-        let cause = match (request.bincode, &self.schema) {
+        let cause = match (bincode, &self.schema) {
             (Ok(_), None) => return Ok(false),
-            (Ok(body), Some(schema)) => match request_fits(schema, request.value) {
+            (Ok(body), Some(schema)) => match request_fits(schema, value) {
                 Ok(fit) => return Ok(has_names && (fit != Fit::Exact || is_marked(body))),
                 Err(mismatch) if mismatch.names_help => mismatch.message(schema),
                 Err(mismatch) => return Err(Status::new(Code::InvalidArgument, mismatch.message(schema))),
@@ -101,8 +85,26 @@ impl Agreement {
             return Ok(true);
         }
         // The remedy applies only to a value that has a self-describing form.
-        named(request.value)?;
+        named(value)?;
         Err(only_bincode(&cause))
+    }
+
+    /// Returns whether the method knows only bincode, and has a type that may need names. A description does not
+    /// say why a type is opaque, so only the peer can tell.
+    pub(super) fn is_doubtful(&self) -> bool {
+        let is_opaque = |info: &TypeInfo| matches!(info, TypeInfo::Opaque(_));
+        self.reader.is_none() && self.schema.as_ref().is_some_and(|schema| schema.types.iter().any(is_opaque))
+    }
+
+    /// Adds the remedy to the refusal of a [doubtful](Self::is_doubtful) method. A peer of 0.1.0 names none.
+    pub(super) fn explain(agreement: Option<&Self>, mut status: Status) -> Status {
+        if status.code == Code::InvalidArgument && agreement.is_some_and(Self::is_doubtful) {
+            status.message = format!(
+                "{}. The request may be one that bincode cannot carry. {ONLY_BINCODE}",
+                status.message
+            );
+        }
+        status
     }
 }
 

@@ -4,9 +4,10 @@ mod decoder;
 mod encoder;
 mod loss;
 mod narrow;
-mod token;
+pub(super) mod token;
 
 pub(super) use decoder::Decoder;
 pub(super) use encoder::Encoder;
 pub(super) use loss::find_loss;
 pub(super) use narrow::narrow;
+pub(super) use token::Error;

@@ -125,6 +125,13 @@ pub struct FieldInfo {
     pub required: Option<bool>,
 }
 
+impl FieldInfo {
+    /// Returns the name and the aliases.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.name).chain(&self.aliases)
+    }
+}
+
 /// A variant of an enum.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VariantInfo {

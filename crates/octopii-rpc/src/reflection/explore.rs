@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
-use super::run::{Goal, Observation, ProbeError, ProbeFn, Run, RunResult, Step};
+use super::run::{Goal, Observation, ProbeError, ProbeFn, Run, Step};
 use super::{FieldInfo, TypeInfo, VariantContent, VariantInfo};
 
 /// Maximum number of fields in a struct, or of variants in an enum. Larger types are described by their name.
@@ -326,11 +326,11 @@ impl Explorer<'_> {
         let mut next = Some(0);
         std::iter::from_fn(move || {
             let attempt = next.take().filter(|_| !self.types.is_full())?;
-            let RunResult { seen, steps, varies } =
-                Run::carry_out(self.explore, self.types.readable, &self.path, goal, attempt);
-            self.types.steps.set(self.types.steps.get().saturating_add(steps));
-            next = Some(attempt + 1).filter(|next| varies && *next < ATTEMPTS);
-            Some(seen)
+            let run = Run::new(self.types.readable, &self.path, goal, attempt);
+            (self.explore)(&run);
+            self.types.steps.set(self.types.steps.get().saturating_add(run.steps.get()));
+            next = Some(attempt + 1).filter(|next| run.varies.get() && *next < ATTEMPTS);
+            Some(run.seen.into_inner())
         })
     }
 }

@@ -2,92 +2,175 @@
 //!
 //! A type reveals its structure only by requesting its parts, one after the other. It requests the next part
 //! only if it accepts the value of the previous one. Each [`Run`] therefore follows one path, from a type to
-//! a single position inside it. It supplies arbitrary values for the parts before the position, records the
+//! a single position inside it. It supplies arbitrary values for the parts beside the path, records the
 //! request at the position, and then fails.
 
 use std::any::type_name;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use serde::de::value::{StrDeserializer, U32Deserializer};
 use serde::de::{
-    DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserializer, MapAccess, SeqAccess, VariantAccess,
-    Visitor,
+    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Expected, MapAccess, SeqAccess,
+    VariantAccess, Visitor,
 };
 
 use super::TypeInfo;
-use super::fill::{Chosen, Fill};
 use super::run::{Goal, Observation, ProbeError, Run, Step, expected};
+
+type Name = &'static str;
+type Probed<T> = Result<T, ProbeError>;
+
+/// Maximum depth of an arbitrary value.
+const MAX_DEPTH: usize = 16;
 
 /// Executes a run through `T`.
 pub(crate) fn explore<T: DeserializeOwned>(run: &Run<'_>) {
-    // Only the observation matters. Most runs end with an error.
-    let ended = catch_unwind(AssertUnwindSafe(|| T::deserialize(Probe { run, at: 0 }).is_ok()));
-    if ended.is_err() {
-        // Ignores the observation if the type panics instead of returning an error.
-        run.seen.replace(None);
-    }
+    Probe { run, place: Place::Path(run.path) }.start(&|probe| T::deserialize(probe).is_ok());
 }
 
 #[derive(Clone, Copy)]
 struct Probe<'a> {
     run: &'a Run<'a>,
-    at: usize,
+    place: Place<'a>,
+}
+
+#[derive(Clone, Copy)]
+enum Place<'a> {
+    /// On the path, with these steps left.
+    Path(&'a [Step]),
+    /// In an arbitrary value, at this depth.
+    Beside(usize),
 }
 
 impl<'a> Probe<'a> {
-    /// Returns the next step of the path, or `None` at its end.
-    fn step(self) -> Option<Step> {
-        self.run.path.get(self.at).copied()
+    fn start(self, deserialize: &dyn Fn(Self) -> bool) {
+        // Only the observation matters. Most runs end with an error.
+        if catch_unwind(AssertUnwindSafe(|| deserialize(self))).is_err() {
+            // Ignores the observation if the type panics instead of returning an error.
+            self.run.seen.replace(None);
+        }
     }
 
-    fn next(self) -> Self {
-        Self { at: self.at + 1, ..self }
+    fn at(self, place: Place<'a>) -> Self {
+        Self { place, ..self }
     }
 
     /// Records an observation at the end of the path, and ends the run. Before the end, the type behaves
     /// differently than in the earlier runs, so this records nothing.
-    fn end<T>(self, seen: impl FnOnce() -> Observation) -> Result<T, ProbeError> {
-        if self.step().is_none() && matches!(self.run.goal, Goal::Look) {
-            self.run.seen.replace(Some(seen()));
+    fn end<T>(self, seen: Observation) -> Probed<T> {
+        if let (Place::Path([]), Goal::Look) = (self.place, self.run.goal) {
+            self.run.seen.replace(Some(seen));
         }
-        Err(ProbeError::Done)
+        Err(ProbeError::Other)
     }
 
-    fn plain<T>(self, info: TypeInfo) -> Result<T, ProbeError> {
-        self.end(|| Observation::Plain(info))
+    /// Handles the request for a value without parts. Succeeds if the caller must supply one.
+    fn scalar(self, seen: Observation) -> Probed<()> {
+        if let Place::Beside(_) = self.place { self.run.step() } else { self.end(seen) }
     }
 
-    /// Supplies fields to a struct: those of the goal, or the one on the path.
-    fn fields<'de, V: Visitor<'de>>(
-        self,
-        seen: Observation,
-        give: impl FnOnce(Fields<'a>) -> Result<V::Value, ProbeError>,
-    ) -> Result<V::Value, ProbeError> {
-        match (self.step(), self.run.goal) {
-            (None, Goal::Look) => self.end(|| seen),
-            (None, Goal::Give(names)) => {
-                let any = Given::Any(Fill::new(self.run));
-                let outcome = give(Fields::new(names.to_vec(), any));
-                self.run.seen.replace(Some(Observation::Given(outcome.map(drop))));
-                Err(ProbeError::Done)
+    fn opaque(self, visitor: &dyn Expected) -> Probed<()> {
+        self.scalar(Observation::Plain(TypeInfo::Opaque(expected(visitor))))
+    }
+
+    /// Returns the deserializer for the content of an option, a newtype or a list.
+    fn inside(self, seen: Observation) -> Probed<Self> {
+        match self.place {
+            Place::Path([Step::Inside, rest @ ..]) => Ok(self.at(Place::Path(rest))),
+            Place::Path(_) => self.end(seen),
+            Place::Beside(depth) => self.deeper(depth),
+        }
+    }
+
+    fn deeper(self, depth: usize) -> Probed<Self> {
+        self.run.step()?;
+        if depth == MAX_DEPTH { Err(ProbeError::Other) } else { Ok(self.at(Place::Beside(depth + 1))) }
+    }
+
+    /// Returns the elements of a tuple.
+    fn elements(self, seen: Observation, len: usize) -> Probed<Elements<'a>> {
+        match self.place {
+            Place::Path(&[Step::Element(before), ref rest @ ..]) => Ok(Elements {
+                before,
+                beside: self.at(Place::Beside(0)),
+                last: Some(self.at(Place::Path(rest))),
+            }),
+            Place::Path(_) => self.end(seen),
+            Place::Beside(depth) => Ok(Elements { before: len, beside: self.deeper(depth)?, last: None }),
+        }
+    }
+
+    /// Supplies fields to a struct: those of the goal, the one on the path, or all.
+    fn fields<'de, V: Visitor<'de>>(self, seen: Observation, len: usize, visitor: V) -> Probed<V::Value> {
+        let (names, place) = match (self.place, self.run.goal) {
+            // By position, because several names can refer to the same field.
+            (Place::Beside(_), _) => return visitor.visit_seq(self.elements(seen, len)?),
+            (Place::Path([]), Goal::Give(names)) => (names, Place::Beside(0)),
+            (Place::Path([Step::Field(name), rest @ ..]), _) => {
+                (std::slice::from_ref(name), Place::Path(rest))
             }
-            (Some(Step::Field(name)), _) => give(Fields::new(vec![name], Given::Probe(self.next()))),
-            _ => Err(ProbeError::Other),
+            _ => return self.end(seen),
+        };
+        let outcome = visitor.visit_map(Fields { names: names.iter(), value: self.at(place) });
+        let Place::Path([]) = self.place else { return outcome };
+        self.run.seen.replace(Some(Observation::Given(outcome.map(drop))));
+        Err(ProbeError::Other)
+    }
+
+    fn entries(self, visitor: &dyn Expected) -> Probed<Entries<'a>> {
+        let (key, value) = match self.place {
+            Place::Path([Step::Key, rest @ ..]) => (Some(Place::Path(rest)), Place::Path(rest)),
+            Place::Path([Step::Value, rest @ ..]) => (Some(Place::Beside(0)), Place::Path(rest)),
+            _ => (None, self.scalar(Observation::Map(expected(visitor))).map(|()| self.place)?),
+        };
+        Ok(Entries { key, value: self.at(value) })
+    }
+
+    fn variant(self, seen: Observation, names: &'static [Name]) -> Probed<Variant<'a>> {
+        match self.place {
+            Place::Path(&[Step::Variant(name, number), ref rest @ ..]) => {
+                Ok(Variant { name, number, content: self.at(Place::Path(rest)) })
+            }
+            Place::Path(_) => self.end(seen),
+            Place::Beside(depth) => {
+                let number = if names.len() > 1 { self.run.attempt().min(names.len() - 1) } else { 0 };
+                let name = names.get(number).ok_or(ProbeError::Other)?;
+                Ok(Variant { name, number: number as u32, content: self.deeper(depth)? })
+            }
         }
     }
 
-    fn elements<'de, V: Visitor<'de>>(self, visitor: V, len: usize) -> Result<V::Value, ProbeError> {
-        match self.step() {
-            None => self.end(|| Observation::Tuple(len)),
-            Some(Step::Element(before)) => visitor.visit_seq(Elements { before, probe: Some(self.next()) }),
-            _ => Err(ProbeError::Other),
+    /// Returns a string that the type may accept. The formats of the standard library are known. For other types,
+    /// each attempt supplies another string.
+    fn text(self, visitor: &dyn Expected) -> Name {
+        match expected(visitor).as_str() {
+            "a string" | "a borrowed string" | "path string" => "",
+            "socket address" | "IPv4 socket address" => "0.0.0.0:0",
+            "IPv6 socket address" => "[::]:0",
+            "IP address" | "IPv4 address" => "0.0.0.0",
+            "IPv6 address" => "::",
+            _ => ["", "127.0.0.1:1", "1", "a"][self.run.attempt() % 4],
         }
+    }
+
+    fn string(self, visitor: &dyn Expected) -> Probed<Name> {
+        let content =
+            Some(expected(visitor)).filter(|text| text != "a string" && text != "a borrowed string");
+        self.scalar(Observation::Plain(TypeInfo::Text(content.unwrap_or_default())))
+            .map(|()| self.text(visitor))
+    }
+
+    /// Ids and hashes require a certain length.
+    fn bytes(self) -> &'static [u8] {
+        &[1; 32][..[0, 16, 32, 20][self.run.attempt() % 4]]
     }
 }
 
 macro_rules! plain {
-    ($($method:ident => $info:ident),*) => {
-        $(fn $method<V: Visitor<'de>>(self, _: V) -> Result<V::Value, ProbeError> {
-            self.plain(TypeInfo::$info)
+    ($probe:ident; $($method:ident($($name:ty)?) => $info:ident $visit:ident($($value:expr)?)),*) => {
+        $(fn $method<V: Visitor<'de>>($probe, $(_: $name,)? visitor: V) -> Probed<V::Value> {
+            $probe.scalar(Observation::Plain(TypeInfo::$info))?;
+            visitor.$visit($($value)?)
         })*
     };
 }
@@ -95,115 +178,98 @@ macro_rules! plain {
 impl<'de> Deserializer<'de> for Probe<'_> {
     type Error = ProbeError;
 
-    plain! {
-        deserialize_bool => Bool,
-        deserialize_i8 => I8, deserialize_i16 => I16, deserialize_i32 => I32, deserialize_i64 => I64, deserialize_i128 => I128,
-        deserialize_u8 => U8, deserialize_u16 => U16, deserialize_u32 => U32, deserialize_u64 => U64, deserialize_u128 => U128,
-        deserialize_f32 => F32, deserialize_f64 => F64, deserialize_char => Char,
-        deserialize_bytes => Bytes, deserialize_byte_buf => Bytes, deserialize_unit => Unit
+    // One instead of zero, because some types exclude zero.
+    plain! { self;
+        deserialize_i8() => I8 visit_i8(1), deserialize_i16() => I16 visit_i16(1), deserialize_i32() => I32 visit_i32(1),
+        deserialize_i64() => I64 visit_i64(1), deserialize_i128() => I128 visit_i128(1),
+        deserialize_u8() => U8 visit_u8(1), deserialize_u16() => U16 visit_u16(1), deserialize_u32() => U32 visit_u32(1),
+        deserialize_u64() => U64 visit_u64(1), deserialize_u128() => U128 visit_u128(1),
+        deserialize_f32() => F32 visit_f32(1.0), deserialize_f64() => F64 visit_f64(1.0),
+        deserialize_bool() => Bool visit_bool(false), deserialize_char() => Char visit_char('a'),
+        deserialize_bytes() => Bytes visit_bytes(self.bytes()), deserialize_byte_buf() => Bytes visit_bytes(self.bytes()),
+        deserialize_unit() => Unit visit_unit(), deserialize_unit_struct(Name) => Unit visit_unit()
     }
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeError> {
-        self.plain(TypeInfo::Opaque(expected(&visitor)))
-    }
-
-    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeError> {
-        self.plain(TypeInfo::Opaque(expected(&visitor)))
-    }
-
-    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeError> {
-        let mut expected = expected(&visitor);
-        if expected == "a string" || expected == "a borrowed string" {
-            expected.clear();
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
+        self.opaque(&visitor)?;
+        match self.run.attempt() {
+            0 => visitor.visit_unit(),
+            1 => visitor.visit_u64(1),
+            _ => {
+                let text = self.text(&visitor);
+                visitor.visit_str(text)
+            }
         }
-        self.plain(TypeInfo::Text(expected))
     }
 
-    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeError> {
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
+        self.opaque(&visitor)?;
+        visitor.visit_unit()
+    }
+
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
+        let text = self.string(&visitor)?;
+        visitor.visit_str(text)
+    }
+
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
         self.deserialize_str(visitor)
     }
 
-    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, _: V) -> Result<V::Value, ProbeError> {
-        self.plain(TypeInfo::Unit)
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
+        self.scalar(Observation::Identifier)?;
+        visitor.visit_str("")
     }
 
-    fn deserialize_identifier<V: Visitor<'de>>(self, _: V) -> Result<V::Value, ProbeError> {
-        self.end(|| Observation::Identifier)
-    }
-
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeError> {
-        match self.step() {
-            None => self.end(|| Observation::Optional),
-            Some(Step::Inside) => visitor.visit_some(self.next()),
-            Some(_) => Err(ProbeError::Other),
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
+        if let Place::Beside(_) = self.place {
+            self.run.step()?;
+            return visitor.visit_none();
         }
+        visitor.visit_some(self.inside(Observation::Optional)?)
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(
-        self,
-        name: &'static str,
-        visitor: V,
-    ) -> Result<V::Value, ProbeError> {
-        match self.step() {
-            None => self.end(|| Observation::Newtype { name, key: type_name::<V>() }),
-            Some(Step::Inside) => visitor.visit_newtype_struct(self.next()),
-            Some(_) => Err(ProbeError::Other),
-        }
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: Name, visitor: V) -> Probed<V::Value> {
+        visitor.visit_newtype_struct(self.inside(Observation::Newtype { name, key: type_name::<V>() })?)
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeError> {
-        match self.step() {
-            None => self.end(|| Observation::Sequence),
-            Some(Step::Inside) => visitor.visit_seq(Elements { before: 0, probe: Some(self.next()) }),
-            Some(_) => Err(ProbeError::Other),
-        }
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
+        // An arbitrary list is empty.
+        let last =
+            Some(self.inside(Observation::Sequence)?).filter(|last| matches!(last.place, Place::Path(_)));
+        visitor.visit_seq(Elements { before: 0, beside: self, last })
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, ProbeError> {
-        self.elements(visitor, len)
+    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Probed<V::Value> {
+        visitor.visit_seq(self.elements(Observation::Tuple(len), len)?)
     }
 
-    fn deserialize_tuple_struct<V: Visitor<'de>>(
-        self,
-        _: &'static str,
-        len: usize,
-        visitor: V,
-    ) -> Result<V::Value, ProbeError> {
-        self.elements(visitor, len)
+    fn deserialize_tuple_struct<V: Visitor<'de>>(self, _: Name, len: usize, visitor: V) -> Probed<V::Value> {
+        self.deserialize_tuple(len, visitor)
     }
 
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeError> {
-        match self.step() {
-            None => self.end(|| Observation::Map(expected(&visitor))),
-            Some(Step::Key) => visitor.visit_map(Entry { probe: self.next(), key: true }),
-            Some(Step::Value) => visitor.visit_map(Entry { probe: self.next(), key: false }),
-            Some(_) => Err(ProbeError::Other),
-        }
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Probed<V::Value> {
+        let entries = self.entries(&visitor)?;
+        visitor.visit_map(entries)
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
         self,
-        name: &'static str,
-        fields: &'static [&'static str],
+        name: Name,
+        fields: &'static [Name],
         visitor: V,
-    ) -> Result<V::Value, ProbeError> {
-        let seen = Observation::Struct { name, key: type_name::<V>(), fields };
-        self.fields::<V>(seen, |fields| visitor.visit_map(fields))
+    ) -> Probed<V::Value> {
+        self.fields(Observation::Struct { name, key: type_name::<V>(), fields }, fields.len(), visitor)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
         self,
-        name: &'static str,
-        variants: &'static [&'static str],
+        name: Name,
+        variants: &'static [Name],
         visitor: V,
-    ) -> Result<V::Value, ProbeError> {
-        match self.step() {
-            None => self.end(|| Observation::Enum { name, key: type_name::<V>(), variants }),
-            Some(Step::Variant(name, number)) => {
-                visitor.visit_enum(Chosen { run: self.run, variant: (name, number), content: self.next() })
-            }
-            Some(_) => Err(ProbeError::Other),
-        }
+    ) -> Probed<V::Value> {
+        visitor
+            .visit_enum(self.variant(Observation::Enum { name, key: type_name::<V>(), variants }, variants)?)
     }
 
     fn is_human_readable(&self) -> bool {
@@ -213,110 +279,100 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 
 /// Fields that are supplied to a struct.
 struct Fields<'a> {
-    names: std::vec::IntoIter<&'static str>,
-    given: Given<'a>,
-}
-
-/// Values for these fields.
-enum Given<'a> {
-    Any(Fill<'a>),
-    Probe(Probe<'a>),
-}
-
-impl<'a> Fields<'a> {
-    fn new(names: Vec<&'static str>, given: Given<'a>) -> Self {
-        Self { names: names.into_iter(), given }
-    }
+    names: std::slice::Iter<'a, Name>,
+    value: Probe<'a>,
 }
 
 impl<'de> MapAccess<'de> for Fields<'_> {
     type Error = ProbeError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, ProbeError> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Probed<Option<K::Value>> {
         let Some(name) = self.names.next() else { return Ok(None) };
-        seed.deserialize(IntoDeserializer::<ProbeError>::into_deserializer(name)).map(Some)
+        seed.deserialize(StrDeserializer::new(name)).map(Some)
     }
 
-    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, ProbeError> {
-        match &self.given {
-            // A field can be missing in a value inside this struct. That does not mean that it is missing in
-            // this struct.
-            Given::Any(fill) => seed.deserialize(*fill).map_err(|_| ProbeError::Other),
-            Given::Probe(probe) => seed.deserialize(*probe),
-        }
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Probed<S::Value> {
+        // A field can be missing in a value inside this struct. That does not mean that it is missing in this struct.
+        seed.deserialize(self.value).map_err(|_| ProbeError::Other)
     }
 }
 
 /// Supplies `before` arbitrary elements, and then the one on the path.
 struct Elements<'a> {
     before: usize,
-    probe: Option<Probe<'a>>,
+    beside: Probe<'a>,
+    last: Option<Probe<'a>>,
 }
 
 impl<'de> SeqAccess<'de> for Elements<'_> {
     type Error = ProbeError;
 
-    fn next_element_seed<S: DeserializeSeed<'de>>(
-        &mut self,
-        seed: S,
-    ) -> Result<Option<S::Value>, ProbeError> {
-        let Some(probe) = self.probe else { return Ok(None) };
-        if self.before > 0 {
-            self.before -= 1;
-            return seed.deserialize(Fill::new(probe.run)).map(Some);
-        }
-        self.probe = None;
-        seed.deserialize(probe).map(Some)
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Probed<Option<S::Value>> {
+        let Some(next) = (if self.before > 0 { Some(self.beside) } else { self.last.take() }) else {
+            return Ok(None);
+        };
+        self.before = self.before.saturating_sub(1);
+        seed.deserialize(next).map(Some)
     }
 }
 
-/// A single map entry. Its key or its value is on the path.
-struct Entry<'a> {
-    probe: Probe<'a>,
-    key: bool,
+/// The entries of a map. Either their key or their value is on the path, or the map is empty.
+struct Entries<'a> {
+    key: Option<Place<'a>>,
+    value: Probe<'a>,
 }
 
-impl<'de> MapAccess<'de> for Entry<'_> {
+impl<'de> MapAccess<'de> for Entries<'_> {
     type Error = ProbeError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, ProbeError> {
-        self.probe.run.step()?;
-        if self.key { seed.deserialize(self.probe) } else { seed.deserialize(Fill::new(self.probe.run)) }
-            .map(Some)
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Probed<Option<K::Value>> {
+        let Some(key) = self.key else { return Ok(None) };
+        self.value.run.step()?;
+        seed.deserialize(self.value.at(key)).map(Some)
     }
 
-    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, ProbeError> {
-        seed.deserialize(self.probe)
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Probed<S::Value> {
+        seed.deserialize(self.value)
+    }
+}
+
+/// A variant, with its name for JSON and its number for bincode.
+struct Variant<'a> {
+    name: Name,
+    number: u32,
+    content: Probe<'a>,
+}
+
+impl<'de, 'a> EnumAccess<'de> for Variant<'a> {
+    type Error = ProbeError;
+    type Variant = Probe<'a>;
+
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Probed<(S::Value, Probe<'a>)> {
+        let variant = match self.content.run.readable {
+            true => seed.deserialize(StrDeserializer::<ProbeError>::new(self.name)),
+            false => seed.deserialize(U32Deserializer::new(self.number)),
+        };
+        Ok((variant?, self.content))
     }
 }
 
 impl<'de> VariantAccess<'de> for Probe<'_> {
     type Error = ProbeError;
 
-    fn unit_variant(self) -> Result<(), ProbeError> {
-        self.end(|| Observation::UnitVariant)
+    fn unit_variant(self) -> Probed<()> {
+        if let Place::Beside(_) = self.place { Ok(()) } else { self.end(Observation::UnitVariant) }
     }
 
-    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, ProbeError> {
-        match self.step() {
-            None => self.end(|| Observation::NewtypeVariant),
-            Some(Step::Inside) => seed.deserialize(self.next()),
-            Some(_) => Err(ProbeError::Other),
-        }
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Probed<S::Value> {
+        let is_beside = matches!(self.place, Place::Beside(_));
+        seed.deserialize(if is_beside { self } else { self.inside(Observation::NewtypeVariant)? })
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, ProbeError> {
-        match self.step() {
-            None => self.end(|| Observation::TupleVariant(len)),
-            Some(_) => self.elements(visitor, len),
-        }
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Probed<V::Value> {
+        visitor.visit_seq(self.elements(Observation::TupleVariant(len), len)?)
     }
 
-    fn struct_variant<V: Visitor<'de>>(
-        self,
-        fields: &'static [&'static str],
-        visitor: V,
-    ) -> Result<V::Value, ProbeError> {
-        self.fields::<V>(Observation::StructVariant(fields), |fields| visitor.visit_map(fields))
+    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [Name], visitor: V) -> Probed<V::Value> {
+        self.fields(Observation::StructVariant(fields), fields.len(), visitor)
     }
 }

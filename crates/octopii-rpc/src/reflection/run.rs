@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use serde::de::{self, DeserializeSeed, Expected, IntoDeserializer, Visitor};
+use serde::de::{self, Expected};
 
 use super::TypeInfo;
 
@@ -69,13 +69,11 @@ pub(super) enum Observation {
 /// Reason for the end of a deserialization.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ProbeError {
-    #[error("the run has reached its position")]
-    Done,
     #[error("{0} is missing")]
     Missing(&'static str),
     #[error("{0} is duplicate")]
     Duplicate(&'static str),
-    #[error("the type rejects the value")]
+    #[error("the type rejects the value, or the run has reached its position")]
     Other,
 }
 
@@ -109,44 +107,21 @@ pub(crate) struct Run<'a> {
     pub(super) goal: Goal<'a>,
     /// Number of the attempt. It determines the supplied values, because no value suits every type.
     attempt: usize,
-    varies: Cell<bool>,
-    steps: Cell<u32>,
-    pub(super) seen: RefCell<Option<Observation>>,
-}
-
-/// Result of a run.
-pub(super) struct RunResult {
-    /// `None` if the run did not reach the position.
-    pub(super) seen: Option<Observation>,
-    /// Number of calls to deserializers.
-    pub(super) steps: u32,
     /// Whether another attempt can have another result.
-    pub(super) varies: bool,
+    pub(super) varies: Cell<bool>,
+    /// Number of calls to deserializers.
+    pub(super) steps: Cell<u32>,
+    /// `None` until the run reaches the position.
+    pub(super) seen: RefCell<Option<Observation>>,
 }
 
 /// Function that executes a run through a certain type.
 pub(crate) type ProbeFn = fn(&Run<'_>);
 
 impl<'a> Run<'a> {
-    /// Executes a run along `path`.
-    pub(super) fn carry_out(
-        explore: ProbeFn,
-        readable: bool,
-        path: &'a [Step],
-        goal: Goal<'a>,
-        attempt: usize,
-    ) -> RunResult {
-        let run = Self {
-            readable,
-            path,
-            goal,
-            attempt,
-            steps: Cell::new(path.len() as u32 + 1),
-            varies: Cell::new(false),
-            seen: RefCell::default(),
-        };
-        explore(&run);
-        RunResult { seen: run.seen.into_inner(), steps: run.steps.get(), varies: run.varies.get() }
+    pub(super) fn new(readable: bool, path: &'a [Step], goal: Goal<'a>, attempt: usize) -> Self {
+        let steps = Cell::new(path.len() as u32 + 1);
+        Self { readable, path, goal, attempt, steps, varies: Cell::new(false), seen: RefCell::default() }
     }
 
     /// Returns the number of the attempt. Records that another attempt would supply another value.
@@ -162,24 +137,9 @@ impl<'a> Run<'a> {
     }
 }
 
-impl Run<'_> {
-    /// Deserializes the identifier of an enum's variant.
-    pub(super) fn identify<'de, S: DeserializeSeed<'de>>(
-        &self,
-        seed: S,
-        (name, number): (&'static str, u32),
-    ) -> Result<S::Value, ProbeError> {
-        if self.readable {
-            seed.deserialize(IntoDeserializer::<ProbeError>::into_deserializer(name))
-        } else {
-            seed.deserialize(IntoDeserializer::<ProbeError>::into_deserializer(number))
-        }
-    }
-}
-
 /// Returns the description of the value that a type expects, truncated.
-pub(super) fn expected<'de, V: Visitor<'de>>(visitor: &V) -> String {
-    let mut text = (visitor as &dyn Expected).to_string();
+pub(super) fn expected(visitor: &dyn Expected) -> String {
+    let mut text = visitor.to_string();
     text.truncate(text.floor_char_boundary(MAX_EXPECTED));
     text
 }

@@ -1,14 +1,11 @@
-//! Compares a value with a type of the peer. Implemented as a serializer without output.
-
-use std::any::type_name;
-use std::cell::Cell;
-use std::fmt::Display;
-
-use serde::ser::{self, Serialize, Serializer};
+//! Compares a value with a type of the peer, part by part.
 
 use super::TypeInfo;
-use super::compare::{At, Kind, MethodTypes, Parts, TypeMismatch, content, number_of, same};
-use crate::codec::{Level, Limits};
+use super::compare::{TypeMismatch, number_of, same};
+use crate::codec::position::{At, Kind, Parts, Types};
+use crate::codec::{Limits, Name, Part, Sink, Writable};
+
+type Checked<T> = Result<T, Box<TypeMismatch>>;
 
 /// Result of a comparison that has found no difference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,406 +16,217 @@ pub(crate) enum Fit {
     Unproven,
 }
 
-/// Compares a value with the type `expected`. Errors call the value `name`.
-pub(super) fn fit<T: Serialize + ?Sized>(
-    types: MethodTypes<'_>,
-    expected: u32,
-    value: &T,
-    name: &'static str,
+/// Compares a value with the type `root`. Errors call the value `name`.
+pub(super) fn fit(
+    types: Types<'_>,
+    root: u32,
+    value: &dyn Writable,
+    name: Name,
 ) -> Result<Fit, TypeMismatch> {
     let compared = Limits::UNTRUSTED.run(|level| {
-        let check = ValueCheck { types, fit: Cell::new(Fit::Exact) };
-        match value.serialize(Position { check: &check, at: At::Type(expected), name, level }) {
-            Ok(()) => Ok(check.fit.get()),
-            Err(CheckError::TypeMismatch(mismatch)) => Err(*mismatch),
-            Err(CheckError::Enough) => Ok(Fit::Unproven),
-        }
+        let mut check = Check {
+            types,
+            at: At::Type(root),
+            name,
+            has_moved: true,
+            container: None,
+            outer: Vec::new(),
+            fit: Fit::Exact,
+        };
+        let mut found = None;
+        let mut next =
+            |part: &Part| found.is_none() && check.part(*part).map_err(|e| found = Some(*e)).is_ok();
+        let written = value.write(Sink::Check(&mut next), level);
+        // The value can be too deep, or fail to serialize. Encoding it reports the cause.
+        found.map_or(Ok(written.map_or(Fit::Unproven, |()| check.fit)), Err)
     });
     compared.unwrap_or(Ok(Fit::Unproven))
 }
 
 /// State of the check of one value.
-#[derive(Debug)]
-struct ValueCheck<'a> {
-    types: MethodTypes<'a>,
-    fit: Cell<Fit>,
-}
-
-/// Reason why the check ends early.
-#[derive(Debug, thiserror::Error)]
-enum CheckError {
-    #[error("another type")]
-    TypeMismatch(Box<TypeMismatch>),
-    /// The value is too deep, or cannot be serialized. Encoding it reports the cause.
-    #[error("the check has ended")]
-    Enough,
-}
-
-impl ser::Error for CheckError {
-    fn custom<T: Display>(_: T) -> Self {
-        Self::Enough
-    }
-}
-
-/// Position of a value in the peer's type.
-#[derive(Debug, Clone, Copy)]
-struct Position<'a> {
-    check: &'a ValueCheck<'a>,
+struct Check<'a> {
+    types: Types<'a>,
+    /// Position in the peer's type, and its name in errors.
     at: At<'a>,
-    name: &'static str,
-    level: Level<'a>,
+    name: Name,
+    /// Whether `at` is already the position of the next part.
+    has_moved: bool,
+    /// The list, map, tuple or struct around the position. A flat value thus needs no allocation.
+    container: Option<Container<'a>>,
+    outer: Vec<Container<'a>>,
+    fit: Fit,
 }
 
-impl<'a> Position<'a> {
-    #[inline]
-    fn kind(self) -> Kind<'a> {
-        let kind = self.check.types.kind(self.at);
+struct Container<'a> {
+    inner: Inner<'a>,
+    name: Name,
+    /// Number of its values so far.
+    count: usize,
+}
+
+/// Positions of the values in a container.
+#[derive(Clone, Copy)]
+enum Inner<'a> {
+    Each(At<'a>),
+    /// Keys and values alternate.
+    Entries(Parts<'a>),
+    Parts(Parts<'a>),
+    /// The only field of a struct, where the peer's struct has another number of fields.
+    OnlyField(At<'a>, Parts<'a>),
+}
+
+impl<'a> Check<'a> {
+    #[inline(always)]
+    fn part(&mut self, part: Part) -> Checked<()> {
+        if !self.has_moved && !matches!(part, Part::Field(_) | Part::End) {
+            self.advance(None)?;
+        }
+        self.has_moved = matches!(part, Part::Some | Part::Variant(..) | Part::Field(_));
+        match part {
+            Part::Plain(given) => self.plain(given)?,
+            Part::Unit(name) => _ = self.parts(0, name, false)?,
+            Part::None | Part::Some => match self.kind(self.at) {
+                Kind::Unknown => {}
+                Kind::Optional(inner) => self.at = inner,
+                _ => return self.mismatch("an option", false),
+            },
+            Part::UnitVariant(number, name) => {
+                self.at = self.variant(number as usize, name)?;
+                self.parts(0, "", false)?;
+            }
+            Part::Variant(number, name) => self.at = self.variant(number as usize, name)?,
+            Part::Field(name) => self.advance(Some(name))?,
+            Part::List => self.enter(|check| Ok(Inner::Each(check.element("a list", false)?)))?,
+            Part::Map => self.enter(Self::entries)?,
+            Part::Tuple(name, len) => self.enter(|check| check.parts(len, name, false))?,
+            Part::Struct(name, len) => self.enter(|check| match check.types.fields(check.at) {
+                Some(fields) if fields.len() == len => Ok(Inner::Parts(fields)),
+                Some(fields) if len == 1 => Ok(Inner::OnlyField(check.at, fields)),
+                _ => check.parts(len, name, true),
+            })?,
+            Part::End => self.container = self.outer.pop(),
+        }
+        Ok(())
+    }
+
+    fn enter(&mut self, inner: impl FnOnce(&mut Self) -> Checked<Inner<'a>>) -> Checked<()> {
+        let container = Container { inner: inner(self)?, name: self.name, count: 0 };
+        self.outer.extend(self.container.replace(container));
+        Ok(())
+    }
+
+    /// Moves to the next value of the innermost container.
+    #[inline(always)]
+    fn advance(&mut self, field: Option<Name>) -> Checked<()> {
+        let Some(container) = &mut self.container else { return self.mismatch("a broken value", false) };
+        let Container { inner, name, count } = *container;
+        container.count += 1;
+        self.name = name;
+        self.at = match (inner, field) {
+            (Inner::Entries(entry), _) => entry.get(count % 2),
+            (Inner::Parts(parts), Some(field)) => match parts.check_name(count, field) {
+                Ok(()) => parts.get(count),
+                Err(mismatch) => return self.refuse(mismatch, parts.position(field).is_none()),
+            },
+            (Inner::Parts(parts), None) => parts.get(count),
+            (Inner::OnlyField(at, fields), Some(field)) if fields.position(field).is_some() => {
+                self.at = at;
+                return self.mismatch("a struct with 1 field", true);
+            }
+            // Such a struct is a wrapper of the peer's.
+            (Inner::OnlyField(at, _) | Inner::Each(at), _) => at,
+        };
+        self.name = field.unwrap_or(name);
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn kind(&mut self, at: At<'a>) -> Kind<'a> {
+        let kind = self.types.encoding(at);
         if matches!(kind, Kind::Unknown) {
-            self.check.fit.set(Fit::Unproven);
+            self.fit = Fit::Unproven;
         }
         kind
     }
 
-    /// Returns a position inside this one.
-    #[inline]
-    fn inner(self, at: At<'a>) -> Result<Self, CheckError> {
-        Ok(Self { at, level: self.level.deeper().map_err(|_| CheckError::Enough)?, ..self })
-    }
-
-    #[cold]
-    fn mismatch(self, given: impl Into<String>, names_help: bool) -> CheckError {
-        self.refuse(TypeMismatch::new(self.name, given, self.check.types.name(self.at)), names_help)
-    }
-
-    #[cold]
-    fn refuse(self, mismatch: TypeMismatch, names_help: bool) -> CheckError {
-        // After an unproven part, the comparison can be at the wrong position.
-        let names_help = names_help || self.check.fit.get() == Fit::Unproven;
-        CheckError::TypeMismatch(Box::new(TypeMismatch { names_help, ..mismatch }))
-    }
-
-    #[inline]
-    fn plain(self, given: &TypeInfo) -> Result<(), CheckError> {
-        let fits = match self.kind() {
+    #[inline(always)]
+    fn plain(&mut self, given: &TypeInfo) -> Checked<()> {
+        let fits = match self.kind(self.at) {
             Kind::Unknown => true,
             Kind::Plain(expected) => same(given, expected),
             Kind::Sequence(at) if matches!(given, TypeInfo::Text(_) | TypeInfo::Bytes) => {
-                Self { at, ..self }.plain(&TypeInfo::U8).is_ok()
+                self.kind(at).is_byte()
             }
             _ => false,
         };
-        if fits { Ok(()) } else { Err(self.mismatch(given.plain_name(), false)) }
+        if fits { Ok(()) } else { self.mismatch(given.plain_name(), false) }
     }
 
-    /// Returns the position of a tuple. `is_struct` is true if its parts have names.
-    fn parts(self, len: usize, given: &str, is_struct: bool) -> Result<Inside<'a>, CheckError> {
+    /// Returns the position of the elements of a list.
+    fn element(&mut self, given: &str, is_map: bool) -> Checked<At<'a>> {
+        match self.kind(self.at) {
+            Kind::Unknown => Ok(At::Unknown),
+            Kind::Sequence(element) if !(is_map && matches!(element, At::Byte(_))) => Ok(element),
+            _ => self.mismatch(given, is_map),
+        }
+    }
+
+    fn entries(&mut self) -> Checked<Inner<'a>> {
+        let entry = self.element("a map", true)?;
+        match self.kind(entry) {
+            Kind::Unknown => Ok(Inner::Each(At::Unknown)),
+            Kind::Parts(pair) if pair.len() == 2 => Ok(Inner::Entries(pair)),
+            _ => self.mismatch("a map", false),
+        }
+    }
+
+    /// Returns the positions in a tuple. `is_struct` is true if its parts have names.
+    fn parts(&mut self, len: usize, given: &str, is_struct: bool) -> Checked<Inner<'a>> {
         if len == 1 {
-            return self.inside(Inner::Each(self.at));
+            return Ok(Inner::Each(self.at));
         }
-        match self.kind() {
-            Kind::Unknown => self.inside(Inner::Each(At::Unknown)),
-            Kind::Parts(parts) if parts.len() == len => self.inside(Inner::Parts(parts)),
-            _ if len == 0 && given.is_empty() => Err(self.mismatch("nothing", is_struct)),
-            _ if given.is_empty() => Err(self.mismatch(format!("{len} values"), is_struct)),
-            _ => Err(self.mismatch(format!("{given} with {len} fields"), is_struct)),
+        match self.kind(self.at) {
+            Kind::Unknown => Ok(Inner::Each(At::Unknown)),
+            Kind::Parts(parts) if parts.len() == len => Ok(Inner::Parts(parts)),
+            _ if len == 0 && given.is_empty() => self.mismatch("nothing", is_struct),
+            _ if given.is_empty() => self.mismatch(&format!("{len} values"), is_struct),
+            _ => self.mismatch(&format!("{given} with {len} fields"), is_struct),
         }
-    }
-
-    /// Returns the position of a struct.
-    fn fields(self, len: usize, given: &str) -> Result<Inside<'a>, CheckError> {
-        match self.check.types.fields(self.at) {
-            Some(parts) if parts.len() == len => self.inside(Inner::Parts(parts)),
-            Some(_) if len == 1 => self.inside(Inner::OnlyField),
-            _ => self.parts(len, given, true),
-        }
-    }
-
-    fn inside(self, inner: Inner<'a>) -> Result<Inside<'a>, CheckError> {
-        Ok(Inside { position: self.inner(self.at)?, inner, next: 0 })
     }
 
     /// Returns the position of a variant's content.
-    fn variant(self, number: u32, name: &'static str) -> Result<Self, CheckError> {
-        let (variants, open) = match self.kind() {
-            Kind::Unknown => return Ok(self),
+    fn variant(&mut self, number: usize, name: Name) -> Checked<At<'a>> {
+        let (variants, open) = match self.kind(self.at) {
+            Kind::Unknown => return Ok(At::Unknown),
             Kind::Enum(variants, open) => (variants, open),
-            _ => return Err(self.mismatch("an enum", false)),
+            _ => return self.mismatch("an enum", false),
         };
-        let index = number as usize;
-        let variant = variants.get(index);
-        let mismatch = |names_help| Err(self.mismatch(format!("variant {number}, {name},"), names_help));
+        let (variant, given) = (variants.get(number), || format!("variant {number}, {name},"));
         if variants.first().is_some_and(|first| first.name.is_empty()) {
             // The enum has aliases or accepts other names, so the numbers of its names are unknown.
-            self.check.fit.set(Fit::Unproven);
+            self.fit = Fit::Unproven;
         } else if variant.is_none_or(|variant| variant.name != name) {
             match number_of(variants, name) {
-                Some(found) if found == index => {}
+                Some(found) if found == number => {}
                 // A skipped variant raises the numbers after it, but only for `Serialize`.
-                found => return mismatch(found.is_some_and(|found| found < index)),
+                found => return self.mismatch(&given(), found.is_some_and(|found| found < number)),
             }
         }
         match variant {
-            Some(variant) => Ok(Self { at: content(variant), ..self }),
-            None if open => Ok(Self { at: At::Unknown, ..self }),
-            None => mismatch(false),
-        }
-    }
-}
-
-/// Returns whether all values of a type have the same encoding, so that one of them stands for a whole list.
-fn is_uniform<T>() -> bool {
-    matches!(
-        type_name::<T>().trim_start_matches('&'),
-        "u8" | "u16" | "u32" | "u64" | "usize" | "i8" | "i16" | "i32" | "i64" | "f32" | "f64" | "bool"
-    )
-}
-
-/// Position of the values inside a list, map, tuple or struct.
-#[derive(Debug)]
-struct Inside<'a> {
-    position: Position<'a>,
-    inner: Inner<'a>,
-    next: usize,
-}
-
-#[derive(Debug, Clone, Copy)]
-enum Inner<'a> {
-    Each(At<'a>),
-    /// Keys and values alternate.
-    Entries(At<'a>, At<'a>),
-    Parts(Parts<'a>),
-    /// The only field of a struct, where the peer's struct has another number of fields.
-    OnlyField,
-}
-
-impl Inside<'_> {
-    fn value<T: Serialize + ?Sized>(
-        &mut self,
-        name: Option<&'static str>,
-        value: &T,
-    ) -> Result<(), CheckError> {
-        let number = self.next;
-        self.next += 1;
-        let at = match self.inner {
-            Inner::Each(at) => at,
-            Inner::Entries(key, _) if number.is_multiple_of(2) => key,
-            Inner::Entries(_, value) => value,
-            Inner::Parts(parts) => {
-                if let Some(name) = name
-                    && let Err(mismatch) = parts.check_name(number, name)
-                {
-                    return Err(self.position.refuse(mismatch, parts.position(name).is_none()));
-                }
-                parts.get(number)
-            }
-            Inner::OnlyField => {
-                let Position { check, at, .. } = self.position;
-                if name.and_then(|name| check.types.fields(at)?.position(name)).is_some() {
-                    return Err(self.position.mismatch("a struct with 1 field", true));
-                }
-                // The struct is a wrapper of the peer's.
-                at
-            }
-        };
-        value.serialize(Position { at, name: name.unwrap_or(self.position.name), ..self.position })
-    }
-}
-
-macro_rules! plain {
-    ($($method:ident($type:ty) => $info:ident),*) => {
-        $(fn $method(self, _: $type) -> Result<(), CheckError> {
-            self.plain(&TypeInfo::$info)
-        })*
-    };
-}
-
-impl<'a> Serializer for Position<'a> {
-    type Ok = ();
-    type Error = CheckError;
-    type SerializeSeq = Inside<'a>;
-    type SerializeTuple = Inside<'a>;
-    type SerializeTupleStruct = Inside<'a>;
-    type SerializeTupleVariant = Inside<'a>;
-    type SerializeMap = Inside<'a>;
-    type SerializeStruct = Inside<'a>;
-    type SerializeStructVariant = Inside<'a>;
-
-    plain! {
-        serialize_bool(bool) => Bool, serialize_char(char) => Char, serialize_bytes(&[u8]) => Bytes,
-        serialize_i8(i8) => I8, serialize_i16(i16) => I16, serialize_i32(i32) => I32, serialize_i64(i64) => I64, serialize_i128(i128) => I128,
-        serialize_u8(u8) => U8, serialize_u16(u16) => U16, serialize_u32(u32) => U32, serialize_u64(u64) => U64, serialize_u128(u128) => U128,
-        serialize_f32(f32) => F32, serialize_f64(f64) => F64
-    }
-
-    fn serialize_str(self, _: &str) -> Result<(), CheckError> {
-        self.plain(&TypeInfo::Text(String::new()))
-    }
-
-    fn collect_str<T: Display + ?Sized>(self, _: &T) -> Result<(), CheckError> {
-        self.serialize_str("")
-    }
-
-    fn serialize_none(self) -> Result<(), CheckError> {
-        match self.kind() {
-            Kind::Unknown | Kind::Optional(_) => Ok(()),
-            _ => Err(self.mismatch("an option", false)),
+            Some(variant) => Ok(At::content(variant)),
+            None if open => Ok(At::Unknown),
+            None => self.mismatch(&given(), false),
         }
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), CheckError> {
-        let at = match self.kind() {
-            Kind::Unknown => At::Unknown,
-            Kind::Optional(inner) => inner,
-            _ => return Err(self.mismatch("an option", false)),
-        };
-        value.serialize(self.inner(at)?)
+    #[cold]
+    fn mismatch<T>(&self, given: &str, names_help: bool) -> Checked<T> {
+        self.refuse(TypeMismatch::new(self.name, given, self.types.name(self.at)), names_help)
     }
 
-    fn serialize_unit(self) -> Result<(), CheckError> {
-        self.serialize_unit_struct("")
-    }
-
-    fn serialize_unit_struct(self, name: &'static str) -> Result<(), CheckError> {
-        self.parts(0, name, false).map(drop)
-    }
-
-    fn serialize_unit_variant(
-        self,
-        _: &'static str,
-        number: u32,
-        name: &'static str,
-    ) -> Result<(), CheckError> {
-        self.variant(number, name)?.serialize_unit()
-    }
-
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(
-        self,
-        _: &'static str,
-        value: &T,
-    ) -> Result<(), CheckError> {
-        value.serialize(self.inner(self.at)?)
-    }
-
-    fn serialize_newtype_variant<T: Serialize + ?Sized>(
-        self,
-        _: &'static str,
-        number: u32,
-        name: &'static str,
-        value: &T,
-    ) -> Result<(), CheckError> {
-        value.serialize(self.inner(self.variant(number, name)?.at)?)
-    }
-
-    fn serialize_seq(self, _: Option<usize>) -> Result<Inside<'a>, CheckError> {
-        let element = match self.kind() {
-            Kind::Unknown => At::Unknown,
-            Kind::Map(key, value) => At::Parts(Parts::Entry(key, value)),
-            Kind::Sequence(element) => element,
-            Kind::Plain(TypeInfo::Text(_) | TypeInfo::Bytes) => At::Byte,
-            _ => return Err(self.mismatch("a list", false)),
-        };
-        self.inside(Inner::Each(element))
-    }
-
-    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Result<(), CheckError> {
-        let mut inside = self.serialize_seq(None)?;
-        let checked = if is_uniform::<I::Item>() { 1 } else { usize::MAX };
-        elements.into_iter().take(checked).try_for_each(|element| inside.value(None, &element))
-    }
-
-    fn serialize_tuple(self, len: usize) -> Result<Inside<'a>, CheckError> {
-        self.parts(len, "", false)
-    }
-
-    fn serialize_tuple_struct(self, name: &'static str, len: usize) -> Result<Inside<'a>, CheckError> {
-        self.parts(len, name, false)
-    }
-
-    fn serialize_tuple_variant(
-        self,
-        _: &'static str,
-        number: u32,
-        name: &'static str,
-        len: usize,
-    ) -> Result<Inside<'a>, CheckError> {
-        self.variant(number, name)?.parts(len, "", false)
-    }
-
-    fn serialize_map(self, _: Option<usize>) -> Result<Inside<'a>, CheckError> {
-        let entry = match self.kind() {
-            Kind::Sequence(at) => Self { at, ..self }.kind(),
-            Kind::Map(key, value) => Kind::Parts(Parts::Entry(key, value)),
-            Kind::Unknown => Kind::Unknown,
-            _ => return Err(self.mismatch("a map", true)),
-        };
-        match entry {
-            Kind::Unknown => self.inside(Inner::Each(At::Unknown)),
-            Kind::Parts(pair) if pair.len() == 2 => self.inside(Inner::Entries(pair.get(0), pair.get(1))),
-            _ => Err(self.mismatch("a map", false)),
-        }
-    }
-
-    fn serialize_struct(self, name: &'static str, len: usize) -> Result<Inside<'a>, CheckError> {
-        self.fields(len, name)
-    }
-
-    fn serialize_struct_variant(
-        self,
-        _: &'static str,
-        number: u32,
-        name: &'static str,
-        len: usize,
-    ) -> Result<Inside<'a>, CheckError> {
-        self.variant(number, name)?.fields(len, "")
-    }
-
-    /// Like bincode.
-    fn is_human_readable(&self) -> bool {
-        false
-    }
-}
-
-macro_rules! inside {
-    ($($kind:ident: $method:ident $(($key:ident: $name:ty))?),*) => {
-        $(impl ser::$kind for Inside<'_> {
-            type Ok = ();
-            type Error = CheckError;
-
-            fn $method<T: Serialize + ?Sized>(&mut self, $($key: $name,)? value: &T) -> Result<(), CheckError> {
-                self.value(inside!(@name $($key)?), value)
-            }
-
-            fn end(self) -> Result<(), CheckError> {
-                Ok(())
-            }
-        })*
-    };
-    (@name) => { None };
-    (@name $key:ident) => { Some($key) };
-}
-
-inside! {
-    SerializeSeq: serialize_element,
-    SerializeTuple: serialize_element,
-    SerializeTupleStruct: serialize_field,
-    SerializeTupleVariant: serialize_field,
-    SerializeStruct: serialize_field (key: &'static str),
-    SerializeStructVariant: serialize_field (key: &'static str)
-}
-
-impl ser::SerializeMap for Inside<'_> {
-    type Ok = ();
-    type Error = CheckError;
-
-    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), CheckError> {
-        self.value(None, key)
-    }
-
-    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), CheckError> {
-        self.value(None, value)
-    }
-
-    fn end(self) -> Result<(), CheckError> {
-        Ok(())
+    #[cold]
+    fn refuse<T>(&self, mismatch: TypeMismatch, names_help: bool) -> Checked<T> {
+        // After an unproven part, the comparison can be at the wrong position.
+        Err(Box::new(TypeMismatch { names_help: names_help || self.fit == Fit::Unproven, ..mismatch }))
     }
 }

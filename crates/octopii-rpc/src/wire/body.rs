@@ -8,10 +8,9 @@ use std::num::NonZeroU64;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::codec::Reencode;
+use crate::codec::{Limits, Reencode, Writable};
 use crate::reflection::{Fit, Layout, ProbeFn};
 use crate::{Bincode, Code, Codec, CodecError, Encoding, SelfDescribing, Status};
 
@@ -26,8 +25,8 @@ pub(crate) const MAX_LAYOUT: usize = 128 << 10;
 pub(crate) type ReaderId = NonZeroU64;
 
 /// Encodes a self-describing body.
-pub(crate) fn named<T: Serialize + ?Sized>(value: &T) -> Result<Bytes, CodecError> {
-    Ok([MARK, &SelfDescribing::encode(&value)?].concat().into())
+pub(crate) fn named(value: &dyn Writable) -> Result<Bytes, CodecError> {
+    Ok([MARK, &SelfDescribing::encode_within(value, Limits::UNTRUSTED)?].concat().into())
 }
 
 /// Returns whether a receiver would take `body` for self-describing. bincode can begin with any bytes.
@@ -88,7 +87,7 @@ impl MethodBodies {
     }
 
     /// Encodes a response, so that the caller decodes the same value or none.
-    pub(crate) fn encode<T: Serialize>(&self, format: Format, response: &T) -> Result<Bytes, Status> {
+    pub(crate) fn encode(&self, format: Format, response: &dyn Writable) -> Result<Bytes, Status> {
         let encoded = match (format.encoding, format.reader) {
             (Encoding::Json, _) => Encoding::Json.encode(response),
             (Encoding::Native, Some(id)) => self.exact(id, response).map_or_else(|| named(response), Ok),
@@ -98,7 +97,7 @@ impl MethodBodies {
     }
 
     /// Returns the response in bincode, if that is exact for this reader.
-    fn exact<T: Serialize>(&self, id: ReaderId, response: &T) -> Option<Bytes> {
+    fn exact(&self, id: ReaderId, response: &dyn Writable) -> Option<Bytes> {
         let reader = self.readers.iter().map_while(OnceLock::get).find(|reader| reader.0 == id)?;
         if reader.1.fit(response) != Ok(Fit::Exact) {
             return None;
@@ -106,12 +105,12 @@ impl MethodBodies {
         Encoding::Native.encode(response).ok().filter(|body| !is_marked(body))
     }
 
-    fn only_bincode<T: Serialize>(&self, response: &T) -> Result<Bytes, Status> {
+    fn only_bincode(&self, response: &dyn Writable) -> Result<Bytes, Status> {
         let cause = match (Encoding::Native.encode(response), self.own.get()) {
             (Ok(body), None) => return Ok(body),
             (Ok(body), Some((probe, own))) => match own.get_or_init(|| Layout::of(*probe)).fit(response) {
                 Ok(_) => return Ok(body),
-                Err(mismatch) => format!("bincode would change {}", mismatch.place()),
+                Err(mismatch) => format!("bincode would change {}", mismatch.place),
             },
             (Err(e), _) => e.to_string(),
         };

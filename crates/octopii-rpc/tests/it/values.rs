@@ -138,12 +138,15 @@ async fn a_response_that_needs_names_prevents_a_call_without_them() {
 #[tokio::test]
 async fn the_error_of_an_old_server_for_a_json_value_gets_the_remedy() {
     let Link { client, to, .. } = &Link::new(|router| {
-        with_old_reflection(router.register_raw("store", |_, _| async {
+        with_old_reflection(router.register("store", |_: Context, _: Value| async { Ok(()) }));
+        router.register_raw("store", |_, _| async {
             Err(Status::new(Code::InvalidArgument, "cannot decode: Serde(AnyNotSupported)"))
-        }));
+        });
     });
     let status = client.call::<_, ()>(to, "store", &json!({ "colour": "red" }), SOON).await.unwrap_err();
     assert!(status.message.contains("`Encoding::Json`"), "{status}");
+    // The second call finds a lane.
+    assert_eq!(client.call::<_, ()>(to, "store", &json!({ "colour": "red" }), SOON).await, Err(status));
 }
 
 /// A client of 0.1.0 sends the same bytes as `call_raw`.

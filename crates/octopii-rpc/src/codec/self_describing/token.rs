@@ -3,37 +3,37 @@
 use std::fmt::Display;
 
 /// A byte below this value is an integer.
-pub(super) const SMALL: u8 = 0xe0;
-pub(super) const UNSIGNED: u8 = 0xe0;
-pub(super) const NEGATIVE: u8 = 0xe1;
-pub(super) const F32: u8 = 0xe2;
-pub(super) const F64: u8 = 0xe3;
-pub(super) const FALSE: u8 = 0xe4;
-pub(super) const TRUE: u8 = 0xe5;
-pub(super) const UNIT: u8 = 0xe6;
-pub(super) const NONE: u8 = 0xe7;
-pub(super) const SOME: u8 = 0xe8;
-pub(super) const CHAR: u8 = 0xe9;
-pub(super) const TEXT: u8 = 0xea;
-pub(super) const BYTES: u8 = 0xeb;
-pub(super) const LIST: u8 = 0xec;
-pub(super) const MAP: u8 = 0xed;
-pub(super) const STRUCT: u8 = 0xee;
-pub(super) const UNIT_VARIANT: u8 = 0xef;
-pub(super) const VARIANT: u8 = 0xf0;
+pub(crate) const SMALL: u8 = 0xe0;
+pub(crate) const UNSIGNED: u8 = 0xe0;
+pub(crate) const NEGATIVE: u8 = 0xe1;
+pub(crate) const F32: u8 = 0xe2;
+pub(crate) const F64: u8 = 0xe3;
+pub(crate) const FALSE: u8 = 0xe4;
+pub(crate) const TRUE: u8 = 0xe5;
+pub(crate) const UNIT: u8 = 0xe6;
+pub(crate) const NONE: u8 = 0xe7;
+pub(crate) const SOME: u8 = 0xe8;
+pub(crate) const CHAR: u8 = 0xe9;
+pub(crate) const TEXT: u8 = 0xea;
+pub(crate) const BYTES: u8 = 0xeb;
+pub(crate) const LIST: u8 = 0xec;
+pub(crate) const MAP: u8 = 0xed;
+pub(crate) const STRUCT: u8 = 0xee;
+pub(crate) const UNIT_VARIANT: u8 = 0xef;
+pub(crate) const VARIANT: u8 = 0xf0;
 /// End of a list or a map.
-pub(super) const END: u8 = 0xff;
+pub(crate) const END: u8 = 0xff;
 
 /// End of a struct, in the place of a name.
-pub(super) const NO_NAME: u8 = 0;
+pub(crate) const NO_NAME: u8 = 0;
 /// A name that the value contains for the first time.
-pub(super) const NEW_NAME: u8 = 1;
+pub(crate) const NEW_NAME: u8 = 1;
 /// Number of the first name, when the value repeats it.
-pub(super) const FIRST_NAME: usize = 2;
+pub(crate) const FIRST_NAME: usize = 2;
 /// Maximum number of different names in a value.
-pub(super) const MAX_NAMES: usize = 1 << 16;
+pub(crate) const MAX_NAMES: usize = 1 << 16;
 /// Maximum length of a name in bytes.
-pub(super) const MAX_NAME: usize = 1024;
+pub(crate) const MAX_NAME: usize = 1024;
 
 /// Error of the format.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +42,7 @@ pub(crate) struct Error(Box<str>);
 
 impl Error {
     #[cold]
-    pub(super) fn new(message: impl Display) -> Self {
+    pub(crate) fn new(message: impl Display) -> Self {
         Self(message.to_string().into())
     }
 }
