@@ -3,8 +3,8 @@
 //! The reported types are untrusted: they may be recursive or refer to missing types. The check accepts
 //! everything that it cannot decide, and leaves it to the peer.
 
-use octopii::rpc::{FieldInfo, MethodInfo, TypeInfo, VariantContent};
-use serde_json::{Map, Value};
+use octopii::rpc::{FieldInfo, MethodInfo, TypeInfo, VariantContent, VariantInfo};
+use serde_json::Value;
 
 use crate::exit::Failure;
 
@@ -21,8 +21,11 @@ const MAX_DEPTH: usize = 256;
 pub(super) fn check(method: &MethodInfo, request: Value) -> Result<Value, Failure> {
     let request = order_arguments(method, request).map_err(|problem| mismatch(method, &problem))?;
     let checker = TypeChecker { types: &method.types };
-    match method.request.map(|number| checker.check(number, &request, &mut Vec::new(), 0)) {
-        Some(Err(problem)) => Err(mismatch(method, &problem)),
+    match method.request.map(|number| checker.check(number, &request, 0)) {
+        Some(Err(Problem { path, what })) => {
+            let path = short(path.strip_prefix('.').unwrap_or(&path), 4 * MAX_SHOWN);
+            Err(mismatch(method, &format!("{} {what}", if path.is_empty() { "the request" } else { &path })))
+        }
         Some(Ok(())) | None => Ok(request),
     }
 }
@@ -48,23 +51,17 @@ fn order_arguments(method: &MethodInfo, typed: Value) -> Result<Value, String> {
         Some(TypeInfo::Tuple(elements)) if names.len() > 1 && elements.len() == names.len() => names.len(),
         _ => return Ok(typed),
     };
+    let missing = |name: &String| format!("the argument {} is missing", quoted_name(name));
     match typed {
         Value::Object(mut given) => {
-            let mut placed = Vec::with_capacity(count);
-            for name in names {
-                let value = given
-                    .remove(name)
-                    .ok_or_else(|| format!("the argument {} is missing", quoted_name(name)))?;
-                placed.push(value);
-            }
+            let placed = names.iter().map(|name| given.remove(name).ok_or_else(|| missing(name)));
+            let placed = placed.collect::<Result<_, _>>()?;
             match given.keys().next() {
                 Some(other) => Err(format!("there is no argument {}", quoted_name(other))),
                 None => Ok(Value::Array(placed)),
             }
         }
-        Value::Array(given) if given.len() < count => {
-            Err(format!("the argument {} is missing", quoted_name(&names[given.len()])))
-        }
+        Value::Array(given) if given.len() < count => Err(missing(&names[given.len()])),
         Value::Array(given) if given.len() > count => {
             Err(format!("there are {} arguments instead of {count}", given.len()))
         }
@@ -77,180 +74,130 @@ struct TypeChecker<'a> {
     types: &'a [TypeInfo],
 }
 
-/// Step of the path from the request to a value inside it.
-enum PathStep<'a> {
-    Field(&'a str),
-    Element(usize),
+/// A value that does not fit. Its path grows on the way back to the request.
+struct Problem {
+    path: String,
+    what: String,
+}
+
+type Checked = Result<(), Problem>;
+
+fn problem(what: String) -> Checked {
+    Err(Problem { path: String::new(), what })
+}
+
+fn wrong(value: &Value, wanted: &str) -> Checked {
+    problem(format!("is {} instead of {wanted}", brief(value)))
+}
+
+fn in_field(name: &str, checked: Checked) -> Checked {
+    checked.map_err(|inner| Problem { path: format!(".{}{}", short(name, MAX_SHOWN), inner.path), ..inner })
 }
 
 impl TypeChecker<'_> {
-    fn check<'v>(
-        &self,
-        number: u32,
-        value: &'v Value,
-        at: &mut Vec<PathStep<'v>>,
-        depth: usize,
-    ) -> Result<(), String> {
+    fn check(&self, number: u32, value: &Value, depth: usize) -> Checked {
         let Some(info) = self.types.get(number as usize).filter(|_| depth < MAX_DEPTH) else { return Ok(()) };
         let depth = depth + 1;
-        let wrong =
-            |wanted: &str| Err(format!("{} is {} instead of {wanted}", format_path(at), brief(value)));
-        let fits = |fits: bool, wanted: &str| if fits { Ok(()) } else { wrong(wanted) };
         let signed = |bits: u32| value.as_i64().is_some_and(|n| bits == 64 || n >> (bits - 1) == n >> 63);
         let unsigned = |bits: u32| value.as_u64().is_some_and(|n| bits == 64 || n >> bits == 0);
-        match (info, value) {
-            (TypeInfo::Unit, _) => fits(value.is_null(), "null"),
-            (TypeInfo::Bool, _) => fits(value.is_boolean(), "true or false"),
-            (TypeInfo::I8, _) => fits(signed(8), "an i8"),
-            (TypeInfo::I16, _) => fits(signed(16), "an i16"),
-            (TypeInfo::I32, _) => fits(signed(32), "an i32"),
-            (TypeInfo::I64, _) => fits(signed(64), "an i64"),
-            (TypeInfo::U8, _) => fits(unsigned(8), "a u8"),
-            (TypeInfo::U16, _) => fits(unsigned(16), "a u16"),
-            (TypeInfo::U32, _) => fits(unsigned(32), "a u32"),
-            (TypeInfo::U64, _) => fits(unsigned(64), "a u64"),
+        let is_char = || value.as_str().is_some_and(|text| text.chars().count() == 1);
+        let (fits, wanted) = match (info, value) {
+            (TypeInfo::Unit, _) => (value.is_null(), "null"),
+            (TypeInfo::Bool, _) => (value.is_boolean(), "true or false"),
+            (TypeInfo::I8, _) => (signed(8), "an i8"),
+            (TypeInfo::I16, _) => (signed(16), "an i16"),
+            (TypeInfo::I32, _) => (signed(32), "an i32"),
+            (TypeInfo::I64, _) => (signed(64), "an i64"),
+            (TypeInfo::U8, _) => (unsigned(8), "a u8"),
+            (TypeInfo::U16, _) => (unsigned(16), "a u16"),
+            (TypeInfo::U32, _) => (unsigned(32), "a u32"),
+            (TypeInfo::U64, _) => (unsigned(64), "a u64"),
             (TypeInfo::I128 | TypeInfo::U128 | TypeInfo::F32 | TypeInfo::F64, _) => {
-                fits(value.is_number(), "a number")
+                (value.is_number(), "a number")
             }
-            (TypeInfo::Char, _) => {
-                let one = value.as_str().is_some_and(|text| text.chars().count() == 1);
-                fits(one, "a string of one character")
+            (TypeInfo::Char, _) => (is_char(), "a string of one character"),
+            (TypeInfo::Text(_), _) => (value.is_string(), "a string"),
+            (TypeInfo::Bytes, _) => (value.is_string() || value.is_array(), "an array of numbers"),
+            (TypeInfo::Optional(_), Value::Null) => return Ok(()),
+            (TypeInfo::Optional(inner) | TypeInfo::Newtype { inner, .. }, _) => {
+                return self.check(*inner, value, depth);
             }
-            (TypeInfo::Text(_), _) => fits(value.is_string(), "a string"),
-            (TypeInfo::Bytes, _) => fits(value.is_string() || value.is_array(), "an array of numbers"),
-            (TypeInfo::Optional(_), Value::Null) => Ok(()),
-            (TypeInfo::Optional(inner), _) | (TypeInfo::Newtype { inner, .. }, _) => {
-                self.check(*inner, value, at, depth)
+            (TypeInfo::Sequence(inner), _) => return self.elements(std::iter::repeat(inner), value, depth),
+            (TypeInfo::Tuple(elements), Value::Array(values)) if values.len() <= elements.len() => {
+                return self.elements(elements.iter(), value, depth);
             }
-            (TypeInfo::Sequence(inner), Value::Array(values)) => {
-                self.elements(values.iter().map(|value| (*inner, value)), at, depth)
+            (TypeInfo::Tuple(elements), _) => {
+                return wrong(value, &format!("an array of {} values", elements.len()));
             }
-            (TypeInfo::Sequence(_), _) => wrong("an array"),
-            (TypeInfo::Tuple(elements), Value::Array(values)) => {
-                if values.len() > elements.len() {
-                    return wrong(&format!("an array of {} values", elements.len()));
-                }
-                self.elements(elements.iter().copied().zip(values), at, depth)
-            }
-            (TypeInfo::Tuple(elements), _) => wrong(&format!("an array of {} values", elements.len())),
             (TypeInfo::Map { value: inner, .. }, Value::Object(entries)) => {
-                for (key, value) in entries {
-                    at.push(PathStep::Field(key));
-                    self.check(*inner, value, at, depth)?;
-                    at.pop();
-                }
-                Ok(())
+                return entries
+                    .iter()
+                    .try_for_each(|(key, value)| in_field(key, self.check(*inner, value, depth)));
             }
-            (TypeInfo::Map { .. }, _) => wrong("an object"),
-            (TypeInfo::Struct { fields, .. }, Value::Object(given)) => self.fields(fields, given, at, depth),
-            // Serde also accepts the fields of a struct as an array.
-            (TypeInfo::Struct { .. }, Value::Array(_)) => Ok(()),
-            (TypeInfo::Struct { .. }, _) => wrong("an object"),
-            (TypeInfo::Enum { variants, open, .. }, _) => {
-                let (name, content) = match value {
-                    Value::String(name) => (name, &Value::Null),
-                    Value::Object(given) if given.len() == 1 => match given.iter().next() {
-                        Some(only) => only,
-                        None => return Ok(()),
-                    },
-                    _ => return wrong("a variant's name, or an object with one as its key"),
-                };
-                if variants.len() > MAX_PARTS {
-                    return Ok(());
-                }
-                let Some(variant) = variants.iter().find(|variant| variant.name == *name) else {
-                    if *open {
-                        return Ok(());
-                    }
-                    return Err(format!("{} has no variant {}", format_path(at), quoted_name(name)));
-                };
-                at.push(PathStep::Field(name));
-                match (&variant.content, content) {
-                    (VariantContent::Unit, Value::Null) | (VariantContent::Opaque, _) => {}
-                    (VariantContent::Unit, other) => {
-                        return Err(format!("{} takes no value, but has {}", format_path(at), brief(other)));
-                    }
-                    (VariantContent::Newtype(inner), _) => self.check(*inner, content, at, depth)?,
-                    (VariantContent::Tuple(elements), Value::Array(values)) => {
-                        self.elements(elements.iter().copied().zip(values), at, depth)?;
-                    }
-                    (VariantContent::Struct(fields), Value::Object(given)) => {
-                        self.fields(fields, given, at, depth)?;
-                    }
-                    (VariantContent::Struct(_), Value::Array(_)) => {}
-                    (VariantContent::Tuple(_), other) => {
-                        return Err(format!("{} is {} instead of an array", format_path(at), brief(other)));
-                    }
-                    (VariantContent::Struct(_), other) => {
-                        return Err(format!("{} is {} instead of an object", format_path(at), brief(other)));
-                    }
-                    // Later releases may report other kinds of content.
-                    _ => {}
-                }
-                at.pop();
-                Ok(())
-            }
-            _ => Ok(()),
-        }
+            (TypeInfo::Map { .. }, _) => (false, "an object"),
+            (TypeInfo::Struct { fields, .. }, _) => return self.fields(fields, value, depth),
+            (TypeInfo::Enum { variants, open, .. }, _) => return self.variant(variants, *open, value, depth),
+            _ => return Ok(()),
+        };
+        if fits { Ok(()) } else { wrong(value, wanted) }
     }
 
-    fn elements<'v>(
-        &self,
-        elements: impl Iterator<Item = (u32, &'v Value)>,
-        at: &mut Vec<PathStep<'v>>,
-        depth: usize,
-    ) -> Result<(), String> {
-        for (place, (number, value)) in elements.enumerate() {
-            at.push(PathStep::Element(place));
-            self.check(number, value, at, depth)?;
-            at.pop();
-        }
-        Ok(())
-    }
-
-    fn fields<'v>(
-        &self,
-        fields: &[FieldInfo],
-        given: &'v Map<String, Value>,
-        at: &mut Vec<PathStep<'v>>,
-        depth: usize,
-    ) -> Result<(), String> {
-        if fields.len() > MAX_PARTS {
+    fn variant(&self, variants: &[VariantInfo], open: bool, value: &Value, depth: usize) -> Checked {
+        let only = value.as_object().filter(|given| given.len() == 1).and_then(|given| given.iter().next());
+        let (name, content) = match (value, only) {
+            (Value::String(name), _) => (name, &Value::Null),
+            (_, Some(only)) => only,
+            _ => return wrong(value, "a variant's name, or an object with one as its key"),
+        };
+        if variants.len() > MAX_PARTS {
             return Ok(());
         }
+        let checked =
+            match variants.iter().find(|variant| variant.name == *name).map(|variant| &variant.content) {
+                None if !open => return problem(format!("has no variant {}", quoted_name(name))),
+                Some(VariantContent::Unit) if !content.is_null() => {
+                    problem(format!("takes no value, but has {}", brief(content)))
+                }
+                Some(VariantContent::Newtype(inner)) => self.check(*inner, content, depth),
+                Some(VariantContent::Tuple(elements)) => self.elements(elements.iter(), content, depth),
+                Some(VariantContent::Struct(fields)) => self.fields(fields, content, depth),
+                // Later releases may report other kinds of content.
+                _ => Ok(()),
+            };
+        in_field(name, checked)
+    }
+
+    fn elements<'a>(&self, types: impl Iterator<Item = &'a u32>, value: &Value, depth: usize) -> Checked {
+        let Value::Array(values) = value else { return wrong(value, "an array") };
+        types.zip(values).enumerate().try_for_each(|(place, (number, value))| {
+            let checked = self.check(*number, value, depth);
+            checked.map_err(|inner| Problem { path: format!("[{place}]{}", inner.path), ..inner })
+        })
+    }
+
+    fn fields(&self, fields: &[FieldInfo], value: &Value, depth: usize) -> Checked {
+        let given = match value {
+            Value::Object(given) if fields.len() <= MAX_PARTS => given,
+            // Serde also accepts the fields of a struct as an array.
+            Value::Object(_) | Value::Array(_) => return Ok(()),
+            _ => return wrong(value, "an object"),
+        };
         let is = |field: &FieldInfo, name: &String| field.name == *name || field.aliases.contains(name);
         // Report unknown fields first: a misspelled name is both unknown and missing, and the unknown name is
         // more helpful.
         for (name, value) in given {
             let Some(field) = fields.iter().find(|field| is(field, name)) else {
-                return Err(format!("{} has no field {}", format_path(at), quoted_name(name)));
+                return problem(format!("has no field {}", quoted_name(name)));
             };
-            at.push(PathStep::Field(name));
-            self.check(field.type_index, value, at, depth)?;
-            at.pop();
+            in_field(name, self.check(field.type_index, value, depth))?;
         }
         let missing =
             |field: &&FieldInfo| field.required == Some(true) && !given.keys().any(|name| is(field, name));
-        match fields.iter().find(missing) {
-            Some(field) => Err(format!("{} lacks the field {}", format_path(at), quoted_name(&field.name))),
-            None => Ok(()),
-        }
+        fields
+            .iter()
+            .find(missing)
+            .map_or(Ok(()), |field| problem(format!("lacks the field {}", quoted_name(&field.name))))
     }
-}
-
-/// Formats the path of a value in the request.
-fn format_path(at: &[PathStep<'_>]) -> String {
-    let mut place = String::new();
-    for part in at {
-        match part {
-            PathStep::Field(name) => {
-                place.push_str(if place.is_empty() { "" } else { "." });
-                place.push_str(&short(name, MAX_SHOWN));
-            }
-            PathStep::Element(number) => place.push_str(&format!("[{number}]")),
-        }
-    }
-    if place.is_empty() { "the request".to_owned() } else { short(&place, 4 * MAX_SHOWN) }
 }
 
 fn brief(value: &Value) -> String {
@@ -271,7 +218,6 @@ fn short(text: &str, most: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use octopii::rpc::VariantInfo;
     use serde_json::json;
 
     use super::*;
