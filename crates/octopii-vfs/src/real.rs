@@ -18,7 +18,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{CWD, OFlags, statvfs};
+use rustix::fs::{CWD, statvfs};
 use rustix::io::Errno;
 
 use crate::staging::is_staged;
@@ -44,25 +44,12 @@ impl RealVfs {
 impl Vfs for RealVfs {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
         if is_staged(path) {
-            let flags = match mode {
-                OpenMode::Read => OFlags::RDONLY,
-                OpenMode::ReadWrite => OFlags::RDWR,
-                OpenMode::CreateNew => OFlags::RDWR | OFlags::CREATE | OFlags::EXCL,
-            };
-            return Ok(Arc::new(RealFile(open_without_links(path, flags)?)));
+            return Ok(Arc::new(RealFile(open_without_links(path, mode.flags())?)));
         }
-        let mut options = OpenOptions::new();
-        options.read(true).mode(0o600);
-        match mode {
-            OpenMode::Read => {}
-            OpenMode::ReadWrite => {
-                options.write(true);
-            }
-            OpenMode::CreateNew => {
-                options.write(true).create_new(true);
-            }
-        }
-        Ok(Arc::new(RealFile(options.open(path)?)))
+        let (writes, is_new) = (mode != OpenMode::Read, mode == OpenMode::CreateNew);
+        Ok(Arc::new(RealFile(
+            OpenOptions::new().read(true).write(writes).create_new(is_new).mode(0o600).open(path)?,
+        )))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

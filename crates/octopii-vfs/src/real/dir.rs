@@ -20,6 +20,7 @@ use self::mounts::Mounts;
 use super::errno::common_code;
 use super::file::{RealFile, set_attributes_of};
 use super::inode::status_of;
+use super::no_links::CAUTIOUS;
 use super::system::{Access, MountId, Scope, system};
 use crate::{
     Attributes, EntryKind, FileHandle, LockGuard, NOTE, Names, OpenMode, SpecialFile, Status, Timestamp,
@@ -143,12 +144,8 @@ impl RealDir {
         path: &Path,
         work: impl Fn(BorrowedFd<'_>, &OsStr) -> Result<T, Errno>,
     ) -> io::Result<T> {
-        check_plain_names(path)?;
-        let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
-        let parent = match path.parent() {
-            Some(parent) if !parent.as_os_str().is_empty() => parent,
-            _ => return Ok(work(self.fd.as_fd(), name)?),
-        };
+        let (parent, name) = split(path)?;
+        let Some(parent) = parent else { return Ok(work(self.fd.as_fd(), name)?) };
         if let Some(fd) = self.cached(parent) {
             match work(fd.as_fd(), name) {
                 Err(Errno::NOENT) => {}
@@ -167,12 +164,8 @@ impl RealDir {
         path: &Path,
         work: impl Fn(BorrowedFd<'_>, &OsStr) -> Result<(), Errno>,
     ) -> io::Result<()> {
-        check_plain_names(path)?;
-        let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
-        let parent = match path.parent() {
-            Some(parent) if !parent.as_os_str().is_empty() => parent,
-            _ => return Ok(work(self.fd.as_fd(), name)?),
-        };
+        let (parent, name) = split(path)?;
+        let Some(parent) = parent else { return Ok(work(self.fd.as_fd(), name)?) };
         let (fd, has_crossed) = match self.descend(parent, Access::Lookup, Scope::SameMount) {
             Err(e) if e.kind() == io::ErrorKind::CrossesDevices => {
                 (self.descend(parent, Access::Lookup, Scope::Beneath)?, true)
@@ -237,7 +230,7 @@ impl RealDir {
     /// Opens a file or directory for reading. If its mode forbids that, changes the mode, and returns the earlier
     /// one too.
     fn open_as_owner(&self, path: &Path) -> io::Result<(OwnedFd, Option<u32>)> {
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
+        let flags = OFlags::RDONLY | CAUTIOUS;
         let open = || self.with_parent(path, |dir, name| rustix::fs::openat(dir, name, flags, Mode::empty()));
         match open() {
             // The owner may change a file even if its mode forbids opening it.
@@ -356,14 +349,7 @@ impl VfsDir for RealDir {
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
-        // `NONBLOCK`: opening a pipe must not wait for its other end.
-        let flags = OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
-        let flags = flags
-            | match mode {
-                OpenMode::Read => OFlags::RDONLY,
-                OpenMode::ReadWrite => OFlags::RDWR,
-                OpenMode::CreateNew => OFlags::RDWR | OFlags::CREATE | OFlags::EXCL,
-            };
+        let flags = mode.flags() | CAUTIOUS;
         let fd = self
             .with_parent(path, |dir, name| rustix::fs::openat(dir, name, flags, Mode::RUSR | Mode::WUSR))?;
         if mode != OpenMode::CreateNew {
@@ -455,6 +441,13 @@ impl VfsDir for RealDir {
 
 fn mount_of_open(dir: BorrowedFd<'_>) -> Result<MountId, Errno> {
     system().mount_of(dir, OsStr::new(""))
+}
+
+/// Returns the parent of a path, unless that is the open directory, and its last name.
+fn split(path: &Path) -> io::Result<(Option<&Path>, &OsStr)> {
+    check_plain_names(path)?;
+    let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
+    Ok((path.parent().filter(|parent| !parent.as_os_str().is_empty()), name))
 }
 
 /// Checks that `path` consists of plain names. Every lookup in this file depends on it.

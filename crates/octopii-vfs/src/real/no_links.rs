@@ -9,10 +9,25 @@ use rustix::fs::{CWD, Mode, OFlags, openat};
 use rustix::io::Errno;
 
 use super::system::system;
+use crate::OpenMode;
+
+/// Flags for opening a file in a place where others can write. With `NONBLOCK`, a pipe does not wait for its other end.
+pub(super) const CAUTIOUS: OFlags =
+    OFlags::NOFOLLOW.union(OFlags::CLOEXEC).union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
+
+impl OpenMode {
+    pub(super) fn flags(self) -> OFlags {
+        match self {
+            Self::Read => OFlags::RDONLY,
+            Self::ReadWrite => OFlags::RDWR,
+            Self::CreateNew => OFlags::RDWR | OFlags::CREATE | OFlags::EXCL,
+        }
+    }
+}
 
 /// Opens or creates the file at `path`. Follows no symbolic link in any part of it.
 pub(super) fn open_without_links(path: &Path, flags: OFlags) -> io::Result<File> {
-    let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
+    let flags = flags | CAUTIOUS;
     let mode = if flags.contains(OFlags::CREATE) { Mode::RUSR | Mode::WUSR } else { Mode::empty() };
     match system().open_without_links(path, flags, mode) {
         // Other systems, old kernels and some sandboxes lack the call.
