@@ -116,7 +116,7 @@ impl Transfer {
         let phase = watch::Sender::new(ServicePhase::Serving);
         let streams = accept_streams(Arc::clone(&trees), phase.clone(), chunk_streams, tree_streams);
         let accepting = AbortOnDropHandle::new(executor.spawn(streams));
-        let sweeping = AbortOnDropHandle::new(executor.spawn(Arc::clone(&receiver).keep_sweeping()));
+        let sweeping = AbortOnDropHandle::new(executor.spawn(Arc::clone(&receiver.sweeper).run()));
         let background = Mutex::default();
         let service = Service { shared, receiver, trees, phase, accepting, _sweeping: sweeping, background };
         Ok(Self { service: Arc::new(service) })
@@ -130,7 +130,7 @@ impl Transfer {
         let receiver = Arc::clone(&self.service.receiver);
         let policy: Arc<dyn ReceivePolicy> = Arc::new(policy);
         receiver.install(purpose, Arc::clone(&policy), None);
-        let sweep = move || policy.directories().iter().for_each(|dir| receiver.sweep_once(dir));
+        let sweep = move || policy.directories().iter().for_each(|dir| receiver.sweeper.sweep_once(dir));
         self.sweep_in_background(Box::new(sweep));
     }
 
@@ -277,7 +277,8 @@ impl Transfer {
         let trees = Arc::clone(&self.service.trees);
         let policy: Arc<dyn TreePolicy> = Arc::new(policy);
         trees.install(purpose, Arc::clone(&policy));
-        let sweep = move || policy.directories().iter().for_each(|dir| trees.sweep(dir));
+        let sweep =
+            move || policy.directories().iter().for_each(|dir| trees.receiver.sweeper.sweep_trees(dir));
         self.sweep_in_background(Box::new(sweep));
     }
 

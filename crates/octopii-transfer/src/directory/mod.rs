@@ -25,10 +25,9 @@ pub(crate) mod shared_dir;
 mod fuzzing;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 
 use self::protocol::chunk::{LARGE, PACKS};
 use self::receiver::incoming_files::{LargeFiles, Sessions, SharedPacks, not_asked_for};
@@ -48,8 +47,6 @@ pub(crate) struct Trees {
     pub(crate) receiver: Arc<ReceiverState>,
     policies: RwLock<BTreeMap<String, Arc<dyn TreePolicy>>>,
     sessions: Arc<Sessions>,
-    /// Held while a received directory is opened, and while `sweep` cleans up after one.
-    opening: Mutex<()>,
 }
 
 impl Trees {
@@ -65,12 +62,7 @@ impl Trees {
             let slots = move |offer: &Offer| sessions.places(offer).ok_or_else(not_asked_for);
             receiver.install(purpose, policy, Some(Box::new(slots)));
         }
-        Self {
-            receiver: Arc::clone(receiver),
-            policies: RwLock::default(),
-            sessions,
-            opening: Mutex::default(),
-        }
+        Self { receiver: Arc::clone(receiver), policies: RwLock::default(), sessions }
     }
 
     pub(crate) fn policy(&self, purpose: &str) -> Option<Arc<dyn TreePolicy>> {
@@ -85,16 +77,5 @@ impl Trees {
 
     pub(crate) fn install(&self, purpose: &str, policy: Arc<dyn TreePolicy>) {
         self.policies.write().insert(purpose.to_owned(), policy);
-    }
-
-    /// Removes the temporary files of crashed transfers in `dir`. Blocks the thread.
-    pub(crate) fn sweep(&self, dir: &Path) {
-        let partial_files = |dir: &Path| self.receiver.sweep(dir);
-        match receiver::place::sweep::sweep(&*self.receiver.vfs, dir, &self.opening, &partial_files) {
-            Ok(()) => {}
-            // Without directory handles, the file system cannot receive directories. There is nothing to remove.
-            Err(e) if e.kind() == std::io::ErrorKind::Unsupported => {}
-            Err(e) => tracing::warn!(dir = %dir.display(), "cannot clean up unfinished directories: {e}"),
-        }
     }
 }

@@ -76,30 +76,17 @@ pub(crate) async fn accept(
         peer: *connection.peer(),
         remote_addr: connection.remote_addr(),
     });
-    let Some(policy) = shared.policy(&offer.purpose) else {
-        return Err(Refusal::new(FailureCode::UnknownPurpose, "no policy here accepts this purpose"));
-    };
+    let policy = shared.policy(&offer.purpose)?;
     let about = body
         .resume
         .filter(|_| body.size.is_some() && body.block_size >= SMALLEST_BLOCK)
         .map(|key| JournalHeader { key, size: body.size, block_size: body.block_size });
+    let busy = || Refusal::new(FailureCode::Busy, "an earlier transfer of this content has not ended yet");
     let claim = match body.resume {
         None => None,
-        Some(key) => match shared.claims.claim(key, HANDOVER).await {
-            None => {
-                return Err(Refusal::new(
-                    FailureCode::Busy,
-                    "an earlier transfer of this content has not ended yet",
-                ));
-            }
-            claim => claim,
-        },
+        Some(key) => Some(shared.claims.claim(key, HANDOVER).await.ok_or_else(busy)?),
     };
-    let Ok(slot) = shared.slots(&offer)?.try_acquire_owned() else {
-        let message =
-            format!("{} transfers are being received; try again later", shared.options.max_incoming);
-        return Err(Refusal::new(FailureCode::Busy, message));
-    };
+    let slot = shared.take_slot(&offer)?;
     let Some(registration) = shared.registry.register(offer.peer.node_id, offer.id) else {
         return Err(Refusal::new(
             FailureCode::DuplicateId,
@@ -148,7 +135,7 @@ async fn prepare(
         let deciding = move || {
             let decided = policy.accept(&offer)?;
             if let Destination::File { dir, .. } = &decided {
-                service.sweep_once(dir);
+                service.sweeper.sweep_once(dir);
             }
             Ok::<_, Refusal>((decided, policy.is_privileged(&offer)))
         };
@@ -199,10 +186,7 @@ async fn prepare(
         };
         older = shared.executor.blocking(checking).await.map_err(refuse)?;
     }
-    let resources = match policy.min_free_space() {
-        None => Arc::clone(&shared.resources),
-        Some(min_free_space) => Arc::new(Resources { min_free_space, ..(*shared.resources).clone() }),
-    };
+    let resources = Arc::new(shared.resources_of(&**policy));
     let opened = match (&destination, policy.pipe(offer)) {
         (Destination::Memory { limit }, Some(pipe)) => {
             OpenDestination::of_pipe(pipe, *limit, (body.size, body.block_size), about)
@@ -286,7 +270,7 @@ async fn open(
                 if let (Some(file), Some(_)) = (sink.store.file(), &sink.journal) {
                     // If this task is dropped, its partial file can stay. The sweeps must
                     // know the directory by then.
-                    shared.schedule_sweep(file.dir());
+                    shared.sweeper.schedule(file.dir());
                 }
                 return Ok(sink);
             }

@@ -13,7 +13,7 @@ use crate::receiver::partial::partial_file::{check_destination_name, check_name_
 use crate::receiver::policy::notify;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::write::destination::{Finished, OpenDestination, Opened};
-use crate::receiver::write::storage::{Announced, Resources};
+use crate::receiver::write::storage::Announced;
 use crate::receiver::write::verifier::BlockVerifier;
 use crate::{
     AckLevel, Destination, Digest, FailureCode, Offer, ReceivePolicy, ReceivedChunk, Refusal, TransferError,
@@ -32,11 +32,8 @@ pub(crate) async fn receive(
     expected: Option<Digest>,
     content: Content,
 ) -> Result<ReceivedChunk, Refusal> {
-    let unknown = || Refusal::new(FailureCode::UnknownPurpose, "no policy here accepts this purpose");
-    let (policy, offer) = (shared.policy(&offer.purpose).ok_or_else(unknown)?, Arc::new(offer));
-    let busy = format!("{} transfers are being received; try again later", shared.options.max_incoming);
-    let _slot =
-        shared.slots(&offer)?.try_acquire_owned().map_err(|_| Refusal::new(FailureCode::Busy, busy))?;
+    let (policy, offer) = (shared.policy(&offer.purpose)?, Arc::new(offer));
+    let _slot = shared.take_slot(&offer)?;
     let (state, deciding, offered) = (Arc::clone(&shared), Arc::clone(&policy), Arc::clone(&offer));
     let sink = shared.executor.blocking(move || open(&state, &*deciding, &offered)).await?;
     let tracked = track(&shared, &offer);
@@ -80,7 +77,7 @@ fn open(
         match &destination {
             Destination::File { dir, name, existing } => {
                 check_destination_name(name)?;
-                shared.sweep_once(dir);
+                shared.sweeper.sweep_once(dir);
                 check_name_is_free(&*shared.vfs, &dir.join(decode_name(name)), *existing)?;
             }
             Destination::Memory { .. } if policy.pipe(offer).is_some() => {
@@ -89,8 +86,7 @@ fn open(
             }
             Destination::Memory { .. } => {}
         }
-        let min_free_space = policy.min_free_space().unwrap_or(shared.resources.min_free_space);
-        let resources = Resources { min_free_space, ..(*shared.resources).clone() };
+        let resources = shared.resources_of(policy);
         let announced =
             Announced { size: offer.size, stored: None, block_size: BLOCK as u32, attributes: None };
         match OpenDestination::open(&resources, &destination, announced, None, AckLevel::Durable)? {

@@ -53,9 +53,8 @@ pub(crate) enum WriteOutcome {
     Mismatch(Box<OpenDestination>, Box<WritePipeline>, TransferError),
 }
 
-/// Whether storing has ended.
+/// Reason why storing has ended.
 enum PipelineEnd {
-    NotYet,
     Whole(Digest),
     Cut,
     Mismatch(Span),
@@ -75,6 +74,8 @@ pub(crate) enum DamagePolicy {
 /// Stores the content of one chunk.
 #[derive(Debug)]
 pub(crate) struct WritePipeline {
+    /// Present during [`run`](Self::run), unless a blocking call has it, or has failed with it.
+    sink: Option<Box<OpenDestination>>,
     executor: Executor,
     activity: Arc<TransferActivity>,
     verified: Arc<watch::Sender<u64>>,
@@ -113,15 +114,11 @@ impl WritePipeline {
         let checking_earlier = earlier.map(|temporary| {
             let (on, activity) = (executor.clone(), Arc::clone(&activity));
             let (file, earlier) = (FileHandle::clone(temporary.file()), Arc::clone(&sink.earlier));
-            AbortOnDropHandle::new(executor.spawn(check_earlier(
-                on,
-                activity,
-                file,
-                earlier,
-                sink.block_size,
-            )))
+            let checking = check_earlier(on, activity, file, earlier, sink.block_size);
+            AbortOnDropHandle::new(executor.spawn(checking))
         });
         Self {
+            sink: None,
             executor,
             activity,
             verified,
@@ -148,36 +145,43 @@ impl WritePipeline {
         sink: Box<OpenDestination>,
         mut arrivals: mpsc::Receiver<ReceivedItem>,
     ) -> Result<WriteOutcome, TransferError> {
-        let executor = self.executor.clone();
-        let mut sink = Some(sink);
-        let ended = self.store(&mut sink, &mut arrivals).await;
-        match (ended, sink) {
-            (Ok(PipelineEnd::Whole(digest)), Some(sink)) => Ok(WriteOutcome::Whole(sink, digest)),
-            (Ok(PipelineEnd::Mismatch(span)), Some(sink)) => {
+        self.sink = Some(sink);
+        let ended = self.store(&mut arrivals).await;
+        match (ended, self.sink.take().ok_or(TransferError::ShuttingDown)) {
+            (Ok(PipelineEnd::Whole(digest)), sink) => Ok(WriteOutcome::Whole(sink?, digest)),
+            (Ok(PipelineEnd::Mismatch(span)), sink) => {
                 (self.mismatch, self.done) = (None, None);
-                Ok(WriteOutcome::Mismatch(sink, Box::new(self), damaged(span)))
+                Ok(WriteOutcome::Mismatch(sink?, Box::new(self), damaged(span)))
             }
-            (Ok(PipelineEnd::Cut | PipelineEnd::NotYet), Some(sink)) => {
-                Ok(WriteOutcome::Cut(sink, self.stored))
-            }
+            (Ok(PipelineEnd::Cut), sink) => Ok(WriteOutcome::Cut(sink?, self.stored)),
             (Err(error), sink) => {
-                executor
-                    .blocking(move || {
-                        if let Some(mut sink) = sink {
-                            sink.store.set_keep(false);
-                        }
-                    })
+                self.executor
+                    .blocking(move || sink.into_iter().for_each(|mut sink| sink.store.set_keep(false)))
                     .await;
                 Err(error)
             }
-            (Ok(_), None) => Err(TransferError::ShuttingDown),
         }
     }
 
-    /// `place` is empty afterwards if the call with the sink has failed.
+    fn sink(&mut self) -> Result<&mut OpenDestination, TransferError> {
+        self.sink.as_deref_mut().ok_or(TransferError::ShuttingDown)
+    }
+
+    /// Runs `work` on a blocking thread. After an error, drops the sink there, and removes its partial file.
+    async fn with_sink<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce(&mut OpenDestination) -> Result<T, TransferError> + Send + 'static,
+    ) -> Result<T, TransferError> {
+        let mut sink = self.sink.take().ok_or(TransferError::ShuttingDown)?;
+        let work =
+            move || work(&mut sink).inspect_err(|_| sink.store.set_keep(false)).map(|done| (sink, done));
+        let (sink, done) = self.executor.blocking(work).await?;
+        self.sink = Some(sink);
+        Ok(done)
+    }
+
     async fn store(
         &mut self,
-        place: &mut Option<Box<OpenDestination>>,
         arrivals: &mut mpsc::Receiver<ReceivedItem>,
     ) -> Result<PipelineEnd, TransferError> {
         let mut open = true;
@@ -188,20 +192,16 @@ impl WritePipeline {
             } else if !self.checked.is_empty() {
                 // Verified blocks do not wait for new ones.
                 arrived.extend(std::iter::from_fn(|| arrivals.try_recv().ok()).take(STEP));
-            } else {
-                match self.end(place, open) {
-                    PipelineEnd::NotYet => {}
-                    end => {
-                        if let PipelineEnd::Mismatch(_) = end {
-                            self.take_repairs(place, arrivals).await?;
-                        }
-                        self.finish_sync(place).await?;
-                        if let (PipelineEnd::Whole(digest), Some(sink)) = (&end, place.as_mut()) {
-                            self.close_pipe(sink, *digest).await?;
-                        }
-                        return Ok(end);
-                    }
+            } else if let Some(end) = self.end(open) {
+                if let PipelineEnd::Mismatch(_) = end {
+                    self.take_repairs(arrivals).await?;
                 }
+                self.finish_sync().await?;
+                if let PipelineEnd::Whole(digest) = end {
+                    self.close_pipe(digest).await?;
+                }
+                return Ok(end);
+            } else {
                 tokio::select! {
                     biased;
                     damaged = finished(&mut self.checking_earlier) => {
@@ -221,34 +221,29 @@ impl WritePipeline {
                     ReceivedItem::Block(_) if self.mismatch.is_some() => {}
                     ReceivedItem::Block(block) => blocks.push(block),
                     ReceivedItem::Repair { offset, parts } => {
-                        self.step(place, std::mem::take(&mut blocks)).await?;
-                        self.step(place, Vec::new()).await?;
-                        self.repair(place, offset, parts).await?;
+                        self.step(std::mem::take(&mut blocks)).await?;
+                        self.step(Vec::new()).await?;
+                        self.repair(offset, parts).await?;
                     }
                     ReceivedItem::Done(digest) => self.done = Some(digest),
                 }
             }
-            self.step(place, blocks).await?;
-            self.write_pipe(place, arrivals).await?;
-            self.sync_early(place).await?;
+            self.step(blocks).await?;
+            self.write_pipe(arrivals).await?;
+            self.sync_early().await?;
         }
     }
 
     /// Writes the verified blocks, if the destination is a pipe. Waits for its writer while blocks can arrive.
     /// After that, the transfer must end soon, because the next attempt waits for the pipe.
-    async fn write_pipe(
-        &mut self,
-        place: &mut Option<Box<OpenDestination>>,
-        arrivals: &mut mpsc::Receiver<ReceivedItem>,
-    ) -> Result<(), TransferError> {
-        if place.as_mut().is_none_or(|sink| sink.store.pipe().is_none()) {
+    async fn write_pipe(&mut self, arrivals: &mut mpsc::Receiver<ReceivedItem>) -> Result<(), TransferError> {
+        if self.sink()?.store.pipe().is_none() {
             return Ok(());
         }
-        self.step(place, Vec::new()).await?;
-        let Some(mut sink) = place.take() else { return Err(TransferError::ShuttingDown) };
-        let sink = place.insert(self.executor.blocking(move || sink.fill_pipe().map(|()| sink)).await?);
+        self.step(Vec::new()).await?;
+        self.with_sink(OpenDestination::fill_pipe).await?;
         let _working = self.activity.working();
-        while let Some(pipe) = sink.store.pipe() {
+        while let Some(pipe) = self.sink.as_mut().and_then(|sink| sink.store.pipe()) {
             match timeout(PIPE_PERIOD, pipe.write()).await {
                 Ok(written) => return written,
                 Err(_) if arrivals.is_closed() => break,
@@ -259,7 +254,8 @@ impl WritePipeline {
     }
 
     /// Writes the rest of the content, if the destination is a pipe. `digest` is that of the sender.
-    async fn close_pipe(&mut self, sink: &mut OpenDestination, digest: Digest) -> Result<(), TransferError> {
+    async fn close_pipe(&mut self, digest: Digest) -> Result<(), TransferError> {
+        let sink = self.sink.as_mut().ok_or(TransferError::ShuttingDown)?;
         let verified = sink.verify(digest);
         let Some(pipe) = sink.store.pipe() else { return Ok(()) };
         pipe.complete(verified?)?;
@@ -267,45 +263,34 @@ impl WritePipeline {
         pipe.write().await
     }
 
-    fn end(&self, place: &Option<Box<OpenDestination>>, open: bool) -> PipelineEnd {
+    fn end(&self, open: bool) -> Option<PipelineEnd> {
         let whole = self.damaged_earlier.is_empty()
             && self.checking_earlier.is_none()
-            && place.as_ref().is_some_and(|sink| sink.checker.is_whole());
-        if let Some(span) = self.mismatch {
-            return PipelineEnd::Mismatch(span);
-        }
-        match (self.done, whole) {
-            (Some(digest), true) => PipelineEnd::Whole(digest),
+            && self.sink.as_ref().is_some_and(|sink| sink.checker.is_whole());
+        match (self.mismatch, self.done) {
+            (Some(span), _) => Some(PipelineEnd::Mismatch(span)),
+            (None, Some(digest)) if whole => Some(PipelineEnd::Whole(digest)),
             // No more blocks arrive. Only the check of the earlier content can still complete the chunk.
-            _ if !open && (self.done.is_none() || self.checking_earlier.is_none()) => PipelineEnd::Cut,
-            _ => PipelineEnd::NotYet,
+            (None, done) => {
+                (!open && (done.is_none() || self.checking_earlier.is_none())).then_some(PipelineEnd::Cut)
+            }
         }
     }
 
     /// Verifies `blocks` while the blocks that were verified before are written.
-    async fn step(
-        &mut self,
-        place: &mut Option<Box<OpenDestination>>,
-        blocks: Vec<IncomingBlock>,
-    ) -> Result<(), TransferError> {
+    async fn step(&mut self, blocks: Vec<IncomingBlock>) -> Result<(), TransferError> {
         let to_write = std::mem::take(&mut self.checked);
         if blocks.is_empty() && to_write.is_empty() {
             return Ok(());
         }
-        let Some(mut sink) = place.take() else { return Err(TransferError::ShuttingDown) };
+        let mut sink = self.sink.take().ok_or(TransferError::ShuttingDown)?;
         let (mut checker, mut store) = (sink.checker, sink.store);
         let safe = checker.offset();
         let writing = async {
             if to_write.is_empty() {
                 return Ok(store);
             }
-            let write = move || match store.write(&to_write) {
-                Ok(()) => Ok(store),
-                Err(error) => {
-                    store.set_keep(false);
-                    Err(error)
-                }
-            };
+            let write = move || store.write(&to_write).inspect_err(|_| store.set_keep(false)).map(|()| store);
             self.executor.blocking(write).await
         };
         let checking = async {
@@ -321,7 +306,7 @@ impl WritePipeline {
         };
         let (store, (checker, checked)) = tokio::join!(writing, checking);
         (sink.store, sink.checker) = (store?, checker);
-        *place = Some(sink);
+        self.sink = Some(sink);
         let (checked, wrong) = checked?;
         self.relay_offer.iter().for_each(|relay_offer| relay_offer.keep(&checked));
         self.checked = checked;
@@ -349,51 +334,31 @@ impl WritePipeline {
     /// Processes the repairs in the queue and drops the blocks. The sender sends each repair only once.
     async fn take_repairs(
         &mut self,
-        place: &mut Option<Box<OpenDestination>>,
         arrivals: &mut mpsc::Receiver<ReceivedItem>,
     ) -> Result<(), TransferError> {
         arrivals.close();
         while let Some(arrival) = arrivals.recv().await {
             if let ReceivedItem::Repair { offset, parts } = arrival {
-                self.repair(place, offset, parts).await?;
+                self.repair(offset, parts).await?;
             }
         }
         Ok(())
     }
 
     /// Processes a repair. All verified blocks have been written before.
-    async fn repair(
-        &mut self,
-        place: &mut Option<Box<OpenDestination>>,
-        offset: u64,
-        parts: Vec<Bytes>,
-    ) -> Result<(), TransferError> {
-        let Some(mut sink) = place.take() else { return Err(TransferError::ShuttingDown) };
+    async fn repair(&mut self, offset: u64, parts: Vec<Bytes>) -> Result<(), TransferError> {
         let earlier = self.damaged_earlier.get(&offset).copied();
-        let repair = move || {
-            let result = match earlier {
-                Some((span, attempts)) => repair_earlier(&mut sink, span, attempts, &parts),
-                None => sink.checker.repair(&mut sink.store, offset, parts),
-            };
-            if result.is_err() {
-                sink.store.set_keep(false);
-            }
-            result.map(|again| (sink, again))
+        let repair = move |sink: &mut OpenDestination| match earlier {
+            Some((span, attempts)) => repair_earlier(sink, span, attempts, &parts),
+            None => sink.checker.repair(&mut sink.store, offset, parts),
         };
-        let (mut sink, mut again) = self.executor.blocking(repair).await?;
-        while sink.checker.has_waiting() {
-            self.advance(sink.checker.offset());
-            let check = move || {
-                let result = sink.checker.check_waiting(&sink.store, WAITING_STEP);
-                if result.is_err() {
-                    sink.store.set_keep(false);
-                }
-                result.map(|again| (sink, again))
-            };
-            (sink, again) = self.executor.blocking(check).await?;
+        let mut again = self.with_sink(repair).await?;
+        let mut stored = self.sink()?.checker.offset();
+        while self.sink()?.checker.has_waiting() {
+            self.advance(stored);
+            again = self.with_sink(|sink| sink.checker.check_waiting(&sink.store, WAITING_STEP)).await?;
+            stored = self.sink()?.checker.offset();
         }
-        let stored = sink.checker.offset();
-        *place = Some(sink);
         match (earlier, again) {
             (Some((span, attempts)), Some(_)) => {
                 self.damaged_earlier.insert(offset, (span, attempts + 1));
@@ -421,15 +386,15 @@ impl WritePipeline {
     /// Starts a sync in the background if one is due. At most one sync runs at a time.
     ///
     /// After a failed sync, the transfer fails too: a later sync would not report the lost content again.
-    async fn sync_early(&mut self, place: &mut Option<Box<OpenDestination>>) -> Result<(), TransferError> {
+    async fn sync_early(&mut self) -> Result<(), TransferError> {
         let unsynced = self.stored - self.synced;
-        let written = place.as_ref().map_or(0, |sink| sink.store.written);
+        let written = self.sink.as_ref().map_or(0, |sink| sink.store.written);
         let is_due = written.saturating_sub(self.written) >= EARLY_SYNC || unsynced >= EARLY_SYNC_WITH_HOLES;
         if unsynced < EARLY_SYNC || !is_due {
             return Ok(());
         }
-        self.finish_sync(place).await?;
-        let Some(sink) = place.as_mut().filter(|sink| sink.is_synced_early()) else { return Ok(()) };
+        self.finish_sync().await?;
+        let Some(sink) = self.sink.as_mut().filter(|sink| sink.is_synced_early()) else { return Ok(()) };
         let mut journal = sink.journal.take();
         let entries = journal
             .as_ref()
@@ -462,12 +427,9 @@ impl WritePipeline {
         Ok(())
     }
 
-    async fn finish_sync(&mut self, place: &mut Option<Box<OpenDestination>>) -> Result<(), TransferError> {
+    async fn finish_sync(&mut self) -> Result<(), TransferError> {
         let Some(syncing) = self.syncing.take() else { return Ok(()) };
-        let journal = syncing.await.map_err(|_| TransferError::ShuttingDown).flatten()?;
-        if let Some(sink) = place.as_mut() {
-            sink.journal = journal;
-        }
+        self.sink()?.journal = syncing.await.map_err(|_| TransferError::ShuttingDown).flatten()?;
         Ok(())
     }
 }

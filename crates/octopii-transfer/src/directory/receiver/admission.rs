@@ -161,7 +161,7 @@ async fn open_root(
     loop {
         let (service, to) = (Arc::clone(trees), to.clone());
         let opening = trees.receiver.executor.blocking(move || {
-            let _held = service.opening.lock();
+            let _held = service.receiver.sweeper.opening.lock();
             Root::open(&service.receiver, &to, &claim)
         });
         match opening.await {

@@ -3,3 +3,4 @@
 pub(crate) mod journal;
 pub(crate) mod partial_file;
 pub(crate) mod resume_claims;
+pub(crate) mod sweep;

@@ -18,21 +18,16 @@ use crate::receiver::partial::journal::{Journal, JournalHeader, ResumedContent};
 use crate::receiver::policy::file_name::{LatestNumbers, numbered, unsupported_name};
 use crate::{Existing, FailureCode, TransferError};
 
-mod sweep;
-
-use crate::receiver::partial::partial_file::sweep::release_reserved_space;
-pub(crate) use crate::receiver::partial::partial_file::sweep::{RetentionLimits, SweepResult, sweep};
-
 /// Maximum number of numbered names that other transfers can take first.
 const NAME_ATTEMPTS: u32 = 1000;
 
-const TEMPORARY_SUFFIX: &str = ".part";
-const JOURNAL_SUFFIX: &str = ".journal";
+pub(super) const TEMPORARY_SUFFIX: &str = ".part";
+pub(super) const JOURNAL_SUFFIX: &str = ".journal";
 
 /// A partial file in its destination directory. Dropping it removes the file, unless it is kept for resuming.
 /// All functions block the thread.
 ///
-/// The file is locked as long as this value exists. Therefore, [`sweep()`] removes only files of dead
+/// The file is locked as long as this value exists. Therefore, a sweep removes only files of dead
 /// processes, even if it runs in another process.
 #[derive(Debug)]
 pub(crate) struct PartialFile {
@@ -73,25 +68,13 @@ impl Retention {
 impl PartialFile {
     /// Creates a partial file, and its directory if that is missing.
     pub(crate) fn create(vfs: &Arc<dyn Vfs>, dir: &Path) -> Result<Self, TransferError> {
-        create_missing_dir(&**vfs, dir)
-            .map_err(|e| TransferError::store("creating the directory", dir, e))?;
+        create_missing_dir(&**vfs, dir)?;
         let mut attempts = 0;
         loop {
             let path =
                 dir.join(format!("{TEMPORARY_PREFIX}{:032x}{TEMPORARY_SUFFIX}", rand::random::<u128>()));
-            match vfs.open_locked(&path) {
-                Ok((file, lock)) => {
-                    return Ok(Self {
-                        vfs: Arc::clone(vfs),
-                        dir: dir.to_owned(),
-                        path,
-                        file,
-                        journal: None,
-                        named: true,
-                        fate: Retention::default(),
-                        lock: lock.into(),
-                    });
-                }
+            match Self::open(vfs, dir, &path, None) {
+                Ok(created) => return Ok(created),
                 // A sweep was faster than the lock. Try another name.
                 Err(e)
                     if attempts < 3
@@ -116,29 +99,18 @@ impl PartialFile {
         dir: &Path,
         about: JournalHeader,
     ) -> Result<Option<(Self, Journal, ResumedContent)>, TransferError> {
-        create_missing_dir(&**vfs, dir)
-            .map_err(|e| TransferError::store("creating the directory", dir, e))?;
+        create_missing_dir(&**vfs, dir)?;
         let name = crate::Digest::of(&[&b"octopii partial"[..], &about.key.0].concat());
         let stem = format!("{TEMPORARY_PREFIX}{}", HEXLOWER.encode(&name.0[..16]));
         let path = dir.join(format!("{stem}{TEMPORARY_SUFFIX}"));
         let journal = dir.join(format!("{stem}{JOURNAL_SUFFIX}"));
         let failed = |e| TransferError::store("opening a file to resume in", dir, e);
-        let (file, lock) = match vfs.open_locked(&path) {
+        let temporary = match Self::open(vfs, dir, &path, Some(journal.clone())) {
             // Another transfer has the lock, or has just removed the file.
             Err(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::NotFound) => {
                 return Ok(None);
             }
             other => other.map_err(failed)?,
-        };
-        let temporary = Self {
-            vfs: Arc::clone(vfs),
-            dir: dir.to_owned(),
-            path,
-            file,
-            journal: Some(journal.clone()),
-            named: true,
-            fate: Retention::default(),
-            lock: lock.into(),
         };
         let journal = match vfs.open(&journal, OpenMode::ReadWrite) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => vfs.open(&journal, OpenMode::CreateNew),
@@ -156,6 +128,12 @@ impl PartialFile {
         temporary.file.set_len(0).map_err(failed)?;
         let journal = Journal::begin(about, journal).map_err(failed)?;
         Ok(Some((temporary, journal.in_dir(vfs, dir), ResumedContent::default())))
+    }
+
+    fn open(vfs: &Arc<dyn Vfs>, dir: &Path, path: &Path, journal: Option<PathBuf>) -> io::Result<Self> {
+        let (file, lock) = vfs.open_locked(path)?;
+        let (vfs, dir, path) = (Arc::clone(vfs), dir.to_owned(), path.to_owned());
+        Ok(Self { vfs, dir, path, file, journal, named: true, fate: Retention::default(), lock: lock.into() })
     }
 
     /// Sets whether the file is kept for resuming when this value is dropped.
@@ -261,13 +239,6 @@ impl PartialFile {
         self.file.allocated_bytes().map_err(|e| TransferError::store("looking at", &self.path, e))
     }
 
-    /// Releases the space that was reserved, but not written.
-    fn release_reserved_space(&self) {
-        if let Err(e) = release_reserved_space(&self.file) {
-            tracing::warn!(path = %self.path.display(), "cannot release reserved space: {e}");
-        }
-    }
-
     /// Renames the file. If the name exists, tries the next number up to `attempts` times. Each attempt is atomic.
     fn rename_to_free_name(
         &self,
@@ -298,13 +269,21 @@ impl Drop for PartialFile {
             return;
         }
         if self.fate.is_kept() {
-            return self.release_reserved_space();
+            if let Err(e) = release_reserved_space(&self.file) {
+                tracing::warn!(path = %self.path.display(), "cannot release reserved space: {e}");
+            }
+            return;
         }
         if let Err(e) = self.vfs.remove_file(&self.path) {
             tracing::warn!(path = %self.path.display(), "cannot remove a temporary file: {e}");
         }
         self.remove_journal();
     }
+}
+
+/// Releases the space that is reserved behind the end of a file. Setting the same length again has this effect.
+pub(super) fn release_reserved_space(file: &FileHandle) -> io::Result<()> {
+    file.set_len(file.len()?)
 }
 
 /// Syncs a directory, and its name in its parent. Another transfer, or a process that was killed, can have created
@@ -315,11 +294,12 @@ pub(crate) fn sync_dir_and_name(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
 }
 
 /// Creates a missing directory durably. An existing one costs no sync until a file in it must be durable.
-fn create_missing_dir(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
+fn create_missing_dir(vfs: &dyn Vfs, dir: &Path) -> Result<(), TransferError> {
     match vfs.metadata(dir) {
         Ok(found) if found.kind != FileKind::File => vfs.create_dir_all(dir),
         _ => create_dir_all_durable(vfs, dir),
     }
+    .map_err(|e| TransferError::store("creating the directory", dir, e))
 }
 
 fn is_taken(error: &TransferError) -> bool {

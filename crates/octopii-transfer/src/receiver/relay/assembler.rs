@@ -121,11 +121,7 @@ pub(crate) struct RelayAssembler {
     shared: Arc<Shared>,
     activity: Arc<TransferActivity>,
     verified: Arc<watch::Sender<u64>>,
-    key: RelayKey,
-    block_size: u32,
-    announced: Option<u64>,
-    encodings: Encodings,
-    older_len: u64,
+    terms: Terms,
     orders: mpsc::Receiver<Result<SenderMessage, TransferError>>,
     needs: mpsc::Sender<Need>,
     /// Length and digest of the blocks from `vouched_from` on. Verified blocks are removed from the front.
@@ -147,7 +143,7 @@ pub(crate) struct RelayAssembler {
 }
 
 /// Terms of the transfer.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct Terms {
     pub(crate) key: RelayKey,
     pub(crate) block_size: u32,
@@ -174,11 +170,7 @@ impl RelayAssembler {
             shared: Arc::clone(shared),
             activity: Arc::clone(activity),
             verified: Arc::clone(verified),
-            key: terms.key,
-            block_size: terms.block_size,
-            announced: terms.announced,
-            encodings: terms.encodings,
-            older_len: terms.older_len,
+            terms: *terms,
             orders,
             needs,
             vouched: VecDeque::new(),
@@ -280,7 +272,7 @@ impl RelayAssembler {
                 let _ = self.needs.try_send(need);
             }
             SenderMessage::Supplier(Supplier::Receiver { node, addr, encodings }) => {
-                if !self.encodings.include(encodings) {
+                if !self.terms.encodings.include(encodings) {
                     return Err(TransferError::Protocol(
                         "the sender named encodings that were not agreed on",
                     ));
@@ -290,14 +282,9 @@ impl RelayAssembler {
                     return Err(TransferError::Protocol("the sender named too many suppliers"));
                 }
                 self.drop_feed();
-                let fetch = Fetch { key: self.key, offset: self.next, encodings };
-                let wanted = FetchRequest {
-                    node,
-                    addr,
-                    fetch,
-                    block_size: self.block_size,
-                    older_len: self.older_len,
-                };
+                let Terms { key, block_size, older_len, .. } = self.terms;
+                let fetch = Fetch { key, offset: self.next, encodings };
+                let wanted = FetchRequest { node, addr, fetch, block_size, older_len };
                 self.feed = Some(RelayFetch::open(&self.shared, wanted, &self.activity));
             }
             SenderMessage::Block(block) => {
@@ -320,8 +307,9 @@ impl RelayAssembler {
                 return Ok(Some(ReceivedItem::Repair { offset, parts }));
             }
             SenderMessage::Done { size, digest } => {
-                if self.announced.is_some_and(|announced| announced != size) || size != self.vouched_to {
-                    return Err(size_mismatch(self.announced.or(Some(size)), self.vouched_to));
+                if self.terms.announced.is_some_and(|announced| announced != size) || size != self.vouched_to
+                {
+                    return Err(size_mismatch(self.terms.announced.or(Some(size)), self.vouched_to));
                 }
                 self.end = Some((size, digest));
             }
@@ -331,8 +319,8 @@ impl RelayAssembler {
 
     fn vouch(&mut self, len: u32, prefix: Digest) -> Result<(), TransferError> {
         self.drop_verified();
-        let last_was_short = self.vouched.back().is_some_and(|(len, _)| *len < self.block_size);
-        if len == 0 || len > self.block_size || last_was_short {
+        let last_was_short = self.vouched.back().is_some_and(|(len, _)| *len < self.terms.block_size);
+        if len == 0 || len > self.terms.block_size || last_was_short {
             return Err(TransferError::Protocol("only the last block may differ from the block size"));
         }
         if self.vouched.len() >= MAX_AHEAD {
@@ -342,14 +330,14 @@ impl RelayAssembler {
         }
         self.vouched.push_back((len, prefix));
         self.vouched_to += u64::from(len);
-        if self.announced.is_some_and(|size| self.vouched_to > size) {
-            return Err(size_mismatch(self.announced, self.vouched_to));
+        if self.terms.announced.is_some_and(|size| self.vouched_to > size) {
+            return Err(size_mismatch(self.terms.announced, self.vouched_to));
         }
         Ok(())
     }
 
     fn vouched_at(&self, offset: u64) -> Option<(u32, Digest)> {
-        let blocks = offset.checked_sub(self.vouched_from)? / u64::from(self.block_size);
+        let blocks = offset.checked_sub(self.vouched_from)? / u64::from(self.terms.block_size);
         self.vouched.get(usize::try_from(blocks).ok()?).copied()
     }
 

@@ -12,11 +12,11 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::protocol::relay::{self, Encodings, Fetch};
 use crate::protocol::stream::MessageReader;
 use crate::protocol::transfer_activity::TransferActivity;
-use crate::protocol::{self, DATA_PREFIX, Header, Tag};
-use crate::receiver::write::content_reader::{Body, read_block, read_offset, read_sparse};
+use crate::protocol::{self, Header, Tag};
+use crate::receiver::write::content_reader::read_block;
 use crate::receiver::write::storage::{IncomingBlock, ReceivedEncoding};
 use crate::shared::Shared;
-use crate::{Digest, FailureCode, TransferError};
+use crate::{FailureCode, TransferError};
 
 /// Blocks in the queue between the network and the verification.
 const QUEUE: usize = 2;
@@ -110,7 +110,7 @@ async fn fetch(
             Err(error) => return Err(error),
         };
         let block = match header.tag {
-            Tag::Content | Tag::SparseContent => read_content(&mut recv, header, activity).await?,
+            Tag::Content | Tag::SparseContent => read_block(&mut recv, header, 0, activity).await?,
             tag if wanted.fetch.encodings.permit(tag) => {
                 read_encoded(&mut recv, header, wanted.older_len, activity).await?
             }
@@ -131,24 +131,6 @@ async fn fetch(
             return Ok(());
         }
     }
-}
-
-/// Reads a plain or sparse block of a relay. Not cancel-safe.
-async fn read_content(
-    recv: &mut MessageReader,
-    header: Header,
-    activity: &TransferActivity,
-) -> Result<IncomingBlock, TransferError> {
-    let (offset, rest) = (read_offset(recv).await?, header.len - DATA_PREFIX);
-    let (parts, len) = match header.tag {
-        Tag::SparseContent => {
-            let Body { parts, len, .. } = read_sparse(recv, rest, activity).await?;
-            (parts, len)
-        }
-        _ => (recv.parts(rest, activity).await?, rest),
-    };
-    let (prefix, encoding) = (Digest([0; 32]), ReceivedEncoding::Plain);
-    Ok(IncomingBlock { offset, parts, len, prefix, encoding, wire_len: len, message: None })
 }
 
 /// Reads an encoded block, and keeps its message for the next receiver. Not cancel-safe.

@@ -185,7 +185,7 @@ impl Receiving<'_> {
             if sink.keep(stored)
                 && let Some(dir) = dir
             {
-                service.sweep(&dir);
+                service.sweeper.sweep(&dir);
             }
         });
         letting_go.await;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -140,14 +139,23 @@ pub(crate) async fn read_block(
     older_len: u64,
     activity: &TransferActivity,
 ) -> Result<IncomingBlock, TransferError> {
-    let rest = header.len - protocol::DATA_PREFIX - protocol::DATA_SUFFIX;
+    // A relay sends no digest with its content.
+    let suffix =
+        if matches!(header.tag, Tag::Content | Tag::SparseContent) { 0 } else { protocol::DATA_SUFFIX };
+    let rest = header.len - protocol::DATA_PREFIX - suffix;
     let offset = read_offset(recv).await?;
-    let mut encoding = ReceivedEncoding::Plain;
-    let Body { parts, len, wire_len } = match header.tag {
-        Tag::Sparse => read_sparse(recv, rest, activity).await?,
+    let (parts, len, wire_len, encoding) = match header.tag {
+        Tag::Sparse | Tag::SparseContent => {
+            let pages = read_page_map(recv, rest).await?;
+            let parts = pages.fill(recv.parts(pages.content_len(), activity).await?);
+            (parts, pages.len(), pages.content_len(), ReceivedEncoding::Plain)
+        }
         Tag::Compressed => {
-            encoding = ReceivedEncoding::Compressed;
-            read_compressed(recv, rest, activity).await?
+            let (len, wire_len) = (read_length(recv).await? as usize, rest - protocol::LENGTH);
+            if wire_len >= len {
+                return Err(TransferError::Protocol("a compressed block is not smaller than its content"));
+            }
+            (recv.parts(wire_len, activity).await?, len, wire_len, ReceivedEncoding::Compressed)
         }
         Tag::References | Tag::Difference => {
             let difference = match header.tag {
@@ -156,33 +164,20 @@ pub(crate) async fn read_block(
                     Difference::decode(offset, recv.parts(rest, activity).await?.concat().into(), older_len)?
                 }
             };
-            let len = difference.len();
-            encoding = ReceivedEncoding::Difference(difference);
-            Body { parts: Vec::new(), len, wire_len: rest }
+            (Vec::new(), difference.len(), rest, ReceivedEncoding::Difference(difference))
         }
-        _ => Body { parts: recv.parts(rest, activity).await?, len: rest, wire_len: rest },
+        _ => (recv.parts(rest, activity).await?, rest, rest, ReceivedEncoding::Plain),
     };
     let mut prefix = [0; protocol::DATA_SUFFIX];
-    recv.read_exact(&mut prefix).await?;
+    if suffix > 0 {
+        recv.read_exact(&mut prefix).await?;
+    }
     Ok(IncomingBlock { offset, parts, len, prefix: Digest(prefix), encoding, wire_len, message: None })
 }
 
-/// Content of a block.
-pub(crate) struct Body {
-    pub(crate) parts: Vec<Bytes>,
-    /// Length of the content in bytes, uncompressed.
-    pub(crate) len: usize,
-    wire_len: usize,
-}
-
-/// Reads a block without its pages of zeroes, and restores them.
-///
-/// `rest` is the number of bytes between the offset and the prefix digest. Not cancel-safe.
-pub(crate) async fn read_sparse(
-    recv: &mut MessageReader,
-    rest: usize,
-    activity: &TransferActivity,
-) -> Result<Body, TransferError> {
+/// Reads the map of a block without its pages of zeroes. `rest` is the number of bytes between the offset and the
+/// prefix digest. Not cancel-safe.
+async fn read_page_map(recv: &mut MessageReader, rest: usize) -> Result<ZeroPageMap, TransferError> {
     let len = read_length(recv).await?;
     let map_len = ZeroPageMap::map_len(len)?;
     let wire_len = rest.checked_sub(protocol::LENGTH + map_len);
@@ -193,22 +188,7 @@ pub(crate) async fn read_sparse(
     if pages.content_len() != wire_len {
         return Err(TransferError::Protocol("the content of a block does not match its page map"));
     }
-    let parts = pages.fill(recv.parts(wire_len, activity).await?);
-    Ok(Body { parts, len: pages.len(), wire_len })
-}
-
-/// Reads a compressed block without decompressing it. Not cancel-safe.
-async fn read_compressed(
-    recv: &mut MessageReader,
-    rest: usize,
-    activity: &TransferActivity,
-) -> Result<Body, TransferError> {
-    let wire_len = rest - protocol::LENGTH;
-    let len = read_length(recv).await? as usize;
-    if wire_len >= len {
-        return Err(TransferError::Protocol("a compressed block is not smaller than its content"));
-    }
-    Ok(Body { parts: recv.parts(wire_len, activity).await?, len, wire_len })
+    Ok(pages)
 }
 
 /// Reads a block with references of version 0.1.0, without reading the older version. Not cancel-safe.

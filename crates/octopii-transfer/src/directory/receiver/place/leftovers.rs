@@ -5,13 +5,69 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use octopii_vfs::{EntryKind, STAGING_PREFIX, VfsDir};
+use octopii_vfs::{EntryKind, STAGING_PREFIX, VfsDir, staging_name};
 
 use crate::directory::path::{MAX_DIRECTORY_PATH, MAX_NAME, is_own_name};
+use crate::receiver::partial::sweep::{Sweeper, if_present};
 use crate::warnings::is_refusal;
 
 /// End of the name of a small file or link before its rename.
 pub(super) const TEMPORARY_SUFFIX: &str = ".new";
+
+/// Directory beside the received ones, with a subdirectory for each of their names.
+pub(crate) const BESIDE: &str = ".octopii-trees";
+
+impl Sweeper {
+    /// Cleans up the interrupted directories in `dir`. Keeps the partial files that can be resumed.
+    pub(crate) fn sweep_trees(&self, dir: &Path) {
+        use io::ErrorKind::{NotFound, PermissionDenied, Unsupported};
+        // Without directory handles, the file system cannot receive directories. There is nothing to remove.
+        if let Err(e) = self.try_sweep_trees(dir)
+            && !matches!(e.kind(), NotFound | PermissionDenied | Unsupported)
+        {
+            tracing::warn!(dir = %dir.display(), "cannot clean up unfinished directories: {e}");
+        }
+    }
+
+    fn try_sweep_trees(&self, dir: &Path) -> io::Result<()> {
+        let (vfs, own) = (&self.service.vfs, staging_name());
+        let dir = vfs.canonicalize(dir)?;
+        let base = &*vfs.open_dir(&dir)?;
+        let sweep_staging =
+            |staging: &PathBuf| remove_complete_files(base, staging).map(|()| self.sweep(&dir.join(staging)));
+        // An error in one directory must not affect the others.
+        let report = |path: &Path, swept: io::Result<()>| match swept {
+            Err(e) if e.kind() != io::ErrorKind::WouldBlock => {
+                tracing::warn!(dir = %dir.join(path).display(), "cannot clean up after an earlier transfer: {e}");
+            }
+            _ => {}
+        };
+        for root in base
+            .list(Path::new(""))?
+            .map(PathBuf::from)
+            .filter(|root| base.attributes(&root.join(&own)).is_ok())
+        {
+            let swept = search(base, &root, |parent, found| {
+                let _held = self.opening.lock();
+                let _lock = base.lock_dir(&root)?;
+                if !found.files.is_empty() {
+                    remove_hidden(base, parent, &found.files, &[])?;
+                }
+                found.dirs.iter().filter(|staging| staging.ends_with(&own)).try_for_each(sweep_staging)
+            });
+            report(&root, swept);
+        }
+        // Version 0.1.0 has its files beside the directories.
+        for name in base.list(Path::new(BESIDE)).unwrap_or_default() {
+            let hidden = Path::new(BESIDE).join(name);
+            let (lock, _held) = (hidden.join("lock"), self.opening.lock());
+            if base.attributes(&lock).is_ok() {
+                report(&hidden, vfs.lock(&dir.join(lock)).and_then(|_lock| sweep_staging(&hidden)));
+            }
+        }
+        Ok(())
+    }
+}
 
 /// The hidden files in one directory.
 #[derive(Debug, Default)]
@@ -80,6 +136,19 @@ pub(crate) fn with_write_access(
     changed.and_then(|()| base.sync_dir(dir))
 }
 
+/// Removes hidden files and staging directories from `dir`. Its mode and time stay.
+pub(crate) fn remove_hidden(
+    base: &dyn VfsDir,
+    dir: &Path,
+    files: &[PathBuf],
+    dirs: &[PathBuf],
+) -> io::Result<()> {
+    with_write_access(base, dir, || {
+        files.iter().try_for_each(|file| if_present(base.remove_file(file)))?;
+        dirs.iter().try_for_each(|dir| remove_hidden_dir(base, dir))
+    })
+}
+
 /// Removes a directory that contains only files.
 pub(crate) fn remove_hidden_dir(base: &dyn VfsDir, dir: &Path) -> io::Result<()> {
     match if_present(base.remove_dir(dir)) {
@@ -95,17 +164,6 @@ pub(crate) fn remove_hidden_dir(base: &dyn VfsDir, dir: &Path) -> io::Result<()>
 pub(crate) fn remove_complete_files(base: &dyn VfsDir, dir: &Path) -> io::Result<()> {
     let is_complete =
         |name: &OsStr| name != "lock" && matches!(name.as_bytes().first(), Some(b's' | b'l' | b'p'));
-    if_present(base.list(dir).and_then(|names| {
-        names
-            .filter(|name| is_complete(name))
-            .try_for_each(|name| if_present(base.remove_file(&dir.join(name))))
-    }))
-}
-
-/// Treats a missing file as removed.
-pub(crate) fn if_present(removed: io::Result<()>) -> io::Result<()> {
-    match removed {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
-    }
+    let mut complete = if_present(base.list(dir))?.filter(|name| is_complete(name));
+    complete.try_for_each(|name| if_present(base.remove_file(&dir.join(name))))
 }

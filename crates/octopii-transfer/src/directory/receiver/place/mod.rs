@@ -6,4 +6,3 @@ pub(crate) mod owner;
 pub(crate) mod probe;
 pub(crate) mod record;
 pub(crate) mod staging;
-pub(crate) mod sweep;

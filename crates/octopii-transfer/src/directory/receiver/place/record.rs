@@ -10,12 +10,10 @@ use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, Vfs, create_dir_all_durable, read_file, write_file_durable};
 
-use super::leftovers::{remove_hidden_dir, with_write_access};
+use super::leftovers::{BESIDE, remove_hidden_dir, with_write_access};
 use super::owner::Owner;
 use crate::Digest;
 
-/// Directory beside the received ones, with a subdirectory for each of their names.
-pub(crate) const BESIDE: &str = ".octopii-trees";
 /// Directory in the state directory. It has a subdirectory for each name, and in it one for each parent.
 const IN_STATE: &str = "directories";
 const FILE: &str = "owner";

@@ -17,11 +17,12 @@ use octopii_vfs::{DirHandle, staging_name};
 use parking_lot::Mutex;
 
 use super::leftovers::{
-    TEMPORARY_SUFFIX, if_present, remove_complete_files, remove_hidden_dir, search, with_write_access,
+    TEMPORARY_SUFFIX, remove_complete_files, remove_hidden, remove_hidden_dir, search, with_write_access,
 };
 use crate::directory::path::MAX_DIRECTORY_PATH;
 use crate::directory::receiver::requested::RequestedFile;
 use crate::protocol::name::TEMPORARY_PREFIX;
+use crate::receiver::partial::sweep::if_present;
 
 /// Room in a path for a staging directory and the name of a partial file, in bytes.
 const STAGED_PATH: usize = 96;
@@ -210,11 +211,7 @@ impl Staging {
     pub(crate) fn finish(&self, record: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let (base, own) = (&*self.base, self.root.join(&self.name));
         let remove = |dir: &Path, files: &[PathBuf], dirs: &[PathBuf]| {
-            let removed = with_write_access(base, dir, || {
-                files.iter().try_for_each(|file| if_present(base.remove_file(file)))?;
-                dirs.iter().try_for_each(|dir| remove_hidden_dir(base, dir))
-            });
-            if let Err(e) = if_present(removed) {
+            if let Err(e) = if_present(remove_hidden(base, dir, files, dirs)) {
                 tracing::warn!(dir = %self.absolute(dir).display(), "cannot remove hidden files: {e}");
             }
         };

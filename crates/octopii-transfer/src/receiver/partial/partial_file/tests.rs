@@ -6,6 +6,7 @@ use octopii_vfs::RealVfs;
 
 use super::*;
 use crate::protocol::ResumeKey;
+use crate::receiver::partial::sweep::{RetentionLimits, sweep};
 
 const KEEPING: RetentionLimits =
     RetentionLimits { time: Duration::from_secs(3600), count: 9, bytes: 1 << 20 };
