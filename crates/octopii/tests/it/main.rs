@@ -29,6 +29,7 @@ mod pairing;
 mod peers;
 mod pull;
 mod pull_by_hand;
+mod random_operations;
 mod released;
 mod replicated;
 mod replicated_values;
