@@ -165,8 +165,7 @@ impl Layout {
 }
 
 /// Returns the name of a type without its paths.
-pub(crate) fn brief_type_name<T>() -> String {
-    let full = std::any::type_name::<T>();
+pub(crate) fn brief_type_name(full: &str) -> String {
     let mut brief = String::with_capacity(full.len());
     let mut word = String::new();
     let mut chars = full.chars().peekable();

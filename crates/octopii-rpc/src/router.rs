@@ -3,6 +3,7 @@
 pub(crate) mod compute_score;
 mod describe;
 
+use std::any::type_name;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
@@ -48,6 +49,15 @@ pub(crate) struct Method {
     probes: TypeProbes,
     /// `None` for a handler of raw bytes.
     bodies: Option<Arc<MethodBodies>>,
+}
+
+impl Method {
+    fn set_types(&mut self, request: &str, response: &str, bodies: Arc<MethodBodies>) {
+        let side = |streams, name| format!("{}{}", if streams { "stream " } else { "" }, brief_type_name(name));
+        let request = side(self.shape.streams_requests(), request);
+        self.info.signature = format!("({request}) -> {}", side(self.shape.streams_responses(), response));
+        (self.info.json, self.bodies) = (true, Some(bodies));
+    }
 }
 
 impl Router {
@@ -152,7 +162,11 @@ impl Router {
         F: Fn(Request) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Reply, Status>> + Send + 'static,
     {
-        let name = method.into();
+        self.insert(method.into(), shape, Arc::new(move |request| Box::pin(handler(request))));
+        self
+    }
+
+    fn insert(&mut self, name: String, shape: Shape, handler: Handler) -> &mut Method {
         let info = MethodInfo {
             name: name.clone(),
             streams_requests: shape.streams_requests(),
@@ -166,20 +180,9 @@ impl Router {
             request: None,
             response: None,
         };
-        let handler: Handler = Arc::new(move |request| Box::pin(handler(request)));
-        self.methods.insert(
-            name,
-            Method {
-                shape,
-                handler,
-                compute_score: Arc::default(),
-                info,
-                probes: TypeProbes::default(),
-                bodies: None,
-                is_long: false,
-            },
-        );
-        self
+        let (compute_score, probes) = Default::default();
+        let method = Method { shape, handler, compute_score, info, probes, bodies: None, is_long: false };
+        self.methods.entry(name).insert_entry(method).into_mut()
     }
 
     /// Registers a typed handler. `take` decodes a request for it, and `give` encodes its result.
@@ -198,32 +201,21 @@ impl Router {
         F: Fn(Context, In) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Out, Status>> + Send + 'static,
     {
-        let method = method.into();
         let bodies = Arc::<MethodBodies>::default();
         let shared = Arc::new((handler, Arc::clone(&bodies)));
-        self.register_call(method.clone(), shape, move |request| {
+        let handler: Handler = Arc::new(move |request| {
             let shared = Arc::clone(&shared);
-            async move {
+            Box::pin(async move {
                 let (handler, bodies) = &*shared;
                 let Context { encoding, reader, .. } = request.context;
                 let format = Format { encoding, reader, reencode: bodies.reencode_request.get().copied() };
                 let (context, taken) = take(format, request)?;
                 give(bodies, format, handler(context, taken).await?)
-            }
+            })
         });
-        if let Some(Method { info, probes, bodies: typed, .. }) = self.methods.get_mut(&method) {
-            let stream = |streams| if streams { "stream " } else { "" };
-            info.signature = format!(
-                "({}{}) -> {}{}",
-                stream(shape.streams_requests()),
-                brief_type_name::<Req>(),
-                stream(shape.streams_responses()),
-                brief_type_name::<Resp>()
-            );
-            info.json = true;
-            probes.set_request::<Req>();
-            *typed = Some(bodies);
-        }
+        let method = self.insert(method.into(), shape, handler);
+        method.set_types(type_name::<Req>(), type_name::<Resp>(), bodies);
+        method.probes.set_request::<Req>();
         self
     }
 
