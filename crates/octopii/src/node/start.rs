@@ -47,11 +47,9 @@ impl NodeBuilder {
     ///
     /// Dropping the future ends the start. The port and the data directory become free a moment later, and the next start
     /// continues with the stored data.
-    pub async fn start(self, runtime: &OctopiiRuntime) -> Result<OctopiiNode, StartError> {
-        let executor = runtime.executor().clone();
-        let runtime = runtime.clone();
-        // The future of a whole start is large, so it is boxed.
-        executor.run(Box::pin(start(self, runtime))).await.unwrap_or(Err(StartError::ShuttingDown))
+    pub fn start(self, runtime: &OctopiiRuntime) -> impl Future<Output = Result<OctopiiNode, StartError>> {
+        let started = runtime.executor().run(start(self, runtime.clone()));
+        async { started.await.unwrap_or(Err(StartError::ShuttingDown)) }
     }
 }
 
