@@ -72,7 +72,9 @@ macro_rules! options {
 
         impl fmt::Debug for TransferPlan {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.debug_struct("TransferPlan")$(.field(stringify!($name), &self.$name))*.finish_non_exhaustive()
+                // `meta` can be a secret of the application, and `changed` can be very long.
+                let shown = Self { meta: Bytes::new(), changed: None, ..self.clone() };
+                f.debug_struct("TransferPlan")$(.field(stringify!($name), &shown.$name))*.finish_non_exhaustive()
             }
         }
     };
@@ -189,16 +191,19 @@ impl TransferPlan {
     }
 
     /// Calls the callback of [`on_progress`](Self::on_progress), if there is one.
+    #[doc(hidden)]
     pub fn report_progress(&self, progress: impl FnOnce() -> Progress) {
         self.on_progress.as_ref().inspect(|callback| callback(progress()));
     }
 
     /// Calls the callback of [`on_entry`](Self::on_entry), if there is one.
+    #[doc(hidden)]
     pub fn report_entry(&self, peer: SocketAddr, path: &Path, outcome: &EntryOutcome) {
         self.on_entry.iter().for_each(|callback| callback(peer, path, outcome));
     }
 
     /// Fails if the patterns or the list of [`exclude`](Self::exclude) are invalid, or too long for a transfer.
+    #[doc(hidden)]
     pub fn check_exclude(&self) -> Result<(), TransferError> {
         self.exclude.check()?;
         self.delete.then(|| self.exclude.protected()).transpose().map(drop)

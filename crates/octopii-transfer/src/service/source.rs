@@ -45,6 +45,9 @@ impl Source {
     }
 
     /// Sends the file or directory at `path` below `dir`. No link can lead the transfer out of `dir`.
+    ///
+    /// For serving a fetch: a file is offered even in a dry run, and the caller of the fetch refuses it.
+    #[doc(hidden)]
     pub fn shared(dir: SharedDir, path: PathBuf) -> Self {
         Self(Content::Shared(dir, path))
     }
