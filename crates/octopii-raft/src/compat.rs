@@ -22,3 +22,9 @@ impl KvResponse {
         KvReply { revision: 0, response: self.clone() }.encode()
     }
 }
+
+// The released types have these traits, which the locks of parking_lot lack.
+impl std::panic::UnwindSafe for crate::Proposer {}
+impl std::panic::RefUnwindSafe for crate::Proposer {}
+impl std::panic::UnwindSafe for crate::OpenProposal {}
+impl std::panic::RefUnwindSafe for crate::OpenProposal {}

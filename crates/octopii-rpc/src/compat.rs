@@ -15,3 +15,11 @@ impl Server {
         self.active_calls()
     }
 }
+
+// The released types have these traits, which the locks of parking_lot lack.
+impl std::panic::UnwindSafe for crate::ResponseMetadata {}
+impl std::panic::RefUnwindSafe for crate::ResponseMetadata {}
+impl std::panic::UnwindSafe for crate::Cancellation {}
+impl std::panic::RefUnwindSafe for crate::Cancellation {}
+impl std::panic::UnwindSafe for crate::Context {}
+impl std::panic::RefUnwindSafe for crate::Context {}

@@ -58,3 +58,9 @@ impl Revocation {
         self.signed_at()
     }
 }
+
+// The released types have these traits, which the locks of parking_lot lack.
+impl std::panic::UnwindSafe for crate::Tunnels {}
+impl std::panic::RefUnwindSafe for crate::Tunnels {}
+impl std::panic::UnwindSafe for crate::Monitor {}
+impl std::panic::RefUnwindSafe for crate::Monitor {}

@@ -112,3 +112,7 @@ impl Deref for SentTree {
         &self.report
     }
 }
+
+// The released types have these traits, which the locks of parking_lot lack.
+impl std::panic::UnwindSafe for crate::OctopiiRuntime {}
+impl std::panic::RefUnwindSafe for crate::OctopiiRuntime {}

@@ -77,3 +77,12 @@ const _: () = {
         describe_content, read_text, staging_name,
     };
 };
+
+/// Programs use these types inside `catch_unwind`, for example at the boundary to C.
+const _: () = {
+    const fn crosses_unwind<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>() {}
+    crosses_unwind::<octopii::OctopiiRuntime>();
+    crosses_unwind::<octopii::network::Tunnels>();
+    crosses_unwind::<octopii::rpc::Cancellation>();
+    crosses_unwind::<octopii::rpc::ResponseMetadata>();
+};
