@@ -3,7 +3,7 @@
 pub(crate) mod adapter;
 mod exchange;
 pub(crate) mod growth;
-mod replicated;
+pub(crate) mod replicated;
 pub(crate) mod room;
 mod snapshots;
 mod space;

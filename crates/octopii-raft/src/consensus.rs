@@ -326,8 +326,10 @@ impl Consensus {
             self.inner.removal.is_removed(),
             self.inner.machine.version().number,
         );
-        match self.inner.leader.operations.local.second_cluster() {
-            Some(error) => Status { role: Role::Stopped, stopped: Some(error.to_string()), ..status },
+        let local = &self.inner.leader.operations.local;
+        let second_cluster = local.second_cluster().map(|error| error.to_string());
+        match second_cluster.or_else(|| local.stop_reason.get().cloned()) {
+            Some(reason) => Status { role: Role::Stopped, stopped: Some(reason), ..status },
             None => status,
         }
     }

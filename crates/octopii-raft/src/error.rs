@@ -97,6 +97,16 @@ pub enum StartError {
     /// its remedy.
     #[error("the consensus log does not fit this program: {0}")]
     Incompatible(String),
+    /// The data belongs to another kind of state machine.
+    #[error(
+        "the data belongs to a {stored}, but this program runs a {own}: start this node with the program of its cluster"
+    )]
+    OtherMachine {
+        /// Kind of state machine that has written the data.
+        stored: &'static str,
+        /// Kind of this program's state machine.
+        own: &'static str,
+    },
     /// The store of a state machine on disk cannot be opened.
     #[error("cannot open the store {}: {source}", path.display())]
     Store {
@@ -257,6 +267,9 @@ pub enum BootstrapError {
         /// Node id in the certificate of the other node.
         found: NodeId,
     },
+    /// Another initial member runs another kind of state machine. Contains both kinds.
+    #[error("{0}")]
+    OtherMachine(String),
     /// The cluster exists already, and its membership contains this node with another incarnation. This node
     /// has lost its data.
     #[error(

@@ -1,5 +1,6 @@
 //! The interface of the application's state machine.
 
+pub(crate) mod kind;
 pub(crate) mod typed;
 
 use std::fmt;

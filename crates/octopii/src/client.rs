@@ -6,6 +6,7 @@ mod feed;
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use octopii_transport::{
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use self::failover::RetryRule;
 use crate::certificates::http_tokens::{self, HttpTokenRequest};
@@ -29,7 +31,8 @@ use crate::certificates::rotation::ROTATE;
 use crate::service::renewals::{RENEW, Renewals};
 use crate::service::streams::{LongRead, Part, WATCH, keep_alive};
 use crate::service::{
-    MEMBER, MembershipChange, NodeStatus, PROPOSE, PROPOSE_NUMBERED, QUERY, STATUS, connect_to_member,
+    CHECK_STORE, MEMBER, MembershipChange, NodeStatus, PROPOSE, PROPOSE_NUMBERED, QUERY, STATUS,
+    connect_to_member,
 };
 use crate::{OctopiiRuntime, Settings};
 
@@ -88,6 +91,7 @@ pub struct Client {
     timeout: Duration,
     answered: Arc<Mutex<Option<Address>>>,
     proposer: Arc<Proposer>,
+    has_store: Arc<AtomicBool>,
     pub(crate) renewals: Arc<Renewals>,
     /// Each receiver delays [`close`](Self::close).
     closing: watch::Sender<()>,
@@ -143,6 +147,7 @@ impl Client {
             timeout,
             answered: Arc::default(),
             proposer,
+            has_store: Arc::default(),
             renewals: Arc::default(),
             closing: watch::Sender::new(()),
             is_closed: watch::Sender::new(false),
@@ -156,7 +161,10 @@ impl Client {
     /// [`Code::Unavailable`] means that the command was not applied. [`Code::Unknown`] and
     /// [`Code::DeadlineExceeded`] mean that it may have been applied, or may still be.
     pub async fn propose(&self, command: Bytes) -> Result<Bytes, Status> {
-        let end = self.executor().deadline(self.timeout);
+        self.propose_until(self.executor().deadline(self.timeout), command).await
+    }
+
+    pub(crate) async fn propose_until(&self, end: Instant, command: Bytes) -> Result<Bytes, Status> {
         self.proposer.wait_for_turn(self.executor(), (self.timeout / 2).min(TURN_PATIENCE)).await;
         let mut proposal = self.proposer.open();
         proposal.set_awaited(true);
@@ -180,7 +188,24 @@ impl Client {
 
     /// Queries the replicated state machine, linearizably.
     pub async fn query(&self, query: Bytes) -> Result<Bytes, Status> {
-        self.ask(QUERY, query, RetryRule::ReadOnly).await
+        self.query_until(self.executor().deadline(self.timeout), query).await
+    }
+
+    pub(crate) async fn query_until(&self, end: Instant, query: Bytes) -> Result<Bytes, Status> {
+        self.ask_until(end, QUERY, query, RetryRule::ReadOnly).await
+    }
+
+    /// Begins a request for the key-value store, and returns its deadline. Fails if the cluster has another state machine.
+    pub(crate) async fn check_store(&self) -> Result<Instant, Status> {
+        let end = self.executor().deadline(self.timeout);
+        if !self.has_store.load(Ordering::Relaxed) {
+            match Box::pin(self.ask_until(end, CHECK_STORE, Bytes::new(), RetryRule::ReadOnly)).await {
+                // A node of an earlier release cannot tell.
+                Err(status) if status.code != Code::Unimplemented => return Err(status),
+                _ => self.has_store.store(true, Ordering::Relaxed),
+            }
+        }
+        Ok(end)
     }
 
     /// Like [`query`](Self::query), but asks only this node. The node answers linearizably from its own

@@ -27,7 +27,7 @@ mod watch;
 use bytes::Bytes;
 pub use octopii_raft::watch::WatchStats;
 pub use octopii_raft::{Condition, KeyRange, KvChange, KvEntry, KvEvent, Operation, TokenRefusal};
-use octopii_raft::{KvCommand, KvQuery, KvReply, KvResponse, Role};
+use octopii_raft::{Consensus, ConsensusError, KvCommand, KvQuery, KvReply, KvResponse, Role};
 use octopii_rpc::{Code, Status};
 use octopii_transport::Executor;
 
@@ -159,32 +159,35 @@ impl Kv {
         match &self.store {
             Store::Node(node) => match &self.holder {
                 Some(holder) => holder.propose(node, command).await,
-                None => Ok(node.propose(command).await?),
+                None => Ok(store_of(node).await?.propose(command).await?),
             },
-            Store::Remote(client) => client.propose(command).await,
+            Store::Remote(client) => client.propose_until(client.check_store().await?, command).await,
         }
     }
 
     async fn query(&self, query: &KvQuery) -> Result<KvReply, Status> {
         let query = query.encode();
         decode(&match &self.store {
-            Store::Node(node) => node.query(&query).await.map_err(nested_query_status)?,
-            Store::Remote(client) => client.query(query).await?,
+            Store::Node(node) => {
+                let consensus = store_of(node).await.map_err(nested_query_status)?;
+                consensus.query(&query).await.map_err(nested_query_status)?
+            }
+            Store::Remote(client) => client.query_until(client.check_store().await?, query).await?,
         })
     }
 }
 
 impl OctopiiNode {
-    /// Returns a handle to the replicated key-value store. Its methods fail if the cluster replicates another
-    /// state machine.
+    /// Returns a handle to the replicated key-value store. If the cluster replicates another state machine, its
+    /// methods fail, and that machine does not get their requests.
     pub fn kv(&self) -> Kv {
         Kv { store: Store::Node(self.clone()), holder: None }
     }
 }
 
 impl Client {
-    /// Returns a handle to the replicated key-value store. Its methods fail if the cluster replicates another
-    /// state machine.
+    /// Returns a handle to the replicated key-value store. If the cluster replicates another state machine, its
+    /// methods fail, and that machine does not get their requests.
     pub fn kv(&self) -> Kv {
         Kv { store: Store::Remote(self.clone()), holder: None }
     }
@@ -203,6 +206,12 @@ impl Client {
     pub async fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Status> {
         self.kv().get(key).await
     }
+}
+
+/// Returns the consensus of a node, if its state machine is the store.
+async fn store_of(node: &OctopiiNode) -> Result<&Consensus, ConsensusError> {
+    let consensus = node.consensus()?;
+    consensus.check_store().await.map(|()| consensus)
 }
 
 fn decode(response: &[u8]) -> Result<KvReply, Status> {

@@ -24,6 +24,8 @@ pub(crate) const PROPOSE_NUMBERED: &str = "octopii.propose_numbered";
 pub(crate) const QUERY: &str = "octopii.query";
 /// Returns nothing, as soon as a quorum has confirmed that the state of the node is current.
 pub(crate) const QUORUM: &str = "octopii.quorum";
+/// Returns nothing if the state machine is the key-value store, and fails otherwise. Needs no quorum.
+pub(crate) const CHECK_STORE: &str = "octopii.check_store";
 pub(crate) const STATUS: &str = "octopii.status";
 pub(crate) const MEMBER: &str = "octopii.member";
 pub(crate) const INCARNATIONS: &str = "octopii.incarnations";
@@ -150,6 +152,11 @@ pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, publisher: Opti
     router.register_raw(QUORUM, move |_: Context, _: Bytes| {
         let consensus = asking.clone();
         async move { consensus.current_revision().await.map(|_| Bytes::new()).map_err(query_status) }
+    });
+    let asking = consensus.clone();
+    router.register_raw(CHECK_STORE, move |_: Context, _: Bytes| {
+        let consensus = asking.clone();
+        async move { consensus.check_store().await.map(|()| Bytes::new()).map_err(query_status) }
     });
     let asking = consensus.clone();
     router.register_raw(QUERY, move |_: Context, query: Bytes| {

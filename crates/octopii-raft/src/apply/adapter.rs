@@ -118,6 +118,7 @@ mod tests {
                     executor,
                     store,
                     crate::apply::state::OpenMachine::InMemory(machine),
+                    crate::state_machine::kind::IN_MEMORY,
                     0,
                 ),
             }

@@ -21,7 +21,9 @@ impl SharedMachine {
     pub(crate) async fn open_outgoing(self: &Arc<Self>, snapshot: SnapshotData) -> io::Result<(u64, Parts)> {
         let shared = Arc::clone(self);
         let opening = move || match snapshot {
-            SnapshotData::Checkpoint(checkpoint) => Ok((checkpoint.header.revision, checkpoint.into_parts())),
+            SnapshotData::Checkpoint(checkpoint) => {
+                Ok((checkpoint.header.revision, checkpoint.into_parts(shared.kind)))
+            }
             SnapshotData::Staged(_) => Err(io::Error::other("the snapshot is not installed")),
             SnapshotData::File(path) => {
                 let revision = shared.verify_or_replace(&path)?;

@@ -32,7 +32,7 @@ pub(super) enum Application {
 
 /// Calls the application. An uncaught panic would end openraft's apply task, but not its core. The node would
 /// continue without ever applying another entry.
-pub(super) fn catch_panic<T>(f: impl FnOnce() -> T) -> io::Result<T> {
+pub(crate) fn catch_panic<T>(f: impl FnOnce() -> T) -> io::Result<T> {
     catch_unwind(AssertUnwindSafe(f))
         .map_err(|_| io::Error::other("the state machine panicked: restart this node"))
 }

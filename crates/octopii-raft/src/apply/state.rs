@@ -1,8 +1,8 @@
 //! The state of a node, for the apply task, queries and snapshots.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +23,7 @@ use crate::protocol::version::{self, ClusterVersion, Support};
 use crate::snapshot::checkpoint::{Checkpoint, CheckpointStore};
 use crate::snapshot::header::Header;
 use crate::snapshot::store::SnapshotStore;
+use crate::state_machine::kind::MachineKind;
 use crate::state_machine::typed::TypedMachine;
 use crate::state_machine::{Rejected, StateMachine};
 use crate::store::REPLACED;
@@ -49,6 +50,9 @@ pub(crate) struct SharedMachine {
     pub(crate) snapshot_written: Notify,
     /// Number of the next steps that run on blocking threads.
     blocking_steps: AtomicU32,
+    pub(crate) kind: MachineKind,
+    /// Whether the state machine understands the requests of the key-value store, once that is known.
+    pub(crate) serves_store: OnceLock<bool>,
     pub(crate) is_on_disk: bool,
     /// The state machine, if it is on disk.
     pub(crate) disk_machine: Option<Arc<dyn DiskStateMachine>>,
@@ -101,6 +105,7 @@ impl SharedMachine {
         executor: Executor,
         store: SnapshotStore,
         machine: OpenMachine,
+        kind: MachineKind,
         history_bytes: u64,
     ) -> Arc<Self> {
         let (application, checkpoints, latest) = match machine {
@@ -120,6 +125,8 @@ impl SharedMachine {
         Arc::new(Self {
             executor,
             store,
+            kind,
+            serves_store: OnceLock::new(),
             is_on_disk: checkpoints.is_some(),
             disk_machine,
             room: Room::unknown(),

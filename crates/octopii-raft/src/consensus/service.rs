@@ -73,6 +73,7 @@ impl Service {
         register!(register, message::MEMBERSHIP, membership);
         register!(register, message::HELLO, hello);
         register!(register, message::VERSION, version);
+        register!(register, message::MACHINE, machine_kind);
         register!(register, message::UPGRADE, upgrade);
         register!(register, message::CHECK, check_commands);
         register!(register, message::ROOM, room);
@@ -283,6 +284,11 @@ impl Service {
         self.local.check(&context, request.header)?;
         let support = self.machine.support();
         Ok(message::VersionReply { support, applied: self.machine.applied().borrow().index })
+    }
+
+    async fn machine_kind(&self, context: Context, request: Request<()>) -> Response<String> {
+        self.local.check(&context, request.header)?;
+        Ok(self.machine.kind.to_owned())
     }
 
     async fn upgrade(&self, context: Context, request: Request<ByteBuf>) -> Response<LeaderReply> {

@@ -2,6 +2,7 @@
 
 pub(crate) mod bootstrap;
 pub(crate) mod earlier_cluster;
+mod machine_record;
 pub(crate) mod open;
 pub(crate) mod recovery;
 
@@ -75,10 +76,12 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         vfs: Arc::clone(&vfs),
         state_dir: state_dir.clone(),
         cache_bytes: config.cache_bytes,
+        kind: state_machine.kind(),
     };
     let (client, config) = (Client::new(&endpoint, StreamKind::Raft), Arc::new(config));
     let recovery = SnapshotRecovery { endpoint, client, transfer, vfs, state_dir, incarnation, config };
     let (mut log, machine) = open(&storage, &recovery, state_machine).await?;
+    let is_blank = log.is_blank();
     if let Some(typed) = &machine.typed {
         stored_types::check(&wal, &mut log, &machine, typed).await?;
     }
@@ -117,8 +120,10 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         new_cluster::end(&wal).await?;
     }
     let earlier_member = watch::Sender::new(new_cluster::earlier_member(&wal)?);
-    let local = LocalNode { node_id, incarnation, raft, earlier_member };
-    if let Some(error) = local.second_cluster() {
+    let local = LocalNode { node_id, incarnation, raft, earlier_member, stop_reason: Arc::default() };
+    // Only now is it certain that this program can read the state.
+    let recorded = machine_record::update(&network.machine, is_blank).await;
+    if let Some(error) = local.second_cluster().or(recorded.err()) {
         shutdown(&local.raft).await;
         network.machine.close().await;
         return Err(error);
@@ -159,7 +164,10 @@ async fn open(
         is_replaced = true;
     };
     let machine = on_disk.or(in_memory).expect("a state machine has one of both kinds");
-    Ok((log, SharedMachine::new(executor.clone(), snapshots, machine, recovery.config.history_bytes)))
+    Ok((
+        log,
+        SharedMachine::new(executor.clone(), snapshots, machine, storage.kind, recovery.config.history_bytes),
+    ))
 }
 
 /// Replaces the log of the previous cluster by a snapshot. New members must not see its memberships, because
@@ -246,6 +254,7 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
     spawn(Box::pin(Arc::clone(&removal).watch()));
     spawn(Box::pin(monitor_round_trips(local.clone(), network.clone())));
     spawn(Box::pin(operations.clone().upgrade_when_possible()));
+    spawn(Box::pin(machine_record::adopt(operations.clone())));
     spawn(Box::pin(operations.complete_changes()));
     if machine.is_on_disk {
         // Their proposals have no deadline, so those of the application must not wait for them.

@@ -62,6 +62,10 @@ impl DiskStateMachine for KvStore {
         }
     }
 
+    fn is_store(&self) -> bool {
+        true
+    }
+
     fn is_reserved(&self, command: &[u8]) -> bool {
         command.starts_with(ACCESS)
     }

@@ -22,6 +22,7 @@ impl Consensus {
             let limit = Self::MAX_RENEWALS;
             return Err(Rejected::new(format_args!("a call renews at most {limit} leases: split it")).into());
         }
+        self.check_store().await?;
         // An older leader can pass an expiry on to its successor.
         if self.machine().version().number == version::FIRST || !self.machine().is_on_disk {
             return Ok(vec![false; leases.len()]);

@@ -1,6 +1,7 @@
-//! Lists and watches of the key-value store.
+//! Lists and watches of the key-value store, and the check that a cluster has one.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,19 +10,42 @@ use futures_util::stream::BoxStream;
 use crate::consensus::Consensus;
 use crate::error::ConsensusError;
 use crate::kv::keys;
-use crate::kv::message::{KeyRange, KvReply, KvResponse};
+use crate::kv::message::{KeyRange, KvQuery, KvReply, KvResponse};
 use crate::snapshot::stream::to_stream;
+use crate::state_machine::Rejected;
+use crate::state_machine::kind::STORE;
 
 /// Pause of a watch after changes of other keys. It limits the cost of a watch in a busy store.
 const PAUSE: Duration = Duration::from_millis(10);
 
 impl Consensus {
+    /// Fails with a rejection unless the state machine is the key-value store, or passes its requests on to the store.
+    ///
+    /// To find out, the first call asks a state machine of the application for the revision of the store.
+    #[doc(hidden)]
+    pub async fn check_store(&self) -> Result<(), ConsensusError> {
+        let machine = self.machine();
+        if machine.kind != STORE && machine.serves_store.get().is_none() {
+            let shared = Arc::clone(machine);
+            let asking = move || shared.query([&KvQuery::Revision.encode()[..]].into_iter());
+            let answers = machine.executor.blocking(asking).await.map_err(ConsensusError::stopped)?;
+            let is_done = |answer: &Bytes| KvResponse::decode(answer) == Ok(KvResponse::Done);
+            machine.serves_store.get_or_init(|| answers.iter().flatten().any(is_done));
+        }
+        if machine.serves_store.get() == Some(&false) {
+            let reason = format!("this cluster replicates a {}, not the key-value store", machine.kind);
+            return Err(Rejected::new(reason).into());
+        }
+        Ok(())
+    }
+
     /// Lists keys of a [`KvStore`](crate::KvStore) at one revision, linearizably. Returns the revision and pages
     /// of about 1 MiB. Each is an encoded [`KvReply`] with [`KvResponse::Found`].
     pub async fn list_keys(
         &self,
         keys: KeyRange,
     ) -> Result<(u64, BoxStream<'static, io::Result<Bytes>>), ConsensusError> {
+        self.check_store().await?;
         self.current_revision().await?;
         let opening = self.machine().read(move |state| Ok((state.revision(), keys::range(state, &keys))));
         let (revision, mut entries) = opening.await?;
@@ -42,6 +66,7 @@ impl Consensus {
         mut from: u64,
         wait: Duration,
     ) -> Result<KvReply, ConsensusError> {
+        self.check_store().await?;
         let (machine, mut applied) = (self.machine(), self.machine().applied());
         let (executor, end) = (&machine.executor, machine.executor.deadline(wait));
         loop {

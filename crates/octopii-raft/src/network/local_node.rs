@@ -1,6 +1,6 @@
 //! Identity and membership of this node, and the checks of requests from other members.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use octopii_rpc::{Code, Context, Status};
 use octopii_transport::NodeId;
@@ -22,6 +22,8 @@ pub(crate) struct LocalNode {
     pub(crate) raft: Raft,
     /// A member of an earlier cluster that has called this node; see `earlier_cluster`.
     pub(crate) earlier_member: watch::Sender<Option<NodeId>>,
+    /// Reason why this node has stopped its own consensus. The core knows only that it was shut down.
+    pub(crate) stop_reason: Arc<OnceLock<String>>,
 }
 
 impl LocalNode {

@@ -47,6 +47,8 @@ pub(crate) const HELLO: &str = "raft.hello";
 
 /// Asks a node for the versions that it supports: `()` → [`VersionReply`].
 pub(crate) const VERSION: &str = "raft.version";
+/// Asks a node for its kind of state machine: `()` → the name of the kind.
+pub(crate) const MACHINE: &str = "raft.machine";
 /// Asks the leader to raise the cluster version now: the newest types of the sender → [`LeaderReply`].
 pub(crate) const UPGRADE: &str = "raft.upgrade";
 /// Asks a member whether it can read typed commands: their payloads → the reason for each one that it cannot.

@@ -15,6 +15,7 @@ use crate::snapshot::file::{VerifiedSnapshot, trailer};
 use crate::snapshot::header::Header;
 use crate::snapshot::segment::{Segment, Segments};
 use crate::snapshot::stream::{self, Parts};
+use crate::state_machine::kind::MachineKind;
 use crate::store::disk_machine::DiskStateMachine;
 use crate::store::state::{Space, StateView};
 use crate::store::{Changes, Entries, HEADER_KEY, MIN_HEADER, Store, StoreView, damaged};
@@ -45,8 +46,9 @@ impl Checkpoint {
     }
 
     /// Returns the content of a snapshot file. Blocks.
-    pub(crate) fn into_parts(self) -> Parts {
-        stream::encode(&self.header, self.state().content())
+    pub(crate) fn into_parts(self, kind: MachineKind) -> Parts {
+        let kind = (Bytes::from_owner(Space::Kind.key(&[])), kind.into());
+        stream::encode(&self.header, Box::new(self.state().content().chain([Ok(kind)])))
     }
 }
 

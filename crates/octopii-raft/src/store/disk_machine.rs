@@ -5,9 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::state_machine::kind::{self, MachineKind};
 use crate::state_machine::{Rejected, StateMachine};
 use crate::store::state::{StateView, StateWriter};
 use crate::store::{Entries, HOW_TO_REPAIR, damaged};
+
+/// Error of the default [`DiskStateMachine::import`].
+pub(crate) const NO_IMPORT: &str = "it belongs to a state machine in memory";
 
 /// A state machine with its state in a sorted map on disk. The state can be far larger than the memory.
 ///
@@ -45,10 +49,17 @@ pub trait DiskStateMachine: Send + Sync + 'static {
         false
     }
 
-    /// Converts the snapshot of a [`StateMachine`] that the application used before. By default, this fails.
+    /// Returns whether this is the key-value store.
+    #[doc(hidden)]
+    fn is_store(&self) -> bool {
+        false
+    }
+
+    /// Converts the snapshot of a [`StateMachine`] that the application used before. By default, this fails, and the node
+    /// refuses the data directory. To find that out, it can call this method with an empty snapshot.
     fn import<'a>(&self, snapshot: &'a mut (dyn Read + Send)) -> io::Result<Entries<'a>> {
         let _ = snapshot;
-        Err(damaged("it belongs to a state machine in memory"))
+        Err(damaged(NO_IMPORT))
     }
 }
 
@@ -84,6 +95,15 @@ impl AnyStateMachine {
     /// Wraps a state machine on disk.
     pub fn on_disk(machine: impl DiskStateMachine) -> Self {
         Self::OnDisk(Arc::new(machine))
+    }
+
+    pub(crate) fn kind(&self) -> MachineKind {
+        match self {
+            Self::InMemory(machine) if machine.typed().is_some() => kind::REPLICATED,
+            Self::InMemory(_) => kind::IN_MEMORY,
+            Self::OnDisk(machine) if machine.is_store() => kind::STORE,
+            Self::OnDisk(_) => kind::ON_DISK,
+        }
     }
 }
 

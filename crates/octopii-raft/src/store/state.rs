@@ -25,6 +25,8 @@ pub(crate) enum Space {
     HistoryBounds = 3,
     /// Timers, by the revision that has set them.
     Timers = 4,
+    /// Name of the kind of state machine. Only a backup or a repair brings it into a store.
+    Kind = 5,
 }
 
 impl Space {

@@ -243,8 +243,14 @@ async fn shutdown_interrupts_the_write_of_a_snapshot() {
     form(std::slice::from_ref(&node)).await;
     fill(&node, 0..50).await;
     let state = cluster.dir_of(1).join("state");
-    let files =
-        || RealVfs.read_dir(&state).unwrap().into_iter().filter(|entry| entry.name != "incoming").count();
+    let files = || {
+        RealVfs
+            .read_dir(&state)
+            .unwrap()
+            .into_iter()
+            .filter(|entry| entry.name != "incoming" && entry.name != "machine")
+            .count()
+    };
     eventually("a snapshot is being written", || files() > 0).await;
     node.consensus.shutdown().await;
     assert_eq!(files(), 0);

@@ -409,8 +409,10 @@ fn undecodable_unmarked_command_refuses_the_start_until_a_remedy_is_used() {
 fn types_stay_as_recorded_while_a_member_has_none() {
     let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(2, 100_000));
     runtime.block_on(async {
-        let (node, other) =
-            (start::<Cents<0>>(&configs[0], &runtime).await, untyped(&configs[1], &runtime).await);
+        let (earlier, other) = (untyped(&configs[0], &runtime).await, untyped(&configs[1], &runtime).await);
+        earlier.joined().await.unwrap();
+        earlier.shutdown().await;
+        let node = start::<Cents<0>>(&configs[0], &runtime).await;
         lead(&other).await;
         assert_rejected(node.deref().propose("junk").await, &["does not fit"]);
         // The leader does not check it. The member rejects it, now and after a restart.

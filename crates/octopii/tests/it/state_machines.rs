@@ -1,11 +1,26 @@
 //! Tests of the application's state machines on nodes: their errors, and members with different ones.
 
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
-use octopii::raft::{ConsensusError, DiskStateMachine, MachineError, StateView, StateWriter};
-use octopii::{Bytes, Config, OctopiiNode, OctopiiRuntime, StartError};
+use octopii::identity::{PeerRole, local_authority};
+use octopii::kv::WatchError;
+use octopii::raft::{
+    BootstrapError, ConsensusError, DiskStateMachine, Entries, KvQuery, MachineError, Rejected, Role,
+    SnapshotSource, StateMachine, StateView, StateWriter, restore,
+};
+use octopii::vfs::RealVfs;
+use octopii::{
+    Bytes, Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Replicated, StartError,
+};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
-use crate::evolution::{assert_rejected, configs};
+use crate::evolution::{assert_rejected, configs, eventually};
+
+const LONG: Duration = Duration::from_secs(60);
 
 /// Stores the rest of a command under its first four bytes.
 struct Records;
@@ -49,5 +64,277 @@ fn malformed_request_is_rejected_and_other_errors_name_the_command() {
         assert!(matches!(error, ConsensusError::Stopped(_)), "{error}");
         let reason = node.consensus_stopped().await;
         assert!(reason.contains("\"file report\": permission denied. The store is intact"), "{reason}");
+    });
+}
+
+/// Counts its commands, as any kind of state machine.
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Count(u8);
+
+impl Replicated for Count {
+    type Command = ();
+    type Reply = u8;
+
+    fn apply(&mut self, (): ()) -> u8 {
+        self.0 += 1;
+        self.0
+    }
+}
+
+impl StateMachine for Count {
+    fn apply(&mut self, _: &[u8]) -> Result<Bytes, Rejected> {
+        Ok(vec![Replicated::apply(self, ())].into())
+    }
+
+    fn query(&self, _: &[u8]) -> Result<Bytes, Rejected> {
+        Ok(vec![self.0].into())
+    }
+
+    fn capture(&self) -> Box<dyn SnapshotSource> {
+        Box::new(self.clone())
+    }
+
+    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+        Err(io::Error::other("the count is in a newer format"))
+    }
+}
+
+impl SnapshotSource for Count {
+    fn write_to(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        out.write_all(&[self.0])
+    }
+}
+
+impl DiskStateMachine for Count {
+    fn apply(&self, state: &mut StateWriter<'_>, _: &[u8]) -> Result<Bytes, MachineError> {
+        let count = vec![state.get(b"count")?.map_or(0, |count| count[0]) + 1];
+        state.put(b"count", count.clone())?;
+        Ok(count.into())
+    }
+
+    fn query(&self, state: &StateView, _: &[u8]) -> Result<Bytes, MachineError> {
+        Ok(state.get(b"count")?.unwrap_or_default())
+    }
+
+    fn import<'a>(&self, snapshot: &'a mut (dyn Read + Send)) -> io::Result<Entries<'a>> {
+        let mut count = [0];
+        snapshot.read_exact(&mut count)?;
+        Ok(Box::new([Ok(("count".into(), count.to_vec().into()))].into_iter()))
+    }
+}
+
+const KINDS: [&str; 4] =
+    ["key-value store", "state machine on disk", "state machine in memory", "replicated type"];
+
+/// Starts a node with the state machine at this position of `KINDS`.
+async fn start(kind: usize, config: &Config, runtime: &OctopiiRuntime) -> Result<OctopiiNode, StartError> {
+    let builder = OctopiiNode::builder(config.clone());
+    match kind {
+        0 => builder.start(runtime).await,
+        1 => records(config, runtime).await,
+        2 => builder.state_machine(Count(0)).start(runtime).await,
+        _ => builder.replicate(Count(0)).start(runtime).await.map(|replica| OctopiiNode::clone(&replica)),
+    }
+}
+
+#[track_caller]
+fn assert_names_kinds(error: &impl ToString, first: usize, second: usize) {
+    let error = error.to_string();
+    assert!(error.contains(KINDS[first]) && error.contains(KINDS[second]), "{error}");
+}
+
+/// Returns configurations in which the first node forms the cluster alone.
+fn growing(count: usize, snapshot_every: u64) -> (Vec<Config>, octopii::testing::Configs) {
+    let (mut configs, dirs) = configs(count, snapshot_every);
+    for (n, config) in configs.iter_mut().enumerate() {
+        config.members.retain(|id, _| *id == 1 && n == 0);
+    }
+    (configs, dirs)
+}
+
+fn record_of(config: &Config) -> PathBuf {
+    config.data_dir.join("state/machine")
+}
+
+#[test]
+fn another_kind_can_neither_join_nor_start() {
+    let runtime = OctopiiRuntime::new(2);
+    runtime.block_on(async {
+        for own in 0..4 {
+            let (configs, _dirs) = growing(2, 100_000);
+            let first = start(own, &configs[0], &runtime).await.unwrap();
+            first.joined().await.unwrap();
+            for other in (0..4).filter(|other| *other != own) {
+                let joiner = start(other, &configs[1], &runtime).await.unwrap();
+                assert_names_kinds(&first.add_learner(2, joiner.local_addr()).await.unwrap_err(), own, other);
+                if other == 0 && own == 1 {
+                    let error = joiner.join_cluster(&[first.local_addr().into()], None).await.unwrap_err();
+                    assert_names_kinds(&error, own, other);
+                }
+                joiner.shutdown().await;
+            }
+            // The refused node has taken no part, so the right program can use its directory.
+            let joiner = start(own, &configs[1], &runtime).await.unwrap();
+            assert_eq!(joiner.join_cluster(&[first.local_addr().into()], None).await, Ok(true));
+            joiner.shutdown().await;
+            first.shutdown().await;
+            for other in (0..4).filter(|other| *other != own && (own, *other) != (2, 3)) {
+                assert_names_kinds(&start(other, &configs[1], &runtime).await.unwrap_err(), own, other);
+            }
+            start(own, &configs[1], &runtime).await.unwrap().shutdown().await;
+        }
+    });
+}
+
+#[test]
+fn initial_members_of_different_kinds_form_no_cluster() {
+    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(2, 100_000));
+    runtime.block_on(async {
+        let nodes =
+            [start(1, &configs[0], &runtime).await.unwrap(), start(0, &configs[1], &runtime).await.unwrap()];
+        for node in &nodes {
+            let error = node.joined().await.unwrap_err();
+            assert!(matches!(error, BootstrapError::OtherMachine(_)), "{error}");
+            assert_names_kinds(&error, 0, 1);
+            assert!(node.consensus_status().unwrap().members.is_empty());
+        }
+    });
+}
+
+#[test]
+fn state_machine_with_an_import_continues_one_in_memory() {
+    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 100_000));
+    runtime.block_on(async {
+        let node = start(2, &configs[0], &runtime).await.unwrap();
+        node.propose("").await.unwrap();
+        // This writes a snapshot.
+        node.backup().await.unwrap();
+        node.shutdown().await;
+        let node = OctopiiNode::builder(configs[0].clone())
+            .disk_state_machine(Count(0))
+            .start(&runtime)
+            .await
+            .unwrap();
+        assert_eq!(node.propose("").await.unwrap(), [2][..]);
+        node.shutdown().await;
+        assert_names_kinds(&start(2, &configs[0], &runtime).await.unwrap_err(), 1, 2);
+    });
+}
+
+/// A data directory without its record is one of an earlier release.
+#[test]
+fn existing_cluster_adopts_its_kind_when_all_voters_agree() {
+    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(3, 100_000));
+    runtime.block_on(async {
+        let start_all = async |kinds: [usize; 3]| {
+            let starting = configs.iter().zip(kinds).map(|(config, kind)| start(kind, config, &runtime));
+            futures_util::future::try_join_all(starting).await.unwrap()
+        };
+        let stop = async |nodes: Vec<OctopiiNode>| {
+            for node in nodes {
+                eventually("the membership", async || !node.consensus_status().unwrap().members.is_empty())
+                    .await;
+                node.shutdown().await;
+            }
+        };
+        let records = || configs.iter().filter(|config| record_of(config).exists()).count();
+        let nodes = start_all([1, 1, 1]).await;
+        nodes[0].propose("0001 value").await.unwrap();
+        nodes[1].query(b"0001").await.and(nodes[2].query(b"0001").await).unwrap();
+        stop(nodes).await;
+        configs.iter().for_each(|config| std::fs::remove_file(record_of(config)).unwrap());
+
+        let nodes = start_all([1, 1, 0]).await;
+        assert_names_kinds(&tokio::time::timeout(LONG, nodes[2].consensus_stopped()).await.unwrap(), 0, 1);
+        assert_eq!(nodes[2].consensus_status().unwrap().role, Role::Stopped);
+        nodes[2].shutdown().await;
+        // The others ask again meanwhile.
+        tokio::time::sleep(Duration::from_millis(2500)).await;
+        assert_eq!(records(), 0, "a silent voter can have any kind");
+        let right = start(1, &configs[2], &runtime).await.unwrap();
+        eventually("the records", async || records() == 3).await;
+        assert_eq!(right.query(b"0001").await.unwrap(), " value");
+    });
+}
+
+#[test]
+fn learner_of_another_kind_gets_no_vote() {
+    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), growing(2, 100_000));
+    runtime.block_on(async {
+        let (first, learner) = (start(2, &configs[0], &runtime).await, start(2, &configs[1], &runtime).await);
+        let (first, learner) = (first.unwrap(), learner.unwrap());
+        first.add_learner(2, learner.local_addr()).await.unwrap();
+        learner.query(b"").await.unwrap();
+        learner.shutdown().await;
+        let _learner = start(3, &configs[1], &runtime).await.unwrap();
+        eventually("the refusal", async || {
+            first.promote_learner(2).await.unwrap_err().to_string().contains("same state machine")
+        })
+        .await;
+    });
+}
+
+#[test]
+fn backup_is_restored_only_with_its_kind() {
+    let (runtime, (old, _old), (new, _new)) =
+        (OctopiiRuntime::new(2), configs(1, 100_000), configs(1, 100_000));
+    runtime.block_on(async {
+        let node = records(&old[0], &runtime).await.unwrap();
+        node.propose("0001 value").await.unwrap();
+        let (mut backup, mut bytes) = (node.backup().await.unwrap(), Vec::new());
+        while let Some(part) = backup.next().await.unwrap() {
+            bytes.extend(part);
+        }
+        restore(&new[0].data_dir, &mut &bytes[..]).unwrap();
+        for _ in 0..2 {
+            assert_names_kinds(&start(0, &new[0], &runtime).await.unwrap_err(), 0, 1);
+        }
+        assert_eq!(records(&new[0], &runtime).await.unwrap().query(b"0001").await.unwrap(), " value");
+    });
+}
+
+/// Accepts and records every request.
+#[derive(Clone, Default)]
+struct Listener(Arc<Mutex<Vec<Bytes>>>);
+
+impl DiskStateMachine for Listener {
+    fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError> {
+        self.query(state, command)
+    }
+
+    fn query(&self, _: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
+        self.0.lock().push(Bytes::copy_from_slice(query));
+        Ok(Bytes::copy_from_slice(query))
+    }
+}
+
+#[test]
+fn store_sends_no_requests_to_another_state_machine() {
+    let (runtime, (configs, _dirs), listener) =
+        (OctopiiRuntime::new(2), configs(1, 100_000), Listener::default());
+    runtime.block_on(async {
+        let builder = OctopiiNode::builder(configs[0].clone()).disk_state_machine(listener.clone());
+        let node = builder.start(&runtime).await.unwrap();
+        let IdentitySource::LocalAuthority(dir) = &configs[0].identity else { panic!() };
+        let identity = local_authority(&RealVfs, dir).unwrap().issue_as(99, PeerRole::Client).unwrap();
+        let client = Client::new(&runtime, &identity, [node.local_addr()], LONG).unwrap();
+        for kv in [node.kv(), client.kv()] {
+            let watched = kv.watch("").from(1).await.unwrap().next().await;
+            let Some(Err(WatchError::Refused(watch))) = watched else { panic!("{watched:?}") };
+            let results = [
+                Err(watch),
+                kv.put("key", "value").await.map(drop),
+                kv.get("key").await.map(drop),
+                kv.list("").await.map(drop),
+                kv.delete_range("").await.map(drop),
+                kv.renew_lease(1).await,
+                kv.try_lock("job", LONG, Duration::ZERO).await.map(drop),
+            ];
+            for status in results.map(Result::unwrap_err) {
+                assert_eq!(status.code, Code::FailedPrecondition, "{status}");
+                assert_names_kinds(&status, 0, 1);
+            }
+        }
+        assert_eq!(*listener.0.lock(), [KvQuery::Revision.encode()], "only the check for a wrapped store");
     });
 }

@@ -344,6 +344,12 @@ impl LeaderOperations {
         if let Some(id) = added {
             let checked = self.check_working(&[id].into(), deadline).await;
             checked.map_err(|fault| format!("{fault}, so it cannot vote: start it first"))?;
+            // An earlier release may have added the learner.
+            if let Some(member) = self.local.member(id)
+                && let Attempt::Refused(reason) | Attempt::Failed(reason) = self.check_kind(id, &member).await
+            {
+                return Err(reason);
+            }
         }
         self.check_working(voters, deadline).await.map_err(|faults| {
             format!(

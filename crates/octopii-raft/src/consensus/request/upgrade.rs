@@ -1,4 +1,5 @@
 //! The leader raises the cluster version when every member supports a newer one, and then refuses older joiners.
+//! It also refuses joiners with another kind of state machine.
 
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use crate::network::message::{self, Upgraded, VersionReply};
 use crate::protocol::member::Member;
 use crate::protocol::proposal::Commands;
 use crate::protocol::version::{self, Support, Upgrade, runs_older_release};
+use crate::state_machine::kind::{self, MachineKind};
 
 /// Pause between two attempts, while this program supports more than the cluster uses.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -111,8 +113,36 @@ impl LeaderOperations {
         Ok((Upgrade { replaces: version.since, number, types }, obstacle))
     }
 
+    /// Checks that a node runs the same kind of state machine as this one. A node of an earlier release cannot tell.
+    pub(crate) async fn check_kind(&self, id: NodeId, member: &Member) -> Attempt<()> {
+        let own = self.network.machine.kind;
+        match self.kind_of(id, member).await {
+            Ok(Some(kind)) if kind != own => Attempt::Refused(format!(
+                "node {id} runs a {kind}, but node {} runs a {own}: start every member with the same state machine",
+                self.local.node_id
+            )),
+            Ok(_) => Attempt::Done(()),
+            Err(status) => Attempt::Failed(format!("node {id} does not report its state machine: {status}")),
+        }
+    }
+
+    /// Returns `None` if the node is too old to know the request.
+    pub(crate) async fn kind_of(&self, id: NodeId, member: &Member) -> Result<Option<MachineKind>, Status> {
+        if id == self.local.node_id {
+            return Ok(Some(self.network.machine.kind));
+        }
+        let timeout = message::HELLO_TIMEOUT.max(self.config.election_timeout_max);
+        match self.network.call(id, member, message::MACHINE, (), timeout).await {
+            Err(status) if status.code == Code::Unimplemented => Ok(None),
+            name => name.map(|name: String| kind::parse(name.as_bytes())),
+        }
+    }
+
     /// Checks that a node can read the log and the snapshots of this cluster.
     pub(super) async fn check_joiner(&self, id: NodeId, member: &Member) -> Attempt<()> {
+        if let refused @ (Attempt::Refused(_) | Attempt::Failed(_)) = self.check_kind(id, member).await {
+            return refused;
+        }
         let machine = &self.network.machine;
         let (last, purged) = {
             let metrics = self.local.raft.data_metrics();

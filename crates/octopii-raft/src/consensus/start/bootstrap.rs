@@ -16,7 +16,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
 use tokio::time::{Instant, timeout_at};
 
-use crate::consensus::request::leader_operations::{HelloError, LeaderOperations};
+use crate::consensus::request::leader_operations::{Attempt, HelloError, LeaderOperations};
 use crate::core::catch_core_panic;
 use crate::error::{BootstrapError, SHUT_DOWN, UnreachableMember};
 use crate::log::store::LogStore;
@@ -107,7 +107,12 @@ async fn send_hellos(
     for (expected, addr, answer) in hellos.await {
         match answer {
             Ok(hello) => {
-                answers.insert(expected, hello);
+                let member = Member { addr: addr.clone(), incarnation: hello.incarnation };
+                match node.check_kind(expected, &member).await {
+                    Attempt::Refused(reason) => return Err(BootstrapError::OtherMachine(reason)),
+                    Attempt::Failed(reason) if !hello.has_membership => add_missing(expected, addr, reason),
+                    _ => _ = answers.insert(expected, hello),
+                }
             }
             // A host name may still resolve to an address that now belongs to another node. The next round
             // resolves it again.

@@ -12,15 +12,18 @@ use octopii_vfs::Vfs;
 use octopii_wal::WriteAheadLog;
 
 use crate::apply::state::OpenMachine;
+use crate::consensus::start::machine_record;
 use crate::error::{SnapshotError, StartError};
 use crate::log::store::LogStore;
 use crate::protocol::types::LogId;
 use crate::snapshot::checkpoint::{Checkpoint, CheckpointStore, record_path};
 use crate::snapshot::file;
 use crate::snapshot::store::{SnapshotStore, read_meta};
+use crate::state_machine::kind::{self, MachineKind};
 use crate::store::disk_machine::DiskStateMachine;
 use crate::store::lsm::LsmStore;
 use crate::store::simulated::SimulatedStore;
+use crate::store::state::Space;
 use crate::store::{Store, damaged};
 
 /// Location of the durable state.
@@ -31,6 +34,7 @@ pub(crate) struct Storage {
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) state_dir: PathBuf,
     pub(crate) cache_bytes: u64,
+    pub(crate) kind: MachineKind,
 }
 
 impl Storage {
@@ -41,6 +45,10 @@ impl Storage {
         on_disk: Option<Arc<dyn DiskStateMachine>>,
     ) -> Result<(LogStore, SnapshotStore, Option<OpenMachine>), StartError> {
         let log = LogStore::open(self.executor.clone(), self.wal.clone())?;
+        // A node with a blank log has never taken part in a cluster, so any program can use its directory.
+        if !log.is_blank() {
+            machine_record::check(&*self.vfs, &self.state_dir, self.kind, on_disk.as_deref())?;
+        }
         let snapshots = SnapshotStore::open(Arc::clone(&self.vfs), &self.state_dir, |after, last| {
             log.holds(after, last)
         })?;
@@ -55,6 +63,13 @@ impl Storage {
                 };
                 latest = imported.map_err(|source| SnapshotError::Io { path, source })?;
                 snapshots.remove_current();
+            }
+            // With a blank log, the content comes from a backup.
+            if log.is_blank()
+                && let Some(stored) = latest.stored.get(&Space::Kind.key(&[]))?
+                && let Some(stored) = kind::parse(&stored).filter(|stored| *stored != self.kind)
+            {
+                return Err(StartError::OtherMachine { stored, own: self.kind });
             }
             last = latest.header.meta.last_log_id;
             opened = Some(OpenMachine::OnDisk(machine, Box::new(checkpoints), Box::new(latest)));
@@ -156,6 +171,7 @@ mod tests {
             vfs: RealVfs::shared(),
             state_dir: dir.path().join("state"),
             cache_bytes: 0,
+            kind: kind::IN_MEMORY,
         };
         storage.open(None).map(|(log, snapshots, _)| (log, snapshots))
     }

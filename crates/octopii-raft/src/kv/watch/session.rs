@@ -157,6 +157,7 @@ struct Pass {
 impl Session {
     /// Waits for the next update. Returns `None` after the last request.
     async fn next(&mut self) -> Result<Option<Update>, Status> {
+        self.publisher.consensus.check_store().await?;
         loop {
             let mut update = Update { limit: self.publisher.registry.limit as u64, ..Update::default() };
             tokio::select! {

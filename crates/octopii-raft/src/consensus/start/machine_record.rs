@@ -1,0 +1,92 @@
+//! Records the kind of state machine that a data directory belongs to.
+//!
+//! A new directory gets the kind of its program, and the members compare their kinds before they admit it. A directory of
+//! an earlier release gets the kind when all voters agree, so that one start with the wrong program does not decide it.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use octopii_transport::Backoff;
+use octopii_vfs::{Vfs, read_file, write_file_durable};
+
+use crate::apply::replicated::catch_panic;
+use crate::apply::state::SharedMachine;
+use crate::consensus::request::leader_operations::LeaderOperations;
+use crate::error::StartError;
+use crate::state_machine::kind::{self, MachineKind, is_convertible};
+use crate::store::disk_machine::{DiskStateMachine, NO_IMPORT};
+
+const FILE: &str = "machine";
+
+/// Pauses between the rounds of requests. The first ones are short, because a wrong node takes part until it stops.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+
+/// Checks that a state machine of the kind `own` may continue the state in `dir`. Blocks.
+pub(super) fn check(
+    vfs: &dyn Vfs,
+    dir: &Path,
+    own: MachineKind,
+    on_disk: Option<&dyn DiskStateMachine>,
+) -> Result<(), StartError> {
+    let Some(stored) = read(vfs, dir)?.filter(|stored| *stored != own) else { return Ok(()) };
+    let import = || catch_panic(|| on_disk?.import(&mut io::empty()).err()).ok()?;
+    let is_converted = is_convertible(stored, own) && import().is_none_or(|e| e.to_string() != NO_IMPORT);
+    if is_converted { Ok(()) } else { Err(StartError::OtherMachine { stored, own }) }
+}
+
+/// Replaces the record by the kind of this program, and returns whether there is one now. Writes a missing record only if
+/// `creates` is true.
+pub(super) async fn update(machine: &Arc<SharedMachine>, creates: bool) -> Result<bool, StartError> {
+    let shared = Arc::clone(machine);
+    let updating = move || {
+        let (vfs, dir) = (&**shared.store.vfs(), shared.store.dir());
+        let (stored, path) = (read(vfs, dir)?, dir.join(FILE));
+        if stored.map_or(creates, |stored| stored != shared.kind) {
+            let written = write_file_durable(vfs, &path, shared.kind.as_bytes());
+            written.map_err(|source| StartError::Store { path, source })?;
+        }
+        Ok(creates || stored.is_some())
+    };
+    machine.executor.blocking(updating).await
+}
+
+/// Writes a missing record when all voters agree. Stops consensus if a majority of them runs another kind.
+pub(super) async fn adopt(node: LeaderOperations) {
+    let (own, mut is_agreed, mut has_warned, mut rounds) = (node.network.machine.kind, false, false, 0_u32);
+    let updating = |is_agreed| update(&node.network.machine, is_agreed);
+    while !updating(is_agreed).await.inspect_err(|error| tracing::warn!("{error}")).unwrap_or(true) {
+        // A voter that is silent or runs an earlier release can have any kind.
+        let (membership, node) = (&*node.local.membership(), &node);
+        let ask = |id| async move { node.kind_of(id, membership.get_node(&id)?).await.ok()? };
+        let kinds = join_all(membership.voter_ids().map(ask)).await;
+        let conflicts =
+            |it: &&MachineKind| **it != own && !is_convertible(it, own) && !is_convertible(own, it);
+        let others: Vec<_> = kinds.iter().flatten().filter(conflicts).collect();
+        if let Some(stored) = others.first().filter(|_| 2 * others.len() > kinds.len()) {
+            let reason =
+                format!("most voters run a {stored}, but this node runs a {own}: start the right program");
+            let reason = node.local.stop_reason.get_or_init(|| reason);
+            tracing::error!("{reason}");
+            return crate::core::shutdown(&node.local.raft).await;
+        } else if !others.is_empty() && !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!("a voter runs a {}, but this node runs a {own}: replace the wrong one", others[0]);
+        }
+        is_agreed = !kinds.is_empty() && kinds.iter().all(|kind| *kind == Some(own));
+        if !is_agreed {
+            rounds = rounds.saturating_add(1);
+            tokio::time::sleep(BACKOFF.pause(rounds)).await;
+        }
+    }
+}
+
+/// Returns `None` if the record is missing or damaged.
+fn read(vfs: &dyn Vfs, dir: &Path) -> Result<Option<MachineKind>, StartError> {
+    match read_file(vfs, &dir.join(FILE), 4096) {
+        Ok(name) => Ok(kind::parse(&name)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(StartError::Store { path: dir.join(FILE), source }),
+    }
+}
