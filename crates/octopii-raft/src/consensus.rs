@@ -22,6 +22,7 @@ use octopii_transfer::Transfer;
 use octopii_transport::{Address, Endpoint, Executor, NodeId};
 use octopii_vfs::Vfs;
 use octopii_wal::WriteAheadLog;
+use openraft::errors::Fatal;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -245,7 +246,7 @@ impl Consensus {
             }
             Proposal { command, _open, _permit, deadline, reply }
         };
-        let answer = self.inner.enqueue(proposals, deadline, proposal).await;
+        let answer = self.inner.enqueue(proposals, deadline, proposal).await.map_err(|e| self.name_cause(e));
         if let Some(awaited) = &mut awaited {
             awaited.set_awaited(!matches!(answer, Ok(_) | Err(ConsensusError::Rejected(_))));
         }
@@ -274,7 +275,18 @@ impl Consensus {
     async fn read(&self, query: Option<Bytes>) -> Result<Bytes, ConsensusError> {
         let deadline = self.inner.executor.deadline(self.inner.config.request_timeout);
         let query = |_permit, reply| Query { query, _permit, deadline, reply };
-        self.inner.enqueue(&self.inner.queries, deadline, query).await
+        self.inner.enqueue(&self.inner.queries, deadline, query).await.map_err(|e| self.name_cause(e))
+    }
+
+    /// A request notices only that the core has ended. The status has the reason.
+    fn name_cause(&self, error: ConsensusError) -> ConsensusError {
+        match error {
+            ConsensusError::Stopped(reason) if reason == SHUT_DOWN => {
+                let cause = self.status().stopped.filter(|cause| *cause != status::cause(&Fatal::Stopped));
+                ConsensusError::Stopped(cause.unwrap_or(reason))
+            }
+            error => error,
+        }
     }
 
     /// Returns a backup with its revision. It contains every command that was acknowledged before this call.
@@ -448,7 +460,7 @@ impl Consensus {
         match self.ask_leader(LeaderRequest::Change(change)).await {
             Ok(_) => Ok(()),
             Err(_) if removes_this_node && self.inner.removal.is_removed() => Ok(()),
-            Err(error) => Err(error),
+            Err(error) => Err(self.name_cause(error)),
         }
     }
 

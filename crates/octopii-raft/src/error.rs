@@ -166,7 +166,8 @@ pub enum ConsensusError {
     /// ([`max_in_flight`](crate::RaftConfig::max_in_flight)). Nothing changed, so a retry is safe.
     #[error(
         "the request did not start within {waited:?}, for lack of a leader or of room in this node's queue: check that a \
-         majority of the voters is running and reachable, or make fewer requests at once"
+         majority of the voters is running and reachable, or make fewer requests at once. A new node first needs \
+         `members`, or must join a cluster"
     )]
     NoLeader {
         /// Duration of the wait.

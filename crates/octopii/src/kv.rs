@@ -38,7 +38,7 @@ pub use self::lock::Lock;
 pub use self::transaction::{Committed, Transaction};
 pub use self::watch::{KeyWatch, WatchError, WatchRequest};
 pub use crate::config::WatchSettings;
-use crate::service::nested_query_status;
+use crate::service::{explain, nested_query_status};
 use crate::{Client, OctopiiNode};
 
 /// Handle to the key-value store of a cluster, from [`OctopiiNode::kv`] or [`Client::kv`]. Cloning is cheap.
@@ -159,7 +159,10 @@ impl Kv {
         match &self.store {
             Store::Node(node) => match &self.holder {
                 Some(holder) => holder.propose(node, command).await,
-                None => Ok(store_of(node).await?.propose(command).await?),
+                None => {
+                    let consensus = store_of(node).await?;
+                    consensus.propose(command).await.map_err(|e| explain(consensus, e.into()))
+                }
             },
             Store::Remote(client) => client.propose_until(client.check_store().await?, command).await,
         }
@@ -170,7 +173,7 @@ impl Kv {
         decode(&match &self.store {
             Store::Node(node) => {
                 let consensus = store_of(node).await.map_err(nested_query_status)?;
-                consensus.query(&query).await.map_err(nested_query_status)?
+                consensus.query(&query).await.map_err(|e| explain(consensus, nested_query_status(e)))?
             }
             Store::Remote(client) => client.query_until(client.check_store().await?, query).await?,
         })

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
 use octopii_raft::watch::Publisher;
 use octopii_raft::{Consensus, ConsensusError, Role};
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Context, Router, Status};
@@ -117,6 +118,8 @@ pub enum MembershipChange {
     AddCaller,
 }
 
+type RawHandler = fn(&Consensus, Bytes) -> BoxFuture<'_, Result<Bytes, ConsensusError>>;
+
 pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, publisher: Option<&Publisher>) {
     let consensus = publisher.map(Publisher::consensus);
     let (node_id, addr) = (endpoint.node_id(), endpoint.local_addr());
@@ -138,31 +141,18 @@ pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, publisher: Opti
     let Some((consensus, publisher)) = consensus.cloned().zip(publisher) else { return };
     renewals::register(router, &consensus);
     streams::register(router, publisher, endpoint.monitor());
-    let proposing = consensus.clone();
-    router.register_raw(PROPOSE, move |_: Context, command: Bytes| {
-        let consensus = proposing.clone();
-        async move { consensus.propose(command).await.map_err(change_status) }
-    });
-    let proposing = consensus.clone();
-    router.register_raw(PROPOSE_NUMBERED, move |_: Context, numbered: Bytes| {
-        let consensus = proposing.clone();
-        async move { consensus.propose_numbered(numbered).await.map_err(change_status) }
-    });
-    let asking = consensus.clone();
-    router.register_raw(QUORUM, move |_: Context, _: Bytes| {
-        let consensus = asking.clone();
-        async move { consensus.current_revision().await.map(|_| Bytes::new()).map_err(query_status) }
-    });
-    let asking = consensus.clone();
-    router.register_raw(CHECK_STORE, move |_: Context, _: Bytes| {
-        let consensus = asking.clone();
-        async move { consensus.check_store().await.map(|()| Bytes::new()).map_err(query_status) }
-    });
-    let asking = consensus.clone();
-    router.register_raw(QUERY, move |_: Context, query: Bytes| {
-        let consensus = asking.clone();
-        async move { consensus.query(&query).await.map_err(query_status) }
-    });
+    let mut register_raw = |method, to_status: fn(ConsensusError) -> Status, handler: RawHandler| {
+        let consensus = consensus.clone();
+        router.register_raw(method, move |_: Context, body: Bytes| {
+            let consensus = consensus.clone();
+            async move { handler(&consensus, body).await.map_err(|e| explain(&consensus, to_status(e))) }
+        });
+    };
+    register_raw(PROPOSE, change_status, |node, command| node.propose(command).boxed());
+    register_raw(PROPOSE_NUMBERED, change_status, |node, command| node.propose_numbered(command).boxed());
+    register_raw(QUORUM, query_status, |node, _| node.current_revision().map_ok(|_| Bytes::new()).boxed());
+    register_raw(CHECK_STORE, query_status, |node, _| node.check_store().map_ok(|()| Bytes::new()).boxed());
+    register_raw(QUERY, query_status, |node, query| Box::pin(async move { node.query(&query).await }));
     let asking = consensus.clone();
     router.register(INCARNATIONS, move |_: Context, (): ()| std::future::ready(Ok(asking.incarnations())));
     let proposing = consensus.clone();
@@ -303,6 +293,18 @@ fn status(node_id: NodeId, addr: SocketAddr, consensus: Option<&Consensus>) -> N
         .map(|m| Member { id: m.id, addr: m.addr.clone(), voter: m.voter, matched: matched(m.id) })
         .collect();
     result
+}
+
+/// Names the cause if a request has found no leader because the node has no cluster.
+pub(crate) fn explain(consensus: &Consensus, mut error: Status) -> Status {
+    let status = consensus.status();
+    if error.code == Code::Unavailable && status.members.is_empty() && status.stopped.is_none() {
+        error.message = format!(
+            "node {} belongs to no cluster, so it has no leader: set `members` and start all of them, or let it join a cluster",
+            status.node_id
+        );
+    }
+    error
 }
 
 /// Converts the error of a change, for a handler that does nothing else. Clients ask the next node after

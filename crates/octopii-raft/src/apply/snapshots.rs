@@ -106,7 +106,9 @@ impl SharedMachine {
                     catch_panic(|| typed.restore(&verified.header.version.types, &mut verified.payload))??
                         .map_err(|reason| io::Error::other(difference.insert(reason).clone()))?;
                 }
-                None => catch_panic(|| machine.restore(&mut verified.payload))??,
+                None => catch_panic(|| machine.restore(&mut verified.payload))?.inspect_err(|error| {
+                    difference = Some(format!("`StateMachine::restore` has failed: {error}"))
+                })?,
             }
             *self.growth() = LogGrowth::after(meta.last_log_id.map(|id| id.index), verified.size);
             state.header = verified.header;

@@ -338,3 +338,49 @@ fn store_sends_no_requests_to_another_state_machine() {
         assert_eq!(*listener.0.lock(), [KvQuery::Revision.encode()], "only the check for a wrapped store");
     });
 }
+
+#[test]
+fn failed_restore_is_the_error_of_the_join() {
+    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), growing(2, 1));
+    runtime.block_on(async {
+        let first = start(2, &configs[0], &runtime).await.unwrap();
+        first.propose("").await.unwrap();
+        eventually("a purge", async || first.consensus_status().unwrap().purged.is_some()).await;
+        let joiner = start(2, &configs[1], &runtime).await.unwrap();
+        let errors = [
+            joiner.join_cluster(&[first.local_addr().into()], None).await.unwrap_err().to_string(),
+            joiner.propose("").await.unwrap_err().to_string(),
+            joiner.query(b"").await.unwrap_err().to_string(),
+            joiner.promote_learner(2).await.unwrap_err().to_string(),
+        ];
+        for error in errors {
+            assert!(
+                error.contains("`StateMachine::restore` has failed: the count is in a newer format"),
+                "{error}"
+            );
+        }
+    });
+}
+
+#[test]
+fn node_without_members_says_so() {
+    let (runtime, (mut configs, _dirs)) = (OctopiiRuntime::new(2), growing(2, 100_000));
+    configs[1].raft.request_timeout = Duration::from_millis(100);
+    runtime.block_on(async {
+        let node = start(0, &configs[1], &runtime).await.unwrap();
+        let IdentitySource::LocalAuthority(dir) = &configs[1].identity else { panic!() };
+        let identity = local_authority(&RealVfs, dir).unwrap().issue_as(99, PeerRole::Client).unwrap();
+        let client = Client::new(&runtime, &identity, [node.local_addr()], LONG).unwrap();
+        for kv in [node.kv(), client.kv()] {
+            for status in [kv.put("key", "value").await.unwrap_err(), kv.get("key").await.unwrap_err()] {
+                assert_eq!(status.code, Code::Unavailable);
+                assert!(status.message.contains("node 2 belongs to no cluster"), "{status}");
+            }
+        }
+        let error = node.query(b"").await.unwrap_err();
+        assert!(
+            matches!(error, ConsensusError::NoLeader { .. }) && error.to_string().contains("`members`"),
+            "{error}"
+        );
+    });
+}

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::apply::state::SharedMachine;
 use crate::consensus::request::leader_client::{LeaderAnswer, LeaderClient, LeaderRequest};
-use crate::error::ConsensusError;
+use crate::error::{ConsensusError, SHUT_DOWN};
 
 /// Maximum number of batches that wait for the state machine. Each can occupy a blocking thread.
 const MAX_BATCHES: usize = 4;
@@ -82,6 +82,7 @@ async fn wait_until_current(
         biased;
         reached = timeout_at(deadline, applied.wait_for(|applied| applied.index >= Some(index))) => reached.map(drop).map_err(lags),
         () = leader.removal.wait_until_removed() => Err(ConsensusError::Removed { node: leader.network.node_id }),
+        () = leader.operations.local.wait_while(|| true) => Err(ConsensusError::stopped(SHUT_DOWN)),
     }
 }
 
