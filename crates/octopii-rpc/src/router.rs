@@ -53,7 +53,8 @@ pub(crate) struct Method {
 
 impl Method {
     fn set_types(&mut self, request: &str, response: &str, bodies: Arc<MethodBodies>) {
-        let side = |streams, name| format!("{}{}", if streams { "stream " } else { "" }, brief_type_name(name));
+        let side =
+            |streams, name| format!("{}{}", if streams { "stream " } else { "" }, brief_type_name(name));
         let request = side(self.shape.streams_requests(), request);
         self.info.signature = format!("({request}) -> {}", side(self.shape.streams_responses(), response));
         (self.info.json, self.bodies) = (true, Some(bodies));

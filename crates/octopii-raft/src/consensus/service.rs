@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
-use octopii_rpc::{Code, Context, Router, Status};
+use octopii_rpc::{Bincode, Code, Codec, Context, Router, Status};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest};
@@ -51,33 +51,45 @@ impl Service {
     /// core, alive until the server stops.
     pub(crate) fn router(self: &Arc<Self>) -> Router {
         let mut router = Router::new();
+        // Members speak only bincode. A typed handler would also compile JSON and reflection for each message.
         macro_rules! register {
-            ($register:ident, $method:expr, $handler:ident) => {{
+            ($method:expr, raw $handler:ident) => {{
                 let service = Arc::clone(self);
-                router.$register($method, move |context, request| {
+                router.register_raw($method, move |context, request| {
                     let service = Arc::clone(&service);
                     async move { service.$handler(context, request).await }
                 });
             }};
+            ($method:expr, $handler:ident) => {{
+                let service = Arc::clone(self);
+                router.register_raw($method, move |context, request| {
+                    let service = Arc::clone(&service);
+                    async move {
+                        let Request { header, body } = Bincode::decode(&request)?;
+                        service.local.check(&context, header)?;
+                        Ok(wire::encode(&service.$handler(context, body).await?).into())
+                    }
+                });
+            }};
         }
-        register!(register_raw, message::APPEND, append);
-        register!(register_raw, message::PROPOSE, propose);
-        register!(register, message::VOTE, vote);
-        register!(register, message::PRE_VOTE, pre_vote);
-        register!(register, message::TRANSFER, transfer_leader);
-        register!(register, message::INSTALL, install_snapshot);
-        register!(register, message::SNAPSHOT, snapshot);
-        register!(register, message::READ_INDEX, read_index);
-        register!(register, message::CURRENT_VOTE, current_vote);
-        register!(register, message::CHANGE, change);
-        register!(register, message::MEMBERSHIP, membership);
-        register!(register, message::HELLO, hello);
-        register!(register, message::VERSION, version);
-        register!(register, message::MACHINE, machine_kind);
-        register!(register, message::UPGRADE, upgrade);
-        register!(register, message::CHECK, check_commands);
-        register!(register, message::ROOM, room);
-        register!(register, message::RESTART_TIMERS, restart_timers);
+        register!(message::APPEND, raw append);
+        register!(message::PROPOSE, raw propose);
+        register!(message::VOTE, vote);
+        register!(message::PRE_VOTE, pre_vote);
+        register!(message::TRANSFER, transfer_leader);
+        register!(message::INSTALL, install_snapshot);
+        register!(message::SNAPSHOT, snapshot);
+        register!(message::READ_INDEX, read_index);
+        register!(message::CURRENT_VOTE, current_vote);
+        register!(message::CHANGE, change);
+        register!(message::MEMBERSHIP, membership);
+        register!(message::HELLO, raw hello);
+        register!(message::VERSION, version);
+        register!(message::MACHINE, machine_kind);
+        register!(message::UPGRADE, upgrade);
+        register!(message::CHECK, check_commands);
+        register!(message::ROOM, room);
+        register!(message::RESTART_TIMERS, restart_timers);
         router
     }
 
@@ -122,11 +134,7 @@ impl Service {
         Ok(wire::encode(&reply).into())
     }
 
-    async fn vote(
-        &self,
-        context: Context,
-        request: Request<message::VoteRequest>,
-    ) -> Response<message::VoteReply> {
+    async fn vote(&self, context: Context, request: message::VoteRequest) -> Response<message::VoteReply> {
         let request = self.checked_vote(&context, request)?;
         vote_reply(catch_core_panic(self.local.raft.vote(request)).await)
     }
@@ -134,7 +142,7 @@ impl Service {
     async fn pre_vote(
         &self,
         context: Context,
-        request: Request<message::VoteRequest>,
+        request: message::VoteRequest,
     ) -> Response<message::VoteReply> {
         let request = self.checked_vote(&context, request)?;
         vote_reply(catch_core_panic(self.local.raft.pre_vote(request)).await)
@@ -143,26 +151,24 @@ impl Service {
     fn checked_vote(
         &self,
         context: &Context,
-        request: Request<message::VoteRequest>,
+        request: message::VoteRequest,
     ) -> Response<raft::VoteRequest<TypeConfig>> {
-        self.local.check(context, request.header)?;
-        self.local.check_vote(context, &request.body.vote)?;
+        self.local.check_vote(context, &request.vote)?;
         Ok(raft::VoteRequest {
-            vote: request.body.vote.into(),
-            last_log_id: request.body.last.map(Into::into),
-            leadership_transfer: request.body.leadership_transfer,
+            vote: request.vote.into(),
+            last_log_id: request.last.map(Into::into),
+            leadership_transfer: request.leadership_transfer,
         })
     }
 
     async fn transfer_leader(
         &self,
         context: Context,
-        request: Request<message::TransferRequest>,
+        request: message::TransferRequest,
     ) -> Response<message::TransferReply> {
-        self.local.check(&context, request.header)?;
-        let body = request.body;
-        self.local.check_vote(&context, &body.from)?;
-        let request = TransferLeaderRequest::new(body.from.into(), body.to, body.last.map(Into::into));
+        self.local.check_vote(&context, &request.from)?;
+        let request =
+            TransferLeaderRequest::new(request.from.into(), request.to, request.last.map(Into::into));
         Ok(match catch_core_panic(self.local.raft.handle_transfer_leader(request)).await.map_err(fatal)? {
             Ok(()) => message::TransferReply::Accepted,
             Err(TransferLeaderError::VoteChanged { expected, actual }) => {
@@ -180,10 +186,9 @@ impl Service {
     async fn install_snapshot(
         &self,
         context: Context,
-        request: Request<message::InstallRequest>,
+        request: message::InstallRequest,
     ) -> Response<WireVote> {
-        self.local.check(&context, request.header)?;
-        let message::InstallRequest { vote, meta, digest, segment } = request.body;
+        let message::InstallRequest { vote, meta, digest, segment } = request;
         self.local.check_vote(&context, &vote)?;
         let meta = meta.try_into().map_err(malformed)?;
         let Some(path) = self.received.take(context.peer.node_id, &digest) else {
@@ -219,15 +224,14 @@ impl Service {
     async fn snapshot(
         &self,
         context: Context,
-        request: Request<message::SnapshotRequest>,
+        request: message::SnapshotRequest,
     ) -> Response<message::SnapshotReply> {
-        self.local.check(&context, request.header)?;
         let from = context.peer.node_id;
         if self.local.member(from).is_none() {
             return Err(refused(Code::PermissionDenied, format!("node {from} is not a member of the group")));
         }
         let unavailable = |reason: String| Status::new(Code::Unavailable, reason);
-        let taken = self.machine.snapshot_with(request.body.last).await;
+        let taken = self.machine.snapshot_with(request.last).await;
         let (meta, snapshot) = taken.map_err(|e| unavailable(e.to_string()))?;
         let sending = self.network.send_snapshot(from, context.remote_addr, snapshot);
         let digest = sending.await.map_err(|e| unavailable(e.to_string()))?;
@@ -246,13 +250,8 @@ impl Service {
         Ok(proposed.encode())
     }
 
-    async fn read_index(
-        &self,
-        context: Context,
-        request: Request<Option<WireVote>>,
-    ) -> Response<LeaderReply> {
-        self.local.check(&context, request.header)?;
-        let found = self.read_index.find(context.peer.node_id, request.body).await;
+    async fn read_index(&self, context: Context, request: Option<WireVote>) -> Response<LeaderReply> {
+        let found = self.read_index.find(context.peer.node_id, request).await;
         // The sender cannot apply the log up to this position without the commit notice.
         self.network.flush_notices.notify_waiters();
         reply(found, LeaderReply::ReadIndex)
@@ -261,65 +260,52 @@ impl Service {
     async fn restart_timers(
         &self,
         context: Context,
-        request: Request<(Option<WireVote>, Vec<u64>)>,
+        request: (Option<WireVote>, Vec<u64>),
     ) -> Response<LeaderReply> {
-        self.local.check(&context, request.header)?;
-        let (vote, timers) = request.body;
+        let (vote, timers) = request;
         reply(self.timers.restart(context.peer.node_id, vote, timers).await, LeaderReply::Restarted)
     }
 
-    async fn current_vote(&self, context: Context, request: Request<()>) -> Response<Option<WireVote>> {
-        self.local.check(&context, request.header)?;
+    async fn current_vote(&self, _: Context, (): ()) -> Response<Option<WireVote>> {
         // After a shutdown, another instance of this node can open the log and vote.
         self.local.raft.metrics().borrow_watched().running_state.clone().map_err(fatal)?;
         Ok(self.read_index.vote())
     }
 
-    async fn change(&self, context: Context, request: Request<message::Change>) -> Response<LeaderReply> {
-        self.local.check(&context, request.header)?;
-        reply(self.operations.change(request.body, context.deadline).await, |()| LeaderReply::Changed)
+    async fn change(&self, context: Context, request: message::Change) -> Response<LeaderReply> {
+        reply(self.operations.change(request, context.deadline).await, |()| LeaderReply::Changed)
     }
 
-    async fn version(&self, context: Context, request: Request<()>) -> Response<message::VersionReply> {
-        self.local.check(&context, request.header)?;
+    async fn version(&self, _: Context, (): ()) -> Response<message::VersionReply> {
         let support = self.machine.support();
         Ok(message::VersionReply { support, applied: self.machine.applied().borrow().index })
     }
 
-    async fn machine_kind(&self, context: Context, request: Request<()>) -> Response<String> {
-        self.local.check(&context, request.header)?;
+    async fn machine_kind(&self, _: Context, (): ()) -> Response<String> {
         Ok(self.machine.kind.to_owned())
     }
 
-    async fn upgrade(&self, context: Context, request: Request<ByteBuf>) -> Response<LeaderReply> {
-        self.local.check(&context, request.header)?;
-        let upgraded = self.operations.upgrade(&request.body).await;
+    async fn upgrade(&self, _: Context, request: ByteBuf) -> Response<LeaderReply> {
+        let upgraded = self.operations.upgrade(&request).await;
         // The sender waits until it has applied the new version.
         self.network.flush_notices.notify_waiters();
         reply(upgraded, LeaderReply::Upgraded)
     }
 
-    async fn check_commands(
-        &self,
-        context: Context,
-        request: Request<Vec<ByteBuf>>,
-    ) -> Response<Vec<Option<String>>> {
-        self.local.check(&context, request.header)?;
+    async fn check_commands(&self, _: Context, request: Vec<ByteBuf>) -> Response<Vec<Option<String>>> {
         let check = |command: &ByteBuf| self.machine.typed.as_ref()?.check(command, true).err();
-        Ok(request.body.iter().map(check).collect())
+        Ok(request.iter().map(check).collect())
     }
 
-    async fn room(&self, context: Context, request: Request<i64>) -> Response<()> {
-        self.local.check(&context, request.header)?;
+    async fn room(&self, context: Context, request: i64) -> Response<()> {
         // No commit waits for a learner.
         if self.local.membership().voter_ids().any(|voter| voter == context.peer.node_id) {
-            self.machine.room.report(context.peer.node_id, request.body);
+            self.machine.room.report(context.peer.node_id, request);
         }
         Ok(())
     }
 
-    async fn membership(&self, context: Context, request: Request<()>) -> Response<MembershipReply> {
-        self.local.check(&context, request.header)?;
+    async fn membership(&self, context: Context, (): ()) -> Response<MembershipReply> {
         let committed = self.local.committed_membership();
         Ok(MembershipReply {
             as_of: (*committed.log_id()).map(Into::into),
@@ -327,8 +313,9 @@ impl Service {
         })
     }
 
-    async fn hello(&self, context: Context, request: message::HelloRequest) -> Response<Hello> {
-        Ok(Hello {
+    async fn hello(&self, context: Context, request: Bytes) -> Response<Bytes> {
+        let request: message::HelloRequest = Bincode::decode(&request)?;
+        let hello = Hello {
             node: self.local.node_id,
             incarnation: self.local.incarnation,
             is_blank: self.log.is_blank() && !self.local.has_lost_its_log(),
@@ -337,7 +324,8 @@ impl Service {
                 .local
                 .member(context.peer.node_id)
                 .map(|m| m.incarnation == request.from_incarnation),
-        })
+        };
+        Ok(wire::encode(&hello).into())
     }
 }
 

@@ -55,8 +55,14 @@ fn is_named<T: DeserializeOwned>(expected: &str, types: &[&str]) {
 fn type_names_have_no_paths() {
     assert_eq!(brief_type_name(std::any::type_name::<u64>()), "u64");
     assert_eq!(brief_type_name(std::any::type_name::<()>()), "()");
-    assert_eq!(brief_type_name(std::any::type_name::<(Option<String>, [u8; 4])>()), "(Option<String>, [u8; 4])");
-    assert_eq!(brief_type_name(std::any::type_name::<BTreeMap<String, Vec<Shape>>>()), "BTreeMap<String, Vec<Shape>>");
+    assert_eq!(
+        brief_type_name(std::any::type_name::<(Option<String>, [u8; 4])>()),
+        "(Option<String>, [u8; 4])"
+    );
+    assert_eq!(
+        brief_type_name(std::any::type_name::<BTreeMap<String, Vec<Shape>>>()),
+        "BTreeMap<String, Vec<Shape>>"
+    );
 }
 
 #[test]
