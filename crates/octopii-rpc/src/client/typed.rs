@@ -89,11 +89,13 @@ impl Agreement {
         Err(only_bincode(&cause))
     }
 
-    /// Returns whether the method knows only bincode, and has a type that may need names. A description does not
+    /// Returns whether a typed method knows only bincode, and has a type that may need names. A description does not
     /// say why a type is opaque, so only the peer can tell.
     pub(super) fn is_doubtful(&self) -> bool {
         let is_opaque = |info: &TypeInfo| matches!(info, TypeInfo::Opaque(_));
-        self.reader.is_none() && self.schema.as_ref().is_some_and(|schema| schema.types.iter().any(is_opaque))
+        let is_doubtful =
+            |schema: &MethodInfo| schema.request.is_some() && schema.types.iter().any(is_opaque);
+        self.reader.is_none() && self.schema.as_ref().is_some_and(is_doubtful)
     }
 
     /// Adds the remedy to the refusal of a [doubtful](Self::is_doubtful) method. A peer of 0.1.0 names none.
