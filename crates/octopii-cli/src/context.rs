@@ -103,7 +103,8 @@ impl Context {
         if let Some(server) = self.http.take() {
             server.shutdown().await;
         }
-        for node in self.nodes.drain(..) {
+        // The node of a ticket starts last, and must not accept new files while a local node drains.
+        for node in self.nodes.drain(..).rev() {
             node.shutdown().await;
         }
         for client in self.clients.drain(..) {

@@ -44,7 +44,7 @@ pub(crate) struct LocalCluster {
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Time in which the nodes must shut down. They are killed after it.
-const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl LocalCluster {
     /// Starts no node yet.
