@@ -15,6 +15,7 @@ use octopii_raft::watch::Publisher;
 use octopii_raft::{Consensus, ConsensusError, Role};
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Context, Router, Status};
 use octopii_transport::{Address, Connection, Endpoint, NodeId, PeerRole};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// Method that returns its request. Use it to check a connection or to measure the round trip.
@@ -155,35 +156,46 @@ pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, publisher: Opti
     register_raw(QUERY, query_status, |node, query| Box::pin(async move { node.query(&query).await }));
     let asking = consensus.clone();
     router.register(INCARNATIONS, move |_: Context, (): ()| std::future::ready(Ok(asking.incarnations())));
-    let proposing = consensus.clone();
-    router.register(CHECK_COMMIT, move |_: Context, (): ()| {
-        let consensus = proposing.clone();
-        async move { consensus.check_commit().await.map_err(query_status) }
+    register_with(router, CHECK_COMMIT, &consensus, async |consensus, _, (): ()| {
+        consensus.check_commit().await.map_err(query_status)
     });
-    router.register(MEMBER, move |context: Context, change: MembershipChange| {
-        let consensus = consensus.clone();
-        async move {
-            require_administrator(&context)?;
-            match change {
-                MembershipChange::Add { id, addr } => consensus.add_learner(id, addr).await,
-                MembershipChange::Promote { id } => consensus.promote_learner(id).await,
-                MembershipChange::Remove { id } => consensus.remove(id).await,
-                MembershipChange::TransferLeader { to } => consensus.transfer_leader(to).await,
-                MembershipChange::Replace { old, new } => consensus.replace(old, new).await,
-                MembershipChange::Move { id, addr } => consensus.move_member(id, addr).await,
-                MembershipChange::AddCaller => {
-                    let id = context.peer.node_id;
-                    let is_member = consensus.status().members.iter().any(|member| member.id == id);
-                    if is_member { Ok(()) } else { consensus.add_learner(id, context.remote_addr).await }
-                }
+    register_with(router, MEMBER, &consensus, async |consensus, context, change: MembershipChange| {
+        require_administrator(&context)?;
+        match change {
+            MembershipChange::Add { id, addr } => consensus.add_learner(id, addr).await,
+            MembershipChange::Promote { id } => consensus.promote_learner(id).await,
+            MembershipChange::Remove { id } => consensus.remove(id).await,
+            MembershipChange::TransferLeader { to } => consensus.transfer_leader(to).await,
+            MembershipChange::Replace { old, new } => consensus.replace(old, new).await,
+            MembershipChange::Move { id, addr } => consensus.move_member(id, addr).await,
+            MembershipChange::AddCaller => {
+                let id = context.peer.node_id;
+                let is_member = consensus.status().members.iter().any(|member| member.id == id);
+                if is_member { Ok(()) } else { consensus.add_learner(id, context.remote_addr).await }
             }
-            .map_err(change_status)
         }
+        .map_err(change_status)
     });
     router
         .describe_response::<()>(MEMBER)
         .describe_response::<BTreeMap<NodeId, u64>>(INCARNATIONS)
         .describe_response::<()>(CHECK_COMMIT);
+}
+
+/// Registers a handler that gets its own clone of `state` for each call.
+pub(crate) fn register_with<S, Req, Resp, Fut>(
+    router: &mut Router,
+    method: &str,
+    state: &S,
+    handler: impl Fn(S, Context, Req) -> Fut + Send + Sync + 'static,
+) where
+    S: Clone + Send + Sync + 'static,
+    Req: DeserializeOwned + Send + 'static,
+    Resp: Serialize + Send + 'static,
+    Fut: Future<Output = Result<Resp, Status>> + Send + 'static,
+{
+    let state = state.clone();
+    router.register(method, move |context, request| handler(state.clone(), context, request));
 }
 
 /// Permits only members and operators. Clients must not administer the cluster.
@@ -230,7 +242,7 @@ pub(crate) async fn connect_to_member(
 }
 
 /// Sends a request to one member after the other, until one of them carries it out. Returns the last error.
-pub(crate) async fn ask_any_member<R: serde::de::DeserializeOwned>(
+pub(crate) async fn ask_any_member<R: DeserializeOwned>(
     (endpoint, rpc): (&Endpoint, &RpcClient),
     members: &[Address],
     method: &str,

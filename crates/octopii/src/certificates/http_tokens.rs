@@ -8,7 +8,7 @@ use octopii_rpc::{Code, Context, Router, Status};
 use octopii_transfer::Digest;
 use octopii_transport::PeerRole;
 
-use crate::service::{change_status, query_status};
+use crate::service::{change_status, query_status, register_with};
 
 pub(crate) const CREATE: &str = "octopii.create_http_token";
 pub(crate) const LIST: &str = "octopii.list_http_tokens";
@@ -65,27 +65,17 @@ pub(crate) fn now() -> u64 {
 
 pub(crate) fn register(router: &mut Router, consensus: Option<&Consensus>) {
     let Some(consensus) = consensus else { return };
-    let [creating, listing, revoking] = [(); 3].map(|()| consensus.clone());
-    router.register(CREATE, move |context: Context, token: HttpToken| {
-        let consensus = creating.clone();
-        async move {
-            require_operator(&context)?;
-            consensus.create_http_token(token, now()).await.map_err(change_status)
-        }
+    register_with(router, CREATE, consensus, async |consensus, context, token: HttpToken| {
+        require_operator(&context)?;
+        consensus.create_http_token(token, now()).await.map_err(change_status)
     });
-    router.register(LIST, move |context: Context, (): ()| {
-        let consensus = listing.clone();
-        async move {
-            require_operator(&context)?;
-            consensus.http_tokens().await.map_err(query_status)
-        }
+    register_with(router, LIST, consensus, async |consensus, context, (): ()| {
+        require_operator(&context)?;
+        consensus.http_tokens().await.map_err(query_status)
     });
-    router.register(REVOKE, move |context: Context, id: u64| {
-        let consensus = revoking.clone();
-        async move {
-            require_operator(&context)?;
-            consensus.revoke_http_token(id).await.map_err(change_status)
-        }
+    register_with(router, REVOKE, consensus, async |consensus, context, id: u64| {
+        require_operator(&context)?;
+        consensus.revoke_http_token(id).await.map_err(change_status)
     });
     router
         .describe_response::<()>(CREATE)

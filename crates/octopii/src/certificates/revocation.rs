@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use octopii_rpc::{Code, Context, Router, Status};
+use octopii_rpc::{Code, Router, Status};
 use octopii_transport::{Endpoint, Revocation, RevocationStore, RevocationSubject, RevokeError};
 use octopii_vfs::{Vfs, read_file, write_file_durable};
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::certificates::issuing::Issuer;
 use crate::data_dir::WriteLease;
 use crate::error::{DataDirError, io_error};
-use crate::service::{require_administrator, require_operator};
+use crate::service::{register_with, require_administrator, require_operator};
 
 pub(crate) const REVOKE: &str = "octopii.revoke";
 pub(crate) const LIST_REVOKED: &str = "octopii.revoked";
@@ -78,26 +78,19 @@ impl RevocationStore for RevocationFile {
 }
 
 pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, issuer: Option<&Arc<Issuer>>) {
-    let (own, issuer) = (endpoint.clone(), issuer.cloned());
-    router.register(REVOKE, move |context: Context, request: RevokeRequest| {
-        let (endpoint, issuer) = (own.clone(), issuer.clone());
-        async move {
-            match request {
-                // The authority has signed the revocation, so the sender is irrelevant.
-                RevokeRequest::Signed(_) => require_administrator(&context)?,
-                RevokeRequest::Node(_) | RevokeRequest::Certificate(_) => require_operator(&context)?,
-            }
-            let revocation = signed(request, issuer.as_deref())?;
-            endpoint.revoke(&revocation).await.map_err(revoke_status)
+    let state = (endpoint.clone(), issuer.cloned());
+    register_with(router, REVOKE, &state, async |(endpoint, issuer), context, request: RevokeRequest| {
+        match request {
+            // The authority has signed the revocation, so the sender is irrelevant.
+            RevokeRequest::Signed(_) => require_administrator(&context)?,
+            RevokeRequest::Node(_) | RevokeRequest::Certificate(_) => require_operator(&context)?,
         }
+        let revocation = signed(request, issuer.as_deref())?;
+        endpoint.revoke(&revocation).await.map_err(revoke_status)
     });
-    let own = endpoint.clone();
-    router.register(LIST_REVOKED, move |context: Context, (): ()| {
-        let revoked = own.durable_revocations();
-        async move {
-            require_administrator(&context)?;
-            Ok(revoked.iter().map(RevokedSummary::from).collect::<Vec<_>>())
-        }
+    register_with(router, LIST_REVOKED, endpoint, async |endpoint, context, (): ()| {
+        require_administrator(&context)?;
+        Ok(endpoint.durable_revocations().iter().map(RevokedSummary::from).collect::<Vec<_>>())
     });
     router.describe_response::<()>(REVOKE).describe_response::<Vec<RevokedSummary>>(LIST_REVOKED);
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, CodecError, Context, Router, Status};
+use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, CodecError, Router, Status};
 use octopii_transport::{
     Address, CertificateHash, Endpoint, Identity, IdentityError, IssuedCertificate, NodeKey, PeerRole,
     RevocationSubject, RevokeError,
@@ -19,7 +19,7 @@ use crate::config::ExternalIdentity;
 use crate::data_dir::WriteLease;
 use crate::data_dir::identity_files::{check_identity, read_external, read_identity, write_identity};
 use crate::error::{DataDirError, io_error};
-use crate::service::{connect_to_member, require_administrator};
+use crate::service::{connect_to_member, register_with, require_administrator};
 
 /// Error of an identity change. The node keeps its current identity.
 #[derive(Debug, thiserror::Error)]
@@ -193,14 +193,10 @@ impl Rotation {
     }
 
     pub(crate) fn register(&self, router: &mut Router) {
-        let own = self.clone();
-        router.register(ROTATE, move |context: Context, issuer: Option<Address>| {
-            let rotation = own.clone();
-            async move {
-                require_administrator(&context)?;
-                let hash = rotation.rotate(issuer).await.map_err(status)?;
-                Ok(hash.to_string())
-            }
+        register_with(router, ROTATE, self, async |rotation, context, issuer: Option<Address>| {
+            require_administrator(&context)?;
+            let hash = rotation.rotate(issuer).await.map_err(status)?;
+            Ok(hash.to_string())
         });
         router.describe_response::<String>(ROTATE);
     }

@@ -4,14 +4,14 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use octopii_raft::Consensus;
-use octopii_rpc::{Code, Context, Router, Status};
+use octopii_rpc::{Code, Router, Status};
 use octopii_transport::Executor;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::query_status;
+use super::{query_status, register_with};
 
 /// Renews leases without a log entry: their ids → whether each one is renewed.
 pub(crate) const RENEW: &str = "octopii.renew_leases";
@@ -20,10 +20,8 @@ pub(crate) const RENEW: &str = "octopii.renew_leases";
 const GATHER: Duration = Duration::from_millis(2);
 
 pub(super) fn register(router: &mut Router, consensus: &Consensus) {
-    let consensus = consensus.clone();
-    router.register(RENEW, move |_: Context, leases: Vec<u64>| {
-        let consensus = consensus.clone();
-        async move { consensus.renew_leases(leases).await.map_err(query_status) }
+    register_with(router, RENEW, consensus, async |consensus, _, leases: Vec<u64>| {
+        consensus.renew_leases(leases).await.map_err(query_status)
     });
 }
 

@@ -13,7 +13,7 @@ use octopii_rpc::{Code, Context, Requests, Router, Status};
 use octopii_transport::Monitor;
 use serde::{Deserialize, Serialize};
 
-use super::{nested_query_status, query_status, require_administrator};
+use super::{nested_query_status, query_status, register_with, require_administrator};
 use crate::service::slots::{Slot, Slots};
 
 pub(crate) const LIST: &str = "octopii.list_keys";
@@ -55,10 +55,8 @@ pub(super) fn register(router: &mut Router, publisher: &Publisher, monitor: &Arc
             respond(slots.acquire(context.peer.node_id).await?, convert(consensus.backup().await))
         }
     });
-    let consensus = consensus.clone();
-    router.register(WATCH, move |_: Context, (keys, from): (KeyRange, u64)| {
-        let consensus = consensus.clone();
-        async move { consensus.watch_keys(&keys, from, WATCH_WAIT).await.map_err(query_status) }
+    register_with(router, WATCH, consensus, async |consensus, _, (keys, from): (KeyRange, u64)| {
+        consensus.watch_keys(&keys, from, WATCH_WAIT).await.map_err(query_status)
     });
     let publisher = publisher.clone();
     router.register_bidirectional(FEED, move |_: Context, requests: Requests<Request>| {

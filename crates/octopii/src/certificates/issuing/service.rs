@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::record::IssuedBy;
 use super::tokens::{TokenStoreError, TokenSummary};
 use super::{Issuer, RenewError};
-use crate::service::{require_administrator, require_operator};
+use crate::service::{register_with, require_administrator, require_operator};
 
 pub(crate) const CREATE_TOKEN: &str = "octopii.token.create";
 pub(crate) const LIST_TOKENS: &str = "octopii.token.list";
@@ -85,67 +85,48 @@ pub(crate) fn register(
     consensus: Option<&Consensus>,
     issuer: Option<&Arc<Issuer>>,
 ) {
-    let executor = endpoint.executor();
     let Some(issuer) = issuer else {
         for method in [CREATE_TOKEN, LIST_TOKENS, REVOKE_TOKEN, RENEW, LIST_ISSUED] {
             router.register_raw(method, |_: Context, _| async { Err(not_issuing()) });
         }
         return;
     };
-    let (creating, on, consensus) = (Arc::clone(issuer), endpoint.clone(), consensus.cloned());
-    router.register(CREATE_TOKEN, move |context: Context, request: TokenRequest| {
-        let (issuer, executor) = (Arc::clone(&creating), on.executor().clone());
-        let used = used_ids(&on, consensus.as_ref());
-        async move {
-            require_operator(&context)?;
-            let is_used = move |id| used.contains(&id);
-            let made = executor.blocking(move || issuer.create(&request, is_used, SystemTime::now())).await;
-            Ok(made.map_err(store_status)?.expose())
-        }
+    let state = (Arc::clone(issuer), endpoint.clone());
+    let creator = (Arc::clone(issuer), endpoint.clone(), consensus.cloned());
+    register_with(router, CREATE_TOKEN, &creator, async |(issuer, endpoint, consensus), context, request| {
+        require_operator(&context)?;
+        let used = used_ids(&endpoint, consensus.as_ref());
+        let is_used = move |id| used.contains(&id);
+        let creating = move || issuer.create(&request, is_used, SystemTime::now());
+        Ok(endpoint.executor().blocking(creating).await.map_err(store_status)?.expose())
     });
-    let (listing, on) = (Arc::clone(issuer), executor.clone());
-    router.register(LIST_TOKENS, move |context: Context, (): ()| {
-        let (issuer, executor) = (Arc::clone(&listing), on.clone());
-        async move {
-            require_administrator(&context)?;
-            Ok(executor.blocking(move || issuer.list(SystemTime::now())).await)
-        }
+    register_with(router, LIST_TOKENS, &state, async |(issuer, endpoint), context, (): ()| {
+        require_administrator(&context)?;
+        Ok(endpoint.executor().blocking(move || issuer.list(SystemTime::now())).await)
     });
-    let (revoking, on) = (Arc::clone(issuer), executor.clone());
-    router.register(REVOKE_TOKEN, move |context: Context, id: String| {
-        let (issuer, executor) = (Arc::clone(&revoking), on.clone());
-        async move {
-            require_operator(&context)?;
-            executor.blocking(move || issuer.revoke_token(&id)).await.map_err(store_status)
-        }
+    register_with(router, REVOKE_TOKEN, &state, async |(issuer, endpoint), context, id: String| {
+        require_operator(&context)?;
+        endpoint.executor().blocking(move || issuer.revoke_token(&id)).await.map_err(store_status)
     });
-    let (renewing, on) = (Arc::clone(issuer), executor.clone());
-    router.register(RENEW, move |context: Context, request: Renewal| {
-        let (issuer, executor) = (Arc::clone(&renewing), on.clone());
-        async move {
-            let (peer, remote) = (context.peer, context.remote_addr);
-            // An attacker with a node's key can exchange it for another one. The record must show the result.
-            let renewing = move || issuer.renew(&peer, &request, Some(remote), SystemTime::now());
-            let certified = executor.blocking(renewing).await.map_err(|e| renew_status(&e))?;
-            let certificate = certified.hash();
-            tracing::info!(node_id = peer.node_id, role = %peer.role, %remote, %certificate, "renewed a certificate");
-            Ok(certified.to_bytes())
-        }
+    register_with(router, RENEW, &state, async |(issuer, endpoint), context, request: Renewal| {
+        let (peer, remote) = (context.peer, context.remote_addr);
+        // An attacker with a node's key can exchange it for another one. The record must show the result.
+        let renewing = move || issuer.renew(&peer, &request, Some(remote), SystemTime::now());
+        let certified = endpoint.executor().blocking(renewing).await.map_err(|e| renew_status(&e))?;
+        let certificate = certified.hash();
+        tracing::info!(node_id = peer.node_id, role = %peer.role, %remote, %certificate, "renewed a certificate");
+        Ok(certified.to_bytes())
     });
-    let (listing, on) = (Arc::clone(issuer), endpoint.clone());
-    router.register(LIST_ISSUED, move |context: Context, node_id: Option<NodeId>| {
-        let (issuer, endpoint) = (Arc::clone(&listing), on.clone());
-        async move {
-            require_administrator(&context)?;
-            let revoked: BTreeSet<RevocationSubject> =
-                endpoint.durable_revocations().iter().map(Revocation::subject).collect();
-            let is_revoked = move |id, certificate: &CertificateHash| {
-                revoked.contains(&RevocationSubject::Node(id))
-                    || revoked.contains(&RevocationSubject::Certificate(*certificate))
-            };
-            // The call blocks while another certificate is recorded.
-            Ok(endpoint.executor().blocking(move || issuer.issued(node_id, is_revoked)).await)
-        }
+    register_with(router, LIST_ISSUED, &state, async |(issuer, endpoint), context, node_id| {
+        require_administrator(&context)?;
+        let revoked: BTreeSet<RevocationSubject> =
+            endpoint.durable_revocations().iter().map(Revocation::subject).collect();
+        let is_revoked = move |id, certificate: &CertificateHash| {
+            revoked.contains(&RevocationSubject::Node(id))
+                || revoked.contains(&RevocationSubject::Certificate(*certificate))
+        };
+        // The call blocks while another certificate is recorded.
+        Ok(endpoint.executor().blocking(move || issuer.issued(node_id, is_revoked)).await)
     });
     router
         .describe_response::<String>(CREATE_TOKEN)
