@@ -5,3 +5,15 @@ pub(crate) mod issuing;
 pub(crate) mod joining;
 pub(crate) mod revocation;
 pub(crate) mod rotation;
+
+use std::time::SystemTime;
+
+/// Returns the seconds from 1970 until now.
+pub(crate) fn now() -> u64 {
+    seconds(SystemTime::now())
+}
+
+/// Returns the seconds from 1970 until `time`.
+fn seconds(time: SystemTime) -> u64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+}

@@ -1,6 +1,6 @@
 //! Bearer tokens of the HTTP gateway.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use octopii_raft::{Consensus, HttpToken};
@@ -8,6 +8,7 @@ use octopii_rpc::{Code, Context, Router, Status};
 use octopii_transfer::Digest;
 use octopii_transport::PeerRole;
 
+use crate::certificates::now;
 use crate::service::{change_status, query_status, register_with};
 
 pub(crate) const CREATE: &str = "octopii.create_http_token";
@@ -57,10 +58,6 @@ impl HttpTokenRequest {
 /// Returns whether a text has the form of a secret.
 pub(crate) fn is_secret(text: &str) -> bool {
     text.strip_prefix(PREFIX).is_some_and(|random| random.len() == 64)
-}
-
-pub(crate) fn now() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 pub(crate) fn register(router: &mut Router, consensus: Option<&Consensus>) {

@@ -3,7 +3,6 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use octopii_rpc::{Code, Router, Status};
 use octopii_transport::{Endpoint, Revocation, RevocationStore, RevocationSubject, RevokeError};
@@ -11,6 +10,7 @@ use octopii_vfs::{Vfs, read_file, write_file_durable};
 use serde::{Deserialize, Serialize};
 
 use crate::certificates::issuing::Issuer;
+use crate::certificates::now;
 use crate::data_dir::WriteLease;
 use crate::error::{DataDirError, io_error};
 use crate::service::{register_with, require_administrator, require_operator};
@@ -111,11 +111,6 @@ fn signed(request: RevokeRequest, issuer: Option<&Issuer>) -> Result<Revocation,
         )
     })?;
     issuer.revoke(what, now()).map_err(|e| Status::new(Code::Internal, e.to_string()))
-}
-
-/// Returns the seconds since 1970.
-pub(crate) fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 fn revoke_status(e: RevokeError) -> Status {

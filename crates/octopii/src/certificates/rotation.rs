@@ -14,7 +14,7 @@ use octopii_vfs::{FileKind, Vfs};
 use tokio::sync::Mutex;
 
 use crate::certificates::issuing::{Issuer, RENEW, RenewError, Renewal, renew_status};
-use crate::certificates::revocation::now;
+use crate::certificates::now;
 use crate::config::ExternalIdentity;
 use crate::data_dir::WriteLease;
 use crate::data_dir::identity_files::{check_identity, read_external, read_identity, write_identity};

@@ -9,7 +9,8 @@ use octopii_transfer::Digest;
 
 use super::{Kv, Store};
 use crate::OctopiiNode;
-use crate::certificates::http_tokens::{HttpTokenRequest, is_secret, now};
+use crate::certificates::http_tokens::{HttpTokenRequest, is_secret};
+use crate::certificates::now;
 use crate::service::nested_query_status;
 
 #[derive(Debug)]

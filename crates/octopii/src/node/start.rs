@@ -172,7 +172,7 @@ async fn bind(executor: &Executor, disk: &DiskState, via: Option<Tunnels>) -> Re
         bound => bound?,
     };
     if let Some(issuer) = &disk.issuer {
-        endpoint.sign_again(issuer.authority(), revocation::now()).await?;
+        endpoint.sign_again(issuer.authority(), crate::certificates::now()).await?;
     }
     Ok(endpoint)
 }

@@ -14,6 +14,7 @@ use octopii_transport::{
 };
 use parking_lot::Mutex;
 
+use crate::certificates::seconds;
 use record::Issued;
 pub use record::IssuedBy;
 pub(crate) use record::IssuedRecord;
@@ -230,11 +231,6 @@ pub(crate) enum RenewError {
     TooOften(NodeId),
     #[error("cannot record the certificate, so it is not issued: {0}")]
     NotRecorded(std::io::Error),
-}
-
-/// Returns the seconds since 1970.
-fn seconds(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 impl TokenRequest {

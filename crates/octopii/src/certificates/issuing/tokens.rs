@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
 use octopii_transport::{IssuedCertificate, JoinRefusal, NodeId, PeerRole, TokenError, TokenVerifier};
 use octopii_vfs::{Vfs, write_file_durable};
 use serde::{Deserialize, Serialize};
 
+use crate::certificates::seconds;
 use crate::data_dir::WriteLease;
 use crate::data_dir::identity_files::read_text;
 use crate::data_dir::versioned::parse_versioned;
@@ -275,10 +276,6 @@ fn short(verifier: &str) -> &str {
     &verifier[..16]
 }
 
-fn seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
-}
-
 fn failed(reason: &str) -> JoinRefusal {
     tracing::error!("a join failed: {reason}");
     JoinRefusal::Failed
@@ -294,7 +291,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     fn now() -> SystemTime {
-        UNIX_EPOCH + Duration::from_secs(1_800_000_000)
+        SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000)
     }
 
     fn open(dir: &tempfile::TempDir) -> TokenStore {
