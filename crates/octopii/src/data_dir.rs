@@ -59,6 +59,36 @@ impl WriteLease {
     }
 }
 
+/// A file of the data directory that a running node replaces as a whole.
+#[derive(Debug)]
+pub(crate) struct LeasedFile {
+    pub(crate) vfs: Arc<dyn Vfs>,
+    pub(crate) path: PathBuf,
+    lease: WriteLease,
+}
+
+impl LeasedFile {
+    /// Returns a real file that belongs to no data directory.
+    #[cfg(test)]
+    pub(crate) fn at(path: PathBuf) -> Self {
+        Self { vfs: octopii_vfs::RealVfs::shared(), path, lease: WriteLease::default() }
+    }
+
+    /// Returns the content, or `None` if the file does not exist.
+    pub(crate) fn read(&self, limit: u64) -> Result<Option<Vec<u8>>, DataDirError> {
+        match read_file(&*self.vfs, &self.path, limit) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => read.map(Some).map_err(|source| io_error(&self.path, source)),
+        }
+    }
+
+    /// Replaces the content atomically and durably. Fails after the data directory was released.
+    pub(crate) fn write(&self, content: &[u8]) -> io::Result<()> {
+        let _lease = self.lease.begin_write()?;
+        write_file_durable(&*self.vfs, &self.path, content)
+    }
+}
+
 /// A locked data directory that was checked but not changed yet.
 pub(crate) struct CheckedDir {
     path: PathBuf,
@@ -164,6 +194,10 @@ impl DataDir {
 
     pub(crate) fn lease(&self) -> WriteLease {
         WriteLease(Some(Arc::downgrade(&self.lock)))
+    }
+
+    pub(crate) fn file(&self, vfs: &Arc<dyn Vfs>, name: &str) -> LeasedFile {
+        LeasedFile { vfs: Arc::clone(vfs), path: self.path.join(name), lease: self.lease() }
     }
 
     /// Releases the directory after the current writes. Waits up to `limit`, because a disk may hang.

@@ -110,6 +110,7 @@ mod tests {
 
     use super::*;
     use crate::certificates::issuing::{IssuedRecord, Issuer, TokenRequest, TokenStore};
+    use crate::data_dir::LeasedFile;
 
     /// An issuing node that restarts for every request. Its only state is in the files of its directory.
     #[derive(Debug)]
@@ -120,9 +121,9 @@ mod tests {
 
     impl IssuingNode {
         fn issuer(&self) -> Arc<Issuer> {
-            let store = TokenStore::open(&RealVfs::shared(), self.dir.join("tokens.toml")).unwrap();
+            let store = TokenStore::open(LeasedFile::at(self.dir.join("tokens.toml"))).unwrap();
             let authority = ClusterAuthority::from_pem(&self.authority.to_pem()).unwrap();
-            let issued = IssuedRecord::open(&RealVfs::shared(), self.dir.join("issued")).unwrap();
+            let issued = IssuedRecord::open(LeasedFile::at(self.dir.join("issued"))).unwrap();
             Issuer::new(authority, self.authority.hash(), store, issued, vec![1], Vec::new())
         }
 

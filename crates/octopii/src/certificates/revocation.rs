@@ -1,18 +1,15 @@
 //! Revocation of certificates: RPC methods and storage.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use octopii_rpc::{Code, Router, Status};
 use octopii_transport::{Endpoint, Revocation, RevocationStore, RevocationSubject, RevokeError};
-use octopii_vfs::{Vfs, read_file, write_file_durable};
 use serde::{Deserialize, Serialize};
 
 use crate::certificates::issuing::Issuer;
 use crate::certificates::now;
-use crate::data_dir::WriteLease;
-use crate::error::{DataDirError, io_error};
+use crate::data_dir::LeasedFile;
 use crate::service::{register_with, require_administrator, require_operator};
 
 pub(crate) const REVOKE: &str = "octopii.revoke";
@@ -43,37 +40,13 @@ pub struct RevokedSummary {
     pub at: u64,
 }
 
-/// The file `revocations` in the data directory. Each revocation has [`Revocation::LEN`] bytes and its own
-/// signature.
-#[derive(Debug)]
-pub(crate) struct RevocationFile {
-    vfs: Arc<dyn Vfs>,
-    path: PathBuf,
-    lease: WriteLease,
-}
+/// Maximum size of the file `revocations` in bytes. A full list of revocations is far shorter.
+pub(crate) const MAX_FILE: u64 = 1 << 20;
 
-/// Maximum size of the file in bytes. A full list of revocations is far shorter.
-const MAX_FILE: u64 = 1 << 20;
-
-impl RevocationFile {
-    pub(crate) fn open(
-        vfs: &Arc<dyn Vfs>,
-        path: PathBuf,
-        lease: WriteLease,
-    ) -> Result<(Self, Vec<u8>), DataDirError> {
-        let content = match read_file(&**vfs, &path, MAX_FILE) {
-            Ok(bytes) => bytes,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(source) => return Err(io_error(&path, source)),
-        };
-        Ok((Self { vfs: Arc::clone(vfs), path, lease }, content))
-    }
-}
-
-impl RevocationStore for RevocationFile {
+/// In the file `revocations`, each revocation has [`Revocation::LEN`] bytes and its own signature.
+impl RevocationStore for LeasedFile {
     fn store(&self, revocations: &[u8]) -> io::Result<()> {
-        let _lease = self.lease.begin_write()?;
-        write_file_durable(&*self.vfs, &self.path, revocations)
+        self.write(revocations)
     }
 }
 

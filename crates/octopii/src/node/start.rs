@@ -26,7 +26,7 @@ use super::{CLOSE_TIMEOUT, Joined, OctopiiNode, Parts, close, is_reachable_at, u
 use crate::certificates::http_tokens;
 use crate::certificates::issuing::{self, IssuedRecord, Issuer, TokenStore};
 use crate::certificates::joining::join_into;
-use crate::certificates::revocation::{self, RevocationFile};
+use crate::certificates::revocation;
 use crate::certificates::rotation::{IdentityLocation, Rotation};
 use crate::data_dir::DataDir;
 use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
@@ -308,8 +308,8 @@ fn open_disk(
         None => None,
     };
     let reset_secret = data_dir.reset_secret(&**vfs)?;
-    let (revocation_file, revocations) =
-        RevocationFile::open(vfs, data_dir.path.join("revocations"), data_dir.lease())?;
+    let revocation_file = data_dir.file(vfs, "revocations");
+    let revocations = revocation_file.read(revocation::MAX_FILE)?.unwrap_or_default();
     let endpoint = EndpointOptions {
         bind: SocketAddr::new(config.bind.ip(), data_dir.port_for(config.bind)),
         limits: config.limits.clone(),
@@ -348,9 +348,9 @@ fn issuer(
     if authority.cluster() != identity.cluster() {
         return Err(DataDirError::OtherAuthority { path: path.to_owned() });
     }
-    let store = TokenStore::open(vfs, data_dir.path.join("tokens.toml"))?.with_lease(data_dir.lease());
+    let store = TokenStore::open(data_dir.file(vfs, "tokens.toml"))?;
     let record_path = data_dir.path.join("issued");
-    let issued = IssuedRecord::open(vfs, record_path.clone())?.with_lease(data_dir.lease());
+    let issued = IssuedRecord::open(data_dir.file(vfs, "issued"))?;
     let mut taken_ids: Vec<_> = config.members.keys().copied().collect();
     taken_ids.push(identity.node_id());
     let addresses = match settings.advertise.as_ref().or(config.members.get(&identity.node_id())) {

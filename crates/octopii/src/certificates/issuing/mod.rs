@@ -242,9 +242,9 @@ impl TokenRequest {
 #[cfg(test)]
 mod tests {
     use octopii_transport::NodeKey;
-    use octopii_vfs::RealVfs;
 
     use super::*;
+    use crate::data_dir::LeasedFile;
 
     /// The second step of a change of authorities: the node has the key of the new authority, but still a
     /// certificate of the old one.
@@ -254,8 +254,8 @@ mod tests {
         let old = ClusterAuthority::generate().unwrap();
         let new = old.successor().unwrap();
         let open = |authority: ClusterAuthority, own_authority: CertificateHash| {
-            let store = TokenStore::open(&RealVfs::shared(), dir.path().join("tokens.toml")).unwrap();
-            let issued = IssuedRecord::open(&RealVfs::shared(), dir.path().join("issued")).unwrap();
+            let store = TokenStore::open(LeasedFile::at(dir.path().join("tokens.toml"))).unwrap();
+            let issued = IssuedRecord::open(LeasedFile::at(dir.path().join("issued"))).unwrap();
             Issuer::new(authority, own_authority, store, issued, vec![1], vec!["127.0.0.1:1".to_owned()])
         };
         let request = TokenRequest {
@@ -298,8 +298,8 @@ mod tests {
         let old = ClusterAuthority::generate().unwrap();
         let new = old.successor().unwrap();
         let open = |authority: ClusterAuthority| {
-            let store = TokenStore::open(&RealVfs::shared(), dir.path().join("tokens.toml")).unwrap();
-            let issued = IssuedRecord::open(&RealVfs::shared(), dir.path().join("issued")).unwrap();
+            let store = TokenStore::open(LeasedFile::at(dir.path().join("tokens.toml"))).unwrap();
+            let issued = IssuedRecord::open(LeasedFile::at(dir.path().join("issued"))).unwrap();
             let own_authority = authority.hash();
             Issuer::new(authority, own_authority, store, issued, vec![1], vec!["127.0.0.1:1".to_owned()])
         };
@@ -329,9 +329,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let authority = ClusterAuthority::generate().unwrap();
         let (hash, member) = (authority.hash(), authority.issue(7).unwrap());
-        let store = TokenStore::open(&RealVfs::shared(), dir.path().join("tokens.toml")).unwrap();
+        let store = TokenStore::open(LeasedFile::at(dir.path().join("tokens.toml"))).unwrap();
         let gone = dir.path().join("gone");
-        let issued = IssuedRecord::open(&RealVfs::shared(), gone.join("issued")).unwrap();
+        let issued = IssuedRecord::open(LeasedFile::at(gone.join("issued"))).unwrap();
         let issuer = Issuer::new(authority, hash, store, issued, vec![1], vec!["127.0.0.1:1".to_owned()]);
         let (now, from) = (SystemTime::now(), SocketAddr::from(([127, 0, 0, 1], 9)));
         let request = TokenRequest {

@@ -5,15 +5,12 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::sync::Arc;
 
 use octopii_transport::{CertificateHash, NodeId, PeerRole};
-use octopii_vfs::{Vfs, read_file, write_file_durable};
 use serde::{Deserialize, Serialize};
 
-use crate::data_dir::WriteLease;
-use crate::error::{DataDirError, io_error};
+use crate::data_dir::LeasedFile;
+use crate::error::DataDirError;
 
 /// Maximum number of certificates on the record. Beyond it, the node with the most certificates loses its
 /// oldest one. A node that renews its certificate repeatedly therefore displaces only its own entries.
@@ -73,9 +70,7 @@ impl IssuedBy {
 /// The file `issued` in the data directory. Every change replaces the file atomically.
 #[derive(Debug)]
 pub(crate) struct IssuedRecord {
-    vfs: Arc<dyn Vfs>,
-    path: PathBuf,
-    lease: WriteLease,
+    file: LeasedFile,
     content: RecordContent,
 }
 
@@ -88,21 +83,15 @@ struct RecordContent {
 }
 
 impl IssuedRecord {
-    pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: PathBuf) -> Result<Self, DataDirError> {
-        let content = match read_file(&**vfs, &path, MAX_FILE) {
-            Ok(bytes) => RecordContent::from_bytes(&bytes).map_err(|what| DataDirError::Damaged {
-                path: path.clone(),
+    pub(crate) fn open(file: LeasedFile) -> Result<Self, DataDirError> {
+        let content = match file.read(MAX_FILE)? {
+            Some(bytes) => RecordContent::from_bytes(&bytes).map_err(|what| DataDirError::Damaged {
+                path: file.path.clone(),
                 reason: format!("{what}; without a backup, move the file away to begin a new record"),
             })?,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => RecordContent::default(),
-            Err(source) => return Err(io_error(&path, source)),
+            None => RecordContent::default(),
         };
-        Ok(Self { vfs: Arc::clone(vfs), path, lease: WriteLease::default(), content })
-    }
-
-    /// Sets the protection for writes. They fail after the data directory was released.
-    pub(crate) fn with_lease(self, lease: WriteLease) -> Self {
-        Self { lease, ..self }
+        Ok(Self { file, content })
     }
 
     /// Records a certificate. The record is durable on return. A certificate that is on the record already
@@ -116,8 +105,7 @@ impl IssuedRecord {
         if next.issued.len() > MAX {
             next.drop_oldest();
         }
-        let _lease = self.lease.begin_write()?;
-        write_file_durable(&*self.vfs, &self.path, next.to_text().as_bytes())?;
+        self.file.write(next.to_text().as_bytes())?;
         // The state changes only after the write has succeeded.
         self.content = next;
         Ok(())
@@ -214,7 +202,7 @@ fn parse_line(line: &str) -> Option<Issued> {
 
 #[cfg(test)]
 mod tests {
-    use octopii_vfs::RealVfs;
+    use octopii_vfs::{RealVfs, write_file_durable};
 
     use super::*;
 
@@ -230,7 +218,7 @@ mod tests {
     }
 
     fn open(dir: &tempfile::TempDir) -> Result<IssuedRecord, DataDirError> {
-        IssuedRecord::open(&RealVfs::shared(), dir.path().join("issued"))
+        IssuedRecord::open(LeasedFile::at(dir.path().join("issued")))
     }
 
     #[test]
@@ -254,7 +242,7 @@ mod tests {
         let mut record = open(&dir).unwrap();
         record.add(issued(1, 7)).unwrap();
         let away = dir.path().join("away");
-        record.path = away.join("issued");
+        record.file.path = away.join("issued");
         record.add(issued(2, 7)).unwrap_err();
         assert_eq!(record.all(), [issued(1, 7)]);
         std::fs::create_dir(&away).unwrap();

@@ -1,16 +1,13 @@
 //! Durable store of join tokens. A used token stays used after a restart.
 
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
 use octopii_transport::{IssuedCertificate, JoinRefusal, NodeId, PeerRole, TokenError, TokenVerifier};
-use octopii_vfs::{Vfs, write_file_durable};
 use serde::{Deserialize, Serialize};
 
 use crate::certificates::seconds;
-use crate::data_dir::WriteLease;
+use crate::data_dir::LeasedFile;
 use crate::data_dir::identity_files::read_text;
 use crate::data_dir::versioned::parse_versioned;
 use crate::error::DataDirError;
@@ -55,9 +52,7 @@ pub(crate) enum TokenStoreError {
 
 #[derive(Debug)]
 pub(crate) struct TokenStore {
-    vfs: Arc<dyn Vfs>,
-    path: PathBuf,
-    lease: WriteLease,
+    file: LeasedFile,
     content: TokenFile,
 }
 
@@ -128,21 +123,16 @@ pub(super) struct NewToken {
 const FORMAT: u32 = 1;
 
 impl TokenStore {
-    pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: PathBuf) -> Result<Self, DataDirError> {
-        let damaged = |reason: String| DataDirError::Damaged { path: path.clone(), reason };
-        let content = match read_text(&**vfs, &path)? {
-            Some(text) => parse_versioned(&path, &text, FORMAT)?,
+    pub(crate) fn open(file: LeasedFile) -> Result<Self, DataDirError> {
+        let damaged = |reason: String| DataDirError::Damaged { path: file.path.clone(), reason };
+        let content = match read_text(&*file.vfs, &file.path)? {
+            Some(text) => parse_versioned(&file.path, &text, FORMAT)?,
             None => TokenFile { format: FORMAT, ..TokenFile::default() },
         };
         if content.token.iter().any(|t| t.role.parse::<PeerRole>().is_err() || t.verifier.len() != 64) {
             return Err(damaged("a token has no valid role or verifier".to_owned()));
         }
-        Ok(Self { vfs: Arc::clone(vfs), path, lease: WriteLease::default(), content })
-    }
-
-    /// Sets the protection for writes. They fail after the data directory was released.
-    pub(crate) fn with_lease(self, lease: WriteLease) -> Self {
-        Self { lease, ..self }
+        Ok(Self { file, content })
     }
 
     pub(super) fn is_assigned(&self, id: NodeId) -> bool {
@@ -223,7 +213,7 @@ impl TokenStore {
             return Err(failed("all ids are in use"));
         }
         next.ids.push(id);
-        self.replace(next).map_err(|e| failed(&format!("{}: {e}", self.path.display())))?;
+        self.replace(next).map_err(|e| failed(&format!("{}: {e}", self.file.path.display())))?;
         Ok((id, role, certified))
     }
 
@@ -265,8 +255,7 @@ impl TokenStore {
     /// Writes the new state to the disk, then adopts it. An error leaves the state unchanged.
     fn replace(&mut self, next: TokenFile) -> std::io::Result<()> {
         let text = toml::to_string(&next).map_err(std::io::Error::other)?;
-        let _lease = self.lease.begin_write()?;
-        write_file_durable(&*self.vfs, &self.path, text.as_bytes())?;
+        self.file.write(text.as_bytes())?;
         self.content = next;
         Ok(())
     }
@@ -284,7 +273,7 @@ fn failed(reason: &str) -> JoinRefusal {
 #[cfg(test)]
 mod tests {
     use octopii_transport::{ClusterAuthority, JoinToken};
-    use octopii_vfs::RealVfs;
+    use octopii_vfs::{RealVfs, write_file_durable};
 
     use super::*;
 
@@ -295,7 +284,7 @@ mod tests {
     }
 
     fn open(dir: &tempfile::TempDir) -> TokenStore {
-        TokenStore::open(&RealVfs::shared(), dir.path().join("tokens.toml")).unwrap()
+        TokenStore::open(LeasedFile::at(dir.path().join("tokens.toml"))).unwrap()
     }
 
     fn made(store: &mut TokenStore, role: PeerRole, node_id: Option<NodeId>) -> JoinToken {
@@ -365,9 +354,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut store = open(&dir);
         let token = made(&mut store, PeerRole::Member, None);
-        let whole = std::mem::replace(&mut store.path, dir.path().join("absent/tokens.toml"));
+        let whole = std::mem::replace(&mut store.file.path, dir.path().join("absent/tokens.toml"));
         assert_eq!(redeem(&mut store, &token, 1, now(), &authority), Err(JoinRefusal::Failed));
-        store.path = whole;
+        store.file.path = whole;
         assert!(redeem(&mut store, &token, 2, now(), &authority).is_ok());
     }
 
@@ -406,7 +395,7 @@ mod tests {
             "x",
         ] {
             write_file_durable(&RealVfs, &dir.path().join("tokens.toml"), text.as_bytes()).unwrap();
-            let opened = TokenStore::open(&RealVfs::shared(), dir.path().join("tokens.toml"));
+            let opened = TokenStore::open(LeasedFile::at(dir.path().join("tokens.toml")));
             assert!(matches!(opened, Err(DataDirError::Damaged { .. })), "{text}");
         }
     }
