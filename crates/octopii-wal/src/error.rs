@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Error of an operation on an open log. Cloning is cheap: all waiters of a failed commit get the same error.
@@ -174,6 +174,13 @@ pub enum OpenError {
         #[source]
         reason: io::Error,
     },
+}
+
+impl OpenError {
+    /// Returns the conversion for an error of `operation` on `path`.
+    pub(crate) fn io(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |reason| Self::Io { operation, path: path.to_owned(), reason }
+    }
 }
 
 /// Location and extent of damage to acknowledged data.

@@ -72,12 +72,11 @@ impl WriteAheadLog {
         check(&options)?;
         let dir = dir.as_ref();
         let vfs = Arc::clone(&options.vfs);
-        let io = |operation, path: &Path, reason| OpenError::Io { operation, path: path.to_owned(), reason };
-        create_dir_all_durable(&*vfs, dir).map_err(|e| io("create", dir, e))?;
-        let dir = vfs.canonicalize(dir).map_err(|e| io("resolve", dir, e))?;
+        create_dir_all_durable(&*vfs, dir).map_err(OpenError::io("create", dir))?;
+        let dir = vfs.canonicalize(dir).map_err(OpenError::io("resolve", dir))?;
         let guard = vfs.lock(&dir.join(LOCK_FILE)).map_err(|e| match e.kind() {
             io::ErrorKind::WouldBlock => OpenError::Locked { dir: dir.clone() },
-            _ => io("lock", &dir.join(LOCK_FILE), e),
+            _ => OpenError::io("lock", &dir.join(LOCK_FILE))(e),
         })?;
 
         let files =
@@ -93,24 +92,24 @@ impl WriteAheadLog {
         if let Some(last) = recovered.segments.last() {
             last.file
                 .rewrite(recovered.unsynced_from..last.end)
-                .map_err(|e| io("write again", &last.file.path, e))?;
+                .map_err(OpenError::io("write again", &last.file.path))?;
             // Erase an incomplete frame, because it would look like an interrupted write behind new frames.
             // Complete frames behind a lost one stay: after a failed sync, the system reads zeroes here, but
             // the disk still has the frames.
             if let Some(incomplete_end) = recovered.incomplete_end {
                 last.file
                     .zero(last.end..incomplete_end)
-                    .map_err(|e| io("clear an incomplete write in", &last.file.path, e))?;
+                    .map_err(OpenError::io("clear an incomplete write in", &last.file.path))?;
             }
-            last.file.file.sync_data().map_err(|e| io("sync", &last.file.path, e))?;
+            last.file.file.sync_data().map_err(OpenError::io("sync", &last.file.path))?;
         }
         for obsolete in &recovered.obsolete {
-            vfs.remove_file(&obsolete.path).map_err(|e| io("remove", &obsolete.path, e))?;
+            vfs.remove_file(&obsolete.path).map_err(OpenError::io("remove", &obsolete.path))?;
         }
         // Make names durable that a killed process left to the system. An unused segment states the end of
         // its predecessor and must not return after a power cut. A spare must not return as the segment that
         // it was.
-        vfs.sync_dir(&dir).map_err(|e| io("sync", &dir, e))?;
+        vfs.sync_dir(&dir).map_err(OpenError::io("sync", &dir))?;
 
         let spares = Spares::find(&*vfs, &dir, options.segment_size)?;
         let (size, position) = (options.segment_size, recovered.position);
@@ -123,15 +122,15 @@ impl WriteAheadLog {
         let state = State::new(recovered.topics, segments.collect());
         let committer = options.committer;
         let shared = Arc::new(Shared::new(dir.clone(), options, state, writer, guard));
-        shared
-            .write_footers()
-            .map_err(|failure| io("write the footer of a segment in", &dir, failure.into_reason()))?;
+        shared.write_footers().map_err(|failure| {
+            OpenError::io("write the footer of a segment in", &dir)(failure.into_reason())
+        })?;
         // A crash may have interrupted the log between a purge and the removal of the freed segments.
         shared.retire_obsolete();
         let thread = match committer {
             Committer::Caller => None,
             Committer::Thread => {
-                Some(committer::spawn(&shared).map_err(|e| io("start a thread for", &dir, e))?)
+                Some(committer::spawn(&shared).map_err(OpenError::io("start a thread for", &dir))?)
             }
         };
         Ok(Self { handle: Handle::new(shared, thread), protected: None })

@@ -83,11 +83,7 @@ pub(crate) fn list(
     dir: &Path,
     open: impl Fn(std::path::PathBuf, u64) -> Result<Option<SegmentFile>, OpenError>,
 ) -> Result<Vec<SegmentFile>, OpenError> {
-    let entries = vfs.read_dir(dir).map_err(|reason| OpenError::Io {
-        operation: "list",
-        path: dir.to_owned(),
-        reason,
-    })?;
+    let entries = vfs.read_dir(dir).map_err(OpenError::io("list", dir))?;
     let mut files = Vec::new();
     for entry in entries {
         let sequence = segment::parse_file_name(&entry.name);
@@ -244,11 +240,7 @@ pub(crate) fn footer(
     let left = file.len.saturating_sub(at);
     let read = |len: usize| {
         let mut bytes = vec![0; len];
-        file.file.read_exact_at(&mut bytes, at).map(|()| bytes).map_err(|reason| OpenError::Io {
-            operation: "read",
-            path: file.path.clone(),
-            reason,
-        })
+        file.file.read_exact_at(&mut bytes, at).map(|()| bytes).map_err(OpenError::io("read", &file.path))
     };
     if left < HEADER_LEN as u64 {
         return Ok(None);

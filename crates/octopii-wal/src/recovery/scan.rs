@@ -49,19 +49,27 @@ pub(crate) struct LaterFrames {
 
 impl SegmentFile {
     pub(crate) fn open(vfs: &dyn Vfs, path: PathBuf, sequence: u64) -> Result<Self, OpenError> {
-        let at = |operation| {
-            let path = path.clone();
-            move |reason| OpenError::Io { operation, path, reason }
-        };
-        let file = vfs.open(&path, OpenMode::ReadWrite).map_err(at("open"))?;
+        let file = vfs.open(&path, OpenMode::ReadWrite).map_err(OpenError::io("open", &path))?;
         Self::from_handle(file, path, sequence)
     }
 
+    /// Opens a segment of a log that may be in use. Returns `None` if the file has been removed.
+    pub(crate) fn open_read_only(
+        vfs: &dyn Vfs,
+        path: PathBuf,
+        sequence: u64,
+    ) -> Result<Option<Self>, OpenError> {
+        match vfs.open(&path, OpenMode::Read) {
+            Ok(file) => Self::from_handle(file, path, sequence).map(Some),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(reason) => Err(OpenError::Io { operation: "open", path, reason }),
+        }
+    }
+
     pub(crate) fn from_handle(file: FileHandle, path: PathBuf, sequence: u64) -> Result<Self, OpenError> {
-        let io = |operation, reason| OpenError::Io { operation, path: path.clone(), reason };
-        let len = file.len().map_err(|e| io("get the length of", e))?;
+        let len = file.len().map_err(OpenError::io("get the length of", &path))?;
         let mut head = vec![0; PAGE.min(len) as usize];
-        file.read_exact_at(&mut head, 0).map_err(|e| io("read", e))?;
+        file.read_exact_at(&mut head, 0).map_err(OpenError::io("read", &path))?;
         let decoded = SegmentHeader::decode(&head);
         let header = match decoded {
             ReadHeader::Valid(header) => Some(header),

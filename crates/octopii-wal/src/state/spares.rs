@@ -34,18 +34,17 @@ pub(crate) struct Spares {
 impl Spares {
     /// Opens the spares that are in the directory and removes unusable ones. Their names must be durable.
     pub(crate) fn find(vfs: &dyn Vfs, dir: &Path, segment_size: u64) -> Result<Self, OpenError> {
-        let io = |operation, path: &Path, reason| OpenError::Io { operation, path: path.to_owned(), reason };
         let mut files = Vec::new();
-        for entry in vfs.read_dir(dir).map_err(|e| io("list", dir, e))? {
+        for entry in vfs.read_dir(dir).map_err(OpenError::io("list", dir))? {
             let path = dir.join(&entry.name);
             if !is_spare(&entry.name) || entry.metadata.kind != FileKind::File {
                 continue;
             }
             if files.len() < MAX_SPARES && fits(entry.metadata.len, segment_size) {
-                let file = vfs.open(&path, OpenMode::ReadWrite).map_err(|e| io("open", &path, e))?;
+                let file = vfs.open(&path, OpenMode::ReadWrite).map_err(OpenError::io("open", &path))?;
                 files.push(Spare { path, file, len: entry.metadata.len });
             } else {
-                vfs.remove_file(&path).map_err(|e| io("remove", &path, e))?;
+                vfs.remove_file(&path).map_err(OpenError::io("remove", &path))?;
             }
         }
         Ok(Self { files, begun: 0 })

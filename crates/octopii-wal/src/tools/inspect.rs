@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{FileHandle, OpenMode, Vfs};
+use octopii_vfs::{FileHandle, Vfs};
 
 use crate::error::OpenError;
 use crate::recovery::scan::SegmentFile;
@@ -153,11 +153,7 @@ fn inspect_once(dir: &Path, vfs: &Arc<dyn Vfs>) -> Result<Option<Inspection>, Op
 /// Opens the segments that existed in `dir` at one moment. Open files stay readable when a live log removes
 /// them.
 pub(crate) fn open_all(dir: &Path, vfs: &Arc<dyn Vfs>) -> Result<Vec<SegmentFile>, OpenError> {
-    let open = |path: PathBuf, sequence| match vfs.open(&path, OpenMode::Read) {
-        Ok(file) => SegmentFile::from_handle(file, path, sequence).map(Some),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(reason) => Err(OpenError::Io { operation: "open", path, reason }),
-    };
+    let open = |path, sequence| SegmentFile::open_read_only(&**vfs, path, sequence);
     let mut files = recovery::list(&**vfs, dir, open)?;
     for _ in 0..MAX_ATTEMPTS {
         let again = recovery::list(&**vfs, dir, open)?;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use octopii_vfs::{FileHandle, OpenMode, Vfs};
+use octopii_vfs::Vfs;
 
 use crate::commit::footers::read_slots;
 use crate::error::{Damage, OpenError};
@@ -115,14 +115,8 @@ fn check(vfs: &dyn Vfs, file: &SegmentFile, next: Option<&SegmentFile>) -> Resul
 }
 
 fn is_still_there(vfs: &dyn Vfs, file: &SegmentFile) -> Result<bool, OpenError> {
-    match vfs.open(&file.path, OpenMode::Read) {
-        Ok(now) => {
-            let now = SegmentFile::from_handle(now, file.path.clone(), file.sequence)?;
-            Ok(now.header == file.header)
-        }
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(false),
-        Err(reason) => Err(OpenError::Io { operation: "open", path: file.path.clone(), reason }),
-    }
+    let now = SegmentFile::open_read_only(vfs, file.path.clone(), file.sequence)?;
+    Ok(now.is_some_and(|now| now.header == file.header))
 }
 
 fn scan(
@@ -150,8 +144,7 @@ fn check_footer(
     let Some(summary) = footer(file, header, next)? else { return Ok(false) };
     for (id, run) in &summary.runs {
         let Slots::Footer(range) = &run.slots else { continue };
-        let slots = read_slots(&FileHandle::clone(&file.file), range, header.salt)
-            .map_err(|reason| OpenError::Io { operation: "read", path: file.path.clone(), reason })?;
+        let slots = read_slots(&file.file, range, header.salt).map_err(OpenError::io("read", &file.path))?;
         let Some(slots) = slots else { return Ok(false) };
         let expected = replayed.topics.get(id).and_then(|topic| {
             topic.written.entries.find(run.first, run.end - run.first).map(|found| found.slots)

@@ -132,11 +132,8 @@ fn complete_footer(
     let Some(summary) = footer(file, header, next)? else { return Ok(None) };
     for (_, run) in &summary.runs {
         let Slots::Footer(stretch) = &run.slots else { continue };
-        let slots = read_slots(&file.file, stretch, header.salt).map_err(|reason| OpenError::Io {
-            operation: "read",
-            path: file.path.clone(),
-            reason,
-        })?;
+        let slots =
+            read_slots(&file.file, stretch, header.salt).map_err(OpenError::io("read", &file.path))?;
         if slots.is_none() {
             return Ok(None);
         }
