@@ -3,7 +3,7 @@
 //! `docs/formats/raft.md` has the details. A file gets its final name only when it is complete and synced.
 
 use std::io;
-use std::io::{Read, Write};
+use std::io::{BufReader, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -40,7 +40,11 @@ pub(crate) fn write(
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
     }
-    let writing = || write_temporary(vfs, &temporary, header, source, is_closed);
+    let writing = || {
+        let (file, buffer) = (vfs.open(&temporary, OpenMode::CreateNew)?, Vec::with_capacity(BUFFER));
+        SnapshotWriter { vfs, path: &temporary, file, at: 0, crc: 0, buffer, is_closed }
+            .write_snapshot(header, source)
+    };
     let written = catch_unwind(AssertUnwindSafe(writing));
     if let Err(e) = written.unwrap_or_else(|_| Err(io::Error::other("the state machine panicked"))) {
         // The first error is the cause. If the removal fails, the next start removes the file.
@@ -49,24 +53,6 @@ pub(crate) fn write(
     }
     vfs.rename(&temporary, path)?;
     vfs.sync_dir(path.parent().unwrap_or(Path::new(".")))
-}
-
-fn write_temporary(
-    vfs: &dyn Vfs,
-    path: &Path,
-    header: &Header,
-    source: Box<dyn SnapshotSource>,
-    is_closed: &AtomicBool,
-) -> io::Result<()> {
-    let file = vfs.open(path, OpenMode::CreateNew)?;
-    let mut out =
-        SnapshotWriter { vfs, path, file, at: 0, crc: 0, buffer: Vec::with_capacity(BUFFER), is_closed };
-    out.write_all(&header.encode())?;
-    source.write_to(&mut out)?;
-    out.flush()?;
-    out.write_all(&trailer(out.at, out.crc))?;
-    out.flush()?;
-    out.file.sync_data()
 }
 
 /// Verifies the checksum of the snapshot at `path`, and returns its content for reading.
@@ -87,7 +73,7 @@ pub(crate) fn open(vfs: &dyn Vfs, path: &Path) -> Result<VerifiedSnapshot, Snaps
     if crc != checksum(&file, end).map_err(io)?.to_le_bytes() {
         return Err(damaged("its checksum does not match"));
     }
-    let mut payload = SnapshotReader { file, at: 0, end, buffer: Vec::new(), taken: 0 };
+    let mut payload = BufReader::with_capacity(BUFFER, SnapshotReader { file, at: 0, end });
     let header = Header::read(path, &mut payload)?;
     Ok(VerifiedSnapshot { path: path.to_owned(), header, size, payload })
 }
@@ -98,7 +84,8 @@ pub(crate) fn read_unverified(vfs: &dyn Vfs, path: &Path) -> Result<WireSnapshot
     let io = |source| SnapshotError::Io { path: path.to_owned(), source };
     let file = vfs.open(path, OpenMode::Read).map_err(io)?;
     let end = file.len().map_err(io)?;
-    let (_, meta) = read_meta(path, &mut SnapshotReader { file, at: 0, end, buffer: Vec::new(), taken: 0 })?;
+    let (_, meta) =
+        read_meta(path, &mut BufReader::with_capacity(BUFFER, SnapshotReader { file, at: 0, end }))?;
     Ok(meta)
 }
 
@@ -126,7 +113,7 @@ pub(crate) struct VerifiedSnapshot {
     pub(crate) header: Header,
     pub(crate) size: u64,
     /// The state.
-    pub(crate) payload: SnapshotReader,
+    pub(crate) payload: BufReader<SnapshotReader>,
 }
 
 #[derive(Debug)]
@@ -138,6 +125,17 @@ struct SnapshotWriter<'a> {
     crc: u32,
     buffer: Vec<u8>,
     is_closed: &'a AtomicBool,
+}
+
+impl SnapshotWriter<'_> {
+    fn write_snapshot(mut self, header: &Header, source: Box<dyn SnapshotSource>) -> io::Result<()> {
+        self.write_all(&header.encode())?;
+        source.write_to(&mut self)?;
+        self.flush()?;
+        self.write_all(&trailer(self.at, self.crc))?;
+        self.flush()?;
+        self.file.sync_data()
+    }
 }
 
 impl Write for SnapshotWriter<'_> {
@@ -176,22 +174,13 @@ pub(crate) struct SnapshotReader {
     file: FileHandle,
     at: u64,
     end: u64,
-    buffer: Vec<u8>,
-    taken: usize,
 }
 
 impl Read for SnapshotReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if self.taken == self.buffer.len() {
-            self.buffer.resize((self.end - self.at).min(BUFFER as u64) as usize, 0);
-            self.taken = 0;
-            self.file.read_exact_at(&mut self.buffer, self.at)?;
-            self.at += self.buffer.len() as u64;
-        }
-        let part = &self.buffer[self.taken..];
-        let len = part.len().min(out.len());
-        out[..len].copy_from_slice(&part[..len]);
-        self.taken += len;
+        let len = (self.end - self.at).min(out.len() as u64) as usize;
+        self.file.read_exact_at(&mut out[..len], self.at)?;
+        self.at += len as u64;
         Ok(len)
     }
 }
