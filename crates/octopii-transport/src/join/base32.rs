@@ -5,12 +5,26 @@ use std::sync::LazyLock;
 
 use data_encoding::{Encoding, Specification};
 
+use crate::identity::sha256;
+
 /// Decodes only the text that it encodes, so every byte sequence has one text form.
-pub(super) static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
+static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
     let mut specification = Specification::new();
     specification.symbols.push_str("abcdefghijklmnopqrstuvwxyz234567");
     specification.encoding().expect("32 different symbols")
 });
+
+/// Encodes `body`, followed by a checksum of `SUM` bytes.
+pub(super) fn encode<const SUM: usize>(body: &[u8]) -> String {
+    BASE32.encode(&[body, &sha256(body)[..SUM]].concat())
+}
+
+/// Returns the body of a text from [`encode`], or `None` if the encoding or the checksum is wrong.
+pub(super) fn decode<const SUM: usize>(text: &str) -> Option<Vec<u8>> {
+    let bytes = BASE32.decode(text.as_bytes()).ok()?;
+    let (body, sum) = bytes.split_last_chunk::<SUM>()?;
+    sha256(body).starts_with(sum).then(|| body.to_vec())
+}
 
 #[cfg(test)]
 mod tests {

@@ -4,10 +4,9 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
-use super::base32::BASE32;
+use super::base32;
 use super::secret::{Secret, TokenVerifier};
 use crate::CertificateHash;
-use crate::identity::sha256;
 
 /// One word that connects two machines without a cluster, until it expires.
 ///
@@ -107,8 +106,7 @@ impl Ticket {
                 IpAddr::V6(ip) => bytes.extend(ip.octets()),
             }
         }
-        bytes.extend(checksum(&bytes));
-        format!("{PREFIX}{}", BASE32.encode(&bytes))
+        format!("{PREFIX}{}", base32::encode::<CHECKSUM>(&bytes))
     }
 
     /// Returns whether `text` is meant as a ticket, even if it contains a mistake.
@@ -153,12 +151,8 @@ impl FromStr for Ticket {
             return Err(TicketError::Mistyped);
         }
         let text = text.to_ascii_lowercase();
-        let bytes = BASE32.decode(&text.as_bytes()[PREFIX.len()..]).map_err(|_| TicketError::Mistyped)?;
-        let (body, sum) = bytes.split_last_chunk::<CHECKSUM>().ok_or(TicketError::Mistyped)?;
-        if *sum != checksum(body) {
-            return Err(TicketError::Mistyped);
-        }
-        parse(body).ok_or(TicketError::Version)
+        let body = base32::decode::<CHECKSUM>(&text[PREFIX.len()..]).ok_or(TicketError::Mistyped)?;
+        parse(&body).ok_or(TicketError::Version)
     }
 }
 
@@ -181,10 +175,6 @@ fn parse(body: &[u8]) -> Option<Ticket> {
         secret: Secret(*secret),
         addresses,
     })
-}
-
-fn checksum(bytes: &[u8]) -> [u8; CHECKSUM] {
-    *sha256(bytes).first_chunk().expect("SHA-256 is longer")
 }
 
 impl fmt::Debug for Ticket {
@@ -255,8 +245,7 @@ mod tests {
                 body[0] = rand::random::<u8>() & SENDS | ipv4s;
                 body.resize(HEAD + 4 * usize::from(ipv4s) + 16 * rand::random_range(0..3), 7);
             }
-            body.extend(checksum(&body));
-            let text = format!("{PREFIX}{}", BASE32.encode(&body));
+            let text = format!("{PREFIX}{}", base32::encode::<CHECKSUM>(&body));
             if let Ok(ticket) = text.parse::<Ticket>() {
                 assert_eq!(ticket.expose(), text);
                 assert!((1..=Ticket::MAX_ADDRESSES).contains(&ticket.addresses().len()));

@@ -4,10 +4,9 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::base32::BASE32;
+use super::base32;
 use super::secret::{Secret, TokenVerifier};
 use crate::address::{MAX_ADDRESS, is_address};
-use crate::identity::sha256;
 use crate::{CertificateHash, ClusterId, PeerRole};
 
 /// A single-use secret that admits one node to a cluster, until it expires. It also contains the hash of the
@@ -96,8 +95,7 @@ impl JoinToken {
             bytes.push(address.len() as u8);
             bytes.extend(address.as_bytes());
         }
-        bytes.extend(checksum(&bytes));
-        format!("{PREFIX}{}", BASE32.encode(&bytes))
+        format!("{PREFIX}{}", base32::encode::<CHECKSUM>(&bytes))
     }
 
     /// Returns the cluster that the token is for.
@@ -140,12 +138,8 @@ impl FromStr for JoinToken {
         if text.len() > Self::MAX_TEXT {
             return Err(TokenError::NotAToken);
         }
-        let bytes = BASE32.decode(digits.as_bytes()).map_err(|_| TokenError::Damaged)?;
-        let (body, sum) = bytes.split_last_chunk::<CHECKSUM>().ok_or(TokenError::Damaged)?;
-        if *sum != checksum(body) {
-            return Err(TokenError::Damaged);
-        }
-        parse(body).ok_or(TokenError::Version)
+        let body = base32::decode::<CHECKSUM>(digits).ok_or(TokenError::Damaged)?;
+        parse(&body).ok_or(TokenError::Version)
     }
 }
 
@@ -176,10 +170,6 @@ fn parse(body: &[u8]) -> Option<JoinToken> {
         expires: u64::from_le_bytes(*expires),
         addresses,
     })
-}
-
-fn checksum(bytes: &[u8]) -> [u8; CHECKSUM] {
-    *sha256(bytes).first_chunk().expect("SHA-256 is longer")
 }
 
 impl fmt::Debug for JoinToken {
