@@ -16,12 +16,13 @@ use super::{
 };
 
 /// Private key and certificate of a node, with the certificates of the authorities that it trusts.
+#[derive(Clone)]
 pub struct Identity {
     peer: PeerIdentity,
     chain: Vec<CertificateDer<'static>>,
     /// The first one issued the certificate, unless the identity is external.
     roots: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
+    key: Arc<PrivateKeyDer<'static>>,
     /// Set only for external identities.
     rules: Option<Arc<NameRules>>,
 }
@@ -41,17 +42,7 @@ impl Identity {
         if roots.is_empty() || roots.len() > MAX_ROOTS {
             return Err(IdentityError::Unusable(format!("it contains {} authorities", roots.len())));
         }
-        Ok(Self::from_parts(peer, chain, roots, key, None))
-    }
-
-    pub(super) fn from_parts(
-        peer: PeerIdentity,
-        chain: Vec<CertificateDer<'static>>,
-        roots: Vec<CertificateDer<'static>>,
-        key: PrivateKeyDer<'static>,
-        rules: Option<Arc<NameRules>>,
-    ) -> Self {
-        Self { peer, chain, roots, key, rules }
+        Ok(Self { peer, chain, roots, key: Arc::new(key), rules: None })
     }
 
     /// Creates an identity from a certificate of an external authority. All arguments are PEM.
@@ -74,7 +65,7 @@ impl Identity {
         let key = PrivateKeyDer::from_pem_slice(normalize(key).as_bytes())
             .map_err(|_| IdentityError::Malformed { input: "the private key" })?;
         let peer = rules.identify(&chain[0])?;
-        Ok(Self::from_parts(peer, chain, roots, key, Some(Arc::new(rules))))
+        Ok(Self { peer, chain, roots, key: Arc::new(key), rules: Some(Arc::new(rules)) })
     }
 
     /// Reads the identity from the certificate of a peer. The caller must have verified its chain. Fails if
@@ -225,18 +216,6 @@ impl NodeKey {
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Identity").field("peer", &self.peer).finish_non_exhaustive()
-    }
-}
-
-impl Clone for Identity {
-    fn clone(&self) -> Self {
-        Self {
-            peer: self.peer,
-            chain: self.chain.clone(),
-            roots: self.roots.clone(),
-            key: self.key.clone_key(),
-            rules: self.rules.clone(),
-        }
     }
 }
 
