@@ -15,6 +15,8 @@ use crate::pool::Dialer;
 use crate::socket::canonical;
 use crate::{ConnectError, Connection};
 
+const TOO_MANY: &str = "this node has too many connections to it: raise limits.connections_per_peer here";
+
 impl Dialer for Shared {
     async fn dial(&self, addr: SocketAddr) -> Result<Connection, ConnectError> {
         if let Some(reason) = self.quic.local_addr().ok().and_then(|local| other_family(local, addr)) {
@@ -40,38 +42,26 @@ impl Dialer for Shared {
             Ok(Err(e)) => return Err(connect_error(addr, &e)),
             Err(_) => return Err(ConnectError::Unreachable(addr)),
         };
-        match tls::peer(&quic, &self.credentials().identity) {
+        let not_trusted = |reason: &str| ConnectError::NotTrusted { addr, reason: reason.to_owned() };
+        let error = match tls::peer(&quic, &self.credentials().identity) {
             Ok(found) if found.0.cluster == self.cluster => {
-                let connection = Connection::new(quic, found, true, &self.options.limits);
-                let unwelcome = match self.connections.enter(&connection) {
+                let connection = Connection::new(quic.clone(), found, true, &self.options.limits);
+                match self.connections.enter(&connection) {
                     Ok(()) => {
                         welcome.apply(self, &connection, own);
                         return Ok(connection);
                     }
-                    Err(unwelcome) => unwelcome,
-                };
-                connection.quic().close(0u32.into(), b"");
-                Err(match unwelcome {
-                    PeerRejection::Revoked => {
-                        ConnectError::NotTrusted { addr, reason: "it is revoked".to_owned() }
+                    Err(PeerRejection::Revoked) => not_trusted("it is revoked"),
+                    Err(PeerRejection::TooMany) => {
+                        ConnectError::Refused { addr, reason: TOO_MANY.to_owned() }
                     }
-                    PeerRejection::TooMany => ConnectError::Refused {
-                        addr,
-                        reason:
-                            "this node has too many connections to it: raise limits.connections_per_peer here"
-                                .to_owned(),
-                    },
-                })
+                }
             }
-            Ok(_) => {
-                quic.close(0u32.into(), b"");
-                Err(ConnectError::NotTrusted { addr, reason: "it belongs to another cluster".to_owned() })
-            }
-            Err(e) => {
-                quic.close(0u32.into(), b"");
-                Err(ConnectError::NotTrusted { addr, reason: e.to_string() })
-            }
-        }
+            Ok(_) => not_trusted("it belongs to another cluster"),
+            Err(e) => not_trusted(&e.to_string()),
+        };
+        quic.close(0u32.into(), b"");
+        Err(error)
     }
 
     async fn serve(self: Arc<Self>, connection: Connection) {
