@@ -264,47 +264,41 @@ pub(crate) async fn ask_any_member<R: DeserializeOwned>(
 }
 
 fn status(node_id: NodeId, addr: SocketAddr, consensus: Option<&Consensus>) -> NodeStatus {
-    let mut result = NodeStatus {
+    let status = consensus.map(Consensus::status);
+    let progress = consensus.map(Consensus::peer_progress).unwrap_or_default();
+    let status = status.as_ref();
+    let members = status.map_or(&[][..], |status| &status.members);
+    let matched = |id| progress.iter().find(|p| p.id == id).and_then(|p| p.matched);
+    let role = match status.map(|status| &status.role) {
+        None => "none",
+        Some(Role::Leader) => "leader",
+        Some(Role::Follower) => "follower",
+        Some(Role::Candidate) => "candidate",
+        Some(Role::Learner) if !members.iter().any(|member| member.id == node_id) => "no member",
+        Some(Role::Learner) => "learner",
+        Some(Role::Removed) => "removed",
+        Some(_) => "stopped",
+    };
+    let members = members.iter().map(|m| Member {
+        id: m.id,
+        addr: m.addr.clone(),
+        voter: m.voter,
+        matched: matched(m.id),
+    });
+    NodeStatus {
         node_id,
         addr,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        role: "none".to_owned(),
-        term: 0,
-        leader: None,
-        last_log: None,
-        committed: None,
-        applied: None,
-        snapshot: None,
-        purged: None,
-        members: Vec::new(),
-    };
-    let Some(consensus) = consensus else { return result };
-    let status = consensus.status();
-    let progress = consensus.peer_progress();
-    let matched = |id| progress.iter().find(|p| p.id == id).and_then(|p| p.matched);
-    result.role = match status.role {
-        Role::Leader => "leader",
-        Role::Follower => "follower",
-        Role::Candidate => "candidate",
-        Role::Learner if !status.members.iter().any(|member| member.id == node_id) => "no member",
-        Role::Learner => "learner",
-        Role::Removed => "removed",
-        _ => "stopped",
+        role: role.to_owned(),
+        term: status.map_or(0, |status| status.term),
+        leader: status.and_then(|status| status.leader),
+        last_log: status.and_then(|status| status.last_log),
+        committed: status.and_then(|status| status.committed),
+        applied: status.and_then(|status| status.applied),
+        snapshot: status.and_then(|status| status.snapshot),
+        purged: status.and_then(|status| status.purged),
+        members: members.collect(),
     }
-    .to_owned();
-    result.term = status.term;
-    result.leader = status.leader;
-    result.last_log = status.last_log;
-    result.committed = status.committed;
-    result.applied = status.applied;
-    result.snapshot = status.snapshot;
-    result.purged = status.purged;
-    result.members = status
-        .members
-        .iter()
-        .map(|m| Member { id: m.id, addr: m.addr.clone(), voter: m.voter, matched: matched(m.id) })
-        .collect();
-    result
 }
 
 /// Names the cause if a request has found no leader because the node has no cluster.
