@@ -18,13 +18,10 @@ pub(crate) const MAX_FILE: u64 = 1 << 20;
 /// Fails if another user could have read or written the file; see
 /// [`VfsFile::check_private`](octopii_vfs::VfsFile::check_private).
 pub fn read_identity(vfs: &dyn Vfs, path: &Path) -> Result<Option<Identity>, DataDirError> {
-    let Some(text) = read_secret(vfs, path)? else { return Ok(None) };
-    let identity = Identity::from_pem(&text).map_err(|source| {
-        let is_authority = ClusterAuthority::from_pem(&text).is_ok();
-        let source = if is_authority { IdentityError::NotAnIdentity } else { source };
-        DataDirError::Identity { path: path.to_owned(), source }
-    })?;
-    Ok(Some(identity))
+    read_key(vfs, path, |text| match Identity::from_pem(text) {
+        Err(_) if ClusterAuthority::from_pem(text).is_ok() => Err(IdentityError::NotAnIdentity),
+        parsed => parsed,
+    })
 }
 
 /// Writes an identity to `path`. Durable on return.
@@ -60,11 +57,16 @@ pub(crate) fn read_external(vfs: &dyn Vfs, files: &ExternalIdentity) -> Result<I
 /// Reads an authority from a PEM file. Returns `None` if the file does not exist. Checks the permissions like
 /// [`read_identity`].
 pub fn read_authority(vfs: &dyn Vfs, path: &Path) -> Result<Option<ClusterAuthority>, DataDirError> {
-    let Some(text) = read_secret(vfs, path)? else { return Ok(None) };
-    let authority = ClusterAuthority::from_pem(&text)
-        .map_err(|source| DataDirError::Identity { path: path.to_owned(), source })?;
-    Ok(Some(authority))
+    read_key(vfs, path, ClusterAuthority::from_pem)
 }
+
+/// Reads and parses a private file with a key. Returns `None` if the file does not exist.
+pub(super) fn read_key<T>(vfs: &dyn Vfs, path: &Path, parse: Parse<T>) -> Result<Option<T>, DataDirError> {
+    let parsed = read_secret(vfs, path)?.map(|text| parse(&text)).transpose();
+    parsed.map_err(|source| DataDirError::Identity { path: path.to_owned(), source })
+}
+
+pub(super) type Parse<T> = fn(&str) -> Result<T, IdentityError>;
 
 /// Reads the configured authority. Fails if the file does not exist.
 pub(crate) fn authority_at(vfs: &dyn Vfs, path: &Path) -> Result<ClusterAuthority, DataDirError> {

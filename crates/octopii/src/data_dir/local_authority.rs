@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use octopii_transport::{ClusterAuthority, IdentityError, NodeKey};
 use octopii_vfs::{Vfs, create_dir_all_durable, write_file_durable};
 
-use crate::data_dir::identity_files::{read_authority, read_secret};
+use crate::data_dir::identity_files::{Parse, read_key};
 use crate::error::{DataDirError, io_error};
 
 /// Returns the authority that the local nodes of a user share. Reads it from `dir`, or creates it there with
 /// the file mode 0600.
 pub fn local_authority(vfs: &dyn Vfs, dir: &Path) -> Result<ClusterAuthority, DataDirError> {
     let path = dir.join("local-authority.pem");
-    read_or_create(vfs, dir, &path, read_authority, || {
+    read_or_create(vfs, dir, &path, ClusterAuthority::from_pem, || {
         let authority = ClusterAuthority::generate()?;
         Ok((authority.to_pem(), authority))
     })
@@ -22,12 +22,7 @@ pub fn local_authority(vfs: &dyn Vfs, dir: &Path) -> Result<ClusterAuthority, Da
 /// Returns the key with which a user holds and issues tickets. Reads it from `dir`, or creates it there with
 /// the file mode 0600.
 pub(crate) fn user_key(vfs: &dyn Vfs, dir: &Path) -> Result<NodeKey, DataDirError> {
-    let read = |vfs: &dyn Vfs, path: &Path| {
-        let Some(text) = read_secret(vfs, path)? else { return Ok(None) };
-        let key = NodeKey::from_pem(&text);
-        key.map(Some).map_err(|source| DataDirError::Identity { path: path.to_owned(), source })
-    };
-    read_or_create(vfs, dir, &dir.join("user-key.pem"), read, || {
+    read_or_create(vfs, dir, &dir.join("user-key.pem"), NodeKey::from_pem, || {
         let key = NodeKey::generate()?;
         Ok((key.to_pem(), key))
     })
@@ -39,11 +34,11 @@ fn read_or_create<T>(
     vfs: &dyn Vfs,
     dir: &Path,
     path: &Path,
-    read: impl Fn(&dyn Vfs, &Path) -> Result<Option<T>, DataDirError>,
+    parse: Parse<T>,
     create: impl Fn() -> Result<(String, T), IdentityError>,
 ) -> Result<T, DataDirError> {
     create_dir_all_durable(vfs, dir).map_err(|source| io_error(dir, source))?;
-    if let Some(found) = read(vfs, path)? {
+    if let Some(found) = read_key(vfs, path, parse)? {
         return Ok(found);
     }
     // If several processes start for the first time together, one of them takes the lock and creates the
@@ -52,7 +47,7 @@ fn read_or_create<T>(
     for _ in 0..LOCK_TRIES {
         match vfs.lock(&lock_path) {
             Ok(_lock) => {
-                if let Some(found) = read(vfs, path)? {
+                if let Some(found) = read_key(vfs, path, parse)? {
                     return Ok(found);
                 }
                 let (text, created) =
@@ -62,7 +57,7 @@ fn read_or_create<T>(
             }
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                 std::thread::yield_now();
-                if let Some(found) = read(vfs, path)? {
+                if let Some(found) = read_key(vfs, path, parse)? {
                     return Ok(found);
                 }
             }
