@@ -248,21 +248,15 @@ impl CheckedDir {
         let Self { path: dir, identity, authority, issued, record, lock } = self;
         let cluster = identity.cluster().to_string();
         // This check precedes every write: the directory must not receive the identity of another node.
-        let record = match record {
+        match &record {
             Some(record) if (record.node_id, &record.cluster) != (identity.node_id(), &cluster) => {
                 let found = describe(record.node_id, &record.cluster);
-                return Err(DataDirError::OtherOwner {
-                    dir,
-                    found,
-                    expected: describe(identity.node_id(), &cluster),
-                });
+                let expected = describe(identity.node_id(), &cluster);
+                return Err(DataDirError::OtherOwner { dir, found, expected });
             }
-            Some(record) => Some(record),
-            None => {
-                check_no_log(&**vfs, &dir)?;
-                None
-            }
-        };
+            Some(_) => {}
+            None => check_no_log(&**vfs, &dir)?,
+        }
         if issued {
             write_identity(vfs, &dir.join("identity.pem"), &identity)?;
         }
