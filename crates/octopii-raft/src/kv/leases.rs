@@ -79,13 +79,13 @@ impl Lease {
                 self.id
             )));
         }
-        state.put(&self.attachment(key), Bytes::new())?;
+        state.put(&attachment(self.id, key), Bytes::new())?;
         self.store(state)
     }
 
     pub(super) fn detach(mut self, state: &mut StateWriter<'_>, key: &[u8]) -> Result<(), Rejected> {
         self.weight -= weight(key);
-        state.delete(&self.attachment(key));
+        state.delete(&attachment(self.id, key));
         self.store(state)
     }
 
@@ -105,10 +105,6 @@ impl Lease {
     pub(super) fn remove(self, state: &mut StateWriter<'_>) {
         state.cancel_timer(self.renewed);
         state.delete(&stored_key(self.id));
-    }
-
-    fn attachment(&self, key: &[u8]) -> Vec<u8> {
-        attachment(self.id, key)
     }
 
     fn store(&self, state: &mut StateWriter<'_>) -> Result<(), Rejected> {

@@ -6,9 +6,9 @@
 
 use std::io;
 
-use octopii_wal::{Topic, WriteAheadLog};
+use octopii_wal::WriteAheadLog;
 
-use crate::log::store::{TOPIC, VOTE};
+use crate::log::store::{TOPIC, VOTE, metadata};
 use crate::protocol::wire;
 
 pub(super) const INCARNATION: &str = "incarnation";
@@ -21,7 +21,7 @@ pub fn incarnation(wal: &WriteAheadLog) -> io::Result<Option<u64>> {
     if !wal.topics().iter().any(|name| name == TOPIC) {
         return Ok(None);
     }
-    read(&wal.topic(TOPIC).map_err(io::Error::other)?)
+    metadata(&wal.topic(TOPIC).map_err(io::Error::other)?, INCARNATION)
 }
 
 /// Returns the incarnation of the consensus log in `wal`. If the log has none, stores a new random number and
@@ -32,17 +32,13 @@ pub fn incarnation(wal: &WriteAheadLog) -> io::Result<Option<u64>> {
 /// example, a salvaged log that has lost entries contains no vote.
 pub fn ensure_incarnation(wal: &WriteAheadLog, older: Option<u64>) -> io::Result<u64> {
     let topic = wal.topic(TOPIC).map_err(io::Error::other)?;
-    if let Some(incarnation) = read(&topic)? {
+    if let Some(incarnation) = metadata(&topic, INCARNATION)? {
         return Ok(incarnation);
     }
     let incarnation = older.filter(|_| topic.metadata(VOTE).is_some()).unwrap_or_else(rand::random);
     let ticket = topic.set_metadata(INCARNATION, wire::encode(&incarnation)).map_err(io::Error::other)?;
     ticket.wait().map_err(io::Error::other)?;
     Ok(incarnation)
-}
-
-fn read(topic: &Topic) -> io::Result<Option<u64>> {
-    topic.metadata(INCARNATION).map(|bytes| wire::decode(&bytes)).transpose()
 }
 
 #[cfg(test)]

@@ -86,18 +86,13 @@ pub(crate) struct MemberClient {
 }
 
 impl MemberClient {
-    fn header(&self) -> RequestHeader {
-        self.network.header(self.target, &self.member)
-    }
-
     async fn append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
         position: Option<(AppendPosition, &MemberInstance)>,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let body =
-            Append { header: self.header(), position: position.map(|(position, _)| position), request }
-                .encode();
+        let header = self.network.header(self.target, &self.member);
+        let body = Append { header, position: position.map(|(position, _)| position), request }.encode();
         // With a fixed limit, large requests would never arrive over a slow link.
         let deadline =
             self.network.config.append_timeout + Duration::from_secs(body.len() as u64 / MIN_APPEND_RATE);

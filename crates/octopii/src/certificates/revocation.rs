@@ -83,7 +83,7 @@ fn signed(request: RevokeRequest, issuer: Option<&Issuer>) -> Result<Revocation,
              authority (--authority)",
         )
     })?;
-    issuer.revoke(what, now()).map_err(|e| Status::new(Code::Internal, e.to_string()))
+    issuer.authority().revoke(what, now()).map_err(|e| Status::new(Code::Internal, e.to_string()))
 }
 
 fn revoke_status(e: RevokeError) -> Status {

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use octopii_transport::{
     Admission, Applicant, CertificateHash, ClusterAuthority, Identity, IdentityError, IssuedCertificate,
-    JoinRefusal, JoinToken, NodeId, PeerIdentity, PeerRole, Revocation, RevocationSubject, TokenVerifier,
+    JoinRefusal, JoinToken, NodeId, PeerIdentity, PeerRole, TokenVerifier,
 };
 use parking_lot::Mutex;
 
@@ -115,10 +115,6 @@ impl Issuer {
         self.store.lock().list(now)
     }
 
-    fn revoke_token(&self, id: &str) -> Result<bool, TokenStoreError> {
-        self.store.lock().revoke(id)
-    }
-
     /// Issues a certificate for a new key of a node. Node id and role stay the same. `from` is the address of
     /// the requesting node, or `None` for this node itself. The record of the certificate is durable on
     /// return.
@@ -168,10 +164,6 @@ impl Issuer {
             revoked: is_revoked(issued.node_id, &issued.certificate),
         });
         IssuedList { entries: entries.collect(), dropped: record.dropped() }
-    }
-
-    pub(crate) fn revoke(&self, what: RevocationSubject, at: u64) -> Result<Revocation, IdentityError> {
-        self.authority.revoke(what, at)
     }
 
     pub(crate) fn authority(&self) -> &ClusterAuthority {

@@ -106,7 +106,7 @@ pub(crate) fn register(
     });
     register_with(router, REVOKE_TOKEN, &state, async |(issuer, endpoint), context, id: String| {
         require_operator(&context)?;
-        endpoint.executor().blocking(move || issuer.revoke_token(&id)).await.map_err(store_status)
+        endpoint.executor().blocking(move || issuer.store.lock().revoke(&id)).await.map_err(store_status)
     });
     register_with(router, RENEW, &state, async |(issuer, endpoint), context, request: Renewal| {
         let (peer, remote) = (context.peer, context.remote_addr);
