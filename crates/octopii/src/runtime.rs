@@ -137,6 +137,9 @@ impl OctopiiRuntime {
     /// Inside async code of another runtime, this blocks one of that runtime's threads, so `future` must not wait for
     /// tasks of that runtime. This includes nodes on a runtime [from its handle](Self::from_handle). Prefer `.await`
     /// there. In a handler, another thread takes over the work of the blocked one.
+    ///
+    /// Each handler that blocks here occupies one of the [`blocking_threads`](RuntimeOptions::blocking_threads), 64 by
+    /// default. If about that many do so at once, no thread is left for the work that they wait for, and the runtime hangs.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
         let is_nested = Handle::try_current().is_ok();
         let _entered = self.executor.handle().enter();
