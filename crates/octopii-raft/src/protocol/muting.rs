@@ -6,13 +6,29 @@
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Once;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use openraft_rt::AsyncRuntime;
 use openraft_rt_tokio::TokioRuntime;
+use tracing::Level;
+use tracing::callsite::{DefaultCallsite, rebuild_interest_cache};
 use tracing::dispatcher::{DefaultGuard, Dispatch, set_default};
-use tracing::{Level, enabled};
+use tracing::metadata::{Kind, LevelFilter, Metadata};
+use tracing::subscriber::NoSubscriber;
+
+/// Returns whether a subscriber may want such lines. `enabled!` would leave its answer in the filters of single layers,
+/// which then drop the next line of this thread.
+macro_rules! is_wanted {
+    ($target:expr, $level:expr) => {{
+        static SITE: DefaultCallsite = DefaultCallsite::new(&LINE);
+        static LINE: Metadata<'static> = tracing::metadata! {
+            name: "muting", target: $target, level: $level, fields: &[], callsite: &SITE, kind: Kind::EVENT
+        };
+        $level <= LevelFilter::current() && !SITE.interest().is_never()
+    }};
+}
 
 thread_local! {
     /// Present while this thread is muted.
@@ -43,10 +59,17 @@ fn set_muted(is_muted: bool) -> bool {
     let was_muted = MUTED.take().is_some();
     // Without a subscriber for these lines, nothing is set: that would end tracing's fallback to the crate `log`.
     if is_muted
-        && enabled!(target: "openraft", Level::ERROR)
-        && !enabled!(target: "openraft", Level::DEBUG)
-        && !enabled!(Level::DEBUG)
+        && is_wanted!("openraft", Level::ERROR)
+        && !is_wanted!("openraft", Level::DEBUG)
+        && !is_wanted!(module_path!(), Level::DEBUG)
     {
+        // Until tracing has seen a second subscriber, it asks only the current thread about a new callsite. A muted thread
+        // would disable that callsite for the whole process.
+        static SECOND_SUBSCRIBER: Once = Once::new();
+        SECOND_SUBSCRIBER.call_once(|| {
+            drop(Dispatch::new(NoSubscriber::default()));
+            rebuild_interest_cache();
+        });
         MUTED.set(Some(set_default(&Dispatch::none())));
     }
     was_muted
