@@ -155,7 +155,8 @@ impl ReplicatedState {
                 let (len, start) = (command.payload.len(), &command.payload[..command.payload.len().min(32)]);
                 return Err(io::Error::other(format!(
                     "`apply` has failed at the command of {len} bytes that begins with \"{}\": {error}. The store is \
-                     intact. If the command is invalid, let `apply` return `Rejected`, and start the node again",
+                     intact. If the command is invalid, change the program: return `Rejected` from `apply`, and check such \
+                     commands in `validate`. If other members have applied it, give this node their program and files",
                     start.escape_ascii()
                 )));
             }

@@ -72,8 +72,9 @@ pub enum MachineError {
     /// The state cannot be read. During a command, this stops consensus on the node, even if the state machine ignores
     /// the error.
     ///
-    /// If the store has not failed, an error of the kind `UnexpectedEof`, `InvalidData` or `InvalidInput` is a rejection
-    /// instead. You can therefore parse a request with `read_exact(..)?`.
+    /// An I/O error of your own code in `apply` also stops the node, because other members may not have it. Return
+    /// [`Rejected`] for a malformed command. In a query, your own error of the kind `UnexpectedEof`, `InvalidData` or
+    /// `InvalidInput` is a rejection.
     #[error("cannot read the store: {0}. {HOW_TO_REPAIR}")]
     Io(#[from] io::Error),
 }
@@ -118,30 +119,31 @@ impl StateView {
         events: &mut Vec<u8>,
     ) -> Result<Bytes, MachineError> {
         // Readers have clones of this view, and their errors do not concern the command.
-        self.failure = Arc::default();
+        match Arc::get_mut(&mut self.failure) {
+            Some(failure) => drop(failure.take()),
+            None => self.failure = Arc::default(),
+        }
         let mut writer = StateWriter::new(self, revision, cluster_version, events);
         let result = machine.apply(&mut writer, command);
-        writer.classify(result).inspect_err(|_| writer.roll_back())
+        writer.unless_failed(result).inspect_err(|_| writer.roll_back())
     }
 
     /// Answers a query.
     pub(crate) fn query(&self, machine: &dyn DiskStateMachine, query: &[u8]) -> Result<Bytes, MachineError> {
+        use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
         let mut state = self.clone();
         state.failure = Arc::default();
-        state.classify(machine.query(&state, query))
+        // A query changes nothing, so a wrong guess at the cause cannot let members diverge.
+        state.unless_failed(machine.query(&state, query).map_err(|error| match error {
+            MachineError::Io(e) if matches!(e.kind(), UnexpectedEof | InvalidData | InvalidInput) => {
+                Rejected::new(format_args!("the request is malformed: {e}")).into()
+            }
+            error => error,
+        }))
     }
 
-    /// Tells an error of the store, which only this member has, from a malformed request, which every member rejects.
-    fn classify(&self, result: Result<Bytes, MachineError>) -> Result<Bytes, MachineError> {
-        use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
-        match (self.failure.get(), result) {
-            (Some(failure), _) => Err(io::Error::new(failure.kind(), failure.to_string()).into()),
-            (None, Err(MachineError::Io(e)))
-                if matches!(e.kind(), UnexpectedEof | InvalidData | InvalidInput) =>
-            {
-                Err(Rejected::new(format_args!("the request is malformed: {e}")).into())
-            }
-            (None, result) => result,
-        }
+    /// Replaces `result` by an error of the store, which the state machine may have hidden.
+    fn unless_failed(&self, result: Result<Bytes, MachineError>) -> Result<Bytes, MachineError> {
+        self.failure.get().map_or(result, |e| Err(io::Error::new(e.kind(), e.to_string()).into()))
     }
 }

@@ -48,23 +48,24 @@ async fn records(config: &Config, runtime: &OctopiiRuntime) -> Result<OctopiiNod
     OctopiiNode::builder(config.clone()).disk_state_machine(Records).start(runtime).await
 }
 
+/// The node cannot tell a short command from a short file that only it has.
 #[test]
-fn malformed_request_is_rejected_and_other_errors_name_the_command() {
-    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 100_000));
-    runtime.block_on(async {
-        let node = records(&configs[0], &runtime).await.unwrap();
-        node.propose("0001 first").await.unwrap();
-        assert_rejected(node.propose("00").await, &["malformed"]);
-        assert_rejected(node.query(b"00").await, &["malformed"]);
-        node.shutdown().await;
-        let node = records(&configs[0], &runtime).await.unwrap();
-        assert_eq!(node.query(b"last").await.unwrap(), "0001 first");
+fn malformed_query_is_rejected_and_an_error_in_apply_names_the_command() {
+    for command in ["00", "file report"] {
+        let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 100_000));
+        runtime.block_on(async {
+            let node = records(&configs[0], &runtime).await.unwrap();
+            node.propose("0001 first").await.unwrap();
+            assert_rejected(node.query(b"00").await, &["malformed"]);
 
-        let error = node.propose("file report").await.unwrap_err();
-        assert!(matches!(error, ConsensusError::Stopped(_)), "{error}");
-        let reason = node.consensus_stopped().await;
-        assert!(reason.contains("\"file report\": permission denied. The store is intact"), "{reason}");
-    });
+            let error = node.propose(command).await.unwrap_err();
+            assert!(matches!(error, ConsensusError::Stopped(_)), "{error}");
+            let reason = node.consensus_stopped().await;
+            for part in [format!("{command:?}: ").as_str(), "The store is intact", "`Rejected`"] {
+                assert!(reason.contains(part), "{reason}");
+            }
+        });
+    }
 }
 
 /// Counts its commands, as any kind of state machine.
