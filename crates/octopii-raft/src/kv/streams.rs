@@ -21,19 +21,27 @@ const PAUSE: Duration = Duration::from_millis(10);
 impl Consensus {
     /// Fails with a rejection unless the state machine is the key-value store, or passes its requests on to the store.
     ///
-    /// To find out, the first call asks a state machine of the application for the revision of the store.
+    /// To find out, the first call asks a state machine of the application for the revision of the store, and for a key.
     #[doc(hidden)]
     pub async fn check_store(&self) -> Result<(), ConsensusError> {
         let machine = self.machine();
         if machine.kind != STORE && machine.serves_store.get().is_none() {
             let shared = Arc::clone(machine);
-            let asking = move || shared.query([&KvQuery::Revision.encode()[..]].into_iter());
+            let probes = [KvQuery::Revision.encode(), KvQuery::Get { key: "octopii".into() }.encode()];
+            let asking = move || shared.query(probes.iter().map(|probe| &probe[..]));
             let answers = machine.executor.blocking(asking).await.map_err(ConsensusError::stopped)?;
-            let is_done = |answer: &Bytes| KvResponse::decode(answer) == Ok(KvResponse::Done);
-            machine.serves_store.get_or_init(|| answers.iter().flatten().any(is_done));
+            let answer = |n: usize| KvResponse::decode(answers[n].as_ref().ok()?).ok();
+            let serves = matches!(
+                (answer(0), answer(1)),
+                (Some(KvResponse::Done), _) | (_, Some(KvResponse::Value(_)))
+            );
+            machine.serves_store.get_or_init(|| serves);
         }
         if machine.serves_store.get() == Some(&false) {
-            let reason = format!("this cluster replicates a {}, not the key-value store", machine.kind);
+            let reason = format!(
+                "this cluster replicates a {}, not the key-value store. A wrapper of `KvStore` must answer `KvQuery::Revision`",
+                machine.kind
+            );
             return Err(Rejected::new(reason).into());
         }
         Ok(())

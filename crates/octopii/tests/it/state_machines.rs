@@ -336,7 +336,35 @@ fn store_sends_no_requests_to_another_state_machine() {
                 assert_names_kinds(&status, 0, 1);
             }
         }
-        assert_eq!(*listener.0.lock(), [KvQuery::Revision.encode()], "only the check for a wrapped store");
+        let probes = [KvQuery::Revision.encode(), KvQuery::Get { key: "octopii".into() }.encode()];
+        assert_eq!(*listener.0.lock(), probes, "only the check for a wrapped store");
+    });
+}
+
+/// Wraps the store, but refuses the query for its revision.
+struct Wrapper;
+
+impl DiskStateMachine for Wrapper {
+    fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError> {
+        octopii::raft::KvStore.apply(state, command)
+    }
+
+    fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
+        match KvQuery::decode(query) {
+            Ok(KvQuery::Revision) => Err(Rejected::new("not permitted").into()),
+            _ => octopii::raft::KvStore.query(state, query),
+        }
+    }
+}
+
+#[test]
+fn wrapper_of_the_store_needs_no_query_for_the_revision() {
+    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 100_000));
+    runtime.block_on(async {
+        let node = OctopiiNode::builder(configs[0].clone()).disk_state_machine(Wrapper);
+        let node = node.start(&runtime).await.unwrap();
+        node.kv().put("key", "value").await.unwrap();
+        assert!(node.kv().get("key").await.unwrap().is_some());
     });
 }
 
