@@ -26,6 +26,13 @@ impl SharedMachine {
         }
     }
 
+    /// Prevents further snapshots and checkpoints, and returns whether there is one.
+    pub(crate) fn end_snapshots(&self) -> bool {
+        self.store.close();
+        *self.checkpoints.lock() = None;
+        self.current_snapshot().is_some()
+    }
+
     /// Makes the current state durable, while the node applies further commands.
     ///
     /// On a full disk, the previous snapshot stays, the log keeps its entries, and the node continues. An error

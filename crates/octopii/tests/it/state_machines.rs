@@ -258,6 +258,35 @@ fn existing_cluster_adopts_its_kind_when_all_voters_agree() {
     });
 }
 
+/// Lets `prepare` stop and change the third node of a store, and starts that node with another kind. It must stop for good.
+async fn assert_must_be_replaced(runtime: &OctopiiRuntime, prepare: impl AsyncFnOnce(&OctopiiNode, PathBuf)) {
+    let (configs, _dirs) = configs(3, 100_000);
+    let starting = configs.iter().map(|config| start(0, config, runtime));
+    let nodes = futures_util::future::try_join_all(starting).await.unwrap();
+    nodes[0].kv().put("key", "value").await.unwrap();
+    for node in &nodes {
+        node.kv().get("key").await.unwrap();
+    }
+    prepare(&nodes[2], record_of(&configs[2])).await;
+    let wrong = start(1, &configs[2], runtime).await.unwrap();
+    let reason = tokio::time::timeout(LONG, wrong.consensus_stopped()).await.unwrap();
+    assert!(reason.contains("replace this node"), "{reason}");
+    wrong.shutdown().await;
+    assert_names_kinds(&start(0, &configs[2], runtime).await.unwrap_err(), 0, 1);
+    nodes[0].kv().put("key", "later").await.unwrap();
+}
+
+#[test]
+fn checkpoint_of_a_wrong_node_is_never_continued() {
+    let runtime = OctopiiRuntime::new(2);
+    runtime.block_on(assert_must_be_replaced(&runtime, async |node, record| {
+        // This writes a checkpoint.
+        node.backup().await.unwrap();
+        node.shutdown().await;
+        std::fs::remove_file(record).unwrap();
+    }));
+}
+
 #[test]
 fn learner_of_another_kind_gets_no_vote() {
     let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), growing(2, 100_000));

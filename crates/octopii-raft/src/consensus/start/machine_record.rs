@@ -66,11 +66,7 @@ pub(super) async fn adopt(node: LeaderOperations) {
             |it: &&MachineKind| **it != own && !is_convertible(it, own) && !is_convertible(own, it);
         let others: Vec<_> = kinds.iter().flatten().filter(conflicts).collect();
         if let Some(stored) = others.first().filter(|_| 2 * others.len() > kinds.len()) {
-            let reason =
-                format!("most voters run a {stored}, but this node runs a {own}: start the right program");
-            let reason = node.local.stop_reason.get_or_init(|| reason);
-            tracing::error!("{reason}");
-            return crate::core::shutdown(&node.local.raft).await;
+            return stop(node, stored).await;
         } else if !others.is_empty() && !std::mem::replace(&mut has_warned, true) {
             tracing::warn!("a voter runs a {}, but this node runs a {own}: replace the wrong one", others[0]);
         }
@@ -80,6 +76,23 @@ pub(super) async fn adopt(node: LeaderOperations) {
             tokio::time::sleep(BACKOFF.pause(rounds)).await;
         }
     }
+}
+
+/// Stops consensus, because most voters run the kind `other`.
+async fn stop(node: &LeaderOperations, other: MachineKind) {
+    let (machine, shared) = (&node.network.machine, Arc::clone(&node.network.machine));
+    // A snapshot can lack the commands that this program has skipped. The record keeps the right one from continuing it.
+    let has_snapshot = machine.executor.blocking(move || shared.end_snapshots()).await;
+    let remedy = match update(machine, has_snapshot).await.inspect_err(|error| tracing::warn!("{error}")) {
+        Ok(false) => "start the right one",
+        _ => "replace this node, because its state can lack commands",
+    };
+    let own = machine.kind;
+    let reason =
+        format!("most voters run a {other}, but this node runs a {own}. If its program is wrong, {remedy}");
+    let reason = node.local.stop_reason.get_or_init(|| reason);
+    tracing::error!("{reason}");
+    crate::core::shutdown(&node.local.raft).await;
 }
 
 /// Returns `None` if the record is missing or damaged.
