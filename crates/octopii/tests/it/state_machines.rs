@@ -287,6 +287,16 @@ fn checkpoint_of_a_wrong_node_is_never_continued() {
     }));
 }
 
+/// A leader of an earlier release admits a blank node, which has recorded its own kind.
+#[test]
+fn wrong_member_stops_despite_its_record() {
+    let runtime = OctopiiRuntime::new(2);
+    runtime.block_on(assert_must_be_replaced(&runtime, async |node, record| {
+        node.shutdown().await;
+        std::fs::write(record, KINDS[1]).unwrap();
+    }));
+}
+
 #[test]
 fn learner_of_another_kind_gets_no_vote() {
     let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), growing(2, 100_000));

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{TryFutureExt, join_all};
 use octopii_transport::Backoff;
 use octopii_vfs::{Vfs, read_file, write_file_durable};
 
@@ -23,6 +23,8 @@ const FILE: &str = "machine";
 
 /// Pauses between the rounds of requests. The first ones are short, because a wrong node takes part until it stops.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+/// Pauses while a voter runs an earlier release, which can last for months.
+const UNTIL_UPGRADE: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(300));
 
 /// Checks that a state machine of the kind `own` may continue the state in `dir`. Blocks.
 pub(super) fn check(
@@ -53,28 +55,39 @@ pub(super) async fn update(machine: &Arc<SharedMachine>, creates: bool) -> Resul
     machine.executor.blocking(updating).await
 }
 
-/// Writes a missing record when all voters agree. Stops consensus if a majority of them runs another kind.
+/// Compares this node with the voters until they agree, and then writes a missing record. Stops consensus if a majority
+/// of them runs another kind. A record does not prevent that, because a leader of an earlier release admits any kind.
 pub(super) async fn adopt(node: LeaderOperations) {
-    let (own, mut is_agreed, mut has_warned, mut rounds) = (node.network.machine.kind, false, false, 0_u32);
-    let updating = |is_agreed| update(&node.network.machine, is_agreed);
-    while !updating(is_agreed).await.inspect_err(|error| tracing::warn!("{error}")).unwrap_or(true) {
-        // A voter that is silent or runs an earlier release can have any kind.
-        let (membership, node) = (&*node.local.membership(), &node);
-        let ask = |id| async move { node.kind_of(id, membership.get_node(&id)?).await.ok()? };
+    let (node, machine) = (&node, &node.network.machine);
+    let (own, mut has_warned, mut rounds) = (machine.kind, false, 0_u32);
+    let updating = |creates| update(machine, creates).inspect_err(|error| tracing::warn!("{error}"));
+    let Ok(has_record) = updating(false).await else { return };
+    loop {
+        // A joiner first receives old memberships, whose voters do not speak for the cluster.
+        node.local.wait_while(|| node.local.member(node.local.node_id).is_none()).await;
+        let membership = &*node.local.membership();
+        let ask = |id| async move { node.kind_of(id, membership.get_node(&id)?).await.ok() };
         let kinds = join_all(membership.voter_ids().map(ask)).await;
         let conflicts =
             |it: &&MachineKind| **it != own && !is_convertible(it, own) && !is_convertible(own, it);
-        let others: Vec<_> = kinds.iter().flatten().filter(conflicts).collect();
-        if let Some(stored) = others.first().filter(|_| 2 * others.len() > kinds.len()) {
-            return stop(node, stored).await;
+        let others: Vec<_> = kinds.iter().flatten().flatten().filter(conflicts).collect();
+        if let Some(other) = others.first().filter(|_| 2 * others.len() > kinds.len()) {
+            return stop(node, other).await;
         } else if !others.is_empty() && !std::mem::replace(&mut has_warned, true) {
             tracing::warn!("a voter runs a {}, but this node runs a {own}: replace the wrong one", others[0]);
         }
-        is_agreed = !kinds.is_empty() && kinds.iter().all(|kind| *kind == Some(own));
-        if !is_agreed {
-            rounds = rounds.saturating_add(1);
-            tokio::time::sleep(BACKOFF.pause(rounds)).await;
+        // A voter that is silent or runs an earlier release can have any kind.
+        let needed = if has_record { kinds.len() / 2 + 1 } else { kinds.len().max(1) };
+        if kinds.iter().filter(|kind| **kind == Some(Some(own))).count() >= needed {
+            break;
         }
+        rounds = rounds.saturating_add(1);
+        let backoff = if kinds.contains(&Some(None)) { UNTIL_UPGRADE } else { BACKOFF };
+        tokio::time::sleep(backoff.pause(rounds)).await;
+    }
+    if !has_record {
+        // After an error, the next start tries again.
+        drop(updating(true).await);
     }
 }
 
