@@ -99,7 +99,9 @@ pub enum StartError {
     Incompatible(String),
     /// The data belongs to another kind of state machine.
     #[error(
-        "the data belongs to a {stored}, but this program runs a {own}: start this node with the program of its cluster"
+        "the data belongs to a {stored}, but this program runs a {own}: start this node with the program of its cluster. \
+         If this is that program, a wrong one has run here: replace the node. Only if the wrong one has accepted no command \
+         and written no checkpoint or snapshot, you can remove the file state/machine in the data directory instead"
     )]
     OtherMachine {
         /// Kind of state machine that has written the data.

@@ -298,6 +298,27 @@ fn wrong_member_stops_despite_its_record() {
 }
 
 #[test]
+fn lone_voter_adopts_its_kind_only_after_a_new_command() {
+    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 100_000));
+    runtime.block_on(async {
+        let node = start(0, &configs[0], &runtime).await.unwrap();
+        node.kv().put("key", "value").await.unwrap();
+        node.shutdown().await;
+        std::fs::remove_file(record_of(&configs[0])).unwrap();
+        let wrong = start(1, &configs[0], &runtime).await.unwrap();
+        wrong.query(b"none").await.unwrap();
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        wrong.shutdown().await;
+        let node = start(0, &configs[0], &runtime).await.unwrap();
+        eventually("the record", async || {
+            node.kv().put("key", "later").await.unwrap();
+            record_of(&configs[0]).exists()
+        })
+        .await;
+    });
+}
+
+#[test]
 fn learner_of_another_kind_gets_no_vote() {
     let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), growing(2, 100_000));
     runtime.block_on(async {

@@ -1,7 +1,8 @@
 //! Records the kind of state machine that a data directory belongs to.
 //!
 //! A new directory gets the kind of its program, and the members compare their kinds before they admit it. A directory of
-//! an earlier release gets the kind when all voters agree, so that one start with the wrong program does not decide it.
+//! an earlier release gets the kind when all voters agree. A lone voter has nobody to ask, so it waits until its program
+//! has accepted a new command.
 
 use std::io;
 use std::path::Path;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use futures_util::future::{TryFutureExt, join_all};
 use octopii_transport::Backoff;
 use octopii_vfs::{Vfs, read_file, write_file_durable};
+use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::apply::replicated::catch_panic;
 use crate::apply::state::SharedMachine;
@@ -62,6 +64,13 @@ pub(super) async fn adopt(node: LeaderOperations) {
     let (own, mut has_warned, mut rounds) = (machine.kind, false, 0_u32);
     let updating = |creates| update(machine, creates).inspect_err(|error| tracing::warn!("{error}"));
     let Ok(has_record) = updating(false).await else { return };
+    if !has_record && node.local.membership().voter_ids().eq([node.local.node_id]) {
+        // Only a command that is not rejected raises the revision. Those in the log may be meant for another program.
+        let last = node.local.raft.data_metrics().borrow_watched().last_log.map(|id| id.index);
+        let mut applied = machine.applied();
+        let Ok(old) = applied.wait_for(|it| it.index >= last).await.map(|it| it.revision) else { return };
+        drop(applied.wait_for(|it| it.revision > old).await);
+    }
     loop {
         // A joiner first receives old memberships, whose voters do not speak for the cluster.
         node.local.wait_while(|| node.local.member(node.local.node_id).is_none()).await;
