@@ -114,7 +114,7 @@ impl SharedMachine {
                         .map_err(|reason| io::Error::other(difference.insert(reason).clone()))?;
                 }
                 None => catch_panic(|| machine.restore(&mut verified.payload))?.inspect_err(|error| {
-                    difference = Some(format!("`StateMachine::restore` has failed: {error}"))
+                    difference = Some(format!("`StateMachine::restore` has failed: {error}"));
                 })?,
             }
             *self.growth() = LogGrowth::after(meta.last_log_id.map(|id| id.index), verified.size);

@@ -44,7 +44,7 @@ fn a_clean_life_cycle_logs_events_but_no_errors_and_no_internals() {
 #[test]
 fn the_level_debug_shows_the_lines_of_openraft() {
     let log = log_of("openraft=debug", async |runtime| {
-        testing::cluster(1, runtime).await.unwrap().shutdown().await
+        testing::cluster(1, runtime).await.unwrap().shutdown().await;
     });
     assert!(log.contains("openraft::core::raft_core"), "{log}");
 }

@@ -80,7 +80,7 @@ pub(super) async fn send(
     } else {
         let peers = peers.clone();
         transfer.on_entry(move |addr, path, outcome| {
-            printer::entry(output, &peers.label(addr), path, outcome, dry_run)
+            printer::entry(output, &peers.label(addr), path, outcome, dry_run);
         })
     };
     let results = peers.with(delivery.wait(advice, &bars, pin!(transfer.into_future())).await?);

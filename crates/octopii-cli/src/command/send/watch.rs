@@ -19,7 +19,7 @@ pub(super) async fn watch(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<
     let mut transfer = delivery.node.transfer_to_all(&dir.path, addresses).plan(dir.options.clone());
     if plan.lists_entries {
         transfer = transfer.on_entry(move |addr, path, outcome| {
-            printer::entry(output, &addr.to_string(), path, outcome, false)
+            printer::entry(output, &addr.to_string(), path, outcome, false);
         });
     }
     let watch = transfer.watch().map_err(Failure::failed)?;

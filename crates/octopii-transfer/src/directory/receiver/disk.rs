@@ -68,7 +68,7 @@ impl ReceiverDisk {
         for (entry, path, node, archived) in checked.nodes.drain(..) {
             match commit::stage_node(&self.root, &path, &node) {
                 Ok(at) => {
-                    self.staged.push(Staged { is_link: true, archived, ..Staged::new(entry, at, path, 0) })
+                    self.staged.push(Staged { is_link: true, archived, ..Staged::new(entry, at, path, 0) });
                 }
                 Err(why) => failed.push(Settled::failed(entry, path, why)),
             }

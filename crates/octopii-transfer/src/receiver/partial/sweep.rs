@@ -84,7 +84,7 @@ impl Sweeper {
         match swept.map(|swept| swept.removed) {
             Ok(0) => {}
             Ok(n) => {
-                tracing::info!(dir = %dir.display(), "removed {n} unfinished files of earlier transfers")
+                tracing::info!(dir = %dir.display(), "removed {n} unfinished files of earlier transfers");
             }
             Err(e) => tracing::warn!(dir = %dir.display(), "cannot clean up unfinished files: {e}"),
         }
