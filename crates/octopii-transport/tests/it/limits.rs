@@ -68,7 +68,7 @@ async fn the_welcome_contains_the_instance() {
     let mut welcome = connection.accept_uni().await.unwrap();
     let (mut said, mut repeated) = ([0; 13], [0; 13]);
     welcome.read_exact(&mut said).await.unwrap();
-    assert_eq!((said[0], &said[9..]), (1, &1024u32.to_le_bytes()[..]));
+    assert_eq!((said[0], &said[9..]), (1, &1664u32.to_le_bytes()[..]));
     let again = dial(&client, a.local_addr(), &authority).await;
     again.accept_uni().await.unwrap().read_exact(&mut repeated).await.unwrap();
     assert_eq!(repeated, said);
