@@ -29,6 +29,7 @@ struct Link {
     detour: Option<Duration>,
     /// Whether the receiver sends all the time too, on the same connection.
     is_two_way: bool,
+    seed: u64,
 }
 
 /// Durations of the transfer and of the calls beside it.
@@ -49,6 +50,7 @@ impl Link {
             delay: Duration::ZERO,
             detour: None,
             is_two_way: false,
+            seed: 1,
         }
     }
 
@@ -65,7 +67,7 @@ impl Link {
         let packet_faults = PacketFaults { loss: self.loss, uplink, ..PacketFaults::default() };
         let options =
             Options { min_latency: latency, max_latency: latency, packet_faults, ..Options::default() };
-        Scenario::run(1, options, move |scenario| {
+        Scenario::run(self.seed, options, move |scenario| {
             let authority = ClusterAuthority::generate().unwrap();
             let (one, two) = (authority.issue(1).unwrap(), authority.issue(2).unwrap());
             let durations = Arc::new(Mutex::new(Durations::default()));
@@ -218,8 +220,10 @@ fn transfer_follows_a_longer_route() {
 fn transfer_is_not_stalled_by_the_other_direction() {
     for (round_trip, rate) in [(2, 125_000_000), (50, 12_500_000)] {
         let one_way = Link::new(round_trip, 0.0, rate, 24 * MIB);
-        let [alone, both] =
-            [one_way, Link { is_two_way: true, ..one_way }].map(|link| link.measure().transfer);
+        let alone = one_way.measure().transfer;
+        // With traffic in both directions, the time depends on the seed.
+        let two_way = |seed| Link { is_two_way: true, seed, ..one_way }.measure().transfer;
+        let both = (1..=3).map(two_way).sum::<Duration>() / 3;
         assert!(
             both < alone.mul_f64(1.3),
             "{both:?} instead of {alone:?}, with a round trip of {round_trip} ms"
