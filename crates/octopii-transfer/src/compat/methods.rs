@@ -62,7 +62,7 @@ impl Transfer {
     /// Like [`send_to_all`](Self::send_to_all) for a file. Also keeps its numeric owner, set-id and sticky bits,
     /// extended attributes and ACL.
     ///
-    /// Some of these need a [privileged](ReceivePolicy::is_privileged) receiver. Both sides log a warning for
+    /// Some of these need a [privileged](crate::ReceivePolicy::is_privileged) receiver. Both sides log a warning for
     /// metadata that the receiver cannot set. A receiver of version 0.1.0 gets the file without it.
     pub async fn send_archived(
         &self,

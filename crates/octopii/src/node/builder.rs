@@ -94,7 +94,7 @@ impl NodeBuilder {
     ///
     /// By default, the node accepts chunks with the purpose `inbox` into its inbox.
     /// [`Peer::send_chunk_verified`](crate::Peer::send_chunk_verified) and
-    /// [`OctopiiNode::transfer_chunk_to_peers`] use this purpose.
+    /// [`OctopiiNode::transfer_chunk_to_peers`](crate::OctopiiNode::transfer_chunk_to_peers) use this purpose.
     #[must_use]
     pub fn receive(mut self, purpose: impl Into<String>, policy: impl ReceivePolicy) -> Self {
         let purpose = purpose.into();
@@ -105,7 +105,7 @@ impl NodeBuilder {
     /// Sets the policy for received directories with the given purpose.
     ///
     /// By default, the node accepts directories with the purpose `inbox` into its inbox.
-    /// [`OctopiiNode::transfer`] uses this purpose. An existing directory is updated only
+    /// [`OctopiiNode::transfer`](crate::OctopiiNode::transfer) uses this purpose. An existing directory is updated only
     /// if it came from the same source. Otherwise the received one gets another name.
     #[must_use]
     pub fn receive_trees(mut self, purpose: impl Into<String>, policy: impl TreePolicy) -> Self {
@@ -115,7 +115,7 @@ impl NodeBuilder {
     }
 
     /// Shares a directory or a file with all peers that have a certificate of the cluster. They can read it with
-    /// [`OctopiiNode::fetch`] and [`OctopiiNode::list_shared`]. By default, a node shares nothing.
+    /// [`OctopiiNode::fetch`](crate::OctopiiNode::fetch) and [`OctopiiNode::list_shared`](crate::OctopiiNode::list_shared). By default, a node shares nothing.
     ///
     /// Peers see the directory under the last component of `path`. No path leads out of it: symbolic links in
     /// it are never followed.
