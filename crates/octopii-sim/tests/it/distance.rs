@@ -30,6 +30,8 @@ struct Link {
     /// Whether the receiver sends all the time too, on the same connection.
     is_two_way: bool,
     seed: u64,
+    /// Limit of streams. `None` is the default.
+    streams: Option<u32>,
 }
 
 /// Durations of the transfer and of the calls beside it.
@@ -51,6 +53,7 @@ impl Link {
             detour: None,
             is_two_way: false,
             seed: 1,
+            streams: None,
         }
     }
 
@@ -89,12 +92,13 @@ impl Link {
         machine: &Machine,
         identity: &Identity,
     ) -> Result<(Endpoint, Transfer), Box<dyn std::error::Error>> {
-        let options = EndpointOptions {
+        let mut options = EndpointOptions {
             socket: Some(machine.bind(PORT).await?),
             rng_seed: Some(machine.rng_seed("quic")),
             congestion: self.congestion,
             ..EndpointOptions::default()
         };
+        options.limits.streams_per_connection = self.streams.unwrap_or(options.limits.streams_per_connection);
         let endpoint = Endpoint::bind(&machine.executor(), identity, options)?;
         let transfer = Transfer::start(
             &endpoint,
@@ -223,7 +227,9 @@ fn transfer_is_not_stalled_by_the_other_direction() {
         let alone = one_way.measure().transfer;
         // With traffic in both directions, the time depends on the seed.
         let two_way = |seed| Link { is_two_way: true, seed, ..one_way }.measure().transfer;
-        let both = (1..=3).map(two_way).sum::<Duration>() / 3;
+        let mean = (1..=3).map(two_way).sum::<Duration>() / 3;
+        let with_fewer_streams = Link { is_two_way: true, streams: Some(1024), ..one_way }.measure().transfer;
+        let both = mean.max(with_fewer_streams);
         assert!(
             both < alone.mul_f64(1.3),
             "{both:?} instead of {alone:?}, with a round trip of {round_trip} ms"
