@@ -113,6 +113,7 @@ impl<'a, 'b> Writer<'a, 'b> {
     }
 
     /// Begins a list or map. Each of its `len` elements has `width` values.
+    #[inline]
     fn collection(
         &mut self,
         tag: u8,
@@ -130,11 +131,13 @@ impl<'a, 'b> Writer<'a, 'b> {
     }
 
     /// Returns how many elements of a list the sink needs. All values of a number's type fit if one does.
+    #[inline]
     fn needed(&self, element: &str) -> usize {
-        const UNIFORM: [&str; 12] =
-            ["u8", "u16", "u32", "u64", "usize", "i8", "i16", "i32", "i64", "f32", "f64", "bool"];
-        let is_check = matches!(self.sink, Sink::Check(_));
-        if is_check && UNIFORM.contains(&element.trim_start_matches('&')) { 1 } else { usize::MAX }
+        let is_uniform = matches!(
+            element.strip_prefix('&').unwrap_or(element),
+            "u8" | "u16" | "u32" | "u64" | "usize" | "i8" | "i16" | "i32" | "i64" | "f32" | "f64" | "bool"
+        );
+        if is_uniform && matches!(self.sink, Sink::Check(_)) { 1 } else { usize::MAX }
     }
 }
 
@@ -241,8 +244,22 @@ impl<'w, 'a, 'b> Serializer for &'w mut Writer<'a, 'b> {
         let (elements, needed) = (elements.into_iter(), self.needed(type_name::<I::Item>()));
         let (least, most) = elements.size_hint();
         let mut parts = self.serialize_seq(most.filter(|most| *most == least))?;
-        for element in elements.take(needed) {
-            parts.value(&element)?;
+        if type_name::<I::Item>() == "&u8"
+            && let Sink::Bincode(out) = &mut parts.writer.sink
+        {
+            // With a local writer and buffer, the compiler reduces this loop to a copy of each byte.
+            let mut local = std::mem::take(*out);
+            let start = local.len();
+            local.reserve(least);
+            for byte in elements {
+                byte.serialize(&mut Writer { sink: Sink::Bincode(&mut local), level: parts.level })?;
+            }
+            parts.count = local.len() - start;
+            **out = local;
+        } else {
+            for element in elements.take(needed) {
+                parts.value(&element)?;
+            }
         }
         parts.close(token::END)
     }
@@ -320,6 +337,7 @@ impl Parts<'_, '_, '_> {
         if self.writer.is_bincode() { Err(self.refuse(Refusal::Omitted(name))) } else { Ok(()) }
     }
 
+    #[inline]
     fn close(self, tag: u8) -> Done {
         if self.announced.is_some_and(|announced| announced != self.count) {
             return Err(self.refuse(Refusal::WrongLength));

@@ -34,11 +34,12 @@ pub(super) fn fit(
             fit: Fit::Exact,
         };
         let mut found = None;
-        let mut next =
-            |part: &Part| found.is_none() && check.part(*part).map_err(|e| found = Some(*e)).is_ok();
+        let mut next = |part: &Part| {
+            found.is_none() && (check.is_usual(part) || check.part(part).map_err(|e| found = Some(e)).is_ok())
+        };
         let written = value.write(Sink::Check(&mut next), level);
         // The value can be too deep, or fail to serialize. Encoding it reports the cause.
-        found.map_or(Ok(written.map_or(Fit::Unproven, |()| check.fit)), Err)
+        found.map_or(Ok(written.map_or(Fit::Unproven, |()| check.fit)), |e| Err(*e))
     });
     compared.unwrap_or(Ok(Fit::Unproven))
 }
@@ -76,8 +77,32 @@ enum Inner<'a> {
 }
 
 impl<'a> Check<'a> {
+    /// Accepts a field or primitive that the peer has in the same place. Most parts are, and every call checks them.
     #[inline(always)]
-    fn part(&mut self, part: Part) -> Checked<()> {
+    fn is_usual(&mut self, part: &Part) -> bool {
+        match (part, &mut self.container, &self.at) {
+            (
+                Part::Field(name),
+                Some(Container { inner: Inner::Parts(Parts::Fields(fields)), count, .. }),
+                _,
+            ) => {
+                let Some(field) = fields.get(*count).filter(|field| field.name == *name) else {
+                    return false;
+                };
+                *count += 1;
+                (self.at, self.name, self.has_moved) = (At::Type(field.type_index), name, true);
+                true
+            }
+            (Part::Plain(given), _, At::Type(number)) if self.has_moved => {
+                self.has_moved = !self.types.0.get(*number as usize).is_some_and(|found| same(given, found));
+                !self.has_moved
+            }
+            _ => false,
+        }
+    }
+
+    #[inline(never)]
+    fn part(&mut self, &part: &Part) -> Checked<()> {
         if !self.has_moved && !matches!(part, Part::Field(_) | Part::End) {
             self.advance(None)?;
         }
