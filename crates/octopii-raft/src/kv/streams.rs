@@ -24,7 +24,7 @@ impl Consensus {
     /// To find out, the first call asks a state machine of the application for the revision of the store, and for a key.
     #[doc(hidden)]
     pub async fn check_store(&self) -> Result<(), ConsensusError> {
-        let machine = self.machine();
+        let (machine, mut cause) = (self.machine(), String::new());
         if machine.kind != STORE && machine.serves_store.get().is_none() {
             let shared = Arc::clone(machine);
             let probes = [KvQuery::Revision.encode(), KvQuery::Get { key: "octopii".into() }.encode()];
@@ -35,11 +35,15 @@ impl Consensus {
                 (answer(0), answer(1)),
                 (Some(KvResponse::Done), _) | (_, Some(KvResponse::Value(_)))
             );
-            machine.serves_store.get_or_init(|| serves);
+            // An I/O error can pass, so the next call asks again.
+            match answers.iter().find(|answer| matches!(answer, Err(ConsensusError::Unreadable(_)))) {
+                Some(Err(error)) if !serves => cause = format!(", but this query has failed: {error}"),
+                _ => _ = machine.serves_store.set(serves),
+            }
         }
-        if machine.serves_store.get() == Some(&false) {
+        if machine.kind != STORE && machine.serves_store.get() != Some(&true) {
             let reason = format!(
-                "this cluster replicates a {}, not the key-value store. A wrapper of `KvStore` must answer `KvQuery::Revision`",
+                "this cluster replicates a {}, not the key-value store. A wrapper of `KvStore` must answer `KvQuery::Revision`{cause}",
                 machine.kind
             );
             return Err(Rejected::new(reason).into());

@@ -3,6 +3,7 @@
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use octopii::identity::{PeerRole, local_authority};
@@ -401,8 +402,9 @@ fn store_sends_no_requests_to_another_state_machine() {
     });
 }
 
-/// Wraps the store, but refuses the query for its revision.
-struct Wrapper;
+/// Wraps the store, but refuses the query for its revision. Its queries fail while the flag is set.
+#[derive(Clone, Default)]
+struct Wrapper(Arc<AtomicBool>);
 
 impl DiskStateMachine for Wrapper {
     fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError> {
@@ -412,6 +414,7 @@ impl DiskStateMachine for Wrapper {
     fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
         match KvQuery::decode(query) {
             Ok(KvQuery::Revision) => Err(Rejected::new("not permitted").into()),
+            _ if self.0.load(Ordering::Relaxed) => Err(io::Error::other("the disk is busy").into()),
             _ => octopii::raft::KvStore.query(state, query),
         }
     }
@@ -421,10 +424,24 @@ impl DiskStateMachine for Wrapper {
 fn wrapper_of_the_store_needs_no_query_for_the_revision() {
     let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 100_000));
     runtime.block_on(async {
-        let node = OctopiiNode::builder(configs[0].clone()).disk_state_machine(Wrapper);
+        let node = OctopiiNode::builder(configs[0].clone()).disk_state_machine(Wrapper::default());
         let node = node.start(&runtime).await.unwrap();
         node.kv().put("key", "value").await.unwrap();
         assert!(node.kv().get("key").await.unwrap().is_some());
+    });
+}
+
+#[test]
+fn passing_read_error_does_not_hide_a_wrapper_of_the_store() {
+    let (runtime, (configs, _dirs)) = (OctopiiRuntime::new(2), configs(1, 100_000));
+    runtime.block_on(async {
+        let wrapper = Wrapper(Arc::new(true.into()));
+        let node = OctopiiNode::builder(configs[0].clone()).disk_state_machine(wrapper.clone());
+        let node = node.start(&runtime).await.unwrap();
+        let status = node.kv().put("key", "value").await.unwrap_err();
+        assert!(status.message.contains("the disk is busy"), "{status}");
+        wrapper.0.store(false, Ordering::Relaxed);
+        node.kv().put("key", "value").await.unwrap();
     });
 }
 
