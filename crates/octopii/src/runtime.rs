@@ -1,6 +1,6 @@
 //! Octopii's threads, isolated from those of the application.
 
-use std::cell::Cell;
+use std::cell::OnceCell;
 use std::future::Future;
 use std::io;
 use std::pin::pin;
@@ -13,7 +13,9 @@ use std::time::Duration;
 use octopii_transport::Executor;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::task::{JoinHandle, block_in_place, unconstrained};
+use tokio::sync::Semaphore;
+use tokio::task::{JoinHandle, block_in_place, unconstrained, yield_now};
+use tokio::time::Instant;
 
 /// Threads for the work of nodes, isolated from those of the application.
 ///
@@ -79,9 +81,12 @@ const MAX_BLOCKING_THREADS: usize = 64;
 /// Longest sleep of `block_on` inside a runtime. tokio leaves the wake-up of `yield_now` to the blocked scheduler.
 const DEFERRED_WAKE: Duration = Duration::from_millis(10);
 
+/// How long a runtime may have no free thread before the handlers that block too many of them give up.
+const MAX_STALL: Duration = Duration::from_secs(5);
+
 thread_local! {
-    /// Whether an [`OctopiiRuntime`] has started this thread.
-    static IS_OWN_THREAD: Cell<bool> = const { Cell::new(false) };
+    /// Present if an [`OctopiiRuntime`] has started this thread. A handler with a permit may block for any time.
+    static BLOCKING_PERMITS: OnceCell<Arc<Semaphore>> = const { OnceCell::new() };
 }
 
 impl OctopiiRuntime {
@@ -111,8 +116,9 @@ impl OctopiiRuntime {
             .max_blocking_threads(blocking_threads.max(1))
             .thread_name_fn(move || format!("{name}-{}", counter.fetch_add(1, Ordering::Relaxed)))
             .enable_all();
+        let permits = Arc::new(Semaphore::new((blocking_threads / 2).min(Semaphore::MAX_PERMITS)));
         builder.on_thread_start(move || {
-            IS_OWN_THREAD.set(true);
+            BLOCKING_PERMITS.with(|own| _ = own.set(Arc::clone(&permits)));
             prepare.iter().for_each(|prepare| prepare());
         });
         let runtime = builder.build()?;
@@ -138,10 +144,17 @@ impl OctopiiRuntime {
     /// tasks of that runtime. This includes nodes on a runtime [from its handle](Self::from_handle). Prefer `.await`
     /// there. In a handler, another thread takes over the work of the blocked one.
     ///
+    /// # Panics
+    ///
     /// Each handler that blocks here occupies one of the [`blocking_threads`](RuntimeOptions::blocking_threads), 64 by
-    /// default. If about that many do so at once, no thread is left for the work that they wait for, and the runtime hangs.
+    /// default. If about that many do so at once, no thread is left for the work that they wait for. After five seconds
+    /// without a free thread, the handlers beyond half of that number panic, which fails their calls and frees the runtime.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
-        let is_nested = Handle::try_current().is_ok();
+        let outer = Handle::try_current().ok();
+        let is_nested = outer.is_some();
+        let permits = BLOCKING_PERMITS.with(|own| own.get().cloned());
+        let permit = permits.as_ref().filter(|_| is_worker()).map(|permits| permits.try_acquire());
+        let mut stall_check = outer.filter(|_| matches!(permit, Some(Err(_)))).map(stall_check);
         let _entered = self.executor.handle().enter();
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         let mut cx = Context::from_waker(&waker);
@@ -150,12 +163,15 @@ impl OctopiiRuntime {
         let mut run = || loop {
             match future.as_mut().poll(&mut cx) {
                 Poll::Ready(output) => return output,
-                Poll::Pending if is_nested => thread::park_timeout(DEFERRED_WAKE),
+                Poll::Pending if is_nested => {
+                    stall_check.iter_mut().for_each(|check| check());
+                    thread::park_timeout(DEFERRED_WAKE);
+                }
                 Poll::Pending => thread::park(),
             }
         };
         // On the threads of other runtimes, `block_in_place` can panic.
-        if IS_OWN_THREAD.get() { block_in_place(run) } else { run() }
+        if permits.is_some() { block_in_place(run) } else { run() }
     }
 
     /// Runs `future` on this runtime's threads.
@@ -204,6 +220,29 @@ impl Drop for Threads {
     }
 }
 
+/// Returns whether this thread runs async tasks, as opposed to blocking work. tokio has no stable function for that,
+/// but only a worker keeps the waker of `yield_now` for later.
+fn is_worker() -> bool {
+    let unpark = Arc::new(Unpark(thread::current()));
+    let _ = pin!(yield_now()).poll(&mut Context::from_waker(&Waker::from(Arc::clone(&unpark))));
+    Arc::strong_count(&unpark) > 1
+}
+
+/// Returns a function to call repeatedly. It panics if `runtime` has had no free thread for [`MAX_STALL`].
+fn stall_check(runtime: Handle) -> impl FnMut() {
+    let mut probe: Option<(Instant, JoinHandle<()>)> = None;
+    move || {
+        if probe.as_ref().is_none_or(|(since, _)| since.elapsed() >= MAX_STALL) {
+            assert!(
+                probe.as_ref().is_none_or(|(_, task)| task.is_finished()),
+                "too many handlers wait in `OctopiiRuntime::block_on`, so no thread is left for their work: use `.await` \
+                 in handlers, or raise `RuntimeOptions::blocking_threads`"
+            );
+            probe = Some((Instant::now(), runtime.spawn_blocking(|| ())));
+        }
+    }
+}
+
 struct Unpark(Thread);
 
 impl Wake for Unpark {
@@ -223,6 +262,15 @@ mod tests {
             .block_on(async { runtime.spawn(async { thread::current().name().map(str::to_owned) }).await });
         let name = name.expect("the task ran").expect("the thread has a name");
         assert!(name.starts_with("octopii-"), "{name}");
+    }
+
+    /// Blocking work has its own thread, so it may wait in `block_on` for any time.
+    #[test]
+    fn only_async_tasks_count_as_workers() {
+        let runtime = OctopiiRuntime::new(1);
+        let task = runtime.spawn(async { (is_worker(), block_in_place(is_worker)) });
+        assert_eq!(runtime.block_on(task).unwrap(), (true, false));
+        assert!(!runtime.block_on(runtime.executor.blocking(is_worker)));
     }
 
     /// An earlier implementation panicked when the runtime was dropped in async code.

@@ -153,6 +153,37 @@ fn block_on_works_on_the_only_thread_of_its_own_runtime() {
     });
 }
 
+/// Two tasks leave no thread for the blocking work that they wait for, and more tasks leave none for the worker.
+#[test]
+fn block_on_in_too_many_tasks_fails_instead_of_hanging() {
+    without_a_hang(|| {
+        let started = [2, 3].map(|count| {
+            let mut options = octopii::RuntimeOptions::default();
+            (options.threads, options.blocking_threads) = (1, 2);
+            let runtime = OctopiiRuntime::with_options(options).unwrap();
+            let all_block = std::sync::Arc::new(tokio::sync::Barrier::new(count));
+            let start = |_| {
+                let (own, all_block) = (runtime.clone(), std::sync::Arc::clone(&all_block));
+                runtime.spawn(async move {
+                    own.block_on(async {
+                        all_block.wait().await;
+                        tokio::runtime::Handle::current().spawn_blocking(|| ()).await.unwrap();
+                    });
+                })
+            };
+            let tasks = futures_util::future::join_all((0..count).map(start));
+            (runtime, tasks)
+        });
+        for (runtime, tasks) in started {
+            let results = runtime.block_on(tasks);
+            assert!(results.iter().any(Result::is_ok) && results.iter().any(Result::is_err), "{results:?}");
+            for error in results.into_iter().filter_map(Result::err) {
+                assert!(error.to_string().contains("too many handlers"), "{error}");
+            }
+        }
+    });
+}
+
 #[tokio::test]
 async fn a_peer_keeps_its_node_and_its_runtime() {
     let home = tempdir().unwrap();
