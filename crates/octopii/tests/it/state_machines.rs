@@ -381,11 +381,14 @@ fn store_sends_no_requests_to_another_state_machine() {
         let identity = local_authority(&RealVfs, dir).unwrap().issue_as(99, PeerRole::Client).unwrap();
         let client = Client::new(&runtime, &identity, [node.local_addr()], LONG).unwrap();
         for kv in [node.kv(), client.kv()] {
+            // First, because a watch that is not refused would wait for ever.
+            let put = kv.put("key", "value").await.unwrap_err();
+            assert_names_kinds(&put, 0, 1);
             let watched = kv.watch("").from(1).await.unwrap().next().await;
             let Some(Err(WatchError::Refused(watch))) = watched else { panic!("{watched:?}") };
             let results = [
                 Err(watch),
-                kv.put("key", "value").await.map(drop),
+                Err(put),
                 kv.get("key").await.map(drop),
                 kv.list("").await.map(drop),
                 kv.delete_range("").await.map(drop),
