@@ -54,11 +54,11 @@ pub struct Limits {
     ///
     /// Transfers leave less unread: their senders do not run ahead of a slow disk.
     pub stream_window: u32,
-    /// Unread bytes of one connection. Default: 256 MiB.
+    /// Unread bytes of one connection. Default: 416 MiB.
     ///
     /// Messages, transfers and calls with streams share half of it, and one of them takes at most a quarter.
     /// A quarter of that half is only for transfers.
-    /// Each also has a small part of its own, 20 KiB by default, so that unread streams never stop it. The
+    /// Each also has a small part of its own, 32 KiB by default, so that unread streams never stop it. The
     /// rest stays free for consensus and unary calls.
     ///
     /// Four connections of a node id get this window. Its further connections get two stream windows each.
@@ -97,7 +97,7 @@ impl Default for Limits {
             stream_header_timeout: Duration::from_secs(5),
             accept_queue: 1024,
             stream_window: 16 << 20,
-            connection_window: 256 << 20,
+            connection_window: 416 << 20,
             send_window: 64 << 20,
         }
     }

@@ -45,6 +45,8 @@ fn no_default_limit_is_below_that_of_the_first_release() {
         limits.accept_queue => 1024,
         limits.stream_window => 16 << 20,
         limits.connection_window => 256 << 20,
+        // The part of the window that commit ed3d945 guarantees to each bulk stream.
+        limits.connection_window / 4 / (2 * limits.streams_per_connection) => 32 << 10,
         limits.send_window => 64 << 20,
         rpc.concurrent_calls * 5 / 8 => 4096,
         rpc.concurrent_calls_per_peer * 5 / 8 => 1024,
