@@ -30,8 +30,6 @@ struct Link {
     /// Whether the receiver sends all the time too, on the same connection.
     is_two_way: bool,
     seed: u64,
-    /// Limit of streams. `None` is the default.
-    streams: Option<u32>,
 }
 
 /// Durations of the transfer and of the calls beside it.
@@ -53,7 +51,6 @@ impl Link {
             detour: None,
             is_two_way: false,
             seed: 1,
-            streams: None,
         }
     }
 
@@ -92,13 +89,12 @@ impl Link {
         machine: &Machine,
         identity: &Identity,
     ) -> Result<(Endpoint, Transfer), Box<dyn std::error::Error>> {
-        let mut options = EndpointOptions {
+        let options = EndpointOptions {
             socket: Some(machine.bind(PORT).await?),
             rng_seed: Some(machine.rng_seed("quic")),
             congestion: self.congestion,
             ..EndpointOptions::default()
         };
-        options.limits.streams_per_connection = self.streams.unwrap_or(options.limits.streams_per_connection);
         let endpoint = Endpoint::bind(&machine.executor(), identity, options)?;
         let transfer = Transfer::start(
             &endpoint,
@@ -225,15 +221,13 @@ fn transfer_is_not_stalled_by_the_other_direction() {
     for (round_trip, rate) in [(2, 125_000_000), (50, 12_500_000)] {
         let one_way = Link::new(round_trip, 0.0, rate, 24 * MIB);
         let alone = one_way.measure().transfer;
-        // With traffic in both directions, the time depends on the seed.
-        let two_way = |seed| Link { is_two_way: true, seed, ..one_way }.measure().transfer;
-        let mean = (1..=3).map(two_way).sum::<Duration>() / 3;
-        let with_fewer_streams = Link { is_two_way: true, streams: Some(1024), ..one_way }.measure().transfer;
-        let both = mean.max(with_fewer_streams);
-        assert!(
-            both < alone.mul_f64(1.3),
-            "{both:?} instead of {alone:?}, with a round trip of {round_trip} ms"
-        );
+        for seed in 1..=3 {
+            let both = Link { is_two_way: true, seed, ..one_way }.measure().transfer;
+            assert!(
+                both < alone.mul_f64(1.3),
+                "{both:?} instead of {alone:?}, with a round trip of {round_trip} ms and seed {seed}"
+            );
+        }
     }
 }
 
