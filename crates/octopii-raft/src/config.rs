@@ -102,6 +102,17 @@ impl RaftConfig {
         Self { heartbeat_interval, election_timeout_min, election_timeout_max, append_timeout, ..self }
     }
 
+    /// Limits every time to [`LONGEST`].
+    pub(crate) fn bounded(mut self) -> Self {
+        let elections =
+            [&mut self.heartbeat_interval, &mut self.election_timeout_min, &mut self.election_timeout_max];
+        let others = [&mut self.request_timeout, &mut self.bootstrap_timeout, &mut self.append_timeout];
+        for time in elections.into_iter().chain(others).chain([&mut self.snapshot_timeout]) {
+            *time = LONGEST.min(*time);
+        }
+        self
+    }
+
     pub(crate) fn build(&self, cluster: String) -> Result<openraft::Config, StartError> {
         let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         let invalid = |what: &str| Err(StartError::Config(what.to_owned()));
@@ -141,6 +152,9 @@ impl RaftConfig {
         config.validate().map_err(|e| StartError::Config(e.to_string()))
     }
 }
+
+/// Thirty years. Unlike `Duration::MAX`, this time can be multiplied, and added to a clock.
+pub(crate) const LONGEST: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
 /// Maximum number of entries in an append request. `log::store` limits their size.
 const MAX_BATCH_ENTRIES: u64 = 1024;

@@ -29,7 +29,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::apply::state::SharedMachine;
-use crate::config::RaftConfig;
+use crate::config::{LONGEST, RaftConfig};
 use crate::consensus::request::leader_client::{LeaderAnswer, LeaderClient, LeaderRequest};
 use crate::consensus::request::proposals::Proposal;
 use crate::consensus::request::queries::Query;
@@ -42,6 +42,7 @@ use crate::log::store::LogStore;
 use crate::network::message::Change;
 use crate::network::removal::Removal;
 use crate::protocol::proposal::{Command, ProposalId, Proposer};
+use crate::protocol::types::TypeConfig;
 use crate::snapshot::stream::to_stream;
 use crate::state_machine::Rejected;
 use crate::stats::{self, Stats};
@@ -99,6 +100,8 @@ struct Inner {
     removal: Arc<Removal>,
     /// Start and result of the latest request for an upgrade. Concurrent callers share one.
     last_upgrade: tokio::sync::Mutex<Option<(Instant, Result<(), ConsensusError>)>>,
+    /// Reason why the cluster has not formed yet.
+    obstacle: Mutex<Option<BootstrapError>>,
     /// Dropping the set ends these tasks.
     tasks: Mutex<JoinSet<()>>,
     _server: Server,
@@ -149,8 +152,16 @@ impl Consensus {
             if inner.removal.check().await {
                 return Err(BootstrapError::Removed { node: inner.node_id });
             }
-            bootstrap(&inner.leader.operations, &inner.log, &members).await
+            let formed = bootstrap(&inner.leader.operations, &inner.log, &members, &inner.obstacle).await;
+            *inner.obstacle.lock() = formed.clone().err();
+            formed
         })
+    }
+
+    /// Returns the reason why [`bootstrap`](Self::bootstrap) has not formed the cluster so far.
+    #[doc(hidden)]
+    pub fn bootstrap_obstacle(&self) -> Option<BootstrapError> {
+        self.inner.obstacle.lock().clone()
     }
 
     /// Waits until the members of an earlier cluster would have called this node, if its log is blank: 2.5 s, or ten
@@ -282,7 +293,10 @@ impl Consensus {
     fn name_cause(&self, error: ConsensusError) -> ConsensusError {
         match error {
             ConsensusError::Stopped(reason) if reason == SHUT_DOWN => {
-                let cause = self.status().stopped.filter(|cause| *cause != status::cause(&Fatal::Stopped));
+                let cause = self
+                    .status()
+                    .stopped
+                    .filter(|cause| *cause != status::cause(&Fatal::<TypeConfig>::Stopped));
                 ConsensusError::Stopped(cause.unwrap_or(reason))
             }
             error => error,
@@ -381,13 +395,13 @@ impl Consensus {
         status::peer_progress(&self.inner.raft)
     }
 
-    /// Waits for a leader and returns its id and address. Returns `None` after `timeout`.
+    /// Waits for a leader and returns its id and address. Returns `None` after `timeout`, or if consensus has stopped.
     pub async fn wait_for_leader(&self, timeout: Duration) -> Option<(NodeId, Address)> {
         let consensus = self.clone();
         let found = self.run(async move {
-            let wait = consensus.inner.raft.wait(Some(timeout));
+            let wait = consensus.inner.raft.wait(Some(timeout.min(LONGEST)));
             let known = wait.metrics(|metrics| metrics.current_leader.is_some(), "a leader").await;
-            known.ok().and_then(|_| consensus.leader())
+            known.ok().filter(|_| consensus.status().role != Role::Stopped).and_then(|_| consensus.leader())
         });
         found.await.flatten()
     }

@@ -270,7 +270,7 @@ pub enum BootstrapError {
         /// Node id in the certificate of the other node.
         found: NodeId,
     },
-    /// Another initial member runs another kind of state machine. Contains both kinds.
+    /// Another initial member runs another kind of state machine, or has incompatible types. Contains the difference.
     #[error("{0}")]
     OtherMachine(String),
     /// The cluster exists already, and its membership contains this node with another incarnation. This node

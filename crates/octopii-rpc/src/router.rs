@@ -31,6 +31,9 @@ pub(crate) type Handler = Arc<dyn Fn(Request) -> Replying + Send + Sync>;
 ///
 /// If the caller gives up or the deadline passes, the server drops the future of the handler, and the stream
 /// that it returned. If either of them panics, the call fails with [`Code::Internal`].
+///
+/// A handler must not block its thread. Small calls of one caller share a task, so the others would wait too, however many
+/// threads the runtime has. Move blocking work to `tokio::task::spawn_blocking`, and await its result.
 #[derive(Clone, Default)]
 pub struct Router {
     methods: BTreeMap<String, Method>,

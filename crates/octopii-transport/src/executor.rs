@@ -145,15 +145,15 @@ impl Executor {
         tokio::time::Instant::now()
     }
 
-    /// Returns the time at which `limit` from now has elapsed. If the clock cannot represent it, returns a
-    /// time in thirty years.
+    /// Returns the time at which `limit` from now has elapsed. A limit above thirty years counts as thirty
+    /// years.
     pub fn deadline(&self, limit: Duration) -> tokio::time::Instant {
         Self::after(self.now(), limit)
     }
 
     /// Like [`deadline`](Self::deadline), but counts from `now`.
     pub fn after(now: tokio::time::Instant, limit: Duration) -> tokio::time::Instant {
-        now.checked_add(limit).unwrap_or(now + DISTANT)
+        now + limit.min(DISTANT)
     }
 
     /// Returns whether blocking work runs in place (see [`Executor::simulated`]).
@@ -191,7 +191,7 @@ fn run_once(work: &Mutex<Option<Work>>) -> Erased {
 }
 
 /// Thirty years. The clocks of some systems cannot represent much later times.
-const DISTANT: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
+pub(crate) const DISTANT: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
 /// Runs quinn's timers and tasks on this executor, even for calls from threads of another runtime.
 impl quinn::Runtime for Executor {

@@ -20,22 +20,24 @@ async fn main() -> Result<(), Failure> {
     // The router is needed before the node exists, so the handlers wait for the node.
     let own = Arc::new(SetOnce::new());
     let node = OctopiiNode::builder(configs[0].clone()).router(router(&own)).start(&runtime).await?;
+    // The node now owns a handle to itself, so no drop stops it. Every path, also that of an error, must reach `shutdown`.
     own.set(node.clone())?;
 
     let user = tokio::spawn(use_service(configs[0].clone(), runtime.clone()));
-    loop {
+    let signal = loop {
         tokio::select! {
             message = node.next_message() => match message {
                 Some((from, text)) => println!("{} says {text:?}", from.addr()),
                 // The handler `stop` has shut the node down.
-                None => break,
+                None => break Ok(()),
             },
-            signal = tokio::signal::ctrl_c() => break signal?,
+            signal = tokio::signal::ctrl_c() => break signal,
         }
-    }
+    };
     // Lets calls in progress end, and waits until the port and the data directory are free.
     node.shutdown().await;
     println!("the service has stopped");
+    signal?;
     user.await?
 }
 

@@ -172,7 +172,7 @@ impl Kv {
         let query = query.encode();
         decode(&match &self.store {
             Store::Node(node) => {
-                let consensus = store_of(node).await.map_err(nested_query_status)?;
+                let consensus = store_of(node).await?;
                 consensus.query(&query).await.map_err(|e| explain(consensus, nested_query_status(e)))?
             }
             Store::Remote(client) => client.query_until(client.check_store().await?, query).await?,
@@ -211,10 +211,13 @@ impl Client {
     }
 }
 
-/// Returns the consensus of a node, if its state machine is the store.
-async fn store_of(node: &OctopiiNode) -> Result<&Consensus, ConsensusError> {
-    let consensus = node.consensus()?;
-    consensus.check_store().await.map(|()| consensus)
+/// Returns the consensus of a node, if its state machine is the store. After an error, nothing has been proposed.
+async fn store_of(node: &OctopiiNode) -> Result<&Consensus, Status> {
+    let consensus = node.consensus().map_err(nested_query_status)?;
+    if node.parts.stopped.initialized() {
+        return Err(nested_query_status(ConsensusError::Stopped("it was shut down".to_owned())));
+    }
+    consensus.check_store().await.map(|()| consensus).map_err(nested_query_status)
 }
 
 fn decode(response: &[u8]) -> Result<KvReply, Status> {

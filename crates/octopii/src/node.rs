@@ -58,7 +58,11 @@ pub(crate) struct Parts {
     pub(crate) vfs: Arc<dyn octopii_vfs::Vfs>,
     pub(crate) measuring_disk: Arc<tokio::sync::Mutex<()>>,
     /// Set when the shutdown is complete.
-    stopped: OnceCell<()>,
+    pub(crate) stopped: OnceCell<()>,
+    /// Has a receiver for each lock or waiter that a drop would release, until that has happened.
+    pub(crate) releasable: watch::Sender<()>,
+    /// Has a receiver for each such release in progress.
+    pub(crate) releasing: watch::Sender<()>,
     joining: AbortHandle,
     joined: Joined,
     pub(crate) server: Server,
@@ -206,6 +210,7 @@ impl OctopiiNode {
     ///
     /// The topic `raft` belongs to consensus. You can read it, but changes fail with
     /// [`ProtectedTopic`](crate::wal::Error::ProtectedTopic). Only [`shutdown`](Self::shutdown) closes this log.
+    /// If you only drop the node, your topics and cursors keep the log open and locked.
     pub fn wal(&self) -> Option<&WriteAheadLog> {
         self.parts.lent_wal.as_ref()
     }
@@ -257,18 +262,18 @@ impl OctopiiNode {
         self.parts.consensus.as_ref().map(Consensus::peer_progress).unwrap_or_default()
     }
 
-    /// Waits until this node belongs to its cluster. Fails if the node cannot join. Cancel-safe.
+    /// Waits until this node belongs to its cluster. Fails if the node cannot join, or has been shut down. Cancel-safe.
     ///
     /// Without initial members, only checks that the node has not been removed, which takes up to a second.
     pub async fn joined(&self) -> Result<(), BootstrapError> {
         let mut joined = self.parts.joined.clone();
         match joined.wait_for(Option::is_some).await {
-            Ok(outcome) => outcome.clone().expect("waited for some"),
-            Err(_) => Err(BootstrapError::Stopped(SHUT_DOWN.to_owned())),
+            Ok(outcome) if !self.parts.stopped.initialized() => outcome.clone().expect("waited for some"),
+            _ => Err(BootstrapError::Stopped(SHUT_DOWN.to_owned())),
         }
     }
 
-    /// Waits for a leader and returns its id and address. Returns `None` after `timeout`. Cancel-safe.
+    /// Waits for a leader and returns its id and address. Returns `None` after `timeout`, or if consensus has stopped. Cancel-safe.
     pub async fn wait_for_leader(&self, timeout: Duration) -> Option<(NodeId, Address)> {
         self.parts.consensus.as_ref()?.wait_for_leader(timeout).await
     }
@@ -277,7 +282,7 @@ impl OctopiiNode {
     ///
     /// 1. RPC: new calls fail, so that clients use another node. Calls in progress have
     ///    [`ServerOptions::drain_timeout`](crate::rpc::ServerOptions::drain_timeout) to end.
-    /// 2. Consensus.
+    /// 2. Consensus, after up to 2 s for locks that are [released by a drop](crate::kv::Lock::release_on_drop).
     /// 3. Incoming transfers: those that end within 2 s are acknowledged.
     /// 4. Connections: the peers are notified.
     /// 5. The write-ahead log, which is synced.
@@ -285,6 +290,9 @@ impl OctopiiNode {
     /// On return, the port and the data directory are free, even if other handles and [`Peer`](crate::Peer)s still exist.
     /// Their calls, transfers and streams end, and later ones fail. Only [`recv`](Self::recv) keeps waiting. Idempotent.
     /// Takes a few seconds only if calls or transfers are in progress.
+    ///
+    /// Call this before [`OctopiiRuntime::shutdown`]. Without its runtime, the node frees the port and the directory only when
+    /// its last handle is dropped.
     ///
     /// Once the future has been polled, the shutdown completes even if the future is dropped. A handler of this node can
     /// therefore call it. Step 1 then waits for that handler and interrupts it, so its caller gets no answer. To answer,
@@ -310,6 +318,14 @@ impl OctopiiNode {
         if cut_off > 0 {
             tracing::info!("{cut_off} calls did not end in time and are interrupted");
         }
+        let mut releases = &self.parts.releasing;
+        if cut_off > 0 && !self.parts.releasable.is_closed() {
+            // A handler is dropped with its connection. Its lock can be released only while consensus runs, which dials again.
+            self.parts.transfer.drain(DRAIN_TIMEOUT).await;
+            self.connections().iter().for_each(|peer| self.parts.endpoint.disconnect(peer.remote));
+            releases = &self.parts.releasable;
+        }
+        self.executor().timeout(RELEASE_TIMEOUT, releases.closed()).await;
         if let Some(consensus) = &self.parts.consensus {
             consensus.shutdown().await;
         }
@@ -353,6 +369,9 @@ const NO_CONSENSUS: &str = "this node was configured without consensus";
 
 /// Time for incoming transfers to end. Later ones are interrupted and can be sent again.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time to release the locks that were dropped. After that, they end with their leases.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time for writes in progress to end. After that, `shutdown` returns although the directory is still in use.
 const DISK_TIMEOUT: Duration = Duration::from_secs(2);

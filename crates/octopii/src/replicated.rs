@@ -129,6 +129,12 @@ impl<T> fmt::Debug for Replica<T> {
 
 impl NodeBuilder {
     /// Replicates `initial`, a serde type with its own commands, instead of the key-value store.
+    ///
+    /// **Every member needs the same `initial`**, also one that joins years later. Members do not compare it, so their states
+    /// would differ without an error. Use a constant such as `T::default()`, and add data with commands.
+    ///
+    /// A data directory keeps the value with which it entered its cluster, and ignores another one at a restart. That needs
+    /// an encoding of at most 64 KiB, and misses a change of only the order of a list.
     #[must_use]
     pub fn replicate<T: Replicated>(self, initial: T) -> ReplicaBuilder<T> {
         ReplicaBuilder { builder: self, initial, previous: None, rejects_undecodable: false }

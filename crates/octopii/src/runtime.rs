@@ -190,6 +190,8 @@ impl OctopiiRuntime {
     /// from a handle or an executor. Shut down the nodes first, because this call drops their tasks.
     pub fn shutdown(&self, limit: Duration) {
         let Some(runtime) = self.threads.take() else { return };
+        // tokio adds the limit to the current time, which must not overflow.
+        let limit = limit.min(Duration::from_secs(u32::MAX.into()));
         // tokio does not permit this wait on a thread that runs async code, so a separate thread waits.
         let waiting = thread::Builder::new()
             .name("octopii-shutdown".to_owned())

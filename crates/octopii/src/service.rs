@@ -305,10 +305,11 @@ fn status(node_id: NodeId, addr: SocketAddr, consensus: Option<&Consensus>) -> N
 pub(crate) fn explain(consensus: &Consensus, mut error: Status) -> Status {
     let status = consensus.status();
     if error.code == Code::Unavailable && status.members.is_empty() && status.stopped.is_none() {
-        error.message = format!(
-            "node {} belongs to no cluster, so it has no leader: set `members` and start all of them, or let it join a cluster",
-            status.node_id
-        );
+        let remedy = "set `members` and start all of them, or let it join a cluster";
+        let cause =
+            consensus.bootstrap_obstacle().map_or_else(|| remedy.to_owned(), |cause| cause.to_string());
+        error.message =
+            format!("node {} belongs to no cluster, so it has no leader: {cause}", status.node_id);
     }
     error
 }
@@ -330,5 +331,5 @@ pub(crate) fn nested_query_status(e: ConsensusError) -> Status {
         ConsensusError::Rejected(_) => Code::FailedPrecondition,
         _ => Code::Unavailable,
     };
-    Status::new(code, e.to_string()).nested()
+    Status::new(code, e.to_string().trim_end_matches("; a change may still take effect").to_owned()).nested()
 }

@@ -11,6 +11,7 @@ use openraft::{OptionalSend, Snapshot};
 
 use crate::apply::state::SharedMachine;
 use crate::protocol::member::Member;
+use crate::protocol::muting::mute;
 use crate::protocol::types::{LeaderId, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::snapshot::store::SnapshotData;
 
@@ -46,6 +47,8 @@ impl RaftStateMachine<TypeConfig> for RaftMachine {
                     let (entry, responder) = item?;
                     let outcomes = shared.apply(&entry)?;
                     if let Some(responder) = responder {
+                        // openraft warns if the proposer no longer waits.
+                        let _muted = mute();
                         responder.send(outcomes);
                     }
                 }

@@ -33,8 +33,24 @@ pub(super) enum Application {
 /// Calls the application. An uncaught panic would end openraft's apply task, but not its core. The node would
 /// continue without ever applying another entry.
 pub(crate) fn catch_panic<T>(f: impl FnOnce() -> T) -> io::Result<T> {
-    catch_unwind(AssertUnwindSafe(f))
-        .map_err(|_| io::Error::other("the state machine panicked: restart this node"))
+    catch_panic_with(|| "Restart this node".to_owned(), f)
+}
+
+fn catch_panic_with<T>(remedy: impl FnOnce() -> String, f: impl FnOnce() -> T) -> io::Result<T> {
+    catch_unwind(AssertUnwindSafe(f)).map_err(|panic| {
+        let text =
+            panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+        io::Error::other(format!(
+            "the state machine panicked: {}. {}",
+            text.unwrap_or("no message"),
+            remedy()
+        ))
+    })
+}
+
+fn describe(command: &Command) -> String {
+    let (len, start) = (command.payload.len(), &command.payload[..command.payload.len().min(32)]);
+    format!("the command of {len} bytes that begins with \"{}\"", start.escape_ascii())
 }
 
 impl ReplicatedState {
@@ -131,13 +147,16 @@ impl ReplicatedState {
             return Ok(seen);
         }
         let version = &self.header.version;
+        let remedy = || format!("Correct the program, because a restart applies {} again", describe(command));
         let applied = match self.typed.as_ref().filter(|_| !version.types.is_empty()) {
             _ if command.is_refused => {
                 Ok(Err(Rejected::new(String::from_utf8_lossy(&command.payload)).into()))
             }
             // The leader has checked the command, so other members apply it. This one must not skip it.
-            Some(typed) => catch_panic(|| typed.apply(&command.payload))?.map(Ok).map_err(io::Error::other),
-            None => catch_panic(|| match &mut self.application {
+            Some(typed) => {
+                catch_panic_with(remedy, || typed.apply(&command.payload))?.map(Ok).map_err(io::Error::other)
+            }
+            None => catch_panic_with(remedy, || match &mut self.application {
                 Application::InMemory(machine) => Ok(machine.apply(&command.payload)?),
                 Application::OnDisk(machine, state) => {
                     state.apply(&**machine, revision, version.number, &command.payload, events)
@@ -152,12 +171,11 @@ impl ReplicatedState {
             Err(MachineError::Rejected(rejected)) => Outcome::Rejected(rejected),
             // The error may come from a file or a socket of the application, so other members may not have it.
             Err(MachineError::Io(error)) if self.on_disk().is_some_and(|state| !state.has_failed()) => {
-                let (len, start) = (command.payload.len(), &command.payload[..command.payload.len().min(32)]);
                 return Err(io::Error::other(format!(
-                    "`apply` has failed at the command of {len} bytes that begins with \"{}\": {error}. The store is \
+                    "`apply` has failed at {}: {error}. The store is \
                      intact. If the command is invalid, change the program: return `Rejected` from `apply`, and check such \
                      commands in `validate`. If other members have applied it, give this node their program and files",
-                    start.escape_ascii()
+                    describe(command)
                 )));
             }
             Err(error) => return Err(io::Error::other(error)),

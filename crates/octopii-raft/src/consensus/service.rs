@@ -17,6 +17,7 @@ use crate::apply::state::SharedMachine;
 use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
 use crate::consensus::request::read_index::ReadIndex;
 use crate::consensus::request::schedule::Timers;
+use crate::consensus::status::cause;
 use crate::core::catch_core_panic;
 use crate::log::store::LogStore;
 use crate::network::append_order::AppendOrder;
@@ -364,5 +365,5 @@ fn stopped(error: RaftError<TypeConfig>) -> Status {
 
 #[expect(clippy::needless_pass_by_value, reason = "it is a map_err argument")]
 fn fatal(error: Fatal<TypeConfig>) -> Status {
-    Status::new(Code::Unavailable, format!("consensus on this node has stopped: {error}"))
+    Status::new(Code::Unavailable, format!("consensus on this node has stopped: {}", cause(&error)))
 }

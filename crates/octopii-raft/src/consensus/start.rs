@@ -65,6 +65,7 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         return Err(StartError::NotSynced);
     }
     let (executor, node_id) = (endpoint.executor().clone(), endpoint.node_id());
+    let config = config.bounded();
     let library_config = Arc::new(config.build(endpoint.cluster().to_string())?);
     let incarnation = {
         let wal = wal.clone();
@@ -276,6 +277,7 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
         config,
         removal,
         last_upgrade: tokio::sync::Mutex::default(),
+        obstacle: Mutex::default(),
         tasks,
         _server: server,
     })

@@ -3,10 +3,8 @@
 use octopii_transport::{Address, NodeId};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::Fatal;
 
 use crate::core::Raft;
-use crate::protocol::types::TypeConfig;
 
 /// Role of a node in its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,7 +118,7 @@ pub(crate) fn status(raft: &Raft, is_removed: bool, cluster_version: u32) -> Sta
 }
 
 /// Returns the cause alone. openraft puts the log entry and the Rust type of the error in front of it.
-pub(crate) fn cause(error: &Fatal<TypeConfig>) -> String {
+pub(crate) fn cause(error: &impl std::fmt::Display) -> String {
     let text = error.to_string();
     text.split_once("std::io::error::Error: ").map_or_else(|| text.clone(), |(_, cause)| cause.to_owned())
 }

@@ -21,7 +21,7 @@ use crate::state_machine::typed::{TypedMachine, check_types};
 /// Length of one part of the recorded types, as the metadata of the log allows. A shorter part is the last one.
 const PART: usize = 64 << 10;
 
-/// Restores the snapshot, and checks the later entries without applying them.
+/// Restores the snapshot, and checks the later entries without applying them. Records the types and the initial state.
 pub(super) async fn check(
     wal: &WriteAheadLog,
     log: &mut LogStore,
@@ -30,7 +30,7 @@ pub(super) async fn check(
 ) -> Result<(), StartError> {
     let log_error = |error| StartError::Log(std::io::Error::other(error));
     let topic = wal.topic(TOPIC).map_err(log_error)?;
-    let recorded = read_recorded(&topic);
+    let (recorded, is_blank) = (read_recorded(&topic), log.is_blank());
     let check_unmarked = || match recorded.as_ref().map(|recorded| typed.is_unchanged(recorded)) {
         Some(Err(difference)) => Err(StartError::Incompatible(format!(
             "{difference}, and the members have not agreed on their types yet. Start every member with the previous types, \
@@ -74,7 +74,8 @@ pub(super) async fn check(
                 let is_checked = recorded.is_some() || typed.rejects_undecodable();
                 commands.try_for_each(|command| if is_checked { Ok(()) } else { typed.check(&command.payload, false) }).map_err(|reason| {
                     format!(
-                        "in entry {index}, {reason}. If the types have changed, start every member with the previous ones once, \
+                        "in entry {index}, {reason}. If the data belongs to another program, start that one. \
+                         If the types have changed, start every member with the previous ones once, \
                          or with a migration from them. If the command was invalid from the beginning, start once with \
                          `ReplicaBuilder::reject_undecodable_commands`"
                     )
@@ -84,11 +85,26 @@ pub(super) async fn check(
         };
         checked.map_err(StartError::Incompatible)?;
     }
+    let mut records = Vec::new();
     if (has_unmarked || machine.version().types.is_empty()) && recorded.as_deref() != Some(typed.supported())
     {
+        let parts = typed.supported().chunks(PART).chain([&[][..]]).enumerate();
+        records.extend(parts.map(|(number, part)| (key(number), part.to_vec())));
+    }
+    // Without a snapshot, the log is applied to the initial state. Another one would give another result.
+    if machine.store.current().is_none() {
+        let (typed, topic) = (Arc::clone(typed), topic.clone());
+        let key = |version: u32| format!("initial-state-{version}");
+        let keeping =
+            move || typed.keep_initial(&|version| topic.metadata(&key(version)).filter(|_| !is_blank));
+        for (version, state) in machine.executor.blocking(keeping).await {
+            records.push((key(version), if state.len() <= PART { state } else { Vec::new() }));
+        }
+    }
+    if !records.is_empty() {
         let mut batch = wal.batch();
-        for (number, part) in typed.supported().chunks(PART).chain([&[][..]]).enumerate() {
-            batch.set_metadata(&topic, &key(number), part.to_vec());
+        for (key, value) in records {
+            batch.set_metadata(&topic, &key, value);
         }
         wal.commit_async(batch).await.map_err(log_error)?.durable().await.map_err(log_error)?;
     }

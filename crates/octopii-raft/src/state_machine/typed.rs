@@ -44,6 +44,12 @@ pub trait TypedMachine: Send + Sync {
     /// Continues with `types`. `is_blank` means that there were neither commands nor other types before.
     fn switch(&self, types: &[u8], is_blank: bool) -> Result<(), String>;
 
+    /// Begins with the initial states that are `recorded` for the versions of this program. Returns the versions without
+    /// a record, with their states. A state is empty if it cannot be encoded.
+    fn keep_initial(&self, _recorded: &dyn Fn(u32) -> Option<Bytes>) -> Vec<(u32, Vec<u8>)> {
+        Vec::new()
+    }
+
     /// Replaces the state by a snapshot in `types`. The inner error means that it does not fit this program.
     fn restore(&self, types: &[u8], snapshot: &mut dyn Read) -> io::Result<Result<(), String>>;
 }

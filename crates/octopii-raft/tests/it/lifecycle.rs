@@ -363,10 +363,10 @@ async fn state_machine_panic_stops_consensus() {
         start.elapsed()
     );
     eventually("the role is stopped", || node.consensus.status().role == Role::Stopped).await;
-    assert_eq!(
-        node.consensus.status().stopped.as_deref(),
-        Some("the state machine panicked: restart this node")
-    );
+    let reason = node.consensus.status().stopped.unwrap();
+    assert!(reason.starts_with("the state machine panicked: "), "{reason}");
+    let remedy = r#"Correct the program, because a restart applies the command of 5 bytes that begins with "panic" again"#;
+    assert!(reason.ends_with(remedy), "{reason}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -93,7 +93,13 @@ impl PreparedCall {
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let outcome = if self.limit.is_zero() { None } else { executor.timeout(self.limit, call).await };
-        outcome.unwrap_or_else(|| Err(self.late(method))).map_err(Status::nested)
+        let late = || match self.late(method) {
+            late if executor.now() < self.end => {
+                Status::new(late.code, format!("the runtime has shut down during the call of {method:?}"))
+            }
+            late => late,
+        };
+        outcome.unwrap_or_else(|| Err(late())).map_err(Status::nested)
     }
 
     /// Returns the status after the deadline. Its code states whether the peer can have executed the call.

@@ -95,7 +95,7 @@ impl Attempt<'_> {
         let wait = wait(policy, status, attempts);
         let now = client.endpoint.executor().now();
         // If the wait would exceed the deadline, the call fails at once.
-        (now + wait < prepared.end && client.shared.budget.take(now)).then_some(wait)
+        (wait < prepared.end.saturating_duration_since(now) && client.shared.budget.take(now)).then_some(wait)
     }
 }
 

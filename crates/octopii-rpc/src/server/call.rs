@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::FutureExt;
 use futures_util::stream::{BoxStream, StreamExt};
-use octopii_transport::{Connection, Incoming, NodeId, RecvStream, SendStream, StreamError};
+use octopii_transport::{Connection, Executor, Incoming, NodeId, RecvStream, SendStream, StreamError};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::call::context::EndOnDrop;
@@ -45,7 +45,7 @@ pub(super) async fn serve(shared: Arc<ServerShared>, incoming: Incoming) {
         Ok((frame, _memory)) => run(&shared, &connection, &mut send, recv, frame, &mut deadline).await,
         Err(ending) => Err(ending),
     };
-    let last = deadline.max(Instant::now() + shared.options.request_timeout);
+    let last = deadline.max(Executor::after(Instant::now(), shared.options.request_timeout));
     match outcome {
         Ok(()) => {}
         Err(Ending::NotBegun) => return send.reset(REFUSED),
@@ -118,7 +118,7 @@ async fn run(
     {
         let mut frame = BytesMut::new();
         put_response_extras(&extras, &mut frame);
-        let last = granted.max(Instant::now() + shared.options.request_timeout);
+        let last = granted.max(Executor::after(Instant::now(), shared.options.request_timeout));
         // A caller that does not read the metadata does not read the failure after it either.
         let _ = timeout_at(last, send.write_chunk(frame.freeze())).await;
     }
@@ -240,7 +240,7 @@ async fn respond(
     cancellation: &Cancellation,
 ) -> Result<(), Ending> {
     let head = response_head(true, body.len())?;
-    let last = deadline.max(Instant::now() + shared.options.request_timeout);
+    let last = deadline.max(Executor::after(Instant::now(), shared.options.request_timeout));
     let writing = async {
         let small = body.len() <= INLINE;
         let mut first = BytesMut::with_capacity(head.len() + if small { body.len() } else { 0 });

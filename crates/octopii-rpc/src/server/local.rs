@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use octopii_transport::PeerIdentity;
+use octopii_transport::{Executor, PeerIdentity};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
@@ -100,7 +100,8 @@ async fn run(
         Shape::Unary => (shared.admission.begin(peer.node_id)?, options.max_deadline),
         _ => (shared.admission.begin_stream(peer.node_id)?, options.max_stream_deadline),
     };
-    let (deadline, ended) = (Instant::now() + timeout.min(longest), EndOnDrop(Cancellation::default()));
+    let (deadline, ended) =
+        (Executor::after(Instant::now(), timeout.min(longest)), EndOnDrop(Cancellation::default()));
     let context = Context {
         peer,
         remote_addr,

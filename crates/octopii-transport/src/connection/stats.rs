@@ -77,7 +77,7 @@ pub(crate) fn describe(connection: &Connection, now: Instant, keep_alive: Durati
     } else {
         Duration::ZERO
     };
-    let health = if silent_for > keep_alive * 2 + SAMPLE_EVERY {
+    let health = if silent_for > keep_alive.saturating_mul(2).saturating_add(SAMPLE_EVERY) {
         Health::Silent
     } else if sample.loss > LOSSY {
         Health::Lossy

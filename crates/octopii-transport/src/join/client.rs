@@ -110,7 +110,7 @@ async fn join_on(
     key: NodeKey,
     limit: Duration,
 ) -> Result<Identity, JoinError> {
-    let end = Instant::now() + limit;
+    let end = Executor::after(Instant::now(), limit);
     let mut last = JoinError::Unreachable("no address".to_owned());
     let authority = AuthorityPin(token.authority().0.to_vec());
     let invitation = Invitation { secret: token.secret.clone(), authority };

@@ -97,7 +97,7 @@ impl OctopiiNode {
 
     async fn ask_to_be_added(&self, members: &[Address], replaces: Option<NodeId>) -> Result<(), Status> {
         let (caller, timeout) =
-            ((&self.parts.endpoint, self.rpc()), 2 * self.parts.config.raft.request_timeout);
+            ((&self.parts.endpoint, self.rpc()), self.parts.config.raft.request_timeout.saturating_mul(2));
         if let Some(old) = replaces {
             let cluster: NodeStatus = ask_any_member(caller, members, STATUS, &(), timeout).await?;
             if cluster.members.iter().all(|member| member.id != old) {

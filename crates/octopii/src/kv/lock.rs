@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use octopii_raft::{LockCommand, LockState};
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
@@ -217,7 +218,9 @@ impl Kv {
     }
 
     fn lease_lost(&self) -> Status {
-        unavailable(match self.is_closed() {
+        // A runtime that has ended cancels a new task at once.
+        let has_ended = self.executor().run(std::future::pending::<()>()).now_or_never().is_some();
+        unavailable(match has_ended || self.is_closed() {
             true => "the node has stopped or the client was closed during the wait for the lock",
             false => {
                 "the lease has ended during the wait for the lock: check the cluster, or raise the time to live"
@@ -266,7 +269,7 @@ impl Lock {
     }
 
     /// Lets a drop [release](Self::release) the lock in the background. Use it in a handler, which is dropped when its caller
-    /// gives up.
+    /// gives up, or when the shutdown of its node interrupts it.
     ///
     /// The next holder can then start at once, so work that continues after the drop needs the [`token`](Self::token).
     /// Guard your changes of the store with [`Transaction::when_holding`].

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use octopii_raft::{KeyRange, KvChange, KvCommand, LockCommand, LockLease, LockReply, LockState};
 use octopii_rpc::{Code, Status};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::lease::Lease;
@@ -149,10 +150,10 @@ impl Kv {
         end.map_or(Duration::MAX, |end| end.saturating_duration_since(self.executor().now()))
     }
 
-    fn delay_close(&self) -> Option<impl Send + use<>> {
+    fn delay_close(&self) -> watch::Receiver<()> {
         match &self.store {
-            Store::Node(_) => None,
-            Store::Remote(client) => Some(client.delay_close()),
+            Store::Node(node) => node.parts.releasing.subscribe(),
+            Store::Remote(client) => client.delay_close(),
         }
     }
 }
@@ -167,11 +168,15 @@ fn is_grant(change: &KvChange) -> bool {
 pub(super) struct Departure {
     kv: Kv,
     command: Option<Bytes>,
+    /// Tells the shutdown of a node that an interrupted handler may have something to release.
+    releasable: Option<watch::Receiver<()>>,
 }
 
 impl Departure {
     pub(super) fn new(kv: &Kv, command: Bytes) -> Self {
-        Self { kv: kv.clone(), command: Some(command) }
+        let releasable =
+            if let Store::Node(node) = &kv.store { Some(node.parts.releasable.subscribe()) } else { None };
+        Self { kv: kv.clone(), command: Some(command), releasable }
     }
 
     pub(super) fn revoking(kv: &Kv, lease: u64) -> Self {
@@ -186,7 +191,7 @@ impl Departure {
 impl Drop for Departure {
     fn drop(&mut self) {
         let Some(command) = self.command.take() else { return };
-        let (kv, closing) = (self.kv.clone(), self.kv.delay_close());
+        let (kv, closing) = (self.kv.clone(), (self.kv.delay_close(), self.releasable.take()));
         self.kv.executor().spawn(async move {
             if let Err(status) = kv.propose_encoded(command).await {
                 tracing::debug!(

@@ -75,7 +75,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the replicated state machine, in its initial state. Use the same type on every member. Default:
+    /// Sets the replicated state machine, in its initial state. Use the same type and the same initial state on every
+    /// member and at every start: Octopii cannot compare them. Default:
     /// [`KvStore`].
     #[must_use]
     pub fn state_machine(mut self, machine: impl StateMachine) -> Self {

@@ -63,7 +63,9 @@ impl Peer {
     /// Returns the oldest message from this peer, and waits for one if necessary. The peer's `send` completes
     /// at this moment. Cancel-safe.
     ///
-    /// Fails if the peer cannot be reached, and with [`ConnectError::EndpointClosed`] when this node shuts down.
+    /// The call first connects to learn the peer's node id, and fails if that is impossible. After that, it waits through
+    /// every outage and restart of the peer, also if the peer never returns: add a timeout if you need a limit. Fails with
+    /// [`ConnectError::EndpointClosed`] when this node shuts down.
     pub async fn recv(&self) -> Result<Bytes, ConnectError> {
         let id = self.node_id().await?;
         tokio::select! {

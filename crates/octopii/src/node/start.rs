@@ -57,6 +57,11 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
     let (executor, members_given) = (runtime.executor(), !builder.config.members.is_empty());
     let (disk, shares) = prepare(executor, &mut builder).await?;
     let NodeBuilder { settings, mut router, state_machine, policies, vfs, network, .. } = builder;
+    for name in router.methods().filter(|name| name.starts_with("octopii.")) {
+        tracing::warn!(
+            "rename the handler {name:?}: the prefix is reserved, and a built-in method of that name would replace it"
+        );
+    }
     let endpoint = bind(executor, &disk, network.tunnels).await?;
     let (transfer, inbox) = start_transfers(&endpoint, &vfs, &disk, builder.is_temporary);
     policies.into_iter().for_each(|install| install(&transfer));
@@ -90,7 +95,7 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
     let waits = settings.no_form && consensus.as_ref().is_some_and(|own| own.status().members.is_empty());
     let members = if waits { BTreeMap::new() } else { config.members.clone() };
     let must_wait = members.len() == 1 && !uses_local_authority(&config);
-    let timeout = 2 * config.raft.request_timeout;
+    let timeout = config.raft.request_timeout.saturating_mul(2);
     let advertiser = advertised.cloned().zip(consensus.clone()).map(|(addr, consensus)| {
         let (endpoint, rpc) = (endpoint.clone(), rpc.clone());
         Advertiser { addr, consensus, endpoint, rpc, timeout }
@@ -104,6 +109,8 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
         vfs,
         measuring_disk: Arc::default(),
         stopped: OnceCell::new(),
+        releasable: watch::Sender::new(()),
+        releasing: watch::Sender::new(()),
         joining,
         joined,
         server,

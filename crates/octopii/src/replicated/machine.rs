@@ -5,6 +5,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
 
 use bytes::Bytes;
 use octopii_raft::{Rejected, SnapshotSource, StateMachine, TypedMachine};
+use octopii_rpc::SelfDescribing;
 use octopii_transport::NodeId;
 use parking_lot::Mutex;
 
@@ -13,8 +14,10 @@ use super::schema::{self, Schema};
 use super::state::{Form, Of, State};
 
 pub(super) struct Machine<T> {
-    /// Initial state of each version, oldest first.
+    /// Codec of each version, oldest first.
     versions: Vec<Box<dyn State<T>>>,
+    /// Initial state of each version, as the data directory has recorded it.
+    initial: Mutex<Vec<Box<dyn State<T>>>>,
     supported: Vec<u8>,
     newest_types: Vec<u8>,
     has_hidden_commands: bool,
@@ -83,6 +86,7 @@ impl<T: Replicated> Machine<T> {
             newest_types: schema::encode(newest.schema()),
             has_hidden_commands: schemas.iter().any(|schema| schema.command.has_hidden_parts()),
             state: RwLock::new(versions[0].share()),
+            initial: Mutex::new(versions.iter().map(|version| version.share()).collect()),
             agreed: Mutex::default(),
             rejects_undecodable: false,
             versions,
@@ -220,11 +224,43 @@ impl<T: Replicated> TypedMachine for Machine<T> {
         }
         if next.at != before.at {
             let version = self.codec(&next);
-            let migrated = if is_blank { Some(version.share()) } else { version.with(state.newest()) };
+            let migrated = if is_blank {
+                Some(self.initial.lock()[next.at].share())
+            } else {
+                version.with(state.newest())
+            };
             *state = migrated.ok_or("the cluster has returned to an older version of the type")?;
         }
         self.agree(next);
         Ok(())
+    }
+
+    fn keep_initial(&self, recorded: &dyn Fn(u32) -> Option<Bytes>) -> Vec<(u32, Vec<u8>)> {
+        let (mut state, mut initial, mut missing) = (self.write(), self.initial.lock(), Vec::new());
+        for given in initial.iter_mut() {
+            let (version, mut kept) = (given.schema().version, given.share());
+            let own = given.snapshot(Form::Typed(None)).unwrap_or_default();
+            let Some(record) = recorded(version) else {
+                missing.push((version, own));
+                continue;
+            };
+            // The record can be empty, or from a program with more fields. The given state then applies.
+            let Ok(first) = kept.restore(&record, true).and_then(|()| kept.snapshot(Form::Typed(None)))
+            else {
+                continue;
+            };
+            // An equal state stays, with the fields that serde skips. The order of a hash map is no difference.
+            let contains = |whole, part| matches!(SelfDescribing::find_loss(part, whole), Ok(None));
+            if !contains(&own, &first) || !contains(&first, &own) {
+                tracing::warn!(
+                    "the value given to `replicate` has changed, so this node ignores it and keeps the initial state of its first \
+                     start. Restore the value before you add a member, and change the state with a command"
+                );
+                *given = kept;
+            }
+        }
+        *state = initial[0].share();
+        missing
     }
 
     fn restore(&self, types: &[u8], snapshot: &mut dyn Read) -> io::Result<Result<(), String>> {

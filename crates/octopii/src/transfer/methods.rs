@@ -200,8 +200,8 @@ impl Peer {
     /// Waits for the next chunk from this peer. The chunk is verified, durable in the inbox and acknowledged.
     /// Cancel-safe.
     ///
-    /// Returns a waiting chunk even if the peer has left. Without one, fails if the peer cannot be reached, and with
-    /// [`ConnectError::EndpointClosed`] when this node shuts down.
+    /// Returns a waiting chunk even if the peer has left. Without one, connects, waits and fails like [`recv`](Self::recv):
+    /// once connected, it keeps waiting even if the peer never returns.
     pub async fn recv_chunk_verified(&self) -> Result<ReceivedChunk, ConnectError> {
         let (parts, last_id) = (&self.node.parts, *self.last_id.lock());
         let is_own =

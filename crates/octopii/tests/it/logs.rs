@@ -92,3 +92,33 @@ fn a_reader_of_chunks_is_warned_of_those_that_it_has_missed() {
     });
     assert!(log.contains("skips 2 received chunks") && log.contains("chunk_queue"), "{log}");
 }
+
+#[test]
+fn a_reserved_handler_is_logged_but_an_abandoned_command_is_not() {
+    struct Slow;
+    impl DiskStateMachine for Slow {
+        fn apply(&self, _: &mut StateWriter<'_>, _: &[u8]) -> Result<Bytes, MachineError> {
+            std::thread::sleep(std::time::Duration::from_millis(600));
+            Ok(Bytes::new())
+        }
+
+        fn query(&self, _: &StateView, _: &[u8]) -> Result<Bytes, MachineError> {
+            Ok(Bytes::new())
+        }
+    }
+    let log = log_of("warn", async |runtime| {
+        let (configs, mut router) = (testing::configs(1), octopii::rpc::Router::new());
+        router.register_raw("octopii.status", |_, request| async { Ok(request) });
+        let mut config = configs[0].clone();
+        config.raft.request_timeout = std::time::Duration::from_millis(200);
+        let node = OctopiiNode::builder(config).router(router).disk_state_machine(Slow);
+        let node = node.start(runtime).await.unwrap();
+        node.wait_for_leader(crate::SOON).await.unwrap();
+        // The first command moves the later ones to a blocking thread, so that their deadline passes meanwhile.
+        for _ in 0..2 {
+            drop(node.propose("command").await);
+            soon("the command", async { while node.query(b"").await.is_err() {} }).await;
+        }
+    });
+    assert!(log.contains("rename the handler \"octopii.status\"") && !log.contains("openraft"), "{log}");
+}

@@ -11,6 +11,7 @@ mod client_failover;
 mod cluster;
 mod data_dir;
 mod data_dir_fixture;
+mod embedding;
 mod evolution;
 mod executors;
 mod fetch;

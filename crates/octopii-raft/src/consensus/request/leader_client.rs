@@ -62,7 +62,8 @@ impl LeaderClient {
         request: &LeaderRequest,
         deadline: Instant,
     ) -> Result<LeaderAnswer, ConsensusError> {
-        let start = Instant::now();
+        // The request may have waited in a queue, and that time counts too.
+        let start = deadline.checked_sub(self.network.config.request_timeout).unwrap_or_else(Instant::now);
         let mut leaders = LeaderWatch { metrics: self.operations.local.raft.server_metrics() };
         let mut failures = 0_u32;
         let mut last: Option<String> = None;
@@ -98,7 +99,11 @@ impl LeaderClient {
                     Err(stopped) => Attempt::Stopped(stopped),
                 },
                 () = tokio::time::sleep_until(deadline) => {
-                    return Err(timeout_error(start, Some(format!("the leader, node {leader}, did not answer"))));
+                    let silent = match leader == self.network.node_id {
+                        true => "this node leads, but lacks the answers of a majority, or is slow".to_owned(),
+                        false => format!("the leader, node {leader}, did not answer"),
+                    };
+                    return Err(timeout_error(start, Some(silent)));
                 }
             };
             match attempt {

@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::config::RaftConfig;
 use crate::consensus::request::working_members::{MAX_LAG, check_majority};
+use crate::consensus::status::cause;
 use crate::core::catch_core_panic;
 use crate::error::SHUT_DOWN;
 use crate::network::local_node::LocalNode;
@@ -62,7 +63,7 @@ impl LeaderOperations {
         let (responder, applied) = ProgressResponder::complete_only();
         let writing = self.local.raft.write(commands).with_leader(leader).responder(responder);
         if let Err(error) = catch_core_panic(writing.into_future()).await {
-            return Attempt::Stopped(error.to_string());
+            return Attempt::Stopped(cause(&error));
         }
         match applied.await {
             Ok(Ok(_)) => Attempt::Done(()),
@@ -427,7 +428,7 @@ impl LeaderOperations {
             return Attempt::Refused(format!("{fault}, so it cannot lead: choose another voter"));
         }
         if let Err(error) = catch_core_panic(self.local.raft.trigger().transfer_leader(to)).await {
-            return Attempt::Stopped(error.to_string());
+            return Attempt::Stopped(cause(&error));
         }
         Attempt::Done(())
     }
@@ -453,7 +454,7 @@ const IN_PROGRESS: &str = "an earlier membership change is still in progress";
 
 fn from_write_error<T>(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Attempt<T> {
     match error {
-        RaftError::Fatal(error) => Attempt::Stopped(error.to_string()),
+        RaftError::Fatal(error) => Attempt::Stopped(cause(&error)),
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => Attempt::NotLeader,
         RaftError::APIError(error @ ClientWriteError::LogEntryDiscarded(_)) => {
             Attempt::Failed(error.to_string())

@@ -14,6 +14,7 @@ use octopii_transport::NodeId;
 use parking_lot::Mutex;
 
 use crate::consensus::request::leader_operations::Attempt;
+use crate::consensus::status::cause;
 use crate::core::catch_core_panic;
 use crate::log::store::LogStore;
 use crate::network::local_node::LocalNode;
@@ -53,7 +54,7 @@ impl ReadIndex {
         let (leader, committed, membership) = match catch_core_panic(state).await {
             Ok(Some(state)) => state,
             Ok(None) => return Attempt::NotLeader,
-            Err(error) => return Attempt::Stopped(error.to_string()),
+            Err(error) => return Attempt::Stopped(cause(&error)),
         };
         // Until then, a new leader does not know how far the previous one has committed.
         let Some(committed) = committed.filter(|id| id.leader_id == leader) else {

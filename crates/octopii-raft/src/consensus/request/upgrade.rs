@@ -1,6 +1,7 @@
 //! The leader raises the cluster version when every member supports a newer one, and then refuses older joiners.
 //! It also refuses joiners with another kind of state machine.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -123,6 +124,27 @@ impl LeaderOperations {
             )),
             Ok(_) => Attempt::Done(()),
             Err(status) => Attempt::Failed(format!("node {id} does not report its state machine: {status}")),
+        }
+    }
+
+    /// Checks that the initial members can agree on their types. A node of 0.1.0 cannot tell.
+    pub(crate) async fn check_common_types(&self, members: &BTreeMap<NodeId, Member>) -> Attempt<()> {
+        let Some(typed) = &self.network.machine.typed else { return Attempt::Done(()) };
+        let mut supported = Vec::new();
+        for (&id, member) in members {
+            match self.support_of(id, member).await {
+                Ok(support) if support.types.is_empty() => {}
+                Ok(support) => supported.push((id, support.types)),
+                Err(status) => {
+                    return Attempt::Failed(format!("node {id} does not report its version: {status}"));
+                }
+            }
+        }
+        match typed.select(&[], &supported) {
+            Ok(_) => Attempt::Done(()),
+            Err(difference) => {
+                Attempt::Refused(format!("{difference}. Start every member again, with the same types"))
+            }
         }
     }
 

@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use octopii_transport::{Address, NodeId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use crate::consensus::request::leader_operations::{Attempt, HelloError, LeaderOperations};
@@ -30,6 +31,7 @@ pub(crate) async fn bootstrap(
     node: &LeaderOperations,
     log: &LogStore,
     members: &BTreeMap<NodeId, Address>,
+    obstacle: &Mutex<Option<BootstrapError>>,
 ) -> Result<(), BootstrapError> {
     let me = node.local.node_id;
     let start = Instant::now();
@@ -53,11 +55,9 @@ pub(crate) async fn bootstrap(
                 Some(true) => {}
             }
         }
-        if missing.is_empty()
-            && members.keys().next() == Some(&me)
-            && log.is_blank()
-            && answers.values().all(|hello| hello.is_blank)
-        {
+        *obstacle.lock() = (!missing.is_empty())
+            .then(|| BootstrapError::Unreachable { waited: start.elapsed(), missing: missing.clone() });
+        if missing.is_empty() && log.is_blank() && answers.values().all(|hello| hello.is_blank) {
             initialize(node, members, &answers).await?;
         }
         if Instant::now() >= deadline {
@@ -128,6 +128,7 @@ async fn send_hellos(
     Ok((answers, missing))
 }
 
+/// Compares the types of the members. The member with the lowest id then writes the first membership.
 async fn initialize(
     node: &LeaderOperations,
     members: &BTreeMap<NodeId, Address>,
@@ -138,6 +139,12 @@ async fn initialize(
         .iter()
         .map(|(id, addr)| (*id, Member { addr: addr.clone(), incarnation: incarnation(id) }))
         .collect();
+    match node.check_common_types(&members).await {
+        Attempt::Refused(reason) => return Err(BootstrapError::OtherMachine(reason)),
+        Attempt::Done(()) if members.keys().next() == Some(&node.local.node_id) => {}
+        // The next round asks a silent member again.
+        _ => return Ok(()),
+    }
     match catch_core_panic(node.local.raft.initialize(members)).await {
         // `NotAllowed`: this node has already received the first membership from another member.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),

@@ -157,7 +157,7 @@ async fn open_root(
     claim: WriteRequest,
     patience: Duration,
 ) -> Result<Root, TransferError> {
-    let until = Instant::now() + patience;
+    let until = trees.receiver.executor.deadline(patience);
     loop {
         let (service, to) = (Arc::clone(trees), to.clone());
         let opening = trees.receiver.executor.blocking(move || {

@@ -216,7 +216,7 @@ pub(super) async fn confirm(
     level: AckLevel,
 ) -> Result<Finished, TransferError> {
     // The sender hashes its whole source first, and sends nothing meanwhile.
-    let limit = shared.options.idle_timeout + Duration::from_secs(file.size / SLOW_DISK);
+    let limit = shared.options.idle_timeout.saturating_add(Duration::from_secs(file.size / SLOW_DISK));
     let confirmed = timeout(limit, read_confirmation(recv)).await;
     let digest = confirmed.unwrap_or(Err(TransferError::Stalled { idle: limit })).map_err(abandoned)?;
     let state = Arc::clone(shared);

@@ -99,7 +99,7 @@ pub(crate) async fn final_status(
     (size, has_all): (u64, bool),
     idle: Duration,
 ) -> Option<TransferStatus> {
-    let mut until = Instant::now() + if has_all { idle } else { SHORT.min(idle) };
+    let mut until = shared.executor.deadline(if has_all { idle } else { SHORT.min(idle) });
     let mut arrived = None;
     while Instant::now() < until {
         let left = until.saturating_duration_since(Instant::now());
@@ -108,7 +108,7 @@ pub(crate) async fn final_status(
                 let verified = verified.min(size);
                 if arrived.is_none_or(|before| verified > before) {
                     arrived = Some(verified);
-                    until = Instant::now() + idle;
+                    until = shared.executor.deadline(idle);
                 }
             }
             Ok(status) => return Some(status),
