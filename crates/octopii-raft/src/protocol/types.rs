@@ -15,9 +15,10 @@ openraft::declare_raft_types!(
 );
 
 pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
-pub(crate) type Vote = alias::VoteOf<TypeConfig>;
 pub(crate) type Entry = alias::EntryOf<TypeConfig>;
-pub(crate) type LeaderId = alias::LeaderIdOf<TypeConfig>;
+// A `From` for an associated type of `TypeConfig` would conflict with every `impl<T: Trait> From<T>` of the application.
+pub(crate) type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
+pub(crate) type Vote = openraft::impls::Vote<LeaderId>;
 pub(crate) type Membership = openraft::Membership<u64, Member>;
 pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;

@@ -234,3 +234,15 @@ async fn errors_name_the_end_of_the_runtime() {
     let status = node.peer(silent.local_addr().unwrap()).call::<_, ()>("any", &(), SOON).await.unwrap_err();
     assert!(!status.message.contains("within"), "{status}");
 }
+
+/// The usual error type of a web service. It must compile in a program that uses Octopii.
+#[test]
+fn application_converts_every_error_into_its_own() {
+    struct AppError(String);
+    impl<E: std::error::Error> From<E> for AppError {
+        fn from(error: E) -> Self {
+            Self(error.to_string())
+        }
+    }
+    assert_eq!(AppError::from(std::io::Error::other("cause")).0, "cause");
+}
