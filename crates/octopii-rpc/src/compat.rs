@@ -23,3 +23,5 @@ impl std::panic::UnwindSafe for crate::Cancellation {}
 impl std::panic::RefUnwindSafe for crate::Cancellation {}
 impl std::panic::UnwindSafe for crate::Context {}
 impl std::panic::RefUnwindSafe for crate::Context {}
+impl<T> std::panic::UnwindSafe for crate::Sender<T> {}
+impl<T> std::panic::RefUnwindSafe for crate::Sender<T> {}

@@ -64,3 +64,7 @@ impl std::panic::UnwindSafe for crate::Tunnels {}
 impl std::panic::RefUnwindSafe for crate::Tunnels {}
 impl std::panic::UnwindSafe for crate::Monitor {}
 impl std::panic::RefUnwindSafe for crate::Monitor {}
+impl std::panic::UnwindSafe for crate::SendStream {}
+impl std::panic::RefUnwindSafe for crate::SendStream {}
+impl std::panic::UnwindSafe for crate::RecvStream {}
+impl std::panic::RefUnwindSafe for crate::RecvStream {}

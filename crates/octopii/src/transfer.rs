@@ -30,13 +30,14 @@ mod options;
 mod pairing;
 mod send;
 mod setters;
+mod source;
 mod watch;
 
 pub use octopii_transfer::{
     AckLevel, ChunkSource, Depth, Destination, Digest, EntryError, EntryOutcome, Exclude, Existing,
     FailedEntry, FailureCode, FailureReason, InboxPolicy, Location, Offer, Phase, Pipe, Progress,
-    ProgressStream, Receipt, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, Source, SourceError,
-    Topology, TransferError, TransferId, TransferOptions, TransferPlan, TransferResult, TransferStatus,
+    ProgressStream, Receipt, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, SourceError, Topology,
+    TransferError, TransferId, TransferOptions, TransferPlan, TransferResult, TransferStatus,
     TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy, TreeProgress, TreeReport, TreeTerms,
     check_file_name, decode_name, display_path, display_text, encode_name,
 };
@@ -44,6 +45,7 @@ pub use octopii_transport::{Ticket, TicketError, TicketUse};
 
 pub use self::options::{All, One, Transfer};
 pub use self::pairing::{Pairing, PairingError, PairingOptions};
+pub use self::source::Source;
 pub use self::watch::{Watch, WatchEvent};
 pub use crate::fetch::error::FetchError;
 pub use crate::fetch::list::SharedFiles;

@@ -5,11 +5,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-pub use octopii_transfer::INBOX;
 use octopii_transfer::{InboxPolicy, Offer, ReceivedChunk};
 use octopii_transport::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+/// Purpose of chunks and directories for a node's inbox, and the default of every transfer.
+pub const INBOX: &str = octopii_transfer::INBOX;
 
 #[derive(Debug)]
 pub(crate) struct Inbox {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use octopii_transfer::{
-    ChunkSource, Digest, Offer, Pipe, Receipt, ReceivedChunk, SendOptions, Source, TransferError, TransferId,
+    ChunkSource, Digest, Offer, Pipe, Receipt, ReceivedChunk, SendOptions, TransferError, TransferId,
     TransferResult, TransferStatus,
 };
 use octopii_transport::{Address, ConnectError};
@@ -20,6 +20,7 @@ use crate::fetch::message::Requested;
 use crate::fetch::request::Fetch;
 use crate::node::Parts;
 use crate::node::inbox::INBOX;
+use crate::transfer::source::Source;
 use crate::{OctopiiNode, Peer};
 
 impl OctopiiNode {
@@ -38,7 +39,7 @@ impl OctopiiNode {
         source: impl Into<Source>,
         peer: impl TryInto<Address, Error: Into<ConnectError>>,
     ) -> Transfer<One> {
-        Transfer::new(self.clone(), source.into(), One(peer.try_into().map_err(Into::into)))
+        Transfer::new(self.clone(), source.into().0, One(peer.try_into().map_err(Into::into)))
     }
 
     /// Sends a file, a directory or memory to several peers at the same time. Set
@@ -67,7 +68,7 @@ impl OctopiiNode {
     {
         let peers: Vec<P> = peers.into_iter().collect();
         let addresses = peers.iter().map(|peer| peer.clone().try_into().map_err(Into::into)).collect();
-        Transfer::new(self.clone(), source.into(), All { peers, addresses })
+        Transfer::new(self.clone(), source.into().0, All { peers, addresses })
     }
 
     /// Sends a chunk to the inboxes of several peers, like [`transfer_to_all`](Self::transfer_to_all).

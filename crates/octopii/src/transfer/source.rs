@@ -1,0 +1,34 @@
+//! Content to send.
+
+use tokio::io::AsyncRead;
+
+/// Content to send. Text and paths name a file or a directory. Bytes are sent from memory.
+pub struct Source(pub(super) octopii_transfer::Source);
+
+impl Source {
+    /// Sends a stream of unknown length, for example standard input, to one peer. Set its name with
+    /// [`Transfer::name`](super::Transfer::name).
+    ///
+    /// The stream is read once, on Octopii's threads. If the transfer is interrupted, it can therefore
+    /// neither be retried nor resumed. The latest 40 MiB stay in memory, to replace damaged blocks. The reader can
+    /// be silent for any time.
+    ///
+    /// The receiver names the file when the reader ends. If the content is incomplete, the reader must return an
+    /// error instead.
+    pub fn stream(reader: impl AsyncRead + Send + 'static) -> Self {
+        Self(octopii_transfer::Source::stream(reader))
+    }
+}
+
+/// Converts `&str`, `String`, paths, `Bytes`, `Vec<u8>` and [`ChunkSource`](super::ChunkSource).
+impl<T: Into<octopii_transfer::Source>> From<T> for Source {
+    fn from(content: T) -> Self {
+        Self(content.into())
+    }
+}
+
+impl std::fmt::Debug for Source {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}
