@@ -30,6 +30,8 @@ macro_rules! layer {
             })*
         }
 
+        // The default of a method can promise less than the file system beneath.
+        #[deny(clippy::missing_trait_methods)]
         impl<T: $layer> $base for T {
             $($other)*
 
@@ -88,9 +90,24 @@ layer! {
     trait FileLayer: [Send + Sync + fmt::Debug] {
         /// The file that receives the forwarded calls.
         fn inner(&self) -> &dyn VfsFile;
+
+        /// See [`VfsFile::sync_all`]. Calls [`sync_data`](Self::sync_data) of this layer, so that a layer sees all
+        /// syncs, and then `sync_all` of the file beneath.
+        fn sync_all(&self) -> io::Result<()> {
+            FileLayer::sync_data(self)?;
+            self.inner().sync_all()
+        }
     }
 
-    impl VfsFile {}
+    impl VfsFile {
+        fn sync_all(&self) -> io::Result<()> {
+            FileLayer::sync_all(self)
+        }
+
+        fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+            crate::read_exact_at(self, buf, offset)
+        }
+    }
 
     fn read_at(buf: &mut [u8], offset: u64) -> usize;
     fn read_stream(limit: u64) -> Vec<u8>;

@@ -162,6 +162,8 @@ pub trait Vfs: Send + Sync + fmt::Debug + 'static {
     ///
     /// Use only the returned handle: locks on SMB are mandatory, so I/O through any other handle fails. On a file
     /// system without locks, the lock excludes only this process.
+    ///
+    /// If the previous holder has left the file read-only, [`RealVfs`] gives it the mode 0600 again.
     fn open_locked(&self, path: &Path) -> io::Result<(FileHandle, Box<dyn LockGuard>)> {
         let lock = self.lock(path)?;
         Ok((self.open(path, OpenMode::ReadWrite)?, lock))
@@ -305,24 +307,29 @@ pub trait VfsFile: Send + Sync + fmt::Debug {
     /// the file as failed.
     fn sync_data(&self) -> io::Result<()>;
 
-    /// Like [`sync_data`](Self::sync_data), and also makes mode and time durable.
+    /// Like [`sync_data`](Self::sync_data), and also makes owner, mode, time and extended attributes durable. A file
+    /// system that stores any of them must override the default.
     fn sync_all(&self) -> io::Result<()> {
         self.sync_data()
     }
 
     /// Fills `buf` with the bytes at `offset`. Fails with `UnexpectedEof` if the file ends before.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        let mut done = 0;
-        while done < buf.len() {
-            match self.read_at(&mut buf[done..], offset + done as u64) {
-                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-                Ok(n) => done += n,
-                Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                Err(e) => return Err(e),
-            }
-        }
-        Ok(())
+        read_exact_at(self, buf, offset)
     }
+}
+
+fn read_exact_at<F: VfsFile + ?Sized>(file: &F, buf: &mut [u8], offset: u64) -> io::Result<()> {
+    let mut done = 0;
+    while done < buf.len() {
+        match file.read_at(&mut buf[done..], offset + done as u64) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(n) => done += n,
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(())
 }
 
 /// Writes zeroes from offset `from` to `to`, for file systems without holes.

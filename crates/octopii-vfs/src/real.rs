@@ -8,6 +8,7 @@ mod file;
 mod inode;
 mod lock;
 mod no_links;
+mod space;
 #[cfg(target_os = "linux")]
 mod syncfs;
 pub(crate) mod system;
@@ -18,13 +19,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{CWD, statvfs};
-use rustix::io::Errno;
+use rustix::fs::CWD;
 
 use crate::staging::is_staged;
 use crate::{DirEntry, DirHandle, FileHandle, FileKind, LockGuard, Metadata, OpenMode, Vfs};
 use dir::RealDir;
-use errno::common_code;
 use file::RealFile;
 use no_links::open_without_links;
 use system::system;
@@ -107,12 +106,7 @@ impl Vfs for RealVfs {
     }
 
     fn free_space(&self, path: &Path) -> io::Result<u64> {
-        match statvfs(path).map_err(common_code) {
-            Ok(stat) if stat.f_blocks > 0 => Ok(stat.f_bavail.saturating_mul(stat.f_frsize)),
-            // ramfs and some FUSE file systems report no size.
-            Ok(_) | Err(Errno::NOSYS | Errno::OPNOTSUPP) => Ok(u64::MAX),
-            Err(e) => Err(e.into()),
-        }
+        Ok(space::free_bytes(rustix::fs::statfs(path))?)
     }
 
     fn open_dir(&self, path: &Path) -> io::Result<DirHandle> {

@@ -8,12 +8,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use rustix::fs::{FlockOperation, OFlags, fcntl_getfl, fcntl_setfl, flock};
+use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_getfl, fcntl_setfl, flock};
 use rustix::io::Errno;
 
 use super::errno::common_code;
 use super::file::{RealFile, write_uncached};
-use super::no_links::open_without_links;
+use super::no_links::{CAUTIOUS, open_without_links};
 use super::system::system;
 use crate::staging::is_staged;
 use crate::{FileHandle, FileLayer, LockGuard, VfsFile};
@@ -25,17 +25,41 @@ pub(super) fn lock(path: &Path) -> io::Result<Box<dyn LockGuard>> {
 
 /// Implements [`Vfs::open_locked`](crate::Vfs::open_locked).
 pub(super) fn open_locked(path: &Path) -> io::Result<(FileHandle, Box<dyn LockGuard>)> {
-    let file = open(path)?;
-    let id = |found: fs::Metadata| (found.dev(), found.ino());
-    let own = id(file.0.metadata()?);
+    let file = match open(path) {
+        Err(e) if e.kind() == io::ErrorKind::PermissionDenied => match make_writable(path) {
+            Err(held) if held.kind() == io::ErrorKind::WouldBlock => Err(held),
+            // If the file is still not writable, this call reports the reason.
+            _ => open(path),
+        },
+        other => other,
+    }?;
+    let own = id(&file.0.metadata()?);
     let lock: Box<dyn LockGuard> = match RealLock::take(&file).map_err(common_code) {
         Err(Errno::NOLCK | Errno::NOSYS | Errno::OPNOTSUPP) => Box::new(LocalLock::take(own)?),
         other => Box::new(other?),
     };
-    if id(fs::metadata(path)?) != own {
+    if id(&fs::metadata(path)?) != own {
         return Err(io::ErrorKind::NotFound.into());
     }
     Ok((Arc::new(LockedFile { file, direct: Mutex::default() }), lock))
+}
+
+/// Makes a read-only file writable, unless it is locked. A received file gets its mode before its name, and its
+/// process can end in between.
+fn make_writable(path: &Path) -> io::Result<()> {
+    let file = Arc::new(RealFile(match is_staged(path) {
+        true => open_without_links(path, OFlags::RDONLY)?,
+        false => rustix::fs::open(path, OFlags::RDONLY | CAUTIOUS, Mode::empty())?.into(),
+    }));
+    let _lock = RealLock::take(&file)?;
+    let found = file.0.metadata()?;
+    // The holder can have renamed the file before it released the lock.
+    let is_left = found.is_file() && found.nlink() == 1 && id(&fs::metadata(path)?) == id(&found);
+    if is_left { file.set_attributes(0o600, None) } else { Ok(()) }
+}
+
+fn id(found: &fs::Metadata) -> (u64, u64) {
+    (found.dev(), found.ino())
 }
 
 /// Implements [`VfsDir::lock_dir`](crate::VfsDir::lock_dir).
@@ -44,8 +68,7 @@ pub(super) fn lock_dir(dir: RealFile) -> io::Result<Box<dyn LockGuard>> {
     match RealLock::take(&dir).map_err(common_code) {
         // Some network file systems lock only what is open for writing, or nothing.
         Err(Errno::BADF | Errno::NOLCK | Errno::NOSYS | Errno::OPNOTSUPP) => {
-            let found = dir.0.metadata()?;
-            Ok(Box::new(LocalLock::take((found.dev(), found.ino()))?))
+            Ok(Box::new(LocalLock::take(id(&dir.0.metadata()?))?))
         }
         other => Ok(Box::new(other?)),
     }
@@ -154,6 +177,11 @@ impl FileLayer for LockedFile {
         self.unaligned(|| self.file.punch_hole(offset, len))
     }
 
+    /// One sync is enough, because this layer holds no data.
+    fn sync_all(&self) -> io::Result<()> {
+        self.file.sync_all()
+    }
+
     fn write_all_at_uncached(&self, data: &[u8], offset: u64) -> io::Result<()> {
         let Some(direct) = system().uncached_flag() else { return self.file.write_cached(data, offset, 0) };
         let _direct = self.direct.lock();
@@ -177,6 +205,22 @@ mod tests {
         LocalLock::take((u64::MAX, 2)).unwrap();
         drop(held);
         LocalLock::take((u64::MAX, 1)).unwrap();
+    }
+
+    /// Calls the function directly, because root can open every file.
+    #[test]
+    fn only_an_abandoned_file_is_made_writable() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, link) = (dir.path().join("f"), dir.path().join("link"));
+        let (file, lock) = open_locked(&path).unwrap();
+        file.set_attributes(0o444, None).unwrap();
+        assert_eq!(make_writable(&path).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        drop(lock);
+        std::os::unix::fs::symlink(&path, &link).unwrap();
+        make_writable(&link).unwrap_err();
+        assert_eq!(file.mode().unwrap(), Some(0o444));
+        make_writable(&path).unwrap();
+        assert_eq!(file.mode().unwrap(), Some(0o600));
     }
 
     #[test]

@@ -375,6 +375,39 @@ fn layer_forwards_methods_it_does_not_override() {
     assert!(vfs.read_dir(dir.path()).unwrap().is_empty());
 }
 
+/// `sync_data` alone leaves owner, mode and time in memory. A layer that knows only that call must still see the sync.
+#[test]
+fn layer_does_not_weaken_a_full_sync() {
+    use octopii_vfs::{FileHandle, FileLayer, VfsFile};
+    type Calls = std::sync::Arc<std::sync::Mutex<Vec<&'static str>>>;
+    #[derive(Debug)]
+    struct Lower(FileHandle, Calls);
+    impl FileLayer for Lower {
+        fn inner(&self) -> &dyn VfsFile {
+            &*self.0
+        }
+        fn sync_all(&self) -> std::io::Result<()> {
+            self.1.lock().unwrap().push("all of the lower layer");
+            Ok(())
+        }
+    }
+    #[derive(Debug)]
+    struct Upper(Lower);
+    impl FileLayer for Upper {
+        fn inner(&self) -> &dyn VfsFile {
+            &self.0
+        }
+        fn sync_data(&self) -> std::io::Result<()> {
+            self.0.1.lock().unwrap().push("data of the upper layer");
+            Ok(())
+        }
+    }
+    let (dir, calls) = (tempfile::tempdir().unwrap(), Calls::default());
+    let file = RealVfs.open(&dir.path().join("f"), OpenMode::CreateNew).unwrap();
+    VfsFile::sync_all(&Upper(Lower(file, calls.clone()))).unwrap();
+    assert_eq!(*calls.lock().unwrap(), ["data of the upper layer", "all of the lower layer"]);
+}
+
 /// Each child process has the descriptor of the lock from `fork` until `exec`.
 #[test]
 fn dropped_lock_is_free_while_the_process_starts_programs() {

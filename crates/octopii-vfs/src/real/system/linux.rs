@@ -152,7 +152,9 @@ impl System for Linux {
     }
 
     fn sync_file_system(&self, dir: BorrowedFd<'_>) -> Result<(), Errno> {
-        rustix::fs::syncfs(dir)
+        rustix::fs::syncfs(dir)?;
+        // Before Linux 6.13, `syncfs` succeeds on an ext4 that has shut down after an error.
+        rustix::fs::fsync(dir)
     }
 }
 

@@ -11,11 +11,12 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use rustix::fs::{Dir, Mode, OFlags, SeekFrom, fstat, fstatvfs, fsync, openat, seek};
+use rustix::fs::{Dir, Mode, OFlags, SeekFrom, fstat, fstatfs, fsync, openat, seek};
 use rustix::io::{Errno, retry_on_intr};
 
 use super::{Access, MountId, Scope, System, device_of};
 use crate::real::errno::common_code;
+use crate::real::space::free_bytes;
 use crate::{Names, SpecialFile, Timestamp, VfsInode};
 
 /// Bytes of a reported hole that one call verifies.
@@ -92,9 +93,7 @@ impl System for Posix {
     /// Only checks the free space, because `posix_fallocate` changes the length.
     fn allocate(&self, file: &File, len: u64) -> Result<(), Errno> {
         let missing = len.saturating_sub((fstat(file)?.st_blocks as u64).saturating_mul(512));
-        let disk = fstatvfs(file)?;
-        let is_full = disk.f_blocks > 0 && missing > disk.f_bavail.saturating_mul(disk.f_frsize);
-        if is_full { Err(Errno::NOSPC) } else { Ok(()) }
+        if missing > free_bytes(fstatfs(file))? { Err(Errno::NOSPC) } else { Ok(()) }
     }
 
     fn keeps_reservations(&self, _: &File) -> bool {
