@@ -41,7 +41,7 @@ pub fn create_dir_all_durable(vfs: &dyn Vfs, path: &Path) -> io::Result<()> {
 
 /// Syncs the parent of an existing directory.
 ///
-/// The parent can be unreadable, or on a read-only file system above a mount point. [`create_dir_all_durable`] has
+/// The parent can be closed to this user, or on a read-only file system above a mount point. [`create_dir_all_durable`] has
 /// then never succeeded in creating the directory.
 fn sync_existing_name(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
     use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};

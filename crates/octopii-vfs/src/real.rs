@@ -69,7 +69,13 @@ impl Vfs for RealVfs {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        system().sync_all(&File::open(path)?).map_err(|e| match e.kind() {
+        let dir = match File::open(path) {
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
+                return fallback::sync_drop_box(CWD, path);
+            }
+            opened => opened?,
+        };
+        system().sync_all(&dir).map_err(|e| match e.kind() {
             io::ErrorKind::InvalidInput => io::Error::new(
                 e.kind(),
                 "the file system cannot sync a directory, so a power cut could lose files: use a local one",

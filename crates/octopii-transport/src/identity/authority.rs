@@ -23,6 +23,7 @@ pub struct ClusterAuthority {
     certificate: CertificateDer<'static>,
     /// Other authorities of this cluster that nodes must trust too: earlier ones, or an announced successor.
     other_roots: Vec<CertificateDer<'static>>,
+    ignores_clocks: bool,
 }
 
 impl ClusterAuthority {
@@ -64,10 +65,18 @@ impl ClusterAuthority {
         self
     }
 
+    /// Makes the certificates that this value issues valid from 1970 to 9999, so that no clock can refuse them.
+    ///
+    /// This is for keys that travel over a trusted channel, such as ssh, and end with their process.
+    /// [`to_pem`](Self::to_pem) does not store the setting, and a [`successor`](Self::successor) does not inherit it.
+    pub fn ignoring_clocks(self) -> Self {
+        Self { ignores_clocks: true, ..self }
+    }
+
     fn fresh(cluster: ClusterId, other_roots: Vec<CertificateDer<'static>>) -> Result<Self, IdentityError> {
         let key = new_key()?;
         let certificate = authority_params(cluster).self_signed(&key).map_err(signing)?.der().clone();
-        Ok(Self { cluster, key, certificate, other_roots })
+        Ok(Self { cluster, key, certificate, other_roots, ignores_clocks: false })
     }
 
     /// Returns the cluster of this authority.
@@ -108,6 +117,10 @@ impl ClusterAuthority {
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         set_validity(&mut params);
+        if self.ignores_clocks {
+            params.not_before = rcgen::date_time_ymd(1970, 1, 1);
+            params.not_after = rcgen::date_time_ymd(9999, 12, 31);
+        }
         let certificate = params.signed_by(&PublicKey(*public_key), &issuer).map_err(signing)?.der().clone();
         let roots = self.roots();
         let endorsement = self.sign(&endorsed(&certificate, &roots))?;
@@ -161,7 +174,7 @@ impl ClusterAuthority {
                 return Err(IdentityError::NotAnAuthority);
             }
         }
-        Ok(Self { cluster, key, certificate, other_roots: found })
+        Ok(Self { cluster, key, certificate, other_roots: found, ignores_clocks: false })
     }
 
     pub(crate) fn sign(&self, message: &[u8]) -> Result<[u8; 64], IdentityError> {
@@ -255,6 +268,30 @@ mod tests {
         assert!(ClusterAuthority::generate().unwrap().with_successor(&next).is_err());
         let announcing = first.with_successor(&next).unwrap();
         assert_eq!(announcing.roots(), [announcing.certificate.clone(), next.certificate.clone()]);
+    }
+
+    #[test]
+    fn only_an_authority_that_ignores_clocks_issues_certificates_for_every_date() {
+        let is_valid = |authority: &ClusterAuthority, year: u64| {
+            let identity = authority.issue(1).unwrap();
+            let time = std::time::Duration::from_secs((year - 1970) * 31_556_952);
+            rustls::client::verify_server_cert_signed_by_trust_anchor(
+                &(&identity.chain()[0]).try_into().unwrap(),
+                &identity.root_store().unwrap(),
+                &[],
+                rustls::pki_types::UnixTime::since_unix_epoch(time),
+                crate::identity::tls::provider().signature_verification_algorithms.all,
+            )
+            .is_ok()
+        };
+        let years = |authority| [1970, 2024, 2030, 2100, 9000].map(|year| is_valid(authority, year));
+        let timeless = ClusterAuthority::generate().unwrap().ignoring_clocks();
+        let stored = ClusterAuthority::from_pem(&timeless.to_pem()).unwrap();
+        let others = [ClusterAuthority::generate().unwrap(), timeless.successor().unwrap(), stored];
+        assert_eq!(years(&timeless), [true; 5]);
+        for other in &others {
+            assert_eq!(years(other), [false, false, true, false, false]);
+        }
     }
 
     #[test]

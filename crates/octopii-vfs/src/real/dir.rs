@@ -431,7 +431,12 @@ impl VfsDir for RealDir {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        super::fallback::sync_dir(self.readable(path)?)
+        match self.readable(path) {
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied && path.as_os_str().is_empty() => {
+                super::fallback::sync_drop_box(self.fd.as_fd(), path)
+            }
+            opened => super::fallback::sync_dir(opened?),
+        }
     }
 
     fn sync_file_system(&self) -> io::Result<()> {

@@ -2,10 +2,14 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use rustix::fs::{AtFlags, RenameFlags, linkat, renameat, renameat_with, statat, unlinkat};
+use rustix::fs::{
+    AtFlags, Mode, OFlags, RenameFlags, linkat, openat, renameat, renameat_with, statat, unlinkat,
+};
 use rustix::io::Errno;
 
 use super::errno::common_code;
@@ -57,6 +61,31 @@ pub(super) fn sync_dir(dir: OwnedFd) -> io::Result<()> {
     }
 }
 
+/// Syncs a drop box: a directory that this user may write to, but cannot open for reading.
+///
+/// A new file in the directory gives the handle with which to sync the whole file system. Where that call is missing or
+/// hides errors, the sync of the file commits the journal, which has the earlier changes of the directory.
+pub(super) fn sync_drop_box(from: BorrowedFd<'_>, dir: &Path) -> io::Result<()> {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    let mut attempts = 0..100;
+    let file = loop {
+        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        let path = dir.join(format!(".octopii-sync-{}-{number}", std::process::id()));
+        match openat(from, &path, flags, Mode::RUSR) {
+            // A process in another container can have the same id.
+            Err(Errno::EXIST) if attempts.next().is_some() => {}
+            opened => {
+                break opened.and_then(|file| unlinkat(from, &path, AtFlags::empty()).map(|()| file))?;
+            }
+        }
+    };
+    match system().sync_file_system(file.as_fd()) {
+        Ok(()) | Err(Errno::NOSYS) => system().sync_all(&file.into()),
+        Err(e) => Err(e.into()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -64,6 +93,32 @@ mod tests {
     use rustix::fs::CWD;
 
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_drop_box_is_synced_and_keeps_no_file() {
+        use std::os::unix::fs::PermissionsExt;
+
+        use crate::{RealVfs, Vfs};
+
+        let dir = tempfile::tempdir().unwrap();
+        let set_mode = |mode| fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).unwrap();
+        let sync = || {
+            // Without capabilities, modes apply to root too. They belong to this thread alone.
+            let mut own = rustix::thread::capabilities(None).unwrap();
+            own.effective = rustix::thread::CapabilitySet::empty();
+            rustix::thread::set_capabilities(None, own).unwrap();
+            RealVfs.read_dir(dir.path()).unwrap_err();
+            let opened = RealVfs.open_dir(dir.path()).unwrap();
+            [RealVfs.sync_dir(dir.path()), opened.sync_dir(Path::new(""))].map(|it| it.map_err(|e| e.kind()))
+        };
+        for (mode, expected) in [(0o333, Ok(())), (0o111, Err(io::ErrorKind::PermissionDenied))] {
+            set_mode(mode);
+            assert_eq!(std::thread::scope(|scope| scope.spawn(sync).join().unwrap()), [expected; 2]);
+        }
+        set_mode(0o700);
+        assert!(RealVfs.read_dir(dir.path()).unwrap().is_empty());
+    }
 
     #[test]
     fn rename_without_links_keeps_an_existing_name() {

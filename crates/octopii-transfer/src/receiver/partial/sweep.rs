@@ -86,6 +86,10 @@ impl Sweeper {
             Ok(n) => {
                 tracing::info!(dir = %dir.display(), "removed {n} unfinished files of earlier transfers");
             }
+            // A drop box cannot be listed.
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
+                tracing::info!(dir = %dir.display(), "cannot clean up unfinished files: {e}");
+            }
             Err(e) => tracing::warn!(dir = %dir.display(), "cannot clean up unfinished files: {e}"),
         }
     }
