@@ -9,8 +9,14 @@ use serde::{Deserialize, Serialize};
 /// Version of a cluster that has never raised it. A member without the version query supports only this one.
 pub(crate) const FIRST: u32 = 2;
 
+/// Version of Octopii 0.1.1.
+pub(crate) const THIRD: u32 = 3;
+
+/// Version of Octopii 0.1.2.
+pub(crate) const FOURTH: u32 = 4;
+
 /// Newest version that this program supports.
-pub(crate) const LATEST: u32 = 3;
+pub(crate) const LATEST: u32 = FOURTH;
 
 /// The version that a cluster uses. Its encoding is frozen, so that every program can name a version that it lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
