@@ -104,7 +104,8 @@ options! {
     /// Default: no.
     checksum() set_checksum: bool = false;
     /// Whether the receiver removes everything from its directory that the source does not have. It must allow that.
-    /// It removes files last, and keeps its version of omitted and failed entries. Default: no.
+    /// It removes files last, and keeps its version of omitted and failed entries. It removes nothing after an entry has
+    /// failed for lack of space or with an I/O error. Default: no.
     delete() set_delete: bool = false;
     /// Maximum number of files, links and directories that [`delete`](Self::delete) removes. If there are more, the
     /// receiver stores the new files, removes nothing, and the transfer fails. Default: no limit.

@@ -105,7 +105,7 @@ pub struct TreeReport {
     /// Number of entries that failed on either side, including failed removals.
     pub failed: u64,
     /// Part of `failed` that the sender omitted: symbolic links, devices, pipes and sockets by its options, and
-    /// files that vanished during the transfer. Only known to the sender.
+    /// entries that vanished during the transfer. Only known to the sender.
     pub omitted: u64,
     /// Failed entries, sorted by path. The list is limited by [`TreeReport::MAX_LISTED`] and
     /// [`TreeReport::MAX_LISTED_BYTES`].
@@ -173,7 +173,7 @@ pub enum FailureReason {
     Limit,
     /// The disk of the receiver is full, or the file does not fit on it.
     StorageFull,
-    /// The receiver could not read or write.
+    /// The receiver could not read or write, or the disk of the sender has reported an input/output error.
     Io,
     /// The received content differs from the digest of the sender.
     DigestMismatch,
@@ -193,7 +193,7 @@ pub enum FailureReason {
     /// The content has arrived, but the receiver could not set an attribute. Only in
     /// [warnings](TreeReport::warnings).
     Attributes,
-    /// The file was removed from the source after the sender had listed it.
+    /// The entry was removed from the source after the sender had listed it, or was missing only from the listing.
     Vanished,
 }
 

@@ -103,7 +103,22 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
                 assert_eq!(&protocol::unpack(&unpack)[..], message);
             }
         }
+        Tag::Unlisted => {
+            if let Ok(paths) = protocol::decode_unlisted(body) {
+                let (again, count) = protocol::unlisted(paths.iter().cloned());
+                assert_eq!(protocol::decode_unlisted(&again[HEADER_LEN..]).as_deref(), Ok(&paths[..count]));
+            }
+        }
+        Tag::Absent => {
+            if let Ok(answers) = protocol::decode_absent(body, len) {
+                assert_eq!(&protocol::absent(&answers)[..], message);
+            }
+        }
         Tag::Exclude => {
+            if let Some(place) = protocol::decode_source_place(body) {
+                let again = protocol::source_place(&place);
+                assert_eq!(protocol::decode_source_place(&again[HEADER_LEN..]), Some(place));
+            }
             if let Ok(patterns) = protocol::decode_exclude(body) {
                 let again = protocol::exclude(&patterns);
                 assert_eq!(protocol::decode_exclude(&again[HEADER_LEN..]).ok(), Some(patterns.clone()));

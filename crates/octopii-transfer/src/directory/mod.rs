@@ -13,6 +13,7 @@
 pub(crate) mod fanout;
 pub(crate) mod hash;
 pub(crate) mod messages;
+pub(crate) mod overlap;
 pub(crate) mod path;
 pub(crate) mod policy;
 pub(crate) mod protocol;

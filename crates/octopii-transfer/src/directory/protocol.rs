@@ -7,6 +7,7 @@ pub(crate) mod chunk;
 mod entry;
 mod origin;
 mod pack;
+mod proof;
 mod removed;
 mod unpack;
 
@@ -15,11 +16,15 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 pub(crate) use self::entry::{Entry, Format, MAX_TARGET, encode_special, put_entry};
-use self::entry::{MAX_ENTRY, MAX_EXTENDED_ENTRY};
+use self::entry::{MAX_ENTRY, MAX_EXTENDED_ENTRY, MAX_FIRST_PATH};
 pub(crate) use self::origin::{Mark, Origin};
 use self::pack::WHOLE_LEN;
 pub(crate) use self::pack::{
     MAX_PACK, Packed, begin_pack, compressed_pack, decode_compressed, decode_pack, finish_pack, put_packed,
+};
+pub(crate) use self::proof::{
+    MAX_MARKS, SourcePlace, absent, decode_absent, decode_source_place, decode_unlisted, source_place,
+    unlisted,
 };
 use self::removed::MAX_REMOVED;
 pub(crate) use self::removed::{decode_removed, decode_warning, removed, warning};
@@ -92,6 +97,8 @@ messages! {
         ExtendedPage = 16: 3..=2 + PAGE_BYTES + MAX_EXTENDED_ENTRY,
         Grown = 17: 16..=16,
         Warning = 20: 5..=2 + MAX_REMOVED + MAX_NOT_DONE,
+        Unlisted = 21: 2..=PAGE_BYTES + MAX_FIRST_PATH,
+        Absent = 22: 1..=RECORDS,
     }
 }
 

@@ -92,6 +92,7 @@ impl OutcomeLog {
 
     pub(crate) fn settle_unlisted(&mut self, path: &std::path::Path, why: &EntryError) {
         self.unlisted += 1;
+        self.omitted += u64::from(why.reason == FailureReason::Vanished);
         self.list(path, why);
     }
 

@@ -337,12 +337,9 @@ impl VfsDir for RealDir {
     fn list(&self, path: &Path) -> io::Result<Names> {
         let fd = self.readable(path)?;
         let names = system().list(fd.as_fd())?;
-        // A removed directory that is still open can be listed, and appears to be empty.
-        let is_removed = match system().is_removed(fd.as_fd())? {
-            Some(is_removed) => is_removed,
-            None => names.is_empty() && !self.is_named(path, &fd)?,
-        };
-        if is_removed {
+        // A removed directory that is still open can be listed, and appears to be empty. The word of the system is not
+        // enough: some FUSE file systems report no links for any directory.
+        if names.is_empty() && system().is_removed(fd.as_fd())? != Some(false) && !self.is_named(path, &fd)? {
             return Err(Errno::NOENT.into());
         }
         Ok(names.sorted())

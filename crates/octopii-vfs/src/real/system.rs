@@ -91,7 +91,7 @@ pub(super) trait System: Sync {
     /// Reads the unsorted names in a directory.
     fn list(&self, dir: BorrowedFd<'_>) -> Result<Names, Errno>;
 
-    /// Returns whether an open directory was removed, or `None` if the system does not report that.
+    /// Returns whether an open directory appears to be removed, or `None` if the system does not report that.
     fn is_removed(&self, dir: BorrowedFd<'_>) -> Result<Option<bool>, Errno>;
 
     /// Returns a creation time that no process can change.

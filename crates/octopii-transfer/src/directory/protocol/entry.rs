@@ -15,7 +15,7 @@ pub(super) const MAX_ENTRY: usize = 1 + 1 + MAX_NAME + 12 + 2 + MAX_TARGET;
 /// Maximum length of an entry in an extended page.
 pub(super) const MAX_EXTENDED_ENTRY: usize = MAX_ENTRY + 1 + MAX_INODE;
 /// Maximum length of the path in a hard link, in bytes.
-const MAX_FIRST_PATH: usize = MAX_DIRECTORY_PATH + 1 + MAX_NAME;
+pub(super) const MAX_FIRST_PATH: usize = MAX_DIRECTORY_PATH + 1 + MAX_NAME;
 
 /// Flag of an entry in an extended page: an inode follows.
 const FLAG_INODE: u8 = 1;

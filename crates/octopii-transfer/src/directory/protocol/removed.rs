@@ -73,13 +73,16 @@ fn read_path(r: &mut Reader<'_>) -> Result<PathBuf, Malformed> {
     if len > MAX_REMOVED {
         return Err(Malformed("a path is longer than 4,096 bytes"));
     }
-    let path = r.take(len)?.to_vec();
-    // Applications can append the path to their own ones.
+    if len == 0 { Ok(PathBuf::new()) } else { plain_path(r.take(len)?) }
+}
+
+/// Checks that a path consists of plain names, because applications can append it to their own ones.
+pub(super) fn plain_path(path: &[u8]) -> Result<PathBuf, Malformed> {
     let is_plain = |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.contains(&0);
-    if len > 0 && !path.split(|byte| *byte == b'/').all(is_plain) {
+    if !path.split(|byte| *byte == b'/').all(is_plain) {
         return Err(Malformed("the path of an entry contains an invalid name"));
     }
-    Ok(PathBuf::from(OsString::from_vec(path)))
+    Ok(PathBuf::from(OsString::from_vec(path.to_vec())))
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use super::place::probe::SimilarNames;
 use super::requested::{RequestedFile, RequestedFiles};
 use super::target_dir::Root;
 use super::unlisted::UnlistedPaths;
+use crate::directory::overlap::Overlap;
 use crate::directory::path::{MAX_DEPTH, MAX_DIRECTORY_PATH, MAX_NAME, check_entry_name};
 use crate::directory::policy::{TreeDestination, TreeTerms};
 use crate::directory::protocol::{Entry, Open, Verdict};
@@ -155,6 +156,7 @@ pub(crate) struct Checker {
     pub(crate) rules: Arc<ArchiveRules>,
     pub(crate) originals: Arc<Originals>,
     pub(crate) extras: UnlistedPaths,
+    pub(crate) overlap: Arc<Overlap>,
     /// Rules of the receiver. A sender that lists an excluded entry ignores the request.
     pub(crate) terms: TreeTerms,
     /// Activity of the transfer.
@@ -189,6 +191,7 @@ impl Checker {
             awaited: Arc::default(),
             originals: Arc::default(),
             extras,
+            overlap: Arc::default(),
             pulse: Arc::default(),
         })
     }
@@ -299,6 +302,9 @@ impl Checker {
         if is_written && self.terms.exclude.matches(root.within(&path), is_directory) {
             return Err(Malformed("the sender lists an entry that the receiver has excluded").into());
         }
+        if is_directory {
+            self.overlap.check_listed(root.within(&path))?;
+        }
         if matches!(entry, Entry::Kept { .. }) && parent != DirState::Refused {
             check_kept(root, &path)?;
         }
@@ -395,6 +401,11 @@ impl Checker {
                 if found.kind != EntryKind::Directory {
                     self.replace_with_directory(root, path)?;
                     break 'existing DirState::Fresh;
+                }
+                if self.overlap.is_source(&found) {
+                    let why =
+                        "at the receiver, this directory is the source itself: choose another destination";
+                    return Err(EntryError::new(FailureReason::NameConflict, why));
                 }
                 root.enter(path, &found).map_err(failed("opening it"))?;
                 special = found.mode & (SET_GROUP_ID | STICKY);

@@ -32,6 +32,9 @@ pub(super) struct ReceiverDisk {
     /// Decompresses packs. `None` if compression was not agreed.
     pub(super) decompressor: Option<Decompressor>,
     pub(super) ledger: OutcomeLog,
+    /// Set once an entry has failed for lack of space or an I/O error. It can be the new name of something that the
+    /// receiver would remove.
+    pub(super) disk_failure: Option<FailureReason>,
     pub(super) staged: Vec<Staged>,
     pub(super) staged_bytes: u64,
     /// Hard links, and directories without mode and time, in order of their entries.
@@ -53,6 +56,7 @@ impl ReceiverDisk {
             packs: Arc::default(),
             decompressor: None,
             ledger: OutcomeLog::default(),
+            disk_failure: None,
             staged: Vec::new(),
             staged_bytes: 0,
             closing: VecDeque::new(),
@@ -202,10 +206,11 @@ impl ReceiverDisk {
         }
     }
 
-    /// Removes the hidden files of a failed transfer, except partial files.
-    pub(super) fn abandon(&mut self) {
+    /// Removes the hidden files of a failed transfer, except partial files. `is_settled` is whether all entries have
+    /// an outcome.
+    pub(super) fn abandon(&mut self, is_settled: bool) {
         self.staged.drain(..).for_each(|file| commit::discard(&self.root.base, &file.at));
-        if let Err(e) = self.root.abandon() {
+        if let Err(e) = self.root.abandon(is_settled) {
             tracing::warn!(dir = %self.root.base_path.display(), "cannot clean up: {e}");
         }
     }
@@ -249,6 +254,11 @@ impl ReceiverDisk {
     fn record(&mut self, path: &Path, outcome: &EntryOutcome) {
         if let Some(policy) = &self.policy {
             notify(|| policy.entry(&self.offer, path, outcome));
+        }
+        if let EntryOutcome::Failed(why) = outcome
+            && matches!(why.reason, FailureReason::StorageFull | FailureReason::Io)
+        {
+            self.disk_failure.get_or_insert(why.reason);
         }
         self.ledger.settle(path, outcome);
     }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use octopii_vfs::{Attributes, DirHandle, EntryKind, Names};
 
 use super::read_only_dir::ReadOnlyDir;
-use super::target_dir::Root;
 use super::unlisted::UnlistedPaths;
+use crate::directory::overlap::Overlap;
 use crate::directory::report::failed;
 use crate::plan::exclude::Exclude;
 use crate::warnings::Warnings;
@@ -24,6 +24,7 @@ pub(crate) struct Removal {
     /// Path of the received directory, below the base.
     root: PathBuf,
     exclude: Exclude,
+    overlap: Arc<Overlap>,
     todo: UnlistedPaths,
     emptying: Vec<EmptiedDir>,
     /// Original attributes of the directories from which something was removed.
@@ -49,16 +50,19 @@ struct EmptiedDir {
 }
 
 impl Removal {
-    pub(crate) fn new(root: &Root, extras: UnlistedPaths, exclude: Exclude) -> Self {
-        Self::below(Arc::clone(&root.base), root.path.clone(), extras, exclude)
-    }
-
-    fn below(base: DirHandle, root: PathBuf, todo: UnlistedPaths, exclude: Exclude) -> Self {
+    /// Removes `todo`, except excluded entries and the source itself.
+    pub(crate) fn new(
+        (base, root): (DirHandle, PathBuf),
+        todo: UnlistedPaths,
+        exclude: Exclude,
+        overlap: Arc<Overlap>,
+    ) -> Self {
         Self {
             syncs_each: !base.is_file_system_sync_reliable(),
             base,
             root,
             exclude,
+            overlap,
             todo,
             emptying: Vec::new(),
             parents: BTreeMap::new(),
@@ -76,8 +80,9 @@ impl Removal {
         advance: &dyn Fn() -> bool,
     ) -> Result<Self, TransferError> {
         let view = Arc::new(ReadOnlyDir::new(Arc::clone(&self.base)));
-        let base = Arc::clone(&view) as DirHandle;
-        let mut counting = Self::below(base, self.root.clone(), self.todo.clone(), self.exclude.clone());
+        let place = (Arc::clone(&view) as DirHandle, self.root.clone());
+        let mut counting =
+            Self::new(place, self.todo.clone(), self.exclude.clone(), Arc::clone(&self.overlap));
         let mut count = removed;
         while let Some((_, outcome)) = counting.next() {
             count += u64::from(outcome == EntryOutcome::Removed);
@@ -150,7 +155,9 @@ impl Removal {
         let below = path.strip_prefix(&self.root).unwrap_or(path);
         // A link can lead to the directory that the sender excludes.
         let can_be_directory = is_directory || found.kind == EntryKind::Link;
-        if self.exclude.matches(below, is_directory) || self.exclude.matches(below, can_be_directory) {
+        let is_excluded =
+            self.exclude.matches(below, is_directory) || self.exclude.matches(below, can_be_directory);
+        if is_excluded || is_directory && self.overlap.is_source(&found) {
             self.keep_parent();
             return Ok(false);
         }

@@ -24,6 +24,7 @@ use super::disk::ReceiverDisk;
 use super::incoming_files::{Arrival, Registered};
 use super::unlisted::UnlistedPaths;
 use crate::directory::messages::{Message, enqueue, read_messages, send_last, write_messages};
+use crate::directory::overlap::Overlap;
 use crate::directory::policy::ReceivedTree;
 use crate::directory::protocol::{self, ATTRIBUTE_WINDOW, Open, RECORDS, Ready, Tag, Verdict, WINDOW};
 use crate::directory::report::PreviousAttempts;
@@ -92,6 +93,7 @@ pub(super) async fn receive(
         ended: None,
         exclude: Exclude::default(),
         over_limit: None,
+        can_ask: false,
         tracked: &tracked,
     };
     let ending = pulse.end_on_drop();
@@ -120,13 +122,13 @@ pub(super) async fn receive(
             recv.stop(u32::from(refusal.code.to_u16()));
             // Wait for files that are being renamed, before another transfer can open the directory.
             let _ = timeout(idle, finished(&mut receiving.committing)).await;
-            let failed = Arc::clone(&work);
+            let (failed, is_settled) = (Arc::clone(&work), receiving.settled().is_some());
             let ending = shared.executor.blocking(move || {
                 let mut work = failed.lock();
                 tracing::debug!(id = %work.offer.id, "receiving a directory failed: {error}");
                 let Some(policy) = work.policy.clone() else { return };
                 if !dry_run {
-                    work.abandon();
+                    work.abandon(is_settled);
                 }
                 notify(|| policy.failed(&work.offer, &error));
             });
@@ -162,6 +164,8 @@ struct TreeReceiver<'a> {
     exclude: Exclude,
     /// Set once there are too many entries to remove. The transfer then ends with this error.
     over_limit: Option<TransferError>,
+    /// Whether the sender looks unlisted names up again. Earlier versions do not.
+    can_ask: bool,
     tracked: &'a Tracked,
 }
 
@@ -175,12 +179,9 @@ impl TreeReceiver<'_> {
     ) -> Result<Digest, TransferError> {
         enqueue(self.out, ready).await?;
         loop {
-            if let Some(manifest) = self.ended
-                && self.open.is_empty()
-                && self.unclosed.is_empty()
-            {
+            if let Some(manifest) = self.settled() {
                 // Still inside this future, so that the transfer fails if the sender stops reading.
-                self.remove_unlisted().await?;
+                self.remove_unlisted(&mut incoming).await?;
                 self.tell_warnings().await?;
                 return Ok(manifest);
             }
@@ -219,11 +220,26 @@ impl TreeReceiver<'_> {
         }
     }
 
+    /// Returns the digest of the manifest, if all its entries have an outcome.
+    fn settled(&self) -> Option<Digest> {
+        self.ended.filter(|_| self.open.is_empty() && self.unclosed.is_empty())
+    }
+
     async fn handle_message(&mut self, Message { tag, body }: Message) -> Result<(), TransferError> {
         match tag {
             Tag::Exclude if self.work.lock().checker.next() == 0 => {
-                self.exclude = protocol::decode_exclude(&body)?;
-                Ok(())
+                let Some(place) = protocol::decode_source_place(&body) else {
+                    self.exclude = protocol::decode_exclude(&body)?;
+                    return Ok(());
+                };
+                self.can_ask = true;
+                let vfs = Arc::clone(&self.shared.vfs);
+                self.with_disk(move |work| {
+                    let path = work.root.staging.absolute(&work.root.path);
+                    Overlap::check(&*vfs, &path, &place)
+                        .map(|overlap| work.checker.overlap = Arc::new(overlap))
+                })
+                .await
             }
             _ if tag == protocol::page_tag(self.request.format()) && self.ended.is_none() => {
                 self.page(&body).await

@@ -159,8 +159,12 @@ impl Root {
         Ok(())
     }
 
-    /// Removes the hidden files of a failed transfer, except partial files. Blocks.
-    pub(crate) fn abandon(&self) -> io::Result<()> {
+    /// Removes the hidden files of a failed transfer, except partial files. If all entries are settled, nothing is
+    /// left to resume, and the files of earlier transfers go too. Blocks.
+    pub(crate) fn abandon(&self, is_settled: bool) -> io::Result<()> {
+        if is_settled && !self.needs_staging_dir() {
+            return self.staging.finish(|| Ok(()));
+        }
         self.staging.abandon(self.needs_staging_dir())
     }
 

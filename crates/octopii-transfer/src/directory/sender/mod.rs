@@ -2,6 +2,7 @@
 
 pub(crate) mod group;
 mod growing;
+mod lookup;
 pub(crate) mod pack;
 mod session;
 pub(crate) mod source_dir;

@@ -23,15 +23,18 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::files::FileSender;
 use super::TreeSender;
+use super::lookup::look_up;
 use super::walk::{ListedEntry, Walk};
 use crate::directory::messages::{Message, enqueue, read_message, read_messages, write_messages};
+use crate::directory::overlap::marks;
 use crate::directory::protocol::{
-    self, ATTRIBUTE_WINDOW, Format, MAX_WARNINGS, Open, PAGE_BYTES, PAGE_ENTRIES, Ready, Tag, WINDOW,
+    self, ATTRIBUTE_WINDOW, Format, MAX_WARNINGS, Open, PAGE_BYTES, PAGE_ENTRIES, Ready, SourcePlace, Tag,
+    WINDOW,
 };
 use crate::plan::progress::{Phase, Progress, TreeProgress};
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::sender::session::status_query::connect;
-use crate::{Digest, EntryError, EntryOutcome, FailureCode, FailureReason, Refusal, TransferError};
+use crate::{Digest, EntryError, EntryOutcome, Exclude, FailureCode, FailureReason, Refusal, TransferError};
 
 /// Capacity of the queues between the walk, the packer and the network.
 const QUEUE: usize = 2;
@@ -133,10 +136,17 @@ impl TreeSender {
             Arc::clone(&self.pulse),
         )));
         let (messages, incoming) = mpsc::channel(QUEUE);
-        let listening = self.read_answers(incoming);
+        let listening = self.read_answers(incoming, out.clone());
         tokio::pin!(listening);
         let (pages, packs) = (out.clone(), out.clone());
+        let states_place = open.origin.is_some();
         let working = async move {
+            if states_place {
+                let (vfs, source) = (Arc::clone(&self.shared.vfs), Arc::clone(&self.source));
+                let marks = self.shared.executor.blocking(move || marks(&*vfs, &source.path)).await;
+                let is_filtered = self.plan.exclude != Exclude::default();
+                enqueue(&pages, protocol::source_place(&SourcePlace { is_filtered, marks })).await?;
+            }
             let protected = self.plan.delete.then(|| self.plan.exclude.protected()).transpose()?;
             if let Some(protected) = protected.filter(|patterns| !patterns.as_text().is_empty()) {
                 enqueue(&pages, protocol::exclude(&protected)).await?;
@@ -254,11 +264,25 @@ impl TreeSender {
         }
     }
 
+    /// Answers which of the paths that the receiver would remove are absent from the source. Reports the others.
+    async fn confirm_absence(&self, paths: Vec<PathBuf>) -> Bytes {
+        let (root, plan) = (Arc::clone(&self.source.root), Arc::clone(&self.plan));
+        let _working = self.pulse.working();
+        let looking = move || (look_up(&root, &plan.exclude, &paths), paths);
+        let (reasons, paths) = self.shared.executor.blocking(looking).await;
+        let answers: Vec<_> = reasons.iter().map(Option::is_none).collect();
+        self.settle_unlisted(
+            paths.into_iter().zip(reasons).filter_map(|(path, why)| Some((path, why?))).collect(),
+        );
+        protocol::absent(&answers)
+    }
+
     /// Processes the messages of the receiver. Returns the digest of the manifest at the end, or `None` if
     /// the stream ended earlier.
     async fn read_answers(
         &self,
         mut incoming: mpsc::Receiver<Message>,
+        out: mpsc::Sender<Bytes>,
     ) -> Result<Option<Digest>, TransferError> {
         let mut warnings = 0;
         loop {
@@ -276,6 +300,12 @@ impl TreeSender {
                     let outcomes = protocol::decode_removed(&body)?;
                     self.state.lock().removed(&outcomes)?;
                     outcomes
+                }
+                Tag::Unlisted if self.plan.delete => {
+                    let answer = self.confirm_absence(protocol::decode_unlisted(&body)?).await;
+                    // After an error, the next message or the end of the stream has the reason.
+                    let _ = enqueue(&out, answer).await;
+                    continue;
                 }
                 Tag::Warning if warnings < MAX_WARNINGS => {
                     warnings += 1;

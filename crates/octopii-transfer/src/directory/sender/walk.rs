@@ -132,15 +132,18 @@ impl Walk {
             }
             match self.entry(&path, name, advance) {
                 Ok(entry) => return Ok(Some(ListedEntry { entry, path, left_out: None })),
-                Err(WalkError::Vanished) => self.check_current(),
+                // The entry can have moved to a place that the walk has passed, so the receiver keeps its copy.
+                Err(WalkError::Vanished(name)) => {
+                    self.check_current();
+                    return Ok(Some(left_out(name, path, vanished())));
+                }
                 Err(WalkError::Excluded) => {}
                 Err(WalkError::Unreadable(_, error)) if self.plan.strict => {
                     let path = self.at.join(&path);
                     return Err(SourceError::Unreadable { path, error: Arc::new(error) }.into());
                 }
                 Err(WalkError::Unreadable(name, error)) => {
-                    let why = EntryError::new(FailureReason::Unreadable, format!("cannot be read: {error}"));
-                    return Ok(Some(left_out(name, path, why)));
+                    return Ok(Some(left_out(name, path, unreadable(&error))));
                 }
                 Err(WalkError::LeftOut(name, why)) if name.len() > MAX_NAME => {
                     if self.plan.strict {
@@ -298,7 +301,7 @@ impl Walk {
 
 enum WalkError {
     /// Removed after its directory was listed.
-    Vanished,
+    Vanished(Vec<u8>),
     Excluded,
     Unreadable(Vec<u8>, io::Error),
     LeftOut(Vec<u8>, EntryError),
@@ -310,7 +313,7 @@ fn has_replaced(plan: &TransferPlan) -> bool {
 
 fn failed(name: &[u8], error: io::Error) -> WalkError {
     match error.kind() {
-        io::ErrorKind::NotFound => WalkError::Vanished,
+        io::ErrorKind::NotFound => WalkError::Vanished(name.to_owned()),
         _ => WalkError::Unreadable(name.to_owned(), error),
     }
 }
@@ -332,6 +335,14 @@ pub(crate) fn nanoseconds(time: Timestamp) -> i128 {
 /// Outcome of a listed file that no longer exists.
 pub(crate) fn vanished() -> EntryError {
     EntryError::new(FailureReason::Vanished, "was removed before it was sent")
+}
+
+/// Failure of an entry that the sender cannot read. After an error of its disk, the receiver removes nothing.
+pub(crate) fn unreadable(error: &io::Error) -> EntryError {
+    const EIO: i32 = 5;
+    let reason =
+        if error.raw_os_error() == Some(EIO) { FailureReason::Io } else { FailureReason::Unreadable };
+    EntryError::new(reason, format!("cannot be read: {error}"))
 }
 
 /// Failure of a file that differs from the manifest.
@@ -382,6 +393,10 @@ mod tests {
             fs::create_dir(at.join("d")).unwrap();
             fs::write(at.join("d/a"), "new").unwrap();
             assert_eq!(next(&mut walk), "d/a");
+            assert_eq!(
+                [(); 2].map(|()| next(&mut walk)),
+                ["d/b left out: vanished", "d/sub left out: vanished"]
+            );
             assert_eq!(next(&mut walk), if delete { "out of incomplete d" } else { "out of d" });
             let unlisted = walk.take_unlisted().into_iter().map(|(path, why)| (path, why.reason));
             let expected = (PathBuf::from("d"), FailureReason::Changed);
@@ -391,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn vanished_entries_are_no_failure() {
+    fn vanished_entries_are_left_out() {
         let home = tempfile::tempdir().unwrap();
         let at = home.path();
         fs::create_dir(at.join("d")).unwrap();
@@ -400,7 +415,9 @@ mod tests {
         assert_eq!(next(&mut walk), "into d");
         fs::remove_dir_all(at.join("d")).unwrap();
         fs::remove_file(at.join("e")).unwrap();
-        assert_eq!([(); 3].map(|()| next(&mut walk)), ["out of incomplete d", "f", "out of "]);
+        let expected =
+            ["d/a left out: vanished", "out of incomplete d", "e left out: vanished", "f", "out of "];
+        assert_eq!([(); 5].map(|()| next(&mut walk)), expected);
         assert_eq!(walk.take_unlisted(), []);
     }
 

@@ -16,6 +16,7 @@ mod many;
 mod max_delete;
 mod other_type;
 mod owners;
+mod proof;
 mod raw_tree;
 pub(crate) mod recording;
 mod removal;

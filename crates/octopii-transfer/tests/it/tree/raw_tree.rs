@@ -14,6 +14,7 @@ pub(crate) const RESULTS: u8 = 7;
 pub(crate) const DONE: u8 = 9;
 pub(crate) const FAIL: u8 = 10;
 const ALIVE: u8 = 11;
+const EXCLUDE: u8 = 15;
 
 /// A verdict or a result (0 to 3), and the code of its reason.
 pub(crate) type Told = (u8, u16);
@@ -65,9 +66,12 @@ impl RawTree {
         self.raw.write(bytes).await;
     }
 
-    /// Returns the next message, except alive messages.
+    /// Returns the next message, except alive messages and the place of the source.
     pub(crate) async fn read(&mut self) -> (u8, Vec<u8>) {
-        self.raw.read_but(ALIVE).await
+        match self.raw.read_but(ALIVE).await {
+            (EXCLUDE, body) if body.starts_with(b"#octopii:source ") => self.raw.read_but(ALIVE).await,
+            other => other,
+        }
     }
 
     /// Waits for the next alive message. Returns whether the other side works.

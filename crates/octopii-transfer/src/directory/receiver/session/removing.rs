@@ -1,15 +1,19 @@
 //! Removes entries within the limits of sender and policy, and reports each removal.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 
+use tokio::sync::mpsc::Receiver;
+
 use super::TreeReceiver;
-use crate::directory::protocol;
+use crate::directory::messages::Message;
+use crate::directory::protocol::{self, Tag};
 use crate::directory::receiver::compare::{Deferred, Replaced};
 use crate::directory::receiver::disk::ReceiverDisk;
 use crate::directory::receiver::removal::Removal;
 use crate::directory::receiver::unlisted::UnlistedPaths;
-use crate::{FailureCode, TransferError};
+use crate::{EntryError, EntryOutcome, FailureCode, TransferError};
 
 /// Maximum number of entries that one call on a blocking thread removes.
 const REMOVED_AT_ONCE: usize = 1024;
@@ -47,19 +51,13 @@ impl TreeReceiver<'_> {
                 tracing::debug!("cannot remove a directory that an entry replaces: {e}");
             }
         }
-        if dirs.is_empty() || self.over_limit.is_some() {
+        if dirs.is_empty() || self.work.lock().disk_failure.is_some() {
             return Ok(());
         }
-        if self.request.max_delete.is_some() {
+        if self.request.max_delete.is_some() && self.over_limit.is_none() {
             let mut known = self.work.lock().checker.extras.clone();
             dirs.iter().try_for_each(|dir| known.add(&dir.path))?;
-            match self.prepare(known).await {
-                Err(TransferError::Unacceptable(refusal)) if refusal.code == FailureCode::TooLarge => {
-                    self.over_limit = Some(TransferError::Unacceptable(refusal));
-                    return Ok(());
-                }
-                counted => drop(counted?),
-            }
+            self.prepare(known).await?;
         }
         let mut paths = UnlistedPaths::default();
         dirs.iter().try_for_each(|dir| paths.add(&dir.path))?;
@@ -67,32 +65,96 @@ impl TreeReceiver<'_> {
     }
 
     /// Removes everything that the source does not have, if the sender has requested it.
-    pub(super) async fn remove_unlisted(&mut self) -> Result<(), TransferError> {
-        self.over_limit.take().map_or(Ok(()), Err)?;
-        let (extras, has_failures) = {
-            let mut work = self.work.lock();
-            (std::mem::take(&mut work.checker.extras), work.ledger.tally.failed > 0)
+    pub(super) async fn remove_unlisted(
+        &mut self,
+        incoming: &mut Receiver<Message>,
+    ) -> Result<(), TransferError> {
+        let (extras, has_failures, disk_failure, root) = {
+            let work = &mut *self.work.lock();
+            let extras = std::mem::take(&mut work.checker.extras);
+            (extras, work.ledger.tally.failed > 0, work.disk_failure, work.root.path.clone())
         };
-        // Senders of version 0.1.0 promise their users that a failed entry prevents all removals.
-        if extras.is_empty() || (has_failures && !self.request.is_extended) {
-            return Ok(());
+        match disk_failure {
+            // Senders of version 0.1.0 promise their users that a failed entry prevents all removals.
+            _ if extras.is_empty() || (has_failures && !self.request.is_extended) => {}
+            Some(reason) => {
+                let why = "nothing was removed, because an entry that has failed can be the new name of an old one: \
+                           correct the cause, and send again";
+                let outcomes = vec![(root, EntryOutcome::Failed(EntryError::new(reason, why)))];
+                let outcomes = self.with_disk(move |work| work.settle_removed(outcomes)).await;
+                self.tell(protocol::removed(&outcomes)).await?;
+            }
+            None => {
+                let extras = if self.can_ask { self.ask(extras, &root, incoming).await? } else { extras };
+                self.remove(extras).await?;
+            }
         }
-        self.remove(extras).await
+        self.over_limit.take().map_or(Ok(()), Err)
     }
 
-    /// Fails if the removal would exceed the limit. Changes nothing.
-    async fn prepare(&self, paths: UnlistedPaths) -> Result<Removal, TransferError> {
-        let removal = {
-            let work = self.work.lock();
-            let own = Some(work.checker.terms.exclude.protected()?).filter(|own| !own.as_text().is_empty());
-            Removal::new(&work.root, paths, own.unwrap_or_else(|| self.exclude.clone()))
+    /// Has the sender look the paths up again, because a listing can miss a name. Returns those that are absent.
+    async fn ask(
+        &self,
+        mut paths: UnlistedPaths,
+        root: &Path,
+        incoming: &mut Receiver<Message>,
+    ) -> Result<UnlistedPaths, TransferError> {
+        let mut absent = UnlistedPaths::default();
+        while !paths.is_empty() {
+            let mut asked = Vec::new();
+            let taken = paths.by_ref().inspect(|path| asked.push(path.clone()));
+            let within = taken.map(|path| path.strip_prefix(root).unwrap_or(&path).to_owned());
+            let (question, count) = protocol::unlisted(within);
+            self.tell(vec![question]).await?;
+            let answers = loop {
+                match incoming.recv().await {
+                    Some(Message { tag: Tag::Absent, body }) => break protocol::decode_absent(&body, count)?,
+                    // It concerns an entry that has its outcome already.
+                    Some(_) => {}
+                    // The reader has failed. Its future returns the error.
+                    None => std::future::pending().await,
+                }
+            };
+            asked
+                .iter()
+                .zip(answers)
+                .filter(|(_, is_absent)| *is_absent)
+                .try_for_each(|(path, _)| absent.add(path))?;
+        }
+        Ok(absent)
+    }
+
+    fn removal(&self, paths: UnlistedPaths) -> Result<Removal, TransferError> {
+        let work = self.work.lock();
+        let own = Some(work.checker.terms.exclude.protected()?).filter(|own| !own.as_text().is_empty());
+        let (place, overlap) =
+            ((Arc::clone(&work.root.base), work.root.path.clone()), Arc::clone(&work.checker.overlap));
+        Ok(Removal::new(place, paths, own.unwrap_or_else(|| self.exclude.clone()), overlap))
+    }
+
+    /// Returns `None` if this removal or an earlier one exceeds the limit. Changes nothing.
+    async fn prepare(&mut self, paths: UnlistedPaths) -> Result<Option<Removal>, TransferError> {
+        if self.over_limit.is_some() {
+            return Ok(None);
+        }
+        let (removal, pulse) = (self.removal(paths)?, Arc::clone(&self.pulse));
+        match self.with_disk(move |work| work.limit(removal, &|| pulse.work())).await {
+            Err(TransferError::Unacceptable(refusal)) if refusal.code == FailureCode::TooLarge => {
+                self.over_limit = Some(TransferError::Unacceptable(refusal));
+                Ok(None)
+            }
+            counted => counted.map(Some),
+        }
+    }
+
+    async fn remove(&mut self, paths: UnlistedPaths) -> Result<(), TransferError> {
+        let predicted = self.request.dry_run.then(|| paths.clone());
+        let mut removal = match (self.prepare(paths).await?, predicted) {
+            (Some(removal), _) => removal,
+            // The user of a dry run wants to see the entries that exceed the limit.
+            (None, Some(paths)) => self.removal(paths)?,
+            (None, None) => return Ok(()),
         };
-        let pulse = Arc::clone(&self.pulse);
-        self.with_disk(move |work| work.limit(removal, &|| pulse.work())).await
-    }
-
-    async fn remove(&self, paths: UnlistedPaths) -> Result<(), TransferError> {
-        let mut removal = self.prepare(paths).await?;
         let base_path = self.work.lock().root.base_path.clone();
         loop {
             let step = move |work: &mut ReceiverDisk| (work.remove(&mut removal, REMOVED_AT_ONCE), removal);

@@ -173,9 +173,9 @@ impl SenderState {
                 (Verdict::Refused(mut why), kind) => {
                     if let PendingKind::LeftOut(own) = kind {
                         why = own.clone().unwrap_or(why);
-                        let by_option =
-                            matches!(why.reason, FailureReason::Link | FailureReason::UnsupportedType);
-                        self.ledger.omitted += u64::from(by_option);
+                        use FailureReason::{Link, UnsupportedType, Vanished};
+                        self.ledger.omitted +=
+                            u64::from(matches!(why.reason, Link | UnsupportedType | Vanished));
                     }
                     settled.extend(self.settle(entry, EntryOutcome::Failed(why)));
                 }

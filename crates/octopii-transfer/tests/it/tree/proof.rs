@@ -1,0 +1,247 @@
+//! The receiver removes only what the source is known to lack.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::{fs, io};
+
+use octopii_transfer::{
+    EntryOutcome, Existing, FailureReason, ReceivedTree, Refusal, TransferError, TreeDestination, TreeInbox,
+    TreeOffer, TreeOptions, TreePolicy, TreeReport, TreeRequest,
+};
+use octopii_transport::StreamKind;
+use octopii_vfs::{DirHandle, RealVfs, Vfs, VfsLayer};
+
+use super::raw_tree::{READY, RawTree};
+use super::{failures, put};
+use crate::nodes::{Node, endpoint, names, quick};
+use crate::raw::message;
+use crate::recording::{Op, RecordingVfs};
+
+const UNLISTED: u8 = 21;
+const ABSENT: u8 = 22;
+
+fn mirror() -> TreeOptions {
+    TreeOptions { delete: true, ..TreeOptions::new("tree") }
+}
+
+async fn send(a: &Node, b: &Node) -> TreeReport {
+    a.transfer.send_tree(b.addr(), a.tree(), mirror()).await.unwrap()
+}
+
+/// Gives the sender these files, and the receiver a copy of them. Returns the path of the copy.
+async fn mirrored(a: &Node, b: &Node, paths: &[&str]) -> PathBuf {
+    b.open_trees(|inbox| inbox.delete(true));
+    paths.iter().for_each(|path| put(&a.tree(), path, b"content"));
+    assert!(send(a, b).await.is_complete());
+    b.inbox().join("tree")
+}
+
+/// Renames an entry of the source when the offer arrives. The sender has then listed its root, and nothing else.
+struct Renaming {
+    inbox: TreeInbox,
+    from: PathBuf,
+    to: PathBuf,
+}
+
+impl TreePolicy for Renaming {
+    fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
+        fs::rename(&self.from, &self.to).unwrap();
+        self.inbox.accept(offer)
+    }
+
+    fn received(&self, tree: ReceivedTree) {
+        self.inbox.received(tree);
+    }
+}
+
+fn rename_after_listing(b: &Node, from: PathBuf, to: PathBuf) {
+    b.transfer.receive_trees("tree", Renaming { inbox: TreeInbox::new(b.inbox()).delete(true), from, to });
+}
+
+/// The listing lacks the new name, so the copy under the old name is the only one.
+#[tokio::test(flavor = "multi_thread")]
+async fn entry_that_moves_after_the_listing_keeps_its_copy() {
+    let (a, b) = (Node::new(1), Node::new(2));
+    let copy = mirrored(&a, &b, &["drafts/thesis", "gone"]).await;
+    fs::remove_file(a.tree().join("gone")).unwrap();
+    rename_after_listing(&b, a.tree().join("drafts"), a.tree().join("final"));
+    let report = send(&a, &b).await;
+    assert_eq!(failures(&report), [("drafts".to_owned(), FailureReason::Vanished)]);
+    assert_eq!((report.omitted, report.removed), (1, 1));
+    assert!(copy.join("drafts/thesis").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn name_that_the_listing_has_missed_keeps_its_copy() {
+    let (a, b) = (Node::new(1), Node::new(2));
+    let copy = mirrored(&a, &b, &["gone", "saved", "z"]).await;
+    let (saved, away) = (a.tree().join("saved"), a.dir.path().join("away"));
+    fs::remove_file(a.tree().join("gone")).unwrap();
+    fs::rename(&saved, &away).unwrap();
+    rename_after_listing(&b, away, saved);
+    let report = send(&a, &b).await;
+    assert_eq!(names(&copy), ["saved", "z"]);
+    assert_eq!(failures(&report), [("saved".to_owned(), FailureReason::Vanished)]);
+    assert_eq!((report.failed, report.omitted, report.removed), (1, 1, 1));
+}
+
+/// A lookup finds the old spelling too.
+#[tokio::test(flavor = "multi_thread")]
+async fn old_spelling_is_removed_if_the_source_ignores_case() {
+    let vfs = RecordingVfs::default();
+    vfs.set_folding();
+    let (a, b) = (Node::with(1, vfs.shared(), quick()), Node::new(2));
+    let copy = mirrored(&a, &b, &["README"]).await;
+    fs::rename(a.tree().join("README"), a.tree().join("readme")).unwrap();
+    assert!(send(&a, &b).await.is_complete());
+    assert_eq!(names(&copy), ["readme"]);
+}
+
+/// The receiver of a fetch chooses its questions.
+#[tokio::test(flavor = "multi_thread")]
+async fn lookup_discloses_no_excluded_entry() {
+    let (a, b) = (Node::new(1), endpoint(2));
+    ["open", "secret/key"].iter().for_each(|path| put(&a.tree(), path, b""));
+    let mut acceptor = b.acceptor(StreamKind::Tree).unwrap();
+    let asking = async {
+        let mut hand = RawTree::accept(&mut acceptor).await;
+        hand.read().await;
+        hand.write(&message(READY, b"\0\x04tree")).await;
+        hand.write(&message(UNLISTED, b"missing\0open\0secret\0secret/key\0")).await;
+        let answers = loop {
+            if let (ABSENT, answers) = hand.read().await {
+                break answers;
+            }
+        };
+        hand.write(&message(UNLISTED, b"../tree\0")).await;
+        (answers, hand)
+    };
+    let mut options = mirror();
+    options.exclude.add("/secret/");
+    let (sent, (answers, _hand)) =
+        tokio::join!(a.transfer.send_tree(b.local_addr(), a.tree(), options), asking);
+    assert_eq!(answers, [1, 0, 1, 1]);
+    assert!(matches!(sent, Err(TransferError::Protocol(_))), "{sent:?}");
+}
+
+/// The files of a renamed directory are new ones. If they fail, the old ones are their only copy.
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_removed_after_a_failure_of_the_disk() {
+    for reason in [FailureReason::StorageFull, FailureReason::Io] {
+        let vfs = RecordingVfs::default();
+        let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
+        let copy = mirrored(&a, &b, &["old/photo", "replaced/photo"]).await;
+        fs::rename(a.tree().join("old"), a.tree().join("new")).unwrap();
+        fs::rename(a.tree().join("replaced"), a.tree().join("new/too")).unwrap();
+        put(&a.tree(), "replaced", b"");
+        match reason {
+            FailureReason::StorageFull => vfs.set_free(0),
+            _ => vfs.fail(Op::TreeWrite, 0, 2, io::ErrorKind::Other),
+        }
+        let report = send(&a, &b).await;
+        assert_eq!((report.removed, &failures(&report)[0]), (0, &(String::new(), reason)), "{report:?}");
+        assert!(copy.join("old/photo").exists() && copy.join("replaced/photo").exists());
+        vfs.set_free(u64::MAX);
+        assert_eq!(send(&a, &b).await.removed, 4);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn limit_shows_its_entries_in_a_dry_run_and_leaves_no_hidden_files() {
+    let (a, b) = (Node::new(1), Node::new(2));
+    let copy = mirrored(&a, &b, &["1", "2", "d/3"]).await;
+    fs::remove_dir_all(a.tree()).unwrap();
+    put(&a.tree(), "d", b"");
+    let removed = Arc::new(Mutex::new(Vec::new()));
+    for (run, dry_run) in [true, false, false].into_iter().enumerate() {
+        let noting = Arc::clone(&removed);
+        let mut request = TreeRequest::from(TreeOptions { dry_run, ..mirror() });
+        request.max_delete = Some(1);
+        request.options.on_entry = Some(Arc::new(move |path, outcome| {
+            noting.lock().unwrap().extend((*outcome == EntryOutcome::Removed).then(|| path.to_owned()));
+        }));
+        put(&a.tree(), &format!("new{run}"), b"");
+        let error =
+            a.transfer.send_tree_with(a.tree(), vec![(b.addr(), request)]).await.remove(0).unwrap_err();
+        assert!(error.to_string().contains("over the limit of 1"), "{error}");
+        assert_eq!(*removed.lock().unwrap(), ["d/3", "d", "1", "2"].map(Path::new));
+        assert_eq!(b.hidden(true), [""; 0]);
+    }
+    assert_eq!(names(&copy), ["1", "2", "d", "new0", "new1", "new2"]);
+}
+
+/// Sends `source` to the directory `tree` of a receiver that updates any directory.
+async fn send_over(
+    a: &Node,
+    b: &Node,
+    source: &Path,
+    mut options: TreeOptions,
+) -> Result<TreeReport, String> {
+    b.open_trees(|inbox| inbox.delete(true).existing(Existing::Replace));
+    options.send.name = Some("tree".to_owned());
+    a.transfer.send_tree(b.addr(), source, options).await.map_err(|error| error.to_string())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn source_in_the_destination_is_refused() {
+    let (a, b) = (Node::new(1), Node::new(2));
+    let tree = b.inbox().join("tree");
+    ["build/deep/index", "src"].iter().for_each(|path| put(&tree, path, b""));
+    std::os::unix::fs::symlink(tree.join("build/deep"), a.dir.path().join("link")).unwrap();
+    let named = TreeOptions { source: Some("site".to_owned()), ..mirror() };
+    for source in [tree.clone(), tree.join("build"), a.dir.path().join("link")] {
+        for options in
+            [mirror(), named.clone(), TreeOptions { dry_run: true, ..mirror() }, TreeOptions::new("tree")]
+        {
+            let error = send_over(&a, &b, &source, options).await.unwrap_err();
+            assert!(error.contains("the source is the destination, or lies inside it"), "{error}");
+        }
+    }
+    assert_eq!(names(&tree), ["build", "src"]);
+    assert!(tree.join("build/deep/index").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn destination_in_the_source_must_be_excluded() {
+    let (a, b) = (Node::new(1), Node::new(2));
+    put(&b.inbox(), "file", b"");
+    let excluding = |pattern| {
+        let mut options = mirror();
+        options.exclude.add(pattern);
+        options
+    };
+    for options in [mirror(), excluding("*.log")] {
+        let error = send_over(&a, &b, &b.inbox(), options).await.unwrap_err();
+        assert!(error.contains("the destination is tree inside the source"), "{error}");
+    }
+    assert!(send_over(&a, &b, &b.inbox(), excluding("/tree/")).await.unwrap().is_complete());
+    assert_eq!(names(&b.inbox().join("tree")), ["file"]);
+}
+
+/// Shows only one directory, as a container does with a volume.
+#[derive(Debug)]
+struct Volume(PathBuf);
+
+impl VfsLayer for Volume {
+    fn inner(&self) -> &dyn Vfs {
+        &RealVfs
+    }
+
+    fn open_dir(&self, path: &Path) -> io::Result<DirHandle> {
+        if path == self.0 { RealVfs.open_dir(path) } else { Err(io::ErrorKind::NotFound.into()) }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn source_behind_a_bind_mount_is_left_alone() {
+    let b = Node::new(2);
+    put(&b.inbox(), "tree/build/index", b"");
+    let source = b.inbox().join("tree/build").canonicalize().unwrap();
+    let a = Node::with(1, Arc::new(Volume(source.clone())), quick());
+    assert_eq!(send_over(&a, &b, &source, mirror()).await.unwrap().removed, 0);
+    // This directory would replace the content of the source.
+    put(&source, "build/other", b"");
+    let report = send_over(&a, &b, &source, mirror()).await.unwrap();
+    assert_eq!(failures(&report)[0], ("build".to_owned(), FailureReason::NameConflict));
+    assert_eq!(names(&source), ["build", "index"]);
+}
