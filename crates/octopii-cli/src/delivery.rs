@@ -13,7 +13,7 @@ use octopii::network::{ConnectError, client_bind_address};
 use octopii::transfer::{Pairing, TreeReport};
 use octopii::{Address, NodeId, OctopiiNode, TransferError};
 
-use self::printer::is_skipped;
+use self::printer::{is_host, is_skipped};
 pub(crate) use self::stream::Producer;
 use crate::context::Context;
 use crate::exit::Failure;
@@ -169,6 +169,9 @@ pub(crate) fn check_peers<T>(
     let (all, good) = (results.len(), results.len() - errors.len());
     let message = match quorum {
         _ if good >= quorum.unwrap_or(all).min(all) => return Ok(()),
+        _ if all == 1 && is_host(results[0].0) => {
+            return Err(Failure::from(errors[0].clone()).naming(results[0].0));
+        }
         _ if all == 1 => return Err(errors[0].clone().into()),
         _ if good == 0 => format!("no peer received the {noun}"),
         Some(quorum) => format!("{good} of {all} peers received the {noun}, but the quorum is {quorum}"),

@@ -110,7 +110,7 @@ fn dispatch(cx: &mut Context, command: Command) -> LocalBoxFuture<'_, Result<(),
         Command::Cluster(args) => Box::pin(cluster::run(cx, args)),
         Command::Token(args) => Box::pin(token::run(cx, args)),
         Command::HttpToken(args) => Box::pin(http_token::run(cx, args)),
-        Command::Remote(args) => Box::pin(ssh::remote::run(cx, args.protocol, args.probe, args.sha256)),
+        Command::Remote(args) => Box::pin(ssh::remote::run(cx, args)),
         Command::Wal(args) => Box::pin(async move { wal::run(&output, &args) }),
         Command::Completions { shell } => Box::pin(async move {
             manual::print_completions(&output, shell);

@@ -15,7 +15,7 @@ use octopii::{Address, NodeId};
 
 pub(crate) use self::pull::{Pull, listing};
 pub(crate) use self::push::{Item, ItemKind, Push};
-use crate::args::{IdentityArgs, SshArgs, TicketArgs, TransferArgs};
+use crate::args::{IdentityArgs, SshArgs, TicketArgs, TransferArgs, Transport};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::output::CommandLine;
@@ -70,7 +70,14 @@ fn to_peers(peers: Vec<Address>, args: &IdentityArgs, id: Option<NodeId>) -> Rou
 /// Only a `transfer` logs in again after a lost connection.
 fn over_ssh(paths: Vec<HostPath>, task: Task, args: &SshArgs, transfer: Option<&TransferArgs>) -> Route {
     let retries = transfer.map_or(0, |args| if args.watch { u32::MAX } else { args.retries });
-    Route::Hosts(Hosts { paths, task, program: args.rsh.clone(), may_upload: !args.no_upload, retries })
+    let (program, transport) = (args.rsh.clone(), args.path.transport);
+    Route::Hosts(Hosts { paths, task, program, may_upload: !args.no_upload, transport, retries })
+}
+
+/// Fails if the route does not have the selected transport.
+fn check_transport(route: &Route, args: &SshArgs) -> Result<(), Failure> {
+    let is_missing = args.path.transport == Transport::Ssh && !matches!(route, Route::Hosts(_));
+    forbid(is_missing, "--transport ssh needs an address of the form [user@]host:path")
 }
 
 /// Resolves the flags for a ticket. Without a `ticket`, the command prints one that `permits` the `other` command.

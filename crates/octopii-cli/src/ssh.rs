@@ -15,6 +15,7 @@ mod pipe;
 mod process;
 pub(crate) mod remote;
 mod session;
+mod throttle;
 
 pub(crate) use self::address::HostPath;
 pub(crate) use self::login::Hosts;

@@ -1,11 +1,13 @@
 //! Arguments for hosts that ssh reaches.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use clap::Args;
 use octopii::transfer::Digest;
 
 use super::parse;
+use super::transport::TransportArgs;
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SshArgs {
@@ -15,6 +17,8 @@ pub(crate) struct SshArgs {
     /// Over ssh: fail if the host has no suitable Octopii, instead of uploading this one
     #[arg(long)]
     pub(crate) no_upload: bool,
+    #[command(flatten)]
+    pub(crate) path: TransportArgs,
 }
 
 #[derive(Debug, Args)]
@@ -27,4 +31,7 @@ pub(crate) struct Remote {
     /// With --probe: fail unless this program has this SHA-256
     #[arg(long, value_name = "HEX", value_parser = parse::digest, requires = "probe")]
     pub(crate) sha256: Option<Digest>,
+    /// First remove this temporary copy of the program, and its empty directory
+    #[arg(long, value_name = "FILE")]
+    pub(crate) unlink: Option<PathBuf>,
 }

@@ -96,7 +96,7 @@ async fn watch(output: Output, peer: &str, fetch: Fetch) -> Result<(), Failure> 
                     .for_each(|tree| printer::changes(output, peer, "fetched", tree, in_sync, is_back));
             }
             FetchEvent::Interrupted { error, .. } => {
-                printer::interruption(output, peer, &error);
+                printer::interruption(output, peer, error);
                 is_back = true;
             }
             _ => {}

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::compat;
-use crate::exit::one_line;
+use crate::exit::{Failure, one_line};
 use crate::output::progress::Tally;
 use crate::output::{Output, WithName, bytes, counted};
 
@@ -94,15 +94,16 @@ impl Printer<'_> {
     }
 
     fn error(&self, peer: &str, error: &TransferError, mut object: Value) {
-        object["error"] = json!(error.to_string());
+        let message = describe(peer, error.clone());
+        object["error"] = json!(message);
         object["skipped"] = json!(is_skipped(error));
         let state = match error {
-            _ if is_skipped(error) => format!("skipped: {}", one_line(error)),
+            _ if is_skipped(error) => format!("skipped: {}", one_line(&message)),
             _ if self.has_one_peer => return self.output.object(&object),
             TransferError::Unfinished => {
                 "stopped, because the quorum was decided; send it again to continue".into()
             }
-            _ => format!("failed: {}", one_line(error)),
+            _ => format!("failed: {}", one_line(&message)),
         };
         let output = if is_skipped(error) { self.output } else { self.output.quiet(false) };
         output.result(format_args!("{}  {state}", self.subject(peer)), &object);
@@ -150,11 +151,21 @@ fn dry_run_file(output: Output, peer: &str, path: &Path, size: Option<u64>, mut 
 }
 
 /// Prints that `--watch` has lost a peer.
-pub(crate) fn interruption(output: Output, peer: &str, error: &dyn Display) {
+pub(crate) fn interruption(output: Output, peer: &str, error: impl Display + Into<Failure>) {
+    let error = describe(peer, error);
     output.result(
-        format_args!("{peer}  interrupted: {}; trying again until it succeeds", one_line(error)),
-        &json!({ "event": "interrupted", "peer": peer, "error": error.to_string() }),
+        format_args!("{peer}  interrupted: {}; trying again until it succeeds", one_line(&error)),
+        &json!({ "event": "interrupted", "peer": peer, "error": error }),
     );
+}
+
+/// Returns whether a label names a host that ssh reaches. The address of a host is internal, so the output never has it.
+pub(super) fn is_host(label: &str) -> bool {
+    label.parse::<octopii::Address>().is_err()
+}
+
+fn describe(peer: &str, error: impl Display + Into<Failure>) -> String {
+    if is_host(peer) { error.into().naming(peer).to_string() } else { error.to_string() }
 }
 
 /// Prints one transfer of `--watch`. `is_back` is whether it is the first one after an interruption.
@@ -190,8 +201,9 @@ pub(crate) fn also(count: u64, what: &str) -> String {
 
 pub(crate) fn fetched(output: Output, label: &str, fetched: &Fetched, dry_run: bool) {
     let Fetched { path, peer, digest, bytes: size, resumed, duration, tree } = fetched;
+    let peer = if is_host(label) { label.to_owned() } else { peer.to_string() };
     if let Some(report) = tree {
-        let object = directory_object(&peer.to_string(), report, dry_run).with_name("path", path);
+        let object = directory_object(&peer, report, dry_run).with_name("path", path);
         failed_entries(output, label, report);
         return output.result(directory_line(label, path, "fetched", report, dry_run), &object);
     }

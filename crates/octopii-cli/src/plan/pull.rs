@@ -7,7 +7,7 @@ use octopii::Address;
 use octopii::transfer::{Depth, Digest, Exclude, Existing, TransferPlan, display_path, encode_name};
 
 use super::patterns::Patterns;
-use super::{Plan, check_standard_input, list, options, over_ssh, to_peers};
+use super::{Plan, check_standard_input, check_transport, list, options, over_ssh, to_peers};
 use crate::args::{Get, Ls};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
@@ -71,6 +71,7 @@ impl Plan<Pull> {
                 (over_ssh(vec![host], task, &flags.ssh, Some(&flags)), requested, Existing::Replace)
             }
         };
+        check_transport(&route, &flags.ssh)?;
         // Unlike `send`, `get` creates symbolic links by default, decides about existing names itself, and needs
         // --force to mirror an empty source on every route.
         options.set_links(!args.no_links).set_existing(args.existing.unwrap_or(existing));
@@ -93,10 +94,11 @@ impl Pull {
 
 /// Returns the route of `ls`, and the path to list unless the host names it.
 pub(crate) fn listing(args: Ls) -> Result<(Route, Option<String>), Failure> {
-    Ok(match locate(&args.from)?.ok_or_else(|| no_source(&args.from))? {
+    let (route, path) = match locate(&args.from)?.ok_or_else(|| no_source(&args.from))? {
         Source::Peers(peers, path) => (to_peers(peers, &args.identity, None), path),
         Source::Host(host) => (over_ssh(vec![host], Task::Share { archive: false }, &args.ssh, None), None),
-    })
+    };
+    check_transport(&route, &args.ssh).map(|()| (route, path))
 }
 
 /// Splits the positional arguments into the source and the destination.

@@ -8,7 +8,7 @@ use octopii::transfer::{AckLevel, TicketUse, TransferPlan, check_file_name, disp
 use serde_json::json;
 
 use super::patterns::Patterns;
-use super::{Plan, check_standard_input, list, meeting, options, over_ssh, to_peers};
+use super::{Plan, check_standard_input, check_transport, list, meeting, options, over_ssh, to_peers};
 use crate::args::{Ack, Send};
 use crate::delivery::{Producer, Route};
 use crate::exit::{Failure, forbid};
@@ -86,6 +86,7 @@ impl Plan<Push> {
             let task = Task::Receive { delete, force: args.force, archive, dry_run };
             over_ssh(hosts, task, &flags.ssh, Some(&flags))
         };
+        check_transport(&route, &flags.ssh)?;
         let plan = Self::new(Push { items, is_to_all: args.to_all }, route, options, &flags);
         if !args.to_all {
             plan.check_quorum()?;

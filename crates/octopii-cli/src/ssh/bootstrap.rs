@@ -9,6 +9,7 @@ use tokio::process::{ChildStdin, ChildStdout};
 use tokio::time::timeout;
 
 use super::message::{MARKER, PROTOCOL};
+use crate::args::Transport;
 use crate::files::Measured;
 
 /// Maximum number of bytes that login scripts can print before a line of the script.
@@ -19,6 +20,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// It passes the login shell inside single quotes. For csh and fish, it must therefore contain no `'`, `!` or
 /// backslash, and become one line. It contains nothing that the user has typed.
+///
+/// The upload can be read only once, so `holds` first tries a place with a file of the same size. Unlike `df`, that also
+/// detects quotas and `noexec`. In a directory of others without the sticky bit, they could exchange the program.
 const SCRIPT: &str = r#"
     fits() { [ "$("$1" remote $v --probe 2>/dev/null </dev/null)" = "$m $v" ]; };
     for p in octopii "$HOME/.cargo/bin/octopii" "$HOME/.local/bin/octopii"; do
@@ -30,20 +34,35 @@ const SCRIPT: &str = r#"
     [ -O "$d" ] && [ -O "$p" ] && fits "$p" && exec "$p" remote $v;
     echo "$m: absent $(uname -sm)";
     read upload || exit 1;
-    clean() { rm -f "$t"; }; trap clean EXIT; trap exit HUP TERM PIPE;
-    (umask 077; mkdir -p "$d") || exit 1;
-    [ -O "$d" ] || { echo "$d belongs to another user" >&2; exit 1; };
-    chmod 700 "$d" && head -c "$size" >"$t" && [ $(wc -c <"$t") = "$size" ] && chmod 700 "$t" &&
-        "$t" remote $v --probe --sha256 "$sha" >/dev/null </dev/null && mv -f "$t" "$p" || exit 1;
-    find "$d" -type f -name "????????????????????????????????????????????????????????????????*" -mtime +30
-        -exec rm -f {} + </dev/null;
-    exec "$p" remote $v
+    e=; clean() { rm -f "$t"; [ -z "$e" ] || rmdir "$e"; e=; }; trap clean EXIT; trap exit HUP TERM PIPE;
+    holds() { echo exit >"$t" && chmod 700 "$t" && "$t" </dev/null && head -c "$size" </dev/urandom >"$t"; };
+    in_cache() {
+        (umask 077; mkdir -p "$d") && [ -O "$d" ] && chmod 700 "$d" || return;
+        find "$d" -type f -name "????????????????????????????????????????????????????????????????*" -mtime +30
+            -exec rm -f {} + </dev/null;
+        holds;
+    };
+    in_temporary() {
+        for b in "${TMPDIR:-/tmp}" /tmp /var/tmp /dev/shm; do
+            clean;
+            { [ -k "$b" ] || [ -O "$b" ]; } && e=$(mktemp -d "$b/octopii.XXXXXXXXXX") && t=$e/octopii && holds && return;
+        done;
+        false;
+    };
+    { in_cache || in_temporary; } 2>/dev/null ||
+        { echo "neither $d nor a temporary directory has room for a program and lets it run" >&2; exit 1; };
+    head -c "$size" >"$t" && [ $(wc -c <"$t") = "$size" ] &&
+        "$t" remote $v --probe --sha256 "$sha" >/dev/null </dev/null || exit 1;
+    [ -z "$e" ] || exec "$t" remote $v --unlink "$t";
+    mv -f "$t" "$p" && exec "$p" remote $v
 "#;
 
 /// Returns the command for the login shell.
-pub(super) fn command() -> String {
+pub(super) fn command(transport: Transport) -> String {
+    // A remote side that does not know its address listens only on loopback, and the command does not dial it.
+    let hiding = if transport == Transport::Ssh { "unset SSH_CONNECTION; " } else { "" };
     let script: Vec<_> = SCRIPT.split_whitespace().collect();
-    format!("exec /bin/sh -c 'm={MARKER}; v={PROTOCOL}; {}'", script.join(" "))
+    format!("exec /bin/sh -c 'm={MARKER}; v={PROTOCOL}; {hiding}{}'", script.join(" "))
 }
 
 /// A line of the script.
@@ -132,7 +151,7 @@ mod tests {
 
     #[test]
     fn every_login_shell_passes_the_script_unchanged() {
-        let command = command();
+        let command = command(Transport::Ssh);
         let script = command.strip_prefix("exec /bin/sh -c '").unwrap().strip_suffix('\'').unwrap();
         assert!(!script.contains(['\'', '!', '\\', '\n']), "{script}");
         // A shell that echoes its command must not seem to be the script.

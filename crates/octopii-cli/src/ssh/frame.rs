@@ -12,6 +12,8 @@ pub(super) enum Kind {
     Datagram = 1,
     /// A message in JSON.
     Message = 2,
+    /// Bytes without meaning, which measure the speed of the connection.
+    Padding = 3,
 }
 
 /// Appends a frame. Fails if the body has more than 65,535 bytes.
@@ -26,7 +28,9 @@ pub(super) fn encode(kind: Kind, body: &[u8], to: &mut Vec<u8>) -> io::Result<()
 /// Takes the first frame out of `buffer`, without a copy. Returns `None` if it is incomplete.
 pub(super) fn decode(buffer: &mut BytesMut) -> io::Result<Option<(Kind, Bytes)>> {
     let Some(&[kind, low, high]) = buffer.first_chunk::<HEADER>() else { return Ok(None) };
-    let Some(kind) = [Kind::Datagram, Kind::Message].into_iter().find(|known| *known as u8 == kind) else {
+    let Some(kind) =
+        [Kind::Datagram, Kind::Message, Kind::Padding].into_iter().find(|known| *known as u8 == kind)
+    else {
         let text = buffer[..buffer.len().min(60)].escape_ascii();
         return Err(io::Error::other(format!("another program has written \"{text}\" to the connection")));
     };
@@ -44,7 +48,7 @@ mod tests {
 
     #[test]
     fn frames_arrive_in_pieces_of_any_size() {
-        let frames = [(Kind::Message, vec![]), (Kind::Datagram, vec![7; 65_535]), (Kind::Datagram, vec![1])];
+        let frames = [(Kind::Message, vec![]), (Kind::Datagram, vec![7; 65_535]), (Kind::Padding, vec![1])];
         let mut encoded = Vec::new();
         frames.iter().for_each(|(kind, body)| encode(*kind, body, &mut encoded).unwrap());
         encode(Kind::Message, &[0; 65_536], &mut encoded).unwrap_err();

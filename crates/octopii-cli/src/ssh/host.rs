@@ -22,6 +22,8 @@ use super::login::{Login, Logins};
 use super::message::{Message, Pong, Request, Started};
 use super::node::SILENCE;
 use super::pipe::{Pipe, unexpected};
+use super::throttle::{Sending, Throttle};
+use crate::args::Transport;
 use crate::exit::Failure;
 use crate::output::Output;
 
@@ -151,7 +153,10 @@ impl Host {
         };
         let error = unless(closing, Box::pin(serving)).await;
         let ending = process.end().await;
-        error.map(|e| Failure::failed(format!("lost the ssh connection: {}", ending.reason(&e))))
+        error.map(|e| match e.kind() {
+            io::ErrorKind::HostUnreachable => Failure::unreachable(e),
+            _ => Failure::failed(format!("lost the ssh connection: {}", ending.reason(&e))),
+        })
     }
 
     /// Connects the node to a new remote side, and then checks both paths.
@@ -161,35 +166,45 @@ impl Host {
         pipe: &Arc<Pipe>,
         mut pings: Pings<'_>,
     ) -> io::Result<Infallible> {
-        let Common { node, tunnels, .. } = &*self.common;
-        let known = self.addr();
+        let Common { node, tunnels, logins, .. } = &*self.common;
+        let (known, may_tunnel) = (self.addr(), logins.transport != Transport::Udp);
         let direct = match started.is_known && !known.is_some_and(|addr| tunnels.contains(addr)) {
             true => tokio::select! {
                 biased;
                 found = self.dial(started.addr, known) => found,
-                blocked = pings.until_udp_is_blocked() => blocked.map(|()| None)?,
+                blocked = pings.until_udp_is_blocked(), if may_tunnel => blocked.map(|()| None)?,
             },
             false => None,
         };
         let addr = known.or(direct).unwrap_or_else(|| self.tunnel_address(started));
         match direct {
             Some(_) => self.report("udp", format_args!("connected over UDP, to {addr}")),
-            None => self.enter_tunnel(addr, pipe, "connected through ssh, without UDP").await?,
+            None if may_tunnel => self.enter_tunnel(addr, pipe, "connected through ssh, without UDP").await?,
+            None => {
+                let (host, advice) = (&self.target.host, "open its firewall, or leave out --transport udp");
+                let message = format!("UDP does not reach {host}: {advice}");
+                return Err(io::Error::new(io::ErrorKind::HostUnreachable, message));
+            }
         }
         let reached = Some(Reached { addr, shared: started.shared.clone() });
         self.state.send_replace(State { reached, loss: None });
+        let mut throttle = Throttle::default();
         loop {
             sleep(CHECK_INTERVAL).await;
             pings.send()?;
-            if tunnels.contains(addr) {
+            if tunnels.contains(addr) || !may_tunnel {
                 continue;
             }
-            tokio::select! {
+            let is_lost = tokio::select! {
                 biased;
-                Ok(_) = node.rpc().call_raw(addr, ECHO, Bytes::new(), SILENCE) => continue,
-                lost = pings.until_udp_is_lost() => lost?,
+                Ok(_) = node.rpc().call_raw(addr, ECHO, Bytes::new(), SILENCE) => false,
+                lost = pings.until_udp_is_lost() => lost.map(|()| true)?,
+            };
+            if is_lost {
+                self.enter_tunnel(addr, pipe, "UDP no longer gets through: continuing through ssh").await?;
+            } else if pings.is_ssh_faster(Sending::measure(node, self.node_id), &mut throttle).await? {
+                self.enter_tunnel(addr, pipe, "UDP is throttled: continuing through ssh").await?;
             }
-            self.enter_tunnel(addr, pipe, "UDP no longer gets through: continuing through ssh").await?;
         }
     }
 
@@ -207,7 +222,7 @@ impl Host {
             let (program, target) = (self.common.logins.program.clone(), self.target.clone());
             // A look-up cannot be cancelled, and the end of the command must not wait for it.
             let resolving = std::thread::Builder::new().spawn(move || {
-                let name = program.host_name(&target.login()).unwrap_or(target.host);
+                let name = program.setting(&target.login(), "hostname").unwrap_or(target.host);
                 found.send((name, listens.port()).to_socket_addrs().into_iter().flatten().take(8).collect())
             });
             if let Err(e) = resolving {
@@ -307,6 +322,18 @@ impl Pings<'_> {
             sleep(UDP_DELAY / LOST_CHECKS).await;
         }
         Ok(())
+    }
+
+    /// Checks the busier direction of UDP. If it seems throttled, measures the ssh connection in that direction.
+    async fn is_ssh_faster(&mut self, own: Sending, throttle: &mut Throttle) -> io::Result<bool> {
+        let begun = Instant::now();
+        let Some(of_host) = self.ping().await?.sending else { return Ok(false) };
+        let (ping, is_pull) = (begun.elapsed(), of_host.rate > own.rate);
+        let Some(len) = throttle.check(if is_pull { of_host } else { own }, ping) else { return Ok(false) };
+        if is_pull { self.pipe.send(&Message::Pad(len)) } else { self.pipe.pad(len) }?;
+        // The answer arrives behind the padding.
+        self.ping().await?;
+        Ok(begun.elapsed() < 2 * ping + Duration::from_secs(1))
     }
 }
 

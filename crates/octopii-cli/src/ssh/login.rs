@@ -16,6 +16,7 @@ use super::bootstrap::{self, Dialogue, Step, open_own_binary};
 use super::message::{Message, Request, Started, Task};
 use super::pipe::{Channel, unexpected};
 use super::process::{Process, Program};
+use crate::args::Transport;
 use crate::exit::Failure;
 use crate::files::{Measured, measure};
 use crate::output::{Output, bytes};
@@ -39,6 +40,7 @@ pub(crate) struct Hosts {
     /// The command that logs in, as a line of the shell.
     pub(crate) program: OsString,
     pub(crate) may_upload: bool,
+    pub(crate) transport: Transport,
     /// Maximum number of consecutive logins that fail after a lost connection.
     pub(crate) retries: u32,
 }
@@ -46,6 +48,7 @@ pub(crate) struct Hosts {
 /// Logs in to the hosts of one command.
 pub(super) struct Logins {
     pub(super) program: Program,
+    pub(super) transport: Transport,
     may_upload: bool,
     output: Output,
     executor: Executor,
@@ -83,6 +86,7 @@ impl Logins {
             hosts.paths.len() > 1 && program.is_openssh() && std::fs::File::open("/dev/tty").is_ok();
         Self {
             program,
+            transport: hosts.transport,
             may_upload: hosts.may_upload,
             output,
             executor,
@@ -153,7 +157,11 @@ impl Logins {
         login: &str,
         may_ask: bool,
     ) -> Result<(Process, Dialogue, Step), (Failure, bool)> {
-        let spawned = self.program.spawn(login, &bootstrap::command(), may_ask);
+        let (program, name) = (self.program.clone(), login.to_owned());
+        let persists = self.executor.blocking(move || program.setting(&name, "controlpersist"));
+        let persists =
+            timeout(ANSWER_TIMEOUT, persists).await.ok().flatten().is_some_and(|time| time != "no");
+        let spawned = self.program.spawn(login, &bootstrap::command(self.transport), may_ask, persists);
         let (process, stdout, stdin) =
             spawned.map_err(|e| (Failure::failed(format!("cannot run ssh: {e}")), false))?;
         let mut dialogue = Dialogue { stdout: BufReader::new(stdout), stdin };
@@ -209,7 +217,7 @@ impl Logins {
             return Err(Obstacle::Missing("--no-upload forbids an upload".to_owned()));
         }
         self.output.result(
-            format_args!("{login}  has no suitable Octopii: uploading this one ({}) to its cache", bytes(binary.size)),
+            format_args!("{login}  has no suitable Octopii: uploading this one ({})", bytes(binary.size)),
             &json!({ "event": "upload", "host": login, "bytes": binary.size, "sha256": binary.digest.to_string() }),
         );
         let uploading = async {

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use octopii::NodeId;
 use serde::{Deserialize, Serialize};
 
+use super::throttle::Sending;
+
 /// Version of everything that both sides must agree on. A host with another one gets an upload.
 pub(super) const PROTOCOL: u32 = 1;
 
@@ -22,6 +24,8 @@ pub(super) enum Message {
     Failed(String),
     Ping(u64),
     Pong(Pong),
+    /// Asks for this number of bytes of padding. Only a host that reports its [`Sending`] knows this message.
+    Pad(u32),
 }
 
 /// First message of the command.
@@ -64,4 +68,6 @@ pub(super) struct Pong {
     pub(super) number: u64,
     /// Whether any datagram has reached the remote side over UDP.
     pub(super) has_received_udp: bool,
+    /// What the remote side sends to the command. `None` from version 0.1.1.
+    pub(super) sending: Option<Sending>,
 }

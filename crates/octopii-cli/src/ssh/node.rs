@@ -1,12 +1,17 @@
 //! The temporary node that each side runs.
 
+use std::fs::Permissions;
+use std::io::{self, Write};
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::time::Duration;
 
 use octopii::identity::Identity;
 use octopii::network::{Limits, Tunnels};
 use octopii::transfer::INBOX;
 use octopii::{NodeBuilder, OctopiiNode, Settings};
+use tempfile::TempDir;
 
 use crate::context::{Context, Refuse, no_temporary_directory, temporary_config};
 use crate::exit::Failure;
@@ -30,9 +35,7 @@ pub(super) async fn start(
     tunnels: &Tunnels,
     permit: &dyn Fn(NodeBuilder) -> Result<NodeBuilder, Failure>,
 ) -> Result<OctopiiNode, Failure> {
-    // A starting node syncs several files. In memory, that takes no time, and works beside a full disk.
-    let dir =
-        tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).map_err(no_temporary_directory)?;
+    let dir = private_dir().map_err(no_temporary_directory)?;
     let mut config = temporary_config(dir.path(), bind, identity);
     let defaults = Limits { handshake_timeout: SILENCE, stream_header_timeout: SILENCE, ..Limits::default() };
     config.limits = if listens { defaults } else { Limits { handshakes: 0, ..defaults } };
@@ -48,4 +51,17 @@ pub(super) async fn start(
     let node = cx.start(permit(builder)?).await?;
     cx.dirs.extend(needs_dir.then_some(dir));
     Ok(node)
+}
+
+/// Creates a temporary directory for this user alone, in the first place that has room for a few small files.
+pub(super) fn private_dir() -> io::Result<TempDir> {
+    let create = |base: &Path| -> io::Result<TempDir> {
+        let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir_in(base)?;
+        tempfile::tempfile_in(&dir)?.write_all(&[0; 32 << 10])?;
+        Ok(dir)
+    };
+    // A starting node syncs several files. In memory, that takes no time, and works beside a full disk.
+    let others =
+        [std::env::temp_dir(), "/tmp".into(), "/var/tmp".into()].into_iter().chain(std::env::home_dir());
+    others.fold(create("/dev/shm".as_ref()), |created, base| created.or_else(|_| create(&base)))
 }

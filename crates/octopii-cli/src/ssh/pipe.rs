@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use octopii::network::{DatagramSocket, Tunnels};
 use parking_lot::Mutex;
+use sha2::{Digest, Sha256};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
@@ -70,6 +71,7 @@ impl Pipe {
                 match kind {
                     Kind::Datagram => self.arrived.send(body).await.map_err(io::Error::other)?,
                     Kind::Message => on_message(serde_json::from_slice(&body)?)?,
+                    Kind::Padding => {}
                 }
             }
             Ok(())
@@ -99,6 +101,13 @@ impl Pipe {
     pub(super) fn send(&self, message: &Message) -> io::Result<()> {
         // Datagrams leave room for messages.
         self.push(Kind::Message, &serde_json::to_vec(message)?, MAX_OUTGOING + BUFFER)
+    }
+
+    /// Queues at least `len` bytes that the other side discards, as far as the queue has room.
+    pub(super) fn pad(&self, len: u32) -> io::Result<()> {
+        // ssh can compress, but finds no repetition at a distance above 32 KiB.
+        let noise: Vec<_> = (0..1100u16).flat_map(|n| Sha256::digest(n.to_le_bytes())).collect();
+        (0..len).step_by(noise.len()).try_for_each(|_| self.push(Kind::Padding, &noise, MAX_OUTGOING))
     }
 
     /// Queues a frame. Drops it without an ssh connection, or if `limit` bytes wait.
@@ -145,7 +154,7 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Channel<R, W> {
     pub(super) async fn receive(&mut self, limit: Duration) -> io::Result<Message> {
         match read_frame(&mut self.reader, &mut self.buffer, limit).await? {
             Some((Kind::Message, body)) => Ok(serde_json::from_slice(&body)?),
-            Some((Kind::Datagram, _)) => Err(unexpected()),
+            Some(_) => Err(unexpected()),
             None => Err(io::ErrorKind::UnexpectedEof.into()),
         }
     }

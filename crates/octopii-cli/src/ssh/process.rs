@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};
 use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -45,11 +47,13 @@ const LAST_LINES: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub(super) struct Program(pub(super) OsString);
 
-/// A running login. Dropping it ends the program.
+/// A running login. Dropping it ends the program, unless the host has ended the session.
 ///
 /// It stays in the process group of this command, so that it can ask questions on the terminal.
 pub(super) struct Process {
     child: Child,
+    /// Another handle of its standard output. `None` once the host has ended the session.
+    output: Option<OwnedFd>,
     messages: Arc<Mutex<Messages>>,
     reading: JoinSet<()>,
 }
@@ -62,7 +66,7 @@ struct Messages {
 
 /// How a login has ended.
 pub(super) struct Ending {
-    /// `None` if the program had to be stopped.
+    /// `None` if the program has not ended in time.
     pub(super) status: Option<ExitStatus>,
     /// Its last messages, on one line.
     messages: String,
@@ -77,16 +81,22 @@ impl Program {
             .is_some_and(|first| Path::new(first).file_name() == Some("ssh".as_ref()))
     }
 
-    /// Runs `script` on a host. Without `may_ask`, OpenSSH fails instead of asking a question.
+    /// Runs `script` on a host. Without `may_ask`, OpenSSH fails instead of asking a question. `persists` is
+    /// whether a connection that it opens for sharing continues in the background.
     pub(super) fn spawn(
         &self,
         login: &str,
         script: &str,
         may_ask: bool,
+        persists: bool,
     ) -> io::Result<(Process, ChildStdout, ChildStdin)> {
         let mut command = Command::from(self.command());
         if self.is_openssh() {
             command.args(OPENSSH_OPTIONS);
+            if !persists {
+                // Ctrl-C would end the other logins that share the connection. An existing one is still used.
+                command.arg("-oControlMaster=no");
+            }
             if !may_ask {
                 // The ssh for a jump host gets only the variables.
                 command
@@ -105,18 +115,19 @@ impl Program {
         pipe::enlarge(&stdout);
         let (messages, mut reading) = (Arc::default(), JoinSet::new());
         reading.spawn(read_messages(stderr, Arc::clone(&messages)));
-        Ok((Process { child, messages, reading }, stdout, stdin))
+        let output = Some(stdout.as_fd().try_clone_to_owned()?);
+        Ok((Process { child, output, messages, reading }, stdout, stdin))
     }
 
-    /// Returns the name that the configuration of OpenSSH has for a host. Connects to nothing. Blocks.
-    pub(super) fn host_name(&self, login: &str) -> Option<String> {
+    /// Returns a setting that the configuration of OpenSSH has for a host. Connects to nothing. Blocks.
+    pub(super) fn setting(&self, login: &str, key: &str) -> Option<String> {
         if !self.is_openssh() {
             return None;
         }
         let settings = self.command().args(["-G", login]).stdin(Stdio::null()).output().ok()?.stdout;
         String::from_utf8_lossy(&settings)
             .lines()
-            .find_map(|line| Some(line.strip_prefix("hostname ")?.to_owned()))
+            .find_map(|line| Some(line.strip_prefix(key)?.strip_prefix(' ')?.to_owned()))
     }
 
     fn command(&self) -> std::process::Command {
@@ -144,7 +155,17 @@ impl Process {
 
     /// Waits for the end of the program. The caller has closed its input.
     pub(super) async fn end(mut self) -> Ending {
-        let status = timeout(EXIT_TIMEOUT, self.child.wait()).await.ok().and_then(Result::ok);
+        let draining = async {
+            let mut output = Receiver::from_owned_fd(self.output.as_ref()?.try_clone().ok()?).ok()?;
+            tokio::io::copy(&mut output, &mut tokio::io::sink()).await.ok()?;
+            // If ssh stays after the end of its output, it carries the sessions of others.
+            self.output = None;
+            std::future::pending::<Option<()>>().await
+        };
+        let status = tokio::select! {
+            status = timeout(EXIT_TIMEOUT, self.child.wait()) => status.ok().and_then(Result::ok),
+            Some(()) = draining => None,
+        };
         if status.is_some_and(|status| !status.success())
             && timeout(LAST_LINES, self.reading.join_next()).await.is_err()
         {
@@ -159,7 +180,8 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         // Unlike SIGKILL, this lets ssh restore the terminal during a question.
-        if let Some(pid) = self.child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?))
+        if self.output.is_some()
+            && let Some(pid) = self.child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?))
             && let Err(e) = kill_process(pid, Signal::TERM)
         {
             tracing::debug!("cannot end ssh: {e}");

@@ -24,6 +24,8 @@ use super::bootstrap::open_own_binary;
 use super::message::{MARKER, Message, PROTOCOL, Pong, Request, Started, Task};
 use super::node::{self, NOT_REQUESTED, SILENCE};
 use super::pipe::{self, Channel, Pipe, unexpected};
+use super::throttle::Sending;
+use crate::args::Remote;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::files::{create_dir_durable, measure};
@@ -37,12 +39,14 @@ const HANDOVER_CHECK: Duration = Duration::from_millis(50);
 const TUNNEL_PORT: u16 = 22;
 
 /// Serves a command that speaks `protocol`. A probe only confirms it.
-pub(crate) async fn run(
-    cx: &mut Context,
-    protocol: u32,
-    is_probe: bool,
-    sha256: Option<Digest>,
-) -> Result<(), Failure> {
+pub(crate) async fn run(cx: &mut Context, args: Remote) -> Result<(), Failure> {
+    let Remote { protocol, probe: is_probe, sha256, unlink } = args;
+    // The program needs its file no longer. If that goes now, a killed process leaves nothing behind.
+    if let Some(file) = unlink {
+        let removed =
+            std::fs::remove_file(&file).and_then(|()| file.parent().map_or(Ok(()), std::fs::remove_dir));
+        removed.unwrap_or_else(|e| tracing::warn!("cannot remove {}: {e}", display_path(&file)));
+    }
     if protocol != PROTOCOL {
         return Err(Failure::failed(format!("this Octopii has only protocol {PROTOCOL} for ssh")));
     }
@@ -54,7 +58,7 @@ pub(crate) async fn run(
     let Message::Start(request) = channel.receive(SILENCE).await.map_err(Failure::failed)? else {
         return Err(Failure::failed(unexpected()));
     };
-    let (pipe, tunnels) = (Arc::new(Pipe::new()), Tunnels::default());
+    let (pipe, tunnels, command) = (Arc::new(Pipe::new()), Tunnels::default(), request.client);
     let (node, started) = match start(cx, request, &tunnels).await {
         Ok(started) => started,
         Err(failure) => {
@@ -65,11 +69,18 @@ pub(crate) async fn run(
         if started.addr.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
     tunnels.open(SocketAddr::new(client, TUNNEL_PORT), Arc::<Pipe>::clone(&pipe));
     channel.send(&Message::Started(started)).await.map_err(Failure::failed)?;
+    let measured = node.clone();
     let serving = node.executor().run(async move {
         let answer = |message| match message {
             Message::Ping(number) => {
-                pipe.send(&Message::Pong(Pong { number, has_received_udp: tunnels.has_received_udp() }))
+                let sending = Some(Sending::measure(&measured, command));
+                pipe.send(&Message::Pong(Pong {
+                    number,
+                    has_received_udp: tunnels.has_received_udp(),
+                    sending,
+                }))
             }
+            Message::Pad(len) => pipe.pad(len),
             _ => Err(unexpected()),
         };
         pipe.connect(channel, SILENCE, answer).await
@@ -180,7 +191,7 @@ fn prepare_directory(dir: &Path, dry_run: bool) -> Result<Option<TempDir>, Strin
         ));
     }
     let prepared = match dry_run {
-        true => (!dir.exists()).then(tempfile::tempdir).transpose(),
+        true => (!dir.exists()).then(node::private_dir).transpose(),
         false => create_dir_durable(dir).map(|()| None),
     };
     prepared.map_err(|e| format!("cannot create {shown}: {e}; choose another directory or user"))

@@ -33,7 +33,8 @@ impl Session {
     /// error of each host if there are several.
     pub(crate) async fn open(cx: &mut Context, hosts: &Hosts, stop: &mut Stop) -> Result<Self, Failure> {
         let (&Hosts { ref paths, task, retries, .. }, output) = (hosts, cx.output);
-        let authority = ClusterAuthority::generate().map_err(Failure::failed)?;
+        // ssh has verified the host and carries the keys, so a wrong clock on either side need not stop the command.
+        let authority = ClusterAuthority::generate().map_err(Failure::failed)?.ignoring_clocks();
         let issue = |id| authority.issue_as(id, PeerRole::Client).map_err(Failure::failed);
         let client = node_id("client", rustix::system::uname().nodename().to_bytes());
         let tunnels = Tunnels::default();

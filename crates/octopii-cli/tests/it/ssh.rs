@@ -431,3 +431,70 @@ fn a_host_does_not_choose_the_name_of_a_pull() {
     assert_eq!(scene.text("copy/index.html"), "from the host");
     assert_eq!(scene.text("site/index.html"), "index");
 }
+
+#[test]
+fn the_transport_is_the_selected_one_or_the_command_fails() {
+    let scene = Scene::new(&[WITH_UDP, "web1"]);
+    let (there, back) = (format!("{WITH_UDP}:"), format!("{WITH_UDP}:site"));
+    for (transport, via) in [("udp", "udp"), ("ssh", "ssh")] {
+        for args in [&["send", "site", &there][..], &["get", &back, "copies/"]] {
+            let printed = objects(&scene.run(&[args, &["--json", "--transport", transport]].concat()));
+            assert_eq!(printed[0]["via"], via, "{args:?}");
+        }
+    }
+    assert!(succeeded(&scene.run(&["ls", &there, "--transport", "ssh"])).contains("site/"));
+    failed(&scene.run(&["send", "site", "web1:", "--transport", "udp"]), 4, "UDP does not reach web1");
+    assert!(!scene.path("hosts/web1/site").exists());
+    for args in [
+        &["send", "site", "127.0.0.1:1"][..],
+        &["send", "site"],
+        &["get", "127.0.0.1:1:x"],
+        &["ls", "127.0.0.1:1"],
+    ] {
+        let output = scene.run(&[args, &["--transport", "ssh"]].concat());
+        assert!(output.status.code() == Some(2) && stderr(&output).contains("host:path"), "{output:?}");
+    }
+}
+
+#[test]
+fn the_output_names_a_host_and_not_its_internal_address() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/logs/today", "text");
+    for source in ["web1:logs", "web1:logs/today"] {
+        for dry_run in [&["--dry-run"][..], &[]] {
+            let printed = objects(&scene.run(&[&["get", "--json", source], dry_run].concat()));
+            assert!(printed.len() > 1 && printed.iter().all(|line| line["peer"] == source), "{printed:?}");
+        }
+    }
+    // A directory cannot replace this file.
+    scene.put("hosts/web1/site", "");
+    for format in [&["--json"][..], &[]] {
+        let printed = stdout(&scene.run(&[&["send", "site", "login", "web1:"], format].concat()));
+        assert!(printed.contains("web1: refused the transfer") && !printed.contains("127.22."), "{printed}");
+    }
+}
+
+#[test]
+fn without_a_cache_the_upload_is_private_and_temporary() {
+    let scene = Scene::new(&["web1"]);
+    scene.put_program("bin/octopii", "exit 2");
+    scene.put("hosts/web1/.cache", "no directory");
+    scene.put("hosts/web1/profile", "mkdir tmp; export TMPDIR=$PWD/tmp");
+    // The script counts the bytes of the upload.
+    scene.put_program("bin/wc", "ls -l tmp >seen; exec /usr/bin/wc \"$@\"");
+    let mut watching = Running::spawn(&mut scene.command(&["send", "--watch", "site", "web1:"]));
+    while watching.line()["in_step"] != true {}
+    assert_eq!(scene.text("hosts/web1/site/index.html"), "index");
+    assert!(scene.text("hosts/web1/seen").contains("drwx------"), "{}", scene.text("hosts/web1/seen"));
+    assert_eq!(scene.path("hosts/web1/tmp").read_dir().unwrap().count(), 0, "a kill would leave the program");
+}
+
+#[test]
+fn an_ssh_that_stays_for_other_sessions_is_not_ended() {
+    let scene = Scene::new(&["web1"]);
+    let stays = "sh login \"$@\"; exec >&- 2>&-; for _ in $(seq 600); do [ -e last ] && exec touch stayed; sleep 0.2; done";
+    scene.put("master", stays);
+    succeeded(&scene.0.run(&["send", "-e", "sh master", "site", "web1:"]));
+    scene.put("last", "");
+    until("ssh ends with its last session", || scene.path("stayed").exists());
+}

@@ -38,7 +38,7 @@ async fn print_events(output: Output, peers: &[(String, Address)], mut watch: Wa
                 printer::changes(output, &label(&peer), "sent", &report, in_step, interrupted.remove(&peer));
             }
             WatchEvent::Interrupted { peer, error } => {
-                printer::interruption(output.quiet(false), &label(&peer), &error);
+                printer::interruption(output.quiet(false), &label(&peer), error);
                 interrupted.insert(peer);
             }
             // For example, the system does not allow enough watches.
