@@ -8,7 +8,7 @@ use octopii_transfer::{Digest, SharedDir};
 use octopii_vfs::{Attributes, EntryKind, Timestamp, Vfs};
 use parking_lot::Mutex;
 
-use super::shares::Share;
+use super::shares::{Opened, Share};
 
 /// Maximum number of files that a search considers. Later ones are not found by their digest.
 const MAX_SEARCHED: usize = 100_000;
@@ -55,6 +55,17 @@ impl Digests {
         wanted: Digest,
         is_needed: &dyn Fn() -> bool,
     ) -> Option<(SharedDir, PathBuf)> {
+        // A file that is shared by its own name. Nothing else in its directory is searched.
+        let single = shares.iter().find_map(|share| {
+            let Ok(Opened::File(file)) = share.open(vfs, PathBuf::new()) else { return None };
+            let (parent, name) = (file.parent()?, Path::new(file.file_name()?));
+            let dir = SharedDir::open(vfs, parent).ok()?;
+            let found = dir.attributes(name).ok()?;
+            (self.digest(parent, &dir, name, &found, is_needed)? == wanted).then(|| (dir, name.to_owned()))
+        });
+        if single.is_some() {
+            return single;
+        }
         let opened = shares.iter().filter_map(|share| Some((share, SharedDir::open(vfs, &share.path).ok()?)));
         let opened: Vec<_> = opened.collect();
         for (share, dir) in &opened {
