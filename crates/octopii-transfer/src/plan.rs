@@ -29,6 +29,7 @@ use crate::{
 pub const INBOX: &str = "inbox";
 
 type OnEntry = Arc<dyn Fn(SocketAddr, &Path, &EntryOutcome) + Send + Sync>;
+type OnCorrected = Arc<dyn Fn(SocketAddr, &Path) + Send + Sync>;
 
 /// Declares [`TransferPlan`]. A row has the getter, with `&` if it borrows, the setter, the type and the default.
 macro_rules! options {
@@ -48,12 +49,13 @@ macro_rules! options {
             $(pub(crate) $name: $type,)*
             pub(crate) on_progress: Option<ProgressFn>,
             pub(crate) on_entry: Option<OnEntry>,
+            pub(crate) on_corrected: Option<OnCorrected>,
         }
 
         impl TransferPlan {
             /// Returns the defaults for sending to a peer.
             pub fn push() -> Self {
-                Self { $($name: $default,)* on_progress: None, on_entry: None }
+                Self { $($name: $default,)* on_progress: None, on_entry: None, on_corrected: None }
             }
 
             $(
@@ -189,6 +191,20 @@ impl TransferPlan {
     pub fn on_entry(&mut self, callback: OnEntry) -> &mut Self {
         self.on_entry = Some(callback);
         self
+    }
+
+    /// Sets the callback for each entry of a directory of which only mode, time, owner or attributes change, or would
+    /// change in a dry run. Such a file also has the outcome `Unchanged`. The time of a directory does not count, and a
+    /// receiver before version 0.1.2 reports nothing. The callback must return quickly.
+    pub fn on_corrected(&mut self, callback: OnCorrected) -> &mut Self {
+        self.on_corrected = Some(callback);
+        self
+    }
+
+    /// Calls the callback of [`on_corrected`](Self::on_corrected), if there is one.
+    #[doc(hidden)]
+    pub fn report_corrected(&self, peer: SocketAddr, path: &Path) {
+        self.on_corrected.iter().for_each(|callback| callback(peer, path));
     }
 
     /// Calls the callback of [`on_progress`](Self::on_progress), if there is one.

@@ -131,6 +131,11 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
                 assert_eq!(protocol::decode_warning(&again[HEADER_LEN..]).ok(), Some(warning));
             }
         }
+        Tag::Corrected => {
+            if let Ok(entry) = protocol::decode_corrected(body) {
+                assert_eq!(&protocol::corrected(entry)[..], message);
+            }
+        }
         Tag::Alive => {
             if let Ok(works) = protocol::decode_alive(body) {
                 assert_eq!(&protocol::alive(works)[..], message);

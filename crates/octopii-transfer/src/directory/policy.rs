@@ -148,6 +148,12 @@ pub trait TreePolicy: Send + Sync + 'static {
         let (_, _, _) = (offer, path, outcome);
     }
 
+    /// Called before the outcome of an entry of which only the metadata changes. See
+    /// [`TransferPlan::on_corrected`](crate::TransferPlan::on_corrected).
+    fn corrected(&self, offer: &TreeOffer, path: &Path) {
+        let (_, _) = (offer, path);
+    }
+
     /// Called when all entries have an outcome, before the sender gets its acknowledgement.
     ///
     /// If the acknowledgement is lost and the sender repeats the transfer, this method is called again.

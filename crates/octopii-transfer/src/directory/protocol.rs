@@ -69,9 +69,10 @@ const FLAG_COMPRESSED: u8 = 8;
 const FLAG_MAX_DELETE: u8 = 16;
 const FLAG_ORIGIN: u8 = 128;
 const FLAG_EXTENDED: u8 = 32;
-/// The only free flag, and so the one for a list of further options. Every release refuses it, and so never ignores an
-/// option that it does not know.
-const FLAG_RESERVED: u8 = 64;
+/// A byte of further flags ends the message. Earlier releases refuse this flag, and every version refuses further
+/// flags that it does not know. No option is therefore ignored.
+const FLAG_FURTHER: u8 = 64;
+const FURTHER_CORRECTIONS: u8 = 1;
 
 /// Flag of the ready message: packs can be compressed.
 const FLAG_DECOMPRESSES: u8 = 1;
@@ -79,7 +80,7 @@ const FLAG_DECOMPRESSES: u8 = 1;
 messages! {
     /// Types of messages.
     Tag {
-        Open = 1: OPEN_FIXED..=OPEN_FIXED + MAX_PURPOSE + MAX_NAME + MAX_META + 8 + Origin::LEN,
+        Open = 1: OPEN_FIXED..=OPEN_FIXED + MAX_PURPOSE + MAX_NAME + MAX_META + 8 + Origin::LEN + 1,
         Ready = 2: 2..=2 + MAX_NAME,
         Refuse = 3: 4..=4 + MAX_MESSAGE,
         Page = 4: 3..=2 + PAGE_BYTES + MAX_ENTRY,
@@ -99,6 +100,7 @@ messages! {
         Warning = 20: 5..=2 + MAX_REMOVED + MAX_NOT_DONE,
         Unlisted = 21: 2..=PAGE_BYTES + MAX_FIRST_PATH,
         Absent = 22: 1..=RECORDS,
+        Corrected = 23: 8..=8,
     }
 }
 
@@ -126,6 +128,8 @@ pub(crate) struct Open {
     /// Whether the sender uses extended pages, and accepts early removals. Receivers of version
     /// 0.1.0 refuse its flag.
     pub(crate) is_extended: bool,
+    /// Whether the receiver names the entries of which it changes only the metadata.
+    pub(crate) reports_corrections: bool,
     pub(crate) purpose: String,
     pub(crate) name: Vec<u8>,
     pub(crate) meta: Bytes,
@@ -186,12 +190,14 @@ pub(crate) fn opening(open: &Open) -> Bytes {
         (open.max_delete.is_some(), FLAG_MAX_DELETE),
         (open.origin.is_some(), FLAG_ORIGIN),
         (open.is_extended, FLAG_EXTENDED),
+        (open.reports_corrections, FLAG_FURTHER),
     ]);
     let opening = message(Tag::Open, |out| {
         let Open { id, source, purpose, name, meta, .. } = open;
         put(out, &[&flags, &id.0, source, &(purpose.len() as u8), &(name.len() as u8), &(meta.len() as u32)]);
         put(out, &[&purpose.as_bytes(), name, &&meta[..], &open.max_delete]);
         open.origin.iter().for_each(|origin| origin.put(out));
+        out.extend(open.reports_corrections.then_some(FURTHER_CORRECTIONS));
     });
     [&[VERSION][..], &opening].concat().into()
 }
@@ -246,6 +252,11 @@ pub(crate) fn grown(entry: u64, size: u64) -> Bytes {
     encode(Tag::Grown, &[&entry, &size])
 }
 
+/// Encodes that only the metadata of an entry changes. Its verdict follows.
+pub(crate) fn corrected(entry: u64) -> Bytes {
+    encode(Tag::Corrected, &[&entry])
+}
+
 /// Encodes the end of the manifest. `is_complete` is whether the manifest is complete.
 pub(crate) fn end(entries: u64, manifest: Digest, is_complete: bool) -> Bytes {
     encode(Tag::End, &[&entries, &manifest, &u8::from(!is_complete)])
@@ -276,7 +287,7 @@ fields! {
 
 pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
     decode(body, |r| {
-        let flags = r.flags(!FLAG_RESERVED, "reserved flags are set in the open message")?;
+        let flags = r.u8()?;
         let has = |flag: u8| flags & flag != 0;
         let (id, source) = (TransferId(r.u128()?), r.array()?);
         let (purpose, name, meta) = (r.u8()? as usize, r.u8()? as usize, r.u32()? as usize);
@@ -291,6 +302,11 @@ pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
             meta: Bytes::copy_from_slice(r.take(meta)?),
             max_delete: has(FLAG_MAX_DELETE).then(|| r.u64()).transpose()?,
             origin: has(FLAG_ORIGIN).then(|| Origin::read(r)).transpose()?,
+            reports_corrections: match has(FLAG_FURTHER).then(|| r.u8()) {
+                None => false,
+                Some(Ok(FURTHER_CORRECTIONS)) => true,
+                Some(_) => return Err(Malformed("reserved flags are set in the open message")),
+            },
             checksum: has(FLAG_CHECKSUM),
             delete: has(FLAG_DELETE),
             dry_run: has(FLAG_DRY_RUN),
@@ -333,6 +349,10 @@ pub(crate) fn decode_results(body: &[u8]) -> Result<Vec<EntryResult>, Malformed>
 }
 
 /// Returns the entry and its new length.
+pub(crate) fn decode_corrected(body: &[u8]) -> Result<u64, Malformed> {
+    decode(body, |r| r.u64())
+}
+
 pub(crate) fn decode_grown(body: &[u8]) -> Result<(u64, u64), Malformed> {
     let (entry, size) = decode(body, |r| Ok((r.u64()?, r.u64()?)))?;
     if i64::try_from(size).is_ok() { Ok((entry, size)) } else { Err(Malformed("a file is too long")) }

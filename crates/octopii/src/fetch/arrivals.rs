@@ -298,6 +298,11 @@ impl TreePolicy for Arrivals {
         expected.plan.report_entry(offer.remote_addr, path, outcome);
     }
 
+    fn corrected(&self, offer: &TreeOffer, path: &Path) {
+        self.find(offer.id, &offer.peer)
+            .inspect(|expected| expected.plan.report_corrected(offer.remote_addr, path));
+    }
+
     fn received(&self, received: ReceivedTree) {
         let ReceivedTree { offer, mut path, mut report } = received;
         let Some(expected) = self.find(offer.id, &offer.peer) else { return };

@@ -4,6 +4,7 @@ mod existing;
 mod files;
 mod links;
 
+use std::cell::Cell;
 use std::ffi::OsStr;
 use std::io;
 use std::iter::Peekable;
@@ -54,6 +55,8 @@ struct OpenDir {
     has_alias: bool,
     /// Its set-group-id and sticky bits. They stay, unless the manifest has such bits too.
     special: u32,
+    /// Its mode before the transfer. `None` for a new directory.
+    found_mode: Option<u32>,
     similar: SimilarNames,
 }
 
@@ -61,7 +64,40 @@ impl OpenDir {
     fn new(path: PathBuf, state: DirState, present: Option<Names>, extras: &UnlistedPaths) -> Self {
         let present = present.map(Iterator::peekable);
         let (earlier_extras, similar) = (extras.groups(), SimilarNames::default());
-        Self { path, last: Vec::new(), state, present, earlier_extras, has_alias: false, special: 0, similar }
+        Self {
+            path,
+            last: Vec::new(),
+            state,
+            present,
+            earlier_extras,
+            has_alias: false,
+            special: 0,
+            found_mode: None,
+            similar,
+        }
+    }
+
+    /// Returns whether the directory has existed with other metadata. Its time does not count, because every new entry
+    /// changes it.
+    fn is_corrected(
+        &self,
+        root: &Root,
+        (mode, modified): (u32, Timestamp),
+        archived: Option<&Archived>,
+    ) -> bool {
+        let Some(mut found_mode) = self.found_mode else { return false };
+        if self.path == root.path {
+            // The receiver has given itself access to the root before it has looked at it.
+            found_mode &= mode | !0o700;
+        }
+        let Some(archived) = archived else { return found_mode != mode };
+        let (Ok(mut found), Ok(all)) =
+            (root.base.status(&self.path), root.base.extended_attributes(&self.path))
+        else {
+            return false;
+        };
+        (found.attributes.mode, found.attributes.modified) = (found_mode, modified);
+        !archived.matches(&found, &all)
     }
 
     /// Adds all existing names before `listed` to `extras`, because the source does not have them. Without
@@ -141,6 +177,8 @@ pub(crate) struct PageResult {
     pub(crate) in_the_way: Vec<(u64, Replaced)>,
     /// Entries that already have an outcome.
     pub(crate) settled: Vec<(PathBuf, EntryOutcome)>,
+    /// Entries of which only the metadata changes.
+    pub(crate) corrected: Vec<(u64, PathBuf)>,
 }
 
 /// Checks the pages of a manifest in order. All methods block.
@@ -159,6 +197,8 @@ pub(crate) struct Checker {
     pub(crate) overlap: Arc<Overlap>,
     /// Rules of the receiver. A sender that lists an excluded entry ignores the request.
     pub(crate) terms: TreeTerms,
+    /// Whether the check of the current entry has changed its metadata.
+    is_corrected: Cell<bool>,
     /// Activity of the transfer.
     pub(crate) pulse: Arc<TransferActivity>,
 }
@@ -175,10 +215,12 @@ impl Checker {
         let present = (open.delete && !root.fresh).then(|| root.base.list(&root.path)).transpose();
         let present = present.map_err(|e| TransferError::store("listing", &root.base_path, e))?;
         // In a dry run, a new root does not exist.
-        let special =
-            root.base.attributes(&root.path).map_or(0, |found| found.mode & (SET_GROUP_ID | STICKY));
+        let found_mode = root.base.attributes(&root.path).ok().map(|found| found.mode);
+        let special = found_mode.map_or(0, |mode| mode & (SET_GROUP_ID | STICKY));
+        let found_mode = found_mode.filter(|_| !root.fresh);
         let extras = UnlistedPaths::default();
-        let levels = vec![OpenDir { special, ..OpenDir::new(root.path.clone(), state, present, &extras) }];
+        let levels =
+            vec![OpenDir { special, found_mode, ..OpenDir::new(root.path.clone(), state, present, &extras) }];
         Ok(Self {
             rules: ArchiveRules::new(is_privileged, to.mode_mask, Arc::clone(&root.warnings)),
             to,
@@ -192,6 +234,7 @@ impl Checker {
             originals: Arc::default(),
             extras,
             overlap: Arc::default(),
+            is_corrected: Cell::new(false),
             pulse: Arc::default(),
         })
     }
@@ -254,13 +297,16 @@ impl Checker {
                 if level.state == DirState::Refused {
                     return Ok(Verdict::Noted);
                 }
+                let mode = (u32::from(*mode) & self.to.mode_mask) | level.special;
+                let archived = inode.clone().map(|inode| self.rules.admit(inode, &level.path));
+                if level.is_corrected(root, (mode, *modified), archived.as_deref()) {
+                    checked.corrected.push((number, root.within(&level.path).to_owned()));
+                }
                 if self.open.dry_run {
                     let path = root.within(&level.path).to_owned();
                     checked.settled.push((path, EntryOutcome::Directory));
                     return Ok(Verdict::Wanted);
                 }
-                let mode = (u32::from(*mode) & self.to.mode_mask) | level.special;
-                let archived = inode.clone().map(|inode| self.rules.admit(inode, &level.path));
                 let is_existing = level.state == DirState::Existing;
                 let closing = Closing {
                     entry: number,
@@ -348,6 +394,9 @@ impl Checker {
             Entry::LeftOut { why, .. } => Err(EntryError::new(why, "omitted by the sender")),
             Entry::End { .. } | Entry::Kept { .. } => Ok(Verdict::Noted),
         });
+        if self.is_corrected.take() && outcome == Ok(Verdict::Unchanged) {
+            checked.corrected.push((number, root.within(&path).to_owned()));
+        }
         match outcome {
             Ok(Verdict::Unchanged) => {
                 checked.settled.push((root.within(&path).to_owned(), EntryOutcome::Unchanged));
@@ -391,6 +440,7 @@ impl Checker {
         }
         // A new directory inherits this bit.
         let mut special = self.levels.last().map_or(0, |parent| parent.special & SET_GROUP_ID);
+        let mut found_mode = None;
         // In a dry run, a file can still have the name of the directory above.
         let created =
             if self.open.dry_run && self.is_parent_fresh() { Ok(()) } else { root.base.create_dir(path) };
@@ -408,7 +458,7 @@ impl Checker {
                     return Err(EntryError::new(FailureReason::NameConflict, why));
                 }
                 root.enter(path, &found).map_err(failed("opening it"))?;
-                special = found.mode & (SET_GROUP_ID | STICKY);
+                (special, found_mode) = (found.mode & (SET_GROUP_ID | STICKY), Some(found.mode));
                 DirState::Existing
             }
             Err(e) => return Err(failed("creating the directory")(e)),
@@ -419,7 +469,11 @@ impl Checker {
             }
             _ => None,
         };
-        self.levels.push(OpenDir { special, ..OpenDir::new(path.to_owned(), state, present, &self.extras) });
+        self.levels.push(OpenDir {
+            special,
+            found_mode,
+            ..OpenDir::new(path.to_owned(), state, present, &self.extras)
+        });
         Ok(Verdict::Noted)
     }
 }

@@ -67,6 +67,9 @@ impl ReceiverDisk {
     pub(super) fn check(&mut self, entries: Vec<Entry>) -> Result<(PageResult, Vec<Settled>), TransferError> {
         let mut checked = self.checker.page(&self.root, entries)?;
         self.root.check_predictable()?;
+        if let Some(policy) = &self.policy {
+            checked.corrected.iter().for_each(|(_, path)| notify(|| policy.corrected(&self.offer, path)));
+        }
         checked.settled.iter().for_each(|(path, outcome)| self.record(path, outcome));
         let mut failed = Vec::new();
         for (entry, path, node, archived) in checked.nodes.drain(..) {

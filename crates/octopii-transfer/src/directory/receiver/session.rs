@@ -300,7 +300,10 @@ impl TreeReceiver<'_> {
             return Err(TransferError::Protocol("too many entries are in progress"));
         }
         let (checked, settled) = self.with_disk(move |work| work.check(entries)).await?;
-        let PageResult { first, verdicts, deferred, in_the_way, .. } = checked;
+        let PageResult { first, verdicts, deferred, in_the_way, corrected, .. } = checked;
+        for (entry, _) in corrected.iter().filter(|_| self.request.reports_corrections) {
+            enqueue(self.out, protocol::corrected(*entry)).await?;
+        }
         // In a dry run, no result follows a verdict.
         let is_open = |verdict: &Verdict| *verdict == Verdict::Wanted && !self.request.dry_run;
         let wanted = verdicts.iter().enumerate().filter(|(_, verdict)| is_open(verdict));

@@ -86,12 +86,17 @@ impl TreeSender {
     ) -> Result<(PathBuf, Digest), TransferError> {
         let mut open = self.opening(&walk)?;
         let mut answer = self.offer((&mut send, &mut recv), &open).await?;
-        // A receiver of version 0.1.0 refuses flags that it does not know.
-        let is_earlier_version = answer.tag == Tag::Refuse
-            && protocol::decode_refusal(&answer.body)?.code == FailureCode::Protocol;
-        if is_earlier_version && !self.plan.archive {
-            walk.use_earlier_format();
-            open = Open { origin: None, ..self.opening(&walk)? };
+        // A receiver refuses flags that it does not know. The sender drops those of version 0.1.2, then those of 0.1.1.
+        while answer.tag == Tag::Refuse
+            && protocol::decode_refusal(&answer.body)?.code == FailureCode::Protocol
+        {
+            if !std::mem::take(&mut open.reports_corrections) {
+                if open.origin.is_none() || self.plan.archive {
+                    break;
+                }
+                walk.use_earlier_format();
+                open = Open { origin: None, reports_corrections: false, ..self.opening(&walk)? };
+            }
             drop((send, recv));
             (send, recv) = connection.open(StreamKind::Tree).await?;
             answer = self.offer((&mut send, &mut recv), &open).await?;
@@ -200,6 +205,7 @@ impl TreeSender {
             dry_run: self.plan.dry_run,
             compressed: self.plan.compress.is_some(),
             is_extended: walk.is_extended,
+            reports_corrections: self.plan.on_corrected.is_some(),
             purpose: self.plan.purpose.clone(),
             name: name.into_vec(),
             meta: self.plan.meta.clone(),
@@ -305,6 +311,13 @@ impl TreeSender {
                     let answer = self.confirm_absence(protocol::decode_unlisted(&body)?).await;
                     // After an error, the next message or the end of the stream has the reason.
                     let _ = enqueue(&out, answer).await;
+                    continue;
+                }
+                Tag::Corrected if self.plan.on_corrected.is_some() => {
+                    let entry = protocol::decode_corrected(&body)?;
+                    let path = self.state.lock().unsettled.get(&entry).map(|entry| entry.path.clone());
+                    let unknown = TransferError::Protocol("the receiver has corrected an unknown entry");
+                    self.plan.report_corrected(self.addr, &path.ok_or(unknown)?);
                     continue;
                 }
                 Tag::Warning if warnings < MAX_WARNINGS => {

@@ -87,6 +87,7 @@ impl Checker {
             if status.links > 1 {
                 return Ok(false);
             }
+            self.is_corrected.set(true);
             let set =
                 root.warnings.set_attributes_at(&*root.base, &wanted.path, wanted.mode, wanted.modified);
             set.map_err(failed("setting its mode and time"))?;

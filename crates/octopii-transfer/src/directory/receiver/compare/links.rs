@@ -129,6 +129,7 @@ impl Checker {
             // A change would also apply to its other names, which can lie outside the directory.
             return is_current && self.originals.keep(found.attributes.id);
         }
+        self.is_corrected.set(!is_current);
         is_current || self.open.dry_run || archived.apply(root.base.open_inode(path), path)
     }
 }
