@@ -8,6 +8,9 @@ use octopii::transfer::Digest;
 use octopii::vfs::{RealVfs, Vfs};
 use sha2::{Digest as _, Sha256};
 
+/// Characters that make a remote path a pattern, unless it exists.
+pub(crate) const WILDCARDS: [char; 3] = ['*', '?', '['];
+
 /// The SHA-256 and the size of a file.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Measured {

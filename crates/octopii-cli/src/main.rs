@@ -26,7 +26,7 @@ use std::process::ExitCode;
 use futures_util::future::LocalBoxFuture;
 use octopii::OctopiiRuntime;
 
-use crate::args::Command;
+use crate::args::{Command, Get, Send};
 use crate::command::{
     call, cluster, demo, get, http_token, kv, ls, manual, node, recv, send, share, token, up, wal,
 };
@@ -60,13 +60,19 @@ fn main() -> ExitCode {
     // By default, freed memory stays for a second, and a receiver of files needs twice as much.
     let delay_ms = if matches!(args.command, Command::Node(_)) { 1 } else { 0 };
     mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, delay_ms);
-    log::init();
-    let output = Output::new(args.json);
+    let (is_quiet, is_strict) = match &args.command {
+        Command::Send(Send { transfer, .. }) | Command::Get(Get { transfer, .. }) => {
+            (transfer.quiet, transfer.strict)
+        }
+        Command::Recv(recv) => (recv.quiet, false),
+        _ => (false, false),
+    };
+    log::init(is_quiet);
+    let output = Output::new(args.json).quiet(is_quiet).strict(is_strict);
     let output = match &args.command {
         Command::Node(_) | Command::Up(_) | Command::Share(_) => output.of_service(),
-        Command::Send(send) => output.quiet(send.transfer.quiet),
-        Command::Get(get) => output.quiet(get.transfer.quiet).aside(get.is_piped()),
-        Command::Recv(recv) => output.quiet(recv.quiet).aside(recv.stdout),
+        Command::Get(get) => output.aside(get.is_piped()),
+        Command::Recv(recv) => output.aside(recv.stdout),
         _ => output,
     };
     let outcome = hidden.and_then(|()| run(output, args.command));

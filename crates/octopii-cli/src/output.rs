@@ -28,17 +28,31 @@ pub(crate) struct Output {
     json: bool,
     is_service: bool,
     is_quiet: bool,
+    is_strict: bool,
     is_aside: bool,
 }
 
 impl Output {
     pub(crate) fn new(json: bool) -> Self {
-        Self { json, is_service: false, is_quiet: false, is_aside: false }
+        Self { json, is_service: false, is_quiet: false, is_strict: false, is_aside: false }
     }
 
     /// Returns an output that omits text and progress, or one that prints them. JSON is always printed.
     pub(crate) fn quiet(self, is_quiet: bool) -> Self {
         Self { is_quiet: is_quiet && !self.json, ..self }
+    }
+
+    /// Returns an output for which omitted entries are failures, so that it prints them even if it is quiet.
+    pub(crate) fn strict(self, is_strict: bool) -> Self {
+        Self { is_strict, ..self }
+    }
+
+    pub(crate) fn is_quiet(self) -> bool {
+        self.is_quiet
+    }
+
+    pub(crate) fn shows_omitted(self) -> bool {
+        !self.is_quiet || self.is_strict
     }
 
     /// Returns an output for the events of a service. Like log lines, they never wait for their reader.

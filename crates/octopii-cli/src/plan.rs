@@ -10,6 +10,9 @@ mod push;
 #[cfg(test)]
 mod tests;
 
+use std::fmt::Display;
+use std::path::Path;
+
 use octopii::transfer::{PairingOptions, Ticket, TicketUse, TransferPlan};
 use octopii::{Address, NodeId};
 
@@ -19,6 +22,7 @@ use crate::args::{IdentityArgs, SshArgs, TicketArgs, TransferArgs, Transport};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::output::CommandLine;
+use crate::output::log::ADVICE;
 use crate::ssh::{HostPath, Hosts, Task};
 use crate::ticket::Meeting;
 
@@ -68,16 +72,26 @@ fn to_peers(peers: Vec<Address>, args: &IdentityArgs, id: Option<NodeId>) -> Rou
 }
 
 /// Only a `transfer` logs in again after a lost connection.
-fn over_ssh(paths: Vec<HostPath>, task: Task, args: &SshArgs, transfer: Option<&TransferArgs>) -> Route {
+fn over_ssh(paths: Vec<HostPath>, task: Task, args: &SshArgs, transfer: Option<&TransferArgs>) -> Hosts {
     let retries = transfer.map_or(0, |args| if args.watch { u32::MAX } else { args.retries });
     let (program, transport) = (args.rsh.clone(), args.path.transport);
-    Route::Hosts(Hosts { paths, task, program, may_upload: !args.no_upload, transport, retries })
+    Hosts { paths, task, file: None, program, may_upload: !args.no_upload, transport, retries }
 }
 
 /// Fails if the route does not have the selected transport.
 fn check_transport(route: &Route, args: &SshArgs) -> Result<(), Failure> {
     let is_missing = args.path.transport == Transport::Ssh && !matches!(route, Route::Hosts(_));
     forbid(is_missing, "--transport ssh needs an address of the form [user@]host:path")
+}
+
+fn ends_with_slash(path: &Path) -> bool {
+    path.as_os_str().as_encoded_bytes().ends_with(b"/")
+}
+
+/// Warns that a slash after a source does not mean its content. With `--delete`, a user of rsync expects another
+/// directory to lose files.
+fn warn_of_slash(source: &dyn Display, copy: &dyn Display) {
+    tracing::warn!(target: ADVICE, "{source} arrives as {copy}, also with its slash, and --delete acts there; --as NAME selects another name");
 }
 
 /// Resolves the flags for a ticket. Without a `ticket`, the command prints one that `permits` the `other` command.

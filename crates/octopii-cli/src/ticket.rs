@@ -2,7 +2,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
-use std::io;
+use std::io::{self, BufRead, IsTerminal, Read};
 use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
@@ -18,6 +18,7 @@ use crate::context::Context;
 use crate::exit::Failure;
 use crate::files::read_limited;
 use crate::output::CommandLine;
+use crate::output::log::STDERR;
 
 /// Environment variable with a ticket.
 pub(crate) const VARIABLE: &str = "OCTOPII_TICKET";
@@ -89,8 +90,7 @@ async fn resolve((host, port): &(String, u16)) -> Result<Vec<SocketAddr>, Failur
 pub(crate) fn read(typed: Option<&OsStr>, permits: TicketUse) -> Result<Option<Ticket>, Failure> {
     let text = match typed {
         Some(typed) if typed == "-" => {
-            let reading = read_bounded(None, 2 * Ticket::MAX_TEXT);
-            reading.map_err(|e| Failure::failed(format!("cannot read the ticket: {e}")))?
+            read_pasted().map_err(|e| Failure::failed(format!("cannot read the ticket: {e}")))?
         }
         Some(typed) => typed.to_string_lossy().into_owned(),
         None => match std::env::var(VARIABLE) {
@@ -108,6 +108,19 @@ pub(crate) fn read(typed: Option<&OsStr>, permits: TicketUse) -> Result<Option<T
         }
         _ => Ok(Some(ticket)),
     }
+}
+
+/// Reads lines of standard input until they contain a ticket. The input can stay open after it.
+fn read_pasted() -> io::Result<String> {
+    let (limit, mut bytes) = (2 * Ticket::MAX_TEXT, Vec::new());
+    if io::stdin().is_terminal() {
+        STDERR.line(
+            "Paste the ticket, and press Enter. If nothing happens, Ctrl-D shows what is wrong with it.",
+        );
+    }
+    let mut input = io::stdin().lock().take(limit as u64 + 1);
+    while input.read_until(b'\n', &mut bytes)? > 0 && pasted(&String::from_utf8_lossy(&bytes)).is_err() {}
+    decode_bounded(bytes, limit)
 }
 
 /// How two machines meet: with the ticket of the other one, or with one that this command prints.
@@ -170,7 +183,10 @@ pub(crate) fn failure(error: PairingError) -> Failure {
 
 /// Reads a text of at most `limit` bytes, from a file or else from standard input. The error describes any other content.
 pub(crate) fn read_bounded(file: Option<&Path>, limit: usize) -> io::Result<String> {
-    let bytes = read_limited(file, limit)?;
+    decode_bounded(read_limited(file, limit)?, limit)
+}
+
+fn decode_bounded(bytes: Vec<u8>, limit: usize) -> io::Result<String> {
     if bytes.len() > limit {
         let found = describe_content(&bytes).unwrap_or("binary data");
         return Err(io::Error::other(format!("it has more than {limit} bytes, and seems to be {found}")));

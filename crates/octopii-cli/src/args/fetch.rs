@@ -43,14 +43,14 @@ pub(crate) struct Ls {
 
 #[derive(Debug, Args)]
 #[command(
-    override_usage = "octopii get [OPTIONS] <[USER@]HOST:PATH> [DEST]\n       octopii get [OPTIONS] <PEER:PATH> [DEST]\n       octopii get [OPTIONS] --sha256 <HEX> <PEER>... [DEST]",
+    override_usage = "octopii get [OPTIONS] <[USER@]HOST:PATH>... [DEST]\n       octopii get [OPTIONS] <PEER:PATH>... [DEST]\n       octopii get [OPTIONS] --sha256 <HEX> <PEER>... [DEST]",
     after_help = "Example: octopii get web1:/var/log/today.log copies/"
 )]
 pub(crate) struct Get {
-    /// File or directory on a host that ssh reaches, such as web1:/srv/site, or one that a peer shares, such as
-    /// web1:4700:logs/today.log. Then its destination: the new name, or a
-    /// directory if it ends with a slash, or - for standard output. Default: the current directory
-    #[arg(required = true, value_name = "PEER:PATH [DEST]")]
+    /// Files or directories on hosts that ssh reaches, such as web1:/srv/site or 'web1:logs/*.log', or those that peers
+    /// share, such as web1:4700:logs/today.log. The last of several arguments is the local destination: the new name, or a
+    /// directory if it ends with a slash or follows several sources, or - for standard output. Default: the current directory
+    #[arg(required = true, value_name = "PEER:PATH... [DEST]")]
     pub(crate) from: Vec<OsString>,
     /// Fetch the file with this SHA-256 from the first of the peers that has it
     #[arg(long, value_name = "HEX", value_parser = parse::digest, conflicts_with = "watch")]

@@ -19,7 +19,7 @@ use crate::compat::ExistingNames;
 )]
 pub(crate) struct Send {
     /// Files and directories to send. With nothing after them, the command prints what to type on the other
-    /// machine. After them: directories on hosts that ssh reaches, such as web1:/srv, or the ticket that `octopii recv` prints there (- reads it from standard input), or
+    /// machine. After them: directories on hosts that ssh reaches, such as web1:/srv (for one file also its full path), or the ticket that `octopii recv` prints there (- reads it from standard input), or
     /// the addresses of peers, such as host.example.com:4700. With --stdin or --exec: the name for the received file.
     /// Write ./photo:1 for a file with a name like an address
     #[arg(required = true, value_name = "PATH... [HOST:DIR... | TICKET | PEER...]")]
@@ -27,7 +27,7 @@ pub(crate) struct Send {
     /// One file or directory: its name at the receivers
     #[arg(long = "as", value_name = "NAME", value_parser = parse::name, conflicts_with_all = ["stdin", "exec"])]
     pub(crate) name: Option<String>,
-    /// Over ssh: allow --delete although the directory is empty
+    /// Allow --delete although the directory is empty. Without it, a host refuses, and other peers cause a warning
     #[arg(long)]
     pub(crate) force: bool,
     /// Send to all members of the cluster; see --node
@@ -100,6 +100,10 @@ pub(crate) struct TransferArgs {
     /// as the peer allows; see `recv --links`, `recv --privileged` and `share --archive`
     #[arg(long, short)]
     pub(crate) archive: bool,
+    /// No effect, like -A and -X: -a keeps hard links, ACLs and extended attributes
+    #[arg(long = "hard-links", short = 'H', aliases = ["acls", "xattrs"], short_aliases = ['A', 'X'],
+          requires = "archive", action = ArgAction::Count)]
+    _archived: u8,
     /// Directories: send symbolic links as links if they stay inside the directory
     #[arg(long, short)]
     pub(crate) links: bool,
@@ -124,10 +128,10 @@ pub(crate) struct TransferArgs {
     /// Maximum rate for each peer in bytes per second, such as 500k, 1.5G (powers of 1024) or 10MB (of 1000)
     #[arg(long, value_name = "RATE", value_parser = parse::rate)]
     pub(crate) limit_rate: Option<NonZeroU64>,
-    /// Print only errors and tickets
+    /// Print only failures and tickets
     #[arg(long, short)]
     pub(crate) quiet: bool,
-    /// Directories: print each file that is stored or removed
+    /// Directories: print each entry that is stored or removed, or whose metadata is corrected
     #[arg(long, short, action = ArgAction::Count)]
     pub(crate) verbose: u8,
     /// No effect, like -p and -t: a terminal shows the progress, and partial files, modes and times are kept
@@ -197,7 +201,7 @@ pub(crate) struct Recv {
     /// --existing replace to every peer
     #[arg(long)]
     pub(crate) delete: bool,
-    /// Print only errors and tickets
+    /// Print only failures and tickets
     #[arg(long, short)]
     pub(crate) quiet: bool,
     /// Directories: create symbolic links that stay inside the directory

@@ -4,7 +4,7 @@ use std::fmt;
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{ArgMatches, CommandFactory, FromArgMatches};
+use clap::{Arg, ArgAction, ArgMatches, CommandFactory, FromArgMatches};
 
 use super::Args;
 use crate::exit::Failure;
@@ -14,9 +14,27 @@ use crate::output::{Output, escape_lines, log};
 /// Parses the arguments of this process, or exits. Records the typed options for printed commands.
 pub(crate) fn parse_or_exit() -> Args {
     let mut command = Args::command();
-    let matches = command.try_get_matches_from_mut(std::env::args_os()).unwrap_or_else(|e| exit(&e));
+    let matches = command.try_get_matches_from_mut(std::env::args_os()).unwrap_or_else(|e| without_help(&e));
     TYPED.get_or_init(|| typed_options(&command, &matches));
     Args::from_arg_matches(&matches).unwrap_or_else(|e| exit(&e))
+}
+
+/// Accepts a complete `send` or `get` with the `-h` of rsync, as in `-avh`. Otherwise exits with `error`. The help in its
+/// place would exit with 0, and a script would take that for a copy.
+fn without_help(error: &clap::Error) -> ArgMatches {
+    let asks_for_help = std::env::args_os().any(|arg| arg == "-h" || arg == "--help");
+    let ignored = Arg::new("human-readable").short('h').action(ArgAction::Count);
+    let ignore = |command: clap::Command| command.disable_help_flag(true).arg(ignored.clone());
+    match Args::command().mut_subcommand("send", ignore).mut_subcommand("get", ignore).try_get_matches() {
+        // Its user may want the help, and must not get a transfer.
+        Ok(_) if asks_for_help => exit_with_usage_error(
+            "-h alone asks for the help, so nothing was transferred: leave it out, or type --help",
+        ),
+        Ok(matches) => matches,
+        // The help also hides the errors behind the -h, such as an unknown option.
+        Err(e) if error.kind() == ErrorKind::DisplayHelp && !asks_for_help && e.use_stderr() => exit(&e),
+        Err(_) => exit(error),
+    }
 }
 
 /// Exits with a usage error, in the same way as clap.

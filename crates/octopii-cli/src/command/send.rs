@@ -57,7 +57,11 @@ pub(crate) async fn run(cx: &mut Context, mut plan: Plan<Push>) -> Result<(), Fa
 async fn send_all(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<(), Failure> {
     let mut results = Vec::new();
     for item in &plan.content.items {
-        let result = item::send(delivery, plan, item).boxed_local().await.unwrap_or_else(ItemResult::failed);
+        let mut result =
+            item::send(delivery, plan, item).boxed_local().await.unwrap_or_else(ItemResult::failed);
+        if let (Some(_), [(host, _)]) = (&delivery.session, &delivery.peers[..]) {
+            result.failure = result.failure.map(|failure| failure.naming(host));
+        }
         let is_stopped = result.failure.as_ref().is_some_and(|failure| failure.kind == Kind::Stopped);
         results.push(result);
         if is_stopped {
@@ -100,6 +104,9 @@ fn print_summary(output: Output, plan: &Plan<Push>, results: &[ItemResult], peer
             None if result.is_unchanged => "  (unchanged)".to_owned(),
             None => String::new(),
         };
+        if let Some(failure) = result.failure.as_ref().filter(|_| output.is_quiet()) {
+            output.quiet(false).line(format_args!("{}  failed: {failure}", display_path(&item.path)));
+        }
         lines.push(format!("{digest}  {}{reason}", display_path(&item.path)));
         let object = json!({
             "skipped": result.is_skipped,

@@ -1,11 +1,13 @@
 //! Results of transfers, as text and as JSON.
 
 use std::fmt::Display;
+use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 
 use octopii::transfer::{
     EntryOutcome, FailedEntry, FailureCode, FailureReason, Fetched, Location, ReceivedChunk, ReceivedTree,
-    TreeReport, display_path,
+    TransferPlan, TreeReport, display_path,
 };
 use octopii::{Receipt, TransferError};
 use serde_json::{Value, json};
@@ -13,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::compat;
 use crate::exit::{Failure, one_line};
+use crate::output::log::ADVICE;
 use crate::output::progress::Tally;
 use crate::output::{Output, WithName, bytes, counted};
 
@@ -128,16 +131,36 @@ fn is_omitted(entry: &FailedEntry) -> bool {
     )
 }
 
-/// Prints a stored or removed entry, or what a dry run would do with it.
-pub(crate) fn entry(output: Output, peer: &str, path: &Path, outcome: &EntryOutcome, dry_run: bool) {
-    let (event, action, size) = match outcome {
-        EntryOutcome::Stored { bytes } => ("stored", "send", *bytes),
-        EntryOutcome::Removed => ("removed", "remove", 0),
-        EntryOutcome::Directory | EntryOutcome::Unchanged | EntryOutcome::Failed(_) => return,
+/// Lets a transfer print each entry that it stores, removes or corrects, or what a dry run would do with it.
+pub(crate) fn list_entries(
+    output: Output,
+    options: &mut TransferPlan,
+    label: impl Fn(SocketAddr) -> String + Clone + Send + Sync + 'static,
+) {
+    let dry_run = options.dry_run();
+    let print = move |addr, path: &Path, (event, action): (&str, &str), size: u64| {
+        let (peer, path) = (label(addr), if path == Path::new("") { Path::new(".") } else { path });
+        let (field, prefix, word) = if dry_run { ("would", "would ", action) } else { ("event", "", event) };
+        let object = json!({ field: word, "peer": peer, "bytes": size }).with_name("path", path);
+        output.result(format_args!("{peer}  {prefix}{word} {}", display_path(path)), &object);
     };
-    let (field, prefix, word) = if dry_run { ("would", "would ", action) } else { ("event", "", event) };
-    let object = json!({ field: word, "peer": peer, "bytes": size }).with_name("path", path);
-    output.result(format_args!("{peer}  {prefix}{word} {}", display_path(path)), &object);
+    let print_too = print.clone();
+    options.on_corrected(Arc::new(move |addr, path| print_too(addr, path, ("corrected", "correct"), 0)));
+    options.on_entry(Arc::new(move |addr, path, outcome| match outcome {
+        EntryOutcome::Stored { bytes } => print(addr, path, ("stored", "send"), *bytes),
+        EntryOutcome::Removed => print(addr, path, ("removed", "remove"), 0),
+        EntryOutcome::Directory | EntryOutcome::Unchanged | EntryOutcome::Failed(_) => {}
+    }));
+}
+
+/// Warns if a source without entries has removed those of a peer. It is often a missing mount or a failed build.
+pub(crate) fn warn_if_emptied(peer: &str, report: &TreeReport, options: &TransferPlan) {
+    let is_empty = report.stored + report.unchanged + report.failed == 0 && report.directories <= 1;
+    if is_empty && report.removed > 0 && !options.force() {
+        let (name, verb) =
+            (display_path(&report.name), if options.dry_run() { "would empty" } else { "has emptied" });
+        tracing::warn!(target: ADVICE, "the source is empty, so --delete {verb} {name} at {peer}; --max-delete N limits removals");
+    }
 }
 
 /// Prints that a dry run would send a file of `size` bytes. `None` means that the file is unchanged.
@@ -153,7 +176,7 @@ fn dry_run_file(output: Output, peer: &str, path: &Path, size: Option<u64>, mut 
 /// Prints that `--watch` has lost a peer.
 pub(crate) fn interruption(output: Output, peer: &str, error: impl Display + Into<Failure>) {
     let error = describe(peer, error);
-    output.result(
+    output.quiet(false).result(
         format_args!("{peer}  interrupted: {}; trying again until it succeeds", one_line(&error)),
         &json!({ "event": "interrupted", "peer": peer, "error": error }),
     );
@@ -269,13 +292,19 @@ pub(crate) fn received_file(output: Output, chunk: &ReceivedChunk) {
 }
 
 fn failed_entries(output: Output, peer: &str, report: &TreeReport) {
-    let output = output.quiet(false);
-    for entry in report.errors().take(MAX_SHOWN) {
-        let verb = if report.omitted > 0 && is_omitted(entry) { "omitted" } else { "failed" };
-        output.line(format_args!("{peer}  {verb}: {}", one_line(entry)));
+    // A quiet command prints nothing else, so it has room for all listed failures.
+    let (most, mut shown) = (if output.is_quiet() { usize::MAX } else { MAX_SHOWN }, 0);
+    for entry in report.errors().take(most) {
+        let is_omitted = report.omitted > 0 && is_omitted(entry);
+        if !is_omitted || output.shows_omitted() {
+            let verb = if is_omitted { "omitted" } else { "failed" };
+            output.quiet(false).line(format_args!("{peer}  {verb}: {}", one_line(entry)));
+            shown += 1;
+        }
     }
-    if report.failed > MAX_SHOWN as u64 {
-        output.line(format_args!("{peer}  and {} more", report.failed - MAX_SHOWN as u64));
+    let all = report.failed - if output.shows_omitted() { 0 } else { report.omitted };
+    if all > shown {
+        output.quiet(false).line(format_args!("{peer}  and {} more", all - shown));
     }
     report.warnings().for_each(|entry| output.line(format_args!("{peer}  warning: {entry}")));
 }

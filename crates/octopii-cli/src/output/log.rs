@@ -8,10 +8,23 @@ use std::time::{Duration, Instant};
 
 use octopii::transfer::display_text;
 use parking_lot::{Condvar, Mutex};
+use tracing::{Event, Subscriber};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
+use tracing_subscriber::registry::LookupSpan;
 
 /// Permanent errors of a node also end its command, which prints them. Their log messages are off.
 const DEFAULT_FILTER: &str = "warn,quinn=error,openraft=off,octopii::node=off,octopii::events=info";
+
+/// The filter with `-q`.
+const QUIET_FILTER: &str = "error,openraft=off,octopii::node=off";
+
+/// Target of the log messages that warn the user of a surprising result. Every layer can use it.
+pub(crate) const ADVICE: &str = "octopii::advice";
+
+/// Start of the line for such a message. The command recognizes the warnings of a host by it.
+pub(crate) const WARNING: &str = "octopii: warning: ";
 
 /// Bytes that can wait for the reader of a stream.
 const MAX_WAITING: usize = 1 << 20;
@@ -26,10 +39,29 @@ pub(crate) static STDERR: Log = Log::new(|| io::stderr().as_fd().try_clone_to_ow
 pub(crate) static STDOUT: Log = Log::new(|| io::stdout().as_fd().try_clone_to_owned());
 
 /// Sends the messages of the library to [`STDERR`].
-pub(crate) fn init() {
-    let filter = EnvFilter::try_from_env("OCTOPII_LOG").unwrap_or_else(|_| EnvFilter::new(DEFAULT_FILTER));
-    let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_target(false);
-    subscriber.with_writer(|| &STDERR).log_internal_errors(false).init();
+pub(crate) fn init(is_quiet: bool) {
+    let default = if is_quiet { QUIET_FILTER } else { DEFAULT_FILTER };
+    let filter = EnvFilter::try_from_env("OCTOPII_LOG").unwrap_or_else(|_| EnvFilter::new(default));
+    let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| &STDERR);
+    subscriber.log_internal_errors(false).event_format(Lines).init();
+}
+
+/// Formats [`ADVICE`] as a plain line, and everything else with time and level.
+struct Lines;
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, DefaultFields> for Lines {
+    fn format_event(
+        &self,
+        cx: &FmtContext<'_, S, DefaultFields>,
+        mut line: Writer<'_>,
+        event: &Event<'_>,
+    ) -> std::fmt::Result {
+        if event.metadata().target() != ADVICE {
+            return tracing_subscriber::fmt::format().with_target(false).format_event(cx, line, event);
+        }
+        line.write_str(WARNING)?;
+        cx.field_format().format_fields(line, event)
+    }
 }
 
 /// A queue in front of a stream. Its own thread writes to the stream.

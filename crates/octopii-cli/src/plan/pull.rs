@@ -2,17 +2,22 @@
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use octopii::Address;
 use octopii::transfer::{Depth, Digest, Exclude, Existing, TransferPlan, display_path, encode_name};
 
 use super::patterns::Patterns;
-use super::{Plan, check_standard_input, check_transport, list, options, over_ssh, to_peers};
+use super::{
+    Plan, check_standard_input, check_transport, ends_with_slash, list, options, over_ssh, to_peers,
+    warn_of_slash,
+};
 use crate::args::{Get, Ls};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::identity::fetcher_id;
 use crate::output::CommandLine;
+use crate::output::log::ADVICE;
 use crate::ssh::{HostPath, Task};
 
 /// The source and the destination of a plan. Its route names the peers that have the source.
@@ -23,7 +28,11 @@ pub(crate) struct Pull {
     pub(crate) destination: PathBuf,
     /// Whether the destination is standard output.
     pub(crate) is_piped: bool,
-    patterns: Patterns,
+    /// Whether the options allow only one source, also for a wildcard.
+    pub(crate) needs_one: bool,
+    /// Whether the user has typed `--existing replace`, and so allows the update of a directory from another source.
+    pub(crate) restores: bool,
+    patterns: Rc<Patterns>,
     list: Option<Vec<(PathBuf, Depth)>>,
 }
 
@@ -34,9 +43,15 @@ enum Source {
 }
 
 impl Plan<Pull> {
-    pub(crate) fn get(args: Get) -> Result<Self, Failure> {
-        let ((source, mut destination), is_piped) = (split(&args)?, args.is_piped());
-        let (flags, mut name) = (args.transfer, args.name);
+    /// Returns a plan for each source.
+    pub(crate) fn get(args: Get) -> Result<Vec<Self>, Failure> {
+        let ((sources, destination), is_piped) = (split(&args)?, args.is_piped());
+        let (flags, name, has_several) = (&args.transfer, &args.name, sources.len() > 1);
+        let needs_one = is_piped || name.is_some() || flags.watch || flags.files_from.is_some();
+        forbid(
+            has_several && needs_one,
+            "--as, --files-from, --watch and the destination - work for one source",
+        )?;
         let needs_disk = flags.watch || name.is_some() || flags.dry_run || flags.delete;
         forbid(
             is_piped && needs_disk,
@@ -49,39 +64,69 @@ impl Plan<Pull> {
                 display_path(&destination)
             )));
         }
-        check_standard_input(&flags, 0)?;
-        let patterns = Patterns::read(&flags.patterns.0)?;
+        check_standard_input(flags, 0)?;
+        let patterns = Rc::new(Patterns::read(&flags.patterns.0)?);
         let list =
             flags.files_from.as_ref().map(|list| list::read_for_peer(list, flags.recursive)).transpose()?;
-        let mut options = options(&flags, TransferPlan::fetch());
-        let (route, path, existing) = match source {
-            Source::Peers(peers, path) => {
-                let content =
-                    args.sha256.map(|digest| digest.to_string()).or(path.clone()).unwrap_or_default();
-                let id = Some(fetcher_id(&peers, &content, &destination));
-                (to_peers(peers, &flags.identity, id), path, Existing::KeepBoth)
-            }
-            Source::Host(host) => {
-                let requested =
-                    host.path.file_name().filter(|_| host.path != Path::new("~")).map(encode_name);
-                if name.is_none() && !is_piped {
-                    name = name_for_host(&host.path, requested.is_some(), &mut destination)?;
+        let plan = |source| {
+            let mut destination = if has_several { destination.join("") } else { destination.clone() };
+            let (mut options, mut name) = (options(flags, TransferPlan::fetch()), name.clone());
+            let (route, path, existing) = match source {
+                Source::Peers(peers, path) => {
+                    let content =
+                        args.sha256.map(|digest| digest.to_string()).or(path.clone()).unwrap_or_default();
+                    let id = Some(fetcher_id(&peers, &content, &destination));
+                    (to_peers(peers, &flags.identity, id), path, Existing::KeepBoth)
                 }
-                let task = Task::Share { archive: flags.archive };
-                (over_ssh(vec![host], task, &flags.ssh, Some(&flags)), requested, Existing::Replace)
-            }
+                Source::Host(host) => {
+                    let requested = host.path.file_name().filter(|_| host.path != Path::new("~"));
+                    if name.is_none() && !is_piped {
+                        name = name_for_host(&host.path, requested.is_some(), &mut destination)?;
+                    }
+                    if let (None, Some(last), true) =
+                        (&name, requested, flags.delete && ends_with_slash(&host.path))
+                    {
+                        warn_of_slash(&host, &display_path(&destination.join(last)));
+                    }
+                    let (requested, task) =
+                        (requested.map(encode_name), Task::Share { archive: flags.archive });
+                    (
+                        Route::Hosts(over_ssh(vec![host], task, &flags.ssh, Some(flags))),
+                        requested,
+                        Existing::Replace,
+                    )
+                }
+            };
+            check_transport(&route, &flags.ssh)?;
+            // Unlike `send`, `get` creates symbolic links by default, decides about existing names itself, and needs
+            // --force to mirror an empty source on every route.
+            options.set_links(!args.no_links).set_existing(args.existing.unwrap_or(existing));
+            options.set_force(args.force).set_name(name.map(encode_name));
+            let (patterns, list, restores) =
+                (Rc::clone(&patterns), list.clone(), args.existing == Some(Existing::Replace));
+            let needs_one = needs_one || options.name().is_some();
+            let content = Pull {
+                path,
+                digest: args.sha256,
+                destination,
+                is_piped,
+                needs_one,
+                restores,
+                patterns,
+                list,
+            };
+            Ok(Self::new(content, route, options, flags))
         };
-        check_transport(&route, &flags.ssh)?;
-        // Unlike `send`, `get` creates symbolic links by default, decides about existing names itself, and needs
-        // --force to mirror an empty source on every route.
-        options.set_links(!args.no_links).set_existing(args.existing.unwrap_or(existing));
-        options.set_force(args.force).set_name(name.map(encode_name));
-        let content = Pull { path, digest: args.sha256, destination, is_piped, patterns, list };
-        Ok(Self::new(content, route, options, &flags))
+        sources.into_iter().map(plan).collect()
     }
 }
 
 impl Pull {
+    /// Returns the patterns for the names that a wildcard matches.
+    pub(crate) fn exclude_matches(&self) -> Result<Exclude, Failure> {
+        self.patterns.inside(Path::new(""), true)
+    }
+
     /// Returns the patterns and the list for the content of `path`. A pattern can begin with the name of the source.
     pub(crate) fn exclude(&self, path: &str) -> Result<Exclude, Failure> {
         let mut exclude = self.patterns.inside(Path::new(path), true)?;
@@ -96,31 +141,48 @@ impl Pull {
 pub(crate) fn listing(args: Ls) -> Result<(Route, Option<String>), Failure> {
     let (route, path) = match locate(&args.from)?.ok_or_else(|| no_source(&args.from))? {
         Source::Peers(peers, path) => (to_peers(peers, &args.identity, None), path),
-        Source::Host(host) => (over_ssh(vec![host], Task::Share { archive: false }, &args.ssh, None), None),
+        Source::Host(host) => {
+            (Route::Hosts(over_ssh(vec![host], Task::Share { archive: false }, &args.ssh, None)), None)
+        }
     };
     check_transport(&route, &args.ssh).map(|()| (route, path))
 }
 
-/// Splits the positional arguments into the source and the destination.
-fn split(args: &Get) -> Result<(Source, PathBuf), Failure> {
-    let (source, rest) = match locate(&args.from[0])? {
-        _ if args.sha256.is_some() => {
-            let peers: Vec<_> = args.from.iter().map_while(|typed| typed.to_str()?.parse().ok()).collect();
-            forbid(peers.is_empty(), "name a peer, such as 127.0.0.1:4700")?;
-            let rest = &args.from[peers.len()..];
-            (Source::Peers(peers, None), rest)
-        }
-        Some(Source::Peers(peers, Some(path))) if path.is_empty() => {
-            let (peer, ls) = (&peers[0], CommandLine::new("ls").arg(&peers[0]).same_peers());
-            let message = format!("name a file or directory, such as {peer}:logs; `{ls}` lists them");
-            return Err(Failure::usage(message));
-        }
-        source => (source.ok_or_else(|| no_source(&args.from[0]))?, &args.from[1..]),
-    };
-    match rest {
-        [_, other, ..] => Err(Failure::usage(format!("unexpected {other:?} after the destination"))),
-        _ => Ok((source, rest.first().map_or_else(|| ".".into(), PathBuf::from))),
+/// Splits the positional arguments into the sources and the destination. The last of several is always local.
+fn split(args: &Get) -> Result<(Vec<Source>, PathBuf), Failure> {
+    let (mut sources, mut rest) = (Vec::new(), &args.from[..]);
+    if args.sha256.is_some() {
+        let peers: Vec<_> = rest.iter().map_while(|typed| typed.to_str()?.parse().ok()).collect();
+        forbid(peers.is_empty(), "name a peer, such as 127.0.0.1:4700")?;
+        rest = &rest[peers.len()..];
+        sources.push(Source::Peers(peers, None));
     }
+    while args.sha256.is_none() && (sources.is_empty() || rest.len() > 1) {
+        match locate(&rest[0])? {
+            Some(Source::Peers(peers, Some(path))) if path.is_empty() => {
+                let (peer, ls) = (&peers[0], CommandLine::new("ls").arg(&peers[0]).same_peers());
+                let message = format!("name a file or directory, such as {peer}:logs; `{ls}` lists them");
+                return Err(Failure::usage(message));
+            }
+            Some(source) => sources.push(source),
+            None if sources.is_empty() => return Err(no_source(&rest[0])),
+            None => break,
+        }
+        rest = &rest[1..];
+    }
+    let destination = match rest {
+        [_, other, ..] => return Err(Failure::usage(format!("unexpected {other:?} after the destination"))),
+        _ => rest.first().map_or_else(|| ".".into(), PathBuf::from),
+    };
+    if let Ok(Some(last)) = HostPath::parse(destination.as_os_str()) {
+        let advice =
+            format!("the last argument is the local destination: end with a directory, or write ./{last}");
+        forbid(last.path.as_os_str().is_empty(), &advice)?;
+        if sources.iter().any(|source| matches!(source, Source::Host(host) if host.host == last.host)) {
+            tracing::warn!(target: ADVICE, "{last} is not fetched, because {advice}");
+        }
+    }
+    Ok((sources, destination))
 }
 
 /// Parses `HOST:PORT[:PATH]` as a peer, and other text with a colon as a path on a host.
@@ -146,7 +208,6 @@ fn name_for_host(
 ) -> Result<Option<OsString>, Failure> {
     // An existing directory can be meant as the place for a file, so a fetch replaces nothing in it. With a slash
     // after the source, the user has asked for a directory.
-    let ends_with_slash = |path: &Path| path.as_os_str().as_encoded_bytes().ends_with(b"/");
     if ends_with_slash(source)
         && !ends_with_slash(destination)
         && let (Some(parent), Some(name)) =

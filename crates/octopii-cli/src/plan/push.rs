@@ -1,6 +1,7 @@
 //! The plan of `octopii send`.
 
 use std::collections::{BTreeMap, HashSet};
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use octopii::Address;
@@ -8,12 +9,15 @@ use octopii::transfer::{AckLevel, TicketUse, TransferPlan, check_file_name, disp
 use serde_json::json;
 
 use super::patterns::Patterns;
-use super::{Plan, check_standard_input, check_transport, list, meeting, options, over_ssh, to_peers};
+use super::{
+    Plan, check_standard_input, check_transport, ends_with_slash, list, meeting, options, over_ssh, to_peers,
+    warn_of_slash,
+};
 use crate::args::{Ack, Send};
 use crate::delivery::{Producer, Route};
 use crate::exit::{Failure, forbid};
 use crate::output::{CommandLine, Output, WithName};
-use crate::ssh::{HostPath, Task};
+use crate::ssh::{HostPath, Hosts, Task};
 use crate::ticket;
 
 /// The sources of a plan. Its route names the destinations.
@@ -37,6 +41,8 @@ pub(crate) enum ItemKind {
     File,
     Stream(Producer),
     Directory,
+    /// One of several paths, which exists but cannot be sent for this reason. A wildcard of the shell matches such paths.
+    Unusable(String),
 }
 
 impl Plan<Push> {
@@ -81,10 +87,17 @@ impl Plan<Push> {
         } else if hosts.is_empty() {
             to_peers(if args.to_all { args.nodes.concat() } else { peers }, &flags.identity, None)
         } else {
-            // Unlike `get`, only a host refuses to mirror an empty source, so --force concerns only hosts.
+            // Unlike `get`, only a host refuses to mirror an empty source. Other peers cause a warning.
             let (delete, archive, dry_run) = (flags.delete, flags.archive, flags.dry_run);
             let task = Task::Receive { delete, force: args.force, archive, dry_run };
-            over_ssh(hosts, task, &flags.ssh, Some(&flags))
+            let is_misread = |item: &&Item| delete && args.name.is_none() && ends_with_slash(&item.path);
+            if let Some(Item { path, .. }) = items.iter().find(is_misread) {
+                let copy = HostPath { path: hosts[0].path.join(name_of(path)), ..hosts[0].clone() };
+                warn_of_slash(&display_path(path), &copy);
+            }
+            let file =
+                (items.len() == 1 && !has_directory && args.name.is_none()).then(|| name_of(&items[0].path));
+            Route::Hosts(Hosts { file, ..over_ssh(hosts, task, &flags.ssh, Some(&flags)) })
         };
         check_transport(&route, &flags.ssh)?;
         let plan = Self::new(Push { items, is_to_all: args.to_all }, route, options, &flags);
@@ -105,7 +118,7 @@ impl Plan<Push> {
 /// Unlike `get`, `send` omits symbolic links by default, and the receiver decides about existing names.
 fn send_options(args: &Send) -> TransferPlan {
     let mut options = options(&args.transfer, TransferPlan::push());
-    options.set_name(args.name.clone());
+    options.set_name(args.name.clone()).set_force(args.force);
     options.set_quorum(args.quorum.map(usize::from));
     options.set_source_id(args.source_id.clone());
     // Without an identity file, the command has a new node id each time.
@@ -188,7 +201,13 @@ fn items(
     }
     let mut items = Vec::new();
     for path in &paths {
-        let (kind, mut options) = (kind_of(path, receivers)?, options.clone());
+        let kind = match kind_of(path, receivers) {
+            Err(why) if paths.len() > 1 && path.symlink_metadata().is_ok() => {
+                ItemKind::Unusable(why.to_string())
+            }
+            kind => kind?,
+        };
+        let mut options = options.clone();
         if kind == ItemKind::Directory {
             // --no-resume and --ack are only for the files on the command line.
             options.set_only_directory(true).set_resume(true).set_ack(None);
@@ -196,7 +215,7 @@ fn items(
         }
         items.push(Item { path: path.clone(), kind, options });
     }
-    check_names_differ(&paths)?;
+    check_names_differ(&items)?;
     if let Some(list) = &args.transfer.files_from {
         let [Item { path, kind: ItemKind::Directory, options }] = &mut items[..] else {
             let message = "with --files-from, name the one directory below which its paths begin, such as .";
@@ -239,7 +258,14 @@ fn stream_item(
 /// Fails unless `path` is a readable file or directory.
 fn kind_of(path: &Path, receivers: usize) -> Result<ItemKind, Failure> {
     let hint = "a host has a colon, as in web1:, and the address of a peer has a port, such as web1:4700";
-    let missing = |e| Failure::at(path, if receivers == 0 { format!("{e}; {hint}") } else { format!("{e}") });
+    let missing = |e| match receivers {
+        _ if path.is_symlink() => Failure::at(
+            path,
+            format!("cannot follow this link: {e}; to keep it as a link, send its directory with -a"),
+        ),
+        0 => Failure::at(path, format!("{e}; {hint}")),
+        _ => Failure::at(path, e),
+    };
     let (metadata, shown) = (path.metadata().map_err(missing)?, display_path(path));
     if !metadata.is_dir() && !metadata.is_file() {
         return Err(Failure::failed(format!("{shown} is neither a file nor a directory")));
@@ -248,12 +274,17 @@ fn kind_of(path: &Path, receivers: usize) -> Result<ItemKind, Failure> {
     Ok(if metadata.is_dir() { ItemKind::Directory } else { ItemKind::File })
 }
 
+/// Returns the name under which a source arrives.
+fn name_of(path: &Path) -> OsString {
+    let real = path.canonicalize().unwrap_or_default();
+    path.file_name().or(real.file_name()).unwrap_or_default().to_owned()
+}
+
 /// Fails if two sources have one name. At a peer that replaces, the second would destroy the first.
-fn check_names_differ(paths: &[PathBuf]) -> Result<(), Failure> {
+fn check_names_differ(items: &[Item]) -> Result<(), Failure> {
     let mut known = BTreeMap::new();
-    for path in paths {
-        let real = path.canonicalize().map_err(|e| Failure::at(path, e))?;
-        let name = path.file_name().or(real.file_name()).unwrap_or_default().to_owned();
+    for Item { path, .. } in items.iter().filter(|item| !matches!(item.kind, ItemKind::Unusable(_))) {
+        let (name, real) = (name_of(path), path.canonicalize().map_err(|e| Failure::at(path, e))?);
         if let Some((other, other_real)) = known.insert(name.clone(), (path, real.clone()))
             && other_real != real
         {

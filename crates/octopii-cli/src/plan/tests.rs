@@ -39,7 +39,7 @@ impl Files {
         let Command::Get(args) = self.parse("get", &line.replace("HEX", &"00".repeat(32))) else {
             panic!("{line}")
         };
-        Plan::get(args)
+        Plan::get(args).map(|mut plans| plans.remove(0))
     }
 }
 
@@ -94,6 +94,11 @@ fn wrong_usage_of_get_is_found() {
         ("logs", "should look like"),
         ("web1:99999:logs", "is not the address of a peer"),
         ("a:1:b c d", "unexpected \"d\""),
+        ("web1:a web2:", "local destination"),
+        ("--sha256 HEX a:1 web2:", "local destination"),
+        ("web1:a web1:b -", "for one source"),
+        ("web1:a web1:b dir --as x", "for one source"),
+        ("web1:a web1:b dir --watch", "for one source"),
         ("--sha256 HEX new", "name a peer"),
         ("--sha256 HEX web1:logs", "name a peer"),
         ("web1:logs - --delete", "destination on disk"),

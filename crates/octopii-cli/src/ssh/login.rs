@@ -37,6 +37,8 @@ const SHOW_MESSAGES: Duration = Duration::from_secs(2);
 pub(crate) struct Hosts {
     pub(crate) paths: Vec<HostPath>,
     pub(crate) task: Task,
+    /// Name of the only file to send. A path can then be that of the file itself.
+    pub(crate) file: Option<OsString>,
     /// The command that logs in, as a line of the shell.
     pub(crate) program: OsString,
     pub(crate) may_upload: bool,

@@ -39,6 +39,9 @@ pub(super) struct Request {
     pub(super) port: u16,
     pub(super) path: OsString,
     pub(super) task: Task,
+    /// Name of the only file that the command sends. Hosts of version 0.1.1 ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) file: Option<OsString>,
 }
 
 /// Permission of a command on a host.

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use super::pipe;
 use crate::exit::one_line;
-use crate::output::log::STDERR;
+use crate::output::log::{ADVICE, STDERR, WARNING};
 use crate::ticket;
 
 /// Turn off the settings for interactive logins, as scp does.
@@ -42,6 +42,9 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time for the last lines after ssh has ended. A shared connection in the background can keep the pipe open.
 const LAST_LINES: Duration = Duration::from_secs(1);
+
+/// The same after a success. The warnings of the host are in the pipe by then.
+const LAST_WARNINGS: Duration = Duration::from_millis(20);
 
 /// The command that logs in, as a line of the shell.
 #[derive(Debug, Clone)]
@@ -114,7 +117,7 @@ impl Program {
         pipe::enlarge(&stdin);
         pipe::enlarge(&stdout);
         let (messages, mut reading) = (Arc::default(), JoinSet::new());
-        reading.spawn(read_messages(stderr, Arc::clone(&messages)));
+        reading.spawn(read_messages(stderr, login.to_owned(), Arc::clone(&messages)));
         let output = Some(stdout.as_fd().try_clone_to_owned()?);
         Ok((Process { child, output, messages, reading }, stdout, stdin))
     }
@@ -166,9 +169,9 @@ impl Process {
             status = timeout(EXIT_TIMEOUT, self.child.wait()) => status.ok().and_then(Result::ok),
             Some(()) = draining => None,
         };
-        if status.is_some_and(|status| !status.success())
-            && timeout(LAST_LINES, self.reading.join_next()).await.is_err()
-        {
+        let patience =
+            if status.is_some_and(|status| !status.success()) { LAST_LINES } else { LAST_WARNINGS };
+        if timeout(patience, self.reading.join_next()).await.is_err() {
             tracing::debug!("another process keeps the standard error of ssh open");
         }
         let lines = &self.messages.lock().lines;
@@ -207,10 +210,14 @@ impl Ending {
     }
 }
 
-async fn read_messages(stderr: ChildStderr, messages: Arc<Mutex<Messages>>) {
+async fn read_messages(stderr: ChildStderr, login: String, messages: Arc<Mutex<Messages>>) {
     let (mut stderr, mut bytes) = (BufReader::new(stderr), Vec::new());
     while let Ok(1..) = (&mut stderr).take(MAX_LINE).read_until(b'\n', &mut bytes).await {
         let line = one_line(String::from_utf8_lossy(&std::mem::take(&mut bytes)).trim());
+        if let Some(warning) = line.strip_prefix(WARNING) {
+            tracing::warn!(target: ADVICE, "{login}: {warning}");
+            continue;
+        }
         tracing::info!("ssh: {line}");
         let mut messages = messages.lock();
         if messages.are_shown {

@@ -28,7 +28,7 @@ use super::throttle::Sending;
 use crate::args::Remote;
 use crate::context::Context;
 use crate::exit::Failure;
-use crate::files::{create_dir_durable, measure};
+use crate::files::{WILDCARDS, create_dir_durable, measure};
 use crate::process::signals::Stop;
 
 /// Time for an earlier remote side to free its port and its partial files, and interval of the checks.
@@ -123,9 +123,12 @@ async fn start(
     request: Request,
     tunnels: &Tunnels,
 ) -> Result<(OctopiiNode, Started), Failure> {
-    let Request { identity, client, port, path, task } = request;
+    let Request { identity, client, port, path: typed, task, file } = request;
     let identity = Identity::from_pem(&identity).map_err(Failure::failed)?;
-    let path = expand(&path)?;
+    let (path, below) = match task {
+        Task::Receive { .. } => split_file(&typed, file.as_deref())?,
+        Task::Share { .. } => split_wildcards(&typed)?,
+    };
     // Listens only where sshd has accepted the login.
     let connection = std::env::var("SSH_CONNECTION").unwrap_or_default();
     let known = connection.split(' ').nth(2).and_then(|ip| ip.parse::<IpAddr>().ok());
@@ -138,7 +141,7 @@ async fn start(
             let dir = stand_in.as_ref().map_or(path.as_path(), TempDir::path);
             // The login is the consent to replace files.
             let inbox = InboxPolicy::new(dir).existing(Existing::Replace).privileged(archive);
-            let files = ClientFiles { client, inbox };
+            let files = ClientFiles { client, inbox, name: below.clone() };
             let inbox = TreeInbox::new(dir)
                 .existing(Existing::Replace)
                 .links(true)
@@ -154,6 +157,7 @@ async fn start(
         }
     };
     let node = node::start(cx, identity, bind, true, tunnels, &permit).await?;
+    let shared = below.map_or_else(|| shared.clone(), |below| format!("{shared}/{below}"));
     let started = Started { addr: node.local_addr(), is_known: known.is_some(), shared };
     Ok((node, started))
 }
@@ -166,6 +170,32 @@ fn expand(typed: &OsStr) -> Result<PathBuf, Failure> {
         (Ok(_), None) => Err(Failure::failed("the login has no home directory: write the whole path")),
         (Err(_), _) => Ok(typed.to_owned()),
     }
+}
+
+/// Returns the directory to receive into. If `typed` is the full path for the only `file`, also returns its name.
+fn split_file(typed: &OsStr, file: Option<&OsStr>) -> Result<(PathBuf, Option<String>), Failure> {
+    let path = expand(typed)?;
+    // A slash at the end asks for a directory.
+    let name = path
+        .file_name()
+        .filter(|name| file.is_some() && typed.as_encoded_bytes().ends_with(name.as_encoded_bytes()));
+    Ok(match name.filter(|_| path.is_file() || name == file && !path.exists()) {
+        Some(name) => (Path::new(".").join(path.with_file_name("")), Some(encode_name(name))),
+        None => (path, None),
+    })
+}
+
+/// Returns the path to share. If `typed` is absent and has wildcards, that is the part of it that exists. The command
+/// then matches the rest, which this function returns too.
+fn split_wildcards(typed: &OsStr) -> Result<(PathBuf, Option<String>), Failure> {
+    let path = expand(typed)?;
+    let existing = path.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(Path::new(""));
+    let rest = encode_name(path.strip_prefix(existing).unwrap_or(&path));
+    Ok(match rest.contains(WILDCARDS) {
+        true if typed.as_encoded_bytes().ends_with(b"/") => (Path::new(".").join(existing), Some(rest + "/")),
+        true => (Path::new(".").join(existing), Some(rest)),
+        false => (path, None),
+    })
 }
 
 /// Waits until `addr` is free. Returns it, or the address with any port if it stays in use.
@@ -207,12 +237,16 @@ fn shared_name(path: &Path) -> String {
 struct ClientFiles {
     client: NodeId,
     inbox: InboxPolicy,
+    /// Replaces the name of the offer.
+    name: Option<String>,
 }
 
 impl ReceivePolicy for ClientFiles {
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
         if offer.peer.node_id == self.client {
-            self.inbox.accept(offer)
+            let mut offer = offer.clone();
+            offer.name = self.name.clone().or(offer.name);
+            self.inbox.accept(&offer)
         } else {
             Err(Refusal::rejected(NOT_REQUESTED))
         }
@@ -300,8 +334,14 @@ mod tests {
 
         async fn remote(&self, task: Task) -> OctopiiNode {
             let identity = self.authority.issue_as(HOST, PeerRole::Client).unwrap().to_pem();
-            let request =
-                Request { identity, client: CLIENT, port: 0, path: self.path("there").into(), task };
+            let request = Request {
+                identity,
+                client: CLIENT,
+                port: 0,
+                path: self.path("there").into(),
+                task,
+                file: None,
+            };
             start(&mut self.context(), request, &Tunnels::default()).await.unwrap().0
         }
 

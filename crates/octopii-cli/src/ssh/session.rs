@@ -51,7 +51,14 @@ impl Session {
             let earlier = paths[..index].iter().filter(|other| other.login() == target.login()).count();
             let node_id = node_id("host", format!("{} {earlier}", target.login()).as_bytes());
             let path = target.path.clone().into();
-            let request = Request { identity: issue(node_id)?.to_pem(), client, port: 0, path, task };
+            let request = Request {
+                identity: issue(node_id)?.to_pem(),
+                client,
+                port: 0,
+                path,
+                task,
+                file: hosts.file.clone(),
+            };
             let (common, state) = (Arc::clone(&session.common), watch::Sender::default());
             states.push((target.clone(), state.subscribe()));
             let host = Host { common, target, index, node_id, request, state };
@@ -80,7 +87,7 @@ impl Session {
             }
             let object =
                 json!({ "peer": target.to_string(), "success": false, "error": failure.to_string() });
-            self.common.output.result(format_args!("{target}  failed: {failure}"), &object);
+            self.common.output.quiet(false).result(format_args!("{target}  failed: {failure}"), &object);
             failures.push(failure);
         }
         match failures.len() == all {

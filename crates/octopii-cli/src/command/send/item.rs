@@ -1,6 +1,7 @@
 //! Transfer of one file, stream or directory of `octopii send` to all peers.
 
 use std::pin::pin;
+use std::sync::Arc;
 
 use octopii::transfer::{Digest, Source, SourceError};
 use tokio::time::Instant;
@@ -43,6 +44,7 @@ pub(super) async fn send(
     let (Item { path, kind, options }, output) = (item, delivery.output);
     let (dry_run, quorum, is_directory) = (options.dry_run(), options.quorum(), *kind == ItemKind::Directory);
     let advice = match kind {
+        ItemKind::Unusable(why) => return Err(Failure::failed(why)),
         ItemKind::Directory if dry_run => "stopped; a dry run changes nothing",
         _ if dry_run => "stopped; nothing was sent",
         ItemKind::Directory => {
@@ -61,7 +63,13 @@ pub(super) async fn send(
         ItemKind::Stream(producer) => Source::stream(producer.clone().start()?),
         _ => path.into(),
     };
-    let mut transfer = delivery.node.transfer_to_all(source, peers.addresses()).plan(options.clone());
+    let (mut own, labels) = (options.clone(), peers.clone());
+    if has_bars {
+        own.on_progress(Arc::new(bars.callback()));
+    } else if is_directory {
+        printer::list_entries(output, &mut own, move |addr| labels.label(addr));
+    }
+    let transfer = delivery.node.transfer_to_all(source, peers.addresses()).plan(own);
     let (has_several, has_one_peer) = (plan.content.items.len() > 1, delivery.peers.len() == 1);
     let printer = Printer { output, path, has_several, has_one_peer, started };
     if dry_run && !is_directory {
@@ -75,14 +83,6 @@ pub(super) async fn send(
             ..result
         });
     }
-    transfer = if has_bars {
-        transfer.on_progress(bars.callback())
-    } else {
-        let peers = peers.clone();
-        transfer.on_entry(move |addr, path, outcome| {
-            printer::entry(output, &peers.label(addr), path, outcome, dry_run);
-        })
-    };
     let results = peers.with(delivery.wait(advice, &bars, pin!(transfer.into_future())).await?);
     if is_directory {
         let not_a_directory = || SourceError::NotADirectory(path.clone()).into();
@@ -91,6 +91,9 @@ pub(super) async fn send(
             .map(|(peer, sent)| (peer, sent.and_then(|sent| sent.tree.ok_or_else(not_a_directory))));
         let reports: Vec<_> = reports.collect();
         reports.iter().for_each(|(peer, report)| printer.directory(peer, report.as_deref(), dry_run));
+        for (peer, report) in &reports {
+            report.iter().for_each(|report| printer::warn_if_emptied(peer, report, options));
+        }
         let result = ItemResult::of("directory", &reports, None);
         let entries =
             check_entries(reports.iter().flat_map(|(_, report)| report.as_deref()), options.strict());

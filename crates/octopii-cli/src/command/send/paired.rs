@@ -52,5 +52,6 @@ pub(super) async fn send(
         if !serves_many {
             return outcome;
         }
+        outcome.unwrap_or_else(|failure| output.failure(&failure));
     }
 }

@@ -10,23 +10,27 @@ use serde_json::json;
 use crate::delivery::{Delivery, printer};
 use crate::exit::{Failure, one_line};
 use crate::output::Output;
-use crate::plan::{Plan, Push};
+use crate::plan::{Item, Plan, Push};
 
 /// Sends a directory and its changes until the user stops the command. Prints a line for each transfer.
 pub(super) async fn watch(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<(), Failure> {
     let (dir, output) = (&plan.content.items[0], delivery.output);
     let addresses = delivery.peers.iter().map(|(_, address)| address.clone());
-    let mut transfer = delivery.node.transfer_to_all(&dir.path, addresses).plan(dir.options.clone());
+    let mut options = dir.options.clone();
     if plan.lists_entries {
-        transfer = transfer.on_entry(move |addr, path, outcome| {
-            printer::entry(output, &addr.to_string(), path, outcome, false);
-        });
+        printer::list_entries(output, &mut options, |addr| addr.to_string());
     }
+    let transfer = delivery.node.transfer_to_all(&dir.path, addresses).plan(options);
     let watch = transfer.watch().map_err(Failure::failed)?;
-    delivery.stop.end(pin!(print_events(output, &delivery.peers, watch))).await
+    delivery.stop.end(pin!(print_events(output, dir, &delivery.peers, watch))).await
 }
 
-async fn print_events(output: Output, peers: &[(String, Address)], mut watch: Watch) -> Result<(), Failure> {
+async fn print_events(
+    output: Output,
+    dir: &Item,
+    peers: &[(String, Address)],
+    mut watch: Watch,
+) -> Result<(), Failure> {
     let label = |address: &Address| {
         let known = peers.iter().find(|peer| peer.1 == *address);
         known.map_or_else(|| address.to_string(), |peer| peer.0.clone())
@@ -35,10 +39,14 @@ async fn print_events(output: Output, peers: &[(String, Address)], mut watch: Wa
     while let Some(event) = watch.next().await {
         match event {
             WatchEvent::Sent { peer, report, in_step } => {
+                // The report does not count the directories that have not changed.
+                if report.removed > 0 && dir.path.read_dir().is_ok_and(|mut names| names.next().is_none()) {
+                    printer::warn_if_emptied(&label(&peer), &report, &dir.options);
+                }
                 printer::changes(output, &label(&peer), "sent", &report, in_step, interrupted.remove(&peer));
             }
             WatchEvent::Interrupted { peer, error } => {
-                printer::interruption(output.quiet(false), &label(&peer), error);
+                printer::interruption(output, &label(&peer), error);
                 interrupted.insert(peer);
             }
             // For example, the system does not allow enough watches.

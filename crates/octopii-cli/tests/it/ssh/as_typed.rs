@@ -1,0 +1,199 @@
+//! The command does what was typed, or fails. It warns where a documented result can surprise.
+
+use super::*;
+use crate::free_addresses;
+
+impl Scene {
+    fn mode(&self, path: &str) -> u32 {
+        fs::metadata(self.path(path)).unwrap().permissions().mode() & 0o777
+    }
+
+    fn set_mode(&self, path: &str, mode: u32) {
+        fs::set_permissions(self.path(path), fs::Permissions::from_mode(mode)).unwrap();
+    }
+
+    fn names(&self, dir: &str) -> String {
+        let names = self.path(dir).read_dir().unwrap().map(|entry| entry.unwrap().file_name());
+        let mut names: Vec<_> = names.map(|name| name.into_string().unwrap()).collect();
+        names.sort();
+        names.join(" ")
+    }
+
+    /// Runs a command that succeeds, and returns its warnings.
+    fn warnings(&self, args: &[&str]) -> Vec<String> {
+        let output = self.run(args);
+        succeeded(&output);
+        stderr(&output)
+            .lines()
+            .filter_map(|line| Some(line.strip_prefix("octopii: warning: ")?.to_owned()))
+            .collect()
+    }
+
+    fn warns(&self, args: &[&str], words: &str) {
+        let warnings = self.warnings(args);
+        assert!(matches!(&warnings[..], [only] if only.contains(words)), "{args:?}: {warnings:?}");
+    }
+}
+
+#[test]
+fn bundled_flags_of_rsync_copy_and_a_single_h_never_does() {
+    let scene = Scene::new(&["web1"]);
+    for wrong in [&["-av", "-h"][..], &["-avh", "--unknown"], &["-H"], &["--as", "x", "login"]] {
+        let output = scene.run(&[&["send"], wrong, &["site", "web1:"]].concat());
+        assert!(output.status.code() == Some(2) && !stderr(&output).contains("octopii-cli"), "{output:?}");
+    }
+    for help in [&["send", "-h"][..], &["get", "-h"], &["send", "site", "web1:", "--help"]] {
+        assert!(succeeded(&scene.run(help)).contains("Usage:"));
+    }
+    assert!(scene.logins("web1").is_empty());
+    succeeded(&scene.run(&["send", "-avhHAX", "site", "web1:"]));
+    succeeded(&scene.run(&["get", "-avh", "web1:site", "back/"]));
+    assert_eq!(scene.text("back/site/index.html"), "index");
+}
+
+#[test]
+fn a_file_is_sent_to_its_full_path() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("app", "new");
+    scene.put("hosts/web1/other", "old");
+    scene.put("hosts/web1/srv/app/kept", "");
+    for (to, copy) in [
+        ("web1:etc/app", "etc/app"),
+        ("web1:other", "other"),
+        ("web1:srv/app", "srv/app/app"),
+        ("web1:~/opt/app/", "opt/app/app"),
+        ("web1:new", "new/app"),
+    ] {
+        succeeded(&scene.run(&["send", "app", to]));
+        assert_eq!(scene.text(format!("hosts/web1/{copy}")), "new", "{to}");
+    }
+    failed(&scene.run(&["send", "app", "login", "web1:other"]), 1, "not a directory");
+}
+
+#[test]
+fn get_takes_several_sources_and_wildcards() {
+    let scene = Scene::new(&["web1"]);
+    for name in ["logs/a.log", "logs/b.log", "logs/.c.log", "logs/d.txt", "logs/[ab].txt", "old/a.log"] {
+        scene.put(format!("hosts/web1/{name}"), name);
+    }
+    succeeded(&scene.run(&["get", "web1:logs/*.log", "web1:logs/[ab].txt", "new/all"]));
+    assert_eq!(scene.names("new/all"), "[ab].txt a.log b.log");
+    assert_eq!([scene.mode("new"), scene.mode("new/all")], [scene.mode("site"); 2], "as mkdir creates them");
+    assert_eq!(succeeded(&scene.run(&["get", "web1:l*/d.*", "-"])), "logs/d.txt");
+    failed(&scene.run(&["get", "-q", "web1:logs/*.log", "-"]), 1, "matches 2 entries");
+    failed(&scene.run(&["get", "web1:logs/*/", "none/"]), 1, "nothing matches");
+
+    let address = free_addresses(1)[0].to_string();
+    let _sharing = scene.0.start(&["share", "hosts/web1/logs", "--bind", &address]);
+    succeeded(&scene.run(&["get", &format!("{address}:logs/*"), "--exclude", "*.log", "texts"]));
+    assert_eq!(scene.names("texts"), "[ab].txt d.txt");
+    failed(&scene.run(&["get", &format!("{address}:logs/missing"), "none/below/"]), 1, "missing");
+    assert!(!scene.path("none").exists());
+}
+
+#[test]
+fn a_source_of_get_neither_stops_nor_replaces_another() {
+    let scene = Scene::new(&["web1"]);
+    for name in ["one/a", "two/a", "two/b"] {
+        scene.put(format!("hosts/web1/{name}"), name);
+    }
+    let output = scene.run(&["get", "-q", "web1:missing", "web1:*/?", "in"]);
+    let errors = stderr(&output);
+    assert!(
+        output.status.code() == Some(1) && errors.contains("missing") && errors.contains("two/a"),
+        "{output:?}"
+    );
+    assert_eq!([scene.text("in/a"), scene.text("in/b")], ["one/a", "two/b"]);
+}
+
+#[test]
+fn a_directory_is_restored_only_on_request() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/backup/site/index.html", "saved");
+    scene.put("hosts/web1/bin/site", "program");
+    scene.warns(&["get", "web1:backup/site", "site"], "site (1)");
+    assert_eq!(scene.text("site/index.html"), "index");
+    for source in ["web1:backup/site", "web1:bin/site"] {
+        assert_eq!(scene.warnings(&["get", "--existing", "replace", source, "site"]), [""; 0]);
+    }
+    assert_eq!([scene.text("site/index.html"), scene.text("site/site")], ["saved", "program"]);
+}
+
+#[test]
+fn quiet_prints_each_failure_and_nothing_else() {
+    let scene = Scene::new(&["web1"]);
+    symlink("/gone", scene.path("stick")).unwrap();
+    symlink("/gone", scene.path("site/link")).unwrap();
+    scene.put("notes", "");
+    scene.put("hosts/web1/notes/inner", "");
+    let output = scene.run(&["send", "-q", "stick", "notes", "site", "web1:", "web9:"]);
+    let printed = stdout(&output);
+    let subjects: Vec<_> = printed.lines().map(|line| line.split_once("  failed: ").unwrap().0).collect();
+    assert_eq!((output.status.code(), subjects), (Some(1), vec!["web9:", "stick", "notes"]));
+    assert_eq!(scene.text("hosts/web1/site/index.html"), "index");
+    let output = scene.run(&["send", "-q", "--delete", "site/", "web1:"]);
+    assert_eq!((succeeded(&output), stderr(&output)), (String::new(), String::new()));
+    assert!(stdout(&scene.run(&["send", "-q", "--strict", "site", "web1:"])).contains("link"));
+}
+
+#[test]
+fn surprising_removals_cause_a_warning() {
+    let scene = Scene::new(&["web1"]);
+    scene.warns(&["send", "--delete", "site/", "web1:www"], "arrives as web1:www/site");
+    scene.warns(&["get", "--delete", "web1:www/site/", "back/"], "arrives as back/site");
+    let address = free_addresses(1)[0].to_string();
+    let _receiver = scene.0.start(&["recv", "in", "--delete", "--bind", &address]);
+    let send = ["send", "--delete", "site/css", &address];
+    assert_eq!(scene.warnings(&send), [""; 0]);
+    fs::remove_file(scene.path("site/css/main.css")).unwrap();
+    scene.warns(&send, "has emptied css");
+}
+
+#[test]
+fn warnings_of_a_host_arrive_unless_the_command_is_quiet() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/profile", "echo 'octopii: warning: look out' >&2");
+    scene.warns(&["send", "login", "web1:"], "web1: look out");
+    assert_eq!(scene.warnings(&["send", "-q", "login", "web1:"]), [""; 0]);
+}
+
+#[test]
+fn entries_are_named_if_only_their_metadata_changes() {
+    for (command, flags) in [(["send", "site", "web1:"], "-r"), (["get", "web1:site", "./"], "-a")] {
+        let scene = Scene::new(&["web1"]);
+        succeeded(&scene.run(&["send", "-a", "site", "web1:"]));
+        scene.set_mode("site/index.html", 0o400);
+        scene.set_mode("site/css", 0o711);
+        let named = |more: &str, words: &str| {
+            let printed = succeeded(&scene.run(&[&command[..], &[flags, more]].concat()));
+            printed.lines().filter_map(|line| Some(line.split_once(words)?.1)).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(named("-n", "  would correct "), "css index.html");
+        assert_eq!(named("-v", "  corrected "), "css index.html");
+        assert_eq!(named("-v", "  corrected "), "");
+    }
+}
+
+#[test]
+fn a_file_that_is_shared_alone_is_found_by_its_digest() {
+    let (scene, address) = (Scene::new(&[]), free_addresses(1)[0].to_string());
+    scene.put("site/secret", "secret");
+    let _sharing = scene.0.start(&["share", "site/index.html", "--bind", &address]);
+    let get = |text: &str| {
+        let digest = octopii::transfer::Digest::of(text.as_bytes()).to_string();
+        scene.run(&["get", "--sha256", &digest, &address, "-"])
+    };
+    assert_eq!(succeeded(&get("index")), "index");
+    failed(&get("secret"), 1, "no shared file");
+}
+
+#[test]
+fn a_pasted_ticket_needs_no_end_of_the_input() {
+    let scene = Scene::new(&[]);
+    let send = ["send", "site", "--listen", "127.0.0.1:0"];
+    let mut sending = Running::spawn(&mut scene.0.command(&send));
+    let ticket = sending.line()["ticket"].as_str().unwrap().to_owned();
+    let mut receiving = Running::spawn(&mut scene.0.command(&["recv", "in", "-"]));
+    writeln!(receiving.child.stdin.as_mut().unwrap(), "{}\n{}", &ticket[..30], &ticket[30..]).unwrap();
+    until("the directory arrives", || scene.text("in/site/index.html") == "index");
+}
