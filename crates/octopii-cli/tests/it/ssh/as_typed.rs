@@ -197,3 +197,17 @@ fn a_pasted_ticket_needs_no_end_of_the_input() {
     writeln!(receiving.child.stdin.as_mut().unwrap(), "{}\n{}", &ticket[..30], &ticket[30..]).unwrap();
     until("the directory arrives", || scene.text("in/site/index.html") == "index");
 }
+
+/// The shutdown waits some seconds for a fetch in progress. Whether that is enough depends on the machine.
+#[test]
+fn a_stopped_get_fails_only_without_its_file() {
+    let (scene, address) = (Scene::new(&[]), free_addresses(1)[0].to_string());
+    scene.put("big", noise(1 << 20));
+    let _sharing = scene.0.start(&["share", "big", "--bind", &address]);
+    let get = ["get", "--limit-rate", "1M", &format!("{address}:big"), "in/"];
+    let mut getting = Running::spawn(&mut scene.command(&get));
+    until("the fetch begins", || scene.path("in").read_dir().is_ok_and(|mut names| names.next().is_some()));
+    succeeded(&scene.0.program("kill", &[&getting.child.id().to_string()]).output().unwrap());
+    let status = getting.child.wait().unwrap();
+    assert_eq!(status.code(), Some(if scene.path("in/big").exists() { 0 } else { 130 }));
+}
