@@ -183,7 +183,7 @@ impl Transfer {
             let error = match (source.open(&shared, plan.only_directory || plan.dry_run).await, &peers[..]) {
                 (Ok(Opened::Chunk(chunk)), &[addr]) if plan.quorum.is_none() && !plan.archive => {
                     let sending = async move { sender::send(shared, addr, chunk, plan).await.result };
-                    return vec![self.run(sending).await];
+                    return vec![self.run(Box::pin(sending)).await];
                 }
                 (Ok(Opened::Chunk(chunk)), _) => {
                     let outcomes = self.distribute(chunk, peers, plan).await;

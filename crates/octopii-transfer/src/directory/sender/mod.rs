@@ -100,7 +100,7 @@ pub(crate) async fn send(
     if plan.dry_run {
         sender.tracked.discard();
     }
-    let result = within(&plan, started, sender.run_with_retries(started)).await;
+    let result = Box::pin(within(&plan, started, sender.run_with_retries(started))).await;
     result.map_err(|after| TransferError::Timeout { after, bytes: sender.settled.into_inner() })?
 }
 
