@@ -138,10 +138,15 @@ async fn acquire(
     lease: u64,
     wait: Duration,
 ) -> Result<Option<u64>, ApiError> {
-    // A lock that the lease has from an earlier request must not be passed on below.
-    let token = kv.lock_by_lease(name, lease, Duration::ZERO).await?;
-    if token.is_some() || wait.is_zero() {
-        return Ok(token);
+    // A refusal would cost the lease the place in the queue that it has from a request to another node.
+    let must_queue = !wait.is_zero()
+        && kv.entry(format!("locks/{name}")).await?.1.is_some_and(|lock| lock.lease != Some(lease));
+    if !must_queue {
+        // A lock that the lease has from an earlier request must not be passed on below.
+        let token = kv.lock_by_lease(name, lease, Duration::ZERO).await?;
+        if token.is_some() || wait.is_zero() {
+            return Ok(token);
+        }
     }
     let refused = async {
         while caller.check_again().await.is_ok() {

@@ -57,6 +57,42 @@ async fn revoked_waiter_neither_gets_nor_blocks_the_lock() {
     }
 }
 
+/// Leaves a lease in the queue without a request, as the death of its node does.
+async fn strand(cluster: &Cluster, user: &User, lease: &str) {
+    let kv = cluster.nodes[0].kv();
+    let mut waiting = Box::pin(kv.lock_by_lease("l", lease.parse().unwrap(), PATIENCE));
+    tokio::select! {
+        _ = &mut waiting => panic!("the lock is taken"),
+        () = wait_for_waiter(user) => std::mem::forget(waiting),
+    }
+}
+
+#[tokio::test]
+async fn refused_lease_leaves_the_place_of_an_earlier_request() {
+    let cluster = Cluster::start(1).await;
+    let user = cluster.user().await;
+    let (unlock, lease) = (hold(&user, &user.lease().await).await, user.lease().await);
+    strand(&cluster, &user, &lease).await;
+    user.ask("POST /v1/locks/l", json!({ "lease": lease })).await.fails(409, "lock_held");
+    user.ask(&unlock, "").await.ok();
+    assert_eq!(user.ask("GET /v1/kv?prefix=lock", "").await.ok()["entries"], json!([]));
+}
+
+#[tokio::test]
+async fn repeated_wait_keeps_its_place() {
+    let cluster = Cluster::start(1).await;
+    let (user, kv) = (cluster.user().await, cluster.nodes[0].kv());
+    hold(&user, &user.lease().await).await;
+    let lease = user.lease().await;
+    strand(&cluster, &user, &lease).await;
+    let mut changes = kv.watch("lock").await.unwrap();
+    user.ask("POST /v1/locks/l", json!({ "lease": lease, "wait_ms": 50 })).await.fails(409, "lock_held");
+    let last = kv.put("lock-end", "").await.unwrap();
+    // The only change of the queue is the departure at the end of the wait.
+    assert_eq!(changes.next().await.unwrap().unwrap().events[0].value, None);
+    assert_eq!(changes.next().await.unwrap().unwrap().revision, last);
+}
+
 #[tokio::test]
 async fn shutdown_leaves_the_outcome_of_a_wait_unknown() {
     let mut cluster = Cluster::start(1).await;

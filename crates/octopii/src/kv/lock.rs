@@ -65,7 +65,8 @@ impl Kv {
     }
 
     /// Takes the lock `name` for the lease with this id, and returns the [fencing token](Lock::token). Waits in the queue
-    /// for at most `wait`, and returns `None` if another lease still has the lock.
+    /// for at most `wait`, and returns `None` if another lease still has the lock. The lease has then left the queue, also
+    /// if an earlier call has put it there.
     ///
     /// The caller must [renew](Self::renew_lease) the lease, also during the wait. The call fails with
     /// [`Code::FailedPrecondition`] if the lease has ended. If the lease has the lock already, the call returns its token
@@ -95,7 +96,8 @@ impl Kv {
             state = self.wait_in_queue(name, reply, Some(end)) => state?,
             () = stop => first,
         };
-        if matches!(state, LockState::Waiting { .. }) {
+        // Even if this call has not waited, an earlier one whose node has died can have left the lease in the queue.
+        if matches!(state, LockState::Waiting { .. } | LockState::Taken) {
             state = self.ask_queue(&leave).await?.map_or(LockState::Taken, |reply| reply.state);
         }
         departure.into_iter().for_each(Departure::cancel);

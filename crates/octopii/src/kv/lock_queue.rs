@@ -109,7 +109,10 @@ impl Kv {
             if let Some(change) = change?.filter(is_grant) {
                 return Ok(LockState::Held { token: change.revision });
             }
-            reply = self.acquire(name, reply.lease, true).await?;
+            // If this node was frozen beyond the end, another node may have refused the lease meanwhile.
+            if !self.time_until(end).is_zero() {
+                reply = self.acquire(name, reply.lease, true).await?;
+            }
         }
         Ok(reply.state)
     }

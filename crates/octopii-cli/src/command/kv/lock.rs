@@ -10,8 +10,8 @@ use std::pin::pin;
 use std::process::{Child, ExitStatus};
 use std::time::Duration;
 
-use octopii::Kv;
 use octopii::kv::Lock;
+use octopii::{Kv, Status};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::sleep;
@@ -67,10 +67,27 @@ pub(super) async fn run(
         Ok(Report::Failed(reason)) => Err(cannot_run(io::Error::other(reason))),
         Err(failure) => Err(failure),
     };
-    if let Err(status) = lock.release().await {
-        tracing::warn!("the lock stays taken for up to {ttl:?}: {}", status.message);
+    match release(kv, name, lock).await {
+        Ok(true) => {}
+        Ok(false) => {
+            return outcome.and(Err(Failure::failed(
+                "the command has ended, but its lock was lost: another process may have run beside it",
+            )));
+        }
+        Err(status) => tracing::warn!("the lock stays taken for up to {ttl:?}: {}", status.message),
     }
     outcome
+}
+
+/// Releases the lock, and returns whether it has lasted. The news of a loss can arrive after the end of the command.
+async fn release(kv: &Kv, name: &str, lock: Lock) -> Result<bool, Status> {
+    let has_lasted =
+        kv.entry(format!("locks/{name}")).await?.1.is_some_and(|key| key.modified == lock.token());
+    match lock.release().await {
+        Err(status) if has_lasted => Err(status),
+        // A lost lock has nothing left to free.
+        _ => Ok(has_lasted),
+    }
 }
 
 /// Runs the command below a guard, and sends the guard the end of the lock and the request to stop.
