@@ -20,6 +20,10 @@ def error(status, code):
     return httpx.Response(status, json={"code": code, "message": code})
 
 
+def lock_key(token):
+    return {"key": "locks/a", "value": "", "created": token, "modified": token, "lease": "5"}
+
+
 def stream(*events, rest=""):
     """Returns a stream of events that arrives byte by byte."""
     text = "".join(f"event: {name}\ndata: {json.dumps(data)}\n\n" for name, data in events) + rest
@@ -107,7 +111,7 @@ def test_watch_resumes_behind_the_last_complete_event():
 @pytest.mark.parametrize("failure", [(404, "not_found"), (503, "unavailable")])
 def test_lease_is_renewed_until_it_is_lost(failure, monkeypatch):
     def later(request):
-        return ok({}) if request.method == "DELETE" else error(*failure)
+        return ok({"id": "5"}) if request.method == "DELETE" else error(*failure)
 
     def is_lost(lease):
         try:
@@ -115,7 +119,7 @@ def test_lease_is_renewed_until_it_is_lost(failure, monkeypatch):
         except octopii.LeaseLost:
             return True
 
-    client, requests = scripted(ok({"id": "5"}), *[ok({})] * 5, later)
+    client, requests = scripted(*[ok({"id": "5"})] * 6, later)
     # Only requests take time, so a slow machine cannot lose the lease.
     monkeypatch.setattr("octopii._lease._now", lambda: len(requests) / 8)
     with pytest.raises(octopii.LeaseLost), client.kv.lease(ttl=0.5) as lease:
@@ -130,6 +134,8 @@ def test_wait_for_a_lock_outlasts_a_late_failover(monkeypatch):
     def answer(request):
         """The first node dies after 50 s. The lock becomes free after 200 s."""
         nonlocal now
+        if request.url.path.startswith("/v1/kv/"):
+            return ok(lock_key(9))
         if not request.url.path.startswith("/v1/locks/"):
             return ok({"id": "5"})
         if now == 0:
@@ -143,8 +149,70 @@ def test_wait_for_a_lock_outlasts_a_late_failover(monkeypatch):
         return error(409, "lock_held") if now < 200 else ok({"key": "locks/a", "token": "9"})
 
     monkeypatch.setattr("time.monotonic", lambda: now)
+    monkeypatch.setattr("octopii._lock._LONGEST_WAIT", 60)
     with scripted(answer, timeout=30)[0].kv.lock("a", ttl=3600) as lock:
         assert lock.token == 9
+
+
+def test_end_of_a_block_reports_a_lost_key_but_no_failed_release(caplog, monkeypatch):
+    monkeypatch.setattr("octopii._lock.LAST_ATTEMPT", 0.1)
+    monkeypatch.setattr("octopii._lease.LAST_ATTEMPT", 0.1)
+
+    def hold(*answers):
+        granted = ok({"id": "5"}), ok({"key": "locks/a", "token": "9"})
+        with scripted(*granted, *answers, timeout=0.5)[0].kv.lock("a", ttl=3600):
+            pass
+
+    for changed in (error(404, "not_found"), ok(lock_key(10))):
+        with pytest.raises(octopii.LeaseLost, match="removed or overwritten"):
+            hold(changed, ok({"id": "5"}))
+    assert caplog.text == ""
+    hold(ok(lock_key(9)), REFUSED)
+    assert "lease 5 stays for up to 3600 s" in caplog.text
+    hold(REFUSED)
+    assert "cannot confirm that locks/a has lasted" in caplog.text
+
+
+@pytest.mark.parametrize("wait", [None, 0.3])
+def test_lock_without_a_cluster_is_unavailable(wait):
+    with pytest.raises(octopii.Unavailable), scripted(LOST, timeout=0.1)[0].kv.lock("a", wait=wait):
+        pass
+
+
+@pytest.mark.parametrize(
+    "garbage",
+    [
+        lambda _: httpx.Response(200, text='{"revision": "7", "entr'),
+        lambda _: httpx.Response(200, content=b"\xff<html>"),
+        lambda _: ok({"status": "fine"}),
+        lambda _: ok([]),
+        lambda _: stream(rest="event: ready\ndata: {\n\n"),
+        lambda _: stream(("error", 5)),
+        OSError("from a transport"),
+    ],
+)
+def test_unreadable_response_is_a_failure_of_its_node(garbage, monkeypatch):
+    monkeypatch.setattr("octopii._watch._COMMENT_PERIOD", 0)
+    assert scripted(garbage, ok({"revision": "7"}))[0].kv.put("a", "1") == 7
+    client = scripted(garbage, timeout=0.05)[0]
+    kv = client.kv
+    for read in (kv.list, kv.watch, client.methods, lambda: kv.get("a")):
+        with pytest.raises(octopii.Unavailable):
+            read()
+    for write in (kv.transaction().commit, kv.lease().__enter__, lambda: kv.delete("a")):
+        with pytest.raises(octopii.OutcomeUnknown):
+            write()
+
+
+def test_closed_client_and_invalid_times():
+    client, requests = scripted(ok({}))
+    for block in (client.kv.lease(ttl=float("inf")), client.kv.lock("a", wait=float("nan"))):
+        with pytest.raises(ValueError, match="number of seconds"), block:
+            pass
+    client.close()
+    with pytest.raises(octopii.Error, match="closed"):
+        client.kv.get("a")
+    assert requests == []
 
 
 def test_authorities_are_not_dropped_silently():

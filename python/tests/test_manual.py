@@ -91,7 +91,7 @@ def test_curl_example_writes_once_and_misses_no_change(cluster, kv, tmp_path):
 
 
 def test_examples_of_the_guide(cluster):
-    headings = ["Keys", "Watches", "Leases and locks"]
+    headings = ["Keys", "Watches", "Leases and locks", "asyncio"]
     with cluster.client() as client:
         names = {"kv": client.kv}
         for heading in headings:

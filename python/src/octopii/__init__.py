@@ -14,7 +14,8 @@ from ._errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from ._lease import Lease, Lock
+from ._lease import Lease
+from ._lock import Lock
 from ._store import Listing, Store
 from ._transaction import Committed, Transaction
 from ._transfer import Progress, Receipt, TransferError, get, send

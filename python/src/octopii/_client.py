@@ -1,7 +1,7 @@
 """The client of a cluster, and calls."""
 
+import functools
 import json
-import math
 import os
 import ssl
 from collections.abc import Iterable, Iterator
@@ -11,10 +11,11 @@ from typing import Any
 
 import httpx
 
+from ._connections import Connections
 from ._errors import Error, OutcomeUnknown, error_of
-from ._nodes import MAX_TIMEOUT, Nodes, Repeat, events, is_stream
+from ._nodes import MALFORMED, MAX_TIMEOUT, Nodes, Repeat, events, is_stream
 from ._store import Store
-from ._values import segment
+from ._values import milliseconds, segment
 
 
 @dataclass(frozen=True)
@@ -31,7 +32,7 @@ class Method:
 
 
 class Client:
-    """A client of the HTTP ports of one cluster. Threads can share it.
+    """A client of the HTTP ports of one cluster. Threads can share it, and it survives a fork.
 
     A request tries the nodes in turn for `timeout` seconds, at most 240. `ca_file` replaces the
     system's certificate authorities. `transport` replaces the connections, such as for a proxy.
@@ -62,7 +63,8 @@ class Client:
         # Loading the system's authorities is slow. Without them, a context trusts nobody.
         has_tls = any(httpx.URL(url).scheme == "https" for url in urls)
         tls = ssl.create_default_context(cafile=ca_file) if has_tls else None
-        self._http = httpx.Client(
+        create = functools.partial(
+            httpx.Client,
             headers={"Authorization": f"Bearer {token}"},
             verify=tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
             # Watches and waits for locks must not take the connection that a renewal needs.
@@ -71,14 +73,14 @@ class Client:
             trust_env=False,
             transport=transport,
         )
-        self._nodes = Nodes(urls, self._http, timeout)
+        self._connections = Connections(create, can_fork=transport is None)
+        self._nodes = Nodes(urls, self._connections, timeout)
         self.kv = Store(self._nodes)
         """The key-value store."""
 
     def methods(self) -> list[Method]:
         """Lists the methods of the application."""
-        found = self._nodes.request("GET", "methods", Repeat.FREELY).json()["methods"]
-        return [Method(*(method[field.name] for field in fields(Method))) for method in found]
+        return self._nodes.ask("GET", "methods", Repeat.FREELY, _methods_of)
 
     def call(
         self, method: str, *requests: object, timeout: float = 10, idempotent: bool = False
@@ -87,35 +89,40 @@ class Client:
 
         If the handler may have run, raises `OutcomeUnknown`, or with `idempotent` calls again.
         """
-        with closing(self._call(method, requests, timeout, idempotent)) as response:
-            if is_stream(response):
-                raise Error(f"{method} has started, but returns a stream: use `stream`")
-            return response.json()
+        answer = self._call(method, requests, timeout, idempotent)
+        if isinstance(answer, httpx.Response):
+            answer.close()
+            raise Error(f"{method} has started, but returns a stream: use `stream`")
+        return answer
 
     def stream(self, method: str, *requests: object, timeout: float = 10) -> Iterator[Any]:
         """Yields the responses of a method. The call begins with the iteration.
 
         `timeout` limits the whole call. An interrupted stream raises `OutcomeUnknown`.
         """
-        with closing(self._call(method, requests, timeout, idempotent=False)) as response:
-            if not is_stream(response):
-                yield response.json()
-                return
+        answer = self._call(method, requests, timeout, idempotent=False)
+        if not isinstance(answer, httpx.Response):
+            yield answer
+            return
+        process = os.getpid()
+        with closing(answer) as response:
             try:
                 for name, data in events(response):
                     if name == "message":
                         yield data
+                        if process != os.getpid():
+                            raise Error(f"the stream of {method} began before a fork", "forked")
                     elif name == "error":
                         raise error_of(data)
                     elif name == "end":
                         return
-            except httpx.RequestError as error:
+            except (httpx.RequestError, httpx.StreamError, *MALFORMED) as error:
                 raise OutcomeUnknown(f"the stream of {method} has broken off: {error}") from error
             raise OutcomeUnknown(f"the stream of {method} has broken off")
 
     def close(self) -> None:
-        """Closes the connections. End watches, leases and locks first."""
-        self._http.close()
+        """Closes the connections, and ends watches and waits. End leases and locks first."""
+        self._connections.close()
 
     def __enter__(self) -> "Client":
         return self
@@ -125,15 +132,22 @@ class Client:
 
     def _call(
         self, method: str, requests: Iterable[object], timeout: float, idempotent: bool
-    ) -> httpx.Response:
+    ) -> Any:
+        """Returns the JSON of the response, or the response itself if it is a stream."""
         return self._nodes.request(
             "POST",
             f"call/{segment(method)}",
             Repeat.FREELY if idempotent else Repeat.NEVER,
-            query={"timeout_ms": math.ceil(timeout * 1000)},
+            lambda response: response if is_stream(response) else response.json(),
+            query={"timeout_ms": milliseconds(timeout)},
             body="\n".join(json.dumps(request, allow_nan=False) for request in requests).encode(),
             wait=timeout,
         )
+
+
+def _methods_of(found: Any) -> list[Method]:
+    names = [field.name for field in fields(Method)]
+    return [Method(*(method[name] for name in names)) for method in found["methods"]]
 
 
 def _checked(node: str) -> str:

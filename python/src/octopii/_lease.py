@@ -1,20 +1,22 @@
-"""Leases that a thread renews, and locks."""
+"""Leases that a thread renews."""
 
 import json
+import logging
 import math
+import os
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
-from ._errors import Error, LeaseLost, LockHeld, NotFound
+from ._errors import Error, LeaseLost, NotFound, Unavailable
 from ._nodes import Nodes, Repeat
-from ._transaction import Transaction
-from ._values import segment
+from ._values import entry_of, milliseconds, segment
 
-_LONGEST_WAIT = 60.0
-"""Longest wait of one request for a lock, in seconds. It limits the harm of a frozen node."""
+LOG = logging.getLogger("octopii")
+
+LAST_ATTEMPT = 2.0
+"""Time for the removal of a lease if the caller should not wait for the cluster, in seconds."""
 
 
 def _now() -> float:
@@ -25,68 +27,92 @@ def _now() -> float:
 class Lease:
     """A lease that lives as long as its `with` block."""
 
-    def __init__(self, nodes: Nodes, ttl: float) -> None:
-        self._nodes, self._ttl = nodes, ttl
+    def __init__(
+        self,
+        nodes: Nodes,
+        ttl: float,
+        longest_pause: float = math.inf,
+        check: Callable[[], None] | None = None,
+    ) -> None:
+        self._nodes, self._ttl, self._pause = nodes, ttl, min(ttl / 3, longest_pause)
+        self._process = os.getpid()
         self._failure: Exception | None = None
         self._ending = threading.Event()
-        self._expires = _now() + ttl
-        body = json.dumps({"ttl_ms": math.ceil(ttl * 1000)}).encode()
-        self.id = int(nodes.request("POST", "leases", Repeat.WITH_KEY, body=body).json()["id"])
+        self._lock: tuple[str, int] | None = None
+        """The key and the token of a lock. This process gives the lease up with the lock."""
+        self._renewed = _now()
+        body = json.dumps({"ttl_ms": milliseconds(ttl)}).encode()
+        self.id = nodes.ask(
+            "POST", "leases", Repeat.WITH_KEY, lambda new: int(new["id"]), body=body, check=check
+        )
         """The id, for `put(key, value, lease=id)`."""
         # A failover during the grant can use up the time that the first renewal needs.
-        if self._expires - _now() < ttl * 2 / 3:
-            self._renew(nodes.timeout)
+        if _now() - self._renewed > ttl / 3:
+            try:
+                self._renew(nodes.timeout, check)
+            except NotFound as error:
+                raise LeaseLost(f"lease {self.id} has ended at once: raise `ttl`") from error
         threading.Thread(target=self._keep, name="octopii-lease", daemon=True).start()
 
     def check(self) -> None:
         """Raises `LeaseLost` if the lease has ended, or may have. Sends no request."""
+        self._check_process()
         if self._ending.is_set():
             raise LeaseLost(f"lease {self.id} has ended with its block")
-        if self._failure is None and _now() >= self._expires:
+        if self._failure is None and _now() >= self._renewed + self._ttl:
             self._failure = TimeoutError(f"no renewal has succeeded for {self._ttl:g} s")
         if self._failure is not None:
             raise LeaseLost(f"lease {self.id} is lost: {self._failure}") from self._failure
 
+    def _check_process(self) -> None:
+        if self._process != os.getpid():
+            raise LeaseLost(f"lease {self.id} has stayed with the parent at a fork: take a new one")
+
     def _keep(self) -> None:
         try:
-            while not self._ending.wait(max(self._expires - self._ttl * 2 / 3 - _now(), 0)):
+            while not self._ending.wait(max(self._renewed + self._pause - _now(), 0)):
                 self.check()
-                self._renew(min(self._expires - _now(), self._nodes.timeout), is_patient=True)
+                with suppress(Unavailable):  # `check` notices when the time is over.
+                    self._renew(self._patience())
+                    self._check_lock()
         except Exception as error:  # `check` raises it in the thread of the caller.
             self._failure = self._failure or error
 
-    def _renew(self, timeout: float, *, is_patient: bool = False) -> None:
-        sent = _now()
-        try:
-            self._nodes.request("POST", f"leases/{self.id}/renew", Repeat.FREELY, timeout=timeout)
-        except Error as error:
-            if not is_patient or error.code != "unavailable":
-                raise
-        else:
-            self._expires = sent + self._ttl
+    def _patience(self) -> float:
+        return min(self._renewed + self._ttl - _now(), self._nodes.timeout)
 
-    def _end(self) -> None:
+    def _renew(self, timeout: float, check: Callable[[], None] | None = None) -> None:
+        sent, path = _now(), f"leases/{self.id}/renew"
+        self._nodes.ask("POST", path, Repeat.FREELY, _id_of, timeout=timeout, check=check)
+        self._renewed = sent
+
+    def _check_lock(self) -> None:
+        """Raises `LeaseLost` if the key of the lock has changed. A renewal does not show that."""
+        if self._lock is None:
+            return
+        key, token = self._lock
+        with suppress(NotFound):
+            path, timeout = f"kv/{segment(key)}", self._patience()
+            entry = self._nodes.ask("GET", path, Repeat.FREELY, entry_of, timeout=timeout)
+            if entry.modified == token:
+                return
+        raise LeaseLost(f"the key {key} was removed or overwritten")
+
+    def _end(self, timeout: float | None = None, check: Callable[[], None] | None = None) -> None:
+        """Removes the lease. A failure is only logged: it says nothing about the block's work."""
+        if self._process != os.getpid():
+            return
         self._ending.set()
-        self._nodes.request("DELETE", f"leases/{self.id}", Repeat.FREELY)
+        # After its time to live, the lease needs no removal.
+        path, timeout = f"leases/{self.id}", timeout or max(self._patience(), LAST_ATTEMPT)
+        try:
+            self._nodes.ask("DELETE", path, Repeat.FREELY, _id_of, timeout=timeout, check=check)
+        except Error as error:
+            LOG.warning("lease %d stays for up to %g s: %s", self.id, self._ttl, error)
 
 
-class Lock:
-    """A lock that this process holds, as long as its lease lives."""
-
-    def __init__(self, nodes: Nodes, lease: Lease, key: str, token: int) -> None:
-        self._nodes = nodes
-        self.lease = lease
-        self.key = key
-        self.token = token
-        """The fencing token. It grows with every holder."""
-
-    def check(self) -> None:
-        """Raises `LeaseLost` if another process can hold the lock. Sends no request."""
-        self.lease.check()
-
-    def transaction(self) -> Transaction:
-        """Returns a transaction that succeeds only while this holder has the lock."""
-        return Transaction(self._nodes).when_revision(self.key, self.token)
+def _id_of(lease: dict[str, str]) -> str:
+    return lease["id"]
 
 
 @contextmanager
@@ -95,40 +121,5 @@ def leased(nodes: Nodes, ttl: float) -> Iterator[Lease]:
     try:
         yield lease
         lease.check()
-    except BaseException as error:
-        try:
-            lease._end()
-        except Error as second:
-            error.add_note(f"The lease ends by itself, because its removal has failed: {second}")
-        raise
-    lease._end()
-
-
-@contextmanager
-def locked(nodes: Nodes, name: str, ttl: float, wait: float | None) -> Iterator[Lock]:
-    path, end = f"locks/{segment(name)}", time.monotonic() + (math.inf if wait is None else wait)
-
-    def left(until: float) -> float:
-        return max(until - time.monotonic(), 0)
-
-    with leased(nodes, ttl) as lease:
-
-        def ask(until: float) -> Any:
-            # After a failover, the next node must answer within the time of the same request.
-            def body() -> bytes:
-                wait_ms = round(left(until) * 1000)
-                return json.dumps({"lease": str(lease.id), "wait_ms": wait_ms}).encode()
-
-            return nodes.request("POST", path, Repeat.FREELY, body=body, wait=left(until)).json()
-
-        held = None
-        while held is None:
-            try:
-                held = ask(min(end, time.monotonic() + _LONGEST_WAIT))
-            except LockHeld:
-                if not left(end):
-                    raise LockHeld(f"another lease has the lock {name!r}: wait longer") from None
-            except NotFound as error:
-                raise LeaseLost(f"lease {lease.id} has ended during the wait: {error}") from error
-            lease.check()
-        yield Lock(nodes, lease, held["key"], int(held["token"]))
+    finally:
+        lease._end()

@@ -1,23 +1,35 @@
 """Requests that fail over between nodes."""
 
+import functools
 import json
 import random
+import threading
 import time
 import uuid
 from collections.abc import Callable, Generator, Mapping, Sequence
+from concurrent import futures
 from enum import Enum, auto
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import urlencode
 
 import httpx
 
+from ._connections import Connections
 from ._errors import ConditionFailed, Error, NotFound, OutcomeUnknown, Unavailable, error_of
+
+T = TypeVar("T")
+
+MALFORMED = (ValueError, LookupError, TypeError, RecursionError)
+"""Errors of reading a response that is cut off, or that is not from Octopii."""
 
 MAX_TIMEOUT = 240.0
 """Longest time for retries, in seconds. The cluster keeps an idempotency key for 300."""
 
 _MAX_PATH = 60_000
 """Longest path with its query, in bytes. The head of a request has at most 64 KiB."""
+
+_CHECK_PERIOD = 0.05
+"""Time after which a waiting request notices that it should end or move, in seconds."""
 
 _NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
 _REFUSED_FOR_NOW = ("unavailable", "resource_exhausted", "timeout")
@@ -37,27 +49,44 @@ class Repeat(Enum):
 class Nodes:
     """The nodes of a cluster. Requests go to one node until it fails."""
 
-    def __init__(self, urls: Sequence[str], http: httpx.Client, timeout: float) -> None:
+    def __init__(self, urls: Sequence[str], connections: Connections, timeout: float) -> None:
         self._urls = urls
-        self._http = http
+        self._connections = connections
         self._current = 0
         self.timeout = timeout
+
+    def ask(
+        self, method: str, path: str, repeat: Repeat, read: Callable[[Any], T], **options: Any
+    ) -> T:
+        """Like `request`, but `read` gets the JSON of the response."""
+
+        def read_json(response: httpx.Response) -> T:
+            if is_stream(response):
+                raise ValueError("it is a stream")
+            return read(response.json())
+
+        return self.request(method, path, repeat, read_json, **options)
 
     def request(
         self,
         method: str,
         path: str,
         repeat: Repeat,
+        read: Callable[[httpx.Response], T],
         *,
         query: Mapping[str, bytes | int | None] | None = None,
         body: bytes | Callable[[], bytes] = b"",
         timeout: float | None = None,
         wait: float = 0,
-    ) -> httpx.Response:
-        """Returns a successful response. The caller must close a stream of events.
+        check: Callable[[], None] | None = None,
+    ) -> T:
+        """Returns what `read` makes of a successful response. It must close a stream of events.
 
         `wait` is the time for which a healthy node may hold the request, in seconds. A function
         as `body` runs for each attempt.
+
+        With `check`, the request ends as soon as that raises an exception. It also moves on when
+        another request has failed at its node, because it cannot tell a frozen node from a wait.
         """
         timeout = self.timeout if timeout is None else timeout
         end, pause = time.monotonic() + wait + timeout, 0.02
@@ -70,16 +99,25 @@ class Nodes:
         headers = {"Idempotency-Key": uuid.uuid4().hex} if repeat is Repeat.WITH_KEY else {}
         may_have_run = False
         failures: dict[str, str] = {}
+        attempts: dict[int, futures.Future[httpx.Response]] = {}
         while (left := end - time.monotonic()) > 0:
             index = self._current
             url = self._urls[index]
             limits = httpx.Timeout(min(left, share), connect=min(left, timeout / 3))
             content = body() if callable(body) else body
-            request = self._http.build_request(
-                method, f"{url}/v1/{path}", content=content, headers=headers, timeout=limits
-            )
             try:
-                return self._send(request)
+                http = self._connections.pool()
+                request = http.build_request(
+                    method, f"{url}/v1/{path}", content=content, headers=headers, timeout=limits
+                )
+                send = functools.partial(self._send, http, request)
+                response = self._await(send, index, attempts, check) if check else send()
+                try:
+                    return read(response)
+                except MALFORMED as error:
+                    response.close()
+                    message = f"the response is cut off, or no answer of Octopii: {error!r}"
+                    raise httpx.DecodingError(message) from error
             except httpx.RequestError as error:
                 may_have_run |= not isinstance(error, _NOT_SENT)
                 failures[url] = str(error) or type(error).__name__
@@ -96,7 +134,7 @@ class Nodes:
                         raise OutcomeUnknown(message) from error
                     raise
                 failures[url] = str(error)
-            self._current = (index + 1) % len(self._urls)
+            self._leave(index)
             if may_have_run and repeat is Repeat.NEVER:
                 break
             time.sleep(min(random.uniform(pause / 2, pause), max(end - time.monotonic(), 0)))
@@ -110,11 +148,48 @@ class Nodes:
         """Moves on to the next node, after a stream from the current one has failed."""
         index = self._current
         if response.url.netloc == httpx.URL(self._urls[index]).netloc:
+            self._leave(index)
+
+    def _leave(self, index: int) -> None:
+        # A late failure must not move the requests that have found a good node.
+        if self._current == index:
             self._current = (index + 1) % len(self._urls)
 
-    def _send(self, request: httpx.Request) -> httpx.Response:
-        response = self._http.send(request, stream=True)
+    def _await(
+        self,
+        send: Callable[[], httpx.Response],
+        index: int,
+        attempts: dict[int, futures.Future[httpx.Response]],
+        check: Callable[[], None],
+    ) -> httpx.Response:
+        """Sends in a thread, because httpx cannot interrupt the wait for a response.
+
+        An attempt that is given up stays in `attempts`, so that each node gets only one at a time.
+        """
+        check()
+        if index not in attempts or attempts[index].done():
+            attempts[index] = _in_thread(send)
+        attempt = attempts[index]
+        while not futures.wait([attempt], _CHECK_PERIOD).done:
+            try:
+                self._connections.check_open()
+                check()
+            except Error:
+                attempt.add_done_callback(_discard)
+                raise
+            if self._current != index:
+                attempt.add_done_callback(_discard)
+                raise httpx.ReadError("another request has failed there")
+        return attempt.result()
+
+    def _send(self, http: httpx.Client, request: httpx.Request) -> httpx.Response:
+        try:
+            response = http.send(request, stream=True)
+        except (OSError, UnicodeError, RuntimeError) as cause:
+            # httpx passes these on: from a transport, for an invalid host name, and after `close`.
+            raise httpx.TransportError(repr(cause)) from cause
         if response.is_success and is_stream(response):
+            self._connections.keep(response)
             return response
         try:
             response.read()
@@ -124,12 +199,31 @@ class Nodes:
             return response
         try:
             error = error_of(response.json())
-        except (ValueError, KeyError, TypeError):
+        except MALFORMED:
             # A proxy can fail after it has passed the request on.
             code = "outcome_unknown" if response.is_server_error else "failed"
             message = f"the status {response.status_code} is no answer of Octopii: check the URL"
             error = error_of({"code": code, "message": message})
         raise error
+
+
+def _in_thread(send: Callable[[], httpx.Response]) -> futures.Future[httpx.Response]:
+    attempt: futures.Future[httpx.Response] = futures.Future()
+
+    def run() -> None:
+        try:
+            attempt.set_result(send())
+        except Exception as error:
+            attempt.set_exception(error)
+
+    # The threads of an executor would delay the exit of the program.
+    threading.Thread(target=run, name="octopii-request", daemon=True).start()
+    return attempt
+
+
+def _discard(attempt: futures.Future[httpx.Response]) -> None:
+    if attempt.exception() is None:
+        attempt.result().close()
 
 
 def is_stream(response: httpx.Response) -> bool:

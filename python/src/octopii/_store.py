@@ -1,11 +1,14 @@
 """The key-value store."""
 
+import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from typing import Any
 
 from ._errors import Error, NotFound
-from ._lease import Lease, Lock, leased, locked
+from ._lease import Lease, leased
+from ._lock import Lock, locked
 from ._nodes import Nodes, Repeat
 from ._transaction import Transaction
 from ._values import Data, Entry, entry_of, segment, to_bytes
@@ -39,7 +42,7 @@ class Store:
     def entry(self, key: Data) -> Entry | None:
         """Returns a key with its value and revisions, or `None`."""
         try:
-            return entry_of(self._nodes.request("GET", f"kv/{segment(key)}", Repeat.FREELY).json())
+            return self._nodes.ask("GET", f"kv/{segment(key)}", Repeat.FREELY, entry_of)
         except NotFound:
             return None
 
@@ -49,8 +52,7 @@ class Store:
         """Reads the keys with a prefix into memory: at most `limit`, behind the key `after`."""
         behind = None if after is None else to_bytes(after)
         query = {"prefix": to_bytes(prefix), "after": behind, "limit": limit}
-        found = self._nodes.request("GET", "kv", Repeat.FREELY, query=query).json()
-        return Listing(int(found["revision"]), [*map(entry_of, found["entries"])], found["more"])
+        return self._nodes.ask("GET", "kv", Repeat.FREELY, _listing_of, query=query)
 
     def put(
         self, key: Data, value: Data, *, lease: int | None = None, if_revision: int | None = None
@@ -60,14 +62,13 @@ class Store:
         Raises `ConditionFailed` unless `if_revision` is the key's last change, or 0 for a new key.
         """
         path, query = f"kv/{segment(key)}", {"lease": lease, "if_revision": if_revision}
-        done = self._nodes.request("PUT", path, Repeat.WITH_KEY, query=query, body=to_bytes(value))
-        return int(done.json()["revision"])
+        body = to_bytes(value)
+        return self._nodes.ask("PUT", path, Repeat.WITH_KEY, _revision_of, query=query, body=body)
 
     def delete(self, key: Data, *, if_revision: int | None = None) -> bool:
         """Removes a key, and returns whether it has existed."""
         path, query = f"kv/{segment(key)}", {"if_revision": if_revision}
-        done = self._nodes.request("DELETE", path, Repeat.WITH_KEY, query=query)
-        return bool(done.json()["deleted"])
+        return self._nodes.ask("DELETE", path, Repeat.WITH_KEY, _deleted_of, query=query) > 0
 
     def delete_prefix(self, prefix: Data) -> int:
         """Removes the keys with a prefix, and returns their number.
@@ -76,12 +77,11 @@ class Store:
         """
         query = {"prefix": to_bytes(prefix)}
         try:
-            done = self._nodes.request("DELETE", "kv", Repeat.WITH_KEY, query=query)
+            return self._nodes.ask("DELETE", "kv", Repeat.WITH_KEY, _deleted_of, query=query)
         except Error as error:
             if error.code != "failed_precondition":
                 raise
-            done = self._nodes.request("DELETE", "kv", Repeat.NEVER, query=query)
-        return int(done.json()["deleted"])
+        return self._nodes.ask("DELETE", "kv", Repeat.NEVER, _deleted_of, query=query)
 
     def transaction(self) -> Transaction:
         """Begins a transaction. Nothing is sent before its `commit`."""
@@ -103,10 +103,28 @@ class Store:
         return leased(self._nodes, ttl)
 
     def lock(
-        self, name: str, *, ttl: float = 10, wait: float | None = None
+        self,
+        name: str,
+        *,
+        ttl: float = 10,
+        wait: float | None = None,
+        cancel: threading.Event | None = None,
     ) -> AbstractContextManager[Lock]:
         """Holds a lock during a `with` block, with a lease of its own. It is not reentrant.
 
-        Raises `LockHeld` after `wait` seconds. By default, it waits without a limit.
+        Raises `LockHeld` after `wait` seconds. By default, it waits without a limit, also through
+        outages. Setting `cancel` ends the wait with an `Error` whose code is `cancelled`.
         """
-        return locked(self._nodes, name, ttl, wait)
+        return locked(self._nodes, name, ttl, wait, cancel or threading.Event())
+
+
+def _listing_of(found: Any) -> Listing:
+    return Listing(int(found["revision"]), [*map(entry_of, found["entries"])], found["more"])
+
+
+def _revision_of(done: Any) -> int:
+    return int(done["revision"])
+
+
+def _deleted_of(done: Any) -> int:
+    return int(done["deleted"])

@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import dataclass
+from typing import Any
 
 from ._nodes import Nodes, Repeat
 from ._values import Data, Entry, encode, entry_of
@@ -61,10 +62,13 @@ class Transaction:
     def commit(self) -> Committed:
         """Applies the transaction exactly once. A condition that does not hold is no error."""
         body = json.dumps(self._parts).encode()
-        done = self._nodes.request("POST", "txn", Repeat.WITH_KEY, body=body).json()
-        entries = [entry_of(entry) if entry else None for entry in done["entries"]]
-        return Committed(int(done["revision"]), done["succeeded"], done["deleted"], entries)
+        return self._nodes.ask("POST", "txn", Repeat.WITH_KEY, _committed_of, body=body)
 
     def _add(self, part: str, item: object) -> "Transaction":
         self._parts[part].append(item)
         return self
+
+
+def _committed_of(done: Any) -> Committed:
+    entries = [entry_of(entry) if entry else None for entry in done["entries"]]
+    return Committed(int(done["revision"]), done["succeeded"], done["deleted"], entries)

@@ -141,7 +141,10 @@ def _collect(
     files: Counter[str] = Counter()
     sizes: Counter[str] = Counter()
     for line in lines:
-        result = json.loads(line)
+        try:
+            result = json.loads(line)
+        except ValueError as cause:
+            raise TransferError(f"octopii has printed {line!r}: check the options") from cause
         peer, size = result.get("peer", ""), result.get("bytes", 0)
         path = _name(result, "path") or _name(result, "name")
         is_entry = "would" in result and "dry_run" not in result

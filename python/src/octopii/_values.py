@@ -1,5 +1,6 @@
 """Keys and values, and their forms in JSON and URLs."""
 
+import math
 from base64 import b64decode, b64encode
 from dataclasses import dataclass
 from typing import Any
@@ -37,6 +38,12 @@ def encode(data: Data) -> dict[str, str]:
 
 def decode(data: str | dict[str, str]) -> bytes:
     return data.encode() if isinstance(data, str) else b64decode(data["base64"])
+
+
+def milliseconds(seconds: float) -> int:
+    if not math.isfinite(seconds):
+        raise ValueError(f"a time must be a finite number of seconds, not {seconds}")
+    return math.ceil(seconds * 1000)
 
 
 def segment(name: Data) -> str:

@@ -1,5 +1,6 @@
 """Watches that resume at another node."""
 
+import os
 import time
 from collections.abc import Generator
 from dataclasses import dataclass
@@ -7,8 +8,9 @@ from typing import Any
 
 import httpx
 
-from ._errors import Unavailable, error_of
-from ._nodes import Nodes, Repeat, events
+from ._connections import interrupt
+from ._errors import Error, Unavailable, error_of
+from ._nodes import MALFORMED, Nodes, Repeat, events
 from ._values import decode
 
 _COMMENT_PERIOD = 5.0
@@ -34,12 +36,14 @@ class Change:
 class Watch:
     """An endless iterator of changes: in order, without gaps or repetitions.
 
-    After `Unavailable`, you can read on. After `Compacted`, you cannot.
+    After `Unavailable`, you can read on. After `Compacted`, you cannot. After a fork, parent and
+    child each continue from the same position.
     """
 
     def __init__(self, nodes: Nodes, keys: dict[str, bytes], start: int | None) -> None:
         self._nodes, self._keys, self._start = nodes, keys, start
         self._is_closed = False
+        self._process = os.getpid()
         self._response: httpx.Response | None = None
         self._events: Generator[tuple[str, Any], None, None] | None = None
         # The event `ready` fixes the start, so the watch sees each write that follows this call.
@@ -49,20 +53,16 @@ class Watch:
         return self
 
     def __next__(self) -> Change:
-        change = self._receive("change")
+        change: Change | None = self._receive("change")
         if change is None:
             raise StopIteration
-        changed = [
-            Event(decode(event["key"]), None if event["value"] is None else decode(event["value"]))
-            for event in change["events"]
-        ]
-        return Change(int(change["revision"]), changed)
+        return change
 
     def close(self) -> None:
-        """Ends the watch. An iteration in another thread ends within about 5 s."""
+        """Ends the watch, and its iteration in another thread."""
         self._is_closed = True
-        if response := self._response:
-            response.close()
+        if (response := self._response) and self._process == os.getpid():
+            interrupt(response)
 
     def __enter__(self) -> "Watch":
         return self
@@ -74,31 +74,62 @@ class Watch:
         """Returns the data of the next event with this name, or `None` after `close`."""
         failing_since = None
         while not self._is_closed:
-            if self._events is None or self._response is None:
-                query = {**self._keys, "from": self._start}
-                self._response = self._nodes.request(
-                    "GET", "watch", Repeat.FREELY, query=query, wait=_COMMENT_PERIOD
-                )
-                self._events = events(self._response)
             try:
-                name, data = next(self._events)
-            except (httpx.RequestError, httpx.StreamError, StopIteration) as error:
-                name, data = "error", {"code": "unavailable", "message": repr(error)}
-            if name in ("ready", "change", "") and data:
-                self._start = int(data["revision"]) + 1
+                name, data = self._next_event()
+            except Error:
+                if self._is_closed:
+                    break
+                raise
             if name == wanted:
                 return data
-            if name == "error" and not self._is_closed:
+            if name == "error" and self._response and not self._is_closed:
                 self._response.close()
                 self._events = None
-                if data["code"] not in ("unavailable", "resource_exhausted", "outcome_unknown"):
-                    raise error_of(data)
+                if data.code not in ("unavailable", "resource_exhausted", "outcome_unknown"):
+                    raise data
                 self._nodes.leave(self._response)
                 failing_since = failing_since or time.monotonic()
                 if time.monotonic() - failing_since > self._nodes.timeout:
-                    raise Unavailable(f"every node interrupts the watch: {data['message']}")
+                    raise Unavailable(f"every node interrupts the watch: {data}")
                 time.sleep(0.05)
             elif name != "ready":
                 failing_since = None
         self.close()
         return None
+
+    def _next_event(self) -> tuple[str, Any]:
+        """Returns the name of an event with its `Change` or `Error`. Connects if necessary."""
+        if self._events is None or self._process != os.getpid():
+            self._response = self._nodes.request(
+                "GET",
+                "watch",
+                Repeat.FREELY,
+                lambda response: response,
+                query={**self._keys, "from": self._start},
+                wait=_COMMENT_PERIOD,
+                check=self._check_open,
+            )
+            self._process, self._events = os.getpid(), events(self._response)
+            self._check_open()
+        try:
+            name, data = next(self._events)
+            if name == "error":
+                return name, error_of(data)
+            change = _change_of(data) if name == "change" else None
+            if name in ("ready", "change", "") and data:
+                self._start = int(data["revision"]) + 1
+            return name, change
+        except (httpx.RequestError, httpx.StreamError, StopIteration, *MALFORMED) as error:
+            return "error", Unavailable(repr(error))
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise Error("the watch is closed", "cancelled")
+
+
+def _change_of(change: Any) -> Change:
+    changed = [
+        Event(decode(event["key"]), None if event["value"] is None else decode(event["value"]))
+        for event in change["events"]
+    ]
+    return Change(int(change["revision"]), changed)
