@@ -3,7 +3,7 @@
 use std::ffi::{CStr, OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
-/// Iterator over the names in a directory, sorted by their bytes. A name takes 9 bytes and its length.
+/// Iterator over the names in a directory, sorted by their bytes and without repetitions. A name takes 9 bytes and its length.
 #[derive(Debug, Clone, Default)]
 pub struct Names {
     /// All names, each with a NUL at its end.
@@ -34,6 +34,9 @@ impl Names {
     pub(crate) fn sorted(mut self) -> Self {
         // NUL is the lowest byte, so the bytes behind a name decide nothing.
         self.starts.sort_unstable_by(|a, b| self.bytes[*b..].cmp(&self.bytes[*a..]));
+        // XFS lists a name twice if it is removed and created again during the listing.
+        let name = |start: usize| self.bytes[start..].iter().take_while(|byte| **byte != 0);
+        self.starts.dedup_by(|a, b| name(*a).eq(name(*b)));
         self
     }
 }
@@ -65,5 +68,11 @@ mod tests {
         let listed: Vec<_> = names.iter().cloned().collect::<Names>().collect();
         names.sort();
         assert_eq!(listed, names);
+    }
+
+    #[test]
+    fn repeated_names_count_once() {
+        let names: Names = ["a", "ab", "b", "a", "ab", "a"].map(OsString::from).into_iter().collect();
+        assert_eq!(names.collect::<Vec<_>>(), ["a", "ab", "b"]);
     }
 }

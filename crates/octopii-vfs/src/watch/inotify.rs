@@ -37,14 +37,16 @@ struct WatchedDirs {
     paths: BTreeMap<i32, PathBuf>,
     /// Watches of directories that have contained a file with several names.
     linked: BTreeSet<i32>,
+    /// Directories without a watch, because their mode or that of a directory above them forbids it.
+    forbidden: BTreeSet<PathBuf>,
     ignored: Ignored,
 }
 
 impl Inotify {
     pub(super) fn new(root: &Path, ignored: Ignored) -> io::Result<Self> {
         let inotify = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).map_err(limit_reached)?;
-        let (ids, paths) = (BTreeMap::new(), BTreeMap::new());
-        let mut dirs = WatchedDirs { root: root.to_owned(), ids, paths, linked: BTreeSet::new(), ignored };
+        let (ids, paths, linked, forbidden) = Default::default();
+        let mut dirs = WatchedDirs { root: root.to_owned(), ids, paths, linked, forbidden, ignored };
         dirs.add(&inotify, PathBuf::new())?;
         Ok(Self { inotify, dirs })
     }
@@ -96,13 +98,9 @@ impl WatchedDirs {
             self.forget(id, &dir);
             return Ok(true);
         }
-        let Some(name) = name else {
-            changed.add(dir);
-            return Ok(true);
-        };
-        let path = dir.join(name);
-        let is_directory = flags.contains(ReadFlags::ISDIR);
-        if (self.ignored)(&path, is_directory) {
+        let path = name.map_or_else(|| dir.clone(), |name| dir.join(name));
+        let is_directory = name.is_none() || flags.contains(ReadFlags::ISDIR);
+        if name.is_some() && (self.ignored)(&path, is_directory) {
             return Ok(true);
         }
         changed.add(dir);
@@ -120,10 +118,10 @@ impl WatchedDirs {
                 changed.add_replaced(&path);
             }
         }
-        // A directory without a watch was unreadable before its mode changed.
-        let is_new = flags.intersects(ReadFlags::CREATE | ReadFlags::MOVED_TO)
-            || (flags.contains(ReadFlags::ATTRIB) && !self.ids.contains_key(&path));
-        if is_new {
+        // A new mode or owner can also allow watches far below the directory.
+        let mut new = if flags.contains(ReadFlags::ATTRIB) { self.take_forbidden(&path) } else { Vec::new() };
+        new.extend(flags.intersects(ReadFlags::CREATE | ReadFlags::MOVED_TO).then_some(path));
+        for path in new {
             changed.add_all_below(&path);
             changed.add_replaced(&path);
             has_links |= self.add(inotify, path)?;
@@ -173,7 +171,10 @@ impl WatchedDirs {
             // The handle keeps a short path valid.
             let (at, _parent) = match self.reachable_path(&path) {
                 Ok(found) => found,
-                Err(e) if is_missing(&e) => continue,
+                Err(e) if is_missing(&e) => {
+                    self.note_missing(path, &e);
+                    continue;
+                }
                 Err(e) => return Err(e),
             };
             let id = match inotify::add_watch(inotify, &at, events) {
@@ -182,7 +183,10 @@ impl WatchedDirs {
                 Err(e) if is_root => return Err(e.into()),
                 // Removed or replaced since, or unreadable. Reading the directory for a transfer reports the
                 // cause.
-                Err(_) => continue,
+                Err(e) => {
+                    self.note_missing(path, &e.into());
+                    continue;
+                }
             };
             if let Some(earlier) = self.paths.insert(id, path.clone()) {
                 self.ids.remove(&earlier);
@@ -191,7 +195,10 @@ impl WatchedDirs {
             let entries = match fs::read_dir(&at) {
                 Ok(entries) => entries,
                 // Removed or replaced since, or unreadable, as above.
-                Err(e) if !is_root && is_missing(&e) => continue,
+                Err(e) if !is_root && is_missing(&e) => {
+                    self.note_missing(path, &e);
+                    continue;
+                }
                 Err(e) => return Err(e),
             };
             for entry in entries {
@@ -233,8 +240,18 @@ impl WatchedDirs {
         Ok((Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(name), Some(dir)))
     }
 
+    fn note_missing(&mut self, dir: PathBuf, error: &io::Error) {
+        self.forbidden.extend((error.kind() == io::ErrorKind::PermissionDenied).then_some(dir));
+    }
+
+    /// Removes and returns the forbidden directories at and below `path`.
+    fn take_forbidden(&mut self, path: &Path) -> Vec<PathBuf> {
+        self.forbidden.extract_if(.., |dir| dir.starts_with(path)).collect()
+    }
+
     /// Stops to watch a directory that was moved or removed, and everything below it.
     fn remove(&mut self, inotify: &OwnedFd, path: &Path) {
+        self.take_forbidden(path);
         let below = self.ids.range(path.to_owned()..).take_while(|(dir, _)| dir.starts_with(path));
         let below: Vec<_> = below.map(|(dir, id)| (dir.clone(), *id)).collect();
         for (dir, id) in below {
@@ -313,6 +330,30 @@ mod tests {
         fs::remove_dir_all(root.join("a")).unwrap();
         assert_eq!(affected(&mut watcher, &["c"]), [""; 0]);
         assert_eq!(watcher.dirs.ids.len(), 2);
+    }
+
+    /// Without the search bit, a directory has a watch, but those below it cannot get one.
+    #[test]
+    fn directories_are_watched_after_a_mode_has_allowed_it() {
+        use std::os::unix::fs::PermissionsExt;
+        // Root then obeys modes, on this thread only.
+        let mut rights = rustix::thread::capabilities(None).unwrap();
+        rights.effective = rustix::thread::CapabilitySet::empty();
+        rustix::thread::set_capabilities(None, rights).unwrap();
+        for (dir, mode) in [("a", 0o600), ("a", 0), ("a/b", 0o300), ("", 0o600)] {
+            let home = tempfile::tempdir().unwrap();
+            let chmod = |mode| fs::set_permissions(home.path().join(dir), fs::Permissions::from_mode(mode));
+            fs::create_dir_all(home.path().join("a/b/c")).unwrap();
+            chmod(mode).unwrap();
+            let mut watcher = watch(home.path());
+            chmod(0o700).unwrap();
+            assert_eq!(affected(&mut watcher, &["a/b/c"]), ["a/b/c"], "{dir} {mode:o}");
+            fs::write(home.path().join("a/b/c/f"), "").unwrap();
+            assert_eq!(affected(&mut watcher, &["a/b/c"]), ["a/b/c"], "{dir} {mode:o}");
+            // Further changes of the mode cause no transfer of the content.
+            chmod(0o750).unwrap();
+            assert_eq!(affected(&mut watcher, &["a/b/c"]), [""; 0]);
+        }
     }
 
     #[test]

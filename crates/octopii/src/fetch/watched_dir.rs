@@ -10,7 +10,7 @@ use octopii_transfer::Exclude;
 use octopii_transport::{Backoff, Executor};
 use octopii_vfs::{ChangedDirs, DirWatcher};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 /// A transfer starts when nothing has changed for this time.
@@ -66,11 +66,28 @@ impl Unsent {
 pub(crate) struct WatchedDir {
     /// Path without symbolic links.
     pub(crate) path: PathBuf,
-    pub(crate) exclude: Exclude,
-    pub(crate) executor: Executor,
+    exclude: Exclude,
+    executor: Executor,
+    /// All changes before this time were passed on.
+    read_until: watch::Sender<Option<Instant>>,
+    /// Asks for the events of the system at once.
+    asked: Notify,
 }
 
 impl WatchedDir {
+    pub(crate) fn new(path: PathBuf, exclude: Exclude, executor: Executor) -> Self {
+        Self { path, exclude, executor, read_until: watch::Sender::default(), asked: Notify::new() }
+    }
+
+    /// Waits until all changes so far were passed on. While the directory cannot be watched, they are unknown.
+    /// Cancel-safe.
+    pub(crate) async fn caught_up(&self) {
+        let now = Some(Instant::now());
+        self.asked.notify_one();
+        // Cannot fail, because this value holds the sender.
+        let _ = self.read_until.subscribe().wait_for(|until| *until >= now).await;
+    }
+
     /// Adds the changes in the directory to all `unsent`. Reports errors with `fail`, and continues when the
     /// directory can be watched again. Everything counts as changed then.
     pub(crate) async fn watch(&self, unsent: &[impl AsRef<Unsent>], fail: impl Fn(io::Error)) -> Infallible {
@@ -108,7 +125,7 @@ impl WatchedDir {
         *failures = 0;
         unsent.iter().for_each(|unsent| unsent.as_ref().add(missed));
         loop {
-            sleep(BETWEEN_READS).await;
+            let _ = timeout(BETWEEN_READS, self.asked.notified()).await;
             // The system reports neither a mount on the directory nor a directory above it that has moved.
             if checked.elapsed() >= BETWEEN_CHECKS {
                 let path = self.path.clone();
@@ -117,7 +134,9 @@ impl WatchedDir {
                 }
                 checked = Instant::now();
             }
+            let now = Some(Instant::now());
             if !watcher.has_events()? {
+                self.read_until.send_replace(now);
                 continue;
             }
             let changed;
@@ -130,6 +149,7 @@ impl WatchedDir {
                 .await;
             let Some(changed) = changed? else { return Ok(()) };
             unsent.iter().for_each(|unsent| unsent.as_ref().add(&changed));
+            self.read_until.send_replace(now);
         }
     }
 }
@@ -143,6 +163,29 @@ fn id_of(path: &Path) -> io::Result<(u64, u64)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A transfer can end between two checks for events, and must not count as the last one then.
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn caught_up_watch_has_the_latest_change() {
+        let (home, unsent) = (tempfile::tempdir().unwrap(), [std::sync::Arc::<Unsent>::default()]);
+        let dir = WatchedDir::new(
+            home.path().to_owned(),
+            Exclude::default(),
+            Executor::new(tokio::runtime::Handle::current()),
+        );
+        let changing = async {
+            dir.caught_up().await;
+            assert!(unsent[0].take().is_all());
+            std::fs::create_dir(home.path().join("new")).unwrap();
+            dir.caught_up().await;
+            assert!(unsent[0].take().affects(Path::new("new")));
+        };
+        tokio::select! {
+            () = changing => {}
+            never = dir.watch(&unsent, |error| panic!("{error}")) => match never {},
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn changes_are_combined_until_they_pause() {

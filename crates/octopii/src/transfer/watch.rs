@@ -104,7 +104,7 @@ async fn run(
         Err(error) => return unwatched(error),
     };
     plan.set_name(name).set_only_directory(true).set_typed_path(Some(path.clone())).set_device(Some(device));
-    let dir = WatchedDir { path: real_path, exclude: plan.exclude().clone(), executor };
+    let dir = WatchedDir::new(real_path, plan.exclude().clone(), executor);
     let unsent: Vec<Arc<Unsent>> = peers.iter().map(|_| Arc::default()).collect();
     let sending = async {
         // Changes during the first transfer are sent after it.
@@ -166,7 +166,11 @@ impl Direction for Push<'_> {
                     .pop();
         }
         match outcome {
-            Some(Ok(Receipt { tree: Some(report), .. })) => Ok(report),
+            Some(Ok(Receipt { tree: Some(report), .. })) => {
+                // The peer is in sync only if no change waits in the system either.
+                self.dir.caught_up().await;
+                Ok(report)
+            }
             Some(Ok(_) | Err(TransferError::ShuttingDown)) | None => Err(Failure::Final(None)),
             Some(Err(error)) if due.is_all() => {
                 Err(Failure::Interrupted(WatchEvent::Interrupted { peer: self.peer.clone(), error }))

@@ -44,7 +44,7 @@ pub(super) async fn watch(
     let watched = Arc::new(Watched { vfs, share, below, requested: request.path });
     let opening = Arc::clone(&watched);
     let (path, id) = executor.blocking(move || opening.locate()).await?;
-    let (dir, unsent) = (WatchedDir { path, exclude, executor: executor.clone() }, Arc::<Unsent>::default());
+    let (dir, unsent) = (WatchedDir::new(path, exclude, executor.clone()), Arc::<Unsent>::default());
     let (collected, requested) = ([Arc::clone(&unsent)], watched.requested.clone());
     let watching: Pin<Box<dyn Future<Output = Status> + Send>> = Box::pin(async move {
         let (_slot, (fail, mut failed)) = (slot, mpsc::channel(1));
