@@ -4,7 +4,10 @@
 //! as in rsync. `--exclude '*'` is the exception: wherever it stands, it takes only what no `--include` matches.
 //!
 //! As in a `.gitignore` file, a pattern with a slash begins inside the directory to send. People also write it as
-//! they write the paths, from the current directory. Both readings apply.
+//! they write the paths, from the current directory. Both readings apply. The lines of a file named `.gitignore` have
+//! only the meaning that git gives them.
+
+mod anchor;
 
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
@@ -27,7 +30,12 @@ const OTHERS: [&str; 2] = ["/*", "*.*"];
 
 /// All patterns of the command: those in the order of git, and those for the rest that no `--include` matches.
 #[derive(Debug, Default)]
-pub(super) struct Patterns(Exclude, Vec<String>);
+pub(super) struct Patterns {
+    all: Exclude,
+    /// For each line of `all`, the directory of its `.gitignore`.
+    bases: Vec<Option<PathBuf>>,
+    rest: Vec<String>,
+}
 
 /// A pattern with its place on the command line.
 struct Line {
@@ -35,6 +43,8 @@ struct Line {
     is_include: bool,
     is_from_file: bool,
     origin: String,
+    /// The directory of its file, if that is a `.gitignore`.
+    base: Option<PathBuf>,
 }
 
 impl Patterns {
@@ -47,23 +57,26 @@ impl Patterns {
         let mut patterns = Self::default();
         if lines.iter().any(|line| line.is_include) {
             let is_rest = |line: &mut Line| {
-                !line.is_include && EVERYTHING.iter().chain(&OTHERS).any(|rest| *rest == line.text.trim())
+                !line.is_include
+                    && line.base.is_none()
+                    && EVERYTHING.iter().chain(&OTHERS).any(|rest| *rest == line.text.trim())
             };
-            patterns.1 = lines.extract_if(.., is_rest).map(|line| line.text.trim().to_owned()).collect();
-            if patterns.1.is_empty() && lines.iter().all(|line| line.is_include) {
+            patterns.rest = lines.extract_if(.., is_rest).map(|line| line.text.trim().to_owned()).collect();
+            if patterns.rest.is_empty() && lines.iter().all(|line| line.is_include) {
                 tracing::warn!("--include alone leaves nothing out: add --exclude '*' for only these files");
             }
         }
         // In the order of git, earlier groups come last.
         for group in lines.chunk_by_mut(|a, b| a.is_include == b.is_include).rev() {
             group.sort_by_key(|line| !line.is_from_file);
-            for Line { text, is_include, origin, .. } in group {
-                let added = if *is_include { patterns.include(text) } else { patterns.add(text) };
+            for Line { text, is_include, origin, base, .. } in group {
+                let added =
+                    if *is_include { patterns.include(text) } else { patterns.add(text, base.as_deref()) };
                 added.map_err(|why| Failure::failed(format!("{origin}: {why}")))?;
             }
         }
         for Line { text, origin, .. } in lines.iter().filter(|line| line.is_include) {
-            if patterns.0.matches(Path::new(text.trim()), text.trim().ends_with('/')) {
+            if patterns.all.matches(Path::new(text.trim()), text.trim().ends_with('/')) {
                 tracing::warn!(
                     "{origin} has no effect, because an earlier --exclude matches it: put it first"
                 );
@@ -77,18 +90,28 @@ impl Patterns {
         match pattern.trim_end().strip_suffix("/***") {
             Some(dir) => {
                 let dir = format!("/{}", dir.trim_start_matches("./").trim_start_matches('/'));
-                self.add(&format!("!{dir}/")).and_then(|()| self.add(&format!("!{dir}/**")))
+                self.add(&format!("!{dir}/"), None).and_then(|()| self.add(&format!("!{dir}/**"), None))
             }
-            None => self.add(&format!("!{pattern}")),
+            None => self.add(&format!("!{pattern}"), None),
         }
     }
 
-    fn add(&mut self, line: &str) -> Result<(), String> {
+    fn add(&mut self, line: &str, base: Option<&Path>) -> Result<(), String> {
         let (negation, pattern) = split_negation(line.trim_start_matches('\u{feff}'));
         // In git, `./name` matches nothing.
-        let pattern = &pattern[usize::from(pattern.starts_with("./"))..];
-        self.0.add(&format!("{negation}{pattern}"));
-        self.0.check().map_err(|error| error.to_string())
+        let pattern = &pattern[usize::from(pattern.starts_with("./") && base.is_none())..];
+        self.all.add(&format!("{negation}{pattern}"));
+        self.bases.resize(self.all.as_text().matches('\n').count(), base.map(Path::to_owned));
+        self.all.check().map_err(|error| error.to_string())
+    }
+
+    /// Returns each line as its `!` and its pattern, with the directory of its `.gitignore`.
+    fn lines(&self) -> impl Iterator<Item = ((&str, &str), Option<&Path>)> {
+        self.all
+            .as_text()
+            .split_terminator('\n')
+            .map(split_negation)
+            .zip(self.bases.iter().map(Option::as_deref))
     }
 
     /// Returns whether a path of the command line is left out. If it is the only one and ends with a slash, the
@@ -98,16 +121,39 @@ impl Patterns {
         if is_alone && (typed.ends_with(b"/") || typed.ends_with(b"/.")) {
             return false;
         }
-        let (spellings, all) = (spellings(path), self.with_rest(&self.0));
+        let (spellings, mut own) = (spellings(path), Exclude::default());
+        let parent = real_parent(path).unwrap_or_default();
+        for ((negation, pattern), base) in self.lines() {
+            let mut beside = Exclude::default();
+            base.iter()
+                .flat_map(|base| anchor::rebase(pattern, base, &parent))
+                .for_each(|line| beside.add(&line));
+            if base.is_none() {
+                own.add(&format!("{negation}{pattern}"));
+            } else if spellings.first().is_some_and(|name| beside.matches(name, path.is_dir())) {
+                own.add(&format!("{negation}*"));
+            }
+        }
+        let all = self.with_rest(&own);
         // A directory can contain included files.
         let is_rest = path.is_file() && spellings.iter().all(|spelling| all.matches(spelling, false));
-        is_rest || spellings.iter().any(|spelling| self.0.matches(spelling, path.is_dir()))
+        is_rest || spellings.iter().any(|spelling| own.matches(spelling, path.is_dir()))
     }
 
     /// Returns the patterns for the content of a directory. For `conf`, the pattern `conf/key` also yields `/key`.
     ///
     /// If the directory is not alone on the command line, its name can match wildcards, as in `*/key`.
     pub(super) fn inside(&self, dir: &Path, is_alone: bool) -> Result<Exclude, Failure> {
+        self.inside_at(dir, dir.canonicalize().ok().as_deref(), is_alone)
+    }
+
+    /// Like [`inside`](Self::inside), for a directory of a peer. The lines of a `.gitignore` begin in that directory.
+    pub(super) fn inside_remote(&self, dir: &Path) -> Result<Exclude, Failure> {
+        self.inside_at(dir, None, true)
+    }
+
+    /// `local` is the path of the directory without symbolic links.
+    fn inside_at(&self, dir: &Path, local: Option<&Path>, is_alone: bool) -> Result<Exclude, Failure> {
         let spellings = spellings(dir);
         let names_dir = |head: &str| {
             let name = Path::new(head.trim_start_matches("**/"));
@@ -118,13 +164,25 @@ impl Patterns {
             spellings.iter().any(|spelling| spelling == name || wildcards.matches(spelling, true))
         };
         let mut inside = Exclude::default();
-        for line in self.0.as_text().split_terminator('\n') {
-            inside.add(line);
-            let (negation, pattern) = split_negation(line);
+        for ((negation, pattern), base) in self.lines() {
+            if let Some(base) = base {
+                let lines = anchor::rebase(pattern, base, local.unwrap_or(base));
+                lines.iter().for_each(|line| inside.add(&format!("{negation}{line}")));
+                continue;
+            }
+            inside.add(&format!("{negation}{pattern}"));
             let pattern = pattern.strip_prefix('/').unwrap_or(pattern);
             for (head, rest) in pattern.match_indices('/').map(|(at, _)| pattern.split_at(at)) {
                 if rest != "/" && names_dir(head) {
                     inside.add(&format!("{negation}{rest}"));
+                    if let Some(path) = local.and_then(|local| ambiguity(local, head, &rest[1..])) {
+                        let path = display_path(&dir.join(path));
+                        tracing::warn!(
+                            target: "octopii::advice",
+                            "the pattern {pattern} begins inside the directory and also with its name, so it matches {path} too; \
+                             write {rest} for only that reading, or send `.` from inside for only the other one"
+                        );
+                    }
                 }
             }
         }
@@ -136,7 +194,7 @@ impl Patterns {
     /// Puts the patterns for the rest before `patterns`, and searches the directories that can lead to included files.
     fn with_rest(&self, patterns: &Exclude) -> Exclude {
         let (mut all, mut searched) = (Exclude::default(), BTreeSet::new());
-        self.1.iter().for_each(|rest| all.add(rest));
+        self.rest.iter().for_each(|rest| all.add(rest));
         for included in patterns.as_text().split('\n').filter_map(|line| line.strip_prefix('!')) {
             if !included.contains('/') {
                 searched.insert("*/".to_owned());
@@ -144,7 +202,7 @@ impl Patterns {
             let ends = included.trim_end_matches('/').match_indices('/').filter(|(at, _)| *at > 0);
             searched.extend(ends.map(|(at, _)| format!("/{}", included[..=at].trim_start_matches('/'))));
         }
-        if self.1.iter().any(|rest| EVERYTHING.contains(&rest.as_str())) {
+        if self.rest.iter().any(|rest| EVERYTHING.contains(&rest.as_str())) {
             searched.iter().for_each(|dirs| all.search(dirs));
         }
         all.add(patterns.as_text());
@@ -160,23 +218,43 @@ fn lines_of(&PatternArg { is_include, ref text, ref file }: &PatternArg) -> Resu
         is_include,
         is_from_file: false,
         origin: format!("{option} {text}"),
+        base: None,
     };
     let mut lines: Vec<_> = text.split('\n').map(typed).collect();
     if let Some(path) = file {
         let file = format!("{option}-from {}", display_path(path));
         let content = read_text(path).map_err(|why| Failure::failed(format!("{file}: {why}")))?;
+        let base = real_parent(path).filter(|_| path.ends_with(".gitignore") && !is_include);
         for (line, number) in content.split('\n').zip(1..) {
             let line = line.trim_start_matches('\u{feff}');
             let (text, is_include) = match line.split_at_checked(2) {
-                Some((sign @ ("+ " | "- "), text)) => (text, sign == "+ "),
+                Some((sign @ ("+ " | "- "), text)) if base.is_none() => (text, sign == "+ "),
                 _ => (line, is_include),
             };
             let origin = format!("{file}: line {number}");
-            lines.push(Line { text: text.to_owned(), is_include, is_from_file: true, origin });
+            lines.push(Line {
+                text: text.to_owned(),
+                is_include,
+                is_from_file: true,
+                origin,
+                base: base.clone(),
+            });
         }
     }
     lines.retain(|line| !line.text.trim().is_empty() && !line.text.starts_with('#'));
     Ok(lines)
+}
+
+/// Returns an entry that `{head}/{rest}` matches only if `head` is the name of `dir`, although it can also be a
+/// directory inside.
+fn ambiguity(dir: &Path, head: &str, rest: &str) -> Option<PathBuf> {
+    let inside = format!("{head}/{rest}");
+    anchor::find(dir, &format!("{head}/"), None).and_then(|_| anchor::find(dir, rest, Some(&inside)))
+}
+
+/// Returns the directory that contains `path`, without symbolic links.
+fn real_parent(path: &Path) -> Option<PathBuf> {
+    Path::new(".").join(path).parent()?.canonicalize().ok()
 }
 
 fn split_negation(line: &str) -> (&str, &str) {
@@ -221,7 +299,7 @@ mod tests {
 
     fn patterns(lines: &[&str]) -> Patterns {
         let mut patterns = Patterns::default();
-        lines.iter().for_each(|line| patterns.add(line).unwrap());
+        lines.iter().for_each(|line| patterns.add(line, None).unwrap());
         patterns
     }
 
@@ -251,5 +329,72 @@ mod tests {
         for pattern in ["*/key", "conf/", "other/key", "**/key"] {
             assert_eq!(inside(pattern, "conf/", true), "");
         }
+    }
+
+    const FILES: [&str; 9] =
+        ["main.c", "+ a", "a", "shop/a", "shop/gen.c", "shop/shop/b.c", "src/build", "src/x/a", "build/a"];
+
+    /// Returns a directory with the project `shop`.
+    #[expect(clippy::disallowed_methods, reason = "prepares real files")]
+    fn project(gitignore: &str) -> (tempfile::TempDir, PathBuf) {
+        let home = tempfile::tempdir().unwrap();
+        let shop = home.path().join("shop");
+        for path in FILES.map(|path| shop.join(path)) {
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, "").unwrap();
+        }
+        std::fs::write(shop.join(".gitignore"), gitignore).unwrap();
+        (home, shop)
+    }
+
+    /// The same files are left out, whether the command names the project, its entries or the directory above it.
+    #[test]
+    fn gitignore_means_what_it_means_to_git() {
+        for lines in [
+            "shop/*.c",
+            "/shop",
+            "shop",
+            "/build",
+            "/a\nsrc/x/",
+            "+ a\n- main.c\n./a",
+            "**/shop/*.c\n!gen.c",
+            "*/a",
+            "s*/**/a",
+            "src/**\n!src/build",
+            "/*\n!/src\n/src/x",
+        ] {
+            let (home, shop) = project(lines);
+            let git = |args: &[&str]| {
+                let mut git = std::process::Command::new("git");
+                git.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+                git.current_dir(&shop).args(args).output()
+            };
+            if git(&["init", "-q"]).is_err() {
+                return println!("skipped: there is no `git`");
+            }
+            let file = Some(shop.join(".gitignore"));
+            let patterns =
+                Patterns::read(&[PatternArg { is_include: false, text: String::new(), file }]).unwrap();
+            for name in FILES {
+                let is_ignored = git(&["check-ignore", "-q", name]).unwrap().status.success();
+                let (file, top) = (shop.join(name), shop.join(name.split('/').next().unwrap()));
+                for argument in [home.path(), &shop, &top] {
+                    let inside = patterns.inside(argument, false).unwrap();
+                    let matches =
+                        |path: &Path| path != "" && inside.matches(path, argument.join(path).is_dir());
+                    let is_left_out = patterns.excludes(argument, false)
+                        || file.strip_prefix(argument).unwrap().ancestors().any(matches);
+                    assert_eq!(is_left_out, is_ignored, "{name} in {argument:?} with {lines:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn readings_are_ambiguous_if_the_name_repeats_inside() {
+        let (_home, shop) = project("");
+        assert_eq!(ambiguity(&shop, "shop", "*.c"), Some("main.c".into()));
+        assert_eq!(ambiguity(&shop, "shop", "gen.c"), None);
+        assert_eq!(ambiguity(&shop.join("src"), "src", "build"), None);
     }
 }

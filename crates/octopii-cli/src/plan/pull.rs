@@ -124,12 +124,12 @@ impl Plan<Pull> {
 impl Pull {
     /// Returns the patterns for the names that a wildcard matches.
     pub(crate) fn exclude_matches(&self) -> Result<Exclude, Failure> {
-        self.patterns.inside(Path::new(""), true)
+        self.patterns.inside_remote(Path::new(""))
     }
 
     /// Returns the patterns and the list for the content of `path`. A pattern can begin with the name of the source.
     pub(crate) fn exclude(&self, path: &str) -> Result<Exclude, Failure> {
-        let mut exclude = self.patterns.inside(Path::new(path), true)?;
+        let mut exclude = self.patterns.inside_remote(Path::new(path))?;
         if let Some(list) = self.list.clone() {
             exclude.select(list);
         }
