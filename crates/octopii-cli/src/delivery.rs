@@ -16,7 +16,7 @@ use octopii::{Address, NodeId, OctopiiNode, TransferError};
 use self::printer::{is_host, is_skipped};
 pub(crate) use self::stream::Producer;
 use crate::context::Context;
-use crate::exit::Failure;
+use crate::exit::{Failure, Kind};
 use crate::identity;
 use crate::output::Output;
 use crate::output::progress::TransferBars;
@@ -179,6 +179,9 @@ pub(crate) fn check_peers<T>(
     };
     match good == 0 && errors.iter().all(|error| matches!(error, TransferError::Connect(_))) {
         true => Err(Failure::unreachable(message)),
+        false if errors.iter().all(|error| matches!(error, TransferError::OutcomeUnknown { .. })) => {
+            Err(Failure::new(Kind::Unknown, format!("{message}, or its acknowledgement was lost")))
+        }
         false => Err(Failure::failed(message)),
     }
 }

@@ -156,7 +156,12 @@ impl From<FetchError> for Failure {
             FetchError::NoPeer(errors) => errors.iter().all(|(_, error)| is_dial(error)),
             error => is_dial(error),
         };
-        let failure = Self::new(if is_unreachable { Kind::Unreachable } else { Kind::Failed }, &error);
+        let kind = match error {
+            FetchError::Transfer(TransferError::OutcomeUnknown { .. }) => Kind::Unknown,
+            _ if is_unreachable => Kind::Unreachable,
+            _ => Kind::Failed,
+        };
+        let failure = Self::new(kind, &error);
         Self { cause: Some(Arc::new(error)), ..failure }
     }
 }
@@ -203,6 +208,12 @@ mod tests {
             assert_eq!(named.message, failure.message.replace("127.22.0.1:4700", "web1:srv"));
             assert!(named.message.contains("web1:srv") && named.kind == failure.kind, "{named}");
         }
+    }
+
+    #[test]
+    fn unknown_outcome_of_a_transfer_has_its_exit_code() {
+        let (peer, error) = (([127, 0, 0, 1], 4700).into(), Arc::new(TransferError::Cancelled));
+        assert_eq!(Failure::from(TransferError::OutcomeUnknown { peer, error }).code, 3);
     }
 
     #[test]

@@ -83,6 +83,7 @@ fn conclude(output: Output, plan: &Plan<Push>, results: &[ItemResult], peers: us
         (None, _) => Ok(()),
         (Some(&last), all) if all == 1 || last.kind == Kind::Stopped => Err(last.clone()),
         (_, all) if unreachable == all => Err(Failure::unreachable("no peer could be reached")),
+        (Some(&last), _) if failures.iter().all(|failure| failure.kind == Kind::Unknown) => Err(last.clone()),
         (_, all) => Err(Failure::failed(format!("{} of {all} did not reach all peers", failures.len()))),
     }
 }

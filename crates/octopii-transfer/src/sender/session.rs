@@ -264,7 +264,16 @@ impl SendSession {
             let (send, recv) = connection.open(StreamKind::Transfer).await?;
             let is_older = self.is_older.load(Ordering::Relaxed);
             let opening = vec![if is_older { protocol::VERSION } else { protocol::EXTENDED_VERSION }];
-            let refused = match self.converse(&connection, (send, recv), opening, content).await {
+            let totals = || (connection.stats().bytes_sent, self.sent_bytes.load(Ordering::Relaxed));
+            let before = totals();
+            let outcome = self.converse(&connection, (send, recv), opening, content).await;
+            // A stream takes megabytes after its receiver has died. If they have never left this node, the receiver
+            // cannot have stored the chunk, and so can get another offer.
+            if outcome.is_err() && connection.is_closed() && !content.is_relayed() {
+                let (transmitted, written) = totals();
+                self.attempt.lock().whole.take_if(|_| transmitted - before.0 < written - before.1);
+            }
+            let refused = match outcome {
                 Err(TransferError::Refused { peer, refusal })
                     if matches!(refusal.code, FailureCode::Protocol | FailureCode::UnsupportedVersion)
                         && self.has_new_field.load(Ordering::Relaxed) =>

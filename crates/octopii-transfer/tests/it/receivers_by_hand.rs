@@ -180,6 +180,44 @@ async fn restarted_receiver_with_all_content_gets_no_other_offer() {
     }
 }
 
+/// The receiver dies while the sender still writes. The stream takes the rest, but cannot transmit it.
+#[tokio::test(flavor = "multi_thread")]
+async fn content_that_was_never_transmitted_is_offered_again() {
+    let (a, executor) = (
+        Node::new(1),
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap(),
+    );
+    let receiver = crate::nodes::endpoint_on(2, &octopii_transport::Executor::new(executor.handle().clone()));
+    let mut acceptor = receiver.acceptor(StreamKind::Transfer).unwrap();
+    let (content, has_written) = (content(2 << 20), Arc::new(Notify::new()));
+    let (size, digest, written) = (content.len() as u64, Digest::of(&content), Arc::clone(&has_written));
+    let progress = Arc::new(move |now: octopii_transfer::Progress| {
+        if now.sent == size {
+            written.notify_one();
+        }
+    });
+    let options =
+        SendOptions { progress: Some(progress), rate_limit: NonZeroU64::new(8 << 20), ..retrying(3) };
+    let receiving = async {
+        let mut raw = Raw::accept(&mut acceptor).await;
+        read_offer(&mut raw).await;
+        raw.write(&message(ACCEPT, &accept_body(0, b""))).await;
+        raw.recv.read_exact(&mut [0]).await.unwrap();
+        // The only thread of the receiver stands still, so that it acknowledges no packet.
+        let (thaw, frozen) = std::sync::mpsc::channel::<()>();
+        executor.spawn(async move { frozen.recv() });
+        has_written.notified().await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        a.endpoint.connect(receiver.local_addr()).await.unwrap().close("lost");
+        drop(thaw);
+        take_and_acknowledge(&mut acceptor, &ack_body(size, digest)).await;
+    };
+    let source = ChunkSource::Memory(content.into());
+    let (sent, ()) = tokio::join!(a.transfer.send(receiver.local_addr(), &source, options), receiving);
+    assert_eq!(sent.unwrap().digest, digest);
+    executor.shutdown_background();
+}
+
 /// The sender sends its last message early to a receiver with another supplier. That receiver can still lack
 /// content when it restarts.
 #[tokio::test(flavor = "multi_thread")]
