@@ -63,9 +63,9 @@ pub fn decode_tree_message(bytes: &[u8], checksum: bool) {
                 assert_eq!(protocol::decode_results(&again[HEADER_LEN..]).ok(), Some(outcomes));
             }
         }
-        Tag::Grown => {
-            if let Ok((entry, size)) = protocol::decode_grown(body) {
-                assert_eq!(&protocol::grown(entry, size)[..], message);
+        Tag::Grown | Tag::Saved => {
+            if let Ok(version) = protocol::decode_new_version(tag, &Bytes::copy_from_slice(body)) {
+                assert_eq!(&protocol::new_version(&version)[..], message);
             }
         }
         Tag::End => {

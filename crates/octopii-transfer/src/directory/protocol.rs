@@ -10,6 +10,7 @@ mod pack;
 mod proof;
 mod removed;
 mod unpack;
+mod version;
 
 use std::ops::RangeInclusive;
 
@@ -30,6 +31,8 @@ use self::removed::MAX_REMOVED;
 pub(crate) use self::removed::{decode_removed, decode_warning, removed, warning};
 use self::unpack::UNPACK_FIXED;
 pub(crate) use self::unpack::{Unpack, decode_unpack, unpack};
+use self::version::MAX_SAVED;
+pub(crate) use self::version::{NewVersion, Saved, decode_new_version, new_version};
 use super::path::MAX_NAME;
 use super::report::Tally;
 pub(crate) use crate::protocol::decode_refusal;
@@ -97,6 +100,7 @@ messages! {
         Exclude = 15: 1..=Exclude::MAX_LEN,
         ExtendedPage = 16: 3..=2 + PAGE_BYTES + MAX_EXTENDED_ENTRY,
         Grown = 17: 16..=16,
+        Saved = 18: 19..=MAX_SAVED,
         Warning = 20: 5..=2 + MAX_REMOVED + MAX_NOT_DONE,
         Unlisted = 21: 2..=PAGE_BYTES + MAX_FIRST_PATH,
         Absent = 22: 1..=RECORDS,
@@ -247,11 +251,6 @@ pub(crate) fn results(outcomes: &[EntryResult]) -> Bytes {
     })
 }
 
-/// Encodes the new length of a wanted file.
-pub(crate) fn grown(entry: u64, size: u64) -> Bytes {
-    encode(Tag::Grown, &[&entry, &size])
-}
-
 /// Encodes that only the metadata of an entry changes. Its verdict follows.
 pub(crate) fn corrected(entry: u64) -> Bytes {
     encode(Tag::Corrected, &[&entry])
@@ -348,14 +347,8 @@ pub(crate) fn decode_results(body: &[u8]) -> Result<Vec<EntryResult>, Malformed>
     })
 }
 
-/// Returns the entry and its new length.
 pub(crate) fn decode_corrected(body: &[u8]) -> Result<u64, Malformed> {
     decode(body, |r| r.u64())
-}
-
-pub(crate) fn decode_grown(body: &[u8]) -> Result<(u64, u64), Malformed> {
-    let (entry, size) = decode(body, |r| Ok((r.u64()?, r.u64()?)))?;
-    if i64::try_from(size).is_ok() { Ok((entry, size)) } else { Err(Malformed("a file is too long")) }
 }
 
 pub(crate) fn decode_end(body: &[u8]) -> Result<(u64, Digest, bool), Malformed> {

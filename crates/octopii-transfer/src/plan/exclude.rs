@@ -13,7 +13,7 @@ use std::sync::Arc;
 use gix_glob::Pattern;
 use gix_glob::pattern::Case;
 use gix_glob::wildmatch::Mode;
-use octopii_vfs::{DirHandle, EntryKind};
+use octopii_vfs::{ChangedDirs, DirHandle, EntryKind};
 
 pub use self::selection::Depth;
 use self::selection::Selection;
@@ -148,30 +148,32 @@ impl Exclude {
         self.effect(dir, true) == Effect::Search
     }
 
-    /// Returns whether a directory is only searched, and contains nothing to send. An error counts as content, so
-    /// that the walk reports it. Calls `advance` for each entry, and gives up if it returns false. Blocks.
-    pub(crate) fn is_searched_in_vain(
+    /// Returns an entry to send below a searched directory. An error counts as such an entry, so that the walk reports
+    /// it. Looks into `changed` directories first. Calls `advance` for each entry, and gives up if it returns false.
+    /// Blocks.
+    pub(crate) fn find_content(
         &self,
         root: &DirHandle,
         dir: &Path,
+        changed: Option<&ChangedDirs>,
         advance: &dyn Fn() -> bool,
-    ) -> bool {
-        if !self.is_searched(dir) {
-            return false;
-        }
-        let mut todo = vec![dir.to_owned()];
-        while let Some(dir) = todo.pop() {
-            let Ok(names) = root.names(&dir) else { return false };
-            for path in names.into_iter().map(|name| dir.join(name)) {
+    ) -> Option<PathBuf> {
+        let (mut todo, mut unchanged) = (vec![dir.to_owned()], Vec::new());
+        while let Some(dir) = todo.pop().or_else(|| unchanged.pop()) {
+            let Ok(names) = root.list(&dir) else { return Some(dir) };
+            for path in names.map(|name| dir.join(name)) {
                 let is_directory = root.attributes(&path).map(|found| found.kind == EntryKind::Directory);
                 match is_directory.map(|is_directory| self.effect(&path, is_directory)) {
                     Ok(Effect::Exclude) if advance() => {}
+                    Ok(Effect::Search) if changed.is_some_and(|dirs| !dirs.affects(&path)) && advance() => {
+                        unchanged.push(path);
+                    }
                     Ok(Effect::Search) if advance() => todo.push(path),
-                    _ => return false,
+                    _ => return Some(path),
                 }
             }
         }
-        true
+        None
     }
 
     fn effect(&self, path: &Path, is_directory: bool) -> Effect {

@@ -69,6 +69,8 @@ pub(crate) struct DirFile {
     pub(crate) sample: Option<Digest>,
     /// Whether the manifest of a directory contains the attributes of the file. Its offer then omits them.
     pub(crate) is_listed: bool,
+    /// The file, if it is open already. Another one can have its name by now.
+    pub(crate) opened: Option<FileHandle>,
 }
 
 /// An opened source. It can be read at any offset and any number of times. All functions block the thread.
@@ -166,7 +168,8 @@ impl OpenSource {
     pub(crate) fn beneath(source: &DirFile) -> Result<Self, TransferError> {
         let path = source.root_path.join(&source.path);
         let unreadable = |error| unreadable(&path, error);
-        let file = source.root.open(&source.path, OpenMode::Read).map_err(unreadable)?;
+        let open = || source.root.open(&source.path, OpenMode::Read).map_err(unreadable);
+        let file = source.opened.clone().map_or_else(open, Ok)?;
         let version = file.version().map_err(unreadable)?;
         let size = if source.is_listed { source.len } else { version.len };
         let stored = stored(&*file, size).map_err(unreadable)?;
@@ -422,7 +425,7 @@ impl BlockReader {
 }
 
 /// Returns the time since a modification. It is zero for a time in the future.
-fn age(modified: Timestamp) -> Duration {
+pub(crate) fn age(modified: Timestamp) -> Duration {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     now.saturating_sub(Duration::new(modified.seconds.try_into().unwrap_or(0), modified.nanoseconds))
 }

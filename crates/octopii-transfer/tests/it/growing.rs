@@ -9,13 +9,13 @@ use std::time::{Duration, SystemTime};
 
 use octopii_transfer::{
     ChunkSource, Distribution, FailureReason, SendOptions, SharedDir, Topology, TransferError, TreeLimits,
-    TreeOptions,
+    TreeOptions, TreeRequest,
 };
 use octopii_vfs::{DirHandle, FileHandle, FileLayer, OpenMode, RealVfs, Vfs, VfsFile, VfsLayer};
 
 use crate::nodes::{BLOCK, Node, content, eventually, names, quick, read};
 use crate::recording::{Op, RecordingVfs};
-use crate::tree::{failures, put};
+use crate::tree::{chmod, failures, put, read_tree, read_tree_entry};
 
 fn append(path: &Path) {
     File::options().append(true).open(path).unwrap().write_all(b"one more line\n").unwrap();
@@ -220,13 +220,85 @@ async fn large_file_of_a_directory_that_begins_to_grow_is_sent_once() {
     }
 }
 
+/// Replaces a file like an editor.
+fn save(path: &Path, content: &[u8]) {
+    let new = path.parent().unwrap().with_file_name("new");
+    fs::write(&new, content).unwrap();
+    fs::rename(new, path).unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn shorter_version_of_a_listed_file_fails() {
-    let (a, b) = (tree_sender(|path| fs::write(path, "short").unwrap()), Node::new(2));
-    let _trees = b.open_trees(|inbox| inbox);
-    let mut failed = failures(&a.send_tree(&b).await.unwrap());
-    failed.sort_by_key(|(name, _)| name.clone());
-    assert_eq!(failed, LOGS.map(|(name, _)| (name.to_owned(), FailureReason::Changed)));
+async fn saved_files_of_a_directory_arrive() {
+    let changes: [fn(&Path); 5] = [
+        |path| fs::write(path, "short").unwrap(),
+        |path| save(path, b""),
+        |path| save(path, &vec![7; read(path).len()]),
+        |path| save(path, &vec![7; read(path).len() - 1]),
+        |path| {
+            save(path, &vec![7; read(path).len() + 1]);
+            chmod(path, 0o600);
+        },
+    ];
+    for (at, change) in changes.into_iter().chain([changes[4]]).enumerate() {
+        let (a, b) = (tree_sender(change), Node::new(2));
+        let _trees = b.open_trees(|inbox| inbox.delete(true));
+        let send = async || {
+            let adjust = |request: &mut TreeRequest| {
+                (request.archive, request.options.checksum) = (at % 2 == 0, at == 3);
+            };
+            a.send_archive(&b, adjust).await.unwrap()
+        };
+        let (report, mut bytes) = (send().await, 0);
+        for (name, _) in LOGS {
+            let [(_, mode, time, content), copy] =
+                [a.tree(), b.inbox().join("tree")].map(|root| read_tree_entry(&root.join(name)));
+            // With the listed time, the next transfer compares the file again.
+            assert!(copy.3 == content && copy.1 == mode && copy.2 < time, "{at} {name}: {report:?}");
+            bytes += content.len() as u64;
+        }
+        assert_eq!((report.stored, report.stored_bytes, report.failed), (3, bytes, 0));
+        send().await;
+        assert!(read_tree(&a.tree()) == read_tree(&b.inbox().join("tree")));
+    }
+}
+
+/// The other name still has the listed version, so a link would give it content that it never had.
+#[tokio::test(flavor = "multi_thread")]
+async fn hard_link_does_not_follow_a_replaced_first_name() {
+    let (a, b) = (tree_sender(|path| save(path, &[7; 200])), Node::new(2));
+    let _trees = b.open_trees(|inbox| inbox.delete(true));
+    fs::hard_link(a.tree().join("small"), a.tree().join("twin")).unwrap();
+    let report = a.send_archive(&b, |_| ()).await.unwrap();
+    assert_eq!(failures(&report), [("twin".to_owned(), FailureReason::Link)]);
+    assert_eq!(names(&b.inbox().join("tree")), LOGS.map(|(name, _)| name));
+}
+
+/// Each version is gone before a verdict could return.
+#[tokio::test(flavor = "multi_thread")]
+async fn files_that_are_saved_all_the_time_reach_several_peers() {
+    let a = Node::new(1);
+    let (tree, peers) = (a.tree(), [Node::new(2), Node::new(3)]);
+    let _inboxes = peers.each_ref().map(|peer| peer.open_trees(|inbox| inbox));
+    let files = [("large", BLOCK + 1), ("medium", 600_000), ("small", 1)];
+    let save_all = move |tree: &Path, n: u8| {
+        files.iter().for_each(|(name, len)| save(&tree.join(name), &vec![n; len + usize::from(n)]));
+    };
+    save_all(&tree, 0);
+    let saving = tokio::spawn(async move {
+        for n in [2, 1, 3].into_iter().cycle() {
+            save_all(&tree, n);
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    });
+    let to: Vec<_> = peers.iter().map(|peer| (peer.addr(), TreeOptions::new("tree"))).collect();
+    for result in a.transfer.send_tree_to_all(a.tree(), to).await {
+        assert_eq!(failures(&result.unwrap()), []);
+    }
+    saving.abort();
+    for (peer, (name, len)) in peers.iter().flat_map(|peer| files.map(|file| (peer, file))) {
+        let copy = read(&peer.inbox().join("tree").join(name));
+        assert!(copy == vec![copy[0]; len + usize::from(copy[0])], "{name}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

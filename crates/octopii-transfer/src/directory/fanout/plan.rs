@@ -238,6 +238,7 @@ mod tests {
             digest: None,
             owner: None,
             sample: None,
+            is_announced: false,
         }
     }
 

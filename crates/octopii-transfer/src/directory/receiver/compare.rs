@@ -30,7 +30,7 @@ use crate::protocol::name::TEMPORARY_PREFIX;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::write::archived::{ArchiveRules, Archived};
-use crate::{EntryError, EntryOutcome, FailureCode, FailureReason, TransferError};
+use crate::{EntryError, EntryOutcome, Exclude, FailureCode, FailureReason, TransferError};
 
 const SET_GROUP_ID: u32 = 0o2000;
 const STICKY: u32 = 0o1000;
@@ -199,6 +199,8 @@ pub(crate) struct Checker {
     pub(crate) terms: TreeTerms,
     /// Whether the check of the current entry has changed its metadata.
     is_corrected: Cell<bool>,
+    /// Patterns of a sender that removes entries.
+    pub(crate) protected: Exclude,
     /// Activity of the transfer.
     pub(crate) pulse: Arc<TransferActivity>,
 }
@@ -230,6 +232,7 @@ impl Checker {
             service,
             open,
             terms,
+            protected: Exclude::default(),
             awaited: Arc::default(),
             originals: Arc::default(),
             extras,
@@ -351,7 +354,11 @@ impl Checker {
         if is_directory {
             self.overlap.check_listed(root.within(&path))?;
         }
-        if matches!(entry, Entry::Kept { .. }) && parent != DirState::Refused {
+        // Without a search, the sender cannot know whether a searched directory had anything to send.
+        if matches!(entry, Entry::Kept { .. })
+            && parent != DirState::Refused
+            && !self.protected.is_searched(root.within(&path))
+        {
             check_kept(root, &path)?;
         }
         let bytes = if let Entry::File { size, .. } = &entry { *size } else { 0 };

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use octopii_vfs::OpenMode;
 
 use crate::directory::policy::{TreeOffer, TreePolicy};
-use crate::directory::protocol::{self, Entry, Header, Packed, Tag, Unpack};
+use crate::directory::protocol::{
+    self, ATTRIBUTE_WINDOW, Entry, Header, NewVersion, Packed, Saved, Tag, Unpack,
+};
 use crate::directory::receiver::commit::{self, Settled, Staged};
 use crate::directory::receiver::compare::{Checker, Deferred, PageResult};
 use crate::directory::receiver::incoming_files::{Arrival, ReceivedPacks};
@@ -83,15 +85,40 @@ impl ReceiverDisk {
         Ok((checked, failed))
     }
 
-    /// Requests a file with its new length. Returns `None` if it has arrived meanwhile.
-    pub(super) fn grow(&mut self, entry: u64, size: u64) -> Result<Option<Result<(), Settled>>, Malformed> {
-        let Some(listed) = self.checker.awaited.take(entry) else { return Ok(None) };
-        if listed.has_grown || size <= listed.size {
-            return Err(Malformed("a file has grown twice, or is not longer"));
+    /// Requests the new version of a file, and returns its content if the message has it. Returns `None` if the listed
+    /// version has arrived meanwhile.
+    pub(super) fn change_version(
+        &mut self,
+        NewVersion { entry, size, saved }: NewVersion,
+    ) -> Result<Option<Result<Vec<Packed>, Settled>>, Malformed> {
+        let Some(mut listed) = self.checker.awaited.take(entry) else { return Ok(None) };
+        if listed.has_grown || (size <= listed.size && saved.is_none()) {
+            return Err(Malformed("a file has changed twice, or a grown one is not longer"));
         }
-        let path = listed.path.clone();
+        let (path, mut pack) = (listed.path.clone(), Vec::new());
+        if let Some(Saved { mode, inode, is_only_name, content }) = saved {
+            if inode.is_some() != listed.archived.is_some() {
+                return Err(Malformed("only one version of a file belongs to an archive"));
+            }
+            // The window of the sender does not cover these attributes.
+            let rules = &self.checker.rules;
+            if inode.as_ref().is_some_and(|inode| inode.cost() > 0) && rules.cost() > ATTRIBUTE_WINDOW / 2 {
+                let why = "changed while too many extended attributes were in transfer: send it again";
+                return Ok(Some(Err(Settled::failed(
+                    entry,
+                    path,
+                    EntryError::new(FailureReason::Changed, why),
+                ))));
+            }
+            if is_only_name {
+                self.checker.originals.set_failed(entry);
+            }
+            listed.mode = u32::from(mode) & rules.mode_mask;
+            listed.archived = inode.map(|inode| rules.admit(inode, &path));
+            pack.extend(content.map(|content| Packed { entry, content: Ok(content) }));
+        }
         let requested = self.checker.grow(&self.root, entry, listed, size);
-        Ok(Some(requested.map_err(|why| Settled::failed(entry, path, why))))
+        Ok(Some(requested.map(|()| pack).map_err(|why| Settled::failed(entry, path, why))))
     }
 
     pub(super) fn stage(&mut self, pack: Vec<Packed>) -> Result<Vec<Settled>, TransferError> {

@@ -62,7 +62,10 @@ impl Originals {
     /// Fails if the entry has failed. Its path can then have an older version.
     pub(crate) fn check(&self, entry: u64) -> Result<(), EntryError> {
         match self.0.lock().failed.contains(entry) {
-            true => Err(EntryError::new(FailureReason::Link, "a hard link to an entry that has failed")),
+            true => Err(EntryError::new(
+                FailureReason::Link,
+                "a hard link to an entry that has failed or was replaced",
+            )),
             false => Ok(()),
         }
     }

@@ -178,6 +178,10 @@ impl TreeReceiver<'_> {
         mut arrivals: mpsc::UnboundedReceiver<Arrival>,
     ) -> Result<Digest, TransferError> {
         enqueue(self.out, ready).await?;
+        // Tells the sender that it can send saved messages. Earlier senders would refuse a new flag, but ignore this.
+        if self.request.origin.is_some() {
+            enqueue(self.out, protocol::results(&[])).await?;
+        }
         loop {
             if let Some(manifest) = self.settled() {
                 // Still inside this future, so that the transfer fails if the sender stops reading.
@@ -230,6 +234,7 @@ impl TreeReceiver<'_> {
             Tag::Exclude if self.work.lock().checker.next() == 0 => {
                 let Some(place) = protocol::decode_source_place(&body) else {
                     self.exclude = protocol::decode_exclude(&body)?;
+                    self.work.lock().checker.protected = self.exclude.clone();
                     return Ok(());
                 };
                 self.can_ask = true;
@@ -255,13 +260,18 @@ impl TreeReceiver<'_> {
                 let settled = self.with_disk(move |work| work.unpack(unpack)).await?;
                 self.report_outcomes(settled).await
             }
-            Tag::Grown => {
-                let (entry, size) = protocol::decode_grown(&body)?;
-                match self.with_disk(move |work| work.grow(entry, size)).await? {
-                    Some(Ok(())) => enqueue(self.out, protocol::verdicts(entry, &[Verdict::Wanted])).await,
-                    Some(Err(refused)) => self.report_outcomes(vec![refused]).await,
-                    None => Ok(()),
-                }
+            Tag::Grown | Tag::Saved => {
+                let version = protocol::decode_new_version(tag, &body)?;
+                let entry = version.entry;
+                let settled = match self.with_disk(move |work| work.change_version(version)).await? {
+                    Some(Ok(pack)) => {
+                        enqueue(self.out, protocol::verdicts(entry, &[Verdict::Wanted])).await?;
+                        self.with_disk(move |work| work.stage(pack)).await?
+                    }
+                    Some(Err(refused)) => vec![refused],
+                    None => Vec::new(),
+                };
+                self.report_outcomes(settled).await
             }
             Tag::End if self.ended.is_none() => {
                 let (entries, manifest, is_complete) = protocol::decode_end(&body)?;

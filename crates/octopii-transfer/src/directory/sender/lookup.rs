@@ -46,7 +46,8 @@ fn find(root: &DirHandle, exclude: &Exclude, path: &Path) -> io::Result<Option<A
     use ErrorKind::{InvalidFilename, InvalidInput, NotADirectory, NotFound};
     let is_left_out = |found: &Attributes| match found.kind {
         EntryKind::Directory => {
-            exclude.matches(path, true) || exclude.is_searched_in_vain(root, path, &|| true)
+            exclude.matches(path, true)
+                || (exclude.is_searched(path) && exclude.find_content(root, path, None, &|| true).is_none())
         }
         _ => exclude.matches(path, false),
     };

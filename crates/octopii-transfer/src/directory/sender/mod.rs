@@ -1,12 +1,12 @@
 //! Sending a directory to one peer, with retries.
 
 pub(crate) mod group;
-mod growing;
 mod lookup;
 pub(crate) mod pack;
 mod session;
 pub(crate) mod source_dir;
 pub(crate) mod source_id;
+mod versions;
 pub(crate) mod walk;
 
 use std::net::SocketAddr;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use octopii_vfs::DirHandle;
 
-pub(crate) use super::growing::FileRequest;
+pub(crate) use super::versions::FileRequest;
 use super::walk::{changed, vanished};
 use crate::directory::protocol;
 use crate::protocol::blocks::compression::Compressor;
@@ -33,8 +33,7 @@ pub(crate) struct Pack {
     pub(crate) message: Bytes,
     /// Number of content bytes in the message, possibly compressed.
     pub(crate) bytes: u64,
-    /// Positions of the files that the message omits, in ascending order. They differ from the manifest, and can have
-    /// grown.
+    /// Positions of the files that the message omits, in ascending order. They differ from the manifest.
     pub(crate) changed: Vec<usize>,
 }
 
@@ -51,7 +50,7 @@ pub(crate) fn pack(root: &DirHandle, jobs: &[FileRequest], compressor: Option<&m
                 bytes += content.len() as u64;
                 protocol::put_packed(&mut pack, job.entry, Ok((own, &content)));
             }
-            Ok(_) => protocol::put_packed(&mut pack, job.entry, Err(&changed())),
+            Ok(_) => omitted.push(at),
             Err(why) if why.reason == FailureReason::Changed => omitted.push(at),
             Err(why) => protocol::put_packed(&mut pack, job.entry, Err(&why)),
         }

@@ -63,6 +63,7 @@ impl SourceDir {
             modified_ns: nanoseconds(attributes.modified),
             sample: None,
             is_listed: false,
+            opened: None,
         }
     }
 

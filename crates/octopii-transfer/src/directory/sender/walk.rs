@@ -25,6 +25,9 @@ use crate::protocol::inode::Inode;
 use crate::warnings::Warnings;
 use crate::{EntryError, FailureReason, SourceError, TransferError, TransferPlan};
 
+/// Maximum number of listings of a directory that changes during each of them.
+const LISTINGS: usize = 4;
+
 /// An entry of the manifest with its path.
 #[derive(Debug)]
 pub(crate) struct ListedEntry {
@@ -56,6 +59,8 @@ pub(crate) struct Walk {
     /// Number of the next entry.
     next: u64,
     first_names: FirstNames,
+    /// Entries that searches have found ahead of the walk. The directories above them need no further search.
+    found: Vec<PathBuf>,
     pub(crate) warnings: Warnings,
 }
 
@@ -89,6 +94,7 @@ impl Walk {
             unlisted: Vec::new(),
             next: 0,
             first_names: FirstNames::default(),
+            found: Vec::new(),
             warnings: Warnings::default(),
         };
         walk.enter(Path::new(""), &walk.root.status(Path::new(""))?)?;
@@ -160,7 +166,16 @@ impl Walk {
 
     /// Lists a directory, and makes it the current one.
     fn enter(&mut self, path: &Path, status: &Status) -> io::Result<()> {
-        let (inode, names) = (self.inode(path, status)?, self.root.list(path)?);
+        let (inode, mut names) = (self.inode(path, status)?, self.root.list(path)?);
+        // On btrfs, a listing misses a file that a rename replaces meanwhile.
+        let mut modified = status.attributes.modified;
+        for _ in 1..LISTINGS {
+            let now = self.root.attributes(path)?.modified;
+            if std::mem::replace(&mut modified, now) == now {
+                break;
+            }
+            names = names.chain(self.root.list(path)?).collect();
+        }
         self.levels.push(Level { names, attributes: status.attributes, inode, is_incomplete: false });
         self.path = path.to_owned();
         Ok(())
@@ -249,6 +264,20 @@ impl Walk {
         Ok(entry)
     }
 
+    /// Returns whether a directory is only searched, and the receiver need not know it.
+    fn skips_searched(&mut self, dir: &Path, advance: &dyn Fn() -> bool) -> bool {
+        let (exclude, changed) = (&self.plan.exclude, self.plan.changed.as_ref());
+        self.found.retain(|found| **found >= *dir);
+        if !exclude.is_searched(dir) || self.found.iter().any(|found| found.starts_with(dir)) {
+            return false;
+        }
+        // An unchanged directory needs no search. Only a receiver that removes entries must hear that it stays.
+        if changed.is_some_and(|dirs| !dirs.affects(dir)) {
+            return !self.plan.delete;
+        }
+        exclude.find_content(&self.root, dir, changed, advance).map(|found| self.found.push(found)).is_none()
+    }
+
     fn describe(
         &mut self,
         path: &Path,
@@ -256,6 +285,9 @@ impl Walk {
         status: &Status,
         advance: &dyn Fn() -> bool,
     ) -> Result<Entry, WalkError> {
+        if status.attributes.kind == EntryKind::Directory && self.skips_searched(path, advance) {
+            return Err(WalkError::Excluded);
+        }
         let (attributes, changed) = (status.attributes, self.plan.changed.as_ref());
         match attributes.kind {
             EntryKind::File => {
@@ -274,9 +306,6 @@ impl Walk {
                     digest,
                     inode,
                 })
-            }
-            EntryKind::Directory if self.plan.exclude.is_searched_in_vain(&self.root, path, advance) => {
-                Err(WalkError::Excluded)
             }
             EntryKind::Directory if self.levels.len() > self.max_depth => {
                 let why = format!("more than {} directories deep", self.max_depth);

@@ -23,7 +23,7 @@ pub(crate) struct ArchiveRules {
     /// Whether the sender can choose owners, set-id bits and all extended attributes.
     pub(crate) is_privileged: bool,
     /// Permission bits that entries can have.
-    mode_mask: u32,
+    pub(crate) mode_mask: u32,
     pub(crate) warnings: Arc<Warnings>,
     /// Total [cost](Inode::cost) of all [`Archived`] values of the transfer.
     cost: AtomicUsize,

@@ -262,3 +262,39 @@ async fn older_receiver_refuses_an_archive() {
     let error = sent.unwrap_err().to_string();
     assert!(error.contains("cannot receive archives"), "{error}");
 }
+
+/// No file can get the highest user id, so a new copy would be no better than the old one.
+#[tokio::test(flavor = "multi_thread")]
+async fn hard_links_stay_if_their_owner_cannot_be_set() {
+    let (a, b) = nodes(|inbox| inbox.privileged(true));
+    for (mode, is_sent) in [(0o644_u16, true), (0o644, false), (0o600, true), (0o600, false)] {
+        let (mut hand, _) = RawTree::open_with(&a, &b, 0b10_0000, 7, "tree").await;
+        let inode = [&mode.to_le_bytes()[..], &super::raw_tree::time(), &[0xff; 4], &[0; 6]].concat();
+        let first = [file(b"f", 1), vec![1], inode].concat();
+        hand.extended_page(&[first, hard_link(b"g", 0, b"f"), plain(super::raw_tree::end())]).await;
+        assert_eq!(hand.read().await.1[10..12], [1 + u8::from(is_sent); 2], "{mode:o}");
+        if is_sent {
+            hand.pack(&[super::raw_tree::content(0, b"x")]).await;
+        }
+        hand.finish_manifest().await;
+        hand.expect_done().await;
+        let copy = fs::metadata(b.inbox().join("tree/g")).unwrap();
+        assert_eq!((copy.nlink(), copy.mode() & 0o777, b.hidden(false)), (2, mode.into(), vec![]));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_in_place_of_hard_links_stay() {
+    let (a, b) = (Node::new(1), Node::with(2, RecordingVfs::default().shared(), quick()));
+    b.open_trees(|inbox| inbox.delete(true));
+    put(&a.tree(), "f", b"old");
+    fs::hard_link(a.tree().join("f"), a.tree().join("g")).unwrap();
+    assert_eq!(a.send_archive(&b, |_| ()).await.unwrap().stored, 2);
+    assert_eq!(fs::metadata(b.inbox().join("tree/g")).unwrap().nlink(), 1);
+    let ids = || ["f", "g"].map(|name| fs::metadata(b.inbox().join("tree").join(name)).unwrap().ino());
+    let before = ids();
+    assert_eq!((a.send_archive(&b, |_| ()).await.unwrap().stored, ids()), (0, before));
+    put(&a.tree(), "f", b"newer");
+    a.send_archive(&b, |_| ()).await.unwrap();
+    assert_eq!(fs::read(b.inbox().join("tree/g")).unwrap(), b"newer");
+}

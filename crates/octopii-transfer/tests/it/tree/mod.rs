@@ -12,6 +12,7 @@ mod excluding;
 mod file_systems;
 mod hostile;
 mod limited_dir;
+mod listings;
 mod many;
 mod max_delete;
 mod other_type;

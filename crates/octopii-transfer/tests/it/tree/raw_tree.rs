@@ -215,7 +215,7 @@ fn named(kind: u8, name: &[u8]) -> Vec<u8> {
     [&[kind, name.len() as u8][..], name].concat()
 }
 
-fn time() -> [u8; 12] {
+pub(crate) fn time() -> [u8; 12] {
     let mut time = [0; 12];
     time[..8].copy_from_slice(&1_000_000_000i64.to_le_bytes());
     time

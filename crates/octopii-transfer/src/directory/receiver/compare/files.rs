@@ -26,7 +26,7 @@ impl Checker {
         self.request(root, self.next, wanted, free).map(|()| Verdict::Wanted)
     }
 
-    /// Requests a file again, with a greater length. It keeps the listed time, so the next transfer compares it.
+    /// Requests a file again, with another length. It keeps the listed time, so the next transfer compares it.
     pub(crate) fn grow(
         &mut self,
         root: &Root,

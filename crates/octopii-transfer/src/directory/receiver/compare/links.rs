@@ -1,11 +1,12 @@
 //! Checks entries without content: symbolic links, hard links and special files.
 
 use std::ffi::OsStr;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use octopii_vfs::{EntryKind, SpecialFile, Status};
+use octopii_vfs::{Attributes, EntryKind, OpenMode, SpecialFile, Status};
 
 use super::{Checker, Deferred, PageResult};
 use crate::directory::path::{check_entry_name, direct_target, stays_inside};
@@ -102,7 +103,11 @@ impl Checker {
         let first_path = root.path.join(OsStr::from_bytes(first_path));
         if let Some(found) = self.existing(root, path, checked)?
             && !self.originals.is_wanted(first)
-            && root.base.attributes(&first_path).is_ok_and(|first| first.id == found.attributes.id)
+            && let Ok(first) = root.base.attributes(&first_path)
+            && (first.id == found.attributes.id
+                || (first.kind, first.len) == (EntryKind::File, found.attributes.len)
+                    && !(self.open.checksum || self.open.dry_run)
+                    && is_needed_copy(root, path, &first_path))
         {
             return Ok(Verdict::Unchanged);
         }
@@ -127,9 +132,39 @@ impl Checker {
         let is_current = root.base.extended_attributes(path).is_ok_and(|all| archived.matches(found, &all));
         if found.links > 1 {
             // A change would also apply to its other names, which can lie outside the directory.
-            return is_current && self.originals.keep(found.attributes.id);
+            let is_final = || !self.open.dry_run && is_like_new(root, path, found, archived).unwrap_or(false);
+            return (is_current || is_final()) && self.originals.keep(found.attributes.id);
         }
         self.is_corrected.set(!is_current);
         is_current || self.open.dry_run || archived.apply(root.base.open_inode(path), path)
     }
+}
+
+/// Returns whether a new entry would get the same metadata as `found`. That differs from the manifest if this user or
+/// this file system cannot set all of it, which only an attempt with a hidden entry shows.
+fn is_like_new(root: &Root, path: &Path, found: &Status, archived: &Archived) -> io::Result<bool> {
+    let (base, at) = (&root.base, root.staging.beside(path));
+    match (found.attributes.kind, found.special) {
+        (EntryKind::Link, _) => base.create_link(&at, OsStr::new("."))?,
+        (_, Some(kind)) => base.create_special(&at, kind)?,
+        _ => drop(base.open(&at, OpenMode::CreateNew)?),
+    }
+    let is_like = archived.apply(base.open_inode(&at), path) && has_same_metadata(root, &at, path);
+    base.remove_file(&at).map(|()| is_like)
+}
+
+/// Returns whether the file at `path` has the metadata of its first name, and the file system refuses a hard link.
+fn is_needed_copy(root: &Root, path: &Path, first_path: &Path) -> bool {
+    let at = root.staging.beside(path);
+    has_same_metadata(root, path, first_path)
+        && root.base.create_hard_link(&at, first_path).and_then(|()| root.base.remove_file(&at)).is_err()
+}
+
+fn has_same_metadata(root: &Root, a: &Path, b: &Path) -> bool {
+    let metadata = |path| {
+        let Status { attributes: Attributes { kind, mode, modified, .. }, owner, .. } =
+            root.base.status(path).ok()?;
+        Some((kind, mode, modified, owner, root.base.extended_attributes(path).ok()?))
+    };
+    metadata(a).is_some_and(|a| Some(a) == metadata(b))
 }

@@ -1,20 +1,23 @@
 //! Sends the files that a receiver requests.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use octopii_transport::Connection;
+use octopii_vfs::FileHandle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::pending::Jobs;
+use super::pending::{Jobs, SenderState};
 use crate::directory::messages::enqueue;
 use crate::directory::protocol::chunk::{LARGE, LARGE_AT_ONCE, chunk_meta, is_small};
-use crate::directory::protocol::{self, RECORDS, SMALL};
+use crate::directory::protocol::{self, NewVersion, RECORDS, SMALL};
 use crate::directory::sender::TreeSender;
 use crate::directory::sender::group::{Delivery, GroupAttempt, GroupEvent, GroupLink, UnpackMessages};
 use crate::directory::sender::pack::{FileRequest, RECORD_COST, SentFile, chunk_plan, pack, send_large};
+use crate::directory::sender::versions::Current;
 use crate::directory::sender::walk::changed;
 use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::transfer_activity::StallGuard;
@@ -23,6 +26,8 @@ use crate::{EntryError, FailureReason, TransferError, TransferPlan};
 
 /// Total size of small files in one request to the group, in bytes.
 const TOGETHER: u64 = 16 << 20;
+/// Maximum number of files that stay open while they wait. Further ones are opened again.
+const MAX_OPENED: usize = 16;
 
 /// Sender of the requested files in one attempt.
 pub(super) struct FileSender<'a> {
@@ -34,6 +39,8 @@ pub(super) struct FileSender<'a> {
     pace: RateLimiter,
     /// Large files that are sent to this peer only.
     large: JoinSet<(FileRequest, Result<SentFile, EntryError>)>,
+    /// Announced versions of large files that wait for their transfer, by entry.
+    opened: BTreeMap<u64, FileHandle>,
     group: Option<GroupRequests>,
 }
 
@@ -82,7 +89,16 @@ impl<'a> FileSender<'a> {
         }
         let pace = RateLimiter::new(sending.plan.rate_limit);
         let compressor = compress.and_then(Compressor::new);
-        Self { sending, out, connection, compressor, pace, large: JoinSet::new(), group }
+        Self {
+            sending,
+            out,
+            connection,
+            compressor,
+            pace,
+            large: JoinSet::new(),
+            opened: BTreeMap::new(),
+            group,
+        }
     }
 
     /// Sends requested files until the receiver needs no more.
@@ -107,8 +123,8 @@ impl<'a> FileSender<'a> {
                     sending.state.lock().take_jobs(portion, has_room, has_group || is_limited)
                 }
             };
-            // Each peer has its own length of a file that grows.
-            let is_shared = |file: &FileRequest| has_group && file.sample.is_none();
+            // Each peer has its own version of a file that changes.
+            let is_shared = |file: &FileRequest| has_group && !file.is_announced;
             match jobs {
                 Jobs::Small(files) => {
                     let (shared, own) = files.into_iter().partition(is_shared);
@@ -173,23 +189,38 @@ impl<'a> FileSender<'a> {
         drop(working);
         enqueue(&self.out, pack.message).await?;
         for at in pack.changed {
-            self.announce_growth(files[at].clone()).await?;
+            self.announce(files[at].clone()).await?;
         }
         Ok(())
     }
 
-    /// Announces the new length of a file that differs from the manifest. Gives it up after any other change.
-    async fn announce_growth(&self, file: FileRequest) -> Result<(), TransferError> {
-        let (source, entry) = (Arc::clone(&self.sending.source), file.entry);
-        let accepts_growth = self.sending.state.lock().accepts_growth;
-        let looking = move || accepts_growth.then(|| file.grown(&source.root)).flatten();
-        let Some(grown) = self.sending.shared.executor.blocking(looking).await else {
+    /// Announces the current version of a file that differs from the manifest, or gives the file up.
+    async fn announce(&mut self, listed: FileRequest) -> Result<(), TransferError> {
+        let (sending, entry) = (self.sending, listed.entry);
+        let SenderState { accepts_growth, accepts_versions, .. } = *sending.state.lock();
+        let _working = sending.pulse.working();
+        let current = match accepts_growth && !listed.is_announced {
+            true => {
+                listed.current(&sending.shared.executor, &sending.source.root, sending.plan.archive).await
+            }
+            false => None,
+        };
+        let Some(Current { request, file, saved }) =
+            current.filter(|current| accepts_versions || current.has_only_grown(&listed))
+        else {
             return self.give_up(entry, &changed()).await;
         };
-        let message = protocol::grown(entry, grown.size);
-        self.sending.state.lock().announce(grown);
-        self.sending.pulse.work();
-        enqueue(&self.out, message).await
+        let (size, saved) = (request.size, accepts_versions.then_some(saved));
+        let is_sent = saved.is_some() && is_small(size);
+        if is_sent {
+            self.pace.take(size as usize).await;
+            sending.state.lock().ledger.sent_bytes += size;
+        } else if !is_small(size) && self.opened.len() < MAX_OPENED {
+            self.opened.insert(entry, file);
+        }
+        sending.state.lock().announce(request, is_sent);
+        sending.pulse.work();
+        enqueue(&self.out, protocol::new_version(&NewVersion { entry, size, saved })).await
     }
 
     async fn give_up(&self, entry: u64, why: &EntryError) -> Result<(), TransferError> {
@@ -258,7 +289,8 @@ impl<'a> FileSender<'a> {
         plan.on_progress(Arc::new(move |now| {
             verified.fetch_max(now.verified.saturating_sub(now.resumed), Ordering::Relaxed);
         }));
-        let source = file.source(&sending.source.root, &sending.source.path);
+        let mut source = file.source(&sending.source.root, &sending.source.path);
+        source.opened = self.opened.remove(&file.entry);
         let sent = send_large(Arc::clone(&sending.shared), sending.addr, source, plan);
         // The chunk has an idle timeout of its own.
         let working = sending.pulse.working();
@@ -278,12 +310,12 @@ impl<'a> FileSender<'a> {
     }
 
     async fn large_ended(
-        &self,
+        &mut self,
         (file, outcome): (FileRequest, Result<SentFile, EntryError>),
     ) -> Result<(), TransferError> {
         match outcome.map(|sent| self.large_sent(sent)) {
             Ok(()) => Ok(()),
-            Err(why) if why.reason == FailureReason::Changed => self.announce_growth(file).await,
+            Err(why) if why.reason == FailureReason::Changed => self.announce(file).await,
             Err(why) => self.give_up(file.entry, &why).await,
         }
     }

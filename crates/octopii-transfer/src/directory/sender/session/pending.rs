@@ -71,11 +71,13 @@ pub(crate) struct SenderState {
     pub(super) judged: u64,
     /// Whether the receiver accepts a new length for a file.
     pub(super) accepts_growth: bool,
+    /// Whether the receiver accepts any new version of a file.
+    pub(super) accepts_versions: bool,
     /// Wanted files that are not sent yet.
     small: VecDeque<FileRequest>,
     large: VecDeque<FileRequest>,
-    /// Files that wait for the verdict on their new length.
-    grown: BTreeMap<u64, FileRequest>,
+    /// Files that wait for the verdict on their new version, each with whether its content was sent.
+    grown: BTreeMap<u64, (FileRequest, bool)>,
     pub(crate) ledger: OutcomeLog,
     pub(super) progress: TreeProgress,
     /// Digest of the manifest, after its end was read.
@@ -114,6 +116,7 @@ impl SenderState {
                         digest,
                         owner,
                         sample: None,
+                        is_announced: false,
                     })
                 }
                 Entry::Link { .. } | Entry::HardLink { .. } | Entry::Special { .. } => PendingKind::Link,
@@ -138,10 +141,13 @@ impl SenderState {
                 return Err(TransferError::Protocol("the receiver sent a verdict for an unknown entry"));
             };
             if let (Verdict::Wanted, PendingKind::File(FileRequest { size, .. })) = (&verdict, &mut *what)
-                && let Some(file) = self.grown.remove(&entry)
+                && let Some((file, is_sent)) = self.grown.remove(&entry)
             {
-                self.progress.found_bytes += file.size - std::mem::replace(size, file.size);
-                self.queue(file.size).push_front(file);
+                let listed = std::mem::replace(size, file.size);
+                self.progress.found_bytes = self.progress.found_bytes - listed + file.size;
+                if !is_sent {
+                    self.queue(file.size).push_front(file);
+                }
                 continue;
             }
             // Jobs remain in memory until they are sent. With one verdict per entry, the window limits their
@@ -194,6 +200,7 @@ impl SenderState {
         outcomes: Vec<protocol::EntryResult>,
     ) -> Result<Vec<(PathBuf, EntryOutcome)>, TransferError> {
         let mut settled = Vec::new();
+        self.accepts_versions |= outcomes.is_empty();
         for protocol::EntryResult { entry, result } in outcomes {
             let Some(unsettled) = self.unsettled.get(&entry) else {
                 return Err(TransferError::Protocol(
@@ -262,10 +269,10 @@ impl SenderState {
         if is_small(size) { &mut self.small } else { &mut self.large }
     }
 
-    /// Notes that the receiver gets a new length for a file. Its verdict queues the file again.
-    pub(super) fn announce(&mut self, file: FileRequest) {
+    /// Notes that the receiver gets a new version of a file. Its verdict queues the file again, unless it `is_sent`.
+    pub(super) fn announce(&mut self, file: FileRequest, is_sent: bool) {
         if self.unsettled.contains_key(&file.entry) {
-            self.grown.insert(file.entry, file);
+            self.grown.insert(file.entry, (file, is_sent));
         }
     }
 
@@ -310,7 +317,7 @@ impl SenderState {
         self.small
             .iter()
             .chain(&self.large)
-            .filter(|job| job.sample.is_none())
+            .filter(|job| !job.is_announced)
             .map(|job| job.entry)
             .min()
             .unwrap_or(judged)

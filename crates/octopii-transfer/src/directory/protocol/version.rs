@@ -1,0 +1,61 @@
+//! Messages that replace the listed version of a wanted file.
+
+use bytes::Bytes;
+
+use super::chunk::is_small;
+use super::{SMALL, Tag, encode};
+use crate::Digest;
+use crate::protocol::framing::{Malformed, Reader, decode, flags};
+use crate::protocol::inode::{Inode, MAX_INODE};
+
+/// Maximum length of the body of a saved message, in bytes.
+pub(super) const MAX_SAVED: usize = 8 + 8 + 2 + 1 + MAX_INODE + 32 + SMALL as usize;
+
+const FLAG_INODE: u8 = 1;
+const FLAG_ONLY_NAME: u8 = 2;
+
+/// The new version of a wanted file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct NewVersion {
+    pub(crate) entry: u64,
+    pub(crate) size: u64,
+    /// `None` in a grown message, which changes only the size.
+    pub(crate) saved: Option<Saved>,
+}
+
+/// The fields that only a saved message has.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Saved {
+    pub(crate) mode: u16,
+    pub(crate) inode: Option<Inode>,
+    /// Whether the file has no other name. Hard links to its entry then belong to the listed version.
+    pub(crate) is_only_name: bool,
+    /// Digest and content of a small file. It could change again while the sender waits for a verdict.
+    pub(crate) content: Option<(Digest, Bytes)>,
+}
+
+pub(crate) fn new_version(NewVersion { entry, size, saved }: &NewVersion) -> Bytes {
+    let Some(Saved { mode, inode, is_only_name, content }) = saved else {
+        return encode(Tag::Grown, &[entry, size]);
+    };
+    let flags = flags(&[(inode.is_some(), FLAG_INODE), (*is_only_name, FLAG_ONLY_NAME)]);
+    let (digest, content) = content.as_ref().map(|(digest, content)| (*digest, &content[..])).unzip();
+    encode(Tag::Saved, &[entry, size, mode, &flags, inode, &digest, &content])
+}
+
+/// Decodes a grown or a saved message.
+pub(crate) fn decode_new_version(tag: Tag, body: &Bytes) -> Result<NewVersion, Malformed> {
+    let saved = |r: &mut Reader<'_>, size| {
+        let mode = r.mode()?;
+        let flags = r.flags(FLAG_INODE | FLAG_ONLY_NAME, "reserved flags are set in a saved message")?;
+        let inode = (flags & FLAG_INODE != 0).then(|| r.inode()).transpose()?;
+        let content = || Ok((Digest(r.array()?), body.slice_ref(r.take(size as usize)?)));
+        let content = is_small(size).then(content).transpose()?;
+        Ok(Saved { mode, inode, is_only_name: flags & FLAG_ONLY_NAME != 0, content })
+    };
+    decode(body, |r| {
+        let (entry, size) = (r.u64()?, r.u64()?);
+        i64::try_from(size).map_err(|_| Malformed("a file is too long"))?;
+        Ok(NewVersion { entry, size, saved: (tag == Tag::Saved).then(|| saved(r, size)).transpose()? })
+    })
+}

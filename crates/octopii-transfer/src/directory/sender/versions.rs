@@ -1,0 +1,232 @@
+//! Requested files, which can change between their entry in the manifest and their transfer.
+//!
+//! The sender then opens the file again, and announces the version that it finds. It does so once for each file.
+//!
+//! Length and time cannot tell a file that has grown from a longer one that has replaced it. The beginning of the
+//! longer one would be a damaged file. The sender therefore takes a sample of a longer file. The sample shows whether
+//! any further change is growth.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use octopii_transport::Executor;
+use octopii_vfs::{DirHandle, FileHandle, OpenMode, Timestamp};
+
+use super::walk::{changed, nanoseconds, vanished};
+use crate::directory::protocol::Saved;
+use crate::directory::protocol::chunk::is_small;
+use crate::protocol::MAX_BLOCK;
+use crate::protocol::inode::Inode;
+use crate::protocol::sample::sample;
+use crate::sender::checkpoints::Checkpoints;
+use crate::sender::source::{BlockReader, DirFile, OpenSource, age};
+use crate::{Digest, EntryError, FailureReason};
+
+/// A file that has not changed for this time counts as saved. Earlier, a program can have truncated it to write it.
+const QUIET: Duration = Duration::from_millis(25);
+/// Number of times that the sender looks for a saved version.
+const LOOKS: usize = 4;
+
+/// A file that the receiver has requested.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FileRequest {
+    pub(crate) entry: u64,
+    pub(crate) path: PathBuf,
+    pub(crate) size: u64,
+    pub(crate) mode: u16,
+    pub(crate) modified: Timestamp,
+    pub(crate) digest: Option<Digest>,
+    /// User and group, if the receiver sets them.
+    pub(crate) owner: Option<(u32, u32)>,
+    /// Sample of the content, if the file is longer than in the manifest. Only such a file can grow further.
+    pub(crate) sample: Option<Digest>,
+    /// Whether this version has replaced that of the manifest.
+    pub(crate) is_announced: bool,
+}
+
+/// A version of a file that differs from the manifest.
+pub(super) struct Current {
+    pub(super) request: FileRequest,
+    /// Keeps this version readable if the next one takes its name.
+    pub(super) file: FileHandle,
+    pub(super) saved: Saved,
+}
+
+impl Current {
+    /// Returns whether the new length describes this version. A receiver that gets only that sets the listed mode and
+    /// owner. They must not disclose a private file that has taken the name.
+    pub(super) fn has_only_grown(&self, listed: &FileRequest) -> bool {
+        let FileRequest { size, mode, owner, .. } = self.request;
+        size > listed.size && (mode, owner) == (listed.mode, listed.owner)
+    }
+
+    /// Reads a small file. Returns `None` if the file has changed again, other than by growth. Blocks.
+    fn confirm(mut self, root: &DirHandle) -> Option<Self> {
+        let source =
+            DirFile { opened: Some(Arc::clone(&self.file)), ..self.request.source(root, Path::new("")) };
+        if !is_small(source.len) {
+            return OpenSource::beneath(&source).is_ok().then_some(self);
+        }
+        let mut content = Vec::new();
+        self.saved.content = Some((read_checked(&source, &mut content)?, content.into()));
+        Some(self)
+    }
+}
+
+impl FileRequest {
+    /// Returns the source of the content. `root` is the directory at `root_path`.
+    pub(crate) fn source(&self, root: &DirHandle, root_path: &Path) -> DirFile {
+        DirFile {
+            root: Arc::clone(root),
+            root_path: root_path.to_owned(),
+            path: self.path.clone(),
+            len: self.size,
+            modified_ns: nanoseconds(self.modified),
+            sample: self.sample,
+            is_listed: true,
+            opened: None,
+        }
+    }
+
+    /// Returns the version that has replaced the listed one. Returns `None` if the file is unreadable, or if a program
+    /// keeps rewriting it.
+    pub(super) async fn current(
+        &self,
+        executor: &Executor,
+        root: &DirHandle,
+        archive: bool,
+    ) -> Option<Current> {
+        for _ in 0..LOOKS {
+            let (listed, dir, root) = (self.clone(), Arc::clone(root), Arc::clone(root));
+            let found = executor.blocking(move || listed.reopen(&dir, archive)).await.ok()?;
+            if found.request.sample.is_none() && age(found.request.modified) < QUIET {
+                tokio::time::sleep(QUIET).await;
+            }
+            if let Some(found) = executor.blocking(move || found.confirm(&root)).await {
+                return Some(found);
+            }
+        }
+        None
+    }
+
+    /// Opens the file as it is now. Blocks.
+    fn reopen(self, root: &DirHandle, archive: bool) -> io::Result<Current> {
+        let file = root.open(&self.path, OpenMode::Read)?;
+        let (now, mode) = (file.version()?, file.mode()?.map_or(self.mode, |mode| (mode & 0o777) as u16));
+        let mut saved = Saved { mode, inode: None, is_only_name: false, content: None };
+        if archive {
+            let inode = file.inode()?;
+            let (status, attributes) = (inode.status()?, inode.extended_attributes()?);
+            let warn = |cause: &str| tracing::warn!("{}: {cause}", crate::display_path(&self.path));
+            // With the listed time, the next transfer sends the file again. The time of this version could also be
+            // that of a write which follows at once.
+            saved.inode = Some(Inode { modified: self.modified, ..Inode::new(&status, attributes, warn) });
+            saved.is_only_name = status.links <= 1;
+        }
+        let read = |offset, len| {
+            let mut part = vec![0; len];
+            file.read_exact_at(&mut part, offset).map(|()| part)
+        };
+        // After an error, the file has become shorter, or the next read reports the cause.
+        let sample = (now.len > self.size).then(|| sample(now.len, read).ok()).flatten();
+        let (size, modified) = (now.len, Timestamp::from_nanos(now.modified_ns));
+        let owner = saved.inode.as_ref().and_then(|inode| inode.owner);
+        let request = Self { size, mode, modified, digest: None, owner, sample, is_announced: true, ..self };
+        Ok(Current { request, file, saved })
+    }
+
+    /// Reads a small file into `content`, and returns its digest. Fails if size or time differ from the manifest. Blocks.
+    pub(crate) fn read_small(&self, root: &DirHandle, content: &mut Vec<u8>) -> Result<Digest, EntryError> {
+        let unreadable = |e: io::Error| match e.kind() {
+            io::ErrorKind::NotFound => vanished(),
+            _ => EntryError::new(FailureReason::Unreadable, format!("cannot be read: {e}")),
+        };
+        let file = root.open(&self.path, OpenMode::Read).map_err(unreadable)?;
+        content.clear();
+        content.resize(self.size as usize, 0);
+        file.read_exact_at(content, 0).map_err(|e| match e.kind() {
+            io::ErrorKind::UnexpectedEof => changed(),
+            _ => unreadable(e),
+        })?;
+        let seen = file.version().map_err(unreadable)?;
+        if seen.len != self.size || seen.modified_ns != nanoseconds(self.modified) {
+            return Err(changed());
+        }
+        Ok(Digest::of(content))
+    }
+
+    /// Reads the announced part of a small file that has grown further into `content`, and returns its digest.
+    /// Returns `None` after any other change. Blocks.
+    pub(crate) fn read_grown(&self, root: &DirHandle, content: &mut Vec<u8>) -> Option<Digest> {
+        self.sample?;
+        read_checked(&self.source(root, Path::new("")), content)
+    }
+}
+
+/// Reads a file into `content`, and returns its digest. Returns `None` after an error, or a change other than growth.
+fn read_checked(source: &DirFile, content: &mut Vec<u8>) -> Option<Digest> {
+    let opened = Arc::new(OpenSource::beneath(source).ok()?);
+    let mut reader = BlockReader::new(opened, Arc::new(Checkpoints::in_memory()));
+    // The read behind the last block completes the check of the source.
+    let blocks = reader.next_blocks(MAX_BLOCK, source.len.div_ceil(MAX_BLOCK.into()) as usize + 1).ok()?;
+    content.clear();
+    blocks.iter().for_each(|block| content.extend_from_slice(&block.content));
+    Some(reader.digest())
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "changes the real thing from beside")]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+
+    use octopii_vfs::{RealVfs, Vfs};
+
+    use super::*;
+
+    /// The beginning of a longer version would be a damaged file.
+    #[test]
+    fn only_growth_follows_the_new_length() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, path) = (RealVfs.open_dir(dir.path()).unwrap(), dir.path().join("log"));
+        let listed = FileRequest {
+            entry: 0,
+            path: "log".into(),
+            size: 2,
+            mode: 0o644,
+            modified: Timestamp::default(),
+            digest: None,
+            owner: None,
+            sample: None,
+            is_announced: false,
+        };
+        fs::write(&path, "one").unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+        let has_only_grown = |listed: &FileRequest| {
+            listed.clone().reopen(&root, listed.owner.is_some()).unwrap().has_only_grown(listed)
+        };
+        assert!(!has_only_grown(&listed));
+        let listed = FileRequest { mode: 0o600, ..listed };
+        assert!(!has_only_grown(&FileRequest { owner: Some((u32::MAX, 0)), ..listed.clone() }));
+        assert!(has_only_grown(&listed));
+        let grown = listed.reopen(&root, false).unwrap().request;
+        fs::write(&path, "one two").unwrap();
+        let mut content = Vec::new();
+        assert_eq!(grown.read_grown(&root, &mut content), Some(Digest::of(b"one")));
+        assert_eq!(content, b"one");
+        fs::write(&path, "another").unwrap();
+        assert_eq!(grown.read_grown(&root, &mut content), None);
+        // A program has truncated the file, and is still writing it.
+        fs::write(&path, "a").unwrap();
+        let begun = grown.clone().reopen(&root, false).unwrap();
+        fs::write(&path, "ab").unwrap();
+        assert!(begun.confirm(&root).is_none());
+        // The next version takes the name.
+        let saved = grown.reopen(&root, false).unwrap();
+        fs::remove_file(&path).unwrap();
+        fs::write(&path, "next").unwrap();
+        assert_eq!(saved.confirm(&root).unwrap().saved.content, Some((Digest::of(b"ab"), "ab".into())));
+    }
+}
