@@ -60,10 +60,12 @@ impl Context {
         bind: SocketAddr,
         file: Option<&Path>,
         id: Option<NodeId>,
+        min_free_space: u64,
     ) -> Result<NodeBuilder, Failure> {
         let own = identity::load(file, id)?;
         let dir = tempfile::tempdir().map_err(no_temporary_directory)?;
-        let config = temporary_config(dir.path(), bind, own);
+        let mut config = temporary_config(dir.path(), bind, own);
+        config.transfer.min_free_space = min_free_space;
         self.dirs.push(dir);
         Ok(OctopiiNode::builder(config).temporary_data_dir())
     }
@@ -120,6 +122,8 @@ pub(crate) fn temporary_config(dir: &Path, bind: SocketAddr, own: Identity) -> C
         Config { bind, identity: IdentitySource::Identity(own), consensus: false, ..Config::new(dir) };
     // In the user's state directory, later processes can continue the transfers. Without one, they start again.
     config.transfer.state_dir = octopii::identity::state_dir().ok().map(|dir| dir.join("transfers"));
+    // The node has no log that a full disk could stop.
+    config.transfer.min_free_space = 0;
     config
 }
 

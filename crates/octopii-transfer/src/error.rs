@@ -258,8 +258,9 @@ pub(crate) fn failed_at_receiver(doing: &str, error: &io::Error) -> String {
 /// Describes content that does not fit. `available` is the free space without `min_free` and without the space for
 /// other files in transfer.
 pub(crate) fn lack_of_space(needed: u64, available: u64, min_free: u64) -> String {
+    let reserve = if min_free > 0 { format!(", since {min_free} must stay free") } else { String::new() };
     format!(
-        "the file needs {needed} more bytes, but only {available} are available, since {min_free} must stay free: free some space there"
+        "the file needs {needed} more bytes, but only {available} are available{reserve}: free some space there"
     )
 }
 

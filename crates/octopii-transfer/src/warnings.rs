@@ -3,18 +3,24 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use octopii_vfs::{Timestamp, VfsDir};
+use octopii_vfs::{Attributes, EntryKind, Timestamp, VfsDir};
 use parking_lot::Mutex;
 
-use crate::{EntryError, FailedEntry, FailureReason};
+use crate::{EntryError, FailedEntry, FailureReason, display_path};
 
 /// Maximum number of warnings for one transfer.
 pub(crate) const MAX_WARNINGS: usize = 64;
 
 /// Warnings of one transfer. Entries with the same cause share one warning.
 #[derive(Debug, Default)]
-pub(crate) struct Warnings(Mutex<BTreeMap<String, Affected>>);
+pub(crate) struct Warnings {
+    causes: Mutex<BTreeMap<String, Affected>>,
+    /// Whether the log has a line about a wider mode, and one about a lost ACL.
+    has_widened: AtomicBool,
+    has_lost_acl: AtomicBool,
+}
 
 #[derive(Debug)]
 struct Affected {
@@ -27,12 +33,29 @@ impl Warnings {
     /// Records that the entry at `path`, below the base, lacks an attribute. `cause` has at most 120 bytes, and
     /// does not name the entry.
     pub(crate) fn add(&self, path: &Path, cause: &str) {
-        let mut causes = self.0.lock();
+        let mut causes = self.causes.lock();
         let has_room = causes.len() < MAX_WARNINGS - 1 || causes.contains_key(cause);
         let cause = if has_room { cause } else { "further attributes were not set" };
         match causes.get_mut(cause) {
-            Some(affected) => affected.others += 1,
+            Some(affected) => affected.others += u64::from(affected.first != path),
             None => drop(causes.insert(cause.to_owned(), Affected { first: path.to_owned(), others: 0 })),
+        }
+    }
+
+    /// Logs the first file that further users can read or write, once it has the sender's `mode`.
+    pub(crate) fn advise_of_mode(&self, path: &Path, found: &Attributes, mode: u32) {
+        let is_wider = found.kind == EntryKind::File && mode & !found.mode & 0o066 != 0;
+        if is_wider && !self.has_widened.swap(true, Ordering::Relaxed) {
+            let (path, old) = (display_path(path), found.mode);
+            tracing::warn!(target: "octopii::advice", "{path} had the mode {old:03o}, and gets the wider mode {mode:03o} of its source: change the source if it must stay private");
+        }
+    }
+
+    /// Logs the first entry that loses an ACL.
+    pub(crate) fn advise_of_acl(&self, path: &Path) {
+        if !self.has_lost_acl.swap(true, Ordering::Relaxed) {
+            let path = display_path(path);
+            tracing::warn!(target: "octopii::advice", "-a removes the ACL of {path}, because its source has none: without -a, new files inherit the ACL of their directory");
         }
     }
 
@@ -88,7 +111,7 @@ impl Warnings {
             let path = first.strip_prefix(root).unwrap_or(&first).to_owned();
             FailedEntry { path, error: EntryError::new(FailureReason::Attributes, message) }
         };
-        std::mem::take(&mut *self.0.lock()).into_iter().map(warning).collect()
+        std::mem::take(&mut *self.causes.lock()).into_iter().map(warning).collect()
     }
 }
 

@@ -111,7 +111,10 @@ impl Inbox {
     /// Starts a node that receives from peers, or from this user's local nodes.
     async fn listen(&self, cx: &mut Context) -> Result<(), Failure> {
         let (args, bind, (files, trees)) = (&self.args, self.args.bind.unwrap_or(LOCAL), self.policies(true));
-        let builder = cx.temporary_node(bind, args.identity.identity.as_deref(), listener_id(bind))?;
+        // Other machines decide what arrives here, so they must not fill the disk.
+        let reserve = octopii::transfer::TransferOptions::default().min_free_space;
+        let builder =
+            cx.temporary_node(bind, args.identity.identity.as_deref(), listener_id(bind), reserve)?;
         let node = cx.start(builder.receive(INBOX, files).receive_trees(INBOX, trees)).await?;
         let (addr, into) =
             (node.local_addr(), if args.stdout { Path::new("standard output") } else { &args.dir });

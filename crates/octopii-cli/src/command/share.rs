@@ -15,7 +15,7 @@ pub(crate) async fn run(cx: &mut Context, args: Share) -> Result<(), Failure> {
     let identity = args.identity.identity.as_deref();
     check_bind("share", &args.dirs, args.bind, identity)?;
     let stop = Stop::listen()?;
-    let builder = cx.temporary_node(args.bind, identity, listener_id(args.bind))?;
+    let builder = cx.temporary_node(args.bind, identity, listener_id(args.bind), 0)?;
     // The default inbox is in a temporary directory, so an upload would be lost.
     let builder = builder.receive(INBOX, Refuse("`octopii share` accepts no files: use `octopii recv`"));
     let shared =

@@ -174,7 +174,7 @@ fn check(inbox: &Path, calls: &[Call], reported: f64) {
         .filter(named(&["write", "writev", "pwrite64", "pwritev", "pwritev2", "ftruncate", "fallocate"]))
         .filter(of_part)
         .collect();
-    let syncs: Vec<_> = calls.iter().filter(named(&["fdatasync"])).filter(of_part).collect();
+    let syncs: Vec<_> = calls.iter().filter(named(&["fsync"])).filter(of_part).collect();
     let renames: Vec<_> = calls
         .iter()
         .filter(named(&["rename", "renameat", "renameat2", "link", "linkat", "symlinkat"]))
@@ -216,7 +216,7 @@ fn check(inbox: &Path, calls: &[Call], reported: f64) {
         sync.at - reported
     );
     println!(
-        "write (line {last_write}) < fdatasync ({}) < renameat2 ({}) < fsync ({} to {}) < {} ({}) < the sender's output, {:.1} ms later",
+        "write (line {last_write}) < fsync ({}) < renameat2 ({}) < fsync ({} to {}) < {} ({}) < the sender's output, {:.1} ms later",
         synced[0].began,
         rename.began,
         sync.began,

@@ -31,9 +31,9 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 
 use self::protocol::chunk::{LARGE, PACKS};
-use self::receiver::incoming_files::{LargeFiles, Sessions, SharedPacks, not_asked_for};
+use self::receiver::incoming_files::{LargeFiles, Sessions, SharedPacks};
+use crate::ReceivePolicy;
 use crate::receiver::state::ReceiverState;
-use crate::{Offer, ReceivePolicy};
 
 pub(crate) use fanout::send_to_all;
 #[cfg(feature = "fuzzing")]
@@ -59,9 +59,7 @@ impl Trees {
         ];
         for (purpose, policy) in policies {
             // The directory transfer holds a slot of the service until these chunks end.
-            let sessions = Arc::clone(&sessions);
-            let slots = move |offer: &Offer| sessions.places(offer).ok_or_else(not_asked_for);
-            receiver.install(purpose, policy, Some(Box::new(slots)));
+            receiver.install(purpose, policy, Some(Arc::clone(&sessions) as _));
         }
         Self { receiver: Arc::clone(receiver), policies: RwLock::default(), sessions }
     }

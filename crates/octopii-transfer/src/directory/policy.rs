@@ -39,8 +39,8 @@ pub struct TreeOffer {
 pub struct TreeLimits {
     /// Maximum number of files, directories and links. Default: 10 million.
     pub entries: u64,
-    /// Maximum total size of the files that the receiver does not have yet, in bytes. Default: the free disk
-    /// space, less [`TransferOptions::min_free_space`](crate::TransferOptions::min_free_space).
+    /// Maximum total size of the files that the receiver does not have yet, in bytes. Default: no limit but the
+    /// disk, on which [`TransferOptions::min_free_space`](crate::TransferOptions::min_free_space) stays free.
     pub bytes: u64,
     /// Maximum depth of nested directories. Default and maximum: 2,048, which is the limit of a path.
     pub depth: usize,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii_transport::Connection;
+use octopii_transport::{Backoff, Connection};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 
@@ -29,6 +29,9 @@ const HANDOVER: Duration = Duration::from_secs(5);
 /// Attempts to open a partial file that another process or a sweep has locked.
 const OPEN_ATTEMPTS: u32 = 100;
 const OPEN_PERIOD: Duration = Duration::from_millis(50);
+
+/// Pauses of a file that waits for disk space. The patience of the sender limits their number.
+const SPACE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
 
 /// An accepted offer, with the resources of its transfer.
 pub(crate) struct Accepted {
@@ -61,7 +64,8 @@ pub(crate) enum Content {
     Existing(Box<ExistingFile>, AckLevel),
 }
 
-/// Decides about an offer and opens its destination.
+/// Decides about an offer and opens its destination. On a full disk, a file of a directory waits until the files
+/// beside it have replaced their older versions.
 pub(crate) async fn accept(
     shared: &Arc<ReceiverState>,
     body: &OfferBody,
@@ -76,6 +80,29 @@ pub(crate) async fn accept(
         peer: *connection.peer(),
         remote_addr: connection.remote_addr(),
     });
+    let may_free_space = || shared.parents(&offer).is_some_and(|parents| parents.may_free_space(&offer));
+    let mut attempts = 0;
+    loop {
+        // The space can become free between the refusal and the second question.
+        let mut could_free_space = may_free_space();
+        match try_accept(shared, body, Arc::clone(&offer), &mut could_free_space).await {
+            Err(refusal)
+                if refusal.code == FailureCode::StorageFull && (could_free_space || may_free_space()) => {}
+            decided => return decided,
+        }
+        // Without its slot, so that two files that do not fit never wait for each other.
+        attempts += 1;
+        sleep(SPACE_BACKOFF.jittered(attempts)).await;
+    }
+}
+
+/// Sets `could_free_space` if another running file has a claim to the disk space.
+async fn try_accept(
+    shared: &Arc<ReceiverState>,
+    body: &OfferBody,
+    offer: Arc<Offer>,
+    could_free_space: &mut bool,
+) -> Result<Accepted, Refusal> {
     let policy = shared.policy(&offer.purpose)?;
     let about = body
         .resume
@@ -93,8 +120,9 @@ pub(crate) async fn accept(
             "a transfer with this id is in progress or finished; query its status",
         ));
     };
-    let warnings = Arc::default();
-    match prepare(shared, &policy, &offer, body, about, &warnings).await {
+    let (warnings, resources) = (Arc::default(), Arc::new(shared.resources_of(&*policy, &offer)));
+    *could_free_space |= resources.promised_space > 0;
+    match prepare(shared, &policy, &offer, body, about, &warnings, resources).await {
         Ok((content, acceptance, relay_offer)) => {
             let expects_name = body.extension.is_some();
             let tracked = Arc::new(track(shared, &offer));
@@ -125,6 +153,7 @@ async fn prepare(
     body: &OfferBody,
     about: Option<JournalHeader>,
     warnings: &Arc<Warnings>,
+    resources: Arc<Resources>,
 ) -> Result<(Content, Acceptance, Option<Arc<RelayOffer>>), Refusal> {
     let refuse = |e: TransferError| {
         tracing::debug!(id = %offer.id, "cannot receive: {e}");
@@ -186,7 +215,6 @@ async fn prepare(
         };
         older = shared.executor.blocking(checking).await.map_err(refuse)?;
     }
-    let resources = Arc::new(shared.resources_of(&**policy));
     let opened = match (&destination, policy.pipe(offer)) {
         (Destination::Memory { limit }, Some(pipe)) => {
             OpenDestination::of_pipe(pipe, *limit, (body.size, body.block_size), about)

@@ -86,7 +86,7 @@ fn open(
             }
             Destination::Memory { .. } => {}
         }
-        let resources = shared.resources_of(policy);
+        let resources = shared.resources_of(policy, offer);
         let announced =
             Announced { size: offer.size, stored: None, block_size: BLOCK as u32, attributes: None };
         match OpenDestination::open(&resources, &destination, announced, None, AckLevel::Durable)? {

@@ -73,6 +73,8 @@ pub(crate) fn respond(
                 biased;
                 message = &mut last => {
                     let Ok(message) = message else { return Ok(()) };
+                    // A replaced file keeps its disk space while it is open.
+                    drop(older);
                     answer_and_finish(&mut send, &message).await?;
                     // The transfer has ended when the sender has the result. `Transfer::drain` waits for that.
                     return send.stopped().await.map(|_| ());

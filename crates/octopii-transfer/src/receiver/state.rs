@@ -38,13 +38,22 @@ pub(crate) struct ReceiverState {
     pub(crate) sweeper: Arc<Sweeper>,
 }
 
-/// Returns the slots for a chunk, or refuses it.
-pub(crate) type FindSlots = dyn Fn(&Offer) -> Result<Arc<Semaphore>, Refusal> + Send + Sync;
+/// Larger transfers that chunks are a part of.
+pub(crate) trait Parents: Send + Sync {
+    /// Returns the slots for a chunk, or refuses it.
+    fn slots(&self, offer: &Offer) -> Result<Arc<Semaphore>, Refusal>;
+
+    /// Returns the disk space that the other running chunks of the same transfer can still take, in bytes.
+    fn promised_space(&self, offer: &Offer) -> u64;
+
+    /// Returns whether other files of the same transfer take disk space that can become free soon.
+    fn may_free_space(&self, offer: &Offer) -> bool;
+}
 
 struct Installed {
     policy: Arc<dyn ReceivePolicy>,
     /// `None` if the chunks take the slots of the service.
-    slots: Option<Box<FindSlots>>,
+    parents: Option<Arc<dyn Parents>>,
 }
 
 impl Deref for ReceiverState {
@@ -76,6 +85,7 @@ impl ReceiverState {
                 memory: MemoryBudget::new(options.max_memory),
                 latest_numbers: Arc::default(),
                 min_free_space: options.min_free_space,
+                promised_space: 0,
                 max_sparse_size: options.max_sparse_size,
             },
             registry,
@@ -89,14 +99,14 @@ impl ReceiverState {
         }
     }
 
-    /// Installs the policy for chunks of this purpose. `slots` replaces the slots of the service.
+    /// Installs the policy for chunks of this purpose. The slots of `parents` replace those of the service.
     pub(crate) fn install(
         &self,
         purpose: &str,
         policy: Arc<dyn ReceivePolicy>,
-        slots: Option<Box<FindSlots>>,
+        parents: Option<Arc<dyn Parents>>,
     ) {
-        let installed = Installed { policy, slots };
+        let installed = Installed { policy, parents };
         self.policies.write().insert(purpose.to_owned(), installed);
     }
 
@@ -114,13 +124,15 @@ impl ReceiverState {
         policies.values().map(|installed| Arc::clone(&installed.policy)).collect()
     }
 
+    pub(crate) fn parents(&self, offer: &Offer) -> Option<Arc<dyn Parents>> {
+        self.policies.read().get(&offer.purpose)?.parents.clone()
+    }
+
     /// Takes a slot for a chunk, or refuses it.
     pub(crate) fn take_slot(&self, offer: &Offer) -> Result<OwnedSemaphorePermit, Refusal> {
-        let slots =
-            match self.policies.read().get(&offer.purpose).and_then(|installed| installed.slots.as_ref()) {
-                Some(slots) => slots(offer)?,
-                None => Arc::clone(&self.slots),
-            };
+        let slots = self
+            .parents(offer)
+            .map_or_else(|| Ok(Arc::clone(&self.slots)), |parents| parents.slots(offer))?;
         slots.try_acquire_owned().map_err(|_| {
             let message =
                 format!("{} transfers are being received; try again later", self.options.max_incoming);
@@ -128,9 +140,10 @@ impl ReceiverState {
         })
     }
 
-    /// Returns the resources and limits for the chunks of a policy.
-    pub(crate) fn resources_of(&self, policy: &dyn ReceivePolicy) -> Resources {
+    /// Returns the resources and limits for a chunk that has its slot.
+    pub(crate) fn resources_of(&self, policy: &dyn ReceivePolicy, offer: &Offer) -> Resources {
         let min_free_space = policy.min_free_space().unwrap_or(self.resources.min_free_space);
-        Resources { min_free_space, ..self.resources.clone() }
+        let promised_space = self.parents(offer).map_or(0, |parents| parents.promised_space(offer));
+        Resources { min_free_space, promised_space, ..self.resources.clone() }
     }
 }

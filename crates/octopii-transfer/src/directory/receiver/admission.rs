@@ -21,7 +21,7 @@ use super::target_dir::Root;
 use crate::directory::Trees;
 use crate::directory::messages::{finish, read_opening};
 use crate::directory::policy::{TreeDestination, TreeOffer};
-use crate::directory::protocol::chunk::{LARGE_AT_ONCE, PACKS_AT_ONCE};
+use crate::directory::protocol::chunk::PACKS_AT_ONCE;
 use crate::directory::protocol::{self, Open};
 use crate::protocol::blocks::compression::Decompressor;
 use crate::receiver::policy::panicked;
@@ -134,7 +134,6 @@ async fn accept(trees: &Arc<Trees>, connection: &Connection, mut open: Open) -> 
             syncs_each: Arc::clone(&work.root.syncs_each),
             arrived,
             superseded: Notify::new(),
-            places: Arc::new(Semaphore::new(LARGE_AT_ONCE)),
             packs_places: Arc::new(Semaphore::new(PACKS_AT_ONCE)),
             packs: Arc::clone(&work.packs),
         };

@@ -5,6 +5,7 @@ mod files;
 mod links;
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io;
 use std::iter::Peekable;
@@ -190,6 +191,8 @@ pub(crate) struct Checker {
     levels: Vec<OpenDir>,
     next: u64,
     wanted_bytes: u64,
+    /// For each mount, the bytes that remain when all requested files have replaced their older versions.
+    rooms: BTreeMap<Option<PathBuf>, u64>,
     pub(crate) awaited: Arc<RequestedFiles>,
     pub(crate) rules: Arc<ArchiveRules>,
     pub(crate) originals: Arc<Originals>,
@@ -233,7 +236,8 @@ impl Checker {
             open,
             terms,
             protected: Exclude::default(),
-            awaited: Arc::default(),
+            awaited: Arc::new(RequestedFiles::new()),
+            rooms: BTreeMap::new(),
             originals: Arc::default(),
             extras,
             overlap: Arc::default(),
@@ -256,12 +260,11 @@ impl Checker {
     /// [`TransferError::Cancelled`] if the result is no longer needed.
     pub(crate) fn page(&mut self, root: &Root, entries: Vec<Entry>) -> Result<PageResult, TransferError> {
         let mut checked = PageResult { first: self.next, ..PageResult::default() };
-        let mut free = None;
         for entry in entries {
             if !self.pulse.work() {
                 return Err(TransferError::Cancelled);
             }
-            let verdict = self.entry(root, entry, &mut free, &mut checked)?;
+            let verdict = self.entry(root, entry, &mut checked)?;
             match verdict {
                 _ if self.next >= self.to.limits.entries => {}
                 Verdict::Wanted => self.originals.set_wanted(self.next),
@@ -278,7 +281,6 @@ impl Checker {
         &mut self,
         root: &Root,
         entry: Entry,
-        free: &mut Option<(Option<PathBuf>, u64)>,
         checked: &mut PageResult,
     ) -> Result<Verdict, TransferError> {
         if self.terms.refuses_archive && entry.is_archived() {
@@ -384,7 +386,7 @@ impl Checker {
                     archived,
                     has_grown: false,
                 };
-                self.file(root, wanted, free, checked)
+                self.file(root, wanted, checked)
             }
             Entry::Directory { .. } => self.directory(root, &path),
             Entry::Link { name: _, target, is_direct, inode } => {

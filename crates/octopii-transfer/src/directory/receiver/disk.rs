@@ -39,6 +39,8 @@ pub(super) struct ReceiverDisk {
     pub(super) disk_failure: Option<FailureReason>,
     pub(super) staged: Vec<Staged>,
     pub(super) staged_bytes: u64,
+    /// Files of the last pack that wait for disk space. No further message is read meanwhile.
+    pub(super) postponed: Vec<Packed>,
     /// Hard links, and directories without mode and time, in order of their entries.
     pub(super) closing: VecDeque<Deferred>,
 }
@@ -61,6 +63,7 @@ impl ReceiverDisk {
             disk_failure: None,
             staged: Vec::new(),
             staged_bytes: 0,
+            postponed: Vec::new(),
             closing: VecDeque::new(),
         }
     }
@@ -121,7 +124,8 @@ impl ReceiverDisk {
         Ok(Some(requested.map(|()| pack).map_err(|why| Settled::failed(entry, path, why))))
     }
 
-    pub(super) fn stage(&mut self, pack: Vec<Packed>) -> Result<Vec<Settled>, TransferError> {
+    pub(super) fn stage(&mut self, mut pack: Vec<Packed>) -> Result<Vec<Settled>, TransferError> {
+        self.postponed = self.checker.postpone(&self.root, &mut pack);
         let before = self.staged.len();
         let told = self.checker.next();
         let settled = commit::stage(&self.root, &self.checker.awaited, told, pack, &mut self.staged)?;
@@ -271,6 +275,7 @@ impl ReceiverDisk {
     /// Records outcomes of entries. Converts their paths to paths inside the root.
     pub(super) fn settle(&mut self, mut settled: Vec<Settled>) -> Vec<Settled> {
         for Settled { entry, path, outcome } in &mut settled {
+            self.checker.awaited.settle(*entry);
             if matches!(outcome, EntryOutcome::Failed(_)) {
                 self.checker.originals.set_failed(*entry);
             }

@@ -13,6 +13,7 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 use super::place::staging::{Staging, packs_name};
 use super::requested::{RequestedFile, RequestedFiles};
 use crate::directory::protocol::chunk::{MAX_PACKS, PACKS, PACKS_AT_ONCE, is_small, parse_chunk_meta};
+use crate::receiver::state::Parents;
 use crate::{
     Destination, Digest, Existing, FailureCode, Location, Offer, ReceivePolicy, ReceivedChunk, Refusal,
     TransferError, TransferId,
@@ -35,9 +36,6 @@ pub(crate) struct Session {
     pub(crate) arrived: mpsc::UnboundedSender<Arrival>,
     /// Signals that the sender has started the transfer again.
     pub(crate) superseded: Notify,
-    /// Permits for large files. They replace the permits of the service, because the directory already has
-    /// one.
-    pub(crate) places: Arc<Semaphore>,
     /// Permits for chunks of packs.
     pub(crate) packs_places: Arc<Semaphore>,
     pub(crate) packs: Arc<ReceivedPacks>,
@@ -141,17 +139,33 @@ impl Sessions {
         sessions.get(&(peer, id)).inspect(|session| session.superseded.notify_one()).is_some()
     }
 
-    /// Returns the permits for a chunk that belongs to an incoming directory.
-    pub(crate) fn places(&self, offer: &Offer) -> Option<Arc<Semaphore>> {
-        let (session, _) = self.find(offer)?;
-        Some(Arc::clone(if offer.purpose == PACKS { &session.packs_places } else { &session.places }))
-    }
-
     /// Returns the session for an offer, and the entry or the number of the chunk.
     fn find(&self, offer: &Offer) -> Option<(Arc<Session>, u64)> {
         let (id, entry) = parse_chunk_meta(&offer.meta)?;
         let session = self.0.lock().get(&(offer.peer.node_id, id)).cloned()?;
         Some((session, entry))
+    }
+}
+
+impl Parents for Sessions {
+    fn slots(&self, offer: &Offer) -> Result<Arc<Semaphore>, Refusal> {
+        let (session, entry) = self.find(offer).ok_or_else(not_asked_for)?;
+        Ok(if offer.purpose == PACKS {
+            Arc::clone(&session.packs_places)
+        } else {
+            session.awaited.offer(entry)
+        })
+    }
+
+    fn promised_space(&self, offer: &Offer) -> u64 {
+        let found = self.find(offer).filter(|_| offer.purpose != PACKS);
+        found.map_or(0, |(session, entry)| session.awaited.offered_beside(entry))
+    }
+
+    fn may_free_space(&self, offer: &Offer) -> bool {
+        // After a refused chunk of packs, the sender sends the packs one by one.
+        offer.purpose != PACKS
+            && self.find(offer).is_some_and(|(session, _)| session.awaited.are_in_progress())
     }
 }
 
@@ -162,7 +176,7 @@ impl Drop for Registered {
 }
 
 /// Refusal for a chunk that no directory has requested.
-pub(crate) fn not_asked_for() -> Refusal {
+fn not_asked_for() -> Refusal {
     Refusal::new(FailureCode::Rejected, "this file was not requested")
 }
 

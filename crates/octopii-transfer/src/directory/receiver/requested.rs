@@ -1,6 +1,6 @@
 //! Files that the receiver has requested.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,8 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use octopii_vfs::Timestamp;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use crate::Digest;
+use crate::directory::protocol::chunk::{LARGE_AT_ONCE, is_small};
 use crate::receiver::write::archived::Archived;
 
 /// A requested file.
@@ -46,23 +48,69 @@ impl RequestedFile {
     }
 }
 
-/// Requested files that have not arrived. Shared with the receive policy for large files.
-#[derive(Debug, Default)]
+/// Requested files without an outcome. Shared with the receive policy for large files.
+#[derive(Debug)]
 pub(crate) struct RequestedFiles {
+    /// The files that have not arrived.
     files: Mutex<BTreeMap<u64, RequestedFile>>,
-    /// Total size of these files, in bytes.
+    /// Total size of the small ones among these files, in bytes.
     pub(crate) requested_bytes: AtomicU64,
+    /// Sizes of the large ones that the sender has offered.
+    offered: Mutex<BTreeMap<u64, u64>>,
+    /// Entries of the files that have arrived.
+    arrived: Mutex<BTreeSet<u64>>,
+    /// Permits for large files. They replace the permits of the service, because the directory already has one.
+    places: Arc<Semaphore>,
 }
 
 impl RequestedFiles {
+    pub(crate) fn new() -> Self {
+        let (files, requested_bytes, offered, arrived) = Default::default();
+        Self { files, requested_bytes, offered, arrived, places: Arc::new(Semaphore::new(LARGE_AT_ONCE)) }
+    }
+
     pub(crate) fn get(&self, entry: u64) -> Option<RequestedFile> {
         self.files.lock().get(&entry).cloned()
     }
 
+    /// Records the offer of a large file, and returns the permits for it.
+    pub(crate) fn offer(&self, entry: u64) -> Arc<Semaphore> {
+        let files = self.files.lock();
+        self.offered.lock().extend(files.get(&entry).map(|file| (entry, file.size)));
+        Arc::clone(&self.places)
+    }
+
+    /// Returns the size of the largest file that can be running beside this one, which has its permit.
+    pub(crate) fn offered_beside(&self, entry: u64) -> u64 {
+        let is_alone = self.places.available_permits() + 1 >= LARGE_AT_ONCE;
+        let offered = self.offered.lock();
+        offered
+            .iter()
+            .filter(|(other, _)| !is_alone && **other != entry)
+            .map(|(_, size)| *size)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Takes a file that has arrived. It is in progress until [`settle`](Self::settle) or [`add`](Self::add).
     pub(crate) fn take(&self, entry: u64) -> Option<RequestedFile> {
         let wanted = self.files.lock().remove(&entry)?;
-        self.requested_bytes.fetch_sub(wanted.size, Ordering::Relaxed);
+        self.requested_bytes
+            .fetch_sub(if is_small(wanted.size) { wanted.size } else { 0 }, Ordering::Relaxed);
+        self.offered.lock().remove(&entry);
+        self.arrived.lock().insert(entry);
         Some(wanted)
+    }
+
+    /// Records that an entry has its outcome.
+    pub(crate) fn settle(&self, entry: u64) {
+        self.arrived.lock().remove(&entry);
+    }
+
+    /// Returns whether files are on the disk beside the older versions that they will replace.
+    pub(crate) fn are_in_progress(&self) -> bool {
+        // In this order, because a large file arrives before it returns its permit.
+        self.places.available_permits() < LARGE_AT_ONCE || !self.arrived.lock().is_empty()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -70,7 +118,9 @@ impl RequestedFiles {
     }
 
     pub(crate) fn add(&self, entry: u64, wanted: RequestedFile) {
-        self.requested_bytes.fetch_add(wanted.size, Ordering::Relaxed);
+        self.settle(entry);
+        self.requested_bytes
+            .fetch_add(if is_small(wanted.size) { wanted.size } else { 0 }, Ordering::Relaxed);
         self.files.lock().insert(entry, wanted);
     }
 }

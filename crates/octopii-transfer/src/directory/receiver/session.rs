@@ -42,6 +42,9 @@ const COMMIT_BYTES: u64 = 64 << 20;
 /// If nothing arrives for this time, the receiver makes the written files durable.
 const COMMIT_IDLE: Duration = Duration::from_millis(100);
 
+/// Pause before the next attempt to write small files that wait for disk space.
+const SPACE_PERIOD: Duration = Duration::from_millis(10);
+
 /// Capacity of the queues between the network and the disk.
 const QUEUE: usize = 2;
 
@@ -189,9 +192,11 @@ impl TreeReceiver<'_> {
                 self.tell_warnings().await?;
                 return Ok(manifest);
             }
+            let lacks_space = !self.work.lock().postponed.is_empty();
             let (full, has_work, nothing_awaited) = {
                 let work = self.work.lock();
-                let full = work.staged.len() >= COMMIT_FILES || work.staged_bytes >= COMMIT_BYTES;
+                let full =
+                    lacks_space || work.staged.len() >= COMMIT_FILES || work.staged_bytes >= COMMIT_BYTES;
                 let earliest = self.open.first().copied().unwrap_or(u64::MAX);
                 let closable = work.closing.front().is_some_and(|first| first.entry() < earliest);
                 (
@@ -219,6 +224,11 @@ impl TreeReceiver<'_> {
                     // The reader has failed. Its future returns the error.
                     None => std::future::pending().await,
                 },
+                () = sleep(SPACE_PERIOD), if lacks_space && self.committing.is_none() => {
+                    let pack = std::mem::take(&mut self.work.lock().postponed);
+                    let settled = self.with_disk(move |work| work.stage(pack)).await?;
+                    self.report_outcomes(settled).await?;
+                }
                 () = sleep(COMMIT_IDLE), if idle => self.start_commit().await?,
             }
         }

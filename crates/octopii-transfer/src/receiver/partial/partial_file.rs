@@ -110,6 +110,10 @@ impl PartialFile {
             Err(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::NotFound) => {
                 return Ok(None);
             }
+            // A process has ended after it had given the file a mode that forbids reading.
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied && vfs.metadata(&path).is_ok() => {
+                return Ok(None);
+            }
             other => other.map_err(failed)?,
         };
         let journal = match vfs.open(&journal, OpenMode::ReadWrite) {
@@ -162,6 +166,10 @@ impl PartialFile {
         &self.lock
     }
 
+    pub(crate) fn vfs(&self) -> &dyn Vfs {
+        &*self.vfs
+    }
+
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
@@ -182,7 +190,7 @@ impl PartialFile {
 
     /// Gives the file its final name, and returns its path.
     ///
-    /// With `durable`, syncs the content before the rename, and the directory after it.
+    /// With `durable`, syncs content and metadata before the rename, and the directory after it.
     pub(crate) fn publish(
         mut self,
         name: &OsStr,
@@ -190,7 +198,7 @@ impl PartialFile {
         durable: bool,
     ) -> Result<PathBuf, TransferError> {
         if durable {
-            self.file.sync_data().map_err(|e| TransferError::store("syncing", &self.path, e))?;
+            self.file.sync_all().map_err(|e| TransferError::store("syncing", &self.path, e))?;
         }
         let path = match existing {
             Existing::Replace => self.replace(name)?,

@@ -85,6 +85,13 @@ impl Archived {
             && self.changes(attributes).next().is_none()
     }
 
+    /// Warns if the entry at `path`, which has the extended attributes `present`, loses an ACL.
+    pub(crate) fn advise_of_acls(&self, path: &Path, present: &ExtendedAttributes) {
+        if self.changes(present).any(|(name, value)| value.is_none() && ACLS.iter().any(|acl| name == *acl)) {
+            self.rules.warnings.advise_of_acl(path);
+        }
+    }
+
     /// Sets the metadata. `path` is for warnings. Returns false if the inode is not accessible. Blocks.
     pub(crate) fn apply(&self, target: io::Result<Box<dyn VfsInode>>, path: &Path) -> bool {
         let applied = target.and_then(|target| self.apply_to(&*target, path));
@@ -132,6 +139,7 @@ impl Archived {
             target.extended_attributes()
         });
         let changed_all = present.map(|present| {
+            self.advise_of_acls(path, &present);
             let mut changes: Vec<_> = self.changes(&present).collect();
             // An ACL can take the permissions away again.
             changes.sort_by_key(|(name, _)| *name == ACLS[0]);

@@ -1,11 +1,9 @@
 //! Open destination of an incoming chunk. All functions block the thread.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use octopii_vfs::{FileHandle, Timestamp};
 
 use crate::digest::PrefixHasher;
 use crate::protocol::{AckLevel, ResumePoint};
@@ -13,11 +11,12 @@ use crate::receiver::partial::journal::{Entry, Journal, JournalHeader, ResumedCo
 use crate::receiver::partial::partial_file::PartialFile;
 use crate::receiver::pipe::{OpenPipe, Pipe};
 use crate::receiver::write::archived::Archived;
+use crate::receiver::write::metadata::FileMetadata;
 use crate::receiver::write::storage::{
     Announced, ChunkStorage, Resources, Target, no_memory, reserve_space, too_large,
 };
 use crate::receiver::write::verifier::BlockVerifier;
-use crate::{Destination, Digest, Location, TransferError, decode_name, display_path};
+use crate::{Destination, Digest, Existing, Location, TransferError, decode_name};
 
 /// An open destination. Verification and storage are separate, so that one block can be verified while
 /// another is written.
@@ -171,7 +170,7 @@ impl OpenDestination {
 
     /// Verifies the whole content and publishes the chunk.
     ///
-    /// A file gets its final name and, at the level `durable`, is synced.
+    /// A file gets its metadata, then its final name. At the level `durable`, it is synced in between.
     pub(crate) fn finish(mut self, expected: Digest) -> Result<Finished, TransferError> {
         let size = self.checker.offset();
         let verified = self.verify(expected);
@@ -180,24 +179,14 @@ impl OpenDestination {
         match self.store.target {
             Target::File { temporary, name, existing, latest_numbers, attributes, .. } => {
                 let level = self.level.max(AckLevel::Verified);
-                let file = FileHandle::clone(temporary.file());
-                // An archived file stays private until it has its group and its ACL.
-                if let Some((mode, modified)) = attributes.filter(|_| self.archived.is_none()) {
-                    // After a crash, a later transfer or a sweep has to open the partial file.
-                    set_attributes(&file, &temporary.dir().join(&name), mode | OWNER_ACCESS, modified);
+                let (metadata, path) =
+                    (FileMetadata { attributes, archived: self.archived }, temporary.dir().join(&name));
+                if existing == Existing::Replace {
+                    metadata.advise(temporary.vfs(), &path);
                 }
+                metadata.apply(&**temporary.file(), &path)?;
                 let path =
                     temporary.publish(&name, (existing, &latest_numbers), level == AckLevel::Durable)?;
-                if let Some(archived) = &self.archived {
-                    set_archived(&file, &path, archived, attributes);
-                    if level == AckLevel::Durable {
-                        file.sync_all().map_err(|e| TransferError::store("syncing", &path, e))?;
-                    }
-                } else if let Some((mode, modified)) = attributes
-                    && mode & OWNER_ACCESS != OWNER_ACCESS
-                {
-                    set_attributes(&file, &path, mode, modified);
-                }
                 Ok(Finished { location: Location::File(path), digest, level, size })
             }
             Target::Pipe { .. } => {
@@ -259,29 +248,5 @@ impl OpenDestination {
         *chains = chains.split_off(&at);
         *crcs = crcs.split_off(&at);
         entries
-    }
-}
-
-/// Permission of the owner to read and write.
-const OWNER_ACCESS: u16 = 0o600;
-
-/// Sets mode and time of a received file. Some file systems support neither, so an error is only logged.
-pub(crate) fn set_attributes(file: &FileHandle, path: &Path, mode: u16, modified: Timestamp) {
-    if let Err(e) = file.set_attributes(mode.into(), Some(modified)) {
-        tracing::warn!("{} has its content, but not its mode or time: {e}", display_path(path));
-    }
-}
-
-/// Sets the metadata of an archive transfer, or at least mode and time.
-pub(crate) fn set_archived(
-    file: &FileHandle,
-    path: &Path,
-    archived: &Archived,
-    attributes: Option<(u16, Timestamp)>,
-) {
-    if !archived.apply(file.inode(), path)
-        && let Some((mode, modified)) = attributes
-    {
-        set_attributes(file, path, mode, modified);
     }
 }

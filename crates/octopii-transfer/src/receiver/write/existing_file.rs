@@ -17,7 +17,8 @@ use crate::protocol::sample::sample;
 use crate::receiver::partial::partial_file::sync_dir_and_name;
 use crate::receiver::policy::file_name::numbered;
 use crate::receiver::write::archived::Archived;
-use crate::receiver::write::destination::{Finished, set_archived, set_attributes};
+use crate::receiver::write::destination::Finished;
+use crate::receiver::write::metadata::FileMetadata;
 use crate::receiver::write::storage::Resources;
 use crate::{AckLevel, Digest, Existing, FailureCode, Location, TransferError};
 
@@ -34,9 +35,8 @@ pub(crate) struct ExistingFile {
     file: FileHandle,
     /// Version of the file before it was hashed.
     version: FileVersion,
-    /// Mode and time that the file gets, because the offered file replaces it.
-    attributes: Option<(u16, Timestamp)>,
-    archived: Option<Arc<Archived>>,
+    /// Metadata that the file gets, because the offered file replaces it.
+    metadata: FileMetadata,
     pub(crate) size: u64,
     pub(crate) digest: Digest,
 }
@@ -81,8 +81,8 @@ impl ExistingFile {
         failed_syncs: &FailedSyncs,
     ) -> Option<Self> {
         let sample = offered.sample?;
-        let attributes = offered.attributes.filter(|_| existing == Existing::Replace);
-        let archived = archived.filter(|_| existing == Existing::Replace);
+        let stated = FileMetadata { attributes: offered.attributes, archived };
+        let metadata = if existing == Existing::Replace { stated.clone() } else { FileMetadata::default() };
         let (vfs, dir, name) = (Arc::clone(&with.vfs), dir.to_owned(), name.to_owned());
         let latest_numbers = Arc::clone(&with.latest_numbers);
         let searching = move || {
@@ -99,25 +99,29 @@ impl ExistingFile {
             let latest = numbers.into_iter().rev().map(path).find_map(|path| {
                 vfs.metadata(&path).ok().filter(|found| found.kind == FileKind::File && found.len == size)?;
                 let (file, version) = open_same(&*vfs, &path, size, sample).ok()??;
-                Some((path, file, version))
+                // This policy changes no existing file, so only a further copy can have the sender's mode.
+                let is_other = existing == Existing::KeepBoth && stated.would_differ(&vfs, &*file, &path);
+                (!is_other).then_some((path, file, version))
             });
             let found = latest.map(|(path, file, version)| Self {
                 vfs,
                 path,
                 file,
                 version,
-                attributes,
-                archived,
+                metadata,
                 size,
                 digest: Digest::of(b""),
             });
             // A change would also apply to its other names. A new file replaces it instead.
-            found.filter(|found| found.has_its_metadata() || !found.has_other_names())
+            found.filter(|found| found.metadata.matches(&*found.file) || !found.has_other_names())
         };
         let mut found = executor.blocking(searching).await?;
         // A sample misses most small changes. Differences find them without this pass over both files.
         let is_older_version = (offered.differences || offered.references && size <= COVERED)
-            && attributes.is_some_and(|(_, time)| time != Timestamp::from_nanos(found.version.modified_ns));
+            && found
+                .metadata
+                .attributes
+                .is_some_and(|(_, time)| time != Timestamp::from_nanos(found.version.modified_ns));
         if is_older_version || failed_syncs.contains(&found.version) {
             return None;
         }
@@ -152,11 +156,9 @@ impl ExistingFile {
             return Err(TransferError::unacceptable(FailureCode::Busy, message));
         }
         // Setting equal attributes would change the version, and so fail other transfers of the same content.
-        match (&self.archived, self.attributes) {
-            _ if self.has_its_metadata() => {}
-            (Some(archived), _) => set_archived(&self.file, &self.path, archived, self.attributes),
-            (None, Some((mode, modified))) => set_attributes(&self.file, &self.path, mode, modified),
-            (None, None) => {}
+        if !self.metadata.matches(&*self.file) {
+            self.metadata.advise(&*self.vfs, &self.path);
+            self.metadata.apply(&*self.file, &self.path)?;
         }
         if level == AckLevel::Durable {
             self.sync().inspect_err(|_| failed_syncs.insert(&self.version))?;
@@ -165,26 +167,12 @@ impl ExistingFile {
         Ok(Finished { location, digest: self.digest, level, size: self.size })
     }
 
-    /// Returns whether the file needs no change of its metadata.
-    fn has_its_metadata(&self) -> bool {
-        if let Some(archived) = &self.archived {
-            let read =
-                self.file.inode().and_then(|inode| Ok((inode.status()?, inode.extended_attributes()?)));
-            return read.is_ok_and(|(status, attributes)| archived.matches(&status, &attributes));
-        }
-        self.attributes.is_none_or(|(mode, modified)| {
-            self.file.mode().is_ok_and(|found| found == Some(mode.into()))
-                && Timestamp::from_nanos(self.version.modified_ns) == modified
-        })
-    }
-
     fn has_other_names(&self) -> bool {
         self.file.inode().and_then(|inode| inode.status()).is_ok_and(|status| status.links > 1)
     }
 
     fn sync(&self) -> Result<(), TransferError> {
-        let synced = if self.archived.is_some() { self.file.sync_all() } else { self.file.sync_data() };
-        synced.map_err(|e| TransferError::store("syncing", &self.path, e))?;
+        self.file.sync_all().map_err(|e| TransferError::store("syncing", &self.path, e))?;
         let Some(dir) = self.path.parent() else { return Ok(()) };
         sync_dir_and_name(&*self.vfs, dir).map_err(|e| TransferError::store("syncing the directory", dir, e))
     }

@@ -85,6 +85,8 @@ pub(crate) struct Resources {
     pub(crate) latest_numbers: Arc<LatestNumbers>,
     /// Minimum free space on the disk, in bytes.
     pub(crate) min_free_space: u64,
+    /// Bytes that other running chunks can still take. Not every file system reserves them.
+    pub(crate) promised_space: u64,
     /// Maximum size of a file with holes that would not fit on the disk without them, in bytes.
     pub(crate) max_sparse_size: u64,
 }
@@ -334,7 +336,7 @@ pub(crate) fn reserve_space(
         None => size.saturating_sub(have),
         Some(stored) => stored.saturating_sub(temporary.stored()?),
     };
-    if missing > room {
+    if missing > room.saturating_sub(with.promised_space) {
         return Err(TransferError::StorageFull(lack_of_space(missing, room, with.min_free_space)));
     }
     if stored.is_some() {

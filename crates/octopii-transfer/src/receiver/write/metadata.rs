@@ -1,0 +1,90 @@
+//! Owner, mode and time of a received file. All functions block the thread.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use octopii_vfs::{ExtendedAttributes, Timestamp, Vfs, VfsFile};
+
+use crate::receiver::partial::partial_file::PartialFile;
+use crate::receiver::write::archived::Archived;
+use crate::warnings::Warnings;
+use crate::{TransferError, display_path};
+
+/// The metadata that a sender has stated for a file.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct FileMetadata {
+    /// Permission bits and modification time.
+    pub(crate) attributes: Option<(u16, Timestamp)>,
+    /// Further metadata, in an archive transfer.
+    pub(crate) archived: Option<Arc<Archived>>,
+}
+
+impl FileMetadata {
+    /// Sets the metadata of the file for `path`. If the file system cannot store a part, that is only logged.
+    pub(crate) fn apply(&self, file: &dyn VfsFile, path: &Path) -> Result<(), TransferError> {
+        if self.archived.as_ref().is_some_and(|archived| archived.apply(file.inode(), path)) {
+            return Ok(());
+        }
+        let Some((mode, modified)) = self.attributes else { return Ok(()) };
+        let warnings = Warnings::default();
+        let set =
+            warnings.set_attributes(path, Some(modified), |time| file.set_attributes(mode.into(), time));
+        for warning in warnings.take("".as_ref()) {
+            tracing::warn!("{} has its content, but {}", display_path(path), warning.error.message);
+        }
+        set.map_err(|e| TransferError::store("setting mode and time of", path, e))
+    }
+
+    /// Returns whether the file needs no change.
+    pub(crate) fn matches(&self, file: &dyn VfsFile) -> bool {
+        if let Some(archived) = &self.archived {
+            let read = file.inode().and_then(|inode| Ok((inode.status()?, inode.extended_attributes()?)));
+            return read.is_ok_and(|(status, attributes)| archived.matches(&status, &attributes));
+        }
+        self.attributes.is_none_or(|(mode, modified)| {
+            file.mode().is_ok_and(|found| found == Some(mode.into()))
+                && file.version().is_ok_and(|found| Timestamp::from_nanos(found.modified_ns) == modified)
+        })
+    }
+
+    /// Returns whether a new copy beside the file at `path` would have another mode, or in an archive transfer any
+    /// other metadata.
+    pub(crate) fn would_differ(&self, vfs: &Arc<dyn Vfs>, file: &dyn VfsFile, path: &Path) -> bool {
+        let (Some((mode, _)), Some(dir)) = (self.attributes, path.parent()) else { return false };
+        let has_mode = || file.mode().is_ok_and(|found| found == Some(mode.into()));
+        if if self.archived.is_some() { self.matches(file) } else { has_mode() } {
+            return false;
+        }
+        // FAT, for example, has one mode for all files. An empty file shows what the file system would store.
+        let Ok(probe) = PartialFile::create(vfs, dir) else { return true };
+        let probe = &**probe.file();
+        self.apply(probe, path).is_err() || self.stored_in(probe).ok() != self.stored_in(file).ok()
+    }
+
+    fn stored_in(&self, file: &dyn VfsFile) -> io::Result<(Option<u32>, Option<Archive>)> {
+        let archive = |_| {
+            let inode = file.inode()?;
+            let status = inode.status()?;
+            io::Result::Ok((status.owner, status.attributes.modified, inode.extended_attributes()?))
+        };
+        Ok((file.mode()?, self.archived.as_ref().map(archive).transpose()?))
+    }
+
+    /// Warns if the existing file at `path` is better protected than its replacement.
+    pub(crate) fn advise(&self, vfs: &dyn Vfs, path: &Path) {
+        let (Some((mode, _)), Some(dir), Some(name)) = (self.attributes, path.parent(), path.file_name())
+        else {
+            return;
+        };
+        let Ok(dir) = vfs.open_dir(dir) else { return };
+        let Ok(found) = dir.attributes(name.as_ref()) else { return };
+        Warnings::default().advise_of_mode(path, &found, mode.into());
+        if let Some(archived) = &self.archived {
+            archived.advise_of_acls(path, &dir.extended_attributes(name.as_ref()).unwrap_or_default());
+        }
+    }
+}
+
+/// Owner, modification time and extended attributes.
+type Archive = (Option<(u32, u32)>, Timestamp, ExtendedAttributes);

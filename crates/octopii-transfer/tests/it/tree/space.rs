@@ -1,0 +1,115 @@
+//! Directories on a disk that has little room.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use octopii_transfer::{FailureReason, TransferOptions, TreeOptions};
+use octopii_vfs::{RealVfs, Vfs, VfsLayer};
+
+use super::raw_tree::{RawTree, content, end, file};
+use super::{counts, failures, put, read_tree};
+use crate::nodes::{Node, quick};
+
+const MIB: u64 = 1 << 20;
+const RESERVE: u64 = 64 * MIB;
+
+/// A disk on which the files below `inbox` can take `capacity` bytes, beside the reserve.
+#[derive(Debug, Default)]
+struct SmallDisk {
+    inbox: OnceLock<PathBuf>,
+    capacity: u64,
+    most_used: AtomicU64,
+}
+
+/// Entries can vanish meanwhile.
+fn used(path: &Path) -> u64 {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| used(&entry.path())).sum(),
+        Err(_) => fs::metadata(path).map_or(0, |found| found.blocks() * 512),
+    }
+}
+
+impl VfsLayer for SmallDisk {
+    fn inner(&self) -> &dyn Vfs {
+        &RealVfs
+    }
+
+    fn free_space(&self, _: &Path) -> io::Result<u64> {
+        let used = used(self.inbox.get().unwrap());
+        self.most_used.fetch_max(used, Ordering::Relaxed);
+        Ok((RESERVE + self.capacity).saturating_sub(used))
+    }
+}
+
+fn nodes(capacity: u64) -> (Node, Node, Arc<SmallDisk>) {
+    let disk = Arc::new(SmallDisk { capacity, ..SmallDisk::default() });
+    let b = Node::with(2, disk.clone(), TransferOptions { min_free_space: RESERVE, ..quick() });
+    disk.inbox.set(b.inbox()).unwrap();
+    b.open_trees(|inbox| inbox);
+    (Node::new(1), b, disk)
+}
+
+/// Each new version frees the space of the old one, so room for one more file is enough.
+#[tokio::test(flavor = "multi_thread")]
+async fn update_needs_room_for_one_file() {
+    let (small, large) = (MIB / 4, MIB + MIB / 4);
+    for sizes in [[small; 4], [large; 4], [large, MIB, large, MIB]] {
+        let capacity = sizes.iter().sum::<u64>() + sizes[0] * 3 / 2;
+        let (a, b, disk) = nodes(capacity);
+        for version in [1, 2] {
+            for (n, size) in sizes.into_iter().enumerate() {
+                put(&a.tree(), &n.to_string(), &vec![version; size as usize + usize::from(version)]);
+            }
+            let dry_run = TreeOptions { dry_run: true, ..TreeOptions::new("tree") };
+            if version == 2 {
+                let predicted = a.transfer.send_tree(b.addr(), a.tree(), dry_run).await.unwrap();
+                assert_eq!(failures(&predicted), [], "{sizes:?}");
+            }
+            let report = a.send_tree(&b).await.unwrap();
+            assert_eq!((failures(&report), report.stored), (vec![], 4), "{sizes:?}");
+        }
+        assert!(read_tree(&a.tree()) == read_tree(&b.inbox().join("tree")));
+        assert!(disk.most_used.load(Ordering::Relaxed) <= capacity);
+    }
+}
+
+/// Files that do not fit must not wait for each other, and their content is not sent.
+#[tokio::test(flavor = "multi_thread")]
+async fn files_that_never_fit_fail_and_the_others_arrive() {
+    let (a, b, _) = nodes(2 * MIB);
+    for name in ["a", "b", "c"] {
+        put(&a.tree(), name, &vec![1; 3 * MIB as usize]);
+    }
+    put(&a.tree(), "d", b"fits");
+    let report = a.send_tree(&b).await.unwrap();
+    let mut failed = failures(&report);
+    failed.sort_by(|a, b| a.0.cmp(&b.0));
+    assert_eq!(failed, ["a", "b", "c"].map(|name| (name.to_owned(), FailureReason::StorageFull)));
+    assert_eq!((counts(&report), report.sent_bytes), ((1, 0, 1, 3), 4));
+}
+
+/// The disk fills up between the verdict and the content.
+#[tokio::test(flavor = "multi_thread")]
+async fn small_file_leaves_the_reserve_when_it_is_written() {
+    let (a, b, _) = nodes(MIB / 2);
+    let mut hand = RawTree::open(&a, &b).await;
+    let verdicts = hand.page(&[file(b"f", 3), end()]).await;
+    assert_eq!(verdicts, [(2, 0), (2, 0)]);
+    put(&b.inbox(), "filler", &vec![1; MIB as usize]);
+    hand.pack(&[content(0, b"abc")]).await;
+    assert_eq!(hand.results().await, [(0, (1, 4))]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn holes_need_no_room() {
+    let (a, b, _) = nodes(2 * MIB);
+    let image = fs::File::create(a.tree().join("image")).unwrap();
+    image.write_all_at(b"end", 8 * MIB).unwrap();
+    put(&a.tree(), "later", b"fits");
+    let report = a.send_tree(&b).await.unwrap();
+    assert_eq!((failures(&report), report.stored), (vec![], 2));
+}
