@@ -31,6 +31,8 @@ pub(crate) enum Op {
     TreeRemove,
     /// Sets modes and times through an open directory. Not recorded.
     TreeAttributes,
+    /// Lists a directory through an open directory. Not recorded.
+    TreeList,
     /// Not an operation: tests record calls of the policy.
     Received,
     /// Not an operation: tests record the acknowledgement.

@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use octopii_vfs::OpenMode;
+use octopii_vfs::{OpenMode, Vfs};
 
+use crate::directory::overlap::Overlap;
 use crate::directory::policy::{TreeOffer, TreePolicy};
 use crate::directory::protocol::{
-    self, ATTRIBUTE_WINDOW, Entry, Header, NewVersion, Packed, Saved, Tag, Unpack,
+    self, ATTRIBUTE_WINDOW, Entry, Header, NewVersion, Packed, Saved, SourcePlace, Tag, Unpack,
 };
 use crate::directory::receiver::commit::{self, Settled, Staged};
 use crate::directory::receiver::compare::{Checker, Deferred, PageResult};
@@ -66,6 +67,19 @@ impl ReceiverDisk {
             postponed: Vec::new(),
             closing: VecDeque::new(),
         }
+    }
+
+    /// Fails if source and destination overlap.
+    pub(super) fn check_overlap(&mut self, vfs: &dyn Vfs, place: &SourcePlace) -> Result<(), TransferError> {
+        let root = &self.root;
+        let overlap = Overlap::check(vfs, &root.staging.absolute(&root.path), place).inspect_err(|_| {
+            // The new directory would be a part of the source.
+            if let Some(Err(e)) = root.fresh.then(|| root.base.remove_dir(&root.path)) {
+                tracing::debug!("cannot remove the directory of a refused transfer: {e}");
+            }
+        })?;
+        self.checker.overlap = Arc::new(overlap);
+        Ok(())
     }
 
     /// Checks a page. Also returns wanted entries that have already failed.

@@ -24,7 +24,6 @@ use super::disk::ReceiverDisk;
 use super::incoming_files::{Arrival, Registered};
 use super::unlisted::UnlistedPaths;
 use crate::directory::messages::{Message, enqueue, read_messages, send_last, write_messages};
-use crate::directory::overlap::Overlap;
 use crate::directory::policy::ReceivedTree;
 use crate::directory::protocol::{self, ATTRIBUTE_WINDOW, Open, RECORDS, Ready, Tag, Verdict, WINDOW};
 use crate::directory::report::PreviousAttempts;
@@ -249,12 +248,7 @@ impl TreeReceiver<'_> {
                 };
                 self.can_ask = true;
                 let vfs = Arc::clone(&self.shared.vfs);
-                self.with_disk(move |work| {
-                    let path = work.root.staging.absolute(&work.root.path);
-                    Overlap::check(&*vfs, &path, &place)
-                        .map(|overlap| work.checker.overlap = Arc::new(overlap))
-                })
-                .await
+                self.with_disk(move |work| work.check_overlap(&*vfs, &place)).await
             }
             _ if tag == protocol::page_tag(self.request.format()) && self.ended.is_none() => {
                 self.page(&body).await

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use octopii_vfs::DirHandle;
 
 pub(crate) use super::versions::FileRequest;
-use super::walk::{changed, vanished};
+use super::walk::{changed, unreadable, vanished};
 use crate::directory::protocol;
 use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::framing::HEADER_LEN;
@@ -93,6 +93,7 @@ pub(crate) async fn send_large(
         }
         Err(TransferError::StorageFull(why)) => Err(EntryError::new(FailureReason::StorageFull, why)),
         Err(TransferError::Source(SourceError::NotFound(_))) => Err(vanished()),
+        Err(TransferError::Source(SourceError::Unreadable { error, .. })) => Err(unreadable(&error)),
         Err(TransferError::Source(_)) => {
             Err(EntryError::new(FailureReason::Unreadable, "can no longer be read"))
         }

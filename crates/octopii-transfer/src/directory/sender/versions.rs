@@ -14,7 +14,7 @@ use std::time::Duration;
 use octopii_transport::Executor;
 use octopii_vfs::{DirHandle, FileHandle, OpenMode, Timestamp};
 
-use super::walk::{changed, nanoseconds, vanished};
+use super::walk::{changed, nanoseconds, unreadable, vanished};
 use crate::directory::protocol::Saved;
 use crate::directory::protocol::chunk::is_small;
 use crate::protocol::MAX_BLOCK;
@@ -22,7 +22,7 @@ use crate::protocol::inode::Inode;
 use crate::protocol::sample::sample;
 use crate::sender::checkpoints::Checkpoints;
 use crate::sender::source::{BlockReader, DirFile, OpenSource, age};
-use crate::{Digest, EntryError, FailureReason};
+use crate::{Digest, EntryError};
 
 /// A file that has not changed for this time counts as saved. Earlier, a program can have truncated it to write it.
 const QUIET: Duration = Duration::from_millis(25);
@@ -139,18 +139,18 @@ impl FileRequest {
 
     /// Reads a small file into `content`, and returns its digest. Fails if size or time differ from the manifest. Blocks.
     pub(crate) fn read_small(&self, root: &DirHandle, content: &mut Vec<u8>) -> Result<Digest, EntryError> {
-        let unreadable = |e: io::Error| match e.kind() {
+        let failed = |e: io::Error| match e.kind() {
             io::ErrorKind::NotFound => vanished(),
-            _ => EntryError::new(FailureReason::Unreadable, format!("cannot be read: {e}")),
+            _ => unreadable(&e),
         };
-        let file = root.open(&self.path, OpenMode::Read).map_err(unreadable)?;
+        let file = root.open(&self.path, OpenMode::Read).map_err(failed)?;
         content.clear();
         content.resize(self.size as usize, 0);
         file.read_exact_at(content, 0).map_err(|e| match e.kind() {
             io::ErrorKind::UnexpectedEof => changed(),
-            _ => unreadable(e),
+            _ => failed(e),
         })?;
-        let seen = file.version().map_err(unreadable)?;
+        let seen = file.version().map_err(failed)?;
         if seen.len != self.size || seen.modified_ns != nanoseconds(self.modified) {
             return Err(changed());
         }

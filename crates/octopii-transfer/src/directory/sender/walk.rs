@@ -257,7 +257,13 @@ impl Walk {
         if has_links && let Some(link) = self.hard_link(&name, &status) {
             return Ok(link);
         }
-        let entry = self.describe(path, name, &status, advance)?;
+        let entry = self.describe(path, name, &status, advance).map_err(|error| match error {
+            // Some file systems report an entry as missing that they only cannot read.
+            WalkError::Vanished(name) if self.root.attributes(path).ok() == Some(status.attributes) => {
+                WalkError::Unreadable(name, io::ErrorKind::NotFound.into())
+            }
+            other => other,
+        })?;
         if has_links {
             self.record_first_name(path, &status);
         }
@@ -448,6 +454,13 @@ mod tests {
             ["d/a left out: vanished", "out of incomplete d", "e left out: vanished", "f", "out of "];
         assert_eq!([(); 5].map(|()| next(&mut walk)), expected);
         assert_eq!(walk.take_unlisted(), []);
+    }
+
+    /// Only the first reason stops all removals. A directory such as `lost+found` would stop them for ever.
+    #[test]
+    fn error_of_the_disk_differs_from_a_missing_permission() {
+        let reasons = [5, 13].map(|code| unreadable(&io::Error::from_raw_os_error(code)).reason);
+        assert_eq!(reasons, [FailureReason::Io, FailureReason::Unreadable]);
     }
 
     #[test]

@@ -85,6 +85,18 @@ async fn name_that_the_listing_has_missed_keeps_its_copy() {
     assert_eq!((report.failed, report.omitted, report.removed), (1, 1, 1));
 }
 
+/// The directory has not vanished, so the copy is incomplete even if nothing changes at the source.
+#[tokio::test(flavor = "multi_thread")]
+async fn directory_that_only_its_listing_cannot_find_fails() {
+    let vfs = RecordingVfs::default();
+    let (a, b) = (Node::with(1, vfs.shared(), quick()), Node::new(2));
+    let copy = mirrored(&a, &b, &["odd/photo"]).await;
+    vfs.fail(Op::TreeList, 1, 1, io::ErrorKind::NotFound);
+    let report = send(&a, &b).await;
+    assert_eq!((failures(&report), report.omitted), (vec![("odd".to_owned(), FailureReason::Unreadable)], 0));
+    assert!(copy.join("odd/photo").exists());
+}
+
 /// A lookup finds the old spelling too.
 #[tokio::test(flavor = "multi_thread")]
 async fn old_spelling_is_removed_if_the_source_ignores_case() {
@@ -210,10 +222,13 @@ async fn destination_in_the_source_must_be_excluded() {
         options.exclude.add(pattern);
         options
     };
-    for options in [mirror(), excluding("*.log")] {
-        let error = send_over(&a, &b, &b.inbox(), options).await.unwrap_err();
-        assert!(error.contains("the destination is tree inside the source"), "{error}");
-    }
+    let error = send_over(&a, &b, &b.inbox(), mirror()).await.unwrap_err();
+    assert!(error.contains("the destination is tree inside the source"), "{error}");
+    assert_eq!(names(&b.inbox()), ["file"]);
+    // With patterns, only the manifest shows whether the destination is left out.
+    fs::create_dir(b.inbox().join("tree")).unwrap();
+    let error = send_over(&a, &b, &b.inbox(), excluding("*.log")).await.unwrap_err();
+    assert!(error.contains("the destination is tree inside the source"), "{error}");
     assert!(send_over(&a, &b, &b.inbox(), excluding("/tree/")).await.unwrap().is_complete());
     assert_eq!(names(&b.inbox().join("tree")), ["file"]);
 }

@@ -76,6 +76,7 @@ impl VfsDir for RecordingDir {
 
     fn names(&self, path: &Path) -> io::Result<Vec<OsString>> {
         self.permitted(path, 0o400)?;
+        self.1.perhaps_fail(Op::TreeList)?;
         let mut names = self.0.names(&self.spelled(path))?;
         if self.1.is_odd() {
             names.push(OsString::from("z".repeat(300)));
