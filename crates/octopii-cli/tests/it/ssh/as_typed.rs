@@ -109,14 +109,14 @@ fn a_source_of_get_neither_stops_nor_replaces_another() {
 #[test]
 fn a_directory_is_restored_only_on_request() {
     let scene = Scene::new(&["web1"]);
-    scene.put("hosts/web1/backup/site/index.html", "saved");
+    scene.put("hosts/web1/backup/site/index.html", "from the backup");
     scene.put("hosts/web1/bin/site", "program");
     scene.warns(&["get", "web1:backup/site", "site"], "site (1)");
     assert_eq!(scene.text("site/index.html"), "index");
     for source in ["web1:backup/site", "web1:bin/site"] {
         assert_eq!(scene.warnings(&["get", "--existing", "replace", source, "site"]), [""; 0]);
     }
-    assert_eq!([scene.text("site/index.html"), scene.text("site/site")], ["saved", "program"]);
+    assert_eq!([scene.text("site/index.html"), scene.text("site/site")], ["from the backup", "program"]);
 }
 
 #[test]
