@@ -69,6 +69,18 @@ def test_failed_write_says_whether_it_may_have_been_made(answers, expected):
         scripted(*answers, timeout=0.5)[0].kv.put("a", "1")
 
 
+def test_node_that_knows_no_token_is_not_taken_for_the_cluster():
+    unknown, electing = error(401, "unauthenticated"), error(503, "unavailable")
+    client, requests = scripted(unknown, electing, unknown, ok({"revision": "7"}))
+    assert client.kv.put("a", "1") == client.kv.put("a", "1") == 7
+    assert [request.url.port for request in requests] == [1, 2, 1, 2, 2]
+    for other in (unknown, REFUSED):
+        client, requests = scripted(unknown, other)
+        with pytest.raises(octopii.Error) as caught:
+            client.kv.put("a", "1")
+        assert (caught.value.code, len(requests)) == ("unauthenticated", 2)
+
+
 def test_call_is_repeated_only_if_that_is_safe():
     client, requests = scripted(REFUSED, LOST, LOST, ok(7))
     with pytest.raises(octopii.OutcomeUnknown):

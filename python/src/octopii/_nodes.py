@@ -9,7 +9,7 @@ import uuid
 from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent import futures
 from enum import Enum, auto
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 from urllib.parse import urlencode
 
 import httpx
@@ -98,7 +98,7 @@ class Nodes:
             raise ValueError("the key or prefix is too long for a URL: use a transaction")
         headers = {"Idempotency-Key": uuid.uuid4().hex} if repeat is Repeat.WITH_KEY else {}
         may_have_run = False
-        failures: dict[str, str] = {}
+        failures: dict[str, Error | httpx.RequestError] = {}
         attempts: dict[int, futures.Future[httpx.Response]] = {}
         while (left := end - time.monotonic()) > 0:
             index = self._current
@@ -120,26 +120,23 @@ class Nodes:
                     raise httpx.DecodingError(message) from error
             except httpx.RequestError as error:
                 may_have_run |= not isinstance(error, _NOT_SENT)
-                failures[url] = str(error) or type(error).__name__
+                failures[url] = error
             except Error as error:
+                failures[url] = error
                 if error.code == "outcome_unknown" or (
                     error.code == "internal" and repeat is Repeat.WITH_KEY
                 ):
                     may_have_run = True
-                elif error.code not in _REFUSED_FOR_NOW:
-                    # Only the store's own answers show that an earlier attempt has had no effect.
-                    is_final = isinstance(error, NotFound | ConditionFailed)
-                    if may_have_run and repeat is Repeat.WITH_KEY and not is_final:
-                        message = f"the write may have been made, and its retry has failed: {error}"
-                        raise OutcomeUnknown(message) from error
-                    raise
-                failures[url] = str(error)
+                elif error.code not in (*_REFUSED_FOR_NOW, "unauthenticated"):
+                    _fail(error, may_have_run and repeat is Repeat.WITH_KEY)
+            if refusal := self._refusal_of_token(failures):
+                _fail(refusal, may_have_run and repeat is not Repeat.FREELY)
             self._leave(index)
             if may_have_run and repeat is Repeat.NEVER:
                 break
             time.sleep(min(random.uniform(pause / 2, pause), max(end - time.monotonic(), 0)))
             pause = min(2 * pause, 0.5)
-        reasons = "; ".join(f"{url}: {reason}" for url, reason in failures.items())
+        reasons = "; ".join(f"{url}: {str(why) or repr(why)}" for url, why in failures.items())
         if may_have_run and repeat is not Repeat.FREELY:
             raise OutcomeUnknown(f"the request may have taken effect, so check first ({reasons})")
         raise Unavailable(f"no node has served the request in {timeout:.3g} s ({reasons})")
@@ -154,6 +151,18 @@ class Nodes:
         # A late failure must not move the requests that have found a good node.
         if self._current == index:
             self._current = (index + 1) % len(self._urls)
+
+    def _refusal_of_token(self, failures: Mapping[str, Exception]) -> Error | None:
+        """Returns the refusal if most nodes agree on it, or if no other node answers.
+
+        A node that has lost its data and formed a cluster of its own knows no token. The token
+        thus ties the client to its cluster, as long as it does not give up at such a node.
+        """
+        answers = [failure for failure in failures.values() if isinstance(failure, Error)]
+        refusals = [answer for answer in answers if answer.code == "unauthenticated"]
+        count = len(set(self._urls))
+        is_final = 2 * len(refusals) > count or (len(failures) == count and refusals == answers)
+        return refusals[0] if refusals and is_final else None
 
     def _await(
         self,
@@ -205,6 +214,14 @@ class Nodes:
             message = f"the status {response.status_code} is no answer of Octopii: check the URL"
             error = error_of({"code": code, "message": message})
         raise error
+
+
+def _fail(refusal: Error, may_have_run: bool) -> NoReturn:
+    # Only the store's own answers show that an earlier attempt has had no effect.
+    if may_have_run and not isinstance(refusal, NotFound | ConditionFailed):
+        message = f"the write may have been made, and its retry has failed: {refusal}"
+        raise OutcomeUnknown(message) from refusal
+    raise refusal
 
 
 def _in_thread(send: Callable[[], httpx.Response]) -> futures.Future[httpx.Response]:
