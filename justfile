@@ -55,9 +55,9 @@ monitoring: (_needs "python3" "python3") (_needs "chromium" "chromium")
 cluster package="target/packages/octopii_*.deb": (_needs "debootstrap" "debootstrap") (_needs "systemd-nspawn" "systemd-container") (_needs "ip" "iproute2") (_needs "pgrep" "procps")
     .ci/cluster {{package}}
 
-# Check the Python package, and run the README's examples for curl and Python while a leader is killed
+# Check the Python package, and run the README's examples for curl and Python while a leader is killed, and the contract of all clients
 http:
-    cargo build -p octopii-cli
+    cargo build -p octopii-cli --bins --examples
     bash .ci/http "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Test the gateway with requests that schemathesis derives from its OpenAPI document: `just openapi 500`

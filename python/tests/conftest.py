@@ -55,19 +55,23 @@ def free_addresses(count):
 class Cluster:
     """Each node has one port number for QUIC and HTTP. Its URL identifies it."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, addresses=None, members=None):
+        """`members` are the addresses at which the nodes reach each other."""
         self.directory = directory
-        self.addresses = free_addresses(3)
+        self.addresses = addresses or free_addresses(3)
+        self.members = members or self.addresses
         self.urls = [f"http://{address}" for address in self.addresses]
         self.processes = {}
         self.http = httpx.Client(trust_env=False, timeout=30)
 
     def start(self):
         """Starts the nodes that do not run, and waits until all are ready."""
-        members = [f"--member={id}={address}" for id, address in enumerate(self.addresses, 1)]
+        members = [f"--member={id}={address}" for id, address in enumerate(self.members, 1)]
         for id, (address, url) in enumerate(zip(self.addresses, self.urls, strict=True), 1):
             if url not in self.processes:
                 options = [f"--id={id}", f"--data-dir=node{id}", f"--bind={address}", *members]
+                if self.members != self.addresses:
+                    options.append(f"--advertise={self.members[id - 1]}")
                 command = [os.environ["OCTOPII_BINARY"], "node", *options, f"--http={address}"]
                 self.processes[url] = spawn(*command, cwd=self.directory)
         wait_for(lambda: all(self._get(url, "ready") for url in self.urls))
@@ -76,6 +80,10 @@ class Cluster:
         process = self.processes.pop(url)
         process.kill()
         process.wait()
+
+    def kill_all(self):
+        for url in list(self.processes):
+            self.kill(url)
 
     def leader_first(self):
         """Returns the URLs, with that of the leader first."""
@@ -116,8 +124,7 @@ def shared_cluster(tmp_path_factory):
         (cluster.directory / "octopii-cluster/http-token").write_text(cluster.token + "\n")
         yield cluster
     finally:
-        for url in list(cluster.processes):
-            cluster.kill(url)
+        cluster.kill_all()
 
 
 @pytest.fixture
