@@ -69,6 +69,10 @@ openapi examples="100":
 simulate seeds="0..200":
     OCTOPII_SEEDS={{seeds}} cargo test --release -p octopii-sim
 
+# Push and fetch random directories while they change and machines fail: `just random-transfers 0..20000`
+random-transfers seeds="0..5000":
+    OCTOPII_SEEDS={{seeds}} cargo test -p octopii-sim --test it random_transfers_lose_nothing
+
 # Repeat the tests to find flaky ones
 repeat times="10":
     for i in $(seq {{times}}); do cargo test -q || exit 1; done

@@ -4,6 +4,7 @@ mod chaos;
 mod cluster;
 mod echo;
 mod leases;
+mod transfers;
 mod watches;
 
 use octopii_sim::Trace;
@@ -15,6 +16,7 @@ pub(crate) fn run(name: &str, seed: u64) -> Trace {
         "cluster" => cluster::run(seed),
         "echo" => echo::run(seed),
         "leases" => leases::run(seed),
+        "transfers" => transfers::run(seed),
         "watches" => watches::run(seed),
         _ => panic!("there is no scenario {name}"),
     }
