@@ -273,7 +273,7 @@ impl Opening<'_> {
             base.list(dir).is_ok_and(|mut names| names.any(|name| is_own_name(name.as_bytes())))
         };
         let earlier = Some(record.beside()).filter(has_partial_files);
-        let is_incomplete = !fresh && owner.is_some_and(|owner| !owner.complete);
+        let is_incomplete = owner.map(|owner| !fresh && !owner.complete);
         let started = |owner| Owner { complete: false, transfer: Some(claim.transfer), ..owner };
         let staging = Arc::new(Staging::new((base, &self.real_path), path, is_incomplete, earlier));
         Root {

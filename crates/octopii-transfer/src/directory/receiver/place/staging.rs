@@ -40,6 +40,8 @@ pub(crate) struct Staging {
     random: u32,
     /// Whether an earlier transfer can have left files.
     was_interrupted: bool,
+    /// Whether a record shows after a crash that this transfer was interrupted.
+    has_record: bool,
     /// Directory of version 0.1.0 with partial files. The large files continue there.
     earlier: Option<PathBuf>,
     state: Mutex<State>,
@@ -57,16 +59,17 @@ struct State {
 }
 
 impl Staging {
-    /// `is_incomplete` is whether the record shows an interrupted transfer.
+    /// `is_incomplete` is whether the record shows an interrupted transfer, and `None` without a record.
     pub(crate) fn new(
         (base, base_path): (&DirHandle, &Path),
         root: &Path,
-        is_incomplete: bool,
+        is_incomplete: Option<bool>,
         earlier: Option<PathBuf>,
     ) -> Self {
         let name = staging_name();
         Self {
-            was_interrupted: is_incomplete || base.attributes(&root.join(&name)).is_ok(),
+            was_interrupted: is_incomplete == Some(true) || base.attributes(&root.join(&name)).is_ok(),
+            has_record: is_incomplete.is_some(),
             base: Arc::clone(base),
             base_path: base_path.to_owned(),
             root: root.to_owned(),
@@ -168,6 +171,14 @@ impl Staging {
                 Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
                 _ => state.dirs.insert(dir.to_owned()),
             };
+            // A power cut could otherwise keep hidden files and lose the only sign that they exist.
+            if dir == self.root && !self.has_record {
+                match self.base.sync_dir(dir) {
+                    // A root that this user cannot read cannot be searched either.
+                    Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {}
+                    synced => synced?,
+                }
+            }
         }
         Ok(())
     }
