@@ -1,6 +1,7 @@
 //! The consensus handle of a node: start, proposals, queries and membership changes.
 
 pub(crate) mod background;
+mod position;
 pub(crate) mod request;
 pub(crate) mod service;
 mod start;
@@ -181,7 +182,7 @@ impl Consensus {
     /// see it. Fails like [`propose`](Self::propose).
     pub async fn check_commit(&self) -> Result<(), ConsensusError> {
         // The members take a command that is settled already for a copy.
-        let id = ProposalId { client: 0, sequence: 0, settled: 1 };
+        let id = ProposalId { client: 0, sequence: 0, settled: 1, seen: None };
         match self.submit_unchecked(Command::new(id, Bytes::new()), false).await {
             Ok(_) | Err(ConsensusError::ReplyLost) => Ok(()),
             Err(error) => Err(error),
@@ -211,20 +212,28 @@ impl Consensus {
 
     /// Proposes a command that [`propose`](Self::propose) refuses, because any client can send its bytes.
     pub(crate) async fn propose_reserved(&self, command: Bytes) -> Result<Bytes, ConsensusError> {
-        self.submit_any(Command::new(ProposalId::default(), command), true).await
+        let command = Command::new(ProposalId::default(), command);
+        self.check_content(&command, true)?;
+        self.submit_unchecked(command, true).await
     }
 
     /// If the command `is_own`, this node sets its id when it enters the queue. Otherwise a client has numbered it.
     async fn submit(&self, command: Command, is_own: bool) -> Result<Bytes, ConsensusError> {
+        self.check(&command, is_own)?;
+        self.submit_unchecked(command, is_own).await
+    }
+
+    /// Refuses a command before it reaches the log. Another member may accept it.
+    fn check(&self, command: &Command, is_own: bool) -> Result<(), ConsensusError> {
         if self.inner.machine.is_reserved(&command.payload) {
             return Err(
                 Rejected::new("this command is reserved for HTTP tokens: use `octopii http-token`").into()
             );
         }
-        self.submit_any(command, is_own).await
+        self.check_content(command, is_own)
     }
 
-    async fn submit_any(&self, command: Command, is_own: bool) -> Result<Bytes, ConsensusError> {
+    fn check_content(&self, command: &Command, is_own: bool) -> Result<(), ConsensusError> {
         let (size, limit) = (command.payload.len(), self.inner.config.max_command);
         if size > limit {
             self.inner.leader.network.endpoint.monitor().hit(stats::COMMAND_SIZE);
@@ -240,7 +249,7 @@ impl Consensus {
         {
             typed.check(&command.payload, false).map_err(Rejected::new)?;
         }
-        self.submit_unchecked(command, is_own).await
+        Ok(())
     }
 
     async fn submit_unchecked(&self, mut command: Command, is_own: bool) -> Result<Bytes, ConsensusError> {
@@ -251,11 +260,11 @@ impl Consensus {
             return Err(ConsensusError::NoLeader { waited });
         }
         let proposal = |_permit, reply| {
-            let _open = is_own.then(|| proposer.open());
-            if let Some(open) = &_open {
+            let open = is_own.then(|| proposer.open());
+            if let Some(open) = &open {
                 (command.id, awaited) = (open.id(), Some(open.awaited()));
             }
-            Proposal { command, _open, _permit, deadline, reply }
+            Proposal { command, open, _permit, deadline, reply }
         };
         let answer = self.inner.enqueue(proposals, deadline, proposal).await.map_err(|e| self.name_cause(e));
         if let Some(awaited) = &mut awaited {

@@ -176,7 +176,8 @@ pub enum ConsensusError {
         waited: Duration,
     },
     /// No majority confirmed the request in time. A command may still be applied, at most once. A membership
-    /// change may still take effect. Read the state before you retry.
+    /// change may still take effect. Read the state before you retry. A command also ends so if it arrives too late for
+    /// the members to recognize an earlier copy.
     #[error("no quorum confirmed the request within {waited:?} ({last}); a change may still take effect")]
     NoQuorum {
         /// Duration of the wait.
@@ -197,7 +198,7 @@ pub enum ConsensusError {
     /// The command was applied, but its reply cannot be encoded or decoded. Contains the reason.
     #[error("the command was applied, but its reply is unreadable ({0}): read the state to see its effect")]
     UnknownReply(String),
-    /// This node cannot read its state from the disk. Other nodes can answer.
+    /// This node cannot read its state from the disk, or is behind because the disk is full. Other nodes can answer.
     #[error("{0}")]
     Unreadable(String),
     /// Consensus on this node has stopped. A command may have been proposed before.

@@ -7,4 +7,6 @@ pub(crate) mod member_client;
 pub(crate) mod message;
 mod redial;
 pub(crate) mod removal;
+mod snapshot_pause;
 mod snapshots;
+mod space;

@@ -1,5 +1,6 @@
 //! Client of a cluster. It is not a member and stores nothing.
 
+mod commands;
 mod failover;
 mod feed;
 
@@ -30,10 +31,7 @@ use crate::certificates::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, Revok
 use crate::certificates::rotation::ROTATE;
 use crate::service::renewals::{RENEW, Renewals};
 use crate::service::streams::{LongRead, Part, WATCH, keep_alive};
-use crate::service::{
-    CHECK_STORE, MEMBER, MembershipChange, NodeStatus, PROPOSE, PROPOSE_NUMBERED, QUERY, STATUS,
-    connect_to_member,
-};
+use crate::service::{CHECK_STORE, MEMBER, MembershipChange, NodeStatus, QUERY, STATUS, connect_to_member};
 use crate::{OctopiiRuntime, Settings};
 
 /// Time limit for all parts of a list or a backup.
@@ -41,9 +39,6 @@ const LONG_READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Longest search for a member with a quorum, before a change of the membership.
 const QUORUM_SEARCH: Duration = Duration::from_secs(10);
-
-/// Longest wait of a command for those that began before an abandoned one. Their callers may have stopped polling them.
-const TURN_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Longest delay of [`Client::close`] by waiters that leave the queue of a lock.
 const CLOSE_DELAY: Duration = Duration::from_secs(1);
@@ -91,6 +86,7 @@ pub struct Client {
     timeout: Duration,
     answered: Arc<Mutex<Option<Address>>>,
     proposer: Arc<Proposer>,
+    position: Arc<Mutex<Option<commands::Position>>>,
     has_store: Arc<AtomicBool>,
     pub(crate) renewals: Arc<Renewals>,
     /// Each receiver delays [`close`](Self::close).
@@ -147,6 +143,7 @@ impl Client {
             timeout,
             answered: Arc::default(),
             proposer,
+            position: Arc::default(),
             has_store: Arc::default(),
             renewals: Arc::default(),
             closing: watch::Sender::new(()),
@@ -162,28 +159,6 @@ impl Client {
     /// [`Code::DeadlineExceeded`] mean that it may have been applied, or may still be.
     pub async fn propose(&self, command: Bytes) -> Result<Bytes, Status> {
         self.propose_until(self.executor().deadline(self.timeout), command).await
-    }
-
-    pub(crate) async fn propose_until(&self, end: Instant, command: Bytes) -> Result<Bytes, Status> {
-        self.proposer.wait_for_turn(self.executor(), (self.timeout / 2).min(TURN_PATIENCE)).await;
-        let mut proposal = self.proposer.open();
-        proposal.set_awaited(true);
-        let numbered = proposal.numbered(command.clone());
-        let answer = match self.ask_until(end, PROPOSE_NUMBERED, numbered, RetryRule::Numbered).await {
-            // A node of an earlier release lacks this method, so it has not proposed the command.
-            Err(status) if status.code == Code::Unimplemented => {
-                self.ask(PROPOSE, command, RetryRule::OnlyIfNotExecuted).await
-            }
-            // The node would claim that the command was applied.
-            Err(status) if status.code == Code::Unknown && proposal.is_overtaken() => {
-                let message =
-                    "later commands have overtaken this one, which may have been applied: read the state";
-                Err(Status::new(Code::Unknown, message).nested())
-            }
-            answered => answered,
-        };
-        proposal.set_awaited(answer.as_ref().is_err_and(|status| status.code.is_outcome_unknown()));
-        answer
     }
 
     /// Queries the replicated state machine, linearizably.

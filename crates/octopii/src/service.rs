@@ -1,6 +1,7 @@
 //! RPC methods of every node: access to the replicated state machine, and status and membership of the
 //! cluster.
 
+pub(crate) mod commands;
 pub(crate) mod renewals;
 pub(crate) mod slots;
 pub(crate) mod streams;
@@ -140,6 +141,7 @@ pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, publisher: Opti
         .describe_response::<NodeStatus>(STATUS)
         .describe(ECHO, "(bytes) -> bytes", "Returns the request.", true);
     let Some((consensus, publisher)) = consensus.cloned().zip(publisher) else { return };
+    commands::register(router, &consensus);
     renewals::register(router, &consensus);
     streams::register(router, publisher, endpoint.monitor());
     let mut register_raw = |method, to_status: fn(ConsensusError) -> Status, handler: RawHandler| {

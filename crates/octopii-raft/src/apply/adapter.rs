@@ -106,8 +106,10 @@ mod tests {
 
     use super::*;
     use crate::protocol::proposal::{Command, Commands, Outcome, ProposalId};
+    use crate::protocol::session::MAX_CLIENTS;
     use crate::protocol::types::Entry;
-    use crate::protocol::version::{LATEST, Upgrade};
+    use crate::protocol::version::{FOURTH, LATEST, THIRD, Upgrade};
+    use crate::snapshot::header::Header;
     use crate::snapshot::store::SnapshotStore;
     use crate::{KvCommand, KvResponse};
 
@@ -134,7 +136,7 @@ mod tests {
     }
 
     fn put(machine: &RaftMachine, index: u64, sequence: u64) -> KvResponse {
-        let id = ProposalId { client: 5, sequence, settled: 0 };
+        let id = ProposalId { client: 5, sequence, settled: 0, seen: None };
         let payload = KvCommand::Put { key: b"k".to_vec(), value: vec![sequence as u8] }.encode();
         let at = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
         let payload = EntryPayload::Normal(Commands::Batch([Command::new(id, payload)].into()));
@@ -202,13 +204,47 @@ mod tests {
         apply(&machine, 1, upgrade(0, LATEST)).unwrap();
         apply(&machine, 2, upgrade(0, LATEST - 1)).unwrap();
         assert_eq!((machine.shared.version().number, machine.shared.version().since), (LATEST, 1));
-        let id = ProposalId { client: 5, sequence: 0, settled: 0 };
+        let id = ProposalId { client: 5, sequence: 0, settled: 0, seen: None };
         let commands: Arc<[_]> = [Command::new(id, KvCommand::Delete { key: "k".into() }.encode())].into();
         assert_eq!(
             apply(&machine, 3, Commands::Marked { since: 0, commands: Arc::clone(&commands) }).unwrap(),
             []
         );
         assert_eq!(apply(&machine, 4, Commands::Marked { since: 1, commands }).unwrap().len(), 1);
+    }
+
+    /// One member applies the whole log. The other starts from a snapshot after each entry, also of version 3.
+    #[tokio::test]
+    async fn members_refuse_the_same_late_commands_across_snapshots_and_the_upgrade() {
+        let batch = |clients: std::ops::Range<u128>, seen| {
+            let delete = KvCommand::Delete { key: "k".into() }.encode();
+            let id = |client| ProposalId { client, sequence: 0, settled: 0, seen };
+            Commands::Batch(clients.map(|client| Command::new(id(client), delete.clone())).collect())
+        };
+        let full = MAX_CLIENTS as u128;
+        let log = [
+            (upgrade(0, THIRD), false),
+            (batch(0..full + 1, None), false),
+            (batch(0..1, Some(0)), false),
+            (upgrade(1, FOURTH), false),
+            (batch(1..2, Some(1)), true),
+            (batch(2 * full..3 * full - 1, Some(5)), false),
+            (batch(4 * full..4 * full + 1, Some(4)), false),
+            (batch(5 * full..5 * full + 1, Some(4)), true),
+            (batch(6 * full..6 * full + 1, None), false),
+        ];
+        let dirs = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (steady, restarted) = (machine(dirs.0.path()), machine(dirs.1.path()));
+        for (index, (entry, is_late)) in (1..).zip(log) {
+            let outcomes = apply(&steady, index, entry.clone()).unwrap();
+            assert_eq!(outcomes.contains(&Outcome::TooLate), is_late, "entry {index}");
+            assert!(apply(&restarted, index, entry).unwrap() == outcomes, "entry {index}");
+            let saved =
+                |machine: &RaftMachine| machine.shared.with_state(|state| state.header.encode()).unwrap();
+            assert!(saved(&steady) == saved(&restarted), "entry {index}");
+            let header = Header::read(dirs.1.path(), &mut &saved(&restarted)[..]).unwrap();
+            restarted.shared.with_state(|state| state.header = header).unwrap();
+        }
     }
 
     #[tokio::test]

@@ -10,6 +10,11 @@ const SNAPSHOT_BYTES: u64 = 16 << 20;
 /// Disk space of a short entry. The log fills each sync up to a page.
 const MIN_ENTRY: u64 = 4096;
 
+/// Returns the disk space that an entry with these commands takes in the log.
+pub(super) fn entry_bytes(commands: &[Command]) -> u64 {
+    MIN_ENTRY.max(commands.iter().map(|command| command.encoded_len() as u64).sum())
+}
+
 /// Size of the log that this process has applied.
 #[derive(Debug, Default)]
 pub(crate) struct LogGrowth {
@@ -37,7 +42,7 @@ impl LogGrowth {
     }
 
     pub(super) fn applied(&mut self, commands: &[Command]) {
-        let bytes = MIN_ENTRY.max(commands.iter().map(|command| command.encoded_len() as u64).sum());
+        let bytes = entry_bytes(commands);
         self.new_commands += commands.len() as u64;
         self.new_bytes += bytes;
         self.bytes += bytes;
@@ -85,7 +90,8 @@ mod tests {
 
     #[test]
     fn snapshots_of_a_growing_state_write_at_most_twice_the_log() {
-        let command = Command::new(ProposalId { client: 1, sequence: 0, settled: 0 }, vec![0; 5000].into());
+        let command =
+            Command::new(ProposalId { client: 1, sequence: 0, settled: 0, seen: None }, vec![0; 5000].into());
         let (mut growth, mut written) = (LogGrowth::default(), 0);
         for index in 1..=100_000 {
             growth.applied(std::slice::from_ref(&command));

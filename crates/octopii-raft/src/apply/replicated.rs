@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use openraft::EntryPayload;
 
-use crate::protocol::proposal::{Command, Commands, Outcome};
+use crate::protocol::proposal::{Command, Commands, Outcome, ProposalId};
 use crate::protocol::session::MAX_REPLY_BYTES;
 use crate::protocol::types::{Entry, StoredMembership};
 use crate::protocol::version::{self, ClusterVersion, Upgrade};
@@ -64,6 +64,7 @@ impl ReplicatedState {
         recorded: impl FnOnce(u64, &[u8]) -> io::Result<()>,
     ) -> io::Result<Vec<Outcome>> {
         let (mut outcomes, mut events) = (Vec::new(), Vec::new());
+        self.header.sessions.enter(entry.log_id.index);
         match &entry.payload {
             EntryPayload::Blank => {}
             EntryPayload::Membership(membership) => {
@@ -127,6 +128,9 @@ impl ReplicatedState {
             catch_panic(|| typed.switch(types, is_blank))?.map_err(io::Error::other)?;
             follows_other_types |= !is_blank;
         }
+        if before.number < version::FOURTH {
+            self.header.sessions.reset_positions();
+        }
         self.header.version = Arc::new(ClusterVersion {
             number: *number,
             types: types.clone(),
@@ -143,7 +147,9 @@ impl ReplicatedState {
         revision: u64,
         events: &mut Vec<u8>,
     ) -> io::Result<Outcome> {
-        if let Some(seen) = self.header.sessions.begin(command.id) {
+        let has_positions = self.header.version.number >= version::FOURTH;
+        let id = ProposalId { seen: command.id.seen.filter(|_| has_positions), ..command.id };
+        if let Some(seen) = self.header.sessions.begin(id) {
             return Ok(seen);
         }
         let version = &self.header.version;

@@ -16,6 +16,10 @@ use crate::snapshot::segment::Segment;
 use crate::snapshot::store::SnapshotData;
 use crate::state_machine::typed::check_types;
 
+/// Size of the large replies in a checkpoint, unless the node is short of space. They contain previous and deleted values,
+/// and only serve a client that repeats its command just after a restart.
+const SAVED_REPLY_BYTES: usize = 8 << 20;
+
 impl SharedMachine {
     /// Returns the latest durable state. The log can be purged up to its position.
     pub(super) fn current_snapshot(&self) -> Option<(SnapshotMeta, SnapshotData)> {
@@ -77,10 +81,11 @@ impl SharedMachine {
             self.growth().snapshot_begins(state.header.meta.last_log_id.map(|id| id.index));
             Ok(space.map(|()| (state.header.clone(), state.on_disk().expect(ON_DISK).begin_checkpoint())))
         });
-        let (header, mut changes) = match begun? {
+        let (mut header, mut changes) = match begun? {
             Ok(begun) => begun,
             Err(no_space) => return Ok(Err(no_space)),
         };
+        header.sessions.shrink(if self.room.is_short() { 0 } else { SAVED_REPLY_BYTES });
         let written = checkpoints.write(header, &mut changes);
         let latest = self.change(|state| {
             written

@@ -88,6 +88,8 @@ pub(crate) struct Applied {
     /// Memory of the changes that wait for a checkpoint.
     pub(crate) unsaved_bytes: u64,
     pub(crate) deleted_bytes: u64,
+    /// See [`Sessions::evicted`](crate::protocol::session::Sessions::evicted).
+    pub(crate) evicted: u64,
 }
 
 impl Applied {
@@ -96,7 +98,8 @@ impl Applied {
             .on_disk()
             .map_or((0, 0, 0), |disk| (disk.latest_timer, disk.unsaved_bytes(), disk.deleted_bytes));
         let index = state.header.meta.last_log_id.map(|id| id.index);
-        Self { index, revision: state.header.revision, latest_timer, unsaved_bytes, deleted_bytes }
+        let (revision, evicted) = (state.header.revision, state.header.sessions.evicted());
+        Self { index, revision, latest_timer, unsaved_bytes, deleted_bytes, evicted }
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod compaction;
 pub(crate) mod events;
+pub(crate) mod full_members;
 pub(crate) mod handover;
 pub(crate) mod heartbeat;
 pub(crate) mod round_trip;

@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use bytes::Bytes;
@@ -105,6 +106,8 @@ impl Service {
                 "the sender of these entries is not an elected leader".to_owned(),
             ));
         }
+        let commit = request.leader_commit.map_or(0, |id| id.index);
+        self.network.announced_commit.fetch_max(commit, Ordering::Relaxed);
         let permit = match position {
             None => None,
             Some(position) => {
@@ -114,6 +117,9 @@ impl Service {
                 })?)
             }
         };
+        if !self.machine.can_store(&request.entries).await {
+            return Err(Status::new(Code::Unavailable, "the disk has no space for these entries"));
+        }
         let mut appended = pin!(catch_core_panic(self.local.raft.append_entries(request)));
         // The first poll passes the entries to the core, which preserves their order from then on. The
         // response follows when the entries are durable. The next request must not wait for that.
@@ -299,8 +305,7 @@ impl Service {
     }
 
     async fn room(&self, context: Context, request: i64) -> Response<()> {
-        // No commit waits for a learner.
-        if self.local.membership().voter_ids().any(|voter| voter == context.peer.node_id) {
+        if self.local.member(context.peer.node_id).is_some() {
             self.machine.room.report(context.peer.node_id, request);
         }
         Ok(())

@@ -24,7 +24,9 @@ use super::{ConsensusOptions, Inner, Queue, stored_types};
 use crate::apply::adapter::RaftMachine;
 use crate::apply::state::{OpenMachine, SharedMachine};
 use crate::consensus::background::round_trip::monitor_round_trips;
-use crate::consensus::background::{compaction, events, heartbeat, silent_members, space, timers};
+use crate::consensus::background::{
+    compaction, events, full_members, heartbeat, silent_members, space, timers,
+};
 use crate::consensus::request::leader_client::LeaderClient;
 use crate::consensus::request::leader_operations::LeaderOperations;
 use crate::consensus::request::proposals::propose_all;
@@ -104,8 +106,10 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         machine: Arc::clone(&machine),
         counters: Arc::default(),
         sequences: Arc::default(),
+        announced_commit: Arc::default(),
         flush_notices: Arc::default(),
         metrics: Arc::default(),
+        data_metrics: Arc::default(),
         snapshots_in_transit: watch::Sender::new(None),
     };
     let old_log_end = new_cluster::begin(&wal, &mut log, node_id, incarnation).await?;
@@ -116,6 +120,7 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
     // looks empty, and this node could not check the senders of requests.
     catch_core_panic(raft.with_raft_state(|_| ())).await.map_err(invalid_state)?;
     network.metrics.get_or_init(|| raft.server_metrics());
+    network.data_metrics.get_or_init(|| raft.data_metrics());
     if let Some(last) = old_log_end {
         purge_old_log(&raft, &network, last).await?;
         new_cluster::end(&wal).await?;
@@ -256,10 +261,11 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
     spawn(Box::pin(monitor_round_trips(local.clone(), network.clone())));
     spawn(Box::pin(operations.clone().upgrade_when_possible()));
     spawn(Box::pin(machine_record::adopt(operations.clone())));
-    spawn(Box::pin(operations.complete_changes()));
+    spawn(Box::pin(operations.clone().complete_changes()));
     if machine.is_on_disk {
         // Their proposals have no deadline, so those of the application must not wait for them.
         spawn(Box::pin(timers::run(leader.clone(), Proposer::new(rand::random()))));
+        spawn(Box::pin(full_members::run(operations)));
         spawn(Box::pin(space::watch(local, network)));
         spawn(Box::pin(space::reclaim(Arc::clone(&machine), log.wal().clone())));
     }

@@ -71,7 +71,7 @@ impl FileLayer for GatedFile {
 }
 
 fn entry(index: u64, payload: &[u8]) -> Entry {
-    let id = ProposalId { client: 1, sequence: index, settled: 0 };
+    let id = ProposalId { client: 1, sequence: index, settled: 0, seen: None };
     let command = Command::new(id, Bytes::copy_from_slice(payload));
     let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
     Entry { log_id, payload: openraft::EntryPayload::Normal(Commands::Batch([command].into())) }

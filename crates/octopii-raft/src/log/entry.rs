@@ -2,7 +2,7 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 1 | kind: 0 blank, 1 command without a revision, 2 membership, 3 commands, 4 skipped revisions, 5 upgrade, 6 marked commands |
+//! | 1 | kind: 0 blank, 1 command without a revision, 2 membership, 3 commands, 4 skipped revisions, 5 upgrade, 6 marked commands; 7 and 8 like 3 and 6, with positions |
 //! | 8 | log index |
 //! | 8 | term of the leader that wrote it |
 //! | 8 | node id of that leader |
@@ -27,11 +27,18 @@ const BATCH: u8 = 3;
 const SKIP: u8 = 4;
 const UPGRADE: u8 = 5;
 const MARKED: u8 = 6;
+/// Batches with [`seen`](crate::protocol::proposal::ProposalId::seen). Under the earlier kinds, an older program would
+/// take them for damage.
+const SEEN_BATCH: u8 = 7;
+const SEEN_MARKED: u8 = 8;
 
 const HEADER: usize = 1 + 8 + 8 + 8;
 
 pub(crate) fn encode(entry: &Entry) -> Bytes {
+    let has_seen = |commands: &[Command]| commands.iter().any(|command| command.id.seen.is_some());
     let kind = match &entry.payload {
+        EntryPayload::Normal(Commands::Batch(commands)) if has_seen(commands) => SEEN_BATCH,
+        EntryPayload::Normal(Commands::Marked { commands, .. }) if has_seen(commands) => SEEN_MARKED,
         EntryPayload::Blank => BLANK,
         EntryPayload::Normal(Commands::Legacy(_)) => COMMAND,
         EntryPayload::Normal(Commands::Batch(_)) => BATCH,
@@ -75,12 +82,12 @@ pub(crate) fn decode(mut bytes: Bytes) -> io::Result<Entry> {
     let payload = match kind {
         BLANK if bytes.is_empty() => EntryPayload::Blank,
         COMMAND => EntryPayload::Normal(Commands::Legacy(Command::decode(bytes)?)),
-        BATCH => EntryPayload::Normal(Commands::Batch(decode_batch(bytes)?)),
+        BATCH | SEEN_BATCH => EntryPayload::Normal(Commands::Batch(decode_batch(bytes)?)),
         SKIP if bytes.is_empty() => EntryPayload::Normal(Commands::SkipRevisions(None)),
         SKIP if bytes.len() == 8 => EntryPayload::Normal(Commands::SkipRevisions(Some(bytes.get_u64_le()))),
         MEMBERSHIP => EntryPayload::Membership(wire::decode::<WireMembership>(&bytes)?.try_into()?),
         UPGRADE => EntryPayload::Normal(Commands::Upgrade(wire::decode(&bytes)?)),
-        MARKED => {
+        MARKED | SEEN_MARKED => {
             let since = bytes.try_get_u64_le()?;
             EntryPayload::Normal(Commands::Marked { since, commands: decode_batch(bytes)? })
         }
@@ -112,7 +119,7 @@ mod tests {
 
     #[test]
     fn entries_survive_encoding() {
-        let id = ProposalId { client: u128::MAX - 5, sequence: 6, settled: 2 };
+        let id = ProposalId { client: u128::MAX - 5, sequence: 6, settled: 2, seen: None };
         round_trip(EntryPayload::Blank);
         let commands = ["put", ""].map(|payload| Command::new(id, payload.into()));
         round_trip(EntryPayload::Normal(Commands::Legacy(commands[0].clone())));
@@ -121,6 +128,9 @@ mod tests {
             is_refused: command.payload.is_empty(),
             ..command
         });
+        let seen = Command::new(ProposalId { seen: Some(70), ..id }, "put".into());
+        round_trip(EntryPayload::Normal(Commands::Batch([commands[0].clone(), seen.clone()].into())));
+        round_trip(EntryPayload::Normal(Commands::Marked { since: 4, commands: [seen].into() }));
         round_trip(EntryPayload::Normal(Commands::Batch(commands.into())));
         round_trip(EntryPayload::Normal(Commands::Marked { since: 4, commands: typed.into() }));
         round_trip(EntryPayload::Normal(Commands::Upgrade(Upgrade {
@@ -167,7 +177,7 @@ mod tests {
 
     #[test]
     fn command_has_the_documented_format() {
-        let id = ProposalId { client: 1, sequence: 2, settled: 3 };
+        let id = ProposalId { client: 1, sequence: 2, settled: 3, seen: None };
         let entry = Entry {
             log_id: LogId { leader_id: LeaderId { term: 5, node_id: 6 }, index: 4 },
             payload: EntryPayload::Normal(Commands::Legacy(Command::new(id, Bytes::from_static(b"x")))),

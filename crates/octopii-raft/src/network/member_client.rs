@@ -27,9 +27,10 @@ use crate::apply::state::SharedMachine;
 use crate::config::RaftConfig;
 use crate::network::commit_notice::merge_notices;
 use crate::network::message::{self, Append, AppendPosition, AppendReply, Request, RequestHeader};
+use crate::network::snapshot_pause::SnapshotPause;
 use crate::protocol::member::Member;
 use crate::protocol::muting::{polled_with, unmute};
-use crate::protocol::types::{LeaderId, LogId, ServerMetrics, TypeConfig, Vote};
+use crate::protocol::types::{DataMetrics, LeaderId, LogId, ServerMetrics, TypeConfig, Vote};
 use crate::protocol::wire;
 use crate::snapshot::store::SnapshotData;
 
@@ -55,10 +56,14 @@ pub(crate) struct Network {
     pub(crate) counters: Arc<crate::stats::Counters>,
     /// Number of append sequences and snapshots so far; see [`AppendPosition`].
     pub(crate) sequences: Arc<AtomicU64>,
+    /// Index of the last committed entry that a leader has announced. This node may lack the entry.
+    pub(crate) announced_commit: Arc<AtomicU64>,
     /// Sends the delayed commit notices at once.
     pub(crate) flush_notices: Arc<Notify>,
     /// Source of the current addresses. openraft keeps its clients when a member moves.
     pub(crate) metrics: Arc<OnceLock<ServerMetrics>>,
+    /// Source of the times at which the members have answered the leader.
+    pub(crate) data_metrics: Arc<OnceLock<DataMetrics>>,
     /// Has one receiver for each snapshot in transit. The value is the time at which the latest one was installed.
     pub(crate) snapshots_in_transit: watch::Sender<Option<Instant>>,
 }
@@ -67,11 +72,12 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = MemberClient;
 
     async fn new_client(&mut self, target: NodeId, member: &Member) -> MemberClient {
-        MemberClient { network: self.clone(), target, member: member.clone(), is_ordered: true }
+        let pause = SnapshotPause::default();
+        MemberClient { network: self.clone(), target, member: member.clone(), is_ordered: true, pause }
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, member: &Member) -> MemberClient {
-        MemberClient { network: self.clone(), target, member: member.clone(), is_ordered: false }
+        MemberClient { is_ordered: false, ..self.new_client(target, member).await }
     }
 }
 
@@ -83,6 +89,7 @@ pub(crate) struct MemberClient {
     /// Whether the append requests are numbered to keep their order. Heartbeats are not, because they must not
     /// wait for entries.
     is_ordered: bool,
+    pause: SnapshotPause,
 }
 
 impl MemberClient {
@@ -91,6 +98,9 @@ impl MemberClient {
         request: AppendEntriesRequest<TypeConfig>,
         position: Option<(AppendPosition, &MemberInstance)>,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if !request.entries.is_empty() && self.network.holds_back(self.target, &request.entries) {
+            return Err(no_room());
+        }
         let header = self.network.header(self.target, &self.member);
         let body = Append { header, position: position.map(|(position, _)| position), request }.encode();
         // With a fixed limit, large requests would never arrive over a slow link.
@@ -300,12 +310,20 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let (begun, room) = (Instant::now(), self.network.room_beside_store(self.target));
+        if !self.pause.is_over(room) {
+            return Err(no_room().into());
+        }
         let sending = self.network.install_snapshot(self.target, &self.member, vote.into(), snapshot);
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = polled_with(unmute, Box::pin(sending)) => {
                 let timeout = self.network.config.snapshot_timeout;
+                if let Err(status) = &sent {
+                    let _audible = unmute();
+                    self.pause.record(self.target, (begun, room), status);
+                }
                 let vote = sent.map_err(|status| self.to_rpc_error(RPCTypes::InstallSnapshot, &status, timeout))?;
                 Ok(SnapshotResponse { vote: vote.into() })
             }
@@ -359,6 +377,11 @@ impl MemberInstance {
             "the member has restarted: its entries continue in a new sequence".to_owned(),
         ))
     }
+}
+
+/// Returns an error after which openraft tries again within a second.
+fn no_room() -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::from_string("the member has no room"))
 }
 
 /// Converts a response for openraft. A conflict before the first entry is an error of the member and must not

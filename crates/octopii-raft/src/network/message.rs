@@ -53,7 +53,7 @@ pub(crate) const MACHINE: &str = "raft.machine";
 pub(crate) const UPGRADE: &str = "raft.upgrade";
 /// Asks a member whether it can read typed commands: their payloads → the reason for each one that it cannot.
 pub(crate) const CHECK: &str = "raft.check_commands";
-/// Reports that the sender is short of disk space: its room in bytes → `()`.
+/// Reports that the sender is short of disk space, or behind: its room in bytes → `()`.
 pub(crate) const ROOM: &str = "raft.room";
 /// Asks the leader to restart timers: the vote of the sender and their revisions → [`LeaderReply`].
 pub(crate) const RESTART_TIMERS: &str = "raft.restart_timers";

@@ -13,6 +13,7 @@ use openraft::Snapshot;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
+use crate::apply::room::SHORT;
 use crate::network::member_client::Network;
 use crate::network::message;
 use crate::protocol::member::Member;
@@ -25,6 +26,9 @@ use crate::snapshot::stream::{Parts, to_stream};
 
 /// A segment takes one second at `snapshot_rate`, but ends after this many bytes.
 const MAX_SEGMENT: u64 = 64 << 20;
+
+/// The same for a member that is short of space. It needs room for about four segments beside the store.
+const SHORT_SEGMENT: u64 = 2 << 20;
 
 impl Network {
     /// Sends a snapshot to a member and lets it install it. Returns the vote of the member.
@@ -44,10 +48,13 @@ impl Network {
             self.call::<_, WireVote>(to, member, message::INSTALL, body, timeout)
         };
         let answer = if let SnapshotData::Checkpoint(checkpoint) = snapshot {
-            let mut segments = self.machine.executor.blocking(|| checkpoint.into_segments()).await;
+            let is_short = self.machine.room.reports().get(&to).is_some_and(|room| *room < SHORT);
+            let split =
+                move || if is_short { checkpoint.into_lean_segments() } else { checkpoint.into_segments() };
+            let mut segments = self.machine.executor.blocking(split).await;
             let send = |parts| self.send_parts(to, addr, parts).map_err(unavailable);
             let attempt = (vote.leader, self.sequences.fetch_add(1, Ordering::Relaxed));
-            let bytes = self.config.snapshot_rate.min(MAX_SEGMENT);
+            let bytes = self.config.snapshot_rate.min(if is_short { SHORT_SEGMENT } else { MAX_SEGMENT });
             let (mut digest, mut number) = (send(segments.next(bytes)).await?, 0);
             while !segments.is_complete() {
                 let staging = install(digest, Segment { attempt, number, is_last: false });

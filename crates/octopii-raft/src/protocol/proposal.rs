@@ -27,6 +27,9 @@ pub(crate) struct ProposalId {
     pub(crate) sequence: u64,
     /// The client has received an answer for all smaller sequence numbers, or has given them up.
     pub(crate) settled: u64,
+    /// Index of an entry that was committed before the proposer sent this copy and all earlier ones that may be applied.
+    /// Only a batch contains it, from cluster version 4 on.
+    pub(crate) seen: Option<u64>,
 }
 
 /// A command in the log: the application's bytes, with an id that identifies retries.
@@ -68,20 +71,22 @@ impl Command {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the command is shorter than its header"));
         }
         let (client, sequence, settled) = (bytes.get_u128_le(), bytes.get_u64_le(), bytes.get_u64_le());
-        Ok(Self::new(ProposalId { client, sequence, settled }, bytes))
+        Ok(Self::new(ProposalId { client, sequence, settled, seen: None }, bytes))
     }
 }
 
-/// Bits in the length of a command that stand for [`Command::is_typed`] and [`Command::is_refused`].
+/// Bits in the length of a command that stand for [`Command::is_typed`], [`Command::is_refused`] and [`ProposalId::seen`].
 const TYPED: u32 = 1 << 31;
 const REFUSED: u32 = 1 << 30;
+const SEEN: u32 = 1 << 29;
 
-/// Encodes commands, each after its length (4 bytes).
+/// Encodes commands, each after its length (4 bytes) and its `seen` (8), if it has one.
 pub(crate) fn encode_batch(commands: &[Command], out: &mut BytesMut) {
-    out.reserve(commands.iter().map(|command| 4 + command.encoded_len()).sum());
+    out.reserve(commands.iter().map(|command| 4 + 8 + command.encoded_len()).sum());
     for command in commands {
         let flags = (u32::from(command.is_typed) * TYPED) | (u32::from(command.is_refused) * REFUSED);
-        out.put_u32_le(command.encoded_len() as u32 | flags);
+        out.put_u32_le(command.encoded_len() as u32 | flags | command.id.seen.map_or(0, |_| SEEN));
+        command.id.seen.into_iter().for_each(|seen| out.put_u64_le(seen));
         command.encode_to(out);
     }
 }
@@ -89,7 +94,9 @@ pub(crate) fn encode_batch(commands: &[Command], out: &mut BytesMut) {
 pub(crate) fn decode_batch(mut bytes: Bytes) -> io::Result<Arc<[Command]>> {
     let next = |bytes: &mut Bytes| {
         let len = bytes.try_get_u32_le()?;
-        let command = Command::decode(take(bytes, len & !(TYPED | REFUSED))?)?;
+        let seen = (len & SEEN != 0).then(|| bytes.try_get_u64_le()).transpose()?;
+        let mut command = Command::decode(take(bytes, len & !(TYPED | REFUSED | SEEN))?)?;
+        command.id.seen = seen;
         Ok(Command { is_typed: len & TYPED != 0, is_refused: len & REFUSED != 0, ..command })
     };
     std::iter::from_fn(|| (!bytes.is_empty()).then(|| next(&mut bytes))).collect()
@@ -148,6 +155,8 @@ pub(crate) enum Outcome {
     Rejected(Rejected),
     /// The command was applied before, and its reply is no longer stored. It was not applied again.
     AlreadyApplied,
+    /// This copy was not applied, because an earlier one may be among the evicted sessions. Never stored.
+    TooLate,
 }
 
 impl Outcome {
@@ -157,6 +166,7 @@ impl Outcome {
             Self::Reply(reply) => (1, reply),
             Self::Rejected(rejected) => (2, rejected.reason().as_bytes()),
             Self::AlreadyApplied => (3, &[]),
+            Self::TooLate => (4, &[]),
         }
     }
 
@@ -165,6 +175,7 @@ impl Outcome {
             1 => Ok(Self::Reply(content)),
             2 => Ok(Self::Rejected(Rejected::new(String::from_utf8_lossy(&content)))),
             3 => Ok(Self::AlreadyApplied),
+            4 => Ok(Self::TooLate),
             _ => Err(io::Error::new(io::ErrorKind::InvalidData, "unknown kind of outcome")),
         }
     }
@@ -271,7 +282,7 @@ impl OpenProposal {
     pub(crate) fn id(&self) -> ProposalId {
         let state = self.proposer.state.lock();
         let settled = state.open.first().copied().unwrap_or(self.sequence);
-        ProposalId { client: self.proposer.client, sequence: self.sequence, settled }
+        ProposalId { client: self.proposer.client, sequence: self.sequence, settled, seen: None }
     }
 }
 
@@ -302,7 +313,7 @@ mod tests {
         drop(b);
         assert_eq!(c.id().settled, 0);
         drop(a);
-        assert_eq!(c.id(), ProposalId { client: 3, sequence: 2, settled: 2 });
+        assert_eq!(c.id(), ProposalId { client: 3, sequence: 2, settled: 2, seen: None });
     }
 
     #[tokio::test(start_paused = true)]

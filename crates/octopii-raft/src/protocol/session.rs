@@ -2,6 +2,9 @@
 //!
 //! The replicated state machine stores the outcome of each proposal until the client reports it as settled. A
 //! copy receives the stored outcome. Copies of settled proposals are dropped.
+//!
+//! The table is limited, so it evicts sessions. A proposal therefore names an entry that precedes all its copies. If a
+//! session with a later command was evicted, it may have been that of this client, and the proposal is refused.
 
 use std::io;
 use std::io::{Read, Write};
@@ -10,20 +13,23 @@ use imbl::OrdMap;
 
 use crate::protocol::proposal::{Outcome, ProposalId};
 use crate::protocol::wire::{read_array, read_bytes};
+use crate::state_machine::Rejected;
 
-/// Maximum number of stored clients. The client with the oldest last command is dropped first.
-///
-/// A client retries a proposal only until its deadline. Therefore a command can be applied twice only if this
-/// many *other* clients propose within that time.
+/// Maximum number of stored clients. The client with the oldest last command is evicted first.
 pub(crate) const MAX_CLIENTS: usize = 4096;
 
 /// Maximum size of all stored replies in bytes. Beyond it, the replies of the clients with the oldest
 /// commands are dropped. The commands remain marked as applied. Clients that propose once and disconnect
 /// never settle their proposals.
 ///
-/// Every member must drop the same replies at the same log position. Therefore the decision depends only on
-/// values that a snapshot contains.
+/// A reply only answers copies, so members with different replies still apply the same commands.
 pub(crate) const MAX_REPLY_BYTES: usize = 64 << 20;
+
+/// A checkpoint keeps all replies of up to this size, such as those with a revision or a lease.
+const SMALL_REPLY: usize = 512;
+
+/// Replaces a dropped reason. A copy of a rejected command must not hear that it was applied.
+const DROPPED_REASON: &str = "the reason is no longer stored";
 
 /// Recent outcomes of all clients. Cloning takes constant time, and the clone is a snapshot.
 #[derive(Debug, Clone, Default)]
@@ -33,17 +39,45 @@ pub(crate) struct Sessions {
     clients_by_use: OrdMap<u64, u128>,
     /// Size of the replies in `clients`, in bytes.
     reply_bytes: usize,
+    /// Index of the entry that is being applied.
+    index: u64,
+    /// No evicted session had a command after the entry with this index.
+    evicted: u64,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 struct Session {
     last_used: u64,
+    /// Index of the entry with the last command.
+    last_index: u64,
+    /// [`Sessions::evicted`] when this session began. It lacks the outcomes of an earlier session of its client.
+    complete_after: u64,
     settled: u64,
     outcomes: OrdMap<u64, Outcome>,
 }
 
 impl Sessions {
-    /// Starts a command. Returns the outcome if the command was applied before. Returns `None` if it must be
+    /// Sets the index of the entry that contains the next commands.
+    pub(crate) fn enter(&mut self, index: u64) {
+        self.index = index;
+    }
+
+    /// Returns the index that a proposal must have seen, if its client has no session.
+    pub(crate) fn evicted(&self) -> u64 {
+        self.evicted
+    }
+
+    /// Gives all members the same positions, at the upgrade to version 4. Earlier snapshots have none, so each session
+    /// counts as used now, and a full table as having evicted one now.
+    pub(crate) fn reset_positions(&mut self) {
+        self.evicted = if self.clients.len() < MAX_CLIENTS { 0 } else { self.index };
+        for client in self.clients_by_use.values() {
+            let Some(session) = self.clients.get_mut(client) else { continue };
+            (session.last_index, session.complete_after) = (self.index, self.evicted);
+        }
+    }
+
+    /// Starts a command. Returns the outcome if the command was or may have been applied before. Returns `None` if it must be
     /// applied now; call [`finish`] afterwards.
     ///
     /// Must be called for every command, in log order.
@@ -52,6 +86,7 @@ impl Sessions {
     pub(crate) fn begin(&mut self, id: ProposalId) -> Option<Outcome> {
         self.mark_used(id.client);
         let session = self.clients.get_mut(&id.client)?;
+        session.last_index = self.index;
         session.settled = session.settled.max(id.settled);
         while let Some(&(sequence, _)) = session.outcomes.get_min()
             && sequence < session.settled
@@ -61,7 +96,8 @@ impl Sessions {
         if id.sequence < session.settled {
             return Some(Outcome::AlreadyApplied);
         }
-        session.outcomes.get(&id.sequence).cloned()
+        let is_late = id.seen.is_some_and(|seen| seen < session.complete_after);
+        session.outcomes.get(&id.sequence).cloned().or(is_late.then_some(Outcome::TooLate))
     }
 
     /// Returns whether no command has ever arrived.
@@ -75,22 +111,31 @@ impl Sessions {
         self.reply_bytes += size(&outcome);
         session.outcomes.insert(id.sequence, outcome);
         if self.reply_bytes > MAX_REPLY_BYTES {
-            self.drop_replies();
+            self.drop_replies(MAX_REPLY_BYTES / 2, 0);
         }
     }
 
-    /// Drops replies until half of the limit is left, beginning with the clients with the oldest commands.
-    fn drop_replies(&mut self) {
+    /// Drops large replies until about `bytes` are left. Each checkpoint writes the remaining ones again.
+    pub(crate) fn shrink(&mut self, bytes: usize) {
+        self.drop_replies(bytes, SMALL_REPLY);
+    }
+
+    /// Drops replies above the size `small` until `left` bytes are left, beginning with the clients with the oldest commands.
+    fn drop_replies(&mut self, left: usize, small: usize) {
         for client in self.clients_by_use.values() {
             let Some(session) = self.clients.get_mut(client) else { continue };
             // The clone shares its memory with the original.
             for (sequence, outcome) in session.outcomes.clone() {
-                if self.reply_bytes <= MAX_REPLY_BYTES / 2 {
+                if self.reply_bytes <= left {
                     return;
                 }
-                if size(&outcome) > 0 {
-                    self.reply_bytes -= size(&outcome);
-                    session.outcomes.insert(sequence, Outcome::AlreadyApplied);
+                let rest = match outcome {
+                    Outcome::Rejected(_) => Outcome::Rejected(Rejected::new(DROPPED_REASON)),
+                    _ => Outcome::AlreadyApplied,
+                };
+                if size(&outcome) > small.max(size(&rest)) {
+                    self.reply_bytes -= size(&outcome) - size(&rest);
+                    session.outcomes.insert(sequence, rest);
                 }
             }
         }
@@ -107,8 +152,9 @@ impl Sessions {
                 session.last_used = index;
             }
             None => {
-                self.clients
-                    .insert(client, Session { last_used: index, settled: 0, outcomes: OrdMap::new() });
+                let session =
+                    Session { last_used: index, complete_after: self.evicted, ..Session::default() };
+                self.clients.insert(client, session);
             }
         }
         self.clients_by_use.insert(index, client);
@@ -116,8 +162,9 @@ impl Sessions {
             && let Some(&(used, oldest)) = self.clients_by_use.get_min()
         {
             self.clients_by_use.remove(&used);
-            let session = self.clients.remove(&oldest);
-            self.reply_bytes -= session.map_or(0, |session| session.outcomes.values().map(size).sum());
+            let session = self.clients.remove(&oldest).unwrap_or_default();
+            self.reply_bytes -= session.outcomes.values().map(size).sum::<usize>();
+            self.evicted = self.evicted.max(session.last_index);
         }
     }
 
@@ -156,9 +203,25 @@ impl Sessions {
                 outcomes.insert(sequence, outcome);
             }
             sessions.clients_by_use.insert(last_used, client);
-            sessions.clients.insert(client, Session { last_used, settled, outcomes });
+            sessions.clients.insert(client, Session { last_used, settled, outcomes, ..Session::default() });
         }
         Ok(sessions)
+    }
+
+    /// Writes the positions, which follow the sessions from version 4 on.
+    pub(crate) fn write_positions(&self, out: &mut Vec<u8>) {
+        let sessions = self.clients.values().flat_map(|session| [session.last_index, session.complete_after]);
+        out.extend(sessions.chain([self.evicted]).flat_map(u64::to_le_bytes));
+    }
+
+    /// Reads the output of [`write_positions`](Sessions::write_positions).
+    pub(crate) fn read_positions(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        let mut next = || read_array(from).map(u64::from_le_bytes);
+        for (client, session) in self.clients.clone() {
+            self.clients.insert(client, Session { last_index: next()?, complete_after: next()?, ..session });
+        }
+        self.evicted = next()?;
+        Ok(())
     }
 }
 
@@ -172,10 +235,9 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::state_machine::Rejected;
 
     fn id(client: u128, sequence: u64, settled: u64) -> ProposalId {
-        ProposalId { client, sequence, settled }
+        ProposalId { client, sequence, settled, seen: None }
     }
 
     fn reply(text: &'static str) -> Outcome {
@@ -285,5 +347,62 @@ mod tests {
         assert_eq!(restored.begin(id(7, 0, 0)), Some(reply("done")));
         assert_eq!(restored.begin(id(7, 2, 0)), Some(Outcome::Rejected(Rejected::new("no"))));
         assert!(Sessions::read_from(&mut &bytes[..bytes.len() - 1]).is_err());
+    }
+
+    /// Applies one command in the entry `index`.
+    fn apply(sessions: &mut Sessions, index: u64, id: ProposalId) -> Option<Outcome> {
+        sessions.enter(index);
+        sessions.begin(id).or_else(|| {
+            sessions.finish(id, reply("done"));
+            None
+        })
+    }
+
+    fn after(seen: u64, client: u128, sequence: u64) -> ProposalId {
+        ProposalId { seen: Some(seen), ..id(client, sequence, 0) }
+    }
+
+    fn evict_all(sessions: &mut Sessions, index: u64) {
+        for client in 0..MAX_CLIENTS as u128 {
+            assert_eq!(apply(sessions, index, after(index - 1, u128::from(index) << 64 | client, 0)), None);
+        }
+    }
+
+    #[test]
+    fn copy_is_refused_after_its_session_was_evicted() {
+        let mut sessions = Sessions::default();
+        assert_eq!(apply(&mut sessions, 10, after(9, 1, 0)), None);
+        evict_all(&mut sessions, 11);
+        assert_eq!(apply(&mut sessions, 12, after(11, 1, 1)), None, "the client begins a new session");
+        assert_eq!(apply(&mut sessions, 13, after(9, 1, 0)), Some(Outcome::TooLate));
+        assert_eq!(apply(&mut sessions, 14, after(9, 2, 0)), Some(Outcome::TooLate), "it may be a copy too");
+        assert_eq!(apply(&mut sessions, 15, after(9, 1, 1)), Some(reply("done")), "this outcome is known");
+        assert_eq!(apply(&mut sessions, 16, id(3, 0, 0)), None, "older proposals name no entry");
+    }
+
+    #[test]
+    fn session_that_was_never_evicted_accepts_old_positions() {
+        let mut sessions = Sessions::default();
+        for index in 1..2 * MAX_CLIENTS as u64 {
+            assert_eq!(apply(&mut sessions, index, after(index - 1, u128::from(index), 0)), None);
+            assert_eq!(apply(&mut sessions, index, after(0, 0, index)), None);
+        }
+        assert!(sessions.evicted() > 0);
+    }
+
+    #[test]
+    fn checkpoint_keeps_small_replies_and_rejections() {
+        let (mut sessions, large) = (Sessions::default(), "x".repeat(1000));
+        let outcomes =
+            [reply("small"), Outcome::Reply(large.clone().into()), Outcome::Rejected(Rejected::new(large))];
+        for (client, outcome) in (0..).zip(outcomes) {
+            sessions.begin(id(client, 0, 0));
+            sessions.finish(id(client, 0, 0), outcome);
+        }
+        sessions.shrink(0);
+        let expected =
+            [reply("small"), Outcome::AlreadyApplied, Outcome::Rejected(Rejected::new(DROPPED_REASON))];
+        assert_eq!([0, 1, 2].map(|client| sessions.begin(id(client, 0, 0))), expected.map(Some));
+        assert_eq!(sessions.reply_bytes, "small".len() + DROPPED_REASON.len());
     }
 }

@@ -1,5 +1,8 @@
 //! The types that openraft is instantiated with, and aliases for them.
 
+use std::collections::BTreeSet;
+
+use octopii_transport::NodeId;
 use openraft::type_config::alias;
 
 use crate::protocol::member::Member;
@@ -24,3 +27,10 @@ pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type ServerMetrics =
     alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;
+pub(crate) type DataMetrics =
+    alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftDataMetrics<TypeConfig>>;
+
+/// During a change of voters, both the old and the new voters need a majority.
+pub(crate) fn is_majority(membership: &StoredMembership, nodes: &BTreeSet<NodeId>) -> bool {
+    membership.get_joint_config().iter().all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
+}

@@ -45,6 +45,13 @@ impl Checkpoint {
         Segments::new(self.header, entries)
     }
 
+    /// Like [`into_segments`](Self::into_segments), without what a node drops when it is short of space.
+    pub(crate) fn into_lean_segments(mut self) -> Segments {
+        let entries = self.state().content_without_history();
+        self.header.sessions.shrink(0);
+        Segments::new(self.header, entries)
+    }
+
     /// Returns the content of a snapshot file. Blocks.
     pub(crate) fn into_parts(self, kind: MachineKind) -> Parts {
         let kind = (Bytes::from_owner(Space::Kind.key(&[])), kind.into());

@@ -56,6 +56,9 @@ impl Header {
             out.extend(version);
         }
         self.sessions.write_to(&mut out).expect("writing to memory cannot fail");
+        if self.version.number >= version::FOURTH {
+            self.sessions.write_positions(&mut out);
+        }
         out
     }
 
@@ -73,6 +76,9 @@ impl Header {
             header.version = Arc::new(read_bytes(from).and_then(|bytes| wire::decode(&bytes)).map_err(io)?);
         }
         header.sessions = Sessions::read_from(from).map_err(io)?;
+        if version >= version::FOURTH {
+            header.sessions.read_positions(from).map_err(io)?;
+        }
         Ok(header)
     }
 }

@@ -9,8 +9,8 @@ use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::wire;
-use crate::store::damaged;
 use crate::store::state::{Space, StateView};
+use crate::store::{Entries, damaged};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Bounds {
@@ -104,6 +104,15 @@ impl StateView {
         self.set_revision(revision);
         self.set_bounds(&Bounds { complete_from: revision, ..self.bounds()? });
         Ok(())
+    }
+
+    /// Like [`content`](Self::content), but with an empty history.
+    pub(crate) fn content_without_history(&self) -> Entries<'static> {
+        let next = self.revision() + 1;
+        let bounds = wire::encode(&Bounds { first_record: next, complete_from: next, bytes: 0 });
+        let bounds = (Bytes::from_owner(Space::HistoryBounds.key(&[])), bounds.into());
+        let timers = self.scan(Space::HistoryBounds.end(), Space::Timers.end());
+        Box::new(self.scan(Space::Header.end(), Space::Application.end()).chain([Ok(bounds)]).chain(timers))
     }
 
     fn bounds(&self) -> io::Result<Bounds> {

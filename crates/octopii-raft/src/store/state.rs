@@ -34,7 +34,7 @@ impl Space {
         [&[self as u8], rest].concat().into()
     }
 
-    fn end(self) -> Key {
+    pub(super) fn end(self) -> Key {
         Key::new(&[self as u8 + 1])
     }
 }
@@ -160,7 +160,7 @@ impl StateView {
         self.recent.insert(key, value)
     }
 
-    fn scan(&self, start: Key, end: Key) -> Entries<'static> {
+    pub(super) fn scan(&self, start: Key, end: Key) -> Entries<'static> {
         self.scan_with(start, end, |start, end| self.stored.range(start, end))
     }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use octopii_raft::{ConsensusError, KvCommand, KvQuery, KvResponse, Proposer, RaftConfig};
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, leader, put};
+use crate::cluster::{Cluster, Node, leader, put};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_accepts_proposals_and_queries() {
@@ -159,4 +159,40 @@ async fn requests_without_a_quorum_end_at_their_deadline() {
         );
         assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
     }
+}
+
+/// Proposes one command for each of so many clients that the members evict all earlier sessions.
+async fn evict_sessions(node: &Node) {
+    for first in (1000..5100).step_by(1025) {
+        let numbered = |client| Proposer::new(client).open().numbered(put("other", ""));
+        let proposing = (first..first + 1025).map(|client| node.consensus.propose_numbered(numbered(client)));
+        futures_util::future::try_join_all(proposing).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_copy_does_not_replace_a_newer_value() {
+    let config = RaftConfig { request_timeout: Duration::from_secs(60), ..RaftConfig::default() };
+    let (mut cluster, mut nodes) = Cluster::of_three(config).await;
+    for node in &nodes {
+        while node.consensus.upgrade().await.is_err() {}
+    }
+    let away = nodes.remove((leader(&nodes).await + 1) % 3);
+    let (id, node) = (away.id, &nodes[0].consensus);
+    away.stop().await;
+    let seen = node.position(true).await.unwrap().unwrap();
+    let old = Proposer::new(7).open().numbered(put("key", "old"));
+    node.propose_after(seen, old.clone()).await.unwrap().unwrap();
+    nodes[0].put("key", "new").await.unwrap();
+    evict_sessions(&nodes[0]).await;
+
+    let error = node.propose_after(seen, old).await.unwrap_err();
+    assert!(
+        matches!(&error, ConsensusError::NoQuorum { last, .. } if last.contains("earlier copy")),
+        "{error}"
+    );
+    assert_eq!(nodes[1].get("key").await.as_deref(), Some("new"));
+    assert!(!node.is_usable_position(seen));
+    // Its own log is too old for a position.
+    cluster.start(id).await.put("key", "newest").await.unwrap();
 }

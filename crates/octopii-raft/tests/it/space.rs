@@ -3,13 +3,15 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use octopii_raft::{ConsensusError, KeyRange, KvCommand, KvTransaction, Operation, Proposer, RaftConfig};
+use octopii_transport::NodeId;
 use octopii_vfs::{RealVfs, Vfs, VfsLayer};
 
-use crate::cluster::{Cluster, Node, eventually, form, put};
+use crate::cluster::{Cluster, Node, eventually, form, leader, put};
 
 /// Returns the disk space of all files below `path`. The node removes files meanwhile.
 fn used(path: &Path) -> u64 {
@@ -111,4 +113,184 @@ async fn idle_node_frees_the_space_of_deleted_values() {
     for i in (0..160).step_by(8) {
         assert!(node.get(&format!("kept/{i}")).await.as_ref() == Some(&value), "value {i}");
     }
+}
+
+/// Gives the data directories of three nodes capacities that a test can change.
+#[derive(Debug)]
+struct Volumes([AtomicU64; 3]);
+
+const LARGE: u64 = 1 << 40;
+
+impl VfsLayer for Volumes {
+    fn inner(&self) -> &dyn Vfs {
+        &RealVfs
+    }
+
+    fn free_space(&self, path: &Path) -> std::io::Result<u64> {
+        let free = (1..).zip(&self.0).find_map(|(id, capacity)| {
+            let dir = path.ancestors().find(|dir| dir.ends_with(format!("node-{id}")))?;
+            let capacity = capacity.load(Ordering::Relaxed);
+            Some(if capacity == LARGE { LARGE } else { capacity.saturating_sub(used(dir)) })
+        });
+        Ok(free.unwrap_or(LARGE))
+    }
+}
+
+impl Volumes {
+    fn set(&self, id: NodeId, capacity: u64) {
+        self.0[id as usize - 1].store(capacity, Ordering::Relaxed);
+    }
+
+    /// Lets another program take all but `free` bytes, and waits until the node has noticed it.
+    async fn fill(&self, cluster: &Cluster, node: &Node, free: u64) {
+        self.set(node.id, used(&cluster.dir_of(node.id)) + free);
+        eventually("a full disk", || node.consensus.stats().store_room == Some(0)).await;
+    }
+}
+
+/// Starts three nodes of the newest version. The first one leads.
+async fn start_three(config: RaftConfig) -> (Cluster, Vec<Node>, Arc<Volumes>) {
+    let (mut cluster, volumes) = (Cluster::new(config), Arc::new(Volumes([LARGE; 3].map(AtomicU64::new))));
+    cluster.vfs = volumes.clone();
+    let (cluster, mut nodes) = cluster.start_three().await;
+    for node in &nodes {
+        while node.consensus.upgrade().await.is_err() {}
+    }
+    let first = leader(&nodes).await;
+    nodes.swap(0, first);
+    (cluster, nodes, volumes)
+}
+
+/// Puts keys until the follower gets them no more, and says why.
+async fn put_until_behind(leader: &Node, follower: &Node) {
+    for attempt in 0.. {
+        leader.put("key", "while full").await.unwrap();
+        match follower.consensus.current_revision().await {
+            Err(error) => {
+                return assert!(error.to_string().contains("is behind, because its disk"), "{error}");
+            }
+            Ok(_) => assert!(attempt < 200, "the follower is never behind"),
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+async fn caught_up(leader: &Node, follower: &Node) {
+    let last = leader.consensus.status().last_log;
+    eventually("the follower", || follower.consensus.status().applied >= last).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_follower_falls_behind_and_catches_up() {
+    let (cluster, nodes, volumes) = start_three(config()).await;
+    let (leader, full) = (&nodes[0], &nodes[2]);
+    for free in [40 << 20, 0] {
+        volumes.fill(&cluster, full, free).await;
+        put_until_behind(leader, full).await;
+        leader.consensus.propose(KvCommand::GrantLease(Duration::from_secs(600)).encode()).await.unwrap();
+        full.put("key", "through the follower").await.unwrap();
+        let progress = leader.consensus.peer_progress().into_iter().find(|peer| peer.id == full.id).unwrap();
+        assert!(progress.lag >= 3 && progress.matched <= full.consensus.status().last_log, "{progress:?}");
+        let events = || full.endpoint.monitor().events();
+        eventually("an event", || events().iter().any(|event| event.message.contains("is behind"))).await;
+
+        volumes.set(full.id, LARGE);
+        caught_up(leader, full).await;
+        assert_eq!(full.get("key").await.as_deref(), Some("through the follower"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_follower_uses_its_reserve_when_the_majority_needs_it() {
+    let (cluster, mut nodes, volumes) = start_three(config()).await;
+    volumes.fill(&cluster, &nodes[1], 40 << 20).await;
+    put_until_behind(&nodes[0], &nodes[1]).await;
+    nodes.pop().unwrap().stop().await;
+    delete(&nodes[0], "key").await;
+    assert_eq!(nodes[1].get("key").await, None);
+    let error = nodes[0].put("key", "value").await.unwrap_err();
+    assert!(error.to_string().contains(&format!("disk of node {}", nodes[1].id)), "{error}");
+}
+
+/// The leader learns of the full disk too late, or needs the follower.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_does_not_take_entries_without_space_for_them() {
+    let (cluster, mut nodes, volumes) = start_three(config()).await;
+    volumes.fill(&cluster, &nodes[1], 0).await;
+    put_until_behind(&nodes[0], &nodes[1]).await;
+    let last = nodes[1].consensus.status().last_log;
+    nodes.pop().unwrap().stop().await;
+    let mut deleting = std::pin::pin!(delete(&nodes[0], "key"));
+    assert!(tokio::time::timeout(Duration::from_secs(4), &mut deleting).await.is_err());
+    assert_eq!(nodes[1].consensus.status().last_log, last);
+    volumes.set(nodes[1].id, LARGE);
+    deleting.await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_leader_hands_over() {
+    let (cluster, nodes, volumes) = start_three(config()).await;
+    volumes.fill(&cluster, &nodes[0], 40 << 20).await;
+    eventually("another leader", || nodes[1..].iter().any(|node| node.consensus.is_leader())).await;
+    nodes[1].put("key", "value").await.unwrap();
+}
+
+/// In the log, the deletion follows puts for which the follower has no room.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletion_reaches_a_follower_that_is_behind() {
+    let (cluster, nodes, volumes) = start_three(RaftConfig { keep_bytes: 64 << 20, ..config() }).await;
+    let (leader, full, value) = (&nodes[0], &nodes[2], "x".repeat(500_000));
+    for i in 0..4 {
+        leader.put(&format!("big/{i}"), &value).await.unwrap();
+    }
+    caught_up(leader, full).await;
+    volumes.fill(&cluster, full, 40 << 20).await;
+    put_until_behind(leader, full).await;
+    delete(leader, "big/").await;
+    caught_up(leader, full).await;
+    assert_eq!((full.get("big/0").await, full.get("key").await.as_deref()), (None, Some("while full")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshots_wait_until_the_member_has_room() {
+    let mut cluster = Cluster::new(RaftConfig { snapshot_every: 1, history_bytes: 0, ..config() });
+    let volumes = Arc::new(Volumes([LARGE, 17 << 20, LARGE].map(AtomicU64::new)));
+    cluster.vfs = volumes.clone();
+    let leader = cluster.start(1).await;
+    form(std::slice::from_ref(&leader)).await;
+    leader.put("key", &"x".repeat(500_000)).await.unwrap();
+    eventually("a purge", || leader.consensus.status().purged > Some(1)).await;
+    let new = cluster.start(2).await;
+    leader.consensus.add_learner(2, new.addr()).await.unwrap();
+    let sent = || leader.endpoint.cached_connection(&new.addr().into()).map_or(0, |it| it.stats().bytes_sent);
+    eventually("a snapshot", || sent() > 500_000).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let sent = sent();
+    assert!(sent < 1_500_000, "{sent} bytes for a snapshot of 500,000");
+    volumes.set(2, LARGE);
+    caught_up(&leader, &new).await;
+}
+
+/// Each client gets the previous value as its reply, and never settles its command.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replies_to_deletions_do_not_stay_on_a_short_disk() {
+    let mut cluster = Cluster::new(RaftConfig { history_bytes: 0, ..config() });
+    cluster.vfs = Arc::new(Volume("node-1", 180 << 20));
+    let node = cluster.start(1).await;
+    form(std::slice::from_ref(&node)).await;
+    let numbered =
+        |client| Proposer::new(client).open().numbered(KvCommand::Delete { key: "key".into() }.encode());
+    for client in 1..=8 {
+        node.put("key", &"x".repeat(500_000)).await.unwrap();
+        assert!(node.consensus.propose_numbered(numbered(client)).await.unwrap().len() > 500_000);
+    }
+    let backup: Vec<_> = node.consensus.backup().await.unwrap().1.try_collect().await.unwrap();
+    assert!(backup.concat().len() < 100_000, "{}", backup.concat().len());
+    eventually("free space", || used(&cluster.dir_of(1).join("state/store/keyspaces")) < 1 << 20).await;
+    node.stop().await;
+
+    let node = cluster.start(1).await;
+    node.put("key", "newer").await.unwrap();
+    assert_eq!(node.consensus.propose_numbered(numbered(1)).await, Err(ConsensusError::ReplyLost));
+    assert_eq!(node.get("key").await.as_deref(), Some("newer"));
 }

@@ -86,11 +86,8 @@ impl Client {
                             unknown.get_or_insert(status);
                         }
                         // This node has not made the change, but a node that has not answered may have.
-                        RetryRule::Idempotent if !calls.is_empty() => last = Some(status),
-                        // A refused command is refused at every node, unless this one only lacks the method.
-                        RetryRule::Numbered if !calls.is_empty() && status.code == Code::Unimplemented => {
-                            last = Some(status);
-                        }
+                        // Nodes can differ in their limits and their release.
+                        RetryRule::Idempotent | RetryRule::Numbered if !calls.is_empty() => last = Some(status),
                         _ => return Err(unknown.unwrap_or(status)),
                     }
                     current = None;

@@ -186,6 +186,11 @@ fn refusal_is_not_final_while_another_node_may_execute() {
         let error = client(&older).propose("x".into()).await.unwrap_err();
         assert!(error.code.is_outcome_unknown(), "{error}");
         assert_eq!((busy.asked(), older.asked()), (2, 1));
+
+        // The next node has a lower limit for commands, or another check.
+        let error = client(&refused).propose("x".into()).await.unwrap_err();
+        assert!(error.code.is_outcome_unknown(), "{error}");
+        assert_eq!((busy.asked(), refused.asked()), (3, 2));
     });
 }
 
@@ -281,5 +286,61 @@ fn member_without_a_quorum_is_skipped() {
         };
         tokio::time::timeout(SOON, asking).await.expect("the client has waited for the first node");
         nodes[0].shutdown().await;
+    });
+}
+
+/// The first node takes the command and freezes. Its copy must name the same entry as that of the next node, however late it arrives.
+#[test]
+fn copies_name_one_position_and_a_rejection_in_the_log_is_final() {
+    let runtime = OctopiiRuntime::new(2);
+    runtime.block_on(async {
+        let authority = ClusterAuthority::generate().unwrap();
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let copies = Arc::new(parking_lot::Mutex::new(Vec::new()));
+        let nodes = [1, 2].map(|id: u64| {
+            let identity = authority.issue(id).unwrap();
+            let endpoint = Endpoint::bind(&executor, &identity, EndpointOptions::default()).unwrap();
+            let (mut router, copies) = (Router::new(), Arc::clone(&copies));
+            router.register("octopii.position", move |_: Context, _: bool| async move { Ok(Some(70 + id)) });
+            router.register_raw("octopii.quorum", |_: Context, _: Bytes| std::future::pending());
+            router.register_raw("octopii.propose_after", move |_: Context, copy: Bytes| {
+                copies.lock().push(copy);
+                let is_first = copies.lock().len() == 1;
+                async move { if is_first { std::future::pending().await } else { Ok("no lease\x01".into()) } }
+            });
+            (Server::spawn(&endpoint, StreamKind::Rpc, router, ServerOptions::default()).unwrap(), endpoint)
+        });
+        let identity = authority.issue_as(1 << 61, PeerRole::Operator).unwrap();
+        let client =
+            Client::new(&runtime, &identity, nodes.iter().map(|node| node.1.local_addr()), SOON).unwrap();
+        let error = client.propose("x".into()).await.unwrap_err();
+        assert_eq!((error.code, error.message.as_str()), (Code::FailedPrecondition, "no lease"));
+        let copies = copies.lock();
+        assert!(copies.len() == 2 && copies[0] == copies[1] && matches!(copies[0][0], 71 | 72), "{copies:?}");
+    });
+}
+
+#[test]
+fn client_continues_after_its_session_was_evicted() {
+    let runtime = OctopiiRuntime::new(2);
+    runtime.block_on(async {
+        let configs = octopii::testing::configs(1);
+        let node = OctopiiNode::start(configs[0].clone(), &runtime).await.unwrap();
+        while node.upgrade().await.is_err() {}
+        let IdentitySource::LocalAuthority(dir) = &configs[0].identity else { panic!() };
+        let identity = local_authority(&RealVfs, dir).unwrap().issue_as(1 << 61, PeerRole::Client).unwrap();
+        let client = Client::new(&runtime, &identity, [node.local_addr()], SOON).unwrap();
+        let first = client.kv().put("key", "first").await.unwrap();
+
+        let command = KvCommand::Delete { key: "other".into() }.encode();
+        for clients in Vec::from_iter(0..4100).chunks(100) {
+            let proposing = clients.iter().map(|id| {
+                let numbered = octopii_raft::Proposer::new(*id).open().numbered(command.clone());
+                client.rpc().call_raw(node.local_addr(), "octopii.propose_numbered", numbered, SOON)
+            });
+            futures_util::future::try_join_all(proposing).await.unwrap();
+        }
+        assert_eq!(client.kv().put("key", "second").await.unwrap(), first + 4101);
+        node.shutdown().await;
     });
 }

@@ -63,7 +63,8 @@ async fn compact(raft: &Raft, network: &Network) -> Result<bool, Fatal<TypeConfi
         return Ok(is_pending);
     }
     let (replicated, shared) = (replicated(raft, network), Arc::clone(machine));
-    if replicated < last && machine.executor.blocking(move || shared.check_space(MIN_FREE).is_ok()).await {
+    let may_keep = replicated < last && !machine.room.is_short();
+    if may_keep && machine.executor.blocking(move || shared.check_space(MIN_FREE).is_ok()).await {
         last = last.min(replicated.max(machine.growth().followed_by(config.catch_up_bytes, saved)));
     }
     if let Some(last) = last.filter(|_| last > purged) {

@@ -2,13 +2,14 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use octopii_transport::EventKind;
 use octopii_wal::WriteAheadLog;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::apply::room::SHORT;
+use crate::apply::room::{PLENTY, SHORT, behind};
 use crate::apply::state::SharedMachine;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
@@ -33,7 +34,7 @@ const MAX_ROUNDS: usize = 16;
 pub(crate) async fn watch(local: LocalNode, network: Network) {
     let (machine, mut was_full) = (&network.machine, false);
     let (monitor, mut was_low) = (network.endpoint.monitor(), false);
-    let mut applied = machine.applied();
+    let (mut applied, mut is_behind, mut was_stalled) = (machine.applied(), false, false);
     loop {
         let was_short = machine.room.is_short();
         if let Err(error) = blocking(machine, SharedMachine::measure_room).await {
@@ -41,8 +42,7 @@ pub(crate) async fn watch(local: LocalNode, network: Network) {
         }
         let room = machine.room.own();
         if room < 0 && !was_full {
-            let message =
-                "the disk is almost full, so the store refuses to grow: delete keys, or free some disk space";
+            let message = "the disk is almost full, so the store on this node refuses to grow: delete keys, or free some disk space";
             monitor.record(EventKind::DiskLow, message);
         } else if room < SHORT && !was_low {
             let message = format!("the disk has room for only {} MiB more: free some disk space", room >> 20);
@@ -52,15 +52,24 @@ pub(crate) async fn watch(local: LocalNode, network: Network) {
         }
         was_low = room < SHORT || (was_low && room < 2 * SHORT);
         was_full = room < 0 || (was_full && room < SHORT);
-        let leader = local.leader().filter(|(id, _)| *id != local.node_id && (was_short || room < SHORT));
+        if is_behind && room < 0 && !was_stalled {
+            monitor.record(EventKind::DiskLow, behind(local.node_id));
+        }
+        was_stalled = is_behind && (room < 0 || was_stalled);
+        // A snapshot can need more than a member has that is not short of space.
+        let reports = was_short || room < SHORT || is_behind;
+        let leader = local.leader().filter(|(id, _)| *id != local.node_id && reports);
         if let Some((id, member)) = leader {
             let reporting = network.call::<_, ()>(id, &member, message::ROOM, room, message::HELLO_TIMEOUT);
             // The next report follows soon. A leader of an older release takes none.
             drop(reporting.await);
         }
         // No disk fills the larger room within the longer pause.
-        sleep(Duration::from_millis(if room < 32 * SHORT { 20 } else { 500 })).await;
-        drop(timeout(Duration::from_millis(if room < SHORT { 500 } else { 5000 }), applied.changed()).await);
+        sleep(Duration::from_millis(if room < PLENTY { 20 } else { 500 })).await;
+        let commit = network.announced_commit.load(Ordering::Relaxed);
+        let before = applied.borrow().index.unwrap_or(0);
+        drop(timeout(Duration::from_millis(if reports { 500 } else { 5000 }), applied.changed()).await);
+        is_behind = before < commit && applied.borrow().index.unwrap_or(0) == before;
     }
 }
 

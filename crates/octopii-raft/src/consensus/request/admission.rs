@@ -28,7 +28,7 @@ impl LeaderOperations {
             return Box::pin(self.propose_typed(&**typed, commands)).await;
         }
         let bytes = commands.iter().map(|command| command.encoded_len() as u64).sum();
-        match (machine.room.admit(self.local.node_id, bytes), &machine.disk_machine) {
+        match (self.network.admit(bytes), &machine.disk_machine) {
             // Older members cannot record a refusal.
             (Err(_), Some(disk_machine)) if machine.version().number > version::FIRST => {
                 Box::pin(self.propose_on_full_disk(&**disk_machine, &commands)).await
@@ -45,7 +45,7 @@ impl LeaderOperations {
         let (machine, mut admitted) = (&self.network.machine, Vec::new());
         let mut check = |command: &Command| {
             if disk_machine.needs_space(&command.payload) {
-                let room = machine.room.admit(self.local.node_id, command.encoded_len() as u64);
+                let room = self.network.admit(command.encoded_len() as u64);
                 admitted.push(
                     room.inspect_err(|_| self.network.endpoint.monitor().hit(crate::stats::STORE_SPACE))?,
                 );

@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use octopii_rpc::{Code, Status};
@@ -129,6 +130,32 @@ impl LeaderClient {
             if Instant::now() >= deadline {
                 return Err(timeout_error(start, last));
             }
+        }
+    }
+
+    /// Returns the last entry that this node knows to be committed.
+    pub(crate) fn known_commit(&self) -> u64 {
+        let applied = self.network.machine.applied().borrow().index.unwrap_or(0);
+        // A new version is visible a moment before its entry counts as applied.
+        let applied = applied.max(self.network.machine.version().since);
+        applied.max(self.network.announced_commit.load(Ordering::Relaxed))
+    }
+
+    /// Returns an entry that was committed recently. Asks the leader if this node has not heard from it.
+    pub(crate) async fn recent_commit(&self, deadline: Instant) -> Result<u64, ConsensusError> {
+        let is_recent = |at: Instant| at.elapsed() < self.network.config.election_timeout_max;
+        if self.operations.local.raft.is_leader() || self.removal.last_leader_request().is_some_and(is_recent)
+        {
+            return Ok(self.known_commit());
+        }
+        Box::pin(self.read_position(deadline)).await
+    }
+
+    /// Returns an entry that includes every command that was acknowledged before this call.
+    pub(crate) async fn read_position(&self, deadline: Instant) -> Result<u64, ConsensusError> {
+        match self.ask(&LeaderRequest::ReadIndex, deadline).await? {
+            LeaderAnswer::ReadIndex(index) => Ok(index),
+            other => Err(ConsensusError::Stopped(format!("unexpected answer to a read: {other:?}"))),
         }
     }
 

@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::consensus::request::leader_client::{LeaderAnswer, LeaderClient, LeaderRequest};
 use crate::error::ConsensusError;
 use crate::protocol::proposal::{Command, OpenProposal, Outcome};
+use crate::protocol::version;
 
 /// Size at which a batch is full, in bytes.
 const FULL: usize = 256 << 10;
@@ -23,11 +24,15 @@ const MAX_WAIT: Duration = Duration::from_millis(5);
 /// Maximum number of batches in flight. The other streams of a connection are for votes and entries.
 const MAX_BATCHES: usize = 128;
 
+const TOO_LATE: &str =
+    "the command arrived so late that the members may have forgotten an earlier copy: read the state";
+const NO_OUTCOME: &str = "the command is in the log, but its outcome has not arrived: read the state";
+
 /// A command that waits for its reply.
 pub(crate) struct Proposal {
     pub(crate) command: Command,
     /// Present if this node has numbered the command.
-    pub(crate) _open: Option<OpenProposal>,
+    pub(crate) open: Option<OpenProposal>,
     /// Limits the length of the queue.
     pub(crate) _permit: OwnedSemaphorePermit,
     pub(crate) deadline: Instant,
@@ -66,10 +71,19 @@ pub(crate) async fn propose_all(leader: LeaderClient, mut queue: mpsc::Unbounded
 }
 
 async fn propose(leader: &LeaderClient, mut batch: Vec<Proposal>) {
-    let mut is_applied = false;
+    let (mut is_committed, timeout) = (false, leader.network.config.request_timeout);
     while let Some(deadline) = batch.iter().map(|proposal| proposal.deadline).min() {
-        let request = LeaderRequest::Propose(batch.iter().map(|proposal| proposal.command.clone()).collect());
-        let answer = leader.ask(&request, deadline).await;
+        let answer = send(leader, &mut batch, deadline).await;
+        let unknown = |last: String| {
+            let waited = timeout.saturating_sub(deadline.saturating_duration_since(Instant::now()));
+            ConsensusError::NoQuorum { waited, last }
+        };
+        let to_reply = |outcome| match outcome {
+            Outcome::Reply(reply) => Ok(reply),
+            Outcome::Rejected(rejected) => Err(rejected.into()),
+            Outcome::AlreadyApplied => Err(ConsensusError::ReplyLost),
+            Outcome::TooLate => Err(unknown(TOO_LATE.to_owned())),
+        };
         let has_failed = answer.is_err();
         let replies: Vec<_> = match answer {
             Ok(LeaderAnswer::Outcomes(outcomes)) => outcomes.into_iter().map(to_reply).collect(),
@@ -79,28 +93,38 @@ async fn propose(leader: &LeaderClient, mut batch: Vec<Proposal>) {
                     batch.len()
                 ]
             }
-            Err(_) if is_applied => vec![Err(ConsensusError::ReplyLost); batch.len()],
+            // The members may also have rejected these commands.
+            Err(_) if is_committed => vec![Err(unknown(NO_OUTCOME.to_owned())); batch.len()],
             Err(error) => vec![Err(error); batch.len()],
         };
         let deadlines = batch.iter().take(replies.len()).map(|proposal| proposal.deadline);
-        leader.network.counters.proposals.record(
-            deadlines,
-            leader.network.config.request_timeout,
-            has_failed,
-        );
+        leader.network.counters.proposals.record(deadlines, timeout, has_failed);
         for (proposal, reply) in batch.drain(..replies.len().min(batch.len())).zip(replies) {
             // An error means that the proposer no longer waits.
             let _ = proposal.reply.send(reply);
         }
         // The replies of the remaining commands did not fit into the answer.
-        is_applied = true;
+        is_committed = true;
     }
 }
 
-fn to_reply(outcome: Outcome) -> Result<Bytes, ConsensusError> {
-    match outcome {
-        Outcome::Reply(reply) => Ok(reply),
-        Outcome::Rejected(rejected) => Err(rejected.into()),
-        Outcome::AlreadyApplied => Err(ConsensusError::ReplyLost),
+async fn send(
+    leader: &LeaderClient,
+    batch: &mut [Proposal],
+    deadline: Instant,
+) -> Result<LeaderAnswer, ConsensusError> {
+    if leader.network.machine.version().number >= version::FOURTH {
+        // A client of an older release names no entry. While this node waits for a leader, it can send another copy.
+        let known = leader.known_commit();
+        for proposal in batch.iter_mut().filter(|proposal| proposal.open.is_none()) {
+            proposal.command.id.seen.get_or_insert(known);
+        }
+        // A client from before a restore can name a future entry.
+        let commit = leader.recent_commit(deadline).await?;
+        for Proposal { command: Command { id, .. }, .. } in &mut *batch {
+            id.seen = Some(id.seen.map_or(commit, |seen| seen.min(commit)));
+        }
     }
+    let request = LeaderRequest::Propose(batch.iter().map(|proposal| proposal.command.clone()).collect());
+    leader.ask(&request, deadline).await
 }

@@ -6,12 +6,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::apply::room::behind;
 use crate::apply::state::SharedMachine;
-use crate::consensus::request::leader_client::{LeaderAnswer, LeaderClient, LeaderRequest};
+use crate::consensus::request::leader_client::LeaderClient;
 use crate::error::{ConsensusError, SHUT_DOWN};
 
 /// Maximum number of batches that wait for the state machine. Each can occupy a blocking thread.
@@ -71,16 +73,21 @@ async fn wait_until_current(
     machine: &SharedMachine,
     deadline: Instant,
 ) -> Result<(), ConsensusError> {
-    let index = match leader.ask(&LeaderRequest::ReadIndex, deadline).await? {
-        LeaderAnswer::ReadIndex(index) => index,
-        other => return Err(ConsensusError::Stopped(format!("unexpected answer to a read: {other:?}"))),
-    };
+    let index = leader.read_position(deadline).await?;
     let (mut applied, waited) = (machine.applied(), leader.network.config.request_timeout);
     let lags =
         |_| ConsensusError::NoQuorum { waited, last: format!("this node has not yet applied entry {index}") };
+    let is_stalled = async {
+        if machine.room.own() >= 0 {
+            return false;
+        }
+        sleep(leader.network.patience()).await;
+        leader.operations.local.raft.data_metrics().borrow_watched().last_log.map(|id| id.index) < Some(index)
+    };
     tokio::select! {
         biased;
         reached = timeout_at(deadline, applied.wait_for(|applied| applied.index >= Some(index))) => reached.map(drop).map_err(lags),
+        true = is_stalled => Err(ConsensusError::Unreadable(behind(leader.network.node_id))),
         () = leader.removal.wait_until_removed() => Err(ConsensusError::Removed { node: leader.network.node_id }),
         () = leader.operations.local.wait_while(|| true) => Err(ConsensusError::stopped(SHUT_DOWN)),
     }

@@ -20,7 +20,7 @@ use crate::log::store::LogStore;
 use crate::network::local_node::LocalNode;
 use crate::network::member_client::Network;
 use crate::network::message;
-use crate::protocol::types::{LeaderId, StoredMembership, Vote};
+use crate::protocol::types::{LeaderId, StoredMembership, Vote, is_majority};
 use crate::protocol::wire::WireVote;
 
 /// Time after which the leader asks all voters, instead of only the previous majority.
@@ -110,11 +110,6 @@ impl ReadIndex {
 
 fn is_for(leader: LeaderId, vote: Option<WireVote>) -> bool {
     vote.is_some_and(|vote| Vote::from(vote).leader_id == leader)
-}
-
-/// During a change of voters, both the old and the new voters need a majority.
-fn is_majority(membership: &StoredMembership, nodes: &BTreeSet<NodeId>) -> bool {
-    membership.get_joint_config().iter().all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
 }
 
 #[cfg(test)]

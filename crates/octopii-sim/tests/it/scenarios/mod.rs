@@ -3,6 +3,7 @@
 mod chaos;
 mod cluster;
 mod echo;
+mod late_copy;
 mod leases;
 mod transfers;
 mod watches;

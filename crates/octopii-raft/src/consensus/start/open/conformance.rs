@@ -46,7 +46,7 @@ fn id(term: u64, index: u64) -> LogId {
 }
 
 fn entry(term: u64, index: u64, bytes: usize) -> Entry {
-    let proposal = ProposalId { client: 1, sequence: index, settled: 0 };
+    let proposal = ProposalId { client: 1, sequence: index, settled: 0, seen: None };
     let command = Command::new(proposal, vec![index as u8; bytes].into());
     Entry {
         log_id: id(term, index),

@@ -1,0 +1,99 @@
+//! Keeps one full disk from stopping the cluster, and lets deletions reach a follower that is behind for lack of room.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+
+use octopii_transport::NodeId;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{Instant, sleep};
+
+use crate::apply::room::SHORT;
+use crate::consensus::request::leader_operations::{Attempt, LeaderOperations};
+use crate::core::catch_core_panic;
+
+/// Pause between two checks. The members have reported to a new leader by then.
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// Part of its reserve that a follower can use for a snapshot. The rest is for its log and the segments in transit.
+const USABLE_RESERVE: i64 = 40 << 20;
+
+/// Size of the deletions after which the leader checks again whether the store fits.
+const MIN_DELETED: u64 = 1 << 20;
+
+/// Runs until it is cancelled.
+pub(crate) async fn run(leader: LeaderOperations) {
+    let (local, machine) = (&leader.local, &leader.network.machine);
+    // Values of `deleted_bytes` at the last check, and at the last snapshot.
+    let (mut checked, mut sent) = (0, 0);
+    loop {
+        local.wait_while(|| !local.raft.is_leader() || local.membership().nodes().count() == 1).await;
+        sleep(PAUSE).await;
+        if machine.room.own() < 0 {
+            hand_over(&leader).await;
+        }
+        let deleted = machine.applied().borrow().deleted_bytes;
+        // An installed snapshot starts to count again.
+        (checked, sent) = (deleted.min(checked), deleted.min(sent));
+        if let Some((member, room, next)) = stalled(&leader).filter(|_| deleted >= checked + MIN_DELETED) {
+            checked = deleted;
+            // Frequent small deletions, such as those of locks, must not cause one snapshot after the other.
+            let limit = (deleted - sent).min((room + USABLE_RESERVE).max(0).unsigned_abs());
+            match replace_log(&leader, next, limit).await {
+                Ok(true) => sent = deleted,
+                Ok(false) => {}
+                Err(error) => tracing::warn!("cannot prepare a snapshot for node {member}: {error}"),
+            }
+        }
+    }
+}
+
+/// Passes the leadership on, if a majority has plenty of room. This node would refuse all growth.
+async fn hand_over(leader: &LeaderOperations) {
+    let short = leader.network.machine.room.reports().into_iter().filter(|(_, room)| *room < SHORT);
+    let short: BTreeSet<_> = short.map(|(id, _)| id).chain([leader.local.node_id]).collect();
+    for to in leader.network.majority_without(&short).unwrap_or_default() {
+        if leader.transfer(to, Instant::now() + PAUSE).await == Attempt::Done(()) {
+            return tracing::warn!("the disk is almost full, so node {to} takes over as the leader");
+        }
+    }
+}
+
+/// Returns the member with the most room among those that are full and behind, with that room and the entry that it needs next.
+fn stalled(leader: &LeaderOperations) -> Option<(NodeId, i64, u64)> {
+    let metrics = leader.local.raft.data_metrics().borrow_watched().clone();
+    let reports = leader.network.machine.room.reports().into_iter().filter(|(_, room)| *room < 0);
+    let behind = reports.filter_map(|(id, room)| {
+        let matched = (*metrics.replication.as_ref()?.get(&id)?)?;
+        (Some(matched) < metrics.last_applied).then_some((id, room, matched.index + 1))
+    });
+    behind.max_by_key(|(_, room, _)| *room)
+}
+
+/// Purges the log up to the entry `next`, if the store has at most `limit` bytes. Returns whether it did.
+///
+/// In the log, the deletions follow entries for which the member has no room. A snapshot skips both.
+async fn replace_log(leader: &LeaderOperations, next: u64, limit: u64) -> io::Result<bool> {
+    let (raft, machine) = (&leader.local.raft, &leader.network.machine);
+    let measuring = machine.read(move |state| {
+        let mut bytes = 0;
+        for entry in state.content_without_history() {
+            bytes += entry.map(|(key, value)| (key.len() + value.len()) as u64)?;
+            if bytes > limit {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    });
+    if !measuring.await.map_err(io::Error::other)? {
+        return Ok(false);
+    }
+    let last = machine.applied().borrow().index.unwrap_or(0);
+    machine.snapshot_with(last).await?;
+    // openraft purges only what a snapshot that it knows has replaced.
+    let waiting = raft.wait(Some(leader.config.request_timeout));
+    let is_known = waiting.metrics(|now| now.snapshot.is_some_and(|id| id.index >= next), "a snapshot");
+    is_known.await.map_err(io::Error::other)?;
+    catch_core_panic(raft.trigger().purge_log(next)).await.map_err(io::Error::other)?;
+    Ok(true)
+}

@@ -1,0 +1,54 @@
+//! Decides what the leader sends to a member without room.
+//!
+//! While the other voters form a majority, such a member gets nothing that makes its store larger, and keeps its reserve.
+//! When commits depend on it, the leader refuses growth instead, and the member uses its reserve for the entries that it lacks.
+
+use std::collections::BTreeSet;
+
+use octopii_transport::NodeId;
+use openraft::Instant as _;
+use openraft::async_runtime::watch::WatchReceiver;
+
+use crate::apply::room::Admitted;
+use crate::network::member_client::Network;
+use crate::protocol::types::{Entry, is_majority};
+use crate::protocol::version;
+
+impl Network {
+    /// Admits commands of `bytes` on the leader. Otherwise returns the reason.
+    pub(crate) fn admit(&self, bytes: u64) -> Result<Admitted<'_>, String> {
+        self.machine.room.admit(self.node_id, bytes, |member, full| self.is_needed(member, full))
+    }
+
+    /// Returns whether the leader keeps these entries from a member.
+    pub(super) fn holds_back(&self, member: NodeId, entries: &[Entry]) -> bool {
+        let full: BTreeSet<_> =
+            self.machine.room.reports().into_iter().filter(|(_, room)| *room < 0).map(|(id, _)| id).collect();
+        full.contains(&member) && !self.is_needed(member, &full) && self.machine.grows_by(entries)
+    }
+
+    /// Returns the running voters except `others`, if they form a majority. Before version 4, none may be left out,
+    /// because a member of an earlier release stops when its disk is full.
+    pub(crate) fn majority_without(&self, others: &BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
+        let membership = self.metrics.get()?.borrow_watched().membership_config.clone();
+        let answers = self.data_metrics.get()?.borrow_watched().heartbeat.clone()?;
+        let silence = (2 * self.config.election_timeout_max).max(4 * self.patience());
+        let answered = |id| answers.get(&id).copied().flatten().is_some_and(|at| at.elapsed() < silence);
+        let running = membership.voter_ids().filter(|id| *id == self.node_id || answered(*id));
+        let rest = running.filter(|id| !others.contains(id)).collect();
+        (self.machine.version().number >= version::FOURTH && is_majority(&membership, &rest)).then_some(rest)
+    }
+
+    /// Returns whether commits depend on `member`, which is one of the `full` members.
+    fn is_needed(&self, member: NodeId, full: &BTreeSet<NodeId>) -> bool {
+        let is_voter = self.metrics.get().is_some_and(|metrics| {
+            metrics.borrow_watched().membership_config.voter_ids().any(|voter| voter == member)
+        });
+        is_voter && self.majority_without(full).is_none()
+    }
+
+    /// Returns the room that a member would have beside the store of this node, if the member reports it.
+    pub(super) fn room_beside_store(&self, member: NodeId) -> Option<i64> {
+        Some(self.machine.room.reports().get(&member)?.saturating_sub_unsigned(self.machine.stored_bytes()))
+    }
+}

@@ -1,0 +1,109 @@
+//! Sends a command, so that the cluster applies it once, through however many nodes its copies arrive, and however late.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use octopii_rpc::{Bincode, Code, Codec, Status};
+use tokio::time::Instant;
+
+use super::Client;
+use super::failover::RetryRule;
+use crate::service::commands::{APPLIED, POSITION, PROPOSE_AFTER, REJECTED};
+use crate::service::{PROPOSE, PROPOSE_NUMBERED};
+
+/// Longest wait of a command for those that began before an abandoned one. Their callers may have stopped polling them.
+const TURN_PATIENCE: Duration = Duration::from_secs(2);
+
+/// Time for which commands share a position. With an older one, more of those that fail over would end as unknown.
+const POSITION_LIFETIME: Duration = Duration::from_secs(10);
+
+/// Longest search for a node that can confirm a position.
+const POSITION_SEARCH: Duration = Duration::from_secs(2);
+
+/// An entry that was committed before the next commands.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Position {
+    /// `None` if the cluster has a member of an earlier release.
+    index: Option<u64>,
+    expires: Instant,
+}
+
+impl Client {
+    pub(crate) async fn propose_until(&self, end: Instant, command: Bytes) -> Result<Bytes, Status> {
+        let seen = self.position(end).await?;
+        self.proposer.wait_for_turn(self.executor(), (self.timeout / 2).min(TURN_PATIENCE)).await;
+        let mut proposal = self.proposer.open();
+        proposal.set_awaited(true);
+        let numbered = proposal.numbered(command.clone());
+        let mut answer = self.send_numbered(end, seen, numbered.clone()).await;
+        let is_outdated = |status: &Status| matches!(status.code, Code::Aborted | Code::Unimplemented);
+        if seen.is_some() && answer.as_ref().is_err_and(is_outdated) {
+            // No node has proposed the command, so it may name a later position.
+            *self.position.lock() = None;
+            answer =
+                Box::pin(async { self.send_numbered(end, self.position(end).await?, numbered).await }).await;
+        }
+        let answer = match answer {
+            // A node of an earlier release lacks this method, so it has not proposed the command.
+            Err(status) if status.code == Code::Unimplemented => {
+                self.ask(PROPOSE, command, RetryRule::OnlyIfNotExecuted).await
+            }
+            Err(status) if status.code == Code::Aborted => {
+                Err(Status::new(Code::Unavailable, status.message).nested())
+            }
+            // The node would claim that the command was applied.
+            Err(status) if status.code == Code::Unknown && proposal.is_overtaken() => {
+                let message =
+                    "later commands have overtaken this one, which may have been applied: read the state";
+                Err(Status::new(Code::Unknown, message).nested())
+            }
+            answered => answered,
+        };
+        proposal.set_awaited(answer.as_ref().is_err_and(|status| status.code.is_outcome_unknown()));
+        answer
+    }
+
+    async fn send_numbered(&self, end: Instant, seen: Option<u64>, numbered: Bytes) -> Result<Bytes, Status> {
+        let Some(seen) = seen else {
+            return self.ask_until(end, PROPOSE_NUMBERED, numbered, RetryRule::Numbered).await;
+        };
+        let request = [&seen.to_le_bytes()[..], &numbered].concat().into();
+        let response = self.ask_until(end, PROPOSE_AFTER, request, RetryRule::Numbered).await?;
+        match response.split_last() {
+            Some((&APPLIED, reply)) => Ok(response.slice_ref(reply)),
+            Some((&REJECTED, reason)) => {
+                Err(Status::new(Code::FailedPrecondition, String::from_utf8_lossy(reason).into_owned())
+                    .nested())
+            }
+            _ => Err(Status::new(Code::Unknown, "the response to the command is malformed: read the state")
+                .nested()),
+        }
+    }
+
+    /// Returns the index of an entry that is committed by now, if the cluster can use one.
+    async fn position(&self, end: Instant) -> Result<Option<u64>, Status> {
+        let now = self.executor().now();
+        if let Some(known) = self.position.lock().filter(|known| now < known.expires) {
+            return Ok(known.index);
+        }
+        // A node that is cut off knows only an old entry, for which the others would refuse the command.
+        let search = POSITION_SEARCH.min(end.saturating_duration_since(now) / 4);
+        match Box::pin(self.ask_position(now + search, true)).await {
+            Ok(index) => {
+                *self.position.lock() = Some(Position { index, expires: now + POSITION_LIFETIME });
+                Ok(index)
+            }
+            // Without a quorum anywhere, the command waits for one, and its answer says what is wrong.
+            Err(_) => Box::pin(self.ask_position(end, false)).await,
+        }
+    }
+
+    async fn ask_position(&self, end: Instant, is_confirmed: bool) -> Result<Option<u64>, Status> {
+        match self.ask_until(end, POSITION, Bincode::encode(&is_confirmed)?.into(), RetryRule::ReadOnly).await
+        {
+            // A node of an earlier release lacks this method.
+            Err(status) if status.code == Code::Unimplemented => Ok(None),
+            answer => Bincode::decode(&answer?).map_err(|e| Status::new(Code::DataLoss, e.to_string())),
+        }
+    }
+}
