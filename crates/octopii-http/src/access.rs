@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
@@ -15,6 +14,7 @@ use octopii::vfs::{RealVfs, create_file_durable, decode_text, read_private_file}
 use octopii::{Code, OctopiiNode};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use crate::error::{ApiError, HttpError};
@@ -32,21 +32,30 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone)]
 pub(crate) struct Remote {
     pub(crate) addr: SocketAddr,
-    is_trusted: Arc<AtomicBool>,
+    slot: Arc<OnceLock<OwnedSemaphorePermit>>,
 }
 
 impl Remote {
     pub(crate) fn new(addr: SocketAddr) -> Self {
-        Self { addr, is_trusted: Arc::default() }
+        Self { addr, slot: Arc::default() }
     }
 
     /// Returns whether the connection has shown a valid token.
     pub(crate) fn is_trusted(&self) -> bool {
-        self.is_trusted.load(Ordering::Relaxed)
+        self.slot.get().is_some()
     }
 
-    pub(crate) fn trust(&self) {
-        self.is_trusted.store(true, Ordering::Relaxed);
+    /// Counts the connection towards `http.connections`, from its first valid token to its end.
+    pub(crate) fn trust(&self, slots: &Arc<Semaphore>) -> Result<(), ApiError> {
+        if !self.is_trusted() {
+            let message =
+                "this node has too many HTTP connections: use another node, or raise http.connections";
+            let slot = Arc::clone(slots)
+                .try_acquire_owned()
+                .map_err(|_| ApiError::of(Code::Unavailable, message))?;
+            self.slot.get_or_init(|| slot);
+        }
+        Ok(())
     }
 }
 

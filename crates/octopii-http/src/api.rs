@@ -1,6 +1,7 @@
 //! The routes under `/v1`, and their OpenAPI document.
 
 mod calls;
+mod conditions;
 mod files;
 #[cfg(any(test, feature = "fuzzing"))]
 #[cfg_attr(not(feature = "fuzzing"), expect(unreachable_pub, reason = "only the feature exports it"))]

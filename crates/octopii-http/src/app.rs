@@ -18,6 +18,8 @@ pub(crate) struct App {
     pub(crate) node: OctopiiNode,
     pub(crate) tokens: Tokens,
     pub(crate) memory: Memory,
+    /// Slots for the connections that have shown a token.
+    pub(crate) connections: Arc<Semaphore>,
     pub(crate) lists: Arc<Semaphore>,
     /// The methods of the application, which never change.
     pub(crate) methods: OnceLock<Vec<MethodInfo>>,

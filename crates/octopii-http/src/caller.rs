@@ -18,6 +18,9 @@ use crate::error::ApiError;
 /// Interval of the checks of the token, while a request waits.
 pub(crate) const CHECK_PERIOD: Duration = Duration::from_secs(1);
 
+/// Routes that evaluate `If-Match` and `If-None-Match`. The others must not run without the condition.
+const CONDITIONAL: [&str; 4] = ["/v1/kv/", "/v1/inbox/", "/v1/files/", "/v1/sha256/"];
+
 /// The holder of a valid token. As an argument of a handler, it refuses all other requests.
 ///
 /// Handlers reach the store, the methods and the files only through its methods, which check the limits of the token.
@@ -45,7 +48,14 @@ impl FromRequestParts<Arc<App>> for Caller {
             .extensions
             .get()
             .ok_or_else(|| ApiError::of(Code::Internal, "the request has no connection"))?;
-        remote.trust();
+        remote.trust(&app.connections)?;
+        let is_conditional = parts.headers.contains_key(header::IF_MATCH)
+            || (parts.headers.contains_key(header::IF_NONE_MATCH) && !parts.method.is_safe());
+        if is_conditional && !CONDITIONAL.iter().any(|route| path.starts_with(route)) {
+            return Err(ApiError::condition_failed(
+                "only keys and files have an ETag: remove If-Match and If-None-Match",
+            ));
+        }
         let idempotency_key = parts.headers.get("idempotency-key").map(|key| key.as_bytes().to_vec());
         if idempotency_key.as_ref().is_some_and(|key| !(1..=255).contains(&key.len())) {
             return Err(ApiError::invalid("an Idempotency-Key has 1 to 255 characters"));

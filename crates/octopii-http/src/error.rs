@@ -12,6 +12,9 @@ use octopii::{Code, Status};
 use serde::Serialize;
 use utoipa::ToSchema;
 
+/// Beginnings of the refusals of a command and of a call for their size. [`Code`] has no value for them.
+const TOO_LARGE: [&str; 2] = ["the command has ", "a request has at most "];
+
 /// Error of [`HttpServer::start`](crate::HttpServer::start).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -90,6 +93,10 @@ impl ApiError {
         Self::of(Code::PermissionDenied, message)
     }
 
+    pub(crate) fn condition_failed(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::PRECONDITION_FAILED, "condition_failed", message)
+    }
+
     pub(crate) fn stopping() -> Self {
         Self::of(Code::Unavailable, "this node is shutting down: use another one")
     }
@@ -105,6 +112,10 @@ impl From<Status> for ApiError {
             Self::unauthenticated(status.message)
         } else if TokenRefusal::KeyReused.is(&status) {
             Self::new(StatusCode::UNPROCESSABLE_ENTITY, "idempotency_key_reused", status.message)
+        } else if status.code == Code::InvalidArgument
+            && TOO_LARGE.iter().any(|start| status.message.starts_with(start))
+        {
+            Self::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", status.message)
         } else {
             Self::of(status.code, status.message)
         }

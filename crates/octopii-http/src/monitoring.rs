@@ -26,8 +26,9 @@ const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'sel
 pub(crate) fn routes() -> Router<Arc<App>> {
     Router::new()
         .route("/metrics", get(metrics))
-        .route("/live", get(live))
-        .route("/ready", get(ready))
+        // The default method of HAProxy's checks is OPTIONS.
+        .route("/live", get(live).options(live))
+        .route("/ready", get(ready).options(ready))
         .route("/status.json", get(status::status))
         .route("/", file("text/html; charset=utf-8", include_str!("monitoring/page/index.html")))
         .route("/page.css", file("text/css; charset=utf-8", include_str!("monitoring/page/page.css")))

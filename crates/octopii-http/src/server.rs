@@ -72,6 +72,7 @@ impl HttpServer {
             node: node.clone(),
             tokens: Tokens::new(node.clone(), file_token),
             memory: Memory::new(),
+            connections: Arc::new(Semaphore::new(settings.connections.min(Semaphore::MAX_PERMITS))),
             lists: Arc::new(Semaphore::new(LISTS)),
             methods: OnceLock::new(),
             stopping,

@@ -166,7 +166,11 @@ impl Router {
         F: Fn(Request) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Reply, Status>> + Send + 'static,
     {
-        self.insert(method.into(), shape, Arc::new(move |request| Box::pin(handler(request))));
+        let handler: Handler = Arc::new(move |request| {
+            request.context.announce_start();
+            Box::pin(handler(request))
+        });
+        self.insert(method.into(), shape, handler);
         self
     }
 
@@ -214,6 +218,7 @@ impl Router {
                 let Context { encoding, reader, .. } = request.context;
                 let format = Format { encoding, reader, reencode: bodies.reencode_request.get().copied() };
                 let (context, taken) = take(format, request)?;
+                context.announce_start();
                 give(bodies, format, handler(context, taken).await?)
             })
         });

@@ -145,12 +145,25 @@ impl Transfer {
         digest: Option<Digest>,
         content: BoxStream<'static, Result<Bytes, Refusal>>,
     ) -> BoxFuture<'_, Result<ReceivedChunk, Refusal>> {
+        self.receive_local_if(false, offer, digest, content)
+    }
+
+    /// Like [`receive_local`](Self::receive_local). With `must_be_new`, it refuses an existing name under every policy.
+    #[doc(hidden)]
+    pub fn receive_local_if(
+        &self,
+        must_be_new: bool,
+        offer: Offer,
+        digest: Option<Digest>,
+        content: BoxStream<'static, Result<Bytes, Refusal>>,
+    ) -> BoxFuture<'_, Result<ReceivedChunk, Refusal>> {
         Box::pin(async move {
             let stopped = || Refusal::new(FailureCode::ShuttingDown, "the receiver is shutting down");
             if *self.service.phase.borrow() != ServicePhase::Serving {
                 return Err(stopped());
             }
-            let receiving = local::receive(Arc::clone(&self.service.receiver), offer, digest, content);
+            let receiving =
+                local::receive(Arc::clone(&self.service.receiver), offer, digest, must_be_new, content);
             let closed = self.service.shared.endpoint.closed();
             let receiving = async move {
                 tokio::select! {

@@ -1,5 +1,6 @@
 //! The methods of the application.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -7,11 +8,12 @@ use axum::body::Body;
 use axum::http::Uri;
 use axum::response::Response;
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, stream};
 use octopii::rpc::{LocalCall, MethodInfo};
 use octopii::{Code, Guest};
 use serde::Serialize;
 use serde::de::IgnoredAny;
+use tokio::sync::Notify;
 use utoipa::ToSchema;
 
 use super::json::invalid_json;
@@ -85,11 +87,23 @@ pub(super) async fn call(caller: Caller, uri: Uri, body: Body) -> Result<Respons
     if requests.is_empty() && !info.streams_requests {
         requests.push(Bytes::from_static(b"null"));
     }
-    let mut responses = guest.call(LocalCall::new(info, requests, timeout))?;
+    let started = Arc::new(Notify::new());
+    let mut responses =
+        guest.call(LocalCall::new(info, requests, timeout).notify_start(Arc::clone(&started)))?.fuse();
     if !info.streams_responses {
         let response = responses.next().await.transpose()?.unwrap_or_default();
         return whole(&app, JSON, response).map_err(lost);
     }
+    // The status must show a refusal, so it waits for the start of the handler.
+    let first = tokio::select! {
+        biased;
+        () = started.notified() => None,
+        first = responses.next() => match first {
+            Some(Err(refusal)) if started.notified().now_or_never().is_none() => return Err(refusal.into()),
+            first => first,
+        },
+    };
+    let responses = stream::iter(first).chain(responses);
     let events = stream::unfold(Some((app, responses)), async |state| {
         let (app, mut responses) = state?;
         let next = tokio::select! {

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use axum::Json;
 use axum::body::{Body, HttpBody};
-use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use bytes::Bytes;
 use data_encoding::HEXLOWER_PERMISSIVE;
@@ -19,6 +19,7 @@ use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use utoipa::ToSchema;
 
+use super::conditions::{Tags, read_if};
 use super::json::{Data, parse_number};
 use super::response::{BINARY, JSON, encode, streamed};
 use super::url::{query, tail};
@@ -39,6 +40,7 @@ pub(super) struct Uploaded {
     params(
         ("name" = String, Path, min_length = 1),
         ("sha256" = Option<String>, Query, pattern = "^[0-9a-fA-F]{64}$", description = "Discard other content"),
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "With *, require a new name"),
     ),
     request_body(content(("application/octet-stream"))),
     responses((status = 201, description = "The file is durable", body = Uploaded))
@@ -46,6 +48,7 @@ pub(super) struct Uploaded {
 pub(super) async fn upload(
     caller: Caller,
     uri: Uri,
+    headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<Uploaded>), ApiError> {
     let (guest, name, [sha256]) = (caller.guest()?, tail(&uri), query(&uri, ["sha256"])?);
@@ -54,7 +57,15 @@ pub(super) async fn upload(
     let (digest, size) = (sha256.bytes.map(parse).transpose()?, body.size_hint().exact());
     let incomplete = |e| Refusal::new(FailureCode::SizeMismatch, format!("the body is incomplete: {e}"));
     let content = body.into_data_stream().map_err(incomplete);
-    let received = guest.upload(to_path(&name)?, size, digest, content).await.map_err(refused)?;
+    if Tags::of(&headers, &header::IF_MATCH)?.is_some() {
+        return Err(ApiError::condition_failed("a file in the inbox has no ETag: remove If-Match"));
+    }
+    let must_be_new = matches!(Tags::of(&headers, &header::IF_NONE_MATCH)?, Some(Tags::Any));
+    let uploading = guest.upload_if(must_be_new, to_path(&name)?, size, digest, content);
+    let received = uploading.await.map_err(|refusal| match refusal.code {
+        FailureCode::Exists if must_be_new => ApiError::condition_failed(refusal.message),
+        _ => refused(refusal),
+    })?;
     let name = match &received.location {
         Location::File(path) => path.file_name().unwrap_or_default().as_bytes().to_vec(),
         Location::Memory(_) => name,
@@ -143,11 +154,9 @@ pub(super) async fn ls(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
     Ok(streamed(JSON, text(r#"{"entries":["#).chain(pages).chain(text("]}"))))
 }
 
-async fn open(caller: &Caller, uri: &Uri) -> Result<(Download, String), ApiError> {
+async fn open(caller: &Caller, uri: &Uri) -> Result<Download, ApiError> {
     let ([], guest) = (query(uri, [])?, caller.reading_guest()?);
-    let file = guest.open_shared(to_path(&tail(uri))?).await?;
-    let etag = format!("\"{}\"", file.version());
-    Ok((file, etag))
+    Ok(guest.open_shared(to_path(&tail(uri))?).await?)
 }
 
 /// Downloads a shared file
@@ -157,18 +166,35 @@ async fn open(caller: &Caller, uri: &Uri) -> Result<(Download, String), ApiError
         ("path" = String, Path, min_length = 1),
         ("Range" = Option<String>, Header, nullable = false, description = "One range, such as bytes=100-"),
         ("If-Range" = Option<String>, Header, nullable = false, description = "Ignore Range unless the file has this ETag"),
+        ("If-Match" = Option<String>, Header, nullable = false, description = "Require one of these ETags"),
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Send nothing for these ETags"),
     ),
     responses(
         (status = 200, description = "The file", content(("application/octet-stream"))),
         (status = 206, description = "The range", content(("application/octet-stream"))),
+        (status = 304, description = "The client has this version"),
     )
 )]
-pub(super) async fn download(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
-    let (file, etag) = open(&caller, &uri).await?;
+pub(super) async fn download(
+    caller: Caller,
+    method: Method,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let file = open(&caller, &uri).await?;
+    read_if(&headers, (&file.version(), Some(file.modified())), async {
+        Ok(content(file, &method, &headers))
+    })
+    .await
+}
+
+fn content(file: Download, method: &Method, headers: &HeaderMap) -> Response {
+    // A date in If-Range never matches, because a file can change twice within its second.
+    let etag = format!("\"{}\"", file.version());
     let (size, is_same) = (file.size(), headers.get(header::IF_RANGE).is_none_or(|known| *known == etag));
     let part = headers
         .get(header::RANGE)
-        .filter(|_| is_same)
+        .filter(|_| is_same && method == Method::GET)
         .and_then(|range| parse_range(range.to_str().ok()?, size));
     if part.as_ref().is_some_and(Range::is_empty) {
         let error = ApiError::new(
@@ -176,7 +202,7 @@ pub(super) async fn download(caller: Caller, uri: Uri, headers: HeaderMap) -> Re
             "invalid_range",
             format!("the file has {size} bytes"),
         );
-        return Ok(([(header::CONTENT_RANGE, format!("bytes */{size}"))], error).into_response());
+        return ([(header::CONTENT_RANGE, format!("bytes */{size}"))], error).into_response();
     }
     let status = if part.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
     let described = part
@@ -184,10 +210,8 @@ pub(super) async fn download(caller: Caller, uri: Uri, headers: HeaderMap) -> Re
         .map(|part| (header::CONTENT_RANGE, format!("bytes {}-{}/{size}", part.start, part.end - 1)));
     let range = part.unwrap_or(0..size);
     let length = (header::CONTENT_LENGTH, (range.end - range.start).to_string());
-    let headers = [(header::ETAG, etag), (header::ACCEPT_RANGES, "bytes".to_owned()), length]
-        .into_iter()
-        .chain(described);
-    Ok((status, AppendHeaders(headers), streamed(BINARY, file.read(range).err_into())).into_response())
+    let headers = [(header::ACCEPT_RANGES, "bytes".to_owned()), length].into_iter().chain(described);
+    (status, AppendHeaders(headers), streamed(BINARY, file.read(range).err_into())).into_response()
 }
 
 /// Returns `None` for several ranges and for a malformed one. HTTP then requires the whole file.
@@ -214,13 +238,17 @@ pub(super) struct Hashed {
     get, path = "/v1/sha256/{path}", tag = "files", params(("path" = String, Path, min_length = 1)),
     responses((status = 200, description = "The digest of the file with the ETag of this response", body = Hashed))
 )]
-pub(super) async fn sha256(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
-    let (file, etag) = open(&caller, &uri).await?;
+pub(super) async fn sha256(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
+    let file = open(&caller, &uri).await?;
+    read_if(&headers, (&file.version(), Some(file.modified())), hash(&caller, file)).await
+}
+
+async fn hash(caller: &Caller, file: Download) -> Result<Response, ApiError> {
     let size = file.size();
     let hash = |hasher: Sha256, piece: Bytes| {
         let executor = caller.app.node.executor().clone();
         async move { Ok(executor.blocking(move || hasher.chain_update(piece)).await) }
     };
     let digest = Digest(file.read(0..size).try_fold(Sha256::new(), hash).await?.finalize().into());
-    Ok(([(header::ETAG, etag)], Json(Hashed { size, sha256: digest.to_string() })).into_response())
+    Ok(Json(Hashed { size, sha256: digest.to_string() }).into_response())
 }

@@ -4,17 +4,18 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Body;
-use axum::http::{StatusCode, Uri};
-use axum::response::Response;
+use axum::http::{HeaderMap, Uri, header};
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
-use octopii::Code;
 use octopii::kv::{Committed, KeyRange, List, Transaction};
+use octopii::{Code, Kv};
 use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
 use utoipa::ToSchema;
 
-use super::json::{Entry, Id};
+use super::conditions::{Tags, etag, read_if};
+use super::json::{Entry, Id, parse_number};
 use super::response::{BINARY, JSON, PIECE, encode, streamed, whole};
 use super::url::{query, tail};
 use crate::app::App;
@@ -35,13 +36,18 @@ pub(super) struct Found {
     params(("key" = String, Path, min_length = 1), ("raw" = Option<bool>, Query, description = "Return only the bytes of the value")),
     responses((status = 200, description = "The key", content((Found = "application/json"), ("application/octet-stream"))))
 )]
-pub(super) async fn get(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
+pub(super) async fn get(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
     let (key, [raw]) = (tail(&uri), query(&uri, ["raw"])?);
     let (is_raw, (revision, entry)) = (raw.flag()?, caller.reader(&[KeyRange::key(&key)])?.entry(key).await?);
-    match entry.ok_or_else(|| ApiError::of(Code::NotFound, "there is no such key"))? {
-        entry if is_raw => whole(&caller.app, BINARY, entry.value),
-        entry => whole(&caller.app, JSON, encode(&Found { revision: Id(revision), entry: entry.into() })),
-    }
+    let entry = entry.ok_or_else(|| ApiError::of(Code::NotFound, "there is no such key"))?;
+    let tag = entry.modified.to_string();
+    let respond = async move {
+        match is_raw {
+            true => whole(&caller.app, BINARY, entry.value),
+            false => whole(&caller.app, JSON, encode(&Found { revision: Id(revision), entry: entry.into() })),
+        }
+    };
+    read_if(&headers, (&tag, None), respond).await
 }
 
 #[derive(Serialize, ToSchema)]
@@ -56,21 +62,32 @@ pub(super) struct Written {
         ("key" = String, Path, min_length = 1),
         ("lease" = Option<Id>, Query, description = "Lease that removes the key when it ends"),
         ("if_revision" = Option<Id>, Query, description = "Required revision of the last change; 0 requires a new key"),
+        ("If-Match" = Option<String>, Header, nullable = false, description = "Require one of these ETags, or with * that the key exists"),
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Require another ETag, or with * a new key"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255),
     ),
     request_body(content(("application/octet-stream"))),
     responses((status = 200, description = "The key is set", body = Written))
 )]
-pub(super) async fn put(caller: Caller, uri: Uri, body: Body) -> Result<Json<Written>, ApiError> {
+pub(super) async fn put(
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, ApiError> {
     let (key, [lease, if_revision]) = (tail(&uri), query(&uri, ["lease", "if_revision"])?);
-    let (lease, if_revision, kv) =
-        (lease.number()?, if_revision.number()?, caller.writer(&[KeyRange::key(&key)])?);
+    let (lease, required, kv) = (
+        lease.number()?,
+        Required::of(&headers, if_revision.number()?)?,
+        caller.writer(&[KeyRange::key(&key)])?,
+    );
     let value = caller.app.memory.read(body).await?;
-    let change = match lease {
-        Some(lease) => kv.transaction().put_leased(&key, &*value, lease),
-        None => kv.transaction().put(&key, &*value),
-    };
-    Ok(Json(Written { revision: Id(commit_if(change, &key, if_revision).await?.revision) }))
+    let putting = required.commit(&caller, &kv, &key, |change| match lease {
+        Some(lease) => change.put_leased(&key, &*value, lease),
+        None => change.put(&key, &*value),
+    });
+    let revision = putting.await?.revision;
+    Ok((etag(revision), Json(Written { revision: Id(revision) })).into_response())
 }
 
 #[derive(Serialize, ToSchema)]
@@ -92,30 +109,81 @@ impl From<Committed> for Deleted {
     params(
         ("key" = String, Path, min_length = 1),
         ("if_revision" = Option<Id>, Query, description = "Required revision of the last change"),
+        ("If-Match" = Option<String>, Header, nullable = false, description = "Require one of these ETags, or with * that the key exists"),
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Require another ETag, or with * a new key"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, min_length = 1, max_length = 255),
     ),
     responses((status = 200, description = "The key does not exist any more", body = Deleted))
 )]
-pub(super) async fn delete(caller: Caller, uri: Uri) -> Result<Json<Deleted>, ApiError> {
+pub(super) async fn delete(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Json<Deleted>, ApiError> {
     let (key, [if_revision]) = (tail(&uri), query(&uri, ["if_revision"])?);
     let kv = caller.writer(&[KeyRange::key(&key)])?;
-    Ok(Json(commit_if(kv.transaction().delete(&key), &key, if_revision.number()?).await?.into()))
+    let required = Required::of(&headers, if_revision.number()?)?;
+    Ok(Json(required.commit(&caller, &kv, &key, |change| change.delete(&key)).await?.into()))
 }
 
-async fn commit_if(
-    change: Transaction<'_>,
-    key: &[u8],
-    revision: Option<u64>,
-) -> Result<Committed, ApiError> {
-    let change = revision.into_iter().fold(change, |change, revision| change.when_revision(key, revision));
-    let failed = || {
-        ApiError::new(
-            StatusCode::PRECONDITION_FAILED,
-            "condition_failed",
-            "the key has another revision: read it again",
-        )
-    };
-    Some(change.commit().await?).filter(|committed| committed.succeeded).ok_or_else(failed)
+/// Revisions that a key must have, and must not have, for a write. An absent key has the revision 0.
+struct Required {
+    one_of: Option<Vec<u64>>,
+    none_of: Vec<u64>,
+}
+
+impl Required {
+    fn of(headers: &HeaderMap, if_revision: Option<u64>) -> Result<Self, ApiError> {
+        // No key has an ETag that begins with 0.
+        let revisions = |tags: Vec<Vec<u8>>| -> Vec<u64> {
+            tags.iter().filter(|tag| !tag.starts_with(b"0")).filter_map(|tag| parse_number(tag)).collect()
+        };
+        let (mut lists, mut none_of) =
+            (Vec::from_iter(if_revision.map(|revision| vec![revision])), Vec::new());
+        match Tags::of(headers, &header::IF_MATCH)? {
+            Some(Tags::Any) => none_of.push(0),
+            Some(Tags::Listed(tags)) => lists.push(revisions(tags)),
+            None => {}
+        }
+        match Tags::of(headers, &header::IF_NONE_MATCH)? {
+            Some(Tags::Any) => lists.push(vec![0]),
+            Some(Tags::Listed(tags)) => none_of.extend(revisions(tags)),
+            None => {}
+        }
+        let mut one_of = lists.pop();
+        if let Some(one_of) = &mut one_of {
+            one_of.retain(|revision| {
+                !none_of.contains(revision) && lists.iter().all(|list| list.contains(revision))
+            });
+        }
+        Ok(Self { one_of, none_of })
+    }
+
+    /// Makes the change in a transaction that also checks the revision of `key`.
+    async fn commit<'a>(
+        self,
+        caller: &Caller,
+        kv: &'a Kv,
+        key: &[u8],
+        change: impl FnOnce(Transaction<'a>) -> Transaction<'a>,
+    ) -> Result<Committed, ApiError> {
+        let mut failure = ApiError::condition_failed("the key has another revision: read it again");
+        let (steps, is_negated) = match (self.one_of.as_deref(), &self.none_of[..]) {
+            (None, []) => (kv.transaction(), false),
+            (None, [revision]) => (kv.transaction().when_revision(key, *revision).otherwise(), true),
+            (Some([revision]), _) => (kv.transaction().when_revision(key, *revision), false),
+            (Some([]), _) => return Err(failure),
+            // The command would depend on the read below, so the store would not recognize its repetition.
+            _ if caller.has_idempotency_key() => {
+                return Err(ApiError::invalid("with an Idempotency-Key, a condition can name only one ETag"));
+            }
+            (one_of, none_of) => {
+                let current = kv.entry(key).await?.1.map_or(0, |entry| entry.modified);
+                if none_of.contains(&current) || one_of.is_some_and(|one_of| !one_of.contains(&current)) {
+                    return Err(failure);
+                }
+                failure = ApiError::of(Code::Aborted, "the key has changed during the request: repeat it");
+                (kv.transaction().when_revision(key, current), false)
+            }
+        };
+        Some(change(steps).commit().await?).filter(|done| done.succeeded != is_negated).ok_or(failure)
+    }
 }
 
 /// Removes all keys with a prefix

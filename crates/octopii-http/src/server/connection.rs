@@ -15,7 +15,6 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use octopii::Code;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -27,7 +26,6 @@ use super::stall::StallLimit;
 use super::tls::Tls;
 use crate::access::Remote;
 use crate::app::App;
-use crate::error::ApiError;
 
 /// Time for the handshake of TLS, and for the head of each request. It also ends idle connections.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,8 +33,8 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size of the buffers of a connection in bytes. It limits the head of a request.
 const BUFFER: usize = 64 << 10;
 
-/// Number of connections above the limit that can wait for their refusal.
-const REFUSALS: usize = 16;
+/// Number of connections above the limit. They serve probes and metrics, and tell clients about the limit.
+const SPARE: usize = 16;
 
 /// Time for which a closed connection discards input.
 const LINGER: Duration = Duration::from_secs(1);
@@ -68,28 +66,33 @@ impl Connections {
         Self { shared, limit, tasks: JoinSet::new(), anonymous: VecDeque::new() }
     }
 
-    /// Serves a new connection. At the limit, it replaces the oldest one without a token, so that strangers cannot keep
+    /// Serves a new connection. Without a spare one, it replaces the oldest one without a token, so that strangers cannot keep
     /// the clients out.
     pub(super) async fn serve(&mut self, stream: TcpStream, addr: SocketAddr) {
-        self.anonymous.retain(|(remote, task)| !remote.is_trusted() && !task.is_finished());
-        let is_full = self.tasks.len() - self.anonymous.len() >= self.limit;
+        while self.tasks.try_join_next().is_some() {}
+        self.prune();
         if self.tasks.len() >= self.limit {
             self.shared.app.node.monitor().hit(CONNECTIONS);
         }
-        if self.tasks.len() >= self.limit + if is_full { REFUSALS } else { 0 } {
+        if self.tasks.len() >= self.limit.saturating_add(SPARE) {
             let Some((_, oldest)) = self.anonymous.pop_front() else { return };
             oldest.abort();
             self.next_closed().await;
         }
         let remote = Remote::new(addr);
-        let serving = handshake(stream, Arc::clone(&self.shared), remote.clone(), is_full);
+        let serving = handshake(stream, Arc::clone(&self.shared), remote.clone());
         self.anonymous.push_back((remote, self.tasks.spawn_on(serving, &Handle::current())));
     }
 
     /// Waits for the end of a connection. Returns `None` if there is none. Cancel-safe.
     pub(super) async fn next_closed(&mut self) -> Option<()> {
         // The panic of a handler is in the log, and ends only its connection.
-        self.tasks.join_next().await.map(drop)
+        self.tasks.join_next().await.map(|_| self.prune())
+    }
+
+    /// An entry would keep the slot of its connection.
+    fn prune(&mut self) {
+        self.anonymous.retain(|(remote, task)| !remote.is_trusted() && !task.is_finished());
     }
 
     /// Waits up to `limit` for the connections to end, and closes the rest.
@@ -99,45 +102,42 @@ impl Connections {
     }
 }
 
-async fn handshake(stream: TcpStream, shared: Arc<Shared>, remote: Remote, is_full: bool) {
+async fn handshake(stream: TcpStream, shared: Arc<Shared>, remote: Remote) {
     // An error means that the client is gone, which the first read shows too.
     let _ = stream.set_nodelay(true);
     let stream = StallLimit::new(stream);
     match shared.tls.as_ref().map(Tls::acceptor) {
-        None => serve(stream, shared, remote, is_full).await,
+        None => serve(stream, shared, remote).await,
         Some(acceptor) => match timeout(HEAD_TIMEOUT, acceptor.accept(stream)).await {
-            Ok(Ok(stream)) => serve(stream, shared, remote, is_full).await,
+            Ok(Ok(stream)) => serve(stream, shared, remote).await,
             Ok(Err(e)) => tracing::debug!("a TLS handshake of HTTP has failed: {e}"),
             Err(_) => {}
         },
     }
 }
 
-async fn serve<S>(stream: S, shared: Arc<Shared>, remote: Remote, is_full: bool)
+async fn serve<S>(stream: S, shared: Arc<Shared>, remote: Remote)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let stopping = shared.app.stopping.clone();
     let router = TowerToHyperService::new(shared.router.clone());
     let service = service_fn(move |mut request: Request<Incoming>| {
-        let checked = match is_full {
-            true => Err(ApiError::of(
-                Code::Unavailable,
-                "this node has too many HTTP connections: use another node, or raise http.connections",
-            )),
-            false => guard::check(&request, &shared.hosts, shared.tls.as_ref()),
-        };
+        let checked = guard::check(&request, &shared.hosts, shared.tls.as_ref());
         request.extensions_mut().insert(remote.clone());
         let responding = checked.map(|()| router.call(request));
-        let monitor = Arc::clone(shared.app.node.monitor());
+        let (monitor, remote) = (Arc::clone(shared.app.node.monitor()), remote.clone());
         async move {
-            let response = match responding {
+            let mut response = match responding {
                 Ok(responding) => responding.await?,
                 Err(refusal) => refusal.into_response(),
             };
             match response.status() {
                 StatusCode::REQUEST_TIMEOUT | StatusCode::PAYLOAD_TOO_LARGE => monitor.hit(REQUEST),
                 StatusCode::TOO_MANY_REQUESTS => monitor.hit(BUSY),
+                StatusCode::SERVICE_UNAVAILABLE if !remote.is_trusted() => {
+                    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+                }
                 _ => {}
             }
             Ok::<_, Infallible>(protect(response))
@@ -146,11 +146,7 @@ where
     let mut stream = TokioIo::new(stream);
     {
         let mut builder = http1::Builder::new();
-        builder
-            .timer(TokioTimer::new())
-            .header_read_timeout(HEAD_TIMEOUT)
-            .max_buf_size(BUFFER)
-            .keep_alive(!is_full);
+        builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(BUFFER);
         let mut connection = pin!(builder.serve_connection(&mut stream, service));
         let served = tokio::select! {
             biased;

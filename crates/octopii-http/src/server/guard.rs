@@ -3,21 +3,31 @@
 use std::net::IpAddr;
 
 use axum::http::uri::Authority;
-use axum::http::{Method, Request, StatusCode, header};
+use axum::http::{Method, Request, StatusCode, Version, header};
 
 use super::tls::Tls;
 use crate::error::ApiError;
 
+const WITHOUT_HOST: [&str; 3] = ["/live", "/ready", "/metrics"];
+
 /// Refuses requests that a foreign web page can make a browser send, paths that lead upwards, and partial writes.
 pub(super) fn check<B>(request: &Request<B>, hosts: &[String], tls: Option<&Tls>) -> Result<(), ApiError> {
-    let headers = request.headers();
+    let (headers, path) = (request.headers(), request.uri().path());
+    // HAProxy checks health in HTTP/1.0, where Host is optional. A browser always sends it.
+    if request.version() == Version::HTTP_10
+        && !headers.contains_key(header::HOST)
+        && WITHOUT_HOST.contains(&path)
+    {
+        return Ok(());
+    }
     let host = headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
     let host = host.ok_or_else(|| ApiError::invalid("the request needs a valid header Host"))?;
     if !is_own(host.host(), hosts, tls) {
         let message = "the header Host names another server: if this name is right, add it to http.hosts";
         return Err(ApiError::new(StatusCode::MISDIRECTED_REQUEST, "foreign_host", message));
     }
-    if let Some(origin) = headers.get(header::ORIGIN) {
+    // A browser sends Origin for the script of the page, and a proxy can replace Host. The script is no secret.
+    if let Some(origin) = headers.get(header::ORIGIN).filter(|_| path != "/page.js") {
         // A proxy can end TLS, so the scheme can differ from that of this server.
         let authority = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
         if authority.is_none_or(|(_, authority)| host != *authority) {
@@ -25,7 +35,7 @@ pub(super) fn check<B>(request: &Request<B>, hosts: &[String], tls: Option<&Tls>
             return Err(ApiError::new(StatusCode::FORBIDDEN, "foreign_origin", message));
         }
     }
-    if request.uri().path().split('/').any(|segment| segment == "..") {
+    if path.split('/').any(|segment| segment == "..") {
         return Err(ApiError::invalid("a path cannot contain `..`: in a key, write its slashes as %2F"));
     }
     // `curl -C N -T FILE` sends only the rest of the file. A handler would store it as the whole content.

@@ -5,34 +5,51 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Sleep, sleep};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep, sleep};
 
 /// Time for which a write can make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Interval of the attempts to write to a socket that is not ready.
+const RETRY_PERIOD: Duration = Duration::from_secs(1);
+
 /// A stream whose writes fail after [`STALL_TIMEOUT`].
-pub(super) struct StallLimit<S> {
-    stream: S,
-    stalled: Option<Pin<Box<Sleep>>>,
+pub(super) struct StallLimit {
+    stream: TcpStream,
+    /// Start of the stall, and the timer for the next attempt.
+    stalled: Option<(Instant, Pin<Box<Sleep>>)>,
 }
 
-impl<S> StallLimit<S> {
-    pub(super) fn new(stream: S) -> Self {
+impl StallLimit {
+    pub(super) fn new(stream: TcpStream) -> Self {
         Self { stream, stalled: None }
     }
 
-    fn limit(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        if written.is_ready() {
-            self.stalled = None;
-            return written;
+    /// Linux reports a socket as ready only when a third of its buffer is free, which can take a slow reader minutes. A
+    /// write succeeds as soon as there is any room.
+    fn poll_retry(&mut self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        let (since, retry) =
+            self.stalled.get_or_insert_with(|| (Instant::now(), Box::pin(sleep(RETRY_PERIOD))));
+        loop {
+            ready!(retry.as_mut().poll(cx));
+            match SockRef::from(&self.stream).send_vectored(bufs) {
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => retry.set(sleep(RETRY_PERIOD)),
+                written => return Poll::Ready(written),
+            }
+            if since.elapsed() >= STALL_TIMEOUT {
+                return Poll::Ready(Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "the client does not read its response",
+                )));
+            }
         }
-        ready!(self.stalled.get_or_insert_with(|| Box::pin(sleep(STALL_TIMEOUT))).as_mut().poll(cx));
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not read its response")))
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for StallLimit<S> {
+impl AsyncRead for StallLimit {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -42,10 +59,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for StallLimit<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for StallLimit<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(cx, buf);
-        self.limit(cx, written)
+impl AsyncWrite for StallLimit {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(buf)])
     }
 
     fn poll_write_vectored(
@@ -53,8 +69,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for StallLimit<S> {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
-        self.limit(cx, written)
+        let written = match Pin::new(&mut self.stream).poll_write_vectored(cx, bufs) {
+            Poll::Ready(written) => written,
+            Poll::Pending => ready!(self.poll_retry(cx, bufs)),
+        };
+        self.stalled = None;
+        Poll::Ready(written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -67,5 +87,34 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for StallLimit<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::{TcpListener, TcpSocket};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_client_that_stops_reading_is_cut_off() {
+        let (listener, socket) =
+            (TcpListener::bind("127.0.0.1:0").await.unwrap(), TcpSocket::new_v4().unwrap());
+        socket.set_recv_buffer_size(32 << 10).unwrap();
+        let mut client = socket.connect(listener.local_addr().unwrap()).await.unwrap().into_std().unwrap();
+        // The paused clock would jump while an asynchronous read waits for the kernel.
+        client.set_nonblocking(false).unwrap();
+        client.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        let (mut server, content) = (StallLimit::new(listener.accept().await.unwrap().0), vec![0; 64 << 20]);
+        let mut writing = std::pin::pin!(server.write_all(&content));
+        for second in 0..70 {
+            let ended = tokio::time::timeout(Duration::from_secs(1), &mut writing).await;
+            assert!(ended.is_err(), "after {second} s: {ended:?}");
+            client.read_exact(&mut [0; 16 << 10]).unwrap();
+        }
+        assert_eq!(writing.await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

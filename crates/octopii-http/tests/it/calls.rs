@@ -30,7 +30,12 @@ pub(crate) async fn cluster() -> Cluster {
         }
         Ok(sum)
     });
-    Cluster::with(1, |builder| builder.router(router.clone())).await
+    Cluster::configured(
+        1,
+        |config| config.rpc.max_request = 1 << 20,
+        |builder| builder.router(router.clone()),
+    )
+    .await
 }
 
 #[tokio::test]
@@ -45,6 +50,10 @@ async fn methods_of_every_shape_take_json() {
     user.ask("POST /v1/call/missing", "").await.fails(404, "not_found");
     user.ask("POST /v1/call/hang?timeout_ms=20", "").await.fails(504, "outcome_unknown");
     assert_eq!(user.ask("POST /v1/call/sum", "1\n2\n3\n").await.ok(), 6);
+    for wrong in ["\"text\"", "1 2"] {
+        user.ask("POST /v1/call/count", wrong).await.fails(400, "invalid_argument");
+    }
+    user.ask("POST /v1/call/count", format!("{:?}", "x".repeat(1 << 20))).await.fails(413, "too_large");
     for (request, last) in [("2", "end"), ("3", "error")] {
         let mut events = user.events("POST /v1/call/count", &[], request).await;
         assert_eq!([events.expect("message").await, events.expect("message").await], [0, 1]);

@@ -5,11 +5,11 @@ use std::io::Write;
 use std::os::unix::fs::FileExt;
 
 use http_body_util::BodyExt;
-use octopii::transfer::{Digest, SharedPath};
+use octopii::transfer::{Digest, Existing, SharedPath};
 use serde_json::json;
 
 use crate::hostile::{connect, read_all};
-use crate::support::Cluster;
+use crate::support::{Cluster, text};
 
 fn content(len: usize) -> Vec<u8> {
     (0..len).map(|at| (at % 251) as u8).collect()
@@ -45,6 +45,34 @@ async fn upload_is_whole_and_verified_or_leaves_nothing() {
         assert!(response.contains(status), "{framing}: {response}");
     }
     assert_eq!(fs::read_dir(&inbox).unwrap().count(), 2);
+}
+
+#[tokio::test]
+async fn repeated_upload_makes_no_copy_and_a_conditional_one_replaces_nothing() {
+    let (first, mut other) = (content(200_000), content(200_000));
+    // The sample of a file does not contain this byte.
+    other[5000] ^= 1;
+    for (existing, status, files) in
+        [(Existing::KeepBoth, 201, 2), (Existing::Replace, 201, 1), (Existing::Refuse, 409, 1)]
+    {
+        let cluster = Cluster::configured(1, |config| config.existing = existing, |builder| builder).await;
+        let (user, inbox) = (cluster.user().await, cluster.nodes[0].inbox_dir());
+        let stored = user.send("PUT /v1/inbox/a", &[("if-none-match", "*")], first.clone()).await.ok();
+        for query in [String::new(), format!("?sha256={}", Digest::of(&first))] {
+            assert_eq!(user.send(&format!("PUT /v1/inbox/a{query}"), &[], first.clone()).await.ok(), stored);
+        }
+        for condition in [("if-none-match", "*"), ("if-match", "\"1\"")] {
+            user.send("PUT /v1/inbox/a", &[condition], "small").await.fails(412, "condition_failed");
+        }
+        assert!(fs::read(inbox.join("a")).unwrap() == first && fs::read_dir(&inbox).unwrap().count() == 1);
+        for _ in 0..2 {
+            let answer = user.send("PUT /v1/inbox/a", &[], other.clone()).await;
+            assert_eq!((answer.status, fs::read_dir(&inbox).unwrap().count()), (status, files), "{existing}");
+            if status == 201 {
+                assert!(fs::read(inbox.join(text(&answer.ok()["name"]))).unwrap() == other);
+            }
+        }
+    }
 }
 
 #[tokio::test]

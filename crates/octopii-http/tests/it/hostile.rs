@@ -36,6 +36,13 @@ async fn foreign_hosts_origins_and_paths_are_refused() {
         user.send("PUT /v1/kv/a", &[("origin", origin)], "").await.fails(403, "foreign_origin");
     }
     user.send("GET /v1/token", &[("host", "[::1]:80"), ("origin", "http://[::1]:80")], "").await.ok();
+    for (line, status) in [("GET /ready", "200"), ("OPTIONS /live", "200"), ("GET /v1/token", "400")] {
+        let response = read_all(connect(&user, &format!("{line} HTTP/1.0\r\n\r\n")).await).await;
+        assert_eq!(response.split(' ').nth(1), Some(status), "{response}");
+    }
+    let proxy = [("origin", "http://localhost:8080")];
+    assert_eq!(user.send("GET /page.js", &proxy, "").await.status, 200);
+    user.send("GET /metrics", &proxy, "").await.fails(403, "foreign_origin");
     user.ask("PUT /v1/kv/a/../b", "").await.fails(400, "invalid_argument");
     user.ask("GET /v2", "").await.fails(404, "not_found");
     user.ask("PATCH /v1/kv/a", "").await.fails(405, "method_not_allowed");
@@ -55,7 +62,7 @@ async fn oversized_and_deep_requests_are_refused() {
     assert!(read_all(connect(&user, &chunked).await).await.contains("too_large"));
     let head = format!("GET /v1/kv HTTP/1.1\r\nHEADERSX: {}", "x".repeat(200_000));
     assert!(read_all(connect(&user, &head).await).await.contains("431"));
-    user.ask("PUT /v1/kv/a", "x".repeat(2 << 20)).await.fails(400, "invalid_argument");
+    user.ask("PUT /v1/kv/a", "x".repeat(2 << 20)).await.fails(413, "too_large");
     let deep = format!("{}{}", "[".repeat(200_000), "]".repeat(200_000));
     user.ask("POST /v1/call/any", &deep).await.fails(400, "invalid_argument");
     user.ask("POST /v1/txn", format!(r#"{{"when": [{{"key": {deep}}}]}}"#))
@@ -99,11 +106,21 @@ async fn strangers_cannot_take_all_connections() {
         watches.push(user.events("GET /v1/watch", &[], "").await);
     }
     user.ask("GET /v1/token", "").await.fails(503, "unavailable");
+    for probe in join_all(["GET /live", "GET /metrics"].map(|line| user.ask(line, ""))).await {
+        assert_eq!(probe.status, 200, "{probe:?}");
+    }
     cluster.nodes[0].kv().put("a", "1").await.unwrap();
     for watch in &mut watches {
         watch.expect("ready").await;
         watch.expect("change").await;
     }
+    watches.pop();
+    let freed = async {
+        while user.ask("GET /v1/token", "").await.status != 200 {
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
+    };
+    timeout(PATIENCE, freed).await.unwrap();
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@
 
 mod access;
 mod calls;
+mod conditions;
 mod files;
 mod hostile;
 mod locks;

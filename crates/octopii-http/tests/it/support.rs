@@ -10,7 +10,7 @@ use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::TokioIo;
 use octopii::identity::{HttpToken, HttpTokenRequest, PeerRole, local_authority};
 use octopii::testing::{Configs, configs};
-use octopii::{Client, HttpSettings, IdentitySource, NodeBuilder, OctopiiNode, OctopiiRuntime};
+use octopii::{Client, Config, HttpSettings, IdentitySource, NodeBuilder, OctopiiNode, OctopiiRuntime};
 use octopii_http::HttpServer;
 use serde_json::Value;
 use tokio::net::TcpStream;
@@ -37,11 +37,20 @@ impl Cluster {
     }
 
     pub(crate) async fn with(count: usize, configure: impl Fn(NodeBuilder) -> NodeBuilder) -> Self {
+        Self::configured(count, |_| {}, configure).await
+    }
+
+    pub(crate) async fn configured(
+        count: usize,
+        adjust: impl Fn(&mut Config),
+        configure: impl Fn(NodeBuilder) -> NodeBuilder,
+    ) -> Self {
         let (runtime, configs, mut nodes, mut servers) =
             (OctopiiRuntime::new(1), configs(count), Vec::new(), Vec::new());
         for config in configs.iter() {
             let mut config = config.clone();
             config.raft.request_timeout = Duration::from_secs(20);
+            adjust(&mut config);
             config.transfer.min_free_space = 0;
             let node = configure(OctopiiNode::builder(config)).start(&runtime).await.unwrap();
             servers.push(HttpServer::start(&node, &settings()).await.unwrap());

@@ -43,6 +43,8 @@ pub struct Context {
     /// Signals the end of the call to work outside the future of the handler.
     pub cancellation: Cancellation,
     pub(crate) reader: Option<ReaderId>,
+    /// Present if a local caller waits for the start of the handler.
+    pub(crate) started: Option<Arc<Notify>>,
 }
 
 impl Context {
@@ -65,6 +67,12 @@ impl Context {
     /// The limits of [`Metadata`] apply to all entries of a call together.
     pub fn respond_with(&self, name: &str, value: impl Into<Bytes>) -> Result<(), MetadataError> {
         self.cancellation.0.respond_with(name, value.into())
+    }
+
+    pub(crate) fn announce_start(&self) {
+        if let Some(started) = &self.started {
+            started.notify_one();
+        }
     }
 
     pub(crate) fn inherited(&self) -> Inherited {

@@ -62,6 +62,7 @@ pub(super) fn context(
         metadata: head.metadata,
         trace: head.trace,
         reader: head.reader,
+        started: None,
         cancellation: ended.0.clone(),
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use octopii_transport::{Executor, PeerIdentity};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout_at};
 
 use crate::call::context::EndOnDrop;
@@ -30,12 +30,20 @@ pub struct LocalCall {
     pub requests: Vec<Bytes>,
     /// Time limit of the whole call.
     pub timeout: Duration,
+    started: Option<Arc<Notify>>,
 }
 
 impl LocalCall {
     /// Creates a call of `method`.
     pub fn new(method: &MethodInfo, requests: Vec<Bytes>, timeout: Duration) -> Self {
-        Self { method: method.name.clone(), shape: method.shape(), requests, timeout }
+        Self { method: method.name.clone(), shape: method.shape(), requests, timeout, started: None }
+    }
+
+    /// Notifies `started` when the limits, the middleware and the decoder have let the call through to its handler.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn notify_start(self, started: Arc<Notify>) -> Self {
+        Self { started: Some(started), ..self }
     }
 }
 
@@ -83,7 +91,7 @@ async fn run(
     shared: &Arc<ServerShared>,
     peer: PeerIdentity,
     remote_addr: SocketAddr,
-    LocalCall { method: name, shape, mut requests, timeout }: LocalCall,
+    LocalCall { method: name, shape, mut requests, timeout, started }: LocalCall,
     responses: &Responses,
 ) -> Result<(), Status> {
     let (method, options) = (shared.router.method(&name, shape)?, &shared.options);
@@ -112,6 +120,7 @@ async fn run(
         metadata: Metadata::default(),
         trace: None,
         reader: None,
+        started,
         cancellation: ended.0.clone(),
     };
     let inherited = context.inherited();

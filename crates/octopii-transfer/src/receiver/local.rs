@@ -5,19 +5,23 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use octopii_vfs::FileKind;
 use tokio::time::timeout;
 
 use crate::digest::PrefixHasher;
+use crate::protocol::sample::sample;
+use crate::protocol::{Extension, Span};
 use crate::receiver::admission::track;
 use crate::receiver::partial::partial_file::{check_destination_name, check_name_is_free};
 use crate::receiver::policy::notify;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::write::destination::{Finished, OpenDestination, Opened};
+use crate::receiver::write::existing_file::ExistingFile;
 use crate::receiver::write::storage::Announced;
 use crate::receiver::write::verifier::BlockVerifier;
 use crate::{
-    AckLevel, Destination, Digest, FailureCode, Offer, ReceivePolicy, ReceivedChunk, Refusal, TransferError,
-    decode_name,
+    AckLevel, Destination, Digest, Existing, FailureCode, Offer, ReceivePolicy, ReceivedChunk, Refusal,
+    TransferError, decode_name,
 };
 
 /// Size of a block in bytes. A transfer holds three: one arrives, one is hashed and written, and its aligned copy.
@@ -30,18 +34,25 @@ pub(crate) async fn receive(
     shared: Arc<ReceiverState>,
     offer: Offer,
     expected: Option<Digest>,
+    must_be_new: bool,
     content: Content,
 ) -> Result<ReceivedChunk, Refusal> {
     let (policy, offer) = (shared.policy(&offer.purpose)?, Arc::new(offer));
     let _slot = shared.take_slot(&offer)?;
     let (state, deciding, offered) = (Arc::clone(&shared), Arc::clone(&policy), Arc::clone(&offer));
-    let sink = shared.executor.blocking(move || open(&state, &*deciding, &offered)).await?;
+    let (sink, destination) =
+        shared.executor.blocking(move || open(&state, &*deciding, &offered, must_be_new)).await?;
     let tracked = track(&shared, &offer);
     let report = |size| {
         notify(|| policy.progress(&offer, size));
         tracked.advance(size, 0);
     };
     let (sink, stored) = store(&shared, report, &offer, sink, content).await;
+    let (sink, same) = match stored.is_ok() && !must_be_new {
+        true => find_same(&shared, &destination, sink).await,
+        false => (sink, None),
+    };
+    let state = Arc::clone(&shared);
     // Dropping the sink removes its file, which blocks too.
     let finishing = shared.executor.blocking(move || {
         let finished = stored.and_then(|()| {
@@ -54,7 +65,10 @@ pub(crate) async fn receive(
                 Some(other) => Err(TransferError::DigestMismatch(format!(
                     "the content has the SHA-256 {digest}, not {other}"
                 ))),
-                None => sink.finish(digest),
+                None => match same.filter(|same| same.digest == digest) {
+                    Some(same) => same.finish(digest, AckLevel::Durable, &state.failed_syncs),
+                    None => sink.finish(digest),
+                },
             }
         });
         let Finished { location, digest, level, size } =
@@ -71,14 +85,25 @@ fn open(
     shared: &ReceiverState,
     policy: &dyn ReceivePolicy,
     offer: &Offer,
-) -> Result<Box<OpenDestination>, Refusal> {
-    let destination = policy.accept(offer)?;
+    must_be_new: bool,
+) -> Result<(Box<OpenDestination>, Destination), Refusal> {
+    let mut destination = policy.accept(offer)?;
+    if must_be_new && let Destination::File { existing, .. } = &mut destination {
+        *existing = Existing::Refuse;
+    }
     let opening = || {
         match &destination {
             Destination::File { dir, name, existing } => {
                 check_destination_name(name)?;
                 shared.sweeper.sweep_once(dir);
-                check_name_is_free(&*shared.vfs, &dir.join(decode_name(name)), *existing)?;
+                let path = dir.join(decode_name(name));
+                // Only the content can tell a repetition from a conflict. The rename checks the name again.
+                let may_be_same = shared.vfs.metadata(&path).is_ok_and(|found| {
+                    found.kind == FileKind::File && offer.size.is_none_or(|size| size == found.len)
+                });
+                if must_be_new || !may_be_same {
+                    check_name_is_free(&*shared.vfs, &path, *existing)?;
+                }
             }
             Destination::Memory { .. } if policy.pipe(offer).is_some() => {
                 let message = "the receiver writes to a pipe: send the file with `octopii send`";
@@ -96,7 +121,33 @@ fn open(
             }
         }
     };
-    opening().inspect_err(|error| notify(|| policy.failed(offer, error))).map_err(|error| error.to_peer())
+    let sink = opening().inspect_err(|error| notify(|| policy.failed(offer, error)));
+    Ok((sink.map_err(|error| error.to_peer())?, destination))
+}
+
+/// Searches an existing file with the size and the sample of the stored content, as for the offer of a peer.
+async fn find_same(
+    shared: &ReceiverState,
+    destination: &Destination,
+    sink: Box<OpenDestination>,
+) -> (Box<OpenDestination>, Option<ExistingFile>) {
+    let Destination::File { dir, name, existing } = destination else { return (sink, None) };
+    let (size, name) = (sink.checker.offset(), decode_name(name));
+    let sampling = shared.executor.blocking(move || {
+        let sampled = sample(size, |offset, len| sink.store.read_at(Span { offset, len: len as u32 }));
+        (
+            sink,
+            sampled.inspect_err(|e| tracing::warn!("cannot compare an upload with existing files: {e}")).ok(),
+        )
+    });
+    let (sink, sample) = sampling.await;
+    let (target, offered) =
+        ((dir.as_path(), name.as_os_str(), *existing), (size, Extension { sample, ..Extension::default() }));
+    (
+        sink,
+        ExistingFile::find(&shared.executor, &shared.resources, target, offered, None, &shared.failed_syncs)
+            .await,
+    )
 }
 
 /// Hashes and writes each block while the next one arrives.

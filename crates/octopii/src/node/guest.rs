@@ -66,11 +66,25 @@ impl Guest {
     }
 
     /// Offers a file to the policy of the inbox, and returns when it is durable. With a `size` or a `digest`, the node discards
-    /// other content. An error in `content` ends the transfer, and leaves no file.
+    /// other content. An error in `content` ends the transfer, and leaves no file. If the inbox has this content under this name,
+    /// the result is the existing file.
     ///
     /// If the future is dropped, the transfer continues until `content` ends.
     pub async fn upload(
         &self,
+        name: String,
+        size: Option<u64>,
+        digest: Option<Digest>,
+        content: impl Stream<Item = Result<Bytes, Refusal>> + Send + 'static,
+    ) -> Result<ReceivedChunk, Refusal> {
+        self.upload_if(false, name, size, digest, content).await
+    }
+
+    /// Like [`upload`](Self::upload). With `must_be_new`, it refuses an existing name under every policy.
+    #[doc(hidden)]
+    pub async fn upload_if(
+        &self,
+        must_be_new: bool,
         name: String,
         size: Option<u64>,
         digest: Option<Digest>,
@@ -85,7 +99,7 @@ impl Guest {
             peer: self.peer,
             remote_addr: self.addr,
         };
-        self.node.parts.transfer.receive_local(offer, digest, content.boxed()).await
+        self.node.parts.transfer.receive_local_if(must_be_new, offer, digest, content.boxed()).await
     }
 
     /// Lists a shared directory page by page, or all shares for the empty path. Cancel-safe.

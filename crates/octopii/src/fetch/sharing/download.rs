@@ -3,6 +3,7 @@
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -31,6 +32,12 @@ impl Download {
     /// Returns the size in bytes at the time when the file was opened.
     pub fn size(&self) -> u64 {
         self.version.len
+    }
+
+    /// Returns the modification time of the file, or the start of 1970 for an earlier one.
+    pub fn modified(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH
+            + Duration::from_nanos(self.version.modified_ns.clamp(0, u64::MAX.into()) as u64)
     }
 
     /// Returns a text that changes with every change of the file.
