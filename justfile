@@ -51,6 +51,11 @@ monitoring: (_needs "python3" "python3") (_needs "chromium" "chromium")
     cargo build -p octopii-cli
     .ci/monitoring "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
+# Test the gateway behind nginx and HAProxy, with the recipes of docs/PROXIES.md. Starts no service
+proxies: (_needs "python3" "python3") (_needs "curl" "curl")
+    cargo build -p octopii-cli
+    .ci/proxies "${CARGO_TARGET_DIR:-target}/debug/octopii"
+
 # Follow docs/CLUSTER.md on three machines in namespaces, with the package of `just dist`, as root
 cluster package="target/packages/octopii_*.deb": (_needs "debootstrap" "debootstrap") (_needs "systemd-nspawn" "systemd-container") (_needs "ip" "iproute2") (_needs "pgrep" "procps")
     .ci/cluster {{package}}
