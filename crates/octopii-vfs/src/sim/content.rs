@@ -123,7 +123,7 @@ impl Content {
     /// Returns the first run of consecutive stored sectors at or after `offset`, in bytes.
     pub(super) fn next_data_range(&self, offset: u64) -> Option<Range<u64>> {
         let mut there = self.live.sectors.range(offset / SECTOR..).map(|(index, _)| *index);
-        let first = there.next().filter(|first| first * SECTOR < self.live.len)?;
+        let first = there.next().filter(|first| (first * SECTOR).max(offset) < self.live.len)?;
         let last = there.zip(first + 1..).take_while(|(index, next)| index == next).last();
         let end = last.map_or(first, |(last, _)| last) + 1;
         Some((first * SECTOR).max(offset)..(end * SECTOR).min(self.live.len))
