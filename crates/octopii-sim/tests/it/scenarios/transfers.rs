@@ -29,7 +29,7 @@ use self::network::Network;
 use self::properties::{Verdict, is_equal, live_files_arrive, name_is_whole, nothing_is_lost};
 use self::receiver::{COPY, WatchedCopy};
 use self::source::{LiveSource, SOURCE};
-use self::tree::Tree;
+use self::tree::{Tree, is_hidden};
 use crate::replay;
 
 pub(super) fn run(seed: u64) -> Trace {
@@ -80,6 +80,7 @@ impl Machines {
             rng: Mutex::new(rng),
             power_lasts: Mutex::new(None),
             error_after: Mutex::new(None),
+            failed_at: Mutex::new(None),
             has_lost_power: Notify::new(),
             verdict: Mutex::new(Ok(())),
         });
@@ -90,7 +91,7 @@ impl Machines {
     fn check(&self) -> Verdict {
         let case = &*self.case;
         let outcome = self.boot(true, async |nodes| self.disturbed_transfer(nodes).await)?;
-        let copy = self.inspect()?;
+        let mut copy = self.inspect()?;
         let has_changed = !self.source.history.lock().changes.is_empty();
         let has_fault = |is: fn(&Fault) -> bool| case.faults.iter().any(is);
         // A source that only looks odd is no excuse.
@@ -111,6 +112,9 @@ impl Machines {
             !has_changed && outcome.is_ok_and(|it| it.is_complete || it.is_success && !has_vanished);
         let source = self.source_disk.direct().tree(SOURCE.as_ref());
         if is_done {
+            // If the disk refuses to remove a hidden entry, the next transfer must remove it.
+            let failed_at = self.copy.failed_at.lock().take();
+            copy.retain(|path, _| !(is_hidden(path) && failed_at == Some(Path::new(COPY).join(path))));
             is_equal(case, &source, &copy)?;
         }
         self.boot(false, async |nodes| {

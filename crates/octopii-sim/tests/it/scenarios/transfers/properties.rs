@@ -1,20 +1,19 @@
 //! What must hold for the copy. Each function returns the first violation.
 
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use octopii_vfs::EntryKind;
 
 use super::case::{Case, Edit, Fault};
 use super::source::History;
-use super::tree::{Entry, Metadata, Tree};
+use super::tree::{Entry, Metadata, Tree, is_hidden};
 
 pub(super) type Verdict = Result<(), String>;
 
 /// No name leads to partial content, or to content with a mode, an owner or a time that it never had.
 pub(super) fn name_is_whole(case: &Case, history: &History, path: &Path, found: &Entry) -> Verdict {
     // A directory gets its metadata after its entries.
-    if found.is_dir() || path.iter().any(|name| name.as_bytes().starts_with(b".octopii")) {
+    if found.is_dir() || is_hidden(path) {
         return Ok(());
     }
     let versions: Vec<_> = history.versions.iter().filter_map(|tree| tree.get(path)).collect();
@@ -145,7 +144,7 @@ pub(super) fn is_equal(case: &Case, source: &Tree, copy: &Tree) -> Verdict {
             !source.contains_key(*path)
                 && !copy.keys().any(|kept| kept.starts_with(path) && case.is_excluded(kept))
         }
-        false => path.iter().any(|name| name.as_bytes().starts_with(b".octopii")),
+        false => is_hidden(path),
     };
     copy.keys().find(is_extra).map_or(Ok(()), |path| Err(format!("unequal: {path:?} is left")))
 }

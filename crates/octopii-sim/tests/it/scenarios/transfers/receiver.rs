@@ -1,7 +1,7 @@
 //! The disk of the receiver during a transfer: checks each name as it changes, and cuts the power.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_sim::{Rng, Trace};
@@ -12,6 +12,7 @@ use super::case::Case;
 use super::disk::{Call, Disk, Observer};
 use super::properties::{Verdict, name_is_whole};
 use super::source::LiveSource;
+use super::tree::is_hidden;
 
 pub(super) const COPY: &str = "/copy/tree";
 
@@ -26,6 +27,8 @@ pub(super) struct WatchedCopy {
     pub(super) power_lasts: Mutex<Option<u64>>,
     /// Number of writes and syncs until the I/O error.
     pub(super) error_after: Mutex<Option<u64>>,
+    /// Path of the call that has got the error.
+    pub(super) failed_at: Mutex<Option<PathBuf>>,
     pub(super) has_lost_power: Notify,
     /// The first violation. A panic would only end a task of the node.
     pub(super) verdict: Mutex<Verdict>,
@@ -53,6 +56,7 @@ impl Observer for WatchedCopy {
         // Metadata that cannot be set is only a warning, so such calls do not fail.
         if call == Call::Write && is_due(&self.error_after) {
             self.trace.record("receiver", format_args!("I/O error at {path:?}"), &[]);
+            *self.failed_at.lock() = Some(path.to_owned());
             return Err(io::Error::other("a simulated I/O error"));
         }
         Ok(())
@@ -60,7 +64,7 @@ impl Observer for WatchedCopy {
 
     fn changed(&self, at: &Path) {
         let Ok(path) = at.strip_prefix(COPY) else { return };
-        if path.to_string_lossy().contains(".octopii") {
+        if is_hidden(path) {
             return;
         }
         let found = self.disk.direct().entry(at);

@@ -2,12 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use octopii_vfs::{EntryKind, Timestamp};
 
 /// Entries by their paths. The empty path is the root, which can be a file.
 pub(super) type Tree = BTreeMap<PathBuf, Entry>;
+
+/// Returns whether the path belongs to the receiver's own files.
+pub(super) fn is_hidden(path: &Path) -> bool {
+    path.iter().any(|name| name.as_encoded_bytes().starts_with(b".octopii"))
+}
 
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Entry {

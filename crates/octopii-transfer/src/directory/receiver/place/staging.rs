@@ -200,7 +200,10 @@ impl Staging {
     pub(crate) fn abandon(&self, keeps_root: bool) -> io::Result<()> {
         let (base, dirs) = (&*self.base, self.end());
         self.earlier.iter().try_for_each(|dir| remove_complete_files(base, dir))?;
-        let mut has_files = false;
+        // Without a record, the staging directory of the root must outlast the removed files on the disk.
+        let is_synced = || base.is_file_system_sync_reliable() && base.sync_file_system().is_ok();
+        let has_written = self.state.lock().count > 0;
+        let mut has_files = has_written && !self.has_record && !is_synced();
         // The root comes last.
         for dir in dirs.iter().rev() {
             let staging = dir.join(&self.name);
