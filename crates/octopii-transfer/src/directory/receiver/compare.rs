@@ -58,6 +58,8 @@ struct OpenDir {
     special: u32,
     /// Its mode before the transfer. `None` for a new directory.
     found_mode: Option<u32>,
+    /// Its time before the transfer. `None` once an entry changes, which explains another time.
+    found_time: Option<Timestamp>,
     similar: SimilarNames,
 }
 
@@ -74,12 +76,12 @@ impl OpenDir {
             has_alias: false,
             special: 0,
             found_mode: None,
+            found_time: None,
             similar,
         }
     }
 
-    /// Returns whether the directory has existed with other metadata. Its time does not count, because every new entry
-    /// changes it.
+    /// Returns whether the directory has existed with other metadata.
     fn is_corrected(
         &self,
         root: &Root,
@@ -87,6 +89,9 @@ impl OpenDir {
         archived: Option<&Archived>,
     ) -> bool {
         let Some(mut found_mode) = self.found_mode else { return false };
+        if self.found_time.is_some_and(|time| time != modified) {
+            return true;
+        }
         if self.path == root.path {
             // The receiver has given itself access to the root before it has looked at it.
             found_mode &= mode | !0o700;
@@ -220,12 +225,17 @@ impl Checker {
         let present = (open.delete && !root.fresh).then(|| root.base.list(&root.path)).transpose();
         let present = present.map_err(|e| TransferError::store("listing", &root.base_path, e))?;
         // In a dry run, a new root does not exist.
-        let found_mode = root.base.attributes(&root.path).ok().map(|found| found.mode);
+        let found = root.base.attributes(&root.path).ok();
+        let (found_mode, found_time) = found.map(|found| (found.mode, found.modified)).unzip();
         let special = found_mode.map_or(0, |mode| mode & (SET_GROUP_ID | STICKY));
         let found_mode = found_mode.filter(|_| !root.fresh);
         let extras = UnlistedPaths::default();
-        let levels =
-            vec![OpenDir { special, found_mode, ..OpenDir::new(root.path.clone(), state, present, &extras) }];
+        let levels = vec![OpenDir {
+            special,
+            found_mode,
+            found_time,
+            ..OpenDir::new(root.path.clone(), state, present, &extras)
+        }];
         Ok(Self {
             rules: ArchiveRules::new(is_privileged, to.mode_mask, Arc::clone(&root.warnings)),
             to,
@@ -294,6 +304,7 @@ impl Checker {
             Entry::End { mode, modified, is_incomplete, inode } => {
                 let mut level = self.levels.pop().ok_or(Malformed("more ends than directories"))?;
                 level.collect_unlisted(None, &mut self.extras)?;
+                level.found_time.take_if(|_| self.extras.groups() != level.earlier_extras);
                 // The source can have these entries.
                 if *is_incomplete || level.has_alias {
                     let stays = |dir: &Path| *is_incomplete || dir == level.path;
@@ -403,6 +414,13 @@ impl Checker {
             Entry::LeftOut { why, .. } => Err(EntryError::new(why, "omitted by the sender")),
             Entry::End { .. } | Entry::Kept { .. } => Ok(Verdict::Noted),
         });
+        // A directory is the last level by now, and changes its parent only if it is new.
+        let mut levels = self.levels.iter_mut().rev();
+        let has_changed = match &outcome {
+            Ok(_) if is_directory => levels.next().is_some_and(|level| level.state == DirState::Fresh),
+            outcome => !matches!(outcome, Ok(Verdict::Unchanged | Verdict::Noted) | Err(_)),
+        };
+        levels.take(usize::from(has_changed)).for_each(|parent| parent.found_time = None);
         if self.is_corrected.take() && outcome == Ok(Verdict::Unchanged) {
             checked.corrected.push((number, root.within(&path).to_owned()));
         }
@@ -449,7 +467,7 @@ impl Checker {
         }
         // A new directory inherits this bit.
         let mut special = self.levels.last().map_or(0, |parent| parent.special & SET_GROUP_ID);
-        let mut found_mode = None;
+        let (mut found_mode, mut found_time) = (None, None);
         // In a dry run, a file can still have the name of the directory above.
         let created =
             if self.open.dry_run && self.is_parent_fresh() { Ok(()) } else { root.base.create_dir(path) };
@@ -468,6 +486,7 @@ impl Checker {
                 }
                 root.enter(path, &found).map_err(failed("opening it"))?;
                 (special, found_mode) = (found.mode & (SET_GROUP_ID | STICKY), Some(found.mode));
+                found_time = Some(found.modified);
                 DirState::Existing
             }
             Err(e) => return Err(failed("creating the directory")(e)),
@@ -481,6 +500,7 @@ impl Checker {
         self.levels.push(OpenDir {
             special,
             found_mode,
+            found_time,
             ..OpenDir::new(path.to_owned(), state, present, &self.extras)
         });
         Ok(Verdict::Noted)
