@@ -67,7 +67,11 @@ fn main() -> ExitCode {
         Command::Recv(recv) => (recv.quiet, false),
         _ => (false, false),
     };
-    log::init(is_quiet);
+    log::init(match &args.command {
+        _ if is_quiet => log::QUIET_FILTER,
+        Command::Send(_) | Command::Get(_) | Command::Ls(_) => log::TRANSFER_FILTER,
+        _ => log::DEFAULT_FILTER,
+    });
     let output = Output::new(args.json).quiet(is_quiet).strict(is_strict);
     let output = match &args.command {
         Command::Node(_) | Command::Up(_) | Command::Share(_) => output.of_service(),

@@ -107,7 +107,7 @@ impl Transfer {
             executor.spawn(async move {
                 let tidying = on.blocking(move || checkpoints::tidy(&*vfs, &dir, SystemTime::now()));
                 if let Err(e) = tidying.await {
-                    tracing::warn!("cannot clean up the state of earlier transfers: {e}");
+                    tracing::warn!(target: "octopii::state", "cannot clean up the state of earlier transfers: {e}");
                 }
             });
         }

@@ -15,10 +15,15 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
 /// Permanent errors of a node also end its command, which prints them. Their log messages are off.
-const DEFAULT_FILTER: &str = "warn,quinn=error,openraft=off,octopii::node=off,octopii::events=info";
+pub(crate) const DEFAULT_FILTER: &str =
+    "warn,quinn=error,openraft=off,octopii::node=off,octopii::events=info";
+
+/// The filter of `send`, `get` and `ls`. They work without a state directory, as in a full or read-only home.
+pub(crate) const TRANSFER_FILTER: &str =
+    "warn,quinn=error,octopii::node=off,octopii::events=info,octopii::state=off";
 
 /// The filter with `-q`.
-const QUIET_FILTER: &str = "error,openraft=off,octopii::node=off";
+pub(crate) const QUIET_FILTER: &str = "error,openraft=off,octopii::node=off";
 
 /// Target of the log messages that warn the user of a surprising result. Every layer can use it.
 pub(crate) const ADVICE: &str = "octopii::advice";
@@ -38,9 +43,8 @@ pub(crate) static STDERR: Log = Log::new(|| io::stderr().as_fd().try_clone_to_ow
 /// Events of a service.
 pub(crate) static STDOUT: Log = Log::new(|| io::stdout().as_fd().try_clone_to_owned());
 
-/// Sends the messages of the library to [`STDERR`].
-pub(crate) fn init(is_quiet: bool) {
-    let default = if is_quiet { QUIET_FILTER } else { DEFAULT_FILTER };
+/// Sends the messages of the library to [`STDERR`]. `OCTOPII_LOG` overrides the `default` filter.
+pub(crate) fn init(default: &str) {
     let filter = EnvFilter::try_from_env("OCTOPII_LOG").unwrap_or_else(|_| EnvFilter::new(default));
     let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| &STDERR);
     subscriber.log_internal_errors(false).event_format(Lines).init();

@@ -210,7 +210,7 @@ impl Stored {
             if let (AckLevel::Durable, Some(outcomes)) = (level, &service.outcomes) {
                 let outcome = FinishedTransfer { peer: offer.peer.node_id, id: offer.id, size, digest };
                 if let Err(e) = outcomes.record(&outcome) {
-                    tracing::warn!(id = %offer.id, "the result of this transfer will be lost at a restart: {e}");
+                    tracing::warn!(target: "octopii::state", id = %offer.id, "the result of this transfer will be lost at a restart: {e}");
                 }
             }
             Acknowledgement { level, size, digest, name }

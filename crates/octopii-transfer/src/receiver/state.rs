@@ -74,7 +74,7 @@ impl ReceiverState {
                 Some(outcomes)
             }
             Err(e) => {
-                tracing::warn!(dir = %dir.display(), "the results of transfers are only in memory, so a restart loses them: {e}");
+                tracing::warn!(target: "octopii::state", dir = %dir.display(), "the results of transfers are only in memory, so a restart loses them: {e}");
                 None
             }
         });
