@@ -9,7 +9,6 @@ mod parse;
 mod patterns;
 mod ssh;
 mod transfer;
-mod transport;
 mod usage;
 mod wal;
 
@@ -26,9 +25,8 @@ pub(crate) use self::fetch::{Get, Ls, Share};
 pub(crate) use self::http::HttpTokenCommand;
 pub(crate) use self::node::{DEFAULT_PORT, Demo, Node, Sabotage, Up};
 pub(crate) use self::patterns::PatternArg;
-pub(crate) use self::ssh::{Remote, SshArgs};
+pub(crate) use self::ssh::{Remote, SshArgs, Transport};
 pub(crate) use self::transfer::{Ack, Recv, Send, TicketArgs, TransferArgs};
-pub(crate) use self::transport::Transport;
 pub(crate) use self::usage::{exit_with_usage_error, parse_or_exit};
 pub(crate) use self::wal::{WalCommand, WalDump};
 use crate::context::Context;

@@ -74,13 +74,13 @@ fn to_peers(peers: Vec<Address>, args: &IdentityArgs, id: Option<NodeId>) -> Rou
 /// Only a `transfer` logs in again after a lost connection.
 fn over_ssh(paths: Vec<HostPath>, task: Task, args: &SshArgs, transfer: Option<&TransferArgs>) -> Hosts {
     let retries = transfer.map_or(0, |args| if args.watch { u32::MAX } else { args.retries });
-    let (program, transport) = (args.rsh.clone(), args.path.transport);
-    Hosts { paths, task, file: None, program, may_upload: !args.no_upload, transport, retries }
+    let (program, transport, may_upload) = (args.rsh.clone(), args.transport, !args.no_upload);
+    Hosts { paths, task, file: None, more: Vec::new(), program, may_upload, transport, retries }
 }
 
 /// Fails if the route does not have the selected transport.
 fn check_transport(route: &Route, args: &SshArgs) -> Result<(), Failure> {
-    let is_missing = args.path.transport == Transport::Ssh && !matches!(route, Route::Hosts(_));
+    let is_missing = args.transport == Transport::Ssh && !matches!(route, Route::Hosts(_));
     forbid(is_missing, "--transport ssh needs an address of the form [user@]host:path")
 }
 

@@ -3,11 +3,10 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use octopii::transfer::Digest;
 
 use super::parse;
-use super::transport::TransportArgs;
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SshArgs {
@@ -17,8 +16,20 @@ pub(crate) struct SshArgs {
     /// Over ssh: fail if the host has no suitable Octopii, instead of uploading this one
     #[arg(long)]
     pub(crate) no_upload: bool,
-    #[command(flatten)]
-    pub(crate) path: TransportArgs,
+    /// What carries the data
+    #[arg(long, value_enum, value_name = "KIND", default_value_t)]
+    pub(crate) transport: Transport,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Transport {
+    /// UDP, or the ssh connection if UDP is blocked or throttled
+    #[default]
+    Auto,
+    /// Only UDP
+    Udp,
+    /// Only the ssh connection
+    Ssh,
 }
 
 #[derive(Debug, Args)]

@@ -2,17 +2,20 @@
 
 mod wildcards;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
 use octopii::TransferError;
-use octopii::transfer::{FailureCode, Fetch, FetchError, FetchEvent, decode_name, display_path, encode_name};
+use octopii::transfer::{
+    FailureCode, Fetch, FetchError, FetchEvent, SharedKind, decode_name, display_path, encode_name,
+};
 use serde_json::json;
 use tokio::io::stdout;
 use tokio::time::timeout;
 
+use self::wildcards::{Match, last_name};
 use crate::context::Context;
 use crate::delivery::{Delivery, check_entries, printer};
 use crate::exit::{Failure, Kind};
@@ -29,111 +32,106 @@ const LAST_RESULT: Duration = Duration::from_millis(250);
 
 /// Fetches the sources one after the other. A failure does not stop the others.
 pub(crate) async fn run(cx: &mut Context, plans: Vec<Plan<Pull>>) -> Result<(), Failure> {
-    let (mut next, mut names, mut results) =
-        (Stop::listen()?, BTreeSet::new(), Results::new(cx.output, plans.len()));
-    for plan in &plans {
-        // Each source has its own listener, which also has the signals during the source before it.
-        let stop = std::mem::replace(&mut next, Stop::listen()?);
-        let outcome = async {
-            let mut delivery = plan.route.open(cx, stop).await?;
-            let outcome = fetch_matches(&mut delivery, plan, &mut names).await;
-            delivery.finish(outcome).await
+    let (mut sources, mut next) = (Sources { todo: plans.into(), ..Sources::default() }, Stop::listen()?);
+    while let Some((plan, later)) = sources.todo.make_contiguous().split_first_mut() {
+        sources.has_several |= !later.is_empty();
+        plan.share_login(later);
+        // Each login has its own listener, which also has the signals during the login before it.
+        let outcome = match plan.route.open(cx, std::mem::replace(&mut next, Stop::listen()?)).await {
+            Ok(mut delivery) => {
+                let outcome = sources.fetch_shared(&mut delivery).await;
+                delivery.finish(outcome).await
+            }
+            Err(failure) => sources.todo.pop_front().map_or(Ok(()), |_| Err(failure)),
         };
-        results.add(outcome.await)?;
+        outcome.or_else(|failure| sources.report(cx.output, failure))?;
         cx.close().await;
     }
-    results.conclude()
+    match (sources.failed.len(), sources.fetched) {
+        (0, _) => Ok(()),
+        (_, 0) if sources.failed.iter().all(|kind| *kind == Kind::Unreachable) => {
+            Err(Failure::unreachable("no peer could be reached"))
+        }
+        (failed, fetched) => Err(Failure::failed(format!("{failed} of {} sources failed", failed + fetched))),
+    }
 }
 
-/// The failures of some fetches.
-struct Results {
-    output: Output,
-    all: usize,
+/// The remaining sources of the command, and the results of the others.
+#[derive(Default)]
+struct Sources {
+    todo: VecDeque<Plan<Pull>>,
+    has_several: bool,
+    names: BTreeSet<PathBuf>,
+    fetched: usize,
     failed: Vec<Kind>,
 }
 
-impl Results {
-    fn new(output: Output, all: usize) -> Self {
-        Self { output, all, failed: Vec::new() }
-    }
-
-    /// Prints a failure, or returns it if no further fetch follows.
-    fn add(&mut self, outcome: Result<(), Failure>) -> Result<(), Failure> {
-        match outcome {
-            Err(failure) if self.all > 1 && failure.kind != Kind::Stopped => {
-                self.output.failure(&failure);
-                self.failed.push(failure.kind);
-                Ok(())
+impl Sources {
+    /// Fetches the next source, and the following ones that its login shares too.
+    async fn fetch_shared(&mut self, delivery: &mut Delivery) -> Result<(), Failure> {
+        let typed = || vec![self.todo[0].content.path.clone().unwrap_or_default()];
+        for path in delivery.session.as_ref().map_or_else(typed, Session::shared) {
+            let Some(mut plan) = self.todo.pop_front() else { break };
+            plan.host().inspect(|host| delivery.peers[0].0 = host.to_string());
+            match wildcards::expand(delivery, &mut plan.content, path).await {
+                Ok(found) => self.fetch_matches(delivery, &plan, found).await?,
+                Err(failure) => self.skip(delivery, None, failure)?,
             }
-            outcome => outcome,
         }
+        Ok(())
     }
 
-    fn conclude(self) -> Result<(), Failure> {
-        match self.failed.len() {
-            0 => Ok(()),
-            _ if self.failed == vec![Kind::Unreachable; self.all] => {
-                Err(Failure::unreachable("no peer could be reached"))
+    async fn fetch_matches(
+        &mut self,
+        delivery: &mut Delivery,
+        plan: &Plan<Pull>,
+        found: Vec<Match>,
+    ) -> Result<(), Failure> {
+        self.has_several |= found.len() > 1;
+        for (path, kind) in found {
+            // A share follows no link below it, so a link must become a share of its own.
+            if let Some(link) = (kind == Some(SharedKind::Link)).then(|| plan.of_match(&path)).flatten() {
+                self.todo.push_back(link);
+                continue;
             }
-            failed => Err(Failure::failed(format!("{failed} of {} sources failed", self.all))),
+            let name = last_name(&path);
+            // With `replace`, the second source would destroy the first.
+            let outcome = match self.names.insert(name.clone()) {
+                true => fetch_creating(delivery, plan, path).await,
+                false => Err(Failure::failed(format!(
+                    "{path:?} has the name of an earlier source: fetch it into another directory"
+                ))),
+            };
+            self.fetched += usize::from(outcome.is_ok());
+            outcome.or_else(|failure| self.skip(delivery, Some(&name), failure))?;
         }
+        Ok(())
     }
-}
 
-/// Fetches one source, or all matches of its wildcards. `names` are those of the earlier sources.
-async fn fetch_matches(
-    delivery: &mut Delivery,
-    plan: &Plan<Pull>,
-    names: &mut BTreeSet<PathBuf>,
-) -> Result<(), Failure> {
-    let Pull { path: requested, destination, needs_one, .. } = &plan.content;
-    let path = delivery.session.as_ref().map(Session::shared).or(requested.clone()).unwrap_or_default();
-    if requested.as_ref().is_some_and(|requested| last_name(requested) != last_name(&path)) {
-        return Err(Failure::failed(
-            "the host offers another name than the requested one, so nothing was written",
-        ));
+    /// Reports the failure of a source. Returns it if the peer is gone, because each further match would wait in vain.
+    fn skip(&mut self, delivery: &Delivery, name: Option<&Path>, failure: Failure) -> Result<(), Failure> {
+        let is_lost = delivery.session.as_ref().is_some_and(Session::is_lost);
+        if !self.has_several || is_lost || matches!(failure.kind, Kind::Unreachable | Kind::Stopped) {
+            return Err(failure);
+        }
+        let failure = failure.naming(&delivery.peers[0].0);
+        self.report(delivery.output, name.map_or(failure.clone(), |name| Failure::at(name, failure)))
     }
-    let (paths, destination) =
-        match wildcards::expand(delivery, &path, plan.content.exclude_matches()?).await? {
-            None => (vec![path], destination.clone()),
-            Some(paths) if !needs_one => (paths, destination.join("")),
-            Some(paths) if paths.len() == 1 => (paths, destination.clone()),
-            Some(paths) => {
-                let advice = "end the destination with a slash, and leave out --as, --files-from and --watch";
-                return Err(Failure::failed(format!("{path:?} matches {} entries: {advice}", paths.len())));
-            }
-        };
-    let (mut results, label) = (Results::new(delivery.output, paths.len()), delivery.peers[0].0.clone());
-    for path in paths {
-        let (name, is_hosted) = (last_name(&path), delivery.session.is_some());
-        // With `replace`, the second source would destroy the first.
-        let outcome = match names.insert(name.clone()) {
-            true => fetch_creating(delivery, plan, path, &destination).await,
-            false => Err(Failure::at(
-                decode_name(&path).as_ref(),
-                "an earlier source has the same name: fetch it into another directory",
-            )),
-        };
-        let has_several = results.all > 1 || names.len() > 1;
-        results.add(outcome.map_err(|failure| match has_several && failure.kind == Kind::Failed {
-            true => Failure::at(&name, if is_hosted { failure.naming(&label) } else { failure }),
-            false => failure,
-        }))?;
-    }
-    results.conclude()
-}
 
-fn last_name(path: &str) -> PathBuf {
-    Path::new(&decode_name(path)).file_name().unwrap_or_default().into()
+    /// Prints a failure, or returns it if it is the result of the command.
+    fn report(&mut self, output: Output, failure: Failure) -> Result<(), Failure> {
+        if !self.has_several || failure.kind == Kind::Stopped {
+            return Err(failure);
+        }
+        output.failure(&failure);
+        self.failed.push(failure.kind);
+        Ok(())
+    }
 }
 
 /// Fetches into directories that the umask has formed. The receiver would close new ones to other users.
-async fn fetch_creating(
-    delivery: &mut Delivery,
-    plan: &Plan<Pull>,
-    path: String,
-    destination: &Path,
-) -> Result<(), Failure> {
+async fn fetch_creating(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Result<(), Failure> {
+    let destination = &plan.content.destination;
     let is_directory =
         plan.options.name().is_some() || destination.as_os_str().as_encoded_bytes().ends_with(b"/");
     let is_new =
@@ -143,7 +141,7 @@ async fn fetch_creating(
         create_dir_durable(dir)
             .map_err(|e| Failure::at(dir, format!("cannot create it: {e}; choose another destination")))?;
     }
-    let outcome = fetch(delivery, plan, path, destination).await;
+    let outcome = fetch(delivery, plan, path).await;
     // A directory with a partial file stays.
     if outcome.is_err()
         && let Err(e) = new.iter().try_for_each(std::fs::remove_dir)
@@ -154,13 +152,9 @@ async fn fetch_creating(
 }
 
 /// Fetches a file or directory, and prints the result.
-async fn fetch(
-    delivery: &mut Delivery,
-    plan: &Plan<Pull>,
-    path: String,
-    mut destination: &Path,
-) -> Result<(), Failure> {
+async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Result<(), Failure> {
     let Pull { digest, is_piped, restores, .. } = &plan.content;
+    let mut destination = plan.content.destination.as_path();
     let (node, output, (label, address)) =
         (delivery.node.clone(), delivery.output, delivery.peers[0].clone());
     let (mut options, dry_run) = (plan.options.clone(), plan.options.dry_run());
@@ -199,7 +193,7 @@ async fn fetch(
     }
     if plan.is_watch {
         let fetch = node.fetch(address, path, destination).plan(options);
-        return delivery.stop.end(pin!(watch(output, &label, fetch, warn_if_numbered))).await;
+        return delivery.stop.end(pin!(watch(output, &label, fetch, &warn_if_numbered))).await;
     }
     let advice = match is_piped {
         true => "stopped; standard output is incomplete",
@@ -250,19 +244,12 @@ async fn fetch(
 }
 
 /// Fetches a directory and its changes. Prints a line for each fetch.
-async fn watch(
-    output: Output,
-    peer: &str,
-    fetch: Fetch,
-    on_first: impl FnOnce(&Path),
-) -> Result<(), Failure> {
+async fn watch(output: Output, peer: &str, fetch: Fetch, on_first: &dyn Fn(&Path)) -> Result<(), Failure> {
     let (mut watch, mut is_back, mut on_first) = (fetch.watch()?, false, Some(on_first));
     while let Some(event) = watch.next().await {
         match event? {
             FetchEvent::Fetched { fetched, in_sync, .. } => {
-                if let Some(on_first) = on_first.take() {
-                    on_first(&fetched.path);
-                }
+                on_first.take().inspect(|call| call(&fetched.path));
                 let is_back = std::mem::take(&mut is_back);
                 fetched
                     .tree

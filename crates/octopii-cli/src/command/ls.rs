@@ -12,7 +12,6 @@ use crate::exit::Failure;
 use crate::output::{Output, WithName, bytes};
 use crate::plan;
 use crate::process::signals::Stop;
-use crate::ssh::Session;
 
 pub(crate) async fn run(cx: &mut Context, args: Ls) -> Result<(), Failure> {
     let ((route, path), output) = (plan::listing(args)?, cx.output);
@@ -20,7 +19,8 @@ pub(crate) async fn run(cx: &mut Context, args: Ls) -> Result<(), Failure> {
     let stop = if matches!(route, Route::Hosts(_)) { Stop::listen()? } else { Stop::never() };
     cx.output = output.aside(true);
     let mut delivery = route.open(cx, stop).await?;
-    let path = path.or(delivery.session.as_ref().map(Session::shared)).unwrap_or_default();
+    let path =
+        path.or(delivery.session.as_ref().map(|session| session.shared().remove(0))).unwrap_or_default();
     let listing = async {
         let mut files = delivery.node.list_shared(&delivery.peers[0].1, path).await?;
         while output.is_open()

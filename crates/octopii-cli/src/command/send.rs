@@ -57,11 +57,7 @@ pub(crate) async fn run(cx: &mut Context, mut plan: Plan<Push>) -> Result<(), Fa
 async fn send_all(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<(), Failure> {
     let mut results = Vec::new();
     for item in &plan.content.items {
-        let mut result =
-            item::send(delivery, plan, item).boxed_local().await.unwrap_or_else(ItemResult::failed);
-        if let (Some(_), [(host, _)]) = (&delivery.session, &delivery.peers[..]) {
-            result.failure = result.failure.map(|failure| failure.naming(host));
-        }
+        let result = item::send(delivery, plan, item).boxed_local().await.unwrap_or_else(ItemResult::failed);
         let is_stopped = result.failure.as_ref().is_some_and(|failure| failure.kind == Kind::Stopped);
         results.push(result);
         if is_stopped {

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use octopii::Address;
-use octopii::transfer::{Depth, Digest, Exclude, Existing, TransferPlan, display_path, encode_name};
+use octopii::transfer::{
+    Depth, Digest, Exclude, Existing, TransferPlan, decode_name, display_path, encode_name,
+};
 
 use super::patterns::Patterns;
 use super::{
@@ -15,15 +17,22 @@ use super::{
 use crate::args::{Get, Ls};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
+use crate::files::WILDCARDS;
 use crate::identity::fetcher_id;
 use crate::output::CommandLine;
 use crate::output::log::ADVICE;
 use crate::ssh::{HostPath, Task};
 
+/// Maximum size of the further paths of one login. In JSON, they are four times as large, and must fit into a frame.
+const MAX_MORE: usize = 12_000;
+
 /// The source and the destination of a plan. Its route names the peers that have the source.
+#[derive(Clone)]
 pub(crate) struct Pull {
     /// Path of the source at the peer. `None` for a digest, and if only the host knows the name.
     pub(crate) path: Option<String>,
+    /// Whether the user has typed a wildcard. A host cannot turn another path into a pattern.
+    pub(crate) is_pattern: bool,
     pub(crate) digest: Option<Digest>,
     pub(crate) destination: PathBuf,
     /// Whether the destination is standard output.
@@ -65,10 +74,15 @@ impl Plan<Pull> {
             )));
         }
         check_standard_input(flags, 0)?;
-        let patterns = Rc::new(Patterns::read(&flags.patterns.0)?);
+        let patterns = Patterns::read(&flags.patterns.0)?;
         let list =
             flags.files_from.as_ref().map(|list| list::read_for_peer(list, flags.recursive)).transpose()?;
+        let (patterns, restores) = (Rc::new(patterns), args.existing == Some(Existing::Replace));
         let plan = |source| {
+            let is_pattern = match &source {
+                Source::Peers(_, path) => path.as_ref().is_some_and(|path| path.contains(WILDCARDS)),
+                Source::Host(host) => encode_name(&host.path).contains(WILDCARDS),
+            };
             let mut destination = if has_several { destination.join("") } else { destination.clone() };
             let (mut options, mut name) = (options(flags, TransferPlan::fetch()), name.clone());
             let (route, path, existing) = match source {
@@ -90,11 +104,8 @@ impl Plan<Pull> {
                     }
                     let (requested, task) =
                         (requested.map(encode_name), Task::Share { archive: flags.archive });
-                    (
-                        Route::Hosts(over_ssh(vec![host], task, &flags.ssh, Some(flags))),
-                        requested,
-                        Existing::Replace,
-                    )
+                    let hosts = over_ssh(vec![host], task, &flags.ssh, Some(flags));
+                    (Route::Hosts(hosts), requested, Existing::Replace)
                 }
             };
             check_transport(&route, &flags.ssh)?;
@@ -102,22 +113,48 @@ impl Plan<Pull> {
             // --force to mirror an empty source on every route.
             options.set_links(!args.no_links).set_existing(args.existing.unwrap_or(existing));
             options.set_force(args.force).set_name(name.map(encode_name));
-            let (patterns, list, restores) =
-                (Rc::clone(&patterns), list.clone(), args.existing == Some(Existing::Replace));
-            let needs_one = needs_one || options.name().is_some();
             let content = Pull {
+                is_pattern,
                 path,
                 digest: args.sha256,
                 destination,
                 is_piped,
-                needs_one,
+                needs_one: needs_one || options.name().is_some(),
                 restores,
-                patterns,
-                list,
+                patterns: Rc::clone(&patterns),
+                list: list.clone(),
             };
             Ok(Self::new(content, route, options, flags))
         };
         sources.into_iter().map(plan).collect()
+    }
+
+    /// Returns the source, if it is on a host.
+    pub(crate) fn host(&self) -> Option<&HostPath> {
+        if let Route::Hosts(hosts) = &self.route { hosts.paths.first() } else { None }
+    }
+
+    /// Lets the login of this plan also ask for the sources of the `next` plans, as long as they are on its host.
+    pub(crate) fn share_login(&mut self, next: &[Self]) {
+        let Route::Hosts(hosts) = &mut self.route else { return };
+        let (login, mut size) = (hosts.paths[0].login(), 0);
+        let next = next.iter().map_while(Self::host).take_while(|host| {
+            size += host.path.as_os_str().len() + 4;
+            host.login() == login && size <= MAX_MORE
+        });
+        hosts.more = next.map(|host| host.path.clone().into()).collect();
+    }
+
+    /// Returns the plan for a match of the wildcards, as if the user had typed its path. `None` for other peers than hosts.
+    pub(crate) fn of_match(&self, found: &str) -> Option<Self> {
+        let (Route::Hosts(hosts), Some((_, rest))) = (&self.route, found.split_once('/')) else {
+            return None;
+        };
+        let (mut hosts, name) = (hosts.clone(), rest.rsplit('/').next().map(str::to_owned));
+        let dir = hosts.paths[0].path.ancestors().nth(rest.split('/').count()).filter(|dir| *dir != "");
+        hosts.paths[0].path = dir.unwrap_or(".".as_ref()).join(decode_name(rest));
+        let content = Pull { path: name, is_pattern: false, ..self.content.clone() };
+        Some(Self { content, route: Route::Hosts(hosts), options: self.options.clone(), ..*self })
     }
 }
 

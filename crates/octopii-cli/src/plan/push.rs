@@ -63,6 +63,7 @@ impl Plan<Push> {
         forbid(uses_ticket && has_stray_peer, "name all files first, and then the peers")?;
         check_standard_input(&args.transfer, usize::from(ticket.is_some()) + usize::from(args.stdin))?;
         let options = send_options(&args);
+        let takes_full_path = paths.len() == 1 && args.name.is_none();
         let items = items(&args, paths, &options, receivers, output)?;
         let has_directory = items.iter().any(|item| item.kind == ItemKind::Directory);
         if args.quorum.is_some() && has_directory {
@@ -95,8 +96,7 @@ impl Plan<Push> {
                 let copy = HostPath { path: hosts[0].path.join(name_of(path)), ..hosts[0].clone() };
                 warn_of_slash(&display_path(path), &copy);
             }
-            let file =
-                (items.len() == 1 && !has_directory && args.name.is_none()).then(|| name_of(&items[0].path));
+            let file = (takes_full_path && !has_directory).then(|| name_of(&items[0].path));
             Route::Hosts(Hosts { file, ..over_ssh(hosts, task, &flags.ssh, Some(&flags)) })
         };
         check_transport(&route, &flags.ssh)?;

@@ -58,6 +58,11 @@ impl HostPath {
     }
 }
 
+/// Returns whether a typed path ends with this name. A slash or a dot behind the name asks for a directory.
+pub(crate) fn names_file(typed: &OsStr, name: &OsStr) -> bool {
+    typed.as_bytes().rsplit(|byte| *byte == b'/').next() == Some(name.as_bytes())
+}
+
 /// Splits at the first colon outside brackets.
 fn split(typed: &[u8]) -> Option<(&str, &[u8])> {
     let mut in_brackets = false;

@@ -79,8 +79,8 @@ pub(super) struct State {
 #[derive(Debug, Clone)]
 pub(super) struct Reached {
     pub(super) addr: SocketAddr,
-    /// Path with which the node fetches or lists what the host shares.
-    pub(super) shared: String,
+    /// Paths with which the node fetches or lists what the host shares: the first of the requested ones, at least one.
+    pub(super) shared: Vec<String>,
 }
 
 /// The pings of one ssh connection.
@@ -186,7 +186,10 @@ impl Host {
                 return Err(io::Error::new(io::ErrorKind::HostUnreachable, message));
             }
         }
-        let reached = Some(Reached { addr, shared: started.shared.clone() });
+        // A host must not answer for the sources of another one.
+        let more = started.more.iter().flatten().take(self.request.more.len());
+        let reached =
+            Some(Reached { addr, shared: [&started.shared].into_iter().chain(more).cloned().collect() });
         self.state.send_replace(State { reached, loss: None });
         let mut throttle = Throttle::default();
         loop {

@@ -11,7 +11,7 @@ use tokio::process::{ChildStdin, ChildStdout};
 use tokio::sync::{Mutex, OnceCell, Semaphore};
 use tokio::time::timeout;
 
-use super::address::HostPath;
+use super::address::{HostPath, names_file};
 use super::bootstrap::{self, Dialogue, Step, open_own_binary};
 use super::message::{Message, Request, Started, Task};
 use super::pipe::{Channel, unexpected};
@@ -33,12 +33,18 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which a terminal shows the messages of a login. They may ask the user to do something.
 const SHOW_MESSAGES: Duration = Duration::from_secs(2);
 
+const NO_FULL_PATH: &str =
+    "Octopii 0.1.1 takes no full path of a file: name its directory, or update the host";
+
 /// The hosts of a command, and what it needs from them.
+#[derive(Clone)]
 pub(crate) struct Hosts {
     pub(crate) paths: Vec<HostPath>,
     pub(crate) task: Task,
     /// Name of the only file to send. A path can then be that of the file itself.
     pub(crate) file: Option<OsString>,
+    /// Further paths that the only host is asked to share.
+    pub(crate) more: Vec<OsString>,
     /// The command that logs in, as a line of the shell.
     pub(crate) program: OsString,
     pub(crate) may_upload: bool,
@@ -99,8 +105,26 @@ impl Logins {
     }
 
     /// Starts the remote side on `host` with `request`. Needs one ssh connection, or two if one of several hosts
-    /// asks a question.
+    /// asks a question. Version 0.1.1 can need a further one.
     pub(super) async fn start(&self, host: &HostPath, request: Request) -> Result<Login, Failure> {
+        // Version 0.1.1 would create a directory at the full path of a file. It is first asked to share such a path, which
+        // fails if the path is absent.
+        if request.file.as_ref().is_some_and(|(name, _)| names_file(&request.path, name)) {
+            let sharing = Request { task: Task::Share { archive: false }, ..request.clone() };
+            let login = self.request(host, sharing).await.map_err(|failure| match failure.to_string() {
+                text if text.ends_with("(os error 2)") => Failure::failed(format!("{text}; {NO_FULL_PATH}")),
+                _ => failure,
+            })?;
+            if login.started.more.is_some() {
+                return Ok(login);
+            }
+            drop(login.channel);
+            login.process.end().await;
+        }
+        self.request(host, request).await
+    }
+
+    async fn request(&self, host: &HostPath, request: Request) -> Result<Login, Failure> {
         let login = host.login();
         let (process, mut dialogue, step) = self.log_in(&login).await?;
         process.clear_messages();

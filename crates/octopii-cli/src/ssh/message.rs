@@ -39,9 +39,11 @@ pub(super) struct Request {
     pub(super) port: u16,
     pub(super) path: OsString,
     pub(super) task: Task,
-    /// Name of the only file that the command sends. Hosts of version 0.1.1 ignore it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) file: Option<OsString>,
+    /// Name of the only file that the command sends, and a task that replaces `task`. Version 0.1.1 ignores both.
+    pub(super) file: Option<(OsString, Task)>,
+    /// Further paths to share. Version 0.1.1 ignores them.
+    #[serde(default)]
+    pub(super) more: Vec<OsString>,
 }
 
 /// Permission of a command on a host.
@@ -63,6 +65,8 @@ pub(super) struct Started {
     pub(super) is_known: bool,
     /// Path with which the command fetches or lists what is shared.
     pub(super) shared: String,
+    /// The same for as many of the further paths as the host shares, in their order. `None` from version 0.1.1.
+    pub(super) more: Option<Vec<String>>,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]

@@ -1,6 +1,7 @@
 //! `octopii remote`: the side on the host. It does one task, and ends with its ssh connection.
 
-use std::ffi::OsStr;
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
@@ -20,6 +21,7 @@ use tempfile::TempDir;
 use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio::time::Instant;
 
+use super::address::names_file;
 use super::bootstrap::open_own_binary;
 use super::message::{MARKER, Message, PROTOCOL, Pong, Request, Started, Task};
 use super::node::{self, NOT_REQUESTED, SILENCE};
@@ -123,25 +125,26 @@ async fn start(
     request: Request,
     tunnels: &Tunnels,
 ) -> Result<(OctopiiNode, Started), Failure> {
-    let Request { identity, client, port, path: typed, task, file } = request;
+    let Request { identity, client, port, path: typed, task, file, more } = request;
+    let (file, task) = file.map_or((None, task), |(name, task)| (Some(name), task));
     let identity = Identity::from_pem(&identity).map_err(Failure::failed)?;
-    let (path, below) = match task {
-        Task::Receive { .. } => split_file(&typed, file.as_deref())?,
-        Task::Share { .. } => split_wildcards(&typed)?,
+    let (shares, mut shared) = match task {
+        Task::Receive { .. } => Default::default(),
+        Task::Share { .. } => shares([&typed].into_iter().chain(&more))?,
     };
     // Listens only where sshd has accepted the login.
     let connection = std::env::var("SSH_CONNECTION").unwrap_or_default();
     let known = connection.split(' ').nth(2).and_then(|ip| ip.parse::<IpAddr>().ok());
     let known = known.map(|ip| ip.to_canonical()).filter(|ip| UdpSocket::bind((*ip, 0)).is_ok());
     let bind = reclaim(SocketAddr::new(known.unwrap_or(Ipv4Addr::LOCALHOST.into()), port)).await;
-    let shared = shared_name(&path);
     let permit = |builder: NodeBuilder| match task {
         Task::Receive { delete, force, archive, dry_run } => {
+            let (path, name) = split_file(&typed, file.as_deref())?;
             let stand_in = prepare_directory(&path, dry_run).map_err(Failure::failed)?;
             let dir = stand_in.as_ref().map_or(path.as_path(), TempDir::path);
             // The login is the consent to replace files.
             let inbox = InboxPolicy::new(dir).existing(Existing::Replace).privileged(archive);
-            let files = ClientFiles { client, inbox, name: below.clone() };
+            let files = ClientFiles { client, inbox, name };
             let inbox = TreeInbox::new(dir)
                 .existing(Existing::Replace)
                 .links(true)
@@ -150,15 +153,14 @@ async fn start(
             let trees = ClientTrees { client, force, dry_run, inbox, _stand_in: stand_in };
             Ok(builder.receive(INBOX, files).receive_trees(INBOX, trees))
         }
-        Task::Share { archive } => {
-            path.metadata().map_err(|e| Failure::at(&path, e))?;
-            let share = SharedPath::new(&path).name(&shared).permits(move |peer| peer.node_id == client);
-            Ok(builder.share_path(if archive { share.archive() } else { share }))
-        }
+        Task::Share { archive } => Ok(shares.iter().fold(builder, |builder, (name, path)| {
+            let share = SharedPath::new(path).name(name).permits(move |peer| peer.node_id == client);
+            builder.share_path(if archive { share.archive() } else { share })
+        })),
     };
     let node = node::start(cx, identity, bind, true, tunnels, &permit).await?;
-    let shared = below.map_or_else(|| shared.clone(), |below| format!("{shared}/{below}"));
-    let started = Started { addr: node.local_addr(), is_known: known.is_some(), shared };
+    let (more, shared) = (Some(shared.split_off(shared.len().min(1))), shared.pop().unwrap_or_default());
+    let started = Started { addr: node.local_addr(), is_known: known.is_some(), shared, more };
     Ok((node, started))
 }
 
@@ -175,27 +177,39 @@ fn expand(typed: &OsStr) -> Result<PathBuf, Failure> {
 /// Returns the directory to receive into. If `typed` is the full path for the only `file`, also returns its name.
 fn split_file(typed: &OsStr, file: Option<&OsStr>) -> Result<(PathBuf, Option<String>), Failure> {
     let path = expand(typed)?;
-    // A slash at the end asks for a directory.
-    let name = path
-        .file_name()
-        .filter(|name| file.is_some() && typed.as_encoded_bytes().ends_with(name.as_encoded_bytes()));
+    let name = path.file_name().filter(|name| file.is_some() && names_file(typed, name));
     Ok(match name.filter(|_| path.is_file() || name == file && !path.exists()) {
         Some(name) => (Path::new(".").join(path.with_file_name("")), Some(encode_name(name))),
         None => (path, None),
     })
 }
 
-/// Returns the path to share. If `typed` is absent and has wildcards, that is the part of it that exists. The command
-/// then matches the rest, which this function returns too.
-fn split_wildcards(typed: &OsStr) -> Result<(PathBuf, Option<String>), Failure> {
-    let path = expand(typed)?;
-    let existing = path.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(Path::new(""));
-    let rest = encode_name(path.strip_prefix(existing).unwrap_or(&path));
-    Ok(match rest.contains(WILDCARDS) {
-        true if typed.as_encoded_bytes().ends_with(b"/") => (Path::new(".").join(existing), Some(rest + "/")),
-        true => (Path::new(".").join(existing), Some(rest)),
-        false => (path, None),
-    })
+/// Returns the paths to share by their names, and how the command fetches each of the `typed` ones. Ends before a further
+/// path that cannot be shared, which the command then asks for with another login.
+///
+/// Of an absent path with wildcards, the part that exists is shared. The command matches the rest.
+fn shares<'a>(
+    typed: impl Iterator<Item = &'a OsString>,
+) -> Result<(BTreeMap<String, PathBuf>, Vec<String>), Failure> {
+    let (mut shares, mut fetched) = (BTreeMap::new(), Vec::new());
+    for typed in typed {
+        let path = expand(typed)?;
+        let existing = path.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(Path::new(""));
+        let slash = if typed.as_encoded_bytes().ends_with(b"/") { "/" } else { "" };
+        let (path, rest) = match encode_name(path.strip_prefix(existing).unwrap_or(&path)) {
+            rest if rest.contains(WILDCARDS) => (Path::new(".").join(existing), format!("/{rest}{slash}")),
+            _ => (path.clone(), String::new()),
+        };
+        let name = shared_name(&path);
+        let is_taken = shares.get(&name).is_some_and(|other| *other != path);
+        if !fetched.is_empty() && (is_taken || !path.is_file() && path.read_dir().is_err()) {
+            break;
+        }
+        path.metadata().map_err(|e| Failure::at(&path, e))?;
+        fetched.push(format!("{name}{rest}"));
+        shares.insert(name, path);
+    }
+    Ok((shares, fetched))
 }
 
 /// Waits until `addr` is free. Returns it, or the address with any port if it stays in use.
@@ -341,6 +355,7 @@ mod tests {
                 path: self.path("there").into(),
                 task,
                 file: None,
+                more: Vec::new(),
             };
             start(&mut self.context(), request, &Tunnels::default()).await.unwrap().0
         }

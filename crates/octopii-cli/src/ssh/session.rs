@@ -50,15 +50,9 @@ impl Session {
             // A command can name a host several times, with different directories.
             let earlier = paths[..index].iter().filter(|other| other.login() == target.login()).count();
             let node_id = node_id("host", format!("{} {earlier}", target.login()).as_bytes());
-            let path = target.path.clone().into();
-            let request = Request {
-                identity: issue(node_id)?.to_pem(),
-                client,
-                port: 0,
-                path,
-                task,
-                file: hosts.file.clone(),
-            };
+            let (path, file) = (target.path.clone().into(), hosts.file.clone().map(|name| (name, task)));
+            let (identity, more) = (issue(node_id)?.to_pem(), hosts.more.clone());
+            let request = Request { identity, client, port: 0, path, task, file, more };
             let (common, state) = (Arc::clone(&session.common), watch::Sender::default());
             states.push((target.clone(), state.subscribe()));
             let host = Host { common, target, index, node_id, request, state };
@@ -108,9 +102,14 @@ impl Session {
         self.hosts.iter().map(|(target, reached, _)| (target.to_string(), reached.addr.into())).collect()
     }
 
-    /// Returns the path with which the node fetches or lists the share of the first host.
-    pub(crate) fn shared(&self) -> String {
+    /// Returns the paths with which the node fetches or lists the shares of the first host. There is at least one.
+    pub(crate) fn shared(&self) -> Vec<String> {
         self.hosts[0].1.shared.clone()
+    }
+
+    /// Returns whether the first host has no ssh connection now.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.hosts[0].2.borrow().loss.is_some()
     }
 
     /// Closes the session, and returns the result of the command in terms of its hosts.

@@ -1,7 +1,7 @@
 //! Wildcards in the sources of `octopii get`. The command matches the lists of the peer itself, so the peer cannot
 //! choose a name that the user has not asked for.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 
 use octopii::transfer::{Exclude, FetchError, SharedKind, decode_name};
@@ -9,46 +9,67 @@ use octopii::{Address, Code, OctopiiNode};
 
 use crate::delivery::Delivery;
 use crate::exit::Failure;
-use crate::files::WILDCARDS;
+use crate::plan::Pull;
 
 /// Maximum number of matches of one source.
 const MAX_MATCHES: usize = 100_000;
 
 const STOPPED: &str = "stopped before the transfer began";
 
-/// Returns the matches of `pattern` that `exclude` leaves, or `None` if it is an ordinary path. Fails without a match.
+/// A path at the peer, with its kind if a wildcard has matched it.
+pub(super) type Match = (String, Option<SharedKind>);
+
+/// Returns what to fetch for a source that the peer has at `path`: that path, or the matches that `--exclude` leaves.
+/// Their destination becomes a directory. Fails without a match.
 pub(super) async fn expand(
     delivery: &mut Delivery,
-    pattern: &str,
-    exclude: Exclude,
-) -> Result<Option<Vec<String>>, Failure> {
+    pull: &mut Pull,
+    path: String,
+) -> Result<Vec<Match>, Failure> {
+    let is_other =
+        |typed: &String| *typed != path && !(pull.is_pattern && last_name(typed) == last_name(&path));
+    if pull.path.as_ref().is_some_and(is_other) {
+        return Err(Failure::failed(
+            "the host offers another name than the requested one, so nothing was written",
+        ));
+    }
     let (node, peer) = (&delivery.node, &delivery.peers[0].1);
     let expanding = async {
-        if !pattern.contains(WILDCARDS) || exists(node, peer, pattern).await {
-            return Ok(None);
+        if !pull.is_pattern || exists(node, peer, &path).await {
+            return Ok(vec![(path.clone(), None)]);
         }
-        let mut paths = vec![String::new()];
-        let mut parts = pattern.split_inclusive('/').filter(|part| *part != "/").peekable();
+        let (mut found, exclude) = (vec![Match::default()], pull.exclude_matches()?);
+        let mut parts = path.split_inclusive('/').filter(|part| *part != "/").peekable();
         while let Some(part) = parts.next() {
-            paths = matches(node, peer, &paths, part, parts.peek().is_none().then_some(&exclude)).await?;
+            found = matches(node, peer, &found, part, parts.peek().is_none().then_some(&exclude)).await?;
         }
-        match paths.is_empty() {
-            true => {
-                Err(Failure::failed(format!("nothing matches {pattern:?}: `octopii ls` lists the files")))
+        let advice = "end the destination with a slash, and leave out --as, --files-from and --watch";
+        match (found.len(), pull.needs_one) {
+            (0, _) => {
+                return Err(Failure::failed(format!(
+                    "nothing matches {path:?}: `octopii ls` lists the files"
+                )));
             }
-            false => Ok(Some(paths)),
+            (1, true) => {}
+            (all, true) => return Err(Failure::failed(format!("{path:?} matches {all} entries: {advice}"))),
+            (_, false) => pull.destination.push(""),
         }
+        Ok(found)
     };
     delivery.stop.guard(STOPPED, pin!(expanding)).await?
+}
+
+pub(super) fn last_name(path: &str) -> PathBuf {
+    Path::new(&decode_name(path)).file_name().unwrap_or_default().into()
 }
 
 /// Returns whether the peer has a directory at `path`.
 pub(super) async fn is_directory(delivery: &mut Delivery, path: &str) -> Result<bool, Failure> {
     let path = path.trim_matches('/');
     let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
-    let (dirs, part) = ([dir.to_owned()], format!("{name}/"));
+    let (dirs, part) = ([(dir.to_owned(), None)], format!("{name}/"));
     let listing = matches(&delivery.node, &delivery.peers[0].1, &dirs, &part, None);
-    Ok(delivery.stop.guard(STOPPED, pin!(listing)).await??.iter().any(|found| found == path))
+    Ok(delivery.stop.guard(STOPPED, pin!(listing)).await??.iter().any(|(found, _)| found == path))
 }
 
 /// Returns false only if the peer says that `path` is absent. The fetch reports or retries all other errors.
@@ -61,23 +82,25 @@ async fn exists(node: &OctopiiNode, peer: &Address, path: &str) -> bool {
 async fn matches(
     node: &OctopiiNode,
     peer: &Address,
-    dirs: &[String],
+    dirs: &[Match],
     part: &str,
     exclude: Option<&Exclude>,
-) -> Result<Vec<String>, Failure> {
+) -> Result<Vec<Match>, Failure> {
     let (mut pattern, mut found) = (Exclude::default(), Vec::new());
     pattern.add(&format!("/{part}"));
-    for dir in dirs {
+    for (dir, _) in dirs {
         let mut entries = node.list_shared(peer, dir).await?;
         while let Some(entry) = entries.next().await.transpose()? {
             let (name, is_directory) = (decode_name(&entry.name), entry.kind == SharedKind::Directory);
             let is_match = |patterns: &Exclude| patterns.matches(Path::new(&name), is_directory);
             let is_literal = part.strip_suffix('/').filter(|_| is_directory).unwrap_or(part) == entry.name;
-            // As in a shell, only a dot matches the dot of a hidden name.
-            let is_visible =
-                !entry.name.contains('/') && (part.starts_with('.') || !entry.name.starts_with('.'));
+            // As in a shell, only a dot matches the dot of a hidden name. With an empty name or a dot for a name, the copy
+            // would get that of the share, which a host chooses.
+            let is_visible = Path::new(&name).file_name() == Some(&name)
+                && (part.starts_with('.') || !entry.name.starts_with('.'));
             if is_visible && (is_literal || is_match(&pattern)) && !exclude.is_some_and(is_match) {
-                found.push(if dir.is_empty() { entry.name } else { format!("{dir}/{}", entry.name) });
+                let path = if dir.is_empty() { entry.name } else { format!("{dir}/{}", entry.name) };
+                found.push((path, Some(entry.kind)));
             }
             if found.len() > MAX_MATCHES {
                 return Err(Failure::failed(format!(

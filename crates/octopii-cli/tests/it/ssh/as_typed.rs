@@ -67,7 +67,56 @@ fn a_file_is_sent_to_its_full_path() {
         succeeded(&scene.run(&["send", "app", to]));
         assert_eq!(scene.text(format!("hosts/web1/{copy}")), "new", "{to}");
     }
+    assert_eq!(scene.logins("web1").len(), 5);
     failed(&scene.run(&["send", "app", "login", "web1:other"]), 1, "not a directory");
+    failed(&scene.run(&["send", "app", "login", "web1:other", "--exclude", "app"]), 1, "not a directory");
+}
+
+#[test]
+fn the_sources_of_a_host_need_one_login() {
+    let scene = Scene::new(&["web1", "web2"]);
+    for name in ["web1/a", "web1/logs/b.log", "web1/logs/c.txt", "web1/dir/d", "web2/e"] {
+        scene.put(format!("hosts/{name}"), name);
+    }
+    let sources = ["web1:a", "web1:logs/*.log", "web1:logs/*.txt", "web1:dir", "web2:e"];
+    let printed = objects(&scene.run(&[&["get", "--json"], &sources[..], &["in"]].concat()));
+    let results = printed.iter().filter(|line| line["event"] != "path");
+    assert_eq!(results.map(|line| line["peer"].as_str().unwrap()).collect::<Vec<_>>(), sources);
+    assert_eq!(scene.names("in"), "a b.log c.txt dir e");
+    assert_eq!([scene.logins("web1").len(), scene.logins("web2").len()], [1, 1]);
+
+    let output = scene.run(&["get", "web1:a", "web1:missing", "web1:dir/d", "again"]);
+    assert!(output.status.code() == Some(1) && stderr(&output).contains("1 of 3"), "{output:?}");
+    assert_eq!(scene.names("again"), "a d");
+}
+
+#[test]
+fn a_link_that_a_wildcard_matches_is_followed_like_a_typed_one() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/logs/b.log", "own");
+    scene.put("hosts/web1/target", "linked");
+    for link in ["logs/a.log", "logs/[c].log"] {
+        symlink("../target", scene.path("hosts/web1").join(link)).unwrap();
+    }
+    succeeded(&scene.run(&["get", "web1:~/l*/*.log", "in"]));
+    assert_eq!(
+        ["a", "b", "[c]"].map(|name| scene.text(format!("in/{name}.log"))),
+        ["linked", "own", "linked"]
+    );
+    assert_eq!(scene.logins("web1").len(), 2);
+    symlink("target", scene.path("hosts/web1/current")).unwrap();
+    assert_eq!(succeeded(&scene.run(&["get", "web1:cur*", "-"])), "linked");
+}
+
+#[test]
+fn a_command_needs_no_state_directory() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("state", "no directory");
+    for args in [["send", "login", "web1:"], ["get", "web1:login", "back/"]] {
+        let output = scene.run(&args);
+        succeeded(&output);
+        assert_eq!(stderr(&output), "");
+    }
 }
 
 #[test]
@@ -171,6 +220,11 @@ fn entries_are_named_if_only_their_metadata_changes() {
         assert_eq!(named("-n", "  would correct "), "css index.html");
         assert_eq!(named("-v", "  corrected "), "css index.html");
         assert_eq!(named("-v", "  corrected "), "");
+        // A new entry explains the time of its directory.
+        let source = if command[0] == "send" { "site" } else { "hosts/web1/site" };
+        scene.put(format!("{source}/new/page"), "");
+        fs::File::open(scene.path(source).join("css")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert_eq!(named("-v", "  corrected "), "css");
     }
 }
 
