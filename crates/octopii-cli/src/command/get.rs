@@ -73,7 +73,7 @@ impl Sources {
         for path in delivery.session.as_ref().map_or_else(typed, Session::shared) {
             let Some(mut plan) = self.todo.pop_front() else { break };
             plan.host().inspect(|host| delivery.peers[0].0 = host.to_string());
-            match wildcards::expand(delivery, &mut plan.content, path).await {
+            match wildcards::expand(delivery, &mut plan, path).await {
                 Ok(found) => self.fetch_matches(delivery, &plan, found).await?,
                 Err(failure) => self.skip(delivery, None, failure)?,
             }

@@ -119,7 +119,7 @@ impl Plan<Pull> {
                 digest: args.sha256,
                 destination,
                 is_piped,
-                needs_one: needs_one || options.name().is_some(),
+                needs_one,
                 restores,
                 patterns: Rc::clone(&patterns),
                 list: list.clone(),
@@ -211,10 +211,12 @@ fn split(args: &Get) -> Result<(Vec<Source>, PathBuf), Failure> {
         [_, other, ..] => return Err(Failure::usage(format!("unexpected {other:?} after the destination"))),
         _ => rest.first().map_or_else(|| ".".into(), PathBuf::from),
     };
+    let is_peer = matches!(locate(destination.as_os_str()), Ok(Some(Source::Peers(..))));
+    forbid(is_peer && sources.len() > 1, "the last argument is the local destination: end with a directory")?;
     if let Ok(Some(last)) = HostPath::parse(destination.as_os_str()) {
         let advice =
             format!("the last argument is the local destination: end with a directory, or write ./{last}");
-        forbid(last.path.as_os_str().is_empty(), &advice)?;
+        forbid(last.path.as_os_str().is_empty() || sources.len() > 1, &advice)?;
         if sources.iter().any(|source| matches!(source, Source::Host(host) if host.host == last.host)) {
             tracing::warn!(target: ADVICE, "{last} is not fetched, because {advice}");
         }

@@ -95,6 +95,8 @@ fn wrong_usage_of_get_is_found() {
         ("web1:99999:logs", "is not the address of a peer"),
         ("a:1:b c d", "unexpected \"d\""),
         ("web1:a web2:", "local destination"),
+        ("web1:a web1:b web1:c", "local destination"),
+        ("a:1:b a:1:c a:1:d", "local destination"),
         ("--sha256 HEX a:1 web2:", "local destination"),
         ("web1:a web1:b -", "for one source"),
         ("web1:a web1:b dir --as x", "for one source"),

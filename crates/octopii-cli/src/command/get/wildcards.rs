@@ -9,7 +9,7 @@ use octopii::{Address, Code, OctopiiNode};
 
 use crate::delivery::Delivery;
 use crate::exit::Failure;
-use crate::plan::Pull;
+use crate::plan::{Plan, Pull};
 
 /// Maximum number of matches of one source.
 const MAX_MATCHES: usize = 100_000;
@@ -23,9 +23,10 @@ pub(super) type Match = (String, Option<SharedKind>);
 /// Their destination becomes a directory. Fails without a match.
 pub(super) async fn expand(
     delivery: &mut Delivery,
-    pull: &mut Pull,
+    plan: &mut Plan<Pull>,
     path: String,
 ) -> Result<Vec<Match>, Failure> {
+    let Plan { content: pull, options, .. } = plan;
     let is_other =
         |typed: &String| *typed != path && !(pull.is_pattern && last_name(typed) == last_name(&path));
     if pull.path.as_ref().is_some_and(is_other) {
@@ -52,7 +53,12 @@ pub(super) async fn expand(
             }
             (1, true) => {}
             (all, true) => return Err(Failure::failed(format!("{path:?} matches {all} entries: {advice}"))),
-            (_, false) => pull.destination.push(""),
+            (_, false) => {
+                // After a source with a slash, the plan has split the destination, which would itself become the copy.
+                pull.destination
+                    .extend([decode_name(options.name().as_deref().unwrap_or_default()), "".into()]);
+                options.set_name(None);
+            }
         }
         Ok(found)
     };

@@ -109,6 +109,14 @@ fn a_link_that_a_wildcard_matches_is_followed_like_a_typed_one() {
 }
 
 #[test]
+fn the_only_match_of_a_wildcard_does_not_replace_the_destination() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/sites/shop/page", "page");
+    succeeded(&scene.run(&["get", "--delete", "web1:sites/*/", "site"]));
+    assert_eq!([scene.names("site"), scene.text("site/shop/page")], ["css index.html shop", "page"]);
+}
+
+#[test]
 fn a_command_needs_no_state_directory() {
     let scene = Scene::new(&["web1"]);
     scene.put("state", "no directory");
