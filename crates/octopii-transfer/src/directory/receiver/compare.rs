@@ -103,7 +103,7 @@ impl OpenDir {
             return false;
         };
         (found.attributes.mode, found.attributes.modified) = (found_mode, modified);
-        !archived.matches(&found, &all)
+        archived.corrects(&found, &all)
     }
 
     /// Adds all existing names before `listed` to `extras`, because the source does not have them. Without

@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use octopii_vfs::{EntryKind, ExtendedAttributes, Status, VfsInode};
 
@@ -27,6 +27,8 @@ pub(crate) struct ArchiveRules {
     pub(crate) warnings: Arc<Warnings>,
     /// Total [cost](Inode::cost) of all [`Archived`] values of the transfer.
     cost: AtomicUsize,
+    /// Whether an entry has kept another owner than the sender has chosen.
+    cannot_set_owners: AtomicBool,
 }
 
 /// Metadata that an entry gets.
@@ -38,7 +40,13 @@ pub(crate) struct Archived {
 
 impl ArchiveRules {
     pub(crate) fn new(is_privileged: bool, mode_mask: u32, warnings: Arc<Warnings>) -> Arc<Self> {
-        Arc::new(Self { is_privileged, mode_mask, warnings, cost: AtomicUsize::new(0) })
+        Arc::new(Self {
+            is_privileged,
+            mode_mask,
+            warnings,
+            cost: AtomicUsize::new(0),
+            cannot_set_owners: false.into(),
+        })
     }
 
     /// Removes the metadata that the sender cannot choose.
@@ -79,9 +87,20 @@ impl ArchiveRules {
 impl Archived {
     /// Returns whether an existing entry needs no change.
     pub(crate) fn matches(&self, found: &Status, attributes: &ExtendedAttributes) -> bool {
+        self.matches_but_for_owner(found, attributes) && (!self.rules.is_privileged || self.has_owner(found))
+    }
+
+    /// Returns whether an existing entry changes. An owner counts only until the receiver has failed to set one.
+    pub(crate) fn corrects(&self, found: &Status, attributes: &ExtendedAttributes) -> bool {
+        match self.rules.cannot_set_owners.load(Ordering::Relaxed) {
+            true => !self.matches_but_for_owner(found, attributes),
+            false => !self.matches(found, attributes),
+        }
+    }
+
+    fn matches_but_for_owner(&self, found: &Status, attributes: &ExtendedAttributes) -> bool {
         found.attributes.modified == self.inode.modified
             && self.mode(found) == found.attributes.mode
-            && (!self.rules.is_privileged || self.has_owner(found))
             && self.changes(attributes).next().is_none()
     }
 
@@ -106,6 +125,7 @@ impl Archived {
                 Some((user, group)) => {
                     self.check(target.set_owner(user, group), "owners", path);
                     found = target.status()?;
+                    self.rules.cannot_set_owners.fetch_or(!self.has_owner(&found), Ordering::Relaxed);
                 }
                 None => {
                     let message = "owners were not kept: the receiver lacks the option `privileged`";

@@ -3,8 +3,13 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, lchown, symlink};
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use octopii_transfer::{Existing, FailureReason, InboxPolicy, Links, SendOptions, TreeInbox, TreeReport};
+use octopii_transfer::{
+    Existing, FailureReason, InboxPolicy, Links, ReceivedTree, Refusal, SendOptions, TreeDestination,
+    TreeInbox, TreeOffer, TreePolicy, TreeReport,
+};
 use octopii_vfs::SpecialFile;
 
 use super::raw_tree::{RawTree, directory, file, link};
@@ -280,6 +285,45 @@ async fn hard_links_stay_if_their_owner_cannot_be_set() {
         hand.expect_done().await;
         let copy = fs::metadata(b.inbox().join("tree/g")).unwrap();
         assert_eq!((copy.nlink(), copy.mode() & 0o777, b.hidden(false)), (2, mode.into(), vec![]));
+    }
+}
+
+/// A privileged inbox that counts corrected entries.
+struct Corrections(TreeInbox, Arc<AtomicUsize>);
+
+impl TreePolicy for Corrections {
+    fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
+        self.0.accept(offer)
+    }
+
+    fn corrected(&self, _: &TreeOffer, path: &Path) {
+        self.1.fetch_add(usize::from(path == Path::new("f")), Ordering::Relaxed);
+    }
+
+    fn received(&self, tree: ReceivedTree) {
+        self.0.received(tree);
+    }
+
+    fn is_privileged(&self, _: &TreeOffer) -> bool {
+        true
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn owner_that_cannot_be_set_is_no_correction() {
+    let (a, b, count) = (Node::new(1), Node::new(2), Arc::new(AtomicUsize::new(0)));
+    b.transfer.receive_trees("tree", Corrections(TreeInbox::new(b.inbox()), Arc::clone(&count)));
+    for (mode, is_sent, corrections) in [(0o644_u16, true, 0), (0o644, false, 0), (0o600, false, 1)] {
+        let (mut hand, _) = RawTree::open_with(&a, &b, 0b10_0000, 7, "tree").await;
+        let inode = [&mode.to_le_bytes()[..], &super::raw_tree::time(), &[0xff; 4], &[0; 6]].concat();
+        hand.extended_page(&[[file(b"f", 1), vec![1], inode].concat(), plain(super::raw_tree::end())]).await;
+        assert_eq!(hand.read().await.1[10], 1 + u8::from(is_sent));
+        if is_sent {
+            hand.pack(&[super::raw_tree::content(0, b"x")]).await;
+        }
+        hand.finish_manifest().await;
+        hand.expect_done().await;
+        assert_eq!(count.load(Ordering::Relaxed), corrections, "{mode:o}");
     }
 }
 

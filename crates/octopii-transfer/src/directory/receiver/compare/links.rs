@@ -129,14 +129,16 @@ impl Checker {
 
     /// Corrects the metadata of an entry with the right content. Returns false if a new one must replace it.
     pub(super) fn update(&self, root: &Root, path: &Path, found: &Status, archived: &Archived) -> bool {
-        let is_current = root.base.extended_attributes(path).is_ok_and(|all| archived.matches(found, &all));
+        let all = root.base.extended_attributes(path).ok();
+        let is_current = all.as_ref().is_some_and(|all| archived.matches(found, all));
         if found.links > 1 {
             // A change would also apply to its other names, which can lie outside the directory.
             let is_final = || !self.open.dry_run && is_like_new(root, path, found, archived).unwrap_or(false);
             return (is_current || is_final()) && self.originals.keep(found.attributes.id);
         }
-        self.is_corrected.set(!is_current);
-        is_current || self.open.dry_run || archived.apply(root.base.open_inode(path), path)
+        let is_kept = is_current || self.open.dry_run || archived.apply(root.base.open_inode(path), path);
+        self.is_corrected.set(all.is_none_or(|all| archived.corrects(found, &all)));
+        is_kept
     }
 }
 
