@@ -236,6 +236,16 @@ impl TransferError {
     }
 }
 
+/// Remedies for an entry that a healthy disk refuses: by its permissions, or for its name or type.
+const GIVE_ACCESS: &str = "give the receiver's user access";
+const CHECK_SUPPORT: &str = "check what its file system allows";
+
+/// Returns whether a message of [`failed_at_receiver`] describes a refusal by a healthy disk. The code of the failure
+/// cannot tell that, because released programs expect the code of an I/O error.
+pub(crate) fn is_refused_by_disk(message: &str) -> bool {
+    message.contains(GIVE_ACCESS) || message.contains(CHECK_SUPPORT)
+}
+
 /// Describes an error of the receiver's disk for the sender. `doing` is the text that precedes the path in the
 /// receiver's own message. The sender gets no path.
 pub(crate) fn failed_at_receiver(doing: &str, error: &io::Error) -> String {
@@ -248,7 +258,8 @@ pub(crate) fn failed_at_receiver(doing: &str, error: &io::Error) -> String {
         Kind::StorageFull => "free some space there",
         Kind::QuotaExceeded => "free some space there, or raise the quota",
         Kind::FileTooLarge => "split the file, or receive it on another file system",
-        Kind::PermissionDenied => "give the receiver's user access",
+        Kind::PermissionDenied => GIVE_ACCESS,
+        Kind::InvalidFilename | Kind::InvalidInput | Kind::Unsupported => CHECK_SUPPORT,
         Kind::ReadOnlyFilesystem => "receive it on another file system",
         _ => "check the destination there",
     };

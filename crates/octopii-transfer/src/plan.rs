@@ -118,6 +118,9 @@ options! {
     /// Whether to keep the symbolic links that cannot lead out of the directory. Default: only in a fetch.
     links() set_links: bool = false;
     /// Whether the first unreadable entry of a directory ends the transfer. Default: the entry is only reported.
+    ///
+    /// An entry that vanishes does not end it, but makes the report incomplete. With [`delete`](Self::delete), a name
+    /// also counts as vanished if its directory has changed during the transfer, because the entry can have moved.
     strict() set_strict: bool = false;
     /// Entries of a directory that are neither sent nor removed. Default: none.
     exclude(&) set_exclude: Exclude = Exclude::default();

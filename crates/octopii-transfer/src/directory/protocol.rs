@@ -100,7 +100,7 @@ messages! {
         Exclude = 15: 1..=Exclude::MAX_LEN,
         ExtendedPage = 16: 3..=2 + PAGE_BYTES + MAX_EXTENDED_ENTRY,
         Grown = 17: 16..=16,
-        Saved = 18: 19..=MAX_SAVED,
+        Saved = 18: 31..=MAX_SAVED,
         Warning = 20: 5..=2 + MAX_REMOVED + MAX_NOT_DONE,
         Unlisted = 21: 2..=PAGE_BYTES + MAX_FIRST_PATH,
         Absent = 22: 1..=RECORDS,

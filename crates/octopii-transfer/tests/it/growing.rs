@@ -31,7 +31,7 @@ const SIZE: usize = 9 * BLOCK + 5;
 
 type Change = Box<dyn FnOnce() + Send>;
 
-/// Makes the last of its changes when the sender reads the second block of a file, or opens a directory.
+/// Makes the last of its changes when the sender reads the second block of a file, or opens the directory `tree`.
 #[derive(Clone, Default)]
 struct Interfering(Arc<Mutex<Vec<Change>>>);
 
@@ -60,7 +60,9 @@ impl VfsLayer for Interfering {
     }
 
     fn open_dir(&self, path: &Path) -> io::Result<DirHandle> {
-        self.change();
+        if path.ends_with("tree") {
+            self.change();
+        }
         RealVfs.open_dir(path)
     }
 }
@@ -159,9 +161,9 @@ fn tree_sender(change: fn(&Path)) -> Node {
         let yesterday = SystemTime::now() - Duration::from_secs(86_400);
         File::open(tree.join(name)).unwrap().set_modified(yesterday).unwrap();
     }
-    // The first call opens the directory. The second one checks it at the end of the walk.
+    // The first call opens the directory. The second one is for its mark. The third one ends the walk.
     let second = move || LOGS.into_iter().for_each(|(name, _)| change(&tree.join(name)));
-    vfs.0.lock().unwrap().extend([Box::new(second) as Change, Box::new(|| ())]);
+    vfs.0.lock().unwrap().extend([Box::new(second) as Change, Box::new(|| ()), Box::new(|| ())]);
     node
 }
 
@@ -252,14 +254,35 @@ async fn saved_files_of_a_directory_arrive() {
         for (name, _) in LOGS {
             let [(_, mode, time, content), copy] =
                 [a.tree(), b.inbox().join("tree")].map(|root| read_tree_entry(&root.join(name)));
-            // With the listed time, the next transfer compares the file again.
-            assert!(copy.3 == content && copy.1 == mode && copy.2 < time, "{at} {name}: {report:?}");
+            // Only a longer file keeps the listed time, so that the next transfer sends it again.
+            let has_right_time = if at < 4 { copy.2 == time } else { copy.2 < time };
+            assert!(copy.3 == content && copy.1 == mode && has_right_time, "{at} {name}: {report:?}");
             bytes += content.len() as u64;
         }
         assert_eq!((report.stored, report.stored_bytes, report.failed), (3, bytes, 0));
         send().await;
         assert!(read_tree(&a.tree()) == read_tree(&b.inbox().join("tree")));
     }
+}
+
+/// With the listed length and the listed time, the copy of the edit would stay for ever.
+#[tokio::test(flavor = "multi_thread")]
+async fn listed_version_that_returns_replaces_the_saved_one() {
+    fn backup(path: &Path) -> PathBuf {
+        path.parent().unwrap().with_file_name(path.file_name().unwrap())
+    }
+    let edit = |path: &Path| {
+        fs::rename(path, backup(path)).unwrap();
+        fs::write(path, vec![7; read(&backup(path)).len()]).unwrap();
+    };
+    let (a, b) = (tree_sender(edit), Node::new(2));
+    let _trees = b.open_trees(|inbox| inbox);
+    assert_eq!(a.send_tree(&b).await.unwrap().stored, 3);
+    for path in LOGS.map(|(name, _)| a.tree().join(name)) {
+        fs::rename(backup(&path), path).unwrap();
+    }
+    assert_eq!(a.send_tree(&b).await.unwrap().stored, 3);
+    assert!(read_tree(&a.tree()) == read_tree(&b.inbox().join("tree")));
 }
 
 /// The other name still has the listed version, so a link would give it content that it never had.
@@ -319,10 +342,12 @@ async fn file_that_grows_among_shared_ones_reaches_every_peer() {
     let _trees = peers.each_ref().map(|peer| peer.open_trees(|inbox| inbox));
     let files = ["a", "b", "c"];
     files.iter().zip(600_000..).for_each(|(name, len)| put(&a.tree(), name, &content(len)));
-    // The third call ends the walk for the second peer.
+    // The fifth call ends the walk for the second peer.
     let log = a.tree().join("b");
     vfs.0.lock().unwrap().extend([
         Box::new(move || append(&log)) as Change,
+        Box::new(|| ()),
+        Box::new(|| ()),
         Box::new(|| ()),
         Box::new(|| ()),
     ]);

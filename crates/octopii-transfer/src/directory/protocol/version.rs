@@ -1,6 +1,7 @@
 //! Messages that replace the listed version of a wanted file.
 
 use bytes::Bytes;
+use octopii_vfs::Timestamp;
 
 use super::chunk::is_small;
 use super::{SMALL, Tag, encode};
@@ -9,7 +10,7 @@ use crate::protocol::framing::{Malformed, Reader, decode, flags};
 use crate::protocol::inode::{Inode, MAX_INODE};
 
 /// Maximum length of the body of a saved message, in bytes.
-pub(super) const MAX_SAVED: usize = 8 + 8 + 2 + 1 + MAX_INODE + 32 + SMALL as usize;
+pub(super) const MAX_SAVED: usize = 8 + 8 + 2 + 12 + 1 + MAX_INODE + 32 + SMALL as usize;
 
 const FLAG_INODE: u8 = 1;
 const FLAG_ONLY_NAME: u8 = 2;
@@ -27,6 +28,7 @@ pub(crate) struct NewVersion {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Saved {
     pub(crate) mode: u16,
+    pub(crate) modified: Timestamp,
     pub(crate) inode: Option<Inode>,
     /// Whether the file has no other name. Hard links to its entry then belong to the listed version.
     pub(crate) is_only_name: bool,
@@ -35,23 +37,23 @@ pub(crate) struct Saved {
 }
 
 pub(crate) fn new_version(NewVersion { entry, size, saved }: &NewVersion) -> Bytes {
-    let Some(Saved { mode, inode, is_only_name, content }) = saved else {
+    let Some(Saved { mode, modified, inode, is_only_name, content }) = saved else {
         return encode(Tag::Grown, &[entry, size]);
     };
     let flags = flags(&[(inode.is_some(), FLAG_INODE), (*is_only_name, FLAG_ONLY_NAME)]);
     let (digest, content) = content.as_ref().map(|(digest, content)| (*digest, &content[..])).unzip();
-    encode(Tag::Saved, &[entry, size, mode, &flags, inode, &digest, &content])
+    encode(Tag::Saved, &[entry, size, mode, modified, &flags, inode, &digest, &content])
 }
 
 /// Decodes a grown or a saved message.
 pub(crate) fn decode_new_version(tag: Tag, body: &Bytes) -> Result<NewVersion, Malformed> {
     let saved = |r: &mut Reader<'_>, size| {
-        let mode = r.mode()?;
+        let (mode, modified) = (r.mode()?, r.time()?);
         let flags = r.flags(FLAG_INODE | FLAG_ONLY_NAME, "reserved flags are set in a saved message")?;
         let inode = (flags & FLAG_INODE != 0).then(|| r.inode()).transpose()?;
         let content = || Ok((Digest(r.array()?), body.slice_ref(r.take(size as usize)?)));
         let content = is_small(size).then(content).transpose()?;
-        Ok(Saved { mode, inode, is_only_name: flags & FLAG_ONLY_NAME != 0, content })
+        Ok(Saved { mode, modified, inode, is_only_name: flags & FLAG_ONLY_NAME != 0, content })
     };
     decode(body, |r| {
         let (entry, size) = (r.u64()?, r.u64()?);

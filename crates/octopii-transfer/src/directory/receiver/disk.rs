@@ -19,6 +19,7 @@ use crate::directory::receiver::removal::Removal;
 use crate::directory::receiver::requested::RequestedFile;
 use crate::directory::receiver::target_dir::Root;
 use crate::directory::report::OutcomeLog;
+use crate::error::is_refused_by_disk;
 use crate::protocol::blocks::compression::Decompressor;
 use crate::protocol::framing::{HEADER_LEN, Malformed};
 use crate::receiver::policy::notify;
@@ -113,7 +114,7 @@ impl ReceiverDisk {
             return Err(Malformed("a file has changed twice, or a grown one is not longer"));
         }
         let (path, mut pack) = (listed.path.clone(), Vec::new());
-        if let Some(Saved { mode, inode, is_only_name, content }) = saved {
+        if let Some(Saved { mode, modified, inode, is_only_name, content }) = saved {
             if inode.is_some() != listed.archived.is_some() {
                 return Err(Malformed("only one version of a file belongs to an archive"));
             }
@@ -131,6 +132,7 @@ impl ReceiverDisk {
                 self.checker.originals.set_failed(entry);
             }
             listed.mode = u32::from(mode) & rules.mode_mask;
+            listed.modified = modified;
             listed.archived = inode.map(|inode| rules.admit(inode, &path));
             pack.extend(content.map(|content| Packed { entry, content: Ok(content) }));
         }
@@ -306,6 +308,8 @@ impl ReceiverDisk {
         }
         if let EntryOutcome::Failed(why) = outcome
             && matches!(why.reason, FailureReason::StorageFull | FailureReason::Io)
+            // Such an entry fails in every transfer, and so would stop removals for ever.
+            && !is_refused_by_disk(&why.message)
         {
             self.disk_failure.get_or_insert(why.reason);
         }

@@ -5,23 +5,43 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use octopii_vfs::{Attributes, DirHandle, EntryKind};
+use tokio::time::Instant;
 
 use super::walk::unreadable;
-use crate::{EntryError, Exclude, FailureReason};
+use crate::directory::path::is_own_name;
+use crate::sender::source::age;
+use crate::{EntryError, Exclude, FailureReason, TransferPlan};
 
-/// Returns for each path the reason why its copy must stay, or `None` if the source lacks it. Blocks.
+/// Returns for each path the reason why its copy must stay, or `None` if the source lacks it. The walk has begun at
+/// `started`. Calls `advance` for each step, and ends early if it returns false. Blocks.
 ///
 /// An excluded entry counts as absent, so that a peer learns nothing about it. The receiver has the patterns itself.
-pub(super) fn look_up(root: &DirHandle, exclude: &Exclude, paths: &[PathBuf]) -> Vec<Option<EntryError>> {
-    let mut answers = Vec::new();
-    for siblings in paths.chunk_by(|a, b| a.parent() == b.parent()) {
+pub(super) fn look_up(
+    root: &DirHandle,
+    plan: &TransferPlan,
+    paths: &[PathBuf],
+    started: Instant,
+    advance: &dyn Fn() -> bool,
+) -> Vec<Option<EntryError>> {
+    let (exclude, mut answers) = (&plan.exclude, Vec::new());
+    let vanished = |why| EntryError::new(FailureReason::Vanished, why);
+    for siblings in paths.chunk_by(|a, b| a.parent() == b.parent()).take_while(|_| advance()) {
         let dir = siblings[0].parent().unwrap_or(Path::new(""));
-        let is_hidden = dir.ancestors().any(|dir| dir != Path::new("") && exclude.matches(dir, true));
-        let find = |path: &Path| if is_hidden { Ok(None) } else { find(root, exclude, path) };
-        let found: Vec<_> = siblings.iter().map(|path| find(path)).collect();
+        if dir.ancestors().any(|dir| dir != Path::new("") && (is_own(dir) || exclude.matches(dir, true))) {
+            answers.extend(siblings.iter().map(|_| None));
+            continue;
+        }
+        let found: Vec<_> = siblings.iter().map(|path| find(root, exclude, path, advance)).collect();
+        // The walk sees an entry nowhere if it moves into a directory that is listed already. Only the time of its old
+        // directory shows that. A busy directory always has such a time, so only a strict transfer heeds it.
+        let is_recent =
+            |found: Attributes| (Duration::from_nanos(1)..started.elapsed()).contains(&age(found.modified));
+        let may_have_moved = plan.strict && dir != Path::new("") && root.attributes(dir).is_ok_and(is_recent);
         let mut names = None;
         // A file system that ignores case also finds the old spelling of a renamed file. Its listing lacks that
         // name, although no rename has replaced the file meanwhile.
@@ -31,27 +51,41 @@ pub(super) fn look_up(root: &DirHandle, exclude: &Exclude, paths: &[PathBuf]) ->
                 && root.attributes(path).ok() == Some(before)
         };
         answers.extend(siblings.iter().zip(found).map(|(path, found)| match found {
-            Ok(found) => found.filter(|found| !is_alias(path, *found)).map(|_| {
-                let why = "was missing for a moment, so it was neither sent nor removed";
-                EntryError::new(FailureReason::Vanished, why)
-            }),
+            Ok(Some(found)) if !is_alias(path, found) => {
+                Some(vanished("was missing for a moment, so it was neither sent nor removed"))
+            }
+            Ok(_) => {
+                may_have_moved.then(|| {
+                    vanished("can have moved during the transfer, so it was not removed: send again")
+                })
+            }
             Err(error) => Some(unreadable(&error)),
         }));
     }
     answers
 }
 
+fn is_own(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| is_own_name(name.as_bytes()))
+}
+
 /// Returns the entry at `path`, if a walk would list it.
-fn find(root: &DirHandle, exclude: &Exclude, path: &Path) -> io::Result<Option<Attributes>> {
+fn find(
+    root: &DirHandle,
+    exclude: &Exclude,
+    path: &Path,
+    advance: &dyn Fn() -> bool,
+) -> io::Result<Option<Attributes>> {
     use ErrorKind::{InvalidFilename, InvalidInput, NotADirectory, NotFound};
     let is_left_out = |found: &Attributes| match found.kind {
         EntryKind::Directory => {
             exclude.matches(path, true)
-                || (exclude.is_searched(path) && exclude.find_content(root, path, None, &|| true).is_none())
+                || (exclude.is_searched(path) && exclude.find_content(root, path, None, advance).is_none())
         }
         _ => exclude.matches(path, false),
     };
     match root.attributes(path) {
+        _ if is_own(path) => Ok(None),
         Err(e) if matches!(e.kind(), NotFound | NotADirectory | InvalidFilename | InvalidInput) => Ok(None),
         Err(_) if exclude.matches(path, false) && exclude.matches(path, true) => Ok(None),
         found => Ok(Some(found?).filter(|found| !is_left_out(found))),

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use octopii_transport::{Connection, RecvStream, SendStream, StreamError, StreamKind};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::files::FileSender;
@@ -141,7 +141,7 @@ impl TreeSender {
             Arc::clone(&self.pulse),
         )));
         let (messages, incoming) = mpsc::channel(QUEUE);
-        let listening = self.read_answers(incoming, out.clone());
+        let listening = self.read_answers(incoming, out.clone(), walk.started);
         tokio::pin!(listening);
         let (pages, packs) = (out.clone(), out.clone());
         let states_place = open.origin.is_some();
@@ -271,10 +271,10 @@ impl TreeSender {
     }
 
     /// Answers which of the paths that the receiver would remove are absent from the source. Reports the others.
-    async fn confirm_absence(&self, paths: Vec<PathBuf>) -> Bytes {
+    async fn confirm_absence(&self, paths: Vec<PathBuf>, started: Instant) -> Bytes {
         let (root, plan) = (Arc::clone(&self.source.root), Arc::clone(&self.plan));
-        let _working = self.pulse.working();
-        let looking = move || (look_up(&root, &plan.exclude, &paths), paths);
+        let (_working, pulse) = (self.pulse.working(), Arc::clone(&self.pulse));
+        let looking = move || (look_up(&root, &plan, &paths, started, &|| pulse.work()), paths);
         let (reasons, paths) = self.shared.executor.blocking(looking).await;
         let answers: Vec<_> = reasons.iter().map(Option::is_none).collect();
         self.settle_unlisted(
@@ -289,6 +289,7 @@ impl TreeSender {
         &self,
         mut incoming: mpsc::Receiver<Message>,
         out: mpsc::Sender<Bytes>,
+        started: Instant,
     ) -> Result<Option<Digest>, TransferError> {
         let mut warnings = 0;
         loop {
@@ -308,7 +309,7 @@ impl TreeSender {
                     outcomes
                 }
                 Tag::Unlisted if self.plan.delete => {
-                    let answer = self.confirm_absence(protocol::decode_unlisted(&body)?).await;
+                    let answer = self.confirm_absence(protocol::decode_unlisted(&body)?, started).await;
                     // After an error, the next message or the end of the stream has the reason.
                     let _ = enqueue(&out, answer).await;
                     continue;

@@ -115,16 +115,6 @@ impl FileRequest {
     fn reopen(self, root: &DirHandle, archive: bool) -> io::Result<Current> {
         let file = root.open(&self.path, OpenMode::Read)?;
         let (now, mode) = (file.version()?, file.mode()?.map_or(self.mode, |mode| (mode & 0o777) as u16));
-        let mut saved = Saved { mode, inode: None, is_only_name: false, content: None };
-        if archive {
-            let inode = file.inode()?;
-            let (status, attributes) = (inode.status()?, inode.extended_attributes()?);
-            let warn = |cause: &str| tracing::warn!("{}: {cause}", crate::display_path(&self.path));
-            // With the listed time, the next transfer sends the file again. The time of this version could also be
-            // that of a write which follows at once.
-            saved.inode = Some(Inode { modified: self.modified, ..Inode::new(&status, attributes, warn) });
-            saved.is_only_name = status.links <= 1;
-        }
         let read = |offset, len| {
             let mut part = vec![0; len];
             file.read_exact_at(&mut part, offset).map(|()| part)
@@ -132,6 +122,17 @@ impl FileRequest {
         // After an error, the file has become shorter, or the next read reports the cause.
         let sample = (now.len > self.size).then(|| sample(now.len, read).ok()).flatten();
         let (size, modified) = (now.len, Timestamp::from_nanos(now.modified_ns));
+        // A longer file gets no pause, so a write that follows at once can have its time. With the listed time, the next
+        // transfer sends it again. Any other file needs its own time, or it could pass for the listed version.
+        let stated = if sample.is_some() { self.modified } else { modified };
+        let mut saved = Saved { mode, modified: stated, inode: None, is_only_name: false, content: None };
+        if archive {
+            let inode = file.inode()?;
+            let (status, attributes) = (inode.status()?, inode.extended_attributes()?);
+            let warn = |cause: &str| tracing::warn!("{}: {cause}", crate::display_path(&self.path));
+            saved.inode = Some(Inode { modified: stated, ..Inode::new(&status, attributes, warn) });
+            saved.is_only_name = status.links <= 1;
+        }
         let owner = saved.inode.as_ref().and_then(|inode| inode.owner);
         let request = Self { size, mode, modified, digest: None, owner, sample, is_announced: true, ..self };
         Ok(Current { request, file, saved })

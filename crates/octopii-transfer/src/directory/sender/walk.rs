@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_vfs::{Attributes, ChangedDirs, DirHandle, EntryKind, Names, Status, Timestamp, Vfs};
+use tokio::time::Instant;
 
 use self::hard_links::FirstNames;
 use crate::directory::hash::hash_file;
@@ -62,6 +63,8 @@ pub(crate) struct Walk {
     /// Entries that searches have found ahead of the walk. The directories above them need no further search.
     found: Vec<PathBuf>,
     pub(crate) warnings: Warnings,
+    /// Time before the first listing.
+    pub(crate) started: Instant,
 }
 
 #[derive(Debug)]
@@ -96,6 +99,7 @@ impl Walk {
             first_names: FirstNames::default(),
             found: Vec::new(),
             warnings: Warnings::default(),
+            started: Instant::now(),
         };
         walk.enter(Path::new(""), &walk.root.status(Path::new(""))?)?;
         Ok(walk)

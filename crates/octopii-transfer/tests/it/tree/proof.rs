@@ -45,6 +45,8 @@ struct Renaming {
 
 impl TreePolicy for Renaming {
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
+        // The clock of the file system lags by up to 10 ms, and must show a time after the listing.
+        std::thread::sleep(std::time::Duration::from_millis(20));
         fs::rename(&self.from, &self.to).unwrap();
         self.inbox.accept(offer)
     }
@@ -69,6 +71,22 @@ async fn entry_that_moves_after_the_listing_keeps_its_copy() {
     assert_eq!(failures(&report), [("drafts".to_owned(), FailureReason::Vanished)]);
     assert_eq!((report.omitted, report.removed), (1, 1));
     assert!(copy.join("drafts/thesis").exists());
+}
+
+/// No listing has the entry: it leaves a directory before its listing, and enters the root after its listing.
+#[tokio::test(flavor = "multi_thread")]
+async fn strict_transfer_keeps_an_entry_that_moves_behind_the_walk() {
+    let (a, b) = (Node::new(1), Node::new(2));
+    let copy = mirrored(&a, &b, &["drafts/thesis", "idle/gone"]).await;
+    fs::remove_file(a.tree().join("idle/gone")).unwrap();
+    rename_after_listing(&b, a.tree().join("drafts/thesis"), a.tree().join("thesis"));
+    let send = || a.transfer.send_tree(b.addr(), a.tree(), TreeOptions { strict: true, ..mirror() });
+    let report = send().await.unwrap();
+    assert_eq!(failures(&report), [("drafts/thesis".to_owned(), FailureReason::Vanished)]);
+    assert!(copy.join("drafts/thesis").exists() && !copy.join("idle/gone").exists());
+    b.open_trees(|inbox| inbox.delete(true));
+    assert!(send().await.unwrap().is_complete());
+    assert!(copy.join("thesis").exists() && !copy.join("drafts/thesis").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -113,13 +131,17 @@ async fn old_spelling_is_removed_if_the_source_ignores_case() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lookup_discloses_no_excluded_entry() {
     let (a, b) = (Node::new(1), endpoint(2));
-    ["open", "secret/key"].iter().for_each(|path| put(&a.tree(), path, b""));
+    ["open", "secret/key", ".octopii-own/file"].iter().for_each(|path| put(&a.tree(), path, b""));
     let mut acceptor = b.acceptor(StreamKind::Tree).unwrap();
     let asking = async {
         let mut hand = RawTree::accept(&mut acceptor).await;
         hand.read().await;
         hand.write(&message(READY, b"\0\x04tree")).await;
-        hand.write(&message(UNLISTED, b"missing\0open\0secret\0secret/key\0")).await;
+        hand.write(&message(
+            UNLISTED,
+            b"missing\0open\0secret\0secret/key\0.octopii-own\0.octopii-own/file\0",
+        ))
+        .await;
         let answers = loop {
             if let (ABSENT, answers) = hand.read().await {
                 break answers;
@@ -132,7 +154,7 @@ async fn lookup_discloses_no_excluded_entry() {
     options.exclude.add("/secret/");
     let (sent, (answers, _hand)) =
         tokio::join!(a.transfer.send_tree(b.local_addr(), a.tree(), options), asking);
-    assert_eq!(answers, [1, 0, 1, 1]);
+    assert_eq!(answers, [1, 0, 1, 1, 1, 1]);
     assert!(matches!(sent, Err(TransferError::Protocol(_))), "{sent:?}");
 }
 
@@ -155,6 +177,27 @@ async fn nothing_is_removed_after_a_failure_of_the_disk() {
         assert!(copy.join("old/photo").exists() && copy.join("replaced/photo").exists());
         vfs.set_free(u64::MAX);
         assert_eq!(send(&a, &b).await.removed, 4);
+    }
+}
+
+/// A file of root, or a name that FAT does not take, fails in every transfer.
+#[tokio::test(flavor = "multi_thread")]
+async fn entry_that_a_healthy_disk_refuses_does_not_stop_removals() {
+    use io::ErrorKind::{InvalidInput, PermissionDenied};
+    let large = crate::nodes::BLOCK + 1;
+    for (op, len, kind) in [
+        (Op::TreeWrite, 1, PermissionDenied),
+        (Op::TreeWrite, 1, InvalidInput),
+        (Op::TreeRename, large, PermissionDenied),
+    ] {
+        let vfs = RecordingVfs::default();
+        let (a, b) = (Node::new(1), Node::with(2, vfs.shared(), quick()));
+        let copy = mirrored(&a, &b, &["gone", "index"]).await;
+        fs::remove_file(a.tree().join("gone")).unwrap();
+        put(&a.tree(), "index", &vec![1; len]);
+        vfs.fail(op, 0, 1, kind);
+        assert_eq!(failures(&send(&a, &b).await), [("index".to_owned(), FailureReason::Io)]);
+        assert_eq!(names(&copy), ["index"]);
     }
 }
 

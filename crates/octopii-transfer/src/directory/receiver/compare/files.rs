@@ -42,7 +42,7 @@ impl Checker {
         self.request(root, self.next, wanted, freed).map(|()| Verdict::Wanted)
     }
 
-    /// Requests a file again, with another length. It keeps the listed time, so the next transfer compares it.
+    /// Requests a file again, with the length of its new version.
     pub(crate) fn grow(
         &mut self,
         root: &Root,
