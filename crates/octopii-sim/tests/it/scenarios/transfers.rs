@@ -10,7 +10,7 @@ mod receiver;
 mod source;
 mod tree;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,6 +58,8 @@ struct Outcome {
     is_complete: bool,
     /// Whether the receiver had everything already.
     was_in_sync: bool,
+    /// Hard links that the receiver has stored as copies, with a warning.
+    copied_links: Vec<PathBuf>,
 }
 
 impl Machines {
@@ -108,6 +110,7 @@ impl Machines {
         }
         // The sender cannot tell a directory that seems removed from one that is. Only `strict` fails then.
         let has_vanished = has_fault(|it| matches!(it, Fault::SeemsRemoved(_))) && !case.options.strict;
+        let copied_links = outcome.as_ref().map(|it| it.copied_links.clone()).unwrap_or_default();
         let is_done =
             !has_changed && outcome.is_ok_and(|it| it.is_complete || it.is_success && !has_vanished);
         let source = self.source_disk.direct().tree(SOURCE.as_ref());
@@ -115,10 +118,16 @@ impl Machines {
             // If the disk refuses to remove a hidden entry, the next transfer must remove it.
             let failed_at = self.copy.failed_at.lock().take();
             copy.retain(|path, _| !(is_hidden(path) && failed_at == Some(Path::new(COPY).join(path))));
+            // If it refuses a hard link, the next transfer must replace the copy.
+            for path in copied_links.iter().filter(|_| failed_at.is_some()) {
+                let (first, _) = source.iter().find(|(_, it)| it.inode == source[path].inode).unwrap();
+                let inode = copy[first].inode;
+                copy.get_mut(path).unwrap().inode = inode;
+            }
             is_equal(case, &source, &copy)?;
         }
         self.boot(false, async |nodes| {
-            if !is_done {
+            if !is_done || !copied_links.is_empty() {
                 match self.transfer(nodes).await? {
                     Ok(Outcome { is_complete: true, .. }) => is_equal(case, &source, &self.inspect()?)?,
                     other => {
@@ -246,8 +255,18 @@ impl Machines {
                 is_success: tree.failed == tree.omitted,
                 is_complete: tree.is_complete(),
                 was_in_sync: tree.stored == 0 && tree.removed == 0 && tree.sent_bytes == 0,
+                copied_links: tree
+                    .warnings()
+                    .filter(|it| it.error.message.contains("in place of a hard link"))
+                    .map(|it| it.path.clone())
+                    .collect(),
             },
-            None => Outcome { is_success: true, is_complete: true, was_in_sync: had_all },
+            None => Outcome {
+                is_success: true,
+                is_complete: true,
+                was_in_sync: had_all,
+                copied_links: Vec::new(),
+            },
         }))
     }
 }
