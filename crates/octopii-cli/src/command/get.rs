@@ -95,6 +95,8 @@ impl Sources {
                 continue;
             }
             let name = last_name(&path);
+            // The refusal of a second source names it already.
+            let subject = (!self.names.contains(&name)).then_some(name.as_path());
             // With `replace`, the second source would destroy the first.
             let outcome = match self.names.insert(name.clone()) {
                 true => fetch_creating(delivery, plan, path).await,
@@ -103,7 +105,7 @@ impl Sources {
                 ))),
             };
             self.fetched += usize::from(outcome.is_ok());
-            outcome.or_else(|failure| self.skip(delivery, Some(&name), failure))?;
+            outcome.or_else(|failure| self.skip(delivery, subject, failure))?;
         }
         Ok(())
     }

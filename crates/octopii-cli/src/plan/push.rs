@@ -5,7 +5,9 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use octopii::Address;
-use octopii::transfer::{AckLevel, TicketUse, TransferPlan, check_file_name, display_path, encode_name};
+use octopii::transfer::{
+    AckLevel, TicketUse, TransferPlan, check_file_name, decode_name, display_path, encode_name,
+};
 use serde_json::json;
 
 use super::patterns::Patterns;
@@ -63,7 +65,7 @@ impl Plan<Push> {
         forbid(uses_ticket && has_stray_peer, "name all files first, and then the peers")?;
         check_standard_input(&args.transfer, usize::from(ticket.is_some()) + usize::from(args.stdin))?;
         let options = send_options(&args);
-        let takes_full_path = paths.len() == 1 && args.name.is_none();
+        let is_alone = paths.len() == 1;
         let items = items(&args, paths, &options, receivers, output)?;
         let has_directory = items.iter().any(|item| item.kind == ItemKind::Directory);
         if args.quorum.is_some() && has_directory {
@@ -96,7 +98,12 @@ impl Plan<Push> {
                 let copy = HostPath { path: hosts[0].path.join(name_of(path)), ..hosts[0].clone() };
                 warn_of_slash(&display_path(path), &copy);
             }
-            let file = (takes_full_path && !has_directory).then(|| name_of(&items[0].path));
+            let name =
+                items[0].options.name().as_deref().map_or_else(|| name_of(&items[0].path), decode_name);
+            // A path with another name must not override `--as`.
+            let agrees = args.name.is_none()
+                || hosts.iter().all(|host| host.path.file_name() == Some(name.as_os_str()));
+            let file = (is_alone && !has_directory && agrees).then_some(name);
             Route::Hosts(Hosts { file, ..over_ssh(hosts, task, &flags.ssh, Some(&flags)) })
         };
         check_transport(&route, &flags.ssh)?;

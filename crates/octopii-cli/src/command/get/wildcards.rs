@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 
-use octopii::transfer::{Exclude, FetchError, SharedKind, decode_name};
+use octopii::transfer::{Exclude, FetchError, SharedKind, decode_name, encode_name};
 use octopii::{Address, Code, OctopiiNode};
 
 use crate::delivery::Delivery;
@@ -26,6 +26,7 @@ pub(super) async fn expand(
     plan: &mut Plan<Pull>,
     path: String,
 ) -> Result<Vec<Match>, Failure> {
+    let shown = plan.host().map_or_else(|| path.clone(), |host| encode_name(host.path.as_os_str()));
     let Plan { content: pull, options, .. } = plan;
     let is_other =
         |typed: &String| *typed != path && !(pull.is_pattern && last_name(typed) == last_name(&path));
@@ -47,12 +48,13 @@ pub(super) async fn expand(
         let advice = "end the destination with a slash, and leave out --as, --files-from and --watch";
         match (found.len(), pull.needs_one) {
             (0, _) => {
+                let or = if exclude == Exclude::default() { "" } else { ", or every match is excluded" };
                 return Err(Failure::failed(format!(
-                    "nothing matches {path:?}: `octopii ls` lists the files"
+                    "nothing matches {shown:?}{or}: `octopii ls` lists the files"
                 )));
             }
             (1, true) => {}
-            (all, true) => return Err(Failure::failed(format!("{path:?} matches {all} entries: {advice}"))),
+            (all, true) => return Err(Failure::failed(format!("{shown:?} matches {all} entries: {advice}"))),
             (_, false) => {
                 // After a source with a slash, the plan has split the destination, which would itself become the copy.
                 pull.destination

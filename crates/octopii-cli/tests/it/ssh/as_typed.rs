@@ -68,8 +68,23 @@ fn a_file_is_sent_to_its_full_path() {
         assert_eq!(scene.text(format!("hosts/web1/{copy}")), "new", "{to}");
     }
     assert_eq!(scene.logins("web1").len(), 5);
+    succeeded(&scene.run(&["send", "app", "--as", "renamed", "web1:etc/renamed"]));
+    assert_eq!(scene.text("hosts/web1/etc/renamed"), "new");
+    failed(&scene.run(&["send", "app", "--as", "renamed", "web1:other"]), 1, "not a directory");
     failed(&scene.run(&["send", "app", "login", "web1:other"]), 1, "not a directory");
     failed(&scene.run(&["send", "app", "login", "web1:other", "--exclude", "app"]), 1, "not a directory");
+}
+
+#[test]
+fn a_stream_keeps_the_mode_of_the_file_that_it_replaces() {
+    let scene = Scene::new(&["web1"]);
+    scene.put("hosts/web1/page", "old");
+    scene.set_mode("hosts/web1/page", 0o654);
+    for (name, mode) in [("page", 0o654), ("fresh", 0o600)] {
+        succeeded(&scene.run(&["send", "--exec", "echo new", name, "web1:"]));
+        let copy = format!("hosts/web1/{name}");
+        assert_eq!((scene.text(&copy).trim(), scene.mode(&copy)), ("new", mode));
+    }
 }
 
 #[test]
@@ -138,7 +153,12 @@ fn get_takes_several_sources_and_wildcards() {
     assert_eq!([scene.mode("new"), scene.mode("new/all")], [scene.mode("site"); 2], "as mkdir creates them");
     assert_eq!(succeeded(&scene.run(&["get", "web1:l*/d.*", "-"])), "logs/d.txt");
     failed(&scene.run(&["get", "-q", "web1:logs/*.log", "-"]), 1, "matches 2 entries");
-    failed(&scene.run(&["get", "web1:logs/*/", "none/"]), 1, "nothing matches");
+    failed(&scene.run(&["get", "web1:logs/*/", "none/"]), 1, r#"nothing matches "logs/*/""#);
+    failed(
+        &scene.run(&["get", "web1:logs/*.log", "--exclude", "*.log", "none/"]),
+        1,
+        "every match is excluded",
+    );
 
     let address = free_addresses(1)[0].to_string();
     let _sharing = scene.0.start(&["share", "hosts/web1/logs", "--bind", &address]);
@@ -160,6 +180,7 @@ fn a_source_of_get_neither_stops_nor_replaces_another() {
         output.status.code() == Some(1) && errors.contains("missing") && errors.contains("two/a"),
         "{output:?}"
     );
+    assert!(errors.contains("earlier source") && !errors.contains("a: \""), "{errors}");
     assert_eq!([scene.text("in/a"), scene.text("in/b")], ["one/a", "two/b"]);
 }
 

@@ -34,6 +34,8 @@ pub(crate) struct OpenDestination {
     pub(crate) level: AckLevel,
     /// Further metadata of a file, in an archive transfer.
     pub(crate) archived: Option<Arc<Archived>>,
+    /// Whether the sender has announced no size.
+    is_stream: bool,
 }
 
 /// A verified chunk under its final name, or in memory.
@@ -126,6 +128,7 @@ impl OpenDestination {
             block_size,
             level,
             archived: None,
+            is_stream: size.is_none(),
         })))
     }
 
@@ -146,7 +149,17 @@ impl OpenDestination {
         let store =
             ChunkStorage { target: Target::Pipe { pipe: Box::new(pipe), limit }, cached: false, written: 0 };
         let (journal, earlier, level) = (None, Arc::default(), AckLevel::Verified);
-        Ok(Box::new(Self { checker, store, journal, earlier, have, block_size, level, archived: None }))
+        Ok(Box::new(Self {
+            checker,
+            store,
+            journal,
+            earlier,
+            have,
+            block_size,
+            level,
+            archived: None,
+            is_stream: size.is_none(),
+        }))
     }
 
     /// Passes the verified blocks to the pipe. All of them must be stored.
@@ -183,6 +196,9 @@ impl OpenDestination {
                     (FileMetadata { attributes, archived: self.archived }, temporary.dir().join(&name));
                 if existing == Existing::Replace {
                     metadata.advise(temporary.vfs(), &path);
+                    if self.is_stream {
+                        metadata.inherit_mode(temporary.vfs(), &**temporary.file(), &path)?;
+                    }
                 }
                 metadata.apply(&**temporary.file(), &path)?;
                 let path =

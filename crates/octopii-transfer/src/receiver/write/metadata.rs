@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use octopii_vfs::{ExtendedAttributes, Timestamp, Vfs, VfsFile};
+use octopii_vfs::{EntryKind, ExtendedAttributes, Timestamp, Vfs, VfsFile};
 
 use crate::receiver::partial::partial_file::PartialFile;
 use crate::receiver::write::archived::Archived;
@@ -27,9 +27,36 @@ impl FileMetadata {
             return Ok(());
         }
         let Some((mode, modified)) = self.attributes else { return Ok(()) };
+        Self::set(file, path, mode.into(), Some(modified))
+    }
+
+    /// Gives a stream, which has no mode, the permissions of the file at `path`, which it replaces.
+    pub(crate) fn inherit_mode(
+        &self,
+        vfs: &dyn Vfs,
+        file: &dyn VfsFile,
+        path: &Path,
+    ) -> Result<(), TransferError> {
+        let (None, None, Some(dir), Some(name)) =
+            (self.attributes, &self.archived, path.parent(), path.file_name())
+        else {
+            return Ok(());
+        };
+        match vfs.open_dir(dir).and_then(|dir| dir.attributes(name.as_ref())) {
+            Ok(found) if found.kind == EntryKind::File => Self::set(file, path, found.mode & 0o777, None),
+            // Without a known mode, the file stays private.
+            _ => Ok(()),
+        }
+    }
+
+    fn set(
+        file: &dyn VfsFile,
+        path: &Path,
+        mode: u32,
+        modified: Option<Timestamp>,
+    ) -> Result<(), TransferError> {
         let warnings = Warnings::default();
-        let set =
-            warnings.set_attributes(path, Some(modified), |time| file.set_attributes(mode.into(), time));
+        let set = warnings.set_attributes(path, modified, |time| file.set_attributes(mode, time));
         for warning in warnings.take("".as_ref()) {
             tracing::warn!("{} has its content, but {}", display_path(path), warning.error.message);
         }
