@@ -48,7 +48,7 @@ groups:
         for: 10s
         labels: { severity: critical }
         annotations:
-          summary: "The disk of {{ $labels.instance }} is full, so the store refuses to grow."
+          summary: "The disk of {{ $labels.instance }} is full. The node falls behind, or the store refuses to grow."
           description: "Delete keys, or free some disk space."
 
       - alert: OctopiiDiskLow
