@@ -36,6 +36,8 @@ pub(crate) const STATUS: &str = "octopii.status";
 pub(crate) const MEMBER: &str = "octopii.member";
 pub(crate) const INCARNATIONS: &str = "octopii.incarnations";
 pub(crate) const CHECK_COMMIT: &str = "octopii.check_commit";
+/// Returns whether the inbox takes the files of one sender at the same time, and in any order.
+pub(crate) const ANY_ORDER: &str = "octopii.any_order";
 
 /// State of a node and its view of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -45,7 +45,7 @@ pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
     let mut hangup = listen(SignalKind::hangup())?;
     let http = settings.http.clone();
     let builder = OctopiiNode::builder(config).settings(settings).receive(octopii::transfer::INBOX, policy);
-    let Ok(node) = stop.guard("", pin!(cx.start(builder))).await else { return Ok(()) };
+    let Ok(node) = stop.guard("", pin!(cx.start(builder.any_order(true)))).await else { return Ok(()) };
     let node = node?;
     let (id, addr) = (node.node_id(), node.local_addr());
     let line = format!("node {id} listens on {addr}, data in {}", display_path(node.data_dir()));

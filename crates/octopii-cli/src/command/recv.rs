@@ -6,6 +6,8 @@ mod stdout;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use octopii::HttpSettings;
 use octopii::transfer::{
@@ -47,7 +49,7 @@ pub(crate) async fn run(cx: &mut Context, mut args: Recv) -> Result<(), Failure>
     let mut stop = Stop::listen()?;
     let (arrived, mut arrivals) = mpsc::channel(1024);
     let stdout = args.stdout.then(|| Stdout::new(arrived.clone()));
-    let inbox = Inbox { args, bars: ReceiveBars::new(output), arrived, stdout };
+    let inbox = Inbox { bars: ReceiveBars::new(output, args.count), args, arrived, stdout };
     if !holds_ticket {
         match inbox.listen(cx).await {
             Err(e) if meeting.is_some() => tracing::warn!("local nodes cannot send to this command: {e}"),
@@ -115,6 +117,8 @@ impl Inbox {
         let reserve = octopii::transfer::TransferOptions::default().min_free_space;
         let builder =
             cx.temporary_node(bind, args.identity.identity.as_deref(), listener_id(bind), reserve)?;
+        // A command that ends after some files must get the first ones of a sender, and no more.
+        let builder = builder.any_order(args.count.is_none() && !args.stdout);
         let node = cx.start(builder.receive(INBOX, files).receive_trees(INBOX, trees)).await?;
         let (addr, into) =
             (node.local_addr(), if args.stdout { Path::new("standard output") } else { &args.dir });
@@ -134,18 +138,23 @@ impl Inbox {
         }
         // The callbacks run before the sender gets its acknowledgement. The channel blocks if printing is slower than
         // receiving.
-        let (files, trees) = (arrived.clone(), arrived.clone());
+        let (arrived, arrivals) = (arrived.clone(), Arc::clone(&bars.arrivals));
+        let report = move |arrival| {
+            arrivals.fetch_add(1, Ordering::Relaxed);
+            drop(arrived.blocking_send(arrival));
+        };
+        let (files, trees) = (report.clone(), report);
         let files = InboxPolicy::new(&args.dir)
             .existing(args.existing.files)
             .privileged(args.privileged)
-            .on_received(move |chunk| drop(files.blocking_send(Arrival::File(Box::new(chunk)))));
+            .on_received(move |chunk| files(Arrival::File(Box::new(chunk))));
         let trees = TreeInbox::new(&args.dir)
             .existing(args.existing.directories)
             .fresh(args.existing.is_fresh)
             .links(args.links)
             .privileged(args.privileged)
             .delete(args.delete)
-            .on_received(move |tree| drop(trees.blocking_send(Arrival::Tree(Box::new(tree)))));
+            .on_received(move |tree| trees(Arrival::Tree(Box::new(tree))));
         (bars.watch(Box::new(files)), bars.watch(Box::new(trees)))
     }
 

@@ -56,11 +56,15 @@ pub(crate) async fn run(cx: &mut Context, mut plan: Plan<Push>) -> Result<(), Fa
 
 /// Sends the items and prints the results in their order.
 async fn send_all(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<(), Failure> {
-    let mut results = Vec::new();
+    let (mut results, mut is_allowed) = (Vec::new(), None);
     while let Some(item) = plan.content.items.get(results.len()) {
-        let sent = match together::select(plan, results.len()) {
+        let batch = if is_allowed == Some(false) { &[] } else { together::select(plan, results.len()) };
+        let sent = match batch {
             [] | [_] => {
                 item::send(delivery, plan, item).boxed_local().await.map(|result| results.push(result))
+            }
+            _ if is_allowed.is_none() => {
+                together::is_allowed(delivery).boxed_local().await.map(|answer| is_allowed = Some(answer))
             }
             items => together::send(delivery, items, &mut results).boxed_local().await,
         };

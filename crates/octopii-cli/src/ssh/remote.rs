@@ -165,7 +165,7 @@ async fn start(
                 .delete(delete)
                 .privileged(archive);
             let trees = ClientTrees { client, force, dry_run, inbox, missing, _stand_in: stand_in };
-            Ok(builder.receive(INBOX, files).receive_trees(INBOX, trees))
+            Ok(builder.any_order(true).receive(INBOX, files).receive_trees(INBOX, trees))
         }
         Task::Share { archive } => Ok(shares.iter().fold(builder, |builder, (name, path)| {
             let share = SharedPath::new(path).name(name).permits(move |peer| peer.node_id == client);

@@ -1,7 +1,7 @@
 //! Older versions at the destination: backups, delayed updates, links to directories, snapshots and moved files.
 
 use crate::ssh::add_hosts;
-use crate::{Home, free_addresses, stdout, succeeded};
+use crate::{Home, Running, free_addresses, stdout, succeeded};
 
 /// `put PATH…` writes old files that contain their paths, and `is A B` compares two texts.
 const TOOLS: &str = r#"
@@ -121,6 +121,50 @@ fn send_get_and_rsync_take_files_from_snapshots_and_old_names() {
         octopii get web1:./1 . --as 4 --delete --json | grep '"sent_bytes":0[,}]'; diff -r s 4
         mv 5/new/large 5/large~; octopii rsync -ab --no-compress --stats s/ 5/ | grep '^Total bytes sent: 100'"#,
     );
+}
+
+/// Sends 40 files to a `recv`, and checks that the first `taken` arrive in their order.
+fn arrive_in_order(receiving: &[&str], sending: &[&str], taken: usize) -> (Home, Running) {
+    let (home, addr) = (Home::new(), free_addresses(1)[0].to_string());
+    let mut receiver = home.start(&[&["recv", "inbox", "--bind", &addr], receiving].concat());
+    let names: Vec<_> = (0..40).map(|n| format!("f{n}")).collect();
+    // A small file would overtake the large one before it.
+    for (name, size) in names.iter().zip([10, 1 << 20].into_iter().cycle()) {
+        std::fs::write(home.path().join(name), vec![7; size]).unwrap();
+    }
+    let _sender = Running::spawn(home.command(&["send"]).args(&names).arg(&addr).args(sending));
+    for name in &names[..taken] {
+        let event = receiver.line();
+        assert!(event["path"].as_str().unwrap().ends_with(&format!("/{name}")), "{name}: {event}");
+    }
+    if taken < names.len() {
+        assert!(receiver.child.wait().unwrap().success());
+    }
+    (home, receiver)
+}
+
+#[test]
+fn receiver_with_a_count_takes_only_the_first_of_many_files() {
+    for count in [1, 3, 20] {
+        let (home, _) = arrive_in_order(&["--count", &count.to_string()], &[], count);
+        assert_eq!(home.path().join("inbox").read_dir().unwrap().count(), count);
+    }
+}
+
+#[test]
+fn files_with_a_time_limit_travel_one_by_one() {
+    arrive_in_order(&[], &["--timeout", "60s"], 40);
+}
+
+#[test]
+fn only_receivers_without_an_end_take_files_in_any_order() {
+    let commands = [("recv in", true), ("node --data-dir d", true), ("recv in --count 9", false)];
+    for (command, expected) in commands {
+        let (home, addr) = (Home::new(), free_addresses(1)[0].to_string());
+        let _receiver = home.start(&command.split(' ').chain(["--bind", &addr]).collect::<Vec<_>>());
+        let answer = succeeded(&home.run(&["call", &addr, "octopii.any_order"]));
+        assert_eq!(answer.trim(), expected.to_string(), "{command}");
+    }
 }
 
 #[test]

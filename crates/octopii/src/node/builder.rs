@@ -24,6 +24,7 @@ pub struct NodeBuilder {
     pub(super) vfs: Arc<dyn Vfs>,
     pub(super) network: NetworkInterfaces,
     pub(super) is_temporary: bool,
+    pub(super) takes_any_order: bool,
 }
 
 pub(super) type InstallPolicy = Box<dyn FnOnce(&Transfer) + Send>;
@@ -48,6 +49,7 @@ impl NodeBuilder {
             policies: Vec::new(),
             shared,
             is_temporary: false,
+            takes_any_order: false,
             vfs: RealVfs::shared(),
             network: NetworkInterfaces::default(),
         }
@@ -65,6 +67,15 @@ impl NodeBuilder {
     #[must_use]
     pub fn temporary_data_dir(mut self) -> Self {
         self.is_temporary = true;
+        self
+    }
+
+    /// Sets whether `octopii send` can transfer several files to this node at the same time. Default: no, because a
+    /// policy can depend on their order or number.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn any_order(mut self, is_allowed: bool) -> Self {
+        self.takes_any_order = is_allowed;
         self
     }
 

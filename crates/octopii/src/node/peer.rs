@@ -92,6 +92,13 @@ impl Peer {
     {
         self.node.parts.rpc.call(self.addr, method, request, deadline).await
     }
+
+    /// Returns whether the peer has set [`NodeBuilder::any_order`](crate::NodeBuilder::any_order). Older nodes and
+    /// silent ones count as no.
+    #[doc(hidden)]
+    pub async fn takes_any_order(&self) -> bool {
+        matches!(self.call(crate::service::ANY_ORDER, &(), Duration::from_secs(5)).await, Ok(true))
+    }
 }
 
 impl OctopiiNode {

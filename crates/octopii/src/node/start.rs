@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use octopii_raft::watch::{Feed, Publisher};
 use octopii_raft::{AnyStateMachine, BootstrapError, Consensus, ConsensusOptions, adopt_backup};
-use octopii_rpc::{Client as RpcClient, Messenger, Server, StreamKind};
+use octopii_rpc::{Client as RpcClient, Context, Messenger, Server, StreamKind};
 use octopii_transfer::{Transfer, TreeInbox};
 use octopii_transport::{
     Address, Admission, BindError, ClusterAuthority, Endpoint, EndpointOptions, Executor, NodeId, PeerRole,
@@ -56,7 +56,8 @@ impl NodeBuilder {
 async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiNode, StartError> {
     let (executor, members_given) = (runtime.executor(), !builder.config.members.is_empty());
     let (disk, shares) = prepare(executor, &mut builder).await?;
-    let NodeBuilder { settings, mut router, state_machine, policies, vfs, network, .. } = builder;
+    let NodeBuilder { settings, mut router, state_machine, policies, vfs, network, takes_any_order, .. } =
+        builder;
     for name in router.methods().filter(|name| name.starts_with("octopii.")) {
         tracing::warn!(
             "rename the handler {name:?}: the prefix is reserved, and a built-in method of that name would replace it"
@@ -91,6 +92,7 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
     let location = (identity_location(&config, &data_dir), data_dir.lease());
     let rotation = Rotation::new(endpoint.clone(), rpc.clone(), Arc::clone(&vfs), location, issuer);
     rotation.register(&mut router);
+    router.register(service::ANY_ORDER, move |_: Context, (): ()| std::future::ready(Ok(takes_any_order)));
     router.with_reflection();
     let server = Server::spawn(&endpoint, StreamKind::Rpc, router, config.rpc.clone()).expect(FRESH);
     let waits = settings.no_form && consensus.as_ref().is_some_and(|own| own.status().members.is_empty());

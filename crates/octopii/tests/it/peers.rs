@@ -44,6 +44,9 @@ fn chunks_and_messages_are_received_by_sender() {
         let (sent, got) = tokio::join!(at_b.1.send("from c"), from_c.recv());
         sent.unwrap();
         assert_eq!(got.unwrap(), "from c");
+
+        // The order of a queue must be that of the arguments of `octopii send`.
+        assert!(!at_b.0.takes_any_order().await);
     });
 }
 

@@ -1,13 +1,15 @@
-//! Progress bars of incoming transfers.
+//! Progress bars and the number of incoming transfers.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use octopii::NodeId;
 use octopii::transfer::{
-    AckLevel, Destination, EntryOutcome, Offer, Pipe, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal,
-    TransferError, TransferId, TreeDestination, TreeOffer, TreePolicy, decode_name, display_path,
+    AckLevel, Destination, EntryOutcome, FailureCode, Offer, Pipe, ReceivePolicy, ReceivedChunk,
+    ReceivedTree, Refusal, TransferError, TransferId, TreeDestination, TreeOffer, TreePolicy, decode_name,
+    display_path,
 };
 use parking_lot::Mutex;
 
@@ -22,6 +24,9 @@ type Key = (NodeId, TransferId);
 pub(super) struct ReceiveBars {
     all: Arc<Bars>,
     active: Arc<Mutex<BTreeMap<Key, Incoming>>>,
+    /// Number of files and directories that have arrived.
+    pub(super) arrivals: Arc<AtomicU64>,
+    limit: Option<u64>,
 }
 
 struct Incoming {
@@ -31,8 +36,16 @@ struct Incoming {
 }
 
 impl ReceiveBars {
-    pub(super) fn new(output: Output) -> Self {
-        Self { all: Arc::new(Bars::new(output)), active: Arc::default() }
+    pub(super) fn new(output: Output, limit: Option<u64>) -> Self {
+        Self { all: Arc::new(Bars::new(output)), active: Arc::default(), arrivals: Arc::default(), limit }
+    }
+
+    /// Refuses an offer after the last arrival. The sender can be faster than the shutdown.
+    fn admit(&self) -> Result<(), Refusal> {
+        match self.limit.is_some_and(|limit| self.arrivals.load(Ordering::Relaxed) >= limit) {
+            true => Err(Refusal::new(FailureCode::ShuttingDown, "`recv` has reached its --count")),
+            false => Ok(()),
+        }
     }
 
     /// Returns the number of transfers in progress.
@@ -75,6 +88,7 @@ pub(super) struct Watched<P: ?Sized> {
 
 impl ReceivePolicy for Watched<dyn ReceivePolicy> {
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
+        self.bars.admit()?;
         self.policy.accept(offer)
     }
 
@@ -124,6 +138,7 @@ impl ReceivePolicy for Watched<dyn ReceivePolicy> {
 
 impl TreePolicy for Watched<dyn TreePolicy> {
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
+        self.bars.admit()?;
         self.policy.accept(offer)
     }
 

@@ -27,7 +27,9 @@ const SMALL: u64 = 1 << 20;
 pub(super) fn select(plan: &Plan<Push>, start: usize) -> &[Item] {
     let (items, options, mut names) = (&plan.content.items, &plan.options, BTreeSet::new());
     let is_plain = !options.dry_run() && options.quorum().is_none() && options.rate_limit().is_none();
-    // The first item is alone, for a receiver that takes only one. So is the last one, which can mark the end.
+    // A time limit is for one file with the whole link.
+    let is_plain = is_plain && options.timeout().is_none();
+    // The first and the last item are alone, because they can mark the beginning and the end.
     let rest = items.get(start..items.len() - 1).filter(|_| is_plain && start > 0 && items.len() > AT_ONCE);
     let fits = |item: &&Item| {
         let name = item.path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
@@ -38,6 +40,13 @@ pub(super) fn select(plan: &Plan<Push>, start: usize) -> &[Item] {
             && names.insert(name)
     };
     rest.map_or(&[], |rest| &rest[..rest.iter().take(AT_ONCE).take_while(fits).count()])
+}
+
+/// Asks whether all peers take files at the same time. A receiver that counts its files must get them one by one.
+pub(super) async fn is_allowed(delivery: &mut Delivery) -> Result<bool, Failure> {
+    let (peers, node) = (delivery.resolve(STOPPED).await?, &delivery.node);
+    let asking = join_all(peers.addresses().map(async |addr| node.peer(addr).takes_any_order().await));
+    Ok(!delivery.stop.guard(STOPPED, pin!(asking)).await?.contains(&false) && peers.missing.is_empty())
 }
 
 /// Sends the items to all peers, and prints their results in order.
