@@ -14,7 +14,7 @@ use crate::{
     OpenMode, SpecialFile, Status, Timestamp, Vfs, VfsDir, VfsFile, VfsInode,
 };
 
-/// Defines a trait whose methods forward to `inner`, and implements the base trait with them. A method that begins
+/// Defines a trait with methods that forward to `inner`, and implements the base trait with them. A method that begins
 /// with `at` has a path as its first argument, and forwards to the result of `locate`.
 macro_rules! layer {
     (
@@ -120,6 +120,10 @@ layer! {
 
         fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
             crate::read_exact_at(self, buf, offset)
+        }
+
+        fn descriptor(&self) -> Option<std::os::fd::BorrowedFd<'_>> {
+            None
         }
     }
 

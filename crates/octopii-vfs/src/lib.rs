@@ -33,6 +33,7 @@ mod watch;
 use std::fmt;
 use std::io;
 use std::ops::Range;
+use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -46,7 +47,7 @@ pub use durable::{
 pub use inode::{Attributes, EntryKind, ExtendedAttributes, SpecialFile, Status, Timestamp, VfsInode};
 pub use layer::{DirLayer, FileLayer, VfsLayer};
 pub use names::Names;
-pub use real::RealVfs;
+pub use real::{RealVfs, clone_content};
 pub use staging::{STAGING_PREFIX, staging_name};
 pub use watch::{ChangedDirs, DirWatcher};
 
@@ -313,6 +314,12 @@ pub trait VfsFile: Send + Sync + fmt::Debug {
     /// system that stores any of them must override the default.
     fn sync_all(&self) -> io::Result<()> {
         self.sync_data()
+    }
+
+    /// Returns the descriptor for [`clone_content`]. A layer has none, because a clone would bypass its writes.
+    #[doc(hidden)]
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        None
     }
 
     /// Fills `buf` with the bytes at `offset`. Fails with `UnexpectedEof` if the file ends before.

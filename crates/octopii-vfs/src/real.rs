@@ -25,6 +25,7 @@ use crate::staging::is_staged;
 use crate::{DirEntry, DirHandle, FileHandle, FileKind, LockGuard, Metadata, OpenMode, Vfs};
 use dir::RealDir;
 use file::RealFile;
+pub use file::clone_content;
 use no_links::open_without_links;
 use system::system;
 

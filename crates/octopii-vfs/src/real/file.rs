@@ -168,6 +168,16 @@ impl VfsFile for RealFile {
     fn sync_all(&self) -> io::Result<()> {
         system().sync_all(&self.0)
     }
+
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.0.as_fd())
+    }
+}
+
+/// Lets the empty file `to` share all blocks of `from`, as XFS and btrfs can. Returns false if the content must be copied.
+#[doc(hidden)]
+pub fn clone_content(from: &dyn VfsFile, to: &dyn VfsFile) -> bool {
+    from.descriptor().zip(to.descriptor()).is_some_and(|(from, to)| system().clone_content(from, to).is_ok())
 }
 
 /// Writes to a file with the flag `O_DIRECT`, as far as the file system accepts that. Returns the number of bytes.

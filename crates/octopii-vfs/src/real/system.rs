@@ -118,6 +118,9 @@ pub(super) trait System: Sync {
 
     fn punch_hole(&self, file: &File, range: Range<u64>) -> Result<(), Errno>;
 
+    /// Lets the empty file `to` share the blocks of `from`.
+    fn clone_content(&self, from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> Result<(), Errno>;
+
     fn sync_data(&self, file: &File) -> io::Result<()>;
 
     /// Syncs a file or a directory. Fails with `INVAL` if the file system has no such call.

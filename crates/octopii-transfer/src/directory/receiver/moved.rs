@@ -1,4 +1,4 @@
-//! Finds wanted files that the receiver has under another name, and copies them.
+//! Finds wanted files that the receiver has under another name, and clones or copies them.
 //!
 //! A renamed file keeps its size and time. They only suggest a file: the receiver asks the sender for the digest, and
 //! verifies its copy. It makes no hard link, because a limit or an interruption can still keep the old name.
@@ -10,7 +10,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{EntryKind, Names, OpenMode, Timestamp, copy_content};
+use octopii_vfs::{EntryKind, Names, OpenMode, Timestamp, clone_content, copy_content};
 
 use super::commit::{Staged, discard};
 use super::compare::{Checker, PageResult};
@@ -161,15 +161,18 @@ pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -
     // A sender gets one copy for each file.
     checker.awaited.set_basis(entry, Some(Basis { may_be_equal: false, ..basis.clone() }));
     // The ordinary way can wait for space, and names the cause if there is none.
-    checker
-        .room(root, root.staging.mount_of(&wanted.path).as_deref())
-        .ok()
-        .filter(|room| *room > wanted.size)?;
+    let room =
+        checker.room(root, root.staging.mount_of(&wanted.path).as_deref()).ok().filter(|room| *room > 0)?;
     let (at, advance) = (root.staging.beside(&wanted.path), || checker.pulse.work());
     let copied = || -> io::Result<bool> {
         let (from, to) =
             (basis.dir.open(&basis.path, OpenMode::Read)?, root.base.open(&at, OpenMode::CreateNew)?);
-        copy_content(&*from, &*to, wanted.size, &advance)?;
+        match clone_content(&*from, &*to) {
+            // The digest covers only this length, and the basis can have grown.
+            true => to.set_len(wanted.size)?,
+            false if room > wanted.size => copy_content(&*from, &*to, wanted.size, &advance)?,
+            false => return Ok(false),
+        }
         // Through this handle, because some file systems report a failed write to no other one.
         root.syncs_each().then(|| to.sync_all()).transpose()?;
         Ok(hash_file(&root.base, &at, wanted.size, &advance)? == digest)

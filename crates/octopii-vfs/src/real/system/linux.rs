@@ -139,6 +139,10 @@ impl System for Linux {
         retry_on_intr(|| fallocate(file, flags, range.start, range.end - range.start))
     }
 
+    fn clone_content(&self, from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> Result<(), Errno> {
+        retry_on_intr(|| rustix::fs::ioctl_ficlone(to, from))
+    }
+
     fn sync_data(&self, file: &File) -> io::Result<()> {
         file.sync_data()
     }

@@ -114,6 +114,10 @@ impl System for Posix {
         Err(Errno::NOSYS)
     }
 
+    fn clone_content(&self, _: BorrowedFd<'_>, _: BorrowedFd<'_>) -> Result<(), Errno> {
+        Err(Errno::NOSYS)
+    }
+
     fn sync_data(&self, file: &File) -> io::Result<()> {
         self.sync_all(file)
     }
