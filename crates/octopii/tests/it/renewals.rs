@@ -70,6 +70,8 @@ fn with_gates(test: impl AsyncFnOnce(&[OctopiiNode], &[Gate])) {
         }
         for node in &nodes {
             while node.upgrade().await.is_err() {}
+            // The first request checks the kind of the state machine. A closed gate would delay it, and hide a wrong renewal.
+            node.kv().revision().await.unwrap();
         }
         timeout(PATIENCE / 2, test(&nodes, &gates)).await.expect("the test ends");
         join_all(nodes.iter().map(OctopiiNode::shutdown)).await;
@@ -119,7 +121,6 @@ fn renewals_pass_a_long_command() {
 #[test]
 fn new_leader_renews_nothing_before_it_has_applied_earlier_expiries() {
     with_gates(async |nodes, gates| {
-        nodes[0].kv().revision().await.unwrap();
         let first = leaders(nodes).pop_first().unwrap_or(0);
         (0..3).filter(|at| *at != first).for_each(|at| gates[at].set_closed(true));
         let lease = nodes[first].kv().grant_lease(Duration::from_millis(100)).await.unwrap();
