@@ -24,9 +24,9 @@ pub struct PacketFaults {
     pub duplication: f64,
     /// Link on which the datagrams of a socket leave. Default none: they leave at once.
     pub uplink: Option<Uplink>,
-    /// Share of datagrams to a closed port whose sender gets no report, 0.0 to 1.0. Default 0.
+    /// Share of datagrams to a closed port that cause no report, 0.0 to 1.0. Default 0.
     pub lost_reports: f64,
-    /// Share of datagrams whose sender gets a report of a closed port without reason, 0.0 to 1.0. Default 0.
+    /// Share of datagrams to an open port that cause a report of a closed one, 0.0 to 1.0. Default 0.
     pub false_reports: f64,
 }
 
@@ -41,7 +41,7 @@ impl Default for PacketFaults {
 pub(crate) struct ClosedPorts {
     /// Machines that run, but without their software.
     pub(crate) killed: BTreeSet<IpAddr>,
-    /// Pairs of a sender and a receiver whose firewall rejects the sender.
+    /// Pairs of a sender and a receiver. The firewall of the receiver rejects the sender.
     pub(crate) rejected: BTreeSet<(IpAddr, IpAddr)>,
 }
 

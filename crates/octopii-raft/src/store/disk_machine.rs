@@ -56,7 +56,7 @@ pub trait DiskStateMachine: Send + Sync + 'static {
         false
     }
 
-    /// Removes from `timers` those whose lease a later `command` can end. By default, these are all.
+    /// Removes a timer from `timers` if a later `command` can end its lease. The default removes all.
     #[doc(hidden)]
     fn drop_ended_timers(
         &self,

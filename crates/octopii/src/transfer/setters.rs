@@ -43,7 +43,7 @@ macro_rules! shared_setters {
             self.filter(exclude)
         }
 
-        /// Adds an older copy at the receiver, such as `../yesterday`, whose equal files become hard links; see
+        /// Adds an older copy at the receiver, such as `../yesterday`. Its equal files become hard links; see
         /// [`TransferPlan::link_dest`]. Only for directories.
         pub fn link_dest(mut self, dir: impl AsRef<Path>) -> Self {
             let dirs = [self.plan.link_dest().as_slice(), &[dir.as_ref().to_owned()]].concat();

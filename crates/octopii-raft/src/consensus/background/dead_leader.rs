@@ -1,6 +1,6 @@
-//! Replaces a leader whose process has ended, without the wait for its lease and for an election timeout.
+//! Replaces a leader after the end of its process, without the wait for its lease and for an election timeout.
 //!
-//! A follower whose connection to the leader is in doubt probes the leader, and asks the other voters to do the same. If
+//! If its connection to the leader is in doubt, a follower probes the leader, and asks the other voters to do the same. If
 //! a majority has its own doubt and gets no sign of life, its most up-to-date voter starts an election that ignores the
 //! lease. The election itself is an ordinary one, so safety depends on none of this.
 //!

@@ -79,7 +79,7 @@ impl StateView {
         self.clone()
     }
 
-    /// Turns the reports into gaps. It must not run during a command, whose removals can still be undone.
+    /// Turns the reports into gaps. It must not run during a command, because its removals can still be undone.
     pub(super) fn learn_gaps(&mut self) {
         for (start, end) in self.reports.take() {
             for (start, mut end) in self.gaps.outside(start, end) {
