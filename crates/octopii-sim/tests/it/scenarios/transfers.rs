@@ -26,8 +26,11 @@ use tokio::time::{sleep, timeout};
 use self::case::{Case, EXCLUDED, Fault};
 use self::disk::{Disk, FileSystem, Observer};
 use self::network::Network;
-use self::properties::{Verdict, is_equal, live_files_arrive, name_is_whole, nothing_is_lost};
-use self::receiver::{COPY, WatchedCopy};
+use self::properties::{
+    Verdict, equal_files_are_shared, is_equal, live_files_arrive, name_is_whole, nothing_is_lost,
+    snapshot_is_intact,
+};
+use self::receiver::{COPY, SNAPSHOT, WatchedCopy};
 use self::source::{LiveSource, SOURCE};
 use self::tree::{Tree, is_hidden};
 use crate::replay;
@@ -48,6 +51,8 @@ struct Machines {
     source_disk: Disk,
     source: Arc<LiveSource>,
     copy: Arc<WatchedCopy>,
+    /// The older snapshot before the first transfer, with the inodes of the disk.
+    snapshot: Tree,
 }
 
 /// A transfer that has reached its end.
@@ -72,6 +77,8 @@ impl Machines {
             disk.direct().put_tree(root.as_ref(), tree);
             disk
         });
+        disk.direct().put_tree(SNAPSHOT.as_ref(), &case.snapshot);
+        let snapshot = disk.direct().tree(SNAPSHOT.as_ref());
         trace.record("test", format_args!("{:?} {:?}", case.options, case.faults), &[]);
         let source = Arc::new(LiveSource::new(&case, &source_disk, &trace));
         let copy = Arc::new(WatchedCopy {
@@ -87,7 +94,14 @@ impl Machines {
             verdict: Mutex::new(Ok(())),
         });
         let authority = ClusterAuthority::generate().unwrap();
-        Self { case, identities: [1, 2].map(|id| authority.issue(id).unwrap()), source_disk, source, copy }
+        Self {
+            case,
+            identities: [1, 2].map(|id| authority.issue(id).unwrap()),
+            source_disk,
+            source,
+            copy,
+            snapshot,
+        }
     }
 
     fn check(&self) -> Verdict {
@@ -107,6 +121,9 @@ impl Machines {
                 Err(_) if has_changed && (case.options.strict || !case.source[Path::new("")].is_dir()) => {}
                 Err(error) => return Err(format!("failed: {error}")),
             }
+        }
+        if case.faults.is_empty() && !has_changed {
+            equal_files_are_shared(case, &self.snapshot, &copy)?;
         }
         // The sender cannot tell a directory that seems removed from one that is. Only `strict` fails then.
         let has_vanished = has_fault(|it| matches!(it, Fault::SeemsRemoved(_))) && !case.options.strict;
@@ -147,6 +164,7 @@ impl Machines {
     /// Checks what must hold at any time, and returns the copy.
     fn inspect(&self) -> Result<Tree, String> {
         self.copy.verdict.lock().clone()?;
+        snapshot_is_intact(&self.snapshot, &self.copy.disk.direct().tree(SNAPSHOT.as_ref()))?;
         let (copy, history) = (self.copy.disk.direct().tree(COPY.as_ref()), self.source.history.lock());
         copy.iter().try_for_each(|(path, found)| name_is_whole(&self.case, &history, path, found))?;
         nothing_is_lost(&self.case, &history, &copy).map(|()| copy)
@@ -229,6 +247,7 @@ impl Machines {
                 let it = if options.archive { it.archive() } else { it };
                 let it = if options.checksum { it.checksum() } else { it };
                 let it = if options.strict { it.strict() } else { it };
+                let it = if self.snapshot.is_empty() { it } else { it.link_dest("../yesterday") };
                 if options.exclude { it.exclude(EXCLUDED) } else { it }
             }};
         }

@@ -21,6 +21,8 @@ pub(super) struct Case {
     pub(super) older: Tree,
     /// Paths in the source, each with the other path under which the older copy has the entry.
     pub(super) moved: Vec<(PathBuf, PathBuf)>,
+    /// An older snapshot beside the copy. Unless it is empty, the option `link_dest` names it.
+    pub(super) snapshot: Tree,
     pub(super) changes: Vec<Change>,
     pub(super) faults: Vec<Fault>,
 }
@@ -93,10 +95,16 @@ impl Case {
             true => random.add_dir(&mut source, Path::new(""), 2),
             false => drop(source.insert(PathBuf::new(), random.file())),
         }
-        let (older, moved) = random.older_copy(&source, options);
+        let (mut older, mut moved) = random.older_copy(&source, options);
         let changes = (0..random.rng.pick(&[0, 0, 1, 1, 3])).filter_map(|_| random.change(&source)).collect();
         let faults = (0..random.rng.pick(&[0, 1, 1, 2])).filter_map(|_| random.fault(&source)).collect();
-        Self { options, source, older, moved, changes, faults }
+        let has_snapshot = is_tree && random.rng.one_in(3);
+        let snapshot = if has_snapshot { random.older_copy(&source, options).0 } else { Tree::new() };
+        // A new snapshot often begins without a copy.
+        if has_snapshot && random.rng.one_in(2) {
+            (older, moved) = Default::default();
+        }
+        Self { options, source, older, moved, snapshot, changes, faults }
     }
 
     pub(super) fn is_excluded(&self, path: &Path) -> bool {

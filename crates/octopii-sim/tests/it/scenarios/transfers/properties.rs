@@ -151,6 +151,32 @@ pub(super) fn is_equal(case: &Case, source: &Tree, copy: &Tree) -> Verdict {
     copy.keys().find(is_extra).map_or(Ok(()), |path| Err(format!("unequal: {path:?} is left")))
 }
 
+/// The older snapshot has its entries, content and metadata from before the first transfer.
+pub(super) fn snapshot_is_intact(before: &Tree, now: &Tree) -> Verdict {
+    match before.keys().chain(now.keys()).find(|path| before.get(*path) != now.get(*path)) {
+        Some(path) => {
+            Err(format!("changed snapshot: {path:?} is {:?}\n  it was {:?}", now.get(path), before.get(path)))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Without a fault or a change, each new file that the older snapshot has is a hard link to it.
+pub(super) fn equal_files_are_shared(case: &Case, snapshot: &Tree, copy: &Tree) -> Verdict {
+    for (path, file) in case.source.iter().filter(|(_, it)| it.kind == EntryKind::File) {
+        let is_new = !case.older.contains_key(path) && !case.is_excluded(path);
+        let has_one_name = case.source.values().filter(|it| it.inode == file.inode).count() == 1;
+        if is_new
+            && has_one_name
+            && case.snapshot.get(path) == Some(file)
+            && copy.get(path) != snapshot.get(path)
+        {
+            return Err(format!("not shared: {path:?} is {:?}", copy.get(path)));
+        }
+    }
+    Ok(())
+}
+
 fn is_untouched(versions: &[Tree], path: &Path) -> bool {
     versions.iter().all(|tree| tree.get(path) == versions[0].get(path))
 }

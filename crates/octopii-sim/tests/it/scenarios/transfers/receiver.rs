@@ -15,6 +15,7 @@ use super::source::LiveSource;
 use super::tree::is_hidden;
 
 pub(super) const COPY: &str = "/copy/tree";
+pub(super) const SNAPSHOT: &str = "/copy/yesterday";
 
 #[derive(Debug)]
 pub(super) struct WatchedCopy {
