@@ -104,7 +104,7 @@ def counted_bytes(case: Case, theirs: Result, ours: Result) -> None:
 
 @exception
 def mistyped_source(case: Case, theirs: Result, ours: Result) -> None:
-    """A run whose sources are all missing creates no destination."""
+    """If all sources are missing, the run creates no destination."""
     if ours.code == 23 and not theirs.items() and not ours.items() and "new" not in ours.files:
         theirs.drop("created .*")
         theirs.forget("new(/er)?")
@@ -136,7 +136,7 @@ def time_after_early_removal(case: Case, theirs: Result, ours: Result) -> None:
 
 @exception
 def first_of_hard_links(case: Case, theirs: Result, ours: Result) -> None:
-    """Of several names of a new file, -H sends the first. rsync prefers another."""
+    """If a file with several names needs its content, -H sends the first. rsync another one."""
     names = [*theirs.items(), *ours.items()] if case.has("-H") else []
     for name in {name for pair in names if " => " in pair for name in pair.split(" => ")}:
         for result in (theirs, ours):
@@ -302,7 +302,7 @@ def further_backups(case: Case, theirs: Result, ours: Result) -> None:
 
 @exception
 def unreadable_attributes(case: Case, theirs: Result, ours: Result) -> None:
-    """With -A or -X, a directory whose attributes cannot be read is left out."""
+    """With -A or -X, a directory with unreadable attributes is left out."""
     if case.has("-A", "-X") and theirs.code == ours.code == 23:
         for name in re.findall(r"rsync: (.*): cannot be read", ours.errors):
             ignore(case, theirs, ours, case.place(name))

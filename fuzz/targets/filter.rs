@@ -1,5 +1,5 @@
 //! Reads arbitrary bytes as rsync's filter rules, and matches a path with them. Each merged file, also in a
-//! directory, has the same rules. An earlier rule must decide, whatever follows it, unless the list is cleared.
+//! directory, has the same rules. An earlier rule must decide before all later ones, unless the list is cleared.
 #![no_main]
 
 // The command has no library.

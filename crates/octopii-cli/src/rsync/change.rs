@@ -51,7 +51,7 @@ pub(crate) struct Totals {
     pub(super) listed: Counts,
     pub(super) created: Counts,
     pub(super) deleted: Counts,
-    /// Number of regular files whose content was transferred.
+    /// Number of regular files that were sent with their content.
     pub(super) transferred: u64,
     /// Total sizes of the listed files and links, and of the transferred files, in bytes.
     pub(super) listed_bytes: u64,

@@ -7,13 +7,12 @@ use std::num::NonZeroU64;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use octopii::transfer::{
     self, EntryOutcome, FailedEntry, FailureCode, FailureReason, INBOX, ReceivedTree, TransferPlan,
-    TreeDestination, TreeOffer, TreePolicy, TreeTerms, display_path,
+    TreeDestination, TreeOffer, TreePolicy, TreeReport, TreeTerms, display_path,
 };
 use octopii::{Bytes, NodeBuilder, OctopiiNode, TransferError};
 use parking_lot::Mutex;
@@ -21,12 +20,12 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::change::{Change, Report};
-use super::judge::{Destination, ONLY_REMOVE};
+use super::judge::{Destination, PRELUDE};
 use super::options::{Options, Refusal};
 use super::scope::Scope;
 use super::source::Source;
 
-/// Purpose of a transfer whose destination is the name of its only file.
+/// Purpose of a transfer that gives its only file the name of the destination.
 const ONE_FILE: &str = "file";
 /// The same for an empty directory, which must not replace an existing file.
 const ONE_DIRECTORY: &str = "directory";
@@ -38,7 +37,10 @@ const LONGEST_WAIT: Duration = Duration::from_secs(24 * 3600);
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
 const NO_PARENT: &str = "the directory of the destination is missing: create it, or add --mkpath";
-const NO_SPACE: &str = "--delete-before would remove old files first";
+const NO_SPACE: &str =
+    "nothing was removed, because the disk is full; --delete-before would remove old files first";
+
+type Outcome = Result<Option<Box<TreeReport>>, TransferError>;
 
 /// What an end tells the command.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -60,8 +62,8 @@ pub(super) type Events = Arc<dyn Fn(Event) + Send + Sync>;
 /// The receiving end. Only the sender knows whether the run has one file, so there is a destination for each case.
 #[derive(Clone)]
 pub(super) struct Receiver {
-    directory: Destination,
-    parent: Option<Destination>,
+    directory: Arc<Destination>,
+    parent: Option<Arc<Destination>>,
     has_existed: bool,
     /// Whether the first offer was for one file. A later one for the directory could follow the link that it has left.
     is_one_file: Arc<OnceLock<bool>>,
@@ -74,7 +76,7 @@ pub(super) struct Receiver {
 impl Receiver {
     /// Changes nothing yet.
     pub(super) fn new(
-        options: &Arc<Options>,
+        options: &Options,
         sources: &[OsString],
         path: &Path,
         events: &Events,
@@ -84,8 +86,7 @@ impl Receiver {
         let can_be_file = path.metadata().map_or_else(is_missing, |found| !found.is_dir());
         let file_name = path.file_name().filter(|name| last == Some(name) && can_be_file);
         let destination = |dir: PathBuf, name| {
-            let scope = Arc::new(Scope::new(options, sources, name)?);
-            Destination::new(Arc::clone(options), dir, scope, changes(events))
+            Destination::new(options, dir, Scope::new(options, sources, name)?, changes(events)).map(Arc::new)
         };
         let parent = Some(Path::new(".").join(path.with_file_name("")));
         let parent = parent.filter(|parent| file_name.is_some() && (options.mkpath || parent.exists()));
@@ -105,7 +106,7 @@ impl Receiver {
             .fold(builder, |all, it| all.receive_trees(it, self.clone()))
     }
 
-    fn chosen(&self) -> &Destination {
+    fn chosen(&self) -> &Arc<Destination> {
         self.parent.as_ref().filter(|_| self.is_one_file.get() == Some(&true)).unwrap_or(&self.directory)
     }
 }
@@ -126,24 +127,26 @@ impl TreePolicy for Receiver {
         self.chosen().accept(offer)
     }
 
-    fn terms(&self, offer: &TreeOffer) -> TreeTerms {
-        self.chosen().terms(offer)
+    fn terms(&self, _: &TreeOffer) -> TreeTerms {
+        let mut terms = TreeTerms::default();
+        (terms.judge, terms.reports_dry_run) = (Some(Arc::clone(self.chosen()) as _), true);
+        terms
     }
 
     fn received(&self, tree: ReceivedTree) {
-        if tree.offer.meta != ONLY_REMOVE {
+        if tree.offer.meta != PRELUDE {
             let failed = tree.report.failed;
             *self.defect.lock() = (failed > 0).then(|| (23, format!("{failed} entries were not copied")));
         }
-        self.chosen().received(tree);
+        self.chosen().end(true);
     }
 
-    fn failed(&self, offer: &TreeOffer, error: &TransferError) {
-        self.chosen().failed(offer, error);
+    fn failed(&self, _: &TreeOffer, _: &TransferError) {
+        self.chosen().end(false);
     }
 
-    fn is_privileged(&self, offer: &TreeOffer) -> bool {
-        self.chosen().is_privileged(offer)
+    fn is_privileged(&self, _: &TreeOffer) -> bool {
+        true
     }
 }
 
@@ -170,28 +173,50 @@ impl Sender {
             return 0;
         };
         let Some((source, plan)) = opened else { return 0 };
+        let (options, has_prelude) =
+            (&sender.options, sender.options.hard_links && sender.file_name.is_none());
         let transfer =
             async |plan: TransferPlan| Ok(node.transfer(source.content(), to).plan(plan).await?.tree);
-        let mut outcome: Result<_, TransferError> = Ok(None);
-        if sender.options.delete_before {
-            outcome = transfer(plan.clone().set_meta(Bytes::from_static(ONLY_REMOVE)).clone()).await;
-        }
-        let removals = outcome.as_mut().ok().and_then(Option::take);
-        if outcome.is_ok() {
-            let (plan, latest) = sender.observe(&source, plan);
+        let prelude = async |removes: bool| -> Outcome {
+            let mut plan = plan.clone();
+            let removes = removes && plan.delete();
+            plan.set_meta(Bytes::from_static(PRELUDE)).set_checksum(false).set_delete(removes);
+            source.show_only_hard_links(!removes);
+            let outcome = transfer(plan).await;
+            source.show_only_hard_links(false);
+            outcome
+        };
+        let copy = async || -> Outcome {
+            let (plan, latest) = sender.observe(&source, plan.clone());
             let mut sending = pin!(transfer(plan));
             // The threads of the node must not wait for a slow reader, so the callback itself reports nothing.
-            outcome = loop {
+            loop {
                 let ended = timeout(PROGRESS_PERIOD, &mut sending).await;
                 let (progress, events) = (*latest.lock(), Arc::clone(&sender.events));
                 if let Some(progress) = progress {
                     executor.blocking(move || events(Event::Progress(progress))).await;
                 }
                 if let Ok(outcome) = ended {
-                    break outcome;
+                    return outcome;
                 }
-            };
-        }
+            }
+        };
+        let mut removals = None;
+        let sending = async {
+            if options.delete_before || has_prelude {
+                removals = prelude(options.delete_before).await?.filter(|_| options.delete_before);
+            }
+            let outcome = copy().await;
+            // rsync removes as it goes, and so needs less space.
+            if lacks_space(&outcome) && options.may_remove_first() && !options.delete_before {
+                removals = prelude(true).await?;
+                if removals.as_ref().is_some_and(|it| it.removed > 0) {
+                    return copy().await;
+                }
+            }
+            outcome
+        };
+        let outcome = Box::pin(sending).await;
         let concluding = move || match outcome {
             Ok(Some(report)) => {
                 let known: BTreeSet<_> = report.failures.iter().map(|failure| &failure.path).collect();
@@ -218,13 +243,7 @@ impl Sender {
     /// Returns `None` if there is nothing to send. Blocks.
     fn open(&self) -> Option<(Arc<Source>, TransferPlan)> {
         let (options, mut plan) = (&*self.options, TransferPlan::push());
-        let (has_failed, report) = (Arc::new(AtomicBool::new(false)), changes(&self.events));
-        let noted = Arc::clone(&has_failed);
-        let report = Arc::new(move |change| {
-            noted.fetch_or(matches!(change, Change::Error(_)), Ordering::Relaxed);
-            report(change);
-        });
-        let source = Source::new(options, &self.sources, report);
+        let source = Source::new(options, &self.sources, changes(&self.events));
         let source = source.map_err(|(code, why)| (self.events)(Event::Failed(code, why))).ok()?;
         if let Some((new, old)) = self.file_name.clone().zip(source.single_file()) {
             (self.events)(Event::Renamed(old.as_bytes().to_owned()));
@@ -244,8 +263,7 @@ impl Sender {
             .set_idle_timeout(options.time_limit().unwrap_or(LONGEST_WAIT))
             .set_retries(self.retries);
         // An empty list still creates a destination that ends with a slash. A mistyped source, or a pull, does not.
-        let creates_directory =
-            self.file_name.is_none() && !options.is_remote && !has_failed.load(Ordering::Relaxed);
+        let creates_directory = self.file_name.is_none() && !options.is_remote && !source.has_errors();
         (!source.is_empty() || creates_directory).then_some((source, plan))
     }
 
@@ -272,16 +290,25 @@ impl Sender {
     }
 }
 
+fn lacks_space(outcome: &Outcome) -> bool {
+    let is_full = |failure: &FailedEntry| failure.error.reason == FailureReason::StorageFull;
+    match outcome {
+        Ok(report) => report.iter().flat_map(|it| &it.failures).any(is_full),
+        Err(TransferError::PeerFailed { refusal, .. } | TransferError::Refused { refusal, .. }) => {
+            refusal.code == FailureCode::StorageFull
+        }
+        Err(_) => false,
+    }
+}
+
 fn explain_entry(failure: &FailedEntry) -> Event {
     let is_root = failure.path == Path::new("");
     let path = if is_root { Path::new(".") } else { &failure.path };
     let (path, why) = (display_path(path), &failure.error.message);
     match failure.error.reason {
         FailureReason::Vanished => Event::Failed(24, format!("file has vanished: \"{path}\"")),
-        FailureReason::StorageFull if is_root => {
-            Event::Failed(11, format!("nothing was removed, because the disk is full; {NO_SPACE}"))
-        }
-        FailureReason::StorageFull => Event::Failed(11, format!("{path}: {why}; {NO_SPACE}")),
+        FailureReason::StorageFull if is_root => Event::Failed(11, NO_SPACE.to_owned()),
+        FailureReason::StorageFull => Event::Failed(11, format!("{path}: {why}")),
         _ => Event::Failed(23, format!("{path}: {why}")),
     }
 }
@@ -297,13 +324,12 @@ fn explain(error: &TransferError) -> Refusal {
         TransferError::Refused { refusal, .. }
         | TransferError::PeerFailed { refusal, .. }
         | TransferError::Unacceptable(refusal) => match refusal.code {
-            FailureCode::StorageFull => (11, format!("{}; {NO_SPACE}", refusal.message)),
-            FailureCode::Io => (11, refusal.message.clone()),
+            FailureCode::StorageFull | FailureCode::Io => (11, refusal.message.clone()),
             FailureCode::Rejected | FailureCode::Exists => (3, refusal.message.clone()),
             FailureCode::Stalled => (30, refusal.message.clone()),
             _ => (12, refusal.message.clone()),
         },
-        TransferError::StorageFull(_) => (11, format!("{error}; {NO_SPACE}")),
+        TransferError::StorageFull(_) => (11, error.to_string()),
         TransferError::Source(_) | TransferError::SourceChanged(_) => (23, error.to_string()),
         TransferError::Stalled { .. } => (30, error.to_string()),
         _ => (12, error.to_string()),

@@ -68,7 +68,7 @@ struct Match {
 pub(super) struct Parser<'a> {
     filter: Filter,
     read: Read<'a>,
-    /// Absolute path of the directory whose files are read. Empty for the rules of the command.
+    /// Absolute path of the directory with the rule files. Empty for the rules of the command.
     dir: &'a Path,
     merged: usize,
     rules: Vec<Rule>,
@@ -243,7 +243,7 @@ impl<'a> Parser<'a> {
 }
 
 impl Filter {
-    /// Returns the rules for a transfer whose root is the directory `root`.
+    /// Returns the rules for a transfer of the directory `root`.
     pub(super) fn at(&self, root: &Path) -> Self {
         let root = std::path::absolute(Path::new(".").join(root)).unwrap_or_else(|_| root.to_owned());
         Self { root: Arc::new(normalize(&root)), ..self.clone() }
@@ -302,15 +302,8 @@ impl Filter {
     }
 
     fn parser<'a>(&self, dir: &'a Path, read: Read<'a>) -> Parser<'a> {
-        Parser {
-            filter: self.clone(),
-            read,
-            dir,
-            merged: 0,
-            rules: Vec::new(),
-            is_cleared: false,
-            has_changed: false,
-        }
+        let (merged, rules, is_cleared, has_changed) = Default::default();
+        Parser { filter: self.clone(), read, dir, merged, rules, is_cleared, has_changed }
     }
 }
 

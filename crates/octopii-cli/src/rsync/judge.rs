@@ -1,6 +1,7 @@
 //! The receiving end of a run. It applies the options itself, so that a pull need not trust the host.
 
 mod entry;
+mod hard_links;
 mod metadata;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,47 +10,46 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
-use octopii::TransferError;
-use octopii::transfer::judge::{Judge, Listed, Ruling};
-use octopii::transfer::{
-    Digest, EntryError, FailureCode, ReceivedTree, Refusal, TreeDestination, TreeOffer, TreePolicy,
-    TreeTerms, display_path,
-};
+use octopii::transfer::judge::{Judge, Listed, Ruling, open_snapshot};
+use octopii::transfer::{Digest, EntryError, FailureCode, Refusal, TreeDestination, TreeOffer, display_path};
 use octopii_vfs::{DirHandle, EntryKind, RealVfs, SpecialFile, Status, Vfs};
 use parking_lot::Mutex;
 
+use self::hard_links::HardLinks;
 use self::metadata::Rules;
 use super::change::{Change, Item, Report, Totals};
 use super::keep::Keep;
 use super::options::{self, Options};
 use super::scope::Scope;
 
-/// The `meta` of a transfer that only removes entries, for `--delete-before`.
-pub(super) const ONLY_REMOVE: &[u8] = b"remove";
+/// The `meta` of a *prelude*: a transfer that stores nothing. It removes entries early, and finds the existing names of
+/// hard links.
+pub(super) const PRELUDE: &[u8] = b"prelude";
 
 /// Receives the transfers of one run into a directory.
-#[derive(Debug, Clone)]
-pub(super) struct Destination(Arc<Run>);
-
-struct Run {
+pub(super) struct Destination {
     rules: Arc<Rules>,
     dir: PathBuf,
-    scope: Arc<Scope>,
+    scope: Scope,
     report: Report,
     /// Lines to report when the first transfer begins.
     notices: Vec<String>,
-    /// Real paths and handles of the directories of `--link-dest`.
-    older: OnceLock<Vec<(PathBuf, DirHandle)>>,
+    older: OnceLock<Vec<Snapshot>>,
     state: Mutex<State>,
     keep: Mutex<Keep>,
 }
+
+/// Real path and handle of a directory of `--link-dest`.
+type Snapshot = (PathBuf, DirHandle);
 
 #[derive(Debug, Default)]
 struct State {
     /// Whether the run has created the directory, and no transfer into it has ended yet.
     is_new: bool,
-    /// Whether this transfer only removes entries, and whether such a transfer is complete.
-    only_removes: bool,
+    real_dir: PathBuf,
+    is_prelude: bool,
+    /// Whether this transfer is a prelude that must not remove entries, and whether a prelude has removed them.
+    only_looks: bool,
     has_removed: bool,
     /// Changes by entry, each with whether it is done. The window of the transfer limits their number.
     waiting: BTreeMap<u64, (Change, bool)>,
@@ -57,8 +57,7 @@ struct State {
     seen: u64,
     seen_before: u64,
     totals: Totals,
-    firsts: BTreeMap<Vec<u8>, entry::First>,
-    first_bytes: usize,
+    hard_links: HardLinks,
     /// Directories that an entry of another kind replaces.
     replaced: BTreeSet<PathBuf>,
     /// The latest directory with a new entry, and the permissions that it allows.
@@ -73,68 +72,41 @@ pub(super) fn check(options: &Options) -> Result<(), options::Refusal> {
 impl Destination {
     /// Changes nothing: the first transfer creates `dir`.
     pub(super) fn new(
-        options: Arc<Options>,
+        options: &Options,
         dir: PathBuf,
-        scope: Arc<Scope>,
+        scope: Scope,
         report: Report,
     ) -> Result<Self, options::Refusal> {
-        let mut rules = Rules::new(&options)?;
+        let mut rules = Rules::new(options)?;
         let (notices, rules) = (rules.resolve_chown(), Arc::new(rules));
         let (older, state, keep) = Default::default();
-        Ok(Self(Arc::new(Run { rules, dir, scope, report, notices, older, state, keep })))
+        Ok(Self { rules, dir, scope, report, notices, older, state, keep })
     }
-}
 
-impl TreePolicy for Destination {
-    fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
-        let (run, options) = (&self.0, &self.0.rules.options);
+    /// Begins an attempt.
+    pub(super) fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
+        let (options, warn) = (&self.rules.options, |line| (self.report)(Change::Warning(line)));
         if offer.dry_run != options.dry_run {
             return Err(Refusal::new(FailureCode::Rejected, "the two ends disagree about --dry-run"));
         }
-        let is_first = run.older.get().is_none();
-        let (existing, real) = run.create(is_first)?;
-        let open = |older: &std::ffi::OsString| {
-            // `..` must also lead out of a directory that a dry run has not created.
-            let (mut dir, mut rest) = (real.clone(), Path::new(older));
-            while let Some(above) = rest.strip_prefix("..").ok().filter(|_| dir.pop()) {
-                rest = above;
-            }
-            dir.push(rest);
-            let opened = RealVfs.canonicalize(&dir).and_then(|path| Ok((RealVfs.open_dir(&path)?, path)));
-            let (name, advice) = (display_path(&dir), "a relative path begins at the destination");
-            let warn = |e: &_| {
-                (run.report)(Change::Warning(format!("--link-dest cannot use {name}: {e}; {advice}")));
-            };
-            opened.inspect_err(warn).ok().map(|(dir, path)| (path, dir))
+        let (existing, real) = self.create(self.older.get().is_none())?;
+        let open = |typed: &Path| {
+            let (name, advice) = (display_path(typed), "a relative path begins at the destination");
+            let opened = open_snapshot(&RealVfs, &real, typed);
+            opened.map_err(|e| warn(format!("--link-dest cannot use {name}: {e}; {advice}"))).ok()
         };
-        run.older.get_or_init(|| options.link_dest.iter().filter_map(open).collect());
-        run.notices.iter().filter(|_| is_first).for_each(|line| (run.report)(Change::Warning(line.clone())));
-        run.state.lock().only_removes = options.delete_before && offer.meta == ONLY_REMOVE;
+        self.older.get_or_init(|| {
+            self.notices.iter().cloned().for_each(warn);
+            options.link_dest.iter().filter_map(|typed| open(typed.as_ref())).collect()
+        });
+        let state = &mut *self.state.lock();
+        (state.real_dir, state.is_prelude) = (real, offer.meta == PRELUDE);
+        state.only_looks = state.is_prelude && !(offer.delete && options.may_remove_first());
         let mut to = TreeDestination::new(existing, "destination");
         (to.delete, to.limits.entries) = (options.delete || options.force, u64::from(u32::MAX));
         Ok(to)
     }
 
-    fn terms(&self, _: &TreeOffer) -> TreeTerms {
-        let mut terms = TreeTerms::default();
-        (terms.judge, terms.reports_dry_run) = (Some(Arc::clone(&self.0) as _), true);
-        terms
-    }
-
-    fn received(&self, _: ReceivedTree) {
-        self.0.end(true);
-    }
-
-    fn failed(&self, _: &TreeOffer, _: &TransferError) {
-        self.0.end(false);
-    }
-
-    fn is_privileged(&self, _: &TreeOffer) -> bool {
-        true
-    }
-}
-
-impl Run {
     /// Creates the directory, except in a dry run. Returns its nearest existing ancestor and its own real path.
     fn create(&self, is_first: bool) -> Result<(PathBuf, PathBuf), Refusal> {
         let (options, name) = (&self.rules.options, display_path(&self.dir));
@@ -187,16 +159,17 @@ impl Run {
     }
 
     /// Ends an attempt. The next one reports what this one has not completed.
-    fn end(&self, is_complete: bool) {
+    pub(super) fn end(&self, is_complete: bool) {
         if let Err(e) = self.keep.lock().finish(false) {
             (self.report)(Change::Warning(format!("a hidden file of --delay-updates stays: {e}")));
         }
         let state = &mut *self.state.lock();
         state.waiting.retain(|_, (_, is_done)| *is_done);
         self.flush(state);
-        (state.firsts, state.first_bytes, state.replaced, state.new_mode) = Default::default();
-        if state.only_removes {
-            state.has_removed = is_complete;
+        (state.replaced, state.new_mode) = Default::default();
+        state.hard_links.forget_firsts();
+        if state.is_prelude {
+            state.has_removed |= is_complete && !state.only_looks;
         } else {
             (state.is_new, state.seen_before) = (false, state.seen.max(state.seen_before));
             (self.report)(Change::Totals(state.totals));
@@ -205,7 +178,7 @@ impl Run {
     }
 }
 
-impl Judge for Run {
+impl Judge for Destination {
     fn is_new(&self) -> bool {
         self.state.lock().is_new
     }
@@ -314,9 +287,9 @@ impl Judge for Run {
     }
 }
 
-impl fmt::Debug for Run {
+impl fmt::Debug for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Run").field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("Destination").field("dir", &self.dir).finish_non_exhaustive()
     }
 }
 

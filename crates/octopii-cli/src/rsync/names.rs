@@ -1,6 +1,7 @@
 //! Names of users and groups, and the identity of hard links. Both travel as attributes that no receiver stores.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::process::Command;
 
 use octopii_vfs::{EntryKind, ExtendedAttributes, RealVfs, Status, read_file};
@@ -20,12 +21,12 @@ const MAX_KNOWN: usize = 1 << 16;
 /// Adds the attributes of this module to those of a source entry.
 pub(super) fn describe(options: &Options, status: &Status, attributes: &mut ExtendedAttributes) {
     let (user, group) = status.owner.unwrap_or_default();
-    let acls = attributes.iter().filter(|(name, _)| ACLS.iter().any(|acl| name == acl));
+    let acls = attributes.iter().filter(|(name, _)| is_acl(name));
     let named =
         acls.flat_map(|(_, acl)| acl_entries(acl)).filter_map(|(tag, _, id)| Some((acl_kind(tag)?, id)));
     let ids =
         [options.owner.then_some(('u', user)), options.group.then_some(('g', group))].into_iter().flatten();
-    // Root is root everywhere, whatever its name is.
+    // The id 0 is root everywhere, under any name.
     let ids = ids.chain(named).filter(|(_, id)| *id != 0 && !options.numeric_ids);
     let line = |(kind, id): (char, u32)| Some(format!("{kind}{id}:{}\n", account(kind, &id.to_string())?.0));
     let names: String = ids.filter_map(line).collect();
@@ -83,6 +84,10 @@ pub(super) fn account(kind: char, key: &str) -> Option<(String, u32)> {
 
 pub(super) fn value<'a>(attributes: &'a ExtendedAttributes, name: &str) -> Option<&'a [u8]> {
     attributes.iter().find(|(known, _)| known == name).map(|(_, value)| &value[..])
+}
+
+pub(super) fn is_acl(name: &OsStr) -> bool {
+    ACLS.iter().any(|acl| name == *acl)
 }
 
 /// Returns tag, permissions and id of each entry in an ACL of Linux.

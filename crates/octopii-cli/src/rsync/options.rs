@@ -43,8 +43,8 @@ options! {
         safe_links "safe-links"  copy_unsafe_links "copy-unsafe-links"  numeric_ids "numeric-ids"
         checksum "checksum c"  update "update u"  size_only "size-only"  ignore_times "ignore-times I"
         existing "existing ignore-non-existing"  ignore_existing "ignore-existing"  append_verify "append-verify"
-        delete "delete del delete-during delete-delay"  delete_after "delete-after"  delete_before "delete-before"
-        delete_excluded "delete-excluded"  force "force"  ignore_errors "ignore-errors"
+        delete "delete del delete-during"  delete_delay "delete-delay"  delete_after "delete-after"
+        delete_before "delete-before"  delete_excluded "delete-excluded"  force "force"  ignore_errors "ignore-errors"
         prune_empty_dirs "prune-empty-dirs m"  from0 "from0 0"  ignore_missing_args "ignore-missing-args"
         backup "backup b"  delay_updates "delay-updates"  remove_source_files "remove-source-files"
         dry_run "dry-run n"  mkpath "mkpath"  compress "compress z"  list_only "list-only"
@@ -235,6 +235,12 @@ impl Options {
         if self.quiet { 0 } else { self.info.get(name).copied().unwrap_or(implied) }
     }
 
+    /// Returns whether entries can go before the new ones have arrived. A backup frees no space, and a file that is
+    /// sent again would replace it.
+    pub(super) fn may_remove_first(&self) -> bool {
+        self.delete_before || self.delete && !(self.delete_delay || self.delete_after || self.backup)
+    }
+
     pub(super) fn time_limit(&self) -> Option<Duration> {
         (self.timeout > 0).then(|| Duration::from_secs(self.timeout))
     }
@@ -325,7 +331,7 @@ impl Options {
         }
         let needs_dirs = self.files_from.is_some() || self.list_only;
         self.dirs |= self.recursive || needs_dirs && !is_given("no-dirs no-d");
-        self.delete |= self.delete_after || self.delete_before || self.delete_excluded;
+        self.delete |= self.delete_delay || self.delete_after || self.delete_before || self.delete_excluded;
         self.backup |= self.backup_dir.is_some();
         self.omit_dir_times |= self.backup && self.backup_dir.is_none();
         // rsync can have left partial files there, on either side.

@@ -17,7 +17,7 @@ use super::pattern::{Pattern, has_wildcards};
 
 /// Maximum size of a rule file in a directory, in bytes.
 const MAX_RULES: u64 = 4 << 20;
-/// Maximum number of directories whose rules are remembered.
+/// Maximum number of directories with remembered rules.
 const MAX_ENTERED: usize = 1 << 22;
 
 /// A source, or an entry of `--files-from`.
@@ -49,7 +49,7 @@ pub(super) struct Scope {
     roles: BTreeMap<OsString, u8>,
     /// The paths that the host of a pull expands.
     wildcards: Vec<(PathBuf, Pattern, Role)>,
-    /// Set for `HOST:~`, whose name only the host knows. Its first choice counts.
+    /// Set for `HOST:~`. Only the host knows that name, and its first choice counts.
     home: Option<OnceLock<OsString>>,
     recursive: bool,
     /// Whether the only source is a file that gets another name.

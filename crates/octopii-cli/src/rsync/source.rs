@@ -1,10 +1,12 @@
 //! The sending end: a view of rsync's file list as one directory, which an ordinary transfer then sends.
 
+mod errors;
 mod removal;
 mod tree;
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
@@ -16,7 +18,7 @@ use self::removal::Removal;
 pub(super) use self::removal::is_same_file;
 pub(super) use self::tree::is_unsafe;
 use self::tree::{Found, Tree};
-use super::change::{Change, Report};
+use super::change::Report;
 use super::options::{Options, Refusal};
 
 /// The attribute of a root for which no source stands. The destination then keeps its metadata.
@@ -29,18 +31,15 @@ pub(super) struct Source {
     renamed: OnceLock<(OsString, OsString)>,
     latest: Mutex<Option<(OsString, Found)>>,
     removal: Removal,
+    shows_only_hard_links: AtomicBool,
 }
 
 impl Source {
     /// Looks the sources up. `report` hears of those that are missing or skipped, and of later errors.
     pub(super) fn new(options: &Options, sources: &[OsString], report: Report) -> Result<Arc<Self>, Refusal> {
         let tree = Tree::new(options, sources, report)?;
-        Ok(Arc::new(Self {
-            tree,
-            renamed: OnceLock::new(),
-            latest: Mutex::default(),
-            removal: Removal::default(),
-        }))
+        let (renamed, latest, removal, shows_only_hard_links) = Default::default();
+        Ok(Arc::new(Self { tree, renamed, latest, removal, shows_only_hard_links }))
     }
 
     pub(super) fn content(self: &Arc<Self>) -> transfer::Source {
@@ -50,6 +49,15 @@ impl Source {
     /// Returns whether there is nothing to send.
     pub(super) fn is_empty(&self) -> bool {
         self.tree.arguments == 0
+    }
+
+    pub(super) fn has_errors(&self) -> bool {
+        !self.tree.errors.is_empty()
+    }
+
+    /// Hides the other files, for a transfer that removes nothing.
+    pub(super) fn show_only_hard_links(&self, is_on: bool) {
+        self.shows_only_hard_links.store(is_on, Ordering::Relaxed);
     }
 
     /// Returns the name of the only entry, which can also be an empty directory. The name of the root is empty.
@@ -76,7 +84,7 @@ impl Source {
     /// Removes the sources that have a copy. Call it only when all copies have their final names, and no further
     /// attempt follows: with `--delete`, it would remove the copies too.
     pub(super) fn remove_stored(&self) {
-        self.removal.run(&|why| self.tree.report(Change::Error(why)));
+        self.removal.run(&|why| self.tree.errors.once(why));
     }
 
     fn is_moving(&self) -> bool {
@@ -130,7 +138,10 @@ impl VfsDir for Source {
         if path == Path::new("") && self.tree.options.delay_updates {
             self.removal.forget();
         }
-        let found = self.find(path).inspect_err(|e| self.tree.note_error(e))?;
+        let found = self.find(path).inspect_err(|e| self.tree.errors.note(e))?;
+        if self.shows_only_hard_links.load(Ordering::Relaxed) && !found.is_dir() && found.status.links == 1 {
+            return Err(io::Error::other(ViewError::Hidden));
+        }
         if self.is_moving() && !found.is_dir() {
             self.removal.note_listed(path, found.real(self.in_tree(path)), &found.unfollowed);
         }

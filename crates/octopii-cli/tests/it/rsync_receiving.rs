@@ -125,6 +125,86 @@ fn hard_link_gets_its_content_if_the_first_name_is_skipped() {
 }
 
 #[test]
+fn new_name_of_a_hard_link_joins_the_existing_file() {
+    for (setup, new, old) in [
+        ("", "a", "b"),
+        ("", "a", "x/b"),
+        ("mkdir s/new", "new/a", "x/b"),
+        ("mkdir d/a", "a", "b"),
+        ("ln -s b d/a", "a", "b"),
+        ("mkdir far; rmdir d/x; ln -s ../far d/x", "a", "x/b"),
+    ] {
+        for options in ["-rtHOKi", "-rtHOKic", "-rtHOKi --delete-before", "-rtHOKi --delay-updates"] {
+            let (old_copy, new_copy) = (format!("d/{old}"), format!("d/{new}"));
+            let files = format!("put s/{old}; ln s/{old} s/{new}; cp s/{old} d/{old}; chmod 600 d/{old}");
+            let home = prepared(&format!("mkdir s/x d/x\n{setup}\n{files}"));
+            let (before, line) = (status(&home, &old_copy).ino(), format!("hf+++++++++ {new} => {old}\n"));
+            for dry_run in [" -n", ""] {
+                let (code, lines) = rsync(&home, &format!("{options}{dry_run} s/ d/"));
+                assert_eq!((code, lines.replace("cd+++++++++ new/\n", "")), (0, line.clone()), "{setup}");
+            }
+            let found = [old_copy, new_copy].map(|it| status(&home, &it)).map(|it| (it.ino(), it.mode()));
+            assert_eq!(found, [(before, 0o100_600); 2], "{setup} {options}");
+        }
+    }
+}
+
+#[test]
+fn existing_name_of_a_hard_link_is_updated_as_if_it_were_the_first() {
+    let home = prepared("put s/b d/b; echo more >>s/b; ln s/b s/a; chmod 600 d/b");
+    let copies = || shell(&home, "cmp s/a d/a; test d/a -ef d/b; ls -l d/a | cut -c-10");
+    assert_eq!((rsync(&home, "-rtH s/ d/").0, &*copies()), (0, "-rw-------\n"));
+    shell(&home, "rm d/a");
+    assert_eq!(rsync(&home, "-aHOi s/ d/"), (0, "hf+++++++++ a => b\n.f...p..... b\n".into()));
+    assert_eq!(copies(), "-rw-r--r--\n");
+    // A name that the options skip supplies nothing, and neither does one in an older snapshot that would change.
+    for option in ["--ignore-existing", "--exclude=b", "--link-dest=../old"] {
+        shell(&home, "rm -rf d/a old; mkdir old; chmod 600 d/b; ln d/b old/b");
+        assert_eq!(rsync(&home, &format!("-aH {option} s/ d/")).0, 0);
+        let modes = ["d/a", "old/b"].map(|path| status(&home, path).mode() & 0o777);
+        assert_eq!(modes, [0o644, 0o600], "{option}");
+    }
+}
+
+#[test]
+fn link_to_an_older_snapshot_replaces_a_directory() {
+    let home = prepared("put s/f s/g d/g/inner; mkdir d/f; cp -R s old");
+    assert_eq!((rsync(&home, "-a --link-dest=../old s/ d/").0, &*tree(&home)), (23, "f g g/inner"));
+    assert_eq!(rsync(&home, "-a --force --link-dest=../old s/ d/").0, 0);
+    shell(&home, "test d/f -ef old/f; test d/g -ef old/g");
+}
+
+#[test]
+fn full_disk_makes_plain_delete_remove_first() {
+    let mount = "mount -t tmpfs -o size=4m small d";
+    let home = prepared("true");
+    if !home.program("unshare", &["-m", "sh", "-c", mount]).output().is_ok_and(|it| it.status.success()) {
+        println!("skipped: mounting a small disk needs root and `unshare`");
+        return;
+    }
+    for (count, size) in [(1, "3M"), (6, "512K")] {
+        let fill = |name| format!("for n in $(seq {count}); do head -c {size} /dev/urandom >{name}$n; done");
+        shell(&home, &format!("rm -f s/*; {}", fill("s/new")));
+        for (option, expected) in [
+            ("--delete", "0 0 equal"),
+            ("--delete -H", "0 0 equal"),
+            ("--delete --max-delete=0", "11 1"),
+            ("--delete -b", "11 1"),
+            ("--delete-delay", "11 1"),
+            ("--delete-after", "11 1"),
+            ("--force", "11 1"),
+        ] {
+            // Prints the exit code, the number of files `old1`, and whether the copy is complete.
+            let report = "echo $? $(ls d | grep -cx old1) $(diff -r s d >&2 && echo equal)";
+            let script = format!("{mount}; {}; \"$0\" rsync -a {option} s/ d/; {report}", fill("d/old"));
+            let mut run =
+                home.program("unshare", &["-m", "sh", "-c", &script, env!("CARGO_BIN_EXE_octopii")]);
+            assert_eq!(succeeded(&run.output().unwrap()).trim(), expected, "{option} with {count} files");
+        }
+    }
+}
+
+#[test]
 fn older_snapshot_never_changes() {
     let home = prepared("put s/a s/b; cp -R s old; chmod 600 s/b");
     assert_eq!(rsync(&home, "-ai --link-dest=../old s/ d/"), (0, "cf...p..... b\n".into()));

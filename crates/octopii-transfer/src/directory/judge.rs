@@ -3,10 +3,10 @@
 //! The received directory is then [`TreeDestination::dir`](crate::TreeDestination::dir) itself. It has no lock and no
 //! record of an owner, so several nodes can write to it at once. The sender must send an archive.
 
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::{fmt, io};
 
-use octopii_vfs::{DirHandle, Status};
+use octopii_vfs::{DirHandle, Status, Vfs};
 
 use crate::EntryError;
 pub use crate::protocol::inode::{Inode, Setter};
@@ -65,13 +65,13 @@ pub struct Listed<'a> {
     pub inode: &'a Inode,
     /// What the receiver has under the name.
     pub found: Option<Status>,
-    /// Returns whether the file at `path` in a directory has the SHA-256 that the sender has stated.
-    pub has_content: &'a dyn Fn(&DirHandle) -> bool,
+    /// Returns whether the file at a path in a directory has the SHA-256 that the sender has stated.
+    pub has_content: &'a dyn Fn(&DirHandle, &Path) -> bool,
     /// Tries to give the entry at an absolute path without links a further, hidden name. If it returns true, the ruling
     /// must be [`Ruling::Linked`].
     pub link: &'a dyn Fn(&Path) -> bool,
-    /// Names a directory with an older version at `path`, and whether that may have the same content.
-    pub suggest: &'a dyn Fn(&DirHandle, bool),
+    /// Names an older version by its directory and path, and says whether that may have the same content.
+    pub suggest: &'a dyn Fn(&DirHandle, &Path, bool),
 }
 
 /// The decision about an entry.
@@ -88,4 +88,16 @@ pub enum Ruling {
     Linked,
     /// The receiver creates or enters the directory. With `true`, it removes what the source lacks in it.
     Enter(Setter, bool),
+}
+
+/// Opens the older snapshot `typed`, and also returns its real path. A relative path begins at the new copy `own`, a
+/// real path that can be missing in a dry run. Blocks.
+pub fn open_snapshot(vfs: &dyn Vfs, own: &Path, typed: &Path) -> io::Result<(PathBuf, DirHandle)> {
+    let (mut dir, mut parts) = (own.to_owned(), typed.components().peekable());
+    while parts.next_if_eq(&Component::ParentDir).is_some() {
+        dir.pop();
+    }
+    dir.extend(parts);
+    let real = vfs.canonicalize(&dir)?;
+    vfs.open_dir(&real).map(|dir| (real, dir))
 }

@@ -1,48 +1,21 @@
 //! The decision about one entry, and its line of `-i`.
 
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use octopii::transfer::judge::{Listed, Ruling, Setter};
 use octopii::transfer::{EntryError, FailureReason, display_path};
 use octopii_vfs::{DirHandle, EntryKind, Status, Timestamp};
 
-use super::metadata::{Place, Wanted, default_mode, is_acl};
-use super::{Run, State, class, item, size};
+use super::hard_links::{First, link_key};
+use super::metadata::{Compared, Place, Wanted, default_mode};
+use super::{Destination, Snapshot, State, class, item, size};
 use crate::rsync::change::{Change, Item};
-use crate::rsync::names::{ACLS, INODE, value};
+use crate::rsync::names::{ACLS, is_acl, value};
 use crate::rsync::source::{NO_SOURCE, is_same_file, is_unsafe};
 
-/// Maximum memory for the first names of hard links, in bytes, and the cost of each beside its path.
-const MAX_FIRSTS: usize = 256 << 20;
-const FIRST_COST: usize = 128;
-
-/// The first name of a source with several names.
-#[derive(Debug)]
-pub(super) struct First {
-    entry: u64,
-    path: PathBuf,
-    /// Its id at the destination, if it is there already.
-    id: Option<(u64, u64)>,
-}
-
-/// An existing entry of the same kind as a listed one, at the destination or below `--link-dest`.
-#[derive(Clone, Copy)]
-struct Compared {
-    status: Status,
-    has_content: bool,
-    /// Whether the size, the time, the mode, the user, the group, the ACLs and the other attributes differ.
-    differs: [bool; 7],
-}
-
-impl Compared {
-    fn is_equal(&self) -> bool {
-        self.has_content && !self.differs.contains(&true)
-    }
-}
-
-impl Run {
+impl Destination {
     /// Returns the ruling, and what to report once it is carried out.
     pub(super) fn decide(
         &self,
@@ -57,7 +30,12 @@ impl Run {
             return Err(EntryError::new(FailureReason::BadName, why));
         }
         let found = listed.found.filter(|found| class(found) == class(&listed.status));
-        if state.only_removes && !(is_directory && found.is_some()) {
+        let key = link_key(listed).filter(|_| options.hard_links && !is_directory);
+        if state.is_prelude && !(is_directory && found.is_some()) {
+            if let Some((key, found)) = key.zip(found).filter(|_| self.skip(listed).is_none()) {
+                let real = self.keep.lock().behind_link(path).unwrap_or_else(|| state.real_dir.join(path));
+                state.hard_links.note_existing(key, path, real, found.attributes.id)?;
+            }
             return Ok((Ruling::Skip, None));
         }
         if let Some(notice) = self.skip(listed).filter(|_| !is_root) {
@@ -72,78 +50,98 @@ impl Run {
                 "is the destination itself, so it stays",
             ));
         }
-        let is_bare = state.only_removes
+        let is_bare = state.is_prelude
             || if is_root {
                 !self.scope.has_root() || value(&listed.inode.attributes, NO_SOURCE).is_some()
             } else {
                 !options.implied_dirs && self.scope.is_implied(path)
             };
+        let first = key.as_ref().and_then(|key| state.hard_links.first(key));
+        // A new name takes the place of an existing one that the manifest lists later.
+        let later = key.as_ref().filter(|_| first.is_none() && found.is_none());
+        let later = later.and_then(|key| state.hard_links.existing(key));
+        let (name, at, found) = match &later {
+            Some(later) => (&*later.path, (&later.top, later.below_top()), Some(later.status)),
+            None => (path, (base, path), found),
+        };
         let found_mode = found.map(|found| found.attributes.mode);
         let needs_default = found.is_none() && (is_bare || !options.perms);
         let new_mode = if needs_default { self.new_mode(state, base, path) } else { 0 };
         let place = Place { kind, found_mode, new_mode, is_bare };
         let wanted = self.rules.wanted(listed.inode, place);
-        let own = found.map(|found| self.compare(listed, &wanted, base, found));
+        let own = found.map(|found| self.compare(listed, &wanted, at, found));
         let is_current = own.is_some_and(|own| own.has_content);
-        let is_as_long = |found: Status| found.attributes.len >= listed.status.attributes.len;
+        let is_as_long =
+            |found: Status| later.is_none() && found.attributes.len >= listed.status.attributes.len;
         if options.append_verify && kind == EntryKind::File && !is_current && found.is_some_and(is_as_long) {
             return Ok((Ruling::Skip, None));
         }
         let keeps_time = is_directory || is_current && !options.checksum;
         let setter = self.setter(path, place, found.filter(|_| keeps_time).map(|it| it.attributes.modified));
-        let key = link_key(listed).filter(|_| options.hard_links && !is_directory);
-        let first = key.as_ref().and_then(|key| state.firsts.get(key));
         let replaces_dir =
             !is_directory && listed.found.is_some_and(|it| it.attributes.kind == EntryKind::Directory);
         let may_share = own.is_none() && !replaces_dir || kind == EntryKind::File;
-        let older = may_share.then(|| self.older(listed, &wanted)).flatten();
+        let older = may_share.then(|| self.older(listed, &wanted, name)).flatten();
         let equal = older.filter(|(_, it)| !is_directory && it.is_equal());
         let (id, mut link) = (found.map(|found| found.attributes.id), Vec::new());
         // `shown` is what the line of `-i` compares with.
-        let mut shown = own.or(older.map(|(_, it)| it));
+        let mut shown = own.or(older.map(|(_, it)| it)).filter(|_| later.is_none());
         // Another name of the entry can be in an older snapshot, which must not change.
         let can_stay =
             |own: Compared| own.is_equal() || own.status.links == 1 || options.link_dest.is_empty();
-        let (ruling, update) = match (first, equal) {
-            (Some(first), _) if id.is_some() && first.id == id => (Ruling::Keep, 'h'),
+        let keeps = || later.as_ref().is_none_or(|later| (listed.link)(&later.real));
+        let (kept, mut stays) =
+            (if later.is_some() { (Ruling::Linked, 'h') } else { (Ruling::Keep, '.') }, false);
+        let (ruling, update) = match (&first, equal) {
+            (Some(first), _) if id.is_some() && first.id == id => {
+                let before = first.later.as_deref().filter(|(name, _)| name == path);
+                shown = before.map(|(_, before)| *before).or(shown);
+                (Ruling::Keep, if before.is_some() { '.' } else { 'h' })
+            }
             (Some(first), _) => {
                 link = [b" => ", first.path.as_os_str().as_bytes()].concat();
                 (Ruling::Link(first.entry, first.path.clone()), 'h')
             }
             _ if is_directory => {
-                let prunes = options.delete && !state.has_removed && self.scope.deletes_in(path);
+                let prunes =
+                    options.delete && !state.has_removed && !state.only_looks && self.scope.deletes_in(path);
                 if options.delete && !options.delete_after {
                     // An error returns before the first removal here, and prevents it.
                     let _ = self.scope.enter(&self.dir, path);
                 }
                 (Ruling::Enter(setter, prunes), if own.is_some() { '.' } else { 'c' })
             }
-            (_, Some((_, equal))) if id == Some(equal.status.attributes.id) => (Ruling::Keep, '.'),
-            (_, Some(((dir, _), equal))) if (listed.link)(&dir.join(path)) => {
+            (_, Some((_, equal))) if id == Some(equal.status.attributes.id) && keeps() => {
+                stays = true;
+                kept
+            }
+            (_, Some(((dir, _), equal))) if (listed.link)(&dir.join(name)) => {
                 shown = Some(equal);
                 (Ruling::Linked, 'h')
             }
-            _ if is_current && own.is_some_and(can_stay) => {
+            _ if is_current && own.is_some_and(can_stay) && keeps() => {
                 // With `-c`, rsync also corrects a time within `--modify-window`.
                 let is_exact = keeps_time || !options.link_dest.is_empty();
                 if !(options.dry_run || is_exact && own.is_some_and(|own| own.is_equal())) {
-                    setter.0(base.open_inode(path), listed.inode, true);
+                    setter.0(at.0.open_inode(at.1), listed.inode, true);
                 }
-                (Ruling::Keep, '.')
+                stays = true;
+                kept
             }
             _ => {
-                older.iter().for_each(|((_, dir), older)| (listed.suggest)(dir, older.has_content));
+                later.iter().for_each(|_| (listed.suggest)(at.0, at.1, false));
+                older.iter().for_each(|((_, dir), older)| (listed.suggest)(dir, name, older.has_content));
                 let is_sent = kind == EntryKind::File && !shown.is_some_and(|it| it.has_content);
                 (Ruling::Store(setter), if is_sent { '>' } else { 'c' })
             }
         };
         if let Some(key) = key.filter(|_| first.is_none()) {
-            state.first_bytes += FIRST_COST + key.len() + path.as_os_str().len();
-            if state.first_bytes > MAX_FIRSTS {
-                return Err(EntryError::new(FailureReason::Limit, "too many hard links: split the run"));
-            }
-            let id = id.filter(|_| matches!(ruling, Ruling::Keep));
-            state.firsts.insert(key, First { entry: listed.entry, path: path.to_owned(), id });
+            let (id, later) = (id.filter(|_| stays), later.filter(|_| stays).map(|it| it.path).zip(own));
+            later.iter().for_each(|(name, _)| link = [b" => ", name.as_os_str().as_bytes()].concat());
+            state.hard_links.note_first(
+                key,
+                First { entry: listed.entry, path: path.to_owned(), id, later: later.map(Box::new) },
+            )?;
         }
         if replaces_dir {
             state.replaced.insert(path.to_owned());
@@ -232,20 +230,26 @@ impl Run {
         state.new_mode.get_or_insert_with(read).1
     }
 
-    fn compare(&self, listed: &Listed<'_>, wanted: &Wanted, dir: &DirHandle, status: Status) -> Compared {
+    fn compare(
+        &self,
+        listed: &Listed<'_>,
+        wanted: &Wanted,
+        (dir, path): (&DirHandle, &Path),
+        status: Status,
+    ) -> Compared {
         let (options, source, found) = (&self.rules.options, listed.status.attributes, status.attributes);
         let has_time = self.rules.is_same_time(found.modified, source.modified);
         let has_content = match source.kind {
             EntryKind::File if found.len != source.len => false,
-            EntryKind::File if options.checksum => (listed.has_content)(dir),
+            EntryKind::File if options.checksum => (listed.has_content)(dir, path),
             EntryKind::File => options.size_only || has_time && !options.ignore_times,
-            EntryKind::Link => dir.read_link(listed.path).is_ok_and(|to| to.as_bytes() == listed.target),
+            EntryKind::Link => dir.read_link(path).is_ok_and(|to| to.as_bytes() == listed.target),
             _ => status.special == listed.status.special,
         };
         let (user, group) = status.owner.unzip();
         let is_other =
             |wanted: Option<u32>, found: Option<u32>| wanted.zip(found).is_some_and(|(a, b)| a != b);
-        let changes = self.rules.changes(wanted, found.mode, || dir.extended_attributes(listed.path));
+        let changes = self.rules.changes(wanted, found.mode, || dir.extended_attributes(path));
         // Setting unreadable attributes reports the cause.
         let has_changes =
             |acls: bool| changes.as_ref().map_or(!acls, |all| all.iter().any(|it| is_acl(&it.0) == acls));
@@ -265,11 +269,11 @@ impl Run {
         Compared { status, has_content, differs }
     }
 
-    /// Returns the first of the best matches below `--link-dest`, with its directory.
-    fn older(&self, listed: &Listed<'_>, wanted: &Wanted) -> Option<(&(PathBuf, DirHandle), Compared)> {
+    /// Returns the first of the best matches for `path` below `--link-dest`, with its directory.
+    fn older(&self, listed: &Listed<'_>, wanted: &Wanted, path: &Path) -> Option<(&Snapshot, Compared)> {
         let matches = self.older.get()?.iter().filter_map(|older @ (_, dir)| {
-            let status = dir.status(listed.path).ok().filter(|it| class(it) == class(&listed.status))?;
-            Some((older, self.compare(listed, wanted, dir, status)))
+            let status = dir.status(path).ok().filter(|it| class(it) == class(&listed.status))?;
+            Some((older, self.compare(listed, wanted, (dir, path), status)))
         });
         matches.min_by_key(|(_, it)| (!it.has_content, !it.is_equal()))
     }
@@ -306,11 +310,4 @@ impl Run {
             .chain(letters.map(|(letter, is_set)| if is_set { letter } else { none }))
             .collect()
     }
-}
-
-/// Returns what all names of a source have in common. With the kind and the target, a host cannot smuggle a symbolic
-/// link past the options as a further name.
-fn link_key(listed: &Listed<'_>) -> Option<Vec<u8>> {
-    let inode = value(&listed.inode.attributes, INODE).filter(|inode| inode.len() == 16)?;
-    Some([inode, &[class(&listed.status) as u8], listed.target].concat())
 }

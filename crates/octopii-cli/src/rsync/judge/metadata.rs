@@ -10,7 +10,7 @@ use rustix::fs::Mode;
 use rustix::process::{getegid, geteuid, getgroups, umask};
 
 use crate::rsync::chmod::Chmod;
-use crate::rsync::names::{ACLS, LocalIds, account, acl_entries, acl_kind};
+use crate::rsync::names::{ACLS, LocalIds, account, acl_entries, acl_kind, is_acl};
 use crate::rsync::options::{Options, Refusal};
 
 /// Tags of ACL entries.
@@ -25,7 +25,7 @@ pub(super) struct Rules {
     pub(super) options: Options,
     chmod: Vec<Chmod>,
     pub(super) umask: u32,
-    /// The groups that this user can give a file. `None` for root, who can choose users too.
+    /// The groups that this user can give a file. `None` for root, which can choose users too.
     pub(super) groups: Option<Vec<u32>>,
     /// User and group of `--chown`.
     chown: [Option<u32>; 2],
@@ -53,6 +53,21 @@ pub(super) struct Wanted {
     attributes: Option<ExtendedAttributes>,
     /// Whether a directory keeps the set-group-id bit that it has inherited.
     inherits: bool,
+}
+
+/// An existing entry of the same kind as a listed one, at the destination or below `--link-dest`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Compared {
+    pub(super) status: Status,
+    pub(super) has_content: bool,
+    /// Whether the size, the time, the mode, the user, the group, the ACLs and the other attributes differ.
+    pub(super) differs: [bool; 7],
+}
+
+impl Compared {
+    pub(super) fn is_equal(&self) -> bool {
+        self.has_content && !self.differs.contains(&true)
+    }
 }
 
 impl Rules {
@@ -219,10 +234,6 @@ impl Rules {
             wanted.modified.filter(|time| !stays(*time)).map_or(Ok(()), |time| target.set_modified(time)),
         )
     }
-}
-
-pub(super) fn is_acl(name: &OsStr) -> bool {
-    ACLS.iter().any(|acl| name == *acl)
 }
 
 /// Returns the permissions that a default ACL allows a new entry.

@@ -8,8 +8,8 @@ use super::*;
 fn destination(words: &str) -> (tempfile::TempDir, Destination) {
     let dir = tempfile::tempdir().unwrap();
     let options = Options::parse(&words.split(' ').map(Into::into).collect::<Vec<_>>()).unwrap();
-    let scope = Arc::new(Scope::new(&options, &options.paths[..1], None).unwrap());
-    let to = Destination::new(Arc::new(options), dir.path().into(), scope, Arc::new(drop)).unwrap();
+    let scope = Scope::new(&options, &options.paths[..1], None).unwrap();
+    let to = Destination::new(&options, dir.path().into(), scope, Arc::new(drop)).unwrap();
     (dir, to)
 }
 
@@ -29,10 +29,11 @@ fn judge(
 ) -> &'static str {
     let mut status = Status::from(Attributes { kind, len: 0, mode: 0, modified: inode.modified, id: (0, 0) });
     status.special = special;
-    let (entry, path, has_content, link) = (path.len() as u64, path.as_ref(), &|_: &_| false, &|_: &_| false);
+    let (entry, path, has_content, link) =
+        (path.len() as u64, path.as_ref(), &|_: &_, _: &_| false, &|_: &_| false);
     let listed =
-        Listed { entry, path, status, target, inode, found: None, has_content, link, suggest: &|_, _| () };
-    match to.0.rule(&RealVfs.open_dir(dir).unwrap(), &listed) {
+        Listed { entry, path, status, target, inode, found: None, has_content, link, suggest: &|_, _, _| () };
+    match to.rule(&RealVfs.open_dir(dir).unwrap(), &listed) {
         Err(_) => "refused",
         Ok(Ruling::Skip) => "skipped",
         Ok(Ruling::Enter(_, true)) => "pruned",

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::place::Place;
 use super::{HIDDEN, is_hidden};
-use crate::rsync::names::ACLS;
+use crate::rsync::names::is_acl;
 use crate::rsync::options::Options;
 
 #[derive(Debug)]
@@ -130,7 +130,7 @@ impl Backups {
             tolerate(inode.set_owner(if user { old.0 } else { new.0 }, if group { old.1 } else { new.1 }));
         }
         for (name, value) in self.place.extended_attributes(original).unwrap_or_default() {
-            let is_kept = if ACLS.iter().any(|acl| name == *acl) { acls } else { others };
+            let is_kept = if is_acl(&name) { acls } else { others };
             if is_kept {
                 tolerate(inode.set_extended_attribute(&name, Some(&value)));
             }

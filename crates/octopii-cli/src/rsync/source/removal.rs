@@ -12,6 +12,8 @@ use octopii_vfs::{Attributes, ExtendedAttributes, RealVfs, Vfs, VfsDir};
 use parking_lot::Mutex;
 use tempfile::SpooledTempFile;
 
+use crate::rsync::names::value;
+
 /// The attribute that tells the receiver which file the source is. No file has it.
 const IDENTITY: &str = "octopii.source";
 
@@ -111,10 +113,8 @@ pub(super) fn identify(dir: &dyn VfsDir, path: &Path, attributes: &mut ExtendedA
 
 /// Returns whether the source with these attributes can be the very entry at `path`. Blocks.
 pub(in crate::rsync) fn is_same_file(attributes: &ExtendedAttributes, dir: &dyn VfsDir, path: &Path) -> bool {
-    let source = attributes.iter().find(|(name, _)| name == IDENTITY);
-    source
-        .zip(identity(dir, path).ok())
-        .is_some_and(|((_, source), own)| source.starts_with(&own) || own.starts_with(source))
+    let both = value(attributes, IDENTITY).zip(identity(dir, path).ok());
+    both.is_some_and(|(source, own)| source.starts_with(&own) || own.starts_with(source))
 }
 
 /// Returns the inode number, and the time of creation if it is known. The device would differ on a shared file system.

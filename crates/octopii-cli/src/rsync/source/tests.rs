@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use octopii_vfs::{EntryKind, RealVfs, Vfs};
 
 use super::*;
+use crate::rsync::change::Change;
 use crate::rsync::scope::Scope;
 
 struct Home {

@@ -2,29 +2,28 @@
 //!
 //! Only the arguments are in memory. Everything below them is looked up on demand, so the sender sees a live directory.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod arguments;
+
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use octopii::transfer::{ViewError, display_path};
+use octopii::transfer::ViewError;
 use octopii_vfs::{
     Attributes, DirHandle, EntryKind, FileHandle, Names, OpenMode, RealVfs, Status, Timestamp, Vfs,
 };
 use parking_lot::Mutex;
 
-use crate::rsync::change::{Change, Report};
+use super::errors::{Errors, is_left_out};
 use crate::rsync::filter::{Filter, Question};
-use crate::rsync::options::{Options, Refusal};
-use crate::rsync::scope::{self, Argument, Role, read_rules};
+use crate::rsync::options::Options;
+use crate::rsync::scope::{Role, read_rules};
 
 /// Maximum number of cached directories. Each can keep descriptors open.
 const MAX_CACHED: usize = 64;
-/// Maximum number of errors that are remembered.
-const MAX_REPORTED: usize = 4096;
 
 pub(super) struct Tree {
     pub(super) options: Options,
@@ -32,14 +31,11 @@ pub(super) struct Tree {
     pub(super) arguments: usize,
     /// The arguments and their implied directories, by parent and name. The root has an empty name.
     places: BTreeMap<OsString, BTreeMap<OsString, Vec<Arc<Place>>>>,
-    /// For some directories, the real ones whose content they show, each with its own rules added.
+    /// For some directories, the real ones that supply their content, each with its own rules added.
     layers: Mutex<BTreeMap<OsString, Arc<[Found]>>>,
     /// The latest entry that has kept directories from `-m`.
     content: Mutex<PathBuf>,
-    has_failed: AtomicBool,
-    /// An entry is looked up several times, but its error is reported once.
-    reported: Mutex<BTreeSet<String>>,
-    report: Report,
+    pub(super) errors: Errors,
 }
 
 /// An argument, or one of its implied directories.
@@ -63,7 +59,7 @@ pub(super) struct Found {
     pub(super) status: Status,
     /// Differs from `status` for a link that was followed.
     pub(super) unfollowed: Attributes,
-    /// Whether it is a directory whose content is sent.
+    /// Whether it is a directory that is sent with its content.
     pub(super) has_content: bool,
     /// The latest time among the directories that are merged into it.
     pub(super) newest: Timestamp,
@@ -83,113 +79,6 @@ impl Found {
 }
 
 impl Tree {
-    pub(super) fn new(options: &Options, sources: &[OsString], report: Report) -> Result<Self, Refusal> {
-        if let (Some(_), [dir]) = (&options.files_from, sources) {
-            RealVfs
-                .open_dir(&Path::new(".").join(dir).join("."))
-                .map_err(|e| (3, format!("cannot open {dir:?}: {e}")))?;
-        }
-        let (arguments, places, layers, content, has_failed, reported) = Default::default();
-        let mut tree = Self {
-            options: options.clone(),
-            arguments,
-            places,
-            layers,
-            content,
-            has_failed,
-            reported,
-            report,
-        };
-        let (filter, mut order, mut latest) = (scope::filter(options)?, 0, None);
-        scope::arguments(options, sources, &mut |argument| {
-            order += 1;
-            let base = Path::new(".").join(&argument.base).components().collect::<PathBuf>();
-            let parent = argument.name.parent().map(Path::to_owned);
-            // Long lists have many arguments in each directory.
-            latest.take_if(|(place, dir): &mut (Place, _)| *place.base != *base || *dir != parent);
-            let (place, _) = latest.get_or_insert_with(|| {
-                (
-                    Place {
-                        order,
-                        role: argument.role,
-                        filter: filter.at(&base),
-                        base: base.into(),
-                        id: None,
-                    },
-                    parent,
-                )
-            });
-            if let Err((_, why)) = tree.add(&argument, Place { order, role: argument.role, ..place.clone() })
-            {
-                tree.report_gap(why);
-            }
-        })?;
-        tree.layers.get_mut().clear();
-        Ok(tree)
-    }
-
-    fn add(
-        &mut self,
-        Argument { name, implies_root, .. }: &Argument,
-        mut place: Place,
-    ) -> Result<(), Refusal> {
-        if *implies_root
-            && self.options.implied_dirs
-            && !self.has_root()
-            && place.base.is_dir()
-            && *name != Path::new("")
-            && !place.filter.excludes(Question::Hide, Path::new("."), true)
-        {
-            if self.options.dirs {
-                self.arguments += 1;
-                self.insert(Path::new(""), Place { role: Role::Implied, ..place.clone() });
-            } else {
-                self.report(Change::Notice("skipping directory .".to_owned()));
-            }
-        }
-        let (options, implied) = (&self.options, name.ancestors().skip(1).collect::<Vec<_>>());
-        if options.relative {
-            let above = place.filter.scan_above(Path::new(""), &read_rules)?;
-            place.filter =
-                implied.iter().rev().try_fold(above, |filter, dir| filter.enter(dir, &read_rules))?;
-        }
-        let found = match self.open_place(&Arc::new(place.clone()), name) {
-            Err(e) => {
-                let why = format!("cannot read the source {:?}: {e}", place.base.join(name));
-                if e.kind() != ErrorKind::NotFound || !place.base.is_dir() {
-                    return Err((23, why));
-                } else if !options.ignore_missing_args {
-                    self.report(Change::Error(why));
-                }
-                return Ok(());
-            }
-            Ok(found) => found,
-        };
-        if *name != Path::new("") && place.filter.excludes(Question::Hide, name, found.is_dir()) {
-            return Ok(());
-        } else if found.is_dir() && !options.dirs {
-            let name = if *name == Path::new("") { Path::new(".") } else { name };
-            self.report(Change::Notice(format!("skipping directory {}", display_path(name))));
-            return Ok(());
-        } else if found.has_content && !options.relative {
-            place.filter = place.filter.scan_above(name, &read_rules)?;
-        }
-        self.arguments += 1;
-        for dir in implied.into_iter().filter(|dir| *dir != Path::new("")) {
-            self.insert(dir, Place { role: Role::Implied, ..place.clone() });
-        }
-        self.insert(name, Place { id: found.has_content.then_some(found.status.attributes.id), ..place });
-        Ok(())
-    }
-
-    fn insert(&mut self, path: &Path, place: Place) {
-        let (parent, name) = split(path);
-        let places = self.places.entry(parent.into()).or_default().entry(name.into()).or_default();
-        if !places.iter().any(|known| known.role == place.role && known.base == place.base) {
-            places.push(Arc::new(place));
-        }
-    }
-
     fn places(&self, parent: &OsStr, name: &OsStr) -> &[Arc<Place>] {
         self.places.get(parent).and_then(|names| names.get(name)).map_or(&[], Vec::as_slice)
     }
@@ -222,7 +111,7 @@ impl Tree {
             match layer.dir.list(&layer.below) {
                 Ok(names) => lists.push(names),
                 Err(e) if e.kind() == ErrorKind::NotFound => return Err(e),
-                Err(e) => self.fail(&layer.real(dir), &e),
+                Err(e) => self.errors.unreadable(&layer.real(dir), &e),
             }
         }
         let only = (lists.len() == 1 && self.named(dir).next().is_none()).then(|| lists.remove(0));
@@ -235,7 +124,7 @@ impl Tree {
             let is_reserved = name.as_bytes().starts_with(b".octopii-") && name != ".octopii-trees";
             let path = dir.join(&name);
             if is_reserved && !name.as_bytes().iter().any(u8::is_ascii_digit) && self.find(&path).is_ok() {
-                self.report_once(format!(
+                self.errors.once(format!(
                     "{path:?} is left out, because Octopii reserves such names: rename or exclude it"
                 ));
             }
@@ -287,7 +176,10 @@ impl Tree {
             let found = self.open_place(place, path);
             // A directory that is being removed appears emptier than the one that has replaced it.
             if place.id.is_some() && place.id != found.as_ref().ok().map(|found| found.status.attributes.id) {
-                self.fail(&place.base.join(path), &io::Error::other("it was removed or replaced meanwhile"));
+                self.errors.unreadable(
+                    &place.base.join(path),
+                    &io::Error::other("it was removed or replaced meanwhile"),
+                );
             }
             found
         });
@@ -302,7 +194,7 @@ impl Tree {
         if all.is_empty() {
             return Err(error.unwrap_or(absence));
         }
-        error.inspect(|e| self.fail(path, e));
+        error.inspect(|e| self.errors.unreadable(path, e));
         Ok(all)
     }
 
@@ -322,7 +214,7 @@ impl Tree {
         {
             Err(_) if is_hidden(false) && is_hidden(true) => return Err(io::Error::other(ViewError::Hidden)),
             Err(e) if e.get_ref().is_some() => {
-                self.fail(&parent.real(path), &e);
+                self.errors.unreadable(&parent.real(path), &e);
                 return Err(io::Error::other(ViewError::Hidden));
             }
             found => found?,
@@ -383,7 +275,7 @@ impl Tree {
         Ok(Found { dir, below, status, ..found })
     }
 
-    /// Returns the real directories whose content `dir` shows.
+    /// Returns the real directories that supply the content of `dir`.
     fn layers(&self, dir: &Path) -> io::Result<Arc<[Found]>> {
         let cached = |dir: &Path| self.layers.lock().get(dir.as_os_str()).cloned();
         if let Some(layers) = cached(dir) {
@@ -397,7 +289,7 @@ impl Tree {
             let all = if dir == Path::new("") && !self.has_root() { Vec::new() } else { self.find_all(dir)? };
             let entered = all.into_iter().filter(|found| found.has_content).filter_map(|found| {
                 let filter = found.filter.enter(dir, &read_rules);
-                Some(Found { filter: filter.map_err(|(_, why)| self.report_gap(why)).ok()?, ..found })
+                Some(Found { filter: filter.map_err(|(_, why)| self.errors.gap(why)).ok()?, ..found })
             });
             layers = entered.collect::<Arc<[_]>>();
             let mut cache = self.layers.lock();
@@ -429,9 +321,9 @@ impl Tree {
     }
 
     /// Returns whether the source lacks what the list lacks in `dir`. That is unknown after an error, and for a
-    /// directory whose content is not sent.
+    /// directory that is sent without its content.
     pub(super) fn is_complete(&self, dir: &Path) -> bool {
-        !self.has_failed.load(Ordering::Relaxed) && !self.layers(dir).is_ok_and(|layers| layers.is_empty())
+        !self.errors.stop_removals() && !self.layers(dir).is_ok_and(|layers| layers.is_empty())
     }
 
     /// Returns the name of the only entry. As in rsync, duplicates count, and so does what `-m` leaves out.
@@ -440,46 +332,6 @@ impl Tree {
         let path = Path::new(names?.keys().next()?);
         let is_hidden = |name: OsString| self.choose(&path.join(name)).is_err_and(|e| is_left_out(&e));
         self.list(path).ok()?.all(is_hidden).then(|| path.into())
-    }
-
-    fn fail(&self, path: &Path, error: &io::Error) {
-        self.report_gap(format!("cannot read {path:?}: {error}"));
-    }
-
-    /// Reports an error after which the list can lack entries.
-    fn report_gap(&self, message: String) {
-        self.report_once(message);
-        self.stop_removals();
-    }
-
-    fn report_once(&self, message: String) {
-        let mut reported = self.reported.lock();
-        if reported.len() == MAX_REPORTED {
-            reported.clear();
-        }
-        if reported.insert(message.clone()) {
-            self.report(Change::Error(message));
-        }
-    }
-
-    /// Notes an error of an entry that the sender reports itself.
-    pub(super) fn note_error(&self, error: &io::Error) {
-        if !is_left_out(error) && error.kind() != ErrorKind::NotFound {
-            self.stop_removals();
-        }
-    }
-
-    fn stop_removals(&self) {
-        if self.options.delete
-            && !self.options.ignore_errors
-            && !self.has_failed.swap(true, Ordering::Relaxed)
-        {
-            self.report(Change::Notice("IO error encountered -- skipping file deletion".to_owned()));
-        }
-    }
-
-    pub(super) fn report(&self, change: Change) {
-        (self.report)(change);
     }
 }
 
@@ -490,10 +342,6 @@ pub(in crate::rsync) fn is_unsafe(target: &[u8], path: &Path) -> bool {
     matches!(target, [] | [b'/', ..])
         || climbs >= path.iter().count()
         || names().skip(climbs).any(|name| name == b"..")
-}
-
-fn is_left_out(error: &io::Error) -> bool {
-    error.get_ref().is_some_and(|cause| cause.is::<ViewError>())
 }
 
 /// Returns the parent and the name. Both are empty for the root.

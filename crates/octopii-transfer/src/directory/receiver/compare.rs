@@ -5,34 +5,34 @@ mod files;
 mod judged;
 mod link_dest;
 mod links;
+mod open_dir;
+mod page;
 
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io;
-use std::iter::Peekable;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{DirHandle, EntryKind, Names, Timestamp};
+use octopii_vfs::{DirHandle, EntryKind};
 
-pub(crate) use self::links::Node;
-use super::hard_link::{HardLink, Originals};
-use super::place::probe::SimilarNames;
+use self::open_dir::{DirState, OpenDir};
+pub(crate) use self::page::{Closing, Deferred, Node, PageResult, Replaced};
+use super::hard_link::Originals;
 use super::requested::{RequestedFile, RequestedFiles};
 use super::target_dir::Root;
 use super::unlisted::UnlistedPaths;
 use crate::directory::overlap::Overlap;
-use crate::directory::path::{MAX_DEPTH, MAX_DIRECTORY_PATH, MAX_NAME, check_entry_name};
+use crate::directory::path::{MAX_DEPTH, MAX_DIRECTORY_PATH, check_entry_name};
 use crate::directory::policy::{TreeDestination, TreeTerms};
 use crate::directory::protocol::{Entry, Open, Verdict};
 use crate::directory::report::failed;
 use crate::protocol::framing::Malformed;
-use crate::protocol::name::TEMPORARY_PREFIX;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::receiver::state::ReceiverState;
-use crate::receiver::write::archived::{ArchiveRules, Archived};
+use crate::receiver::write::archived::ArchiveRules;
 use crate::{EntryError, EntryOutcome, Exclude, FailureCode, FailureReason, TransferError};
 
 const SET_GROUP_ID: u32 = 0o2000;
@@ -42,154 +42,6 @@ const FOLDED: &str =
     "the receiver's file system treats this name as equal to an earlier one: rename one of them";
 const ALIAS: &str =
     "the file system treats this name as equal to an existing one, or another program has just created it";
-
-/// An open directory. Its end has not arrived yet.
-#[derive(Debug)]
-struct OpenDir {
-    path: PathBuf,
-    /// Latest name received for it.
-    last: Vec<u8>,
-    state: DirState,
-    /// Remaining names of the existing directory, in order. Only set if unlisted files are removed.
-    present: Option<Peekable<Names>>,
-    /// Number of groups of paths to remove when the directory began.
-    earlier_extras: usize,
-    /// Whether a failed entry exists under a name that `present` lacks.
-    has_alias: bool,
-    /// Its set-group-id and sticky bits. They stay, unless the manifest has such bits too.
-    special: u32,
-    /// Its mode before the transfer. `None` for a new directory.
-    found_mode: Option<u32>,
-    /// Its time before the transfer. `None` once an entry changes, which explains another time.
-    found_time: Option<Timestamp>,
-    similar: SimilarNames,
-    judged: Option<judged::JudgedDir>,
-}
-
-impl OpenDir {
-    fn new(path: PathBuf, state: DirState, present: Option<Names>, extras: &UnlistedPaths) -> Self {
-        let present = present.map(Iterator::peekable);
-        let (earlier_extras, similar) = (extras.groups(), SimilarNames::default());
-        Self {
-            path,
-            last: Vec::new(),
-            state,
-            present,
-            earlier_extras,
-            has_alias: false,
-            special: 0,
-            found_mode: None,
-            found_time: None,
-            similar,
-            judged: None,
-        }
-    }
-
-    /// Returns whether the directory has existed with other metadata.
-    fn is_corrected(
-        &self,
-        root: &Root,
-        (mode, modified): (u32, Timestamp),
-        archived: Option<&Archived>,
-    ) -> bool {
-        let Some(mut found_mode) = self.found_mode else { return false };
-        if self.found_time.is_some_and(|time| time != modified) {
-            return true;
-        }
-        if self.path == root.path {
-            // The receiver has given itself access to the root before it has looked at it.
-            found_mode &= mode | !0o700;
-        }
-        let Some(archived) = archived else { return found_mode != mode };
-        let (Ok(mut found), Ok(all)) =
-            (root.base.status(&self.path), root.base.extended_attributes(&self.path))
-        else {
-            return false;
-        };
-        (found.attributes.mode, found.attributes.modified) = (found_mode, modified);
-        archived.corrects(&found, &all)
-    }
-
-    /// Adds all existing names before `listed` to `extras`, because the source does not have them. Without
-    /// `listed`, adds all remaining names.
-    ///
-    /// Returns whether `listed` exists. Without a list of names, returns true.
-    fn collect_unlisted(
-        &mut self,
-        listed: Option<&[u8]>,
-        extras: &mut UnlistedPaths,
-    ) -> Result<bool, TransferError> {
-        let Some(present) = &mut self.present else { return Ok(true) };
-        while let Some(name) = present.next_if(|name| listed.is_none_or(|listed| name.as_bytes() < listed)) {
-            // The manifest cannot contain names of this length, so the source may have the file.
-            let untold = name.len() > MAX_NAME;
-            if !untold && !name.as_bytes().starts_with(TEMPORARY_PREFIX.as_bytes()) {
-                extras.add(&self.path.join(name))?;
-            }
-        }
-        Ok(listed.is_some_and(|listed| present.next_if(|name| name.as_bytes() == listed).is_some()))
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DirState {
-    /// Created by this transfer, so it contains no other files.
-    Fresh,
-    Existing,
-    Refused,
-}
-
-/// A directory that gets its mode and time when all its entries have an outcome.
-#[derive(Debug)]
-pub(crate) struct Closing {
-    pub(crate) entry: u64,
-    pub(crate) path: PathBuf,
-    pub(crate) mode: u32,
-    pub(crate) modified: Timestamp,
-    pub(crate) archived: Option<Arc<Archived>>,
-    /// Whether it has existed before, and so can have its mode and time already.
-    pub(crate) is_existing: bool,
-}
-
-/// A directory that a wanted entry replaces.
-#[derive(Debug)]
-pub(crate) struct Replaced {
-    pub(crate) path: PathBuf,
-    pub(crate) is_empty: bool,
-}
-
-/// Work that waits until all earlier entries have their names.
-#[derive(Debug)]
-pub(crate) enum Deferred {
-    Close(Closing),
-    /// A hard link, and its hidden path.
-    HardLink(HardLink, PathBuf),
-}
-
-impl Deferred {
-    pub(crate) fn entry(&self) -> u64 {
-        match self {
-            Self::Close(closing) => closing.entry,
-            Self::HardLink(link, _) => link.entry,
-        }
-    }
-}
-
-/// Result for one page.
-#[derive(Debug, Default)]
-pub(crate) struct PageResult {
-    pub(crate) first: u64,
-    pub(crate) verdicts: Vec<Verdict>,
-    /// Symbolic links and special files to create, with the numbers of their entries.
-    pub(crate) nodes: Vec<(u64, PathBuf, Node, Option<Arc<Archived>>)>,
-    pub(crate) deferred: Vec<Deferred>,
-    /// Directories that wanted entries replace, by the number of the entry.
-    pub(crate) in_the_way: Vec<(u64, Replaced)>,
-    /// Entries that already have an outcome.
-    pub(crate) settled: Vec<(PathBuf, EntryOutcome)>,
-    /// Entries of which only the metadata changes.
-    pub(crate) corrected: Vec<(u64, PathBuf)>,
-}
 
 /// Checks the pages of a manifest in order. All methods block.
 pub(crate) struct Checker {
@@ -547,21 +399,4 @@ fn has_directory(root: &Root, path: &Path) -> Result<bool, TransferError> {
 fn is_alias(root: &Root, path: &Path) -> bool {
     use io::ErrorKind::{InvalidFilename, InvalidInput, NotFound};
     !root.base.attributes(path).is_err_and(|e| matches!(e.kind(), NotFound | InvalidFilename | InvalidInput))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A unit test, because many file systems do not support names over 255 bytes.
-    #[test]
-    fn names_over_the_limit_are_not_removed() {
-        let names =
-            ["a".repeat(MAX_NAME + 1), "a".repeat(MAX_NAME), "b".into(), format!("{TEMPORARY_PREFIX}x")];
-        let present: Names = names.iter().map(Into::into).collect();
-        let mut extras = UnlistedPaths::default();
-        let mut level = OpenDir::new(PathBuf::from("t"), DirState::Existing, Some(present), &extras);
-        level.collect_unlisted(None, &mut extras).unwrap();
-        assert_eq!(extras.collect::<Vec<_>>(), [PathBuf::from("t").join(&names[1]), "t/b".into()]);
-    }
 }

@@ -32,13 +32,13 @@ impl Checker {
         if found.attributes.kind != EntryKind::Directory {
             return Ok(Some(found));
         }
-        let is_empty = root.base.list(path).is_ok_and(|mut names| names.next().is_none());
+        let dir @ Replaced { is_empty, .. } = Replaced::new(root, path);
         if !(is_empty || self.open.delete && self.open.is_extended) {
             let why =
                 "a directory with this name exists and is not empty: only the option `--delete` replaces it";
             return Err(EntryError::new(FailureReason::NameConflict, why));
         }
-        checked.in_the_way.push((self.next, Replaced { path: path.to_owned(), is_empty }));
+        checked.in_the_way.push((self.next, dir));
         Ok(None)
     }
 

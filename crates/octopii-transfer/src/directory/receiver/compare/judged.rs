@@ -9,6 +9,7 @@ use std::path::Path;
 
 use octopii_vfs::{Attributes, DirHandle, EntryKind, Status};
 
+use super::open_dir::JudgedDir;
 use super::{Checker, Closing, Deferred, DirState, FOLDED, Node, OpenDir, PageResult, Replaced};
 use crate::directory::hash::hash_file;
 use crate::directory::judge::{Inode, Judge, Listed, Ruling, Setter};
@@ -19,17 +20,7 @@ use crate::directory::receiver::requested::{Basis, RequestedFile};
 use crate::directory::receiver::target_dir::Root;
 use crate::directory::report::failed;
 use crate::protocol::framing::Malformed;
-use crate::{Digest, EntryError, EntryOutcome, FailureReason, TransferError};
-
-/// What the judge has decided about an open directory.
-#[derive(Debug)]
-pub(super) struct JudgedDir {
-    setter: Setter,
-    /// Existing names that the sender has not listed so far. `None` if nothing is removed here.
-    unlisted: Option<BTreeSet<OsString>>,
-    /// Names of the listed symbolic links. The order does not show if a directory has one of them too.
-    links: BTreeSet<Vec<u8>>,
-}
+use crate::{EntryError, EntryOutcome, FailureReason, TransferError};
 
 impl Checker {
     pub(super) fn judged_entry(
@@ -95,8 +86,8 @@ impl Checker {
             }
             judge.prepare(&path, is_directory);
             let (basis, linked) = (Cell::new(None), Cell::new(None));
-            let suggest = &|dir: &DirHandle, may_be_equal| {
-                basis.set(Some(Basis { dir: dir.clone(), path: path.clone(), may_be_equal }));
+            let suggest = &|dir: &DirHandle, at: &Path, may_be_equal| {
+                basis.set(Some(Basis { dir: dir.clone(), path: at.to_owned(), may_be_equal }));
             };
             let found = match (parent != DirState::Fresh).then(|| root.base.status(&path)) {
                 Some(Err(e)) if e.kind() != io::ErrorKind::NotFound => {
@@ -113,15 +104,15 @@ impl Checker {
                 Some(Node::Special(kind)) => status.special = Some(*kind),
                 _ => {}
             }
-            let has_content = &|dir: &DirHandle| {
-                let is_equal =
-                    |told: Digest| hash_file(dir, &path, len, &|| self.pulse.work()).ok() == Some(told);
-                digest.is_some_and(is_equal)
+            let has_content = &|dir: &DirHandle, at: &Path| {
+                digest.is_some_and(|told| hash_file(dir, at, len, &|| self.pulse.work()).ok() == Some(told))
             };
+            let in_the_way = found.filter(|it| !is_directory && it.attributes.kind == EntryKind::Directory);
+            let in_the_way = in_the_way.map(|_| Replaced::new(root, &path));
+            let is_blocked = in_the_way.as_ref().is_some_and(|dir| !dir.is_empty && !self.open.delete);
             let link = &|older: &Path| {
                 let create = || self.stage_link(root, (older, kind), &path).map(|at| linked.set(Some(at)));
-                found.is_none_or(|it| it.attributes.kind != EntryKind::Directory)
-                    && (self.open.dry_run || create().is_ok())
+                !is_blocked && (self.open.dry_run || create().is_ok())
             };
             let listed = Listed {
                 entry: self.next,
@@ -135,15 +126,12 @@ impl Checker {
                 suggest,
             };
             let ruling = judge.rule(&root.base, &listed)?;
-            if let (Ruling::Store(_) | Ruling::Link(..), Some(found)) = (&ruling, found)
-                && found.attributes.kind == EntryKind::Directory
-            {
-                let is_empty = root.base.list(&path).is_ok_and(|mut names| names.next().is_none());
-                if !is_empty && !self.open.delete {
+            if matches!(ruling, Ruling::Store(_) | Ruling::Link(..) | Ruling::Linked) {
+                if is_blocked {
                     let why = "a directory with this name is not empty: add `--force` to replace it";
                     return Err(EntryError::new(FailureReason::NameConflict, why));
                 }
-                checked.in_the_way.push((self.next, Replaced { path: path.clone(), is_empty }));
+                checked.in_the_way.extend(in_the_way.map(|dir| (self.next, dir)));
             }
             match (ruling, node) {
                 (Ruling::Skip, _) => Ok(Verdict::Noted),
@@ -168,12 +156,8 @@ impl Checker {
                     Ok(Verdict::Linked)
                 }
                 (Ruling::Store(setter), Some(node)) => {
-                    checked.nodes.push((
-                        self.next,
-                        path.clone(),
-                        node,
-                        Some(self.rules.judged(inode, setter)),
-                    ));
+                    let archived = Some(self.rules.judged(inode, setter));
+                    checked.nodes.push((self.next, path.clone(), node, archived));
                     Ok(Verdict::Wanted)
                 }
                 (Ruling::Store(setter), None) => {
@@ -262,14 +246,8 @@ impl Checker {
         } else {
             let (entry, mode, modified) = (self.next, inode.mode, inode.modified);
             let archived = Some(self.rules.judged(inode, setter));
-            checked.deferred.push(Deferred::Close(Closing {
-                entry,
-                path,
-                mode,
-                modified,
-                archived,
-                is_existing: true,
-            }));
+            let closing = Closing { entry, path, mode, modified, archived, is_existing: true };
+            checked.deferred.push(Deferred::Close(closing));
         }
         Ok(Verdict::Wanted)
     }

@@ -3,13 +3,14 @@
 //! Nothing here writes to a snapshot. A linked file has several names, so no later transfer changes it either.
 
 use std::io;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, EntryKind, OpenMode, Status};
 
 use super::Checker;
 use crate::directory::hash::hash_file;
+use crate::directory::judge::open_snapshot;
 use crate::directory::receiver::requested::{Basis, RequestedFile};
 use crate::directory::receiver::target_dir::Root;
 use crate::display_path;
@@ -19,18 +20,11 @@ impl Checker {
     /// Finds the directories in the terms of the policy. Only warns of a `missing` one, because the first snapshot
     /// has no older one.
     pub(crate) fn open_snapshots(&mut self, root: &Root, mut missing: Option<PathBuf>) {
-        let (vfs, mut dirs) = (&self.service.vfs, Vec::new());
+        let own = self.terms.stands_for.as_ref().map(|dir| dir.join(&root.path));
+        let own = own.unwrap_or_else(|| root.staging.absolute(&root.path));
         for typed in &self.terms.link_dest {
-            let own = self.terms.stands_for.as_ref().map(|dir| dir.join(&root.path));
-            let mut dir = own.unwrap_or_else(|| root.staging.absolute(&root.path));
-            // The root can be missing in a dry run.
-            let mut parts = typed.components().peekable();
-            while parts.next_if_eq(&Component::ParentDir).is_some() {
-                dir.pop();
-            }
-            dir.extend(parts);
-            match vfs.canonicalize(&dir).and_then(|dir| vfs.open_dir(&dir).map(|_| dir)) {
-                Ok(dir) => dirs.push(below_top(&dir)),
+            match open_snapshot(&*self.service.vfs, &own, typed) {
+                Ok((dir, _)) => self.snapshots.push(below_top(&dir)),
                 Err(_) => missing = missing.or(Some(typed.clone())),
             }
         }
@@ -40,7 +34,6 @@ impl Checker {
                 "--link-dest {dir} is no readable directory, so nothing is linked from it; {advice}"
             ));
         }
-        self.snapshots = dirs;
     }
 
     /// Returns the directory `/`, because a hard link needs both names below one handle.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use octopii_vfs::{Attributes, EntryKind, OpenMode, SpecialFile, Status};
 
-use super::{Checker, Deferred, PageResult};
+use super::{Checker, Deferred, Node, PageResult};
 use crate::directory::path::{check_entry_name, direct_target, stays_inside};
 use crate::directory::protocol::Verdict;
 use crate::directory::receiver::hard_link::HardLink;
@@ -16,16 +16,6 @@ use crate::directory::receiver::target_dir::Root;
 use crate::directory::report::failed;
 use crate::receiver::write::archived::Archived;
 use crate::{EntryError, FailureReason};
-
-/// An entry that the receiver creates from the manifest alone.
-#[derive(Debug)]
-pub(crate) enum Node {
-    /// A symbolic link with its target.
-    Link(Vec<u8>),
-    Special(SpecialFile),
-    /// A hard link that exists under this hidden path.
-    Staged(PathBuf),
-}
 
 impl Checker {
     /// Returns the link to create, if the policy allows one.
