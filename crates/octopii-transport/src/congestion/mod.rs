@@ -16,6 +16,7 @@ mod rivals;
 
 use std::any::Any;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig, NewRenoConfig};
@@ -39,6 +40,9 @@ const MIN_WINDOW_DATAGRAMS: u64 = 16;
 /// Least round-trip time of a tunnel. Its datagrams pass other processes, which have to wait for a processor when
 /// the tunnel is busy.
 const TUNNEL_RTT: Duration = Duration::from_millis(8);
+
+/// Time for which the queue stays short after a call beside a transfer.
+const SHORT_QUEUE: Duration = Duration::from_secs(1);
 
 /// Returns the controller for the connections of an endpoint.
 pub(crate) fn controller(
@@ -74,6 +78,13 @@ pub(crate) fn tunnel_controller(
 pub(crate) fn link_load(quic: &quinn::Connection) -> LinkLoad {
     let controller = quic.congestion_state().into_any().downcast::<PathController>();
     controller.map(|controller| controller.meter.load).unwrap_or_default()
+}
+
+/// Makes the connection keep its queue short for a while, because other data shares it with a transfer.
+pub(crate) fn shorten_queue(quic: &quinn::Connection) {
+    if let Ok(controller) = quic.congestion_state().into_any().downcast::<PathController>() {
+        controller.wants_short_queue.store(true, Relaxed);
+    }
 }
 
 /// Returns a controller of quinn that begins its slow start with `window`.
@@ -112,6 +123,8 @@ impl ControllerFactory for Factory {
             meter: LoadMeter::default(),
             rivals: Rivals::new(now),
             acks: AckRoom::new(self.arrivals.clone()),
+            wants_short_queue: Arc::default(),
+            short_queue_until: None,
             factory: self,
         })
     }
@@ -128,6 +141,9 @@ struct PathController {
     acks: AckRoom,
     meter: LoadMeter,
     rivals: Rivals,
+    /// Shared with the clones, because quinn hands out nothing else.
+    wants_short_queue: Arc<AtomicBool>,
+    short_queue_until: Option<Instant>,
 }
 
 impl PathController {
@@ -137,7 +153,11 @@ impl PathController {
         match self.rivals.step() {
             Some(Step::Drain) => self.path.draining_limit().max(least),
             Some(Step::Pause) => least,
-            None => self.rivals.shared_rtt().map_or(self.path.limit(), |rtt| self.path.competing_limit(rtt)),
+            None => match self.rivals.shared_rtt() {
+                Some(rtt) => self.path.competing_limit(rtt),
+                None if self.short_queue_until.is_some() => self.path.limit(),
+                None => self.path.limit_with_slack(),
+            },
         }
     }
 }
@@ -167,6 +187,10 @@ impl Controller for PathController {
     }
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest_acked: Option<u64>) {
+        self.short_queue_until = match self.wants_short_queue.swap(false, Relaxed) {
+            true => Some(now + SHORT_QUEUE),
+            false => self.short_queue_until.filter(|until| now < *until),
+        };
         self.probe.set_in_flight(in_flight);
         self.inner.on_end_acks(now, in_flight, app_limited, largest_acked);
     }
@@ -199,6 +223,7 @@ impl Controller for PathController {
             inner: self.inner.clone_box(),
             factory: Arc::clone(&self.factory),
             acks: self.acks.clone(),
+            wants_short_queue: Arc::clone(&self.wants_short_queue),
             ..*self
         })
     }

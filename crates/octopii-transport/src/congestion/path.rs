@@ -10,6 +10,13 @@ use std::time::{Duration, Instant};
 /// is a compromise between bulk data and the latency of calls beside it (docs/reference/benchmark-method.md).
 const MIN_LIMIT: u64 = 256 << 10;
 
+/// Beyond the content of the path, the limit covers a delay of this many seconds, up to [`MAX_SLACK`] bytes.
+///
+/// The shortest round trip contains neither jitter nor a peer that waits for a core. Without this surplus, the two
+/// ends of a short path would take turns instead of working at the same time.
+const SLACK: f64 = 0.004;
+const MAX_SLACK: f64 = (1 << 20) as f64;
+
 /// Limit as a multiple of the measured content of the path, while its bandwidth is unknown. The window doubles
 /// in each round trip, and a measured rate is one round trip old.
 const STARTUP_GAIN: f64 = 3.0;
@@ -36,7 +43,8 @@ const VALID: u32 = 10;
 /// Rate and round-trip time of a path.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Path {
-    min_rtt: Duration,
+    /// In seconds.
+    min_rtt: f64,
     /// Highest rates of the current and of the previous [`VALID`] round trips, in bytes per second.
     rates: [f64; 2],
     round_trips: u32,
@@ -52,7 +60,7 @@ pub(super) struct Path {
 impl Path {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            min_rtt: Duration::ZERO,
+            min_rtt: 0.0,
             rates: [0.0; 2],
             round_trips: 0,
             steady_rate: 0.0,
@@ -67,11 +75,10 @@ impl Path {
     pub(super) fn acknowledged(&mut self, now: Instant, sent: Instant, bytes: u64, is_app_limited: bool) {
         self.delivered += bytes;
         self.is_app_limited |= is_app_limited;
-        let elapsed = now.saturating_duration_since(self.started).as_secs_f64();
-        if sent < self.started || elapsed == 0.0 {
+        if sent < self.started || now <= self.started {
             return;
         }
-        let rate = self.delivered as f64 / elapsed;
+        let rate = self.delivered as f64 / (now - self.started).as_secs_f64();
         // With too little data to send, a low rate says nothing about the path.
         if !self.is_app_limited || rate > self.rate() {
             self.record(rate);
@@ -80,7 +87,7 @@ impl Path {
     }
 
     pub(super) fn set_min_rtt(&mut self, min_rtt: Duration) {
-        self.min_rtt = min_rtt;
+        self.min_rtt = min_rtt.as_secs_f64();
     }
 
     /// Records that a queue on the path is full.
@@ -91,6 +98,11 @@ impl Path {
     /// Returns the maximum number of bytes in flight.
     pub(super) fn limit(&self) -> u64 {
         MIN_LIMIT.max(self.content(if self.is_steady() { GAIN } else { STARTUP_GAIN }))
+    }
+
+    /// Returns the same limit for a connection on which nothing urgent waits behind bulk data.
+    pub(super) fn limit_with_slack(&self) -> u64 {
+        self.limit().max(self.content(1.0) + (self.rate() * SLACK).min(MAX_SLACK) as u64)
     }
 
     /// Returns the same limit beside other flows that cause this round-trip time.
@@ -109,7 +121,7 @@ impl Path {
     }
 
     fn content(&self, gain: f64) -> u64 {
-        (gain * self.rate() * self.min_rtt.as_secs_f64()) as u64
+        (gain * self.rate() * self.min_rtt) as u64
     }
 
     fn rate(&self) -> f64 {
@@ -166,5 +178,20 @@ mod tests {
         // On a short path, the limit does not fall with the delays of the machines.
         path.set_min_rtt(Duration::from_micros(50));
         assert_eq!(path.limit(), MIN_LIMIT);
+    }
+
+    #[test]
+    fn only_fast_and_short_paths_get_slack() {
+        // Returns both limits in KiB, for a rate in MB/s and a shortest round trip in microseconds.
+        let limits = |rate: u64, micros| {
+            let mut path = Path::new(tokio::time::Instant::now().into_std());
+            path.set_min_rtt(Duration::from_micros(micros));
+            limit_after(&mut path, 4, rate * 100_000, false);
+            [path.limit(), path.limit_with_slack()].map(|limit| limit >> 10)
+        };
+        assert_eq!(limits(12, 500), [256, 256]);
+        assert_eq!(limits(125, 500), [256, 549]);
+        assert_eq!(limits(1_000, 50), [256, 1_072]);
+        assert_eq!(limits(125, 50_000), [7_629, 7_629]);
     }
 }

@@ -103,7 +103,8 @@ impl Rivals {
     }
 
     fn has_queue(&self) -> bool {
-        self.latest > self.base.mul_f64(QUEUED) + JITTER
+        // This runs for each packet, and the first comparison is much cheaper.
+        self.latest > JITTER && self.latest > self.base.mul_f64(QUEUED) + JITTER
     }
 
     fn end_test(&mut self, now: Instant, present_for: u8) {

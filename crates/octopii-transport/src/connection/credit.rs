@@ -32,6 +32,8 @@ pub(crate) struct Credit {
     send_window: u64,
     unread: Mutex<Unread>,
     freed: Notify,
+    /// Number of transfers that this node can write to.
+    transfers: AtomicU64,
     /// Bytes of a stream after which this node reports again.
     step: AtomicU64,
     /// Offsets to report, by stream.
@@ -110,6 +112,7 @@ impl Credit {
             send_window,
             unread: Mutex::new(Unread { streams: BTreeMap::new(), floor: u64::MAX, pool: 0, pooled: 0 }),
             freed: Notify::new(),
+            transfers: AtomicU64::new(0),
             step: AtomicU64::new(1),
             reports: Mutex::default(),
             max_reports: MAX_REPORTS.saturating_add((streams as usize).saturating_mul(2)),
@@ -205,7 +208,9 @@ impl SendAccount {
     }
 
     pub(crate) fn set_transfer(&mut self) {
-        self.is_transfer = true;
+        if !std::mem::replace(&mut self.is_transfer, true) {
+            self.credit.transfers.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn set_urgent(&mut self) {
@@ -242,6 +247,9 @@ impl SendAccount {
         if self.is_bulk {
             self.credit.unread.lock().update(self.id, |stream| stream.written = self.written);
         }
+        if !self.is_transfer && self.credit.transfers.load(Ordering::Relaxed) > 0 {
+            crate::congestion::shorten_queue(&self.credit.quic);
+        }
     }
 
     /// Records that the peer discards the unread bytes, because the stream was reset or stopped.
@@ -254,6 +262,9 @@ impl SendAccount {
 
 impl Drop for SendAccount {
     fn drop(&mut self) {
+        if self.is_transfer {
+            self.credit.transfers.fetch_sub(1, Ordering::Relaxed);
+        }
         if !self.is_bulk {
             return;
         }
