@@ -115,9 +115,10 @@ impl System for Linux {
         })
     }
 
-    fn keeps_reservations(&self, file: &File) -> bool {
+    fn has_costly_reservations(&self, file: &File) -> bool {
         const BTRFS: u32 = 0x9123_683e;
-        rustix::fs::fstatfs(file).is_ok_and(|stat| stat.f_type as u32 == BTRFS)
+        const TMPFS: u32 = 0x0102_1994;
+        rustix::fs::fstatfs(file).is_ok_and(|stat| [BTRFS, TMPFS].contains(&(stat.f_type as u32)))
     }
 
     fn next_data_range(&self, file: &File, rest: Range<u64>) -> Option<Range<u64>> {
@@ -182,6 +183,15 @@ impl PathInode {
             _ => e.into(),
         })
     }
+
+    /// Calls `work` only if the `direct` call has refused the descriptor. The lookup of the path costs more than the call.
+    fn or_with_path(
+        &self,
+        direct: Result<(), Errno>,
+        work: impl FnOnce(&str) -> Result<(), Errno>,
+    ) -> io::Result<()> {
+        if direct == Err(Errno::BADF) { self.with_path(work) } else { Ok(direct?) }
+    }
 }
 
 impl VfsInode for PathInode {
@@ -209,10 +219,13 @@ impl VfsInode for PathInode {
     }
 
     fn set_mode(&self, mode: u32) -> io::Result<()> {
-        self.with_path(|path| rustix::fs::chmod(path, Mode::from_raw_mode(mode as RawMode)))
+        let mode = Mode::from_raw_mode(mode as RawMode);
+        self.or_with_path(rustix::fs::fchmod(&self.0, mode), |path| rustix::fs::chmod(path, mode))
     }
 
     fn set_modified(&self, modified: Timestamp) -> io::Result<()> {
-        self.with_path(|path| rustix::fs::utimensat(CWD, path, &timestamps(modified), AtFlags::empty()))
+        let times = timestamps(modified);
+        let by_path = |path: &str| rustix::fs::utimensat(CWD, path, &times, AtFlags::empty());
+        self.or_with_path(rustix::fs::futimens(&self.0, &times), by_path)
     }
 }

@@ -96,7 +96,7 @@ impl System for Posix {
         if missing > free_bytes(fstatfs(file))? { Err(Errno::NOSPC) } else { Ok(()) }
     }
 
-    fn keeps_reservations(&self, _: &File) -> bool {
+    fn has_costly_reservations(&self, _: &File) -> bool {
         false
     }
 
