@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use octopii_transport::{RecvStream, SendStream, StreamError};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::protocol::{self, Header, Open, Tag};
+use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::framing::HEADER_LEN;
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::{FailureCode, TransferError};
@@ -46,17 +47,20 @@ pub(crate) async fn read_opening(recv: &mut RecvStream) -> Result<Open, Transfer
 
 /// Reads one message. Checks its length against the limit of its tag. Not cancel-safe.
 pub(crate) async fn read_message(recv: &mut RecvStream) -> Result<Message, TransferError> {
-    read_recording_activity(recv, &TransferActivity::default()).await
+    read_recording_activity(recv, &Arc::default(), &TransferActivity::default()).await
 }
 
 async fn read_recording_activity(
     recv: &mut RecvStream,
+    buffers: &Arc<Buffers>,
     pulse: &TransferActivity,
 ) -> Result<Message, TransferError> {
     let mut header = [0; HEADER_LEN];
     recv.read_exact(&mut header).await?;
     let Header { tag, len } = Header::decode(header)?;
-    let mut body = BytesMut::with_capacity(len.min(BODY_STEP));
+    let mut buffer = buffers.take(0);
+    let body = buffer.as_mut_vec();
+    body.reserve(len.min(BODY_STEP));
     while body.len() < len {
         let part = recv.read_chunk(len - body.len()).await?.ok_or(StreamError::UnexpectedEnd)?;
         if tag != Tag::Alive {
@@ -65,10 +69,10 @@ async fn read_recording_activity(
         body.extend_from_slice(&part);
     }
     match tag {
-        Tag::Alive => pulse.alive(protocol::decode_alive(&body)?),
+        Tag::Alive => pulse.alive(protocol::decode_alive(body)?),
         _ => pulse.advance(),
     }
-    Ok(Message { tag, body: body.freeze() })
+    Ok(Message { tag, body: buffer.freeze() })
 }
 
 /// Reads messages until an error occurs, and returns it. Also ends if the receiver of `messages` is dropped.
@@ -77,8 +81,9 @@ pub(crate) async fn read_messages(
     messages: mpsc::Sender<Message>,
     pulse: &TransferActivity,
 ) -> TransferError {
+    let buffers = Arc::default();
     loop {
-        match read_recording_activity(recv, pulse).await {
+        match read_recording_activity(recv, &buffers, pulse).await {
             Ok(message) if message.tag == Tag::Alive => {}
             Ok(message) => {
                 // The message waits for this side's disk. The other side must not count as stalled meanwhile.

@@ -118,7 +118,7 @@ pub(super) async fn relay(
 
 /// Packs files into a chunk. Blocks.
 fn pack_all(root: &DirHandle, requested: Vec<SharedFile>, level: Option<i32>) -> Chunk {
-    let mut compressor = level.and_then(Compressor::new);
+    let (mut compressor, buffers) = (level.and_then(Compressor::new), Arc::default());
     let (mut bytes, mut parts, mut files, mut changed) =
         (BytesMut::new(), Vec::new(), Vec::new(), Vec::new());
     let mut rest = requested.into_iter();
@@ -130,7 +130,7 @@ fn pack_all(root: &DirHandle, requested: Vec<SharedFile>, level: Option<i32>) ->
             size += file.size + RECORD_COST;
             together.push(FileRequest { entry: together.len() as u64, ..file.clone() });
         }
-        let (pack, begin) = (pack::pack(root, &together, compressor.as_mut()), files.len());
+        let (pack, begin) = (pack::pack(root, &together, &buffers, compressor.as_mut()), files.len());
         for (at, file) in rest.by_ref().take(together.len()).enumerate() {
             if pack.changed.binary_search(&at).is_ok() { changed.push(file) } else { files.push(file) }
         }

@@ -33,11 +33,12 @@ pub(crate) fn begin_pack() -> Vec<u8> {
 }
 
 /// Completes a pack with `count` records that was started with [`begin_pack`].
-pub(crate) fn finish_pack(mut pack: Vec<u8>, count: usize) -> Bytes {
+pub(crate) fn finish_pack(mut whole: impl AsMut<[u8]> + AsRef<[u8]> + Send + 'static, count: usize) -> Bytes {
+    let pack = whole.as_mut();
     let len = (pack.len() - HEADER_LEN) as u32;
     pack[1..HEADER_LEN].copy_from_slice(&len.to_le_bytes());
     pack[HEADER_LEN..HEADER_LEN + 2].copy_from_slice(&(count as u16).to_le_bytes());
-    pack.into()
+    Bytes::from_owner(whole)
 }
 
 /// Encodes a compressed pack. `frame` is the compressed body of `pack`.

@@ -140,6 +140,9 @@ async fn accept(trees: &Arc<Trees>, connection: &Connection, mut open: Open) -> 
         Ok::<_, TransferError>(ReceiverDisk::new(offer, policy, root, checker))
     };
     let mut work = shared.executor.blocking(preparing).await.map_err(|e| e.to_peer())?;
+    if !shared.executor.is_simulated() {
+        work.threads = super::parallel::THREADS;
+    }
     let (arrived, arrivals) = mpsc::unbounded_channel();
     // In a dry run, the verdicts are the result. No file is requested.
     let mut session = None;

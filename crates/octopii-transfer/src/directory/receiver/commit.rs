@@ -16,9 +16,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use octopii_vfs::{DirHandle, OpenMode, Timestamp};
 
 use super::compare::{Closing, Deferred, Node};
+use super::parallel::in_parallel;
 use super::place::staging::Staging;
 use super::requested::{RequestedFile, RequestedFiles};
 use super::target_dir::Root;
@@ -77,36 +79,39 @@ impl Settled {
     }
 }
 
-/// Verifies the files of a pack and writes them under hidden names. `told` is the number of entries so far.
-/// Blocks.
+/// Verifies the files of a pack and writes them under hidden names, on up to `threads` threads. `entry_count` is the
+/// number of entries so far. Blocks.
 pub(crate) fn stage(
     root: &Root,
     awaited: &RequestedFiles,
     entry_count: u64,
-    pack: Vec<Packed>,
+    (pack, threads): (Vec<Packed>, usize),
     staged: &mut Vec<Staged>,
 ) -> Result<Vec<Settled>, TransferError> {
-    let mut settled = Vec::new();
+    let mut files = Vec::with_capacity(pack.len());
     for Packed { entry, content } in pack {
-        let Some(wanted) = awaited.take(entry) else {
+        match awaited.take(entry) {
+            Some(wanted) => files.push((entry, wanted, content)),
             // The sender has given up a large file that had in fact arrived. This is not an error.
-            if content.is_err() && entry < entry_count {
-                continue;
-            }
-            return Err(Malformed("a file was not requested").into());
-        };
-        let done = content.and_then(|(digest, content)| {
-            if !is_small(wanted.size) {
-                return Err(EntryError::new(FailureReason::Limit, "too large for a pack"));
-            }
-            if content.len() as u64 != wanted.size || wanted.digest.is_some_and(|told| told != digest) {
-                return Err(EntryError::new(FailureReason::Changed, "does not match its announcement"));
-            }
-            if Digest::of(&content) != digest {
-                return Err(EntryError::new(FailureReason::DigestMismatch, "was damaged in transit"));
-            }
-            write(root, &wanted, &content)
-        });
+            None if content.is_err() && entry < entry_count => {}
+            None => return Err(Malformed("a file was not requested").into()),
+        }
+    }
+    let write = |(_, wanted, content): &(u64, RequestedFile, Result<(Digest, Bytes), EntryError>)| {
+        let (digest, content) = content.as_ref().map_err(EntryError::clone)?;
+        if !is_small(wanted.size) {
+            return Err(EntryError::new(FailureReason::Limit, "too large for a pack"));
+        }
+        if content.len() as u64 != wanted.size || wanted.digest.is_some_and(|told| told != *digest) {
+            return Err(EntryError::new(FailureReason::Changed, "does not match its announcement"));
+        }
+        if Digest::of(content) != *digest {
+            return Err(EntryError::new(FailureReason::DigestMismatch, "was damaged in transit"));
+        }
+        write(root, wanted, content)
+    };
+    let mut settled = Vec::new();
+    for (done, (entry, wanted, _)) in in_parallel(&files, threads, write).into_iter().zip(files) {
         match done {
             Ok(at) => staged.push(Staged::new(entry, at, wanted.path, wanted.size)),
             Err(why) => settled.push(Settled::failed(entry, wanted.path, why)),

@@ -48,6 +48,8 @@ pub(super) struct ReceiverDisk {
     pub(super) closing: VecDeque<Deferred>,
     /// `None` if the sender cannot send digests in place of files.
     pub(super) search: Option<Search>,
+    /// Number of threads that write small files.
+    pub(super) threads: usize,
 }
 
 impl ReceiverDisk {
@@ -71,6 +73,7 @@ impl ReceiverDisk {
             postponed: Vec::new(),
             closing: VecDeque::new(),
             search: None,
+            threads: 1,
         }
     }
 
@@ -159,7 +162,8 @@ impl ReceiverDisk {
         self.postponed = self.checker.postpone(&self.root, &mut pack);
         let before = self.staged.len();
         let told = self.checker.next();
-        let settled = commit::stage(&self.root, &self.checker.awaited, told, pack, &mut self.staged)?;
+        let settled =
+            commit::stage(&self.root, &self.checker.awaited, told, (pack, self.threads), &mut self.staged)?;
         self.staged_bytes += self.staged[before..].iter().map(|file| file.bytes).sum::<u64>();
         Ok(settled)
     }

@@ -7,6 +7,7 @@ pub(crate) mod disk;
 pub(crate) mod hard_link;
 pub(crate) mod incoming_files;
 pub(crate) mod moved;
+mod parallel;
 pub(crate) mod place;
 pub(crate) mod read_only_dir;
 pub(crate) mod removal;

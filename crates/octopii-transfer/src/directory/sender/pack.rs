@@ -9,6 +9,7 @@ use octopii_vfs::DirHandle;
 pub(crate) use super::versions::FileRequest;
 use super::walk::{changed, unreadable, vanished};
 use crate::directory::protocol;
+use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::framing::HEADER_LEN;
 use crate::sender::block_source::SendSource;
@@ -38,24 +39,30 @@ pub(crate) struct Pack {
 }
 
 /// Reads small files into one pack message. Blocks.
-pub(crate) fn pack(root: &DirHandle, jobs: &[FileRequest], compressor: Option<&mut Compressor>) -> Pack {
-    let mut pack = protocol::begin_pack();
+pub(crate) fn pack(
+    root: &DirHandle,
+    jobs: &[FileRequest],
+    buffers: &Arc<Buffers>,
+    compressor: Option<&mut Compressor>,
+) -> Pack {
+    let (mut message, mut file) = (buffers.take(0), buffers.take(0));
+    let (pack, content) = (message.as_mut_vec(), file.as_mut_vec());
+    pack.extend(protocol::begin_pack());
     pack.reserve(jobs.iter().map(|job| job.size + RECORD_COST).sum::<u64>() as usize);
-    let (mut content, mut bytes, mut omitted) = (Vec::new(), 0, Vec::new());
+    let (mut bytes, mut omitted) = (0, Vec::new());
     for (at, job) in jobs.iter().enumerate() {
-        let read =
-            job.read_small(root, &mut content).or_else(|why| job.read_grown(root, &mut content).ok_or(why));
+        let read = job.read_small(root, content).or_else(|why| job.read_grown(root, content).ok_or(why));
         match read {
             Ok(own) if job.digest.is_none_or(|told| told == own) => {
                 bytes += content.len() as u64;
-                protocol::put_packed(&mut pack, job.entry, Ok((own, &content)));
+                protocol::put_packed(pack, job.entry, Ok((own, content)));
             }
             Ok(_) => omitted.push(at),
             Err(why) if why.reason == FailureReason::Changed => omitted.push(at),
-            Err(why) => protocol::put_packed(&mut pack, job.entry, Err(&why)),
+            Err(why) => protocol::put_packed(pack, job.entry, Err(&why)),
         }
     }
-    let pack = protocol::finish_pack(pack, jobs.len() - omitted.len());
+    let pack = protocol::finish_pack(message, jobs.len() - omitted.len());
     let (message, bytes) = match compressor.and_then(|c| c.compress(&pack[HEADER_LEN..])) {
         Some(frame) => (protocol::compressed_pack(&pack, &frame), frame.len() as u64),
         None => (pack, bytes),

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 
 use octopii_vfs::{DirHandle, LockGuard, staging_name};
 use parking_lot::Mutex;
@@ -53,6 +53,7 @@ pub(crate) struct Staging {
     has_record: bool,
     /// Directory of version 0.1.0 with partial files. The large files continue there.
     earlier: Option<PathBuf>,
+    begun: Once,
     state: Mutex<State>,
 }
 
@@ -94,6 +95,7 @@ impl Staging {
             lock: Mutex::default(),
             random: rand::random(),
             earlier,
+            begun: Once::new(),
             state: Mutex::default(),
         }
     }
@@ -159,9 +161,8 @@ impl Staging {
             state.count += 1;
             state.count
         };
-        if count == 1 {
-            self.begin();
-        }
+        // Other threads wait, because the staging directory shows after a crash that hidden files can be left.
+        self.begun.call_once(|| self.begin());
         let (start, dot) = if self.judge.is_some() { (self.name(), ".") } else { (TEMPORARY_PREFIX, "") };
         path.with_file_name(format!("{start}{dot}{:x}-{count:x}{TEMPORARY_SUFFIX}", self.random))
     }

@@ -19,6 +19,7 @@ use crate::directory::sender::group::{Delivery, GroupAttempt, GroupEvent, GroupL
 use crate::directory::sender::pack::{FileRequest, RECORD_COST, SentFile, chunk_plan, pack, send_large};
 use crate::directory::sender::versions::Current;
 use crate::directory::sender::walk::changed;
+use crate::protocol::blocks::buffer_pool::Buffers;
 use crate::protocol::blocks::compression::Compressor;
 use crate::protocol::transfer_activity::StallGuard;
 use crate::sender::session::rate_limit::RateLimiter;
@@ -36,6 +37,7 @@ pub(super) struct FileSender<'a> {
     connection: &'a Connection,
     /// Present if the receiver accepts compressed packs, unless a blocking thread uses it.
     compressor: Option<Compressor>,
+    buffers: Arc<Buffers>,
     pace: RateLimiter,
     /// Large files that are sent to this peer only.
     large: JoinSet<(FileRequest, Result<SentFile, EntryError>)>,
@@ -94,6 +96,7 @@ impl<'a> FileSender<'a> {
             out,
             connection,
             compressor,
+            buffers: Arc::default(),
             pace,
             large: JoinSet::new(),
             opened: BTreeMap::new(),
@@ -184,8 +187,8 @@ impl<'a> FileSender<'a> {
         let rate_limit = sending.plan.rate_limit;
         let mut compressor =
             self.compressor.take_if(|compressor| compressor.tune(len, self.connection, rate_limit));
-        let root = Arc::clone(&sending.source.root);
-        let packing = move || (pack(&root, &files, compressor.as_mut()), compressor, files);
+        let (root, buffers) = (Arc::clone(&sending.source.root), Arc::clone(&self.buffers));
+        let packing = move || (pack(&root, &files, &buffers, compressor.as_mut()), compressor, files);
         let (pack, compressor, files) = sending.shared.executor.blocking(packing).await;
         self.compressor = compressor.or(self.compressor.take());
         self.pace.take(pack.bytes as usize).await;
