@@ -137,8 +137,8 @@ _needs command package:
 
 # Run the benchmarks of docs/reference/benchmarks.md: `just bench --help`
 bench *args:
-    cargo build --profile dist -p octopii-cli -p octopii-bench
-    target/dist/octopii-bench {{args}}
+    cargo build --release -p octopii-cli -p octopii-bench
+    target/release/octopii-bench {{args}}
 
 # Install the programs that the benchmarks compare with, as root
 bench-tools: (_needs "rsync" "rsync") (_needs "sshd" "openssh-server") (_needs "ip" "iproute2") (_needs "nft" "nftables") (_needs "vde_switch" "vde-switch") (_needs "wirefilter" "vde-wirefilter") (_needs "sqlite3" "sqlite3")

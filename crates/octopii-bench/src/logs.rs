@@ -48,7 +48,7 @@ impl Appends {
         let durable = self.durability == Durability::Synced;
         drive(self.writers, time, if durable { 1 } else { 64 }, |n| {
             let (topic, data, mut kept) = (&topics[n], data.clone(), 0);
-            Ok(move || {
+            let mut append = move || {
                 let ticket = topic.append(data.clone())?;
                 // Without durability there is nothing to wait for.
                 if durable {
@@ -59,8 +59,13 @@ impl Appends {
                     topic.purge(topic.next_index())?.wait()?;
                     kept = 0;
                 }
-                Ok(())
-            })
+                Outcome::Ok(())
+            };
+            if self.purge_after.is_some() {
+                // The first two segments are new files. All later ones are reused.
+                (0..2 * Options::default().segment_size / self.size as u64).try_for_each(|_| append())?;
+            }
+            Ok(append)
         })
     }
 }

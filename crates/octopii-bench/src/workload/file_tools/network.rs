@@ -29,6 +29,8 @@ const CHANGE_ROWS: &str = "update rows set value = randomblob(200) where id in
 pub(crate) enum Job {
     /// A file of random bytes
     File,
+    /// The same file to tmpfs, which stands for a fast disk
+    Tmpfs,
     /// Real files
     Tree,
     /// The same files over a slow link
@@ -52,13 +54,15 @@ pub(crate) fn measure(
     );
     let run = |program: &str, args: &[&str]| output(Command::new(program).args(args).current_dir(dir));
     for &job in jobs {
-        let servers = Servers::start(dir, Link::two_hosts((job == Job::SlowTree).then_some(SLOW))?)?;
+        let there = if job == Job::Tmpfs { Path::new("/dev/shm") } else { dir };
+        let servers = Servers::start(there, Link::two_hosts((job == Job::SlowTree).then_some(SLOW))?)?;
         let mut tools = vec![Tool::Octopii, Tool::OctopiiSsh, Tool::Syq, Tool::RsyncSsh];
         let (name, source, older) = match job {
-            Job::File => {
+            Job::File | Job::Tmpfs => {
                 write_random(&dir.join("file"), mib * MIB)?;
                 tools.extend([Tool::SyqSha256, Tool::Scp]);
-                (format!("file of {mib} MiB"), "file", None)
+                let place = if job == Job::Tmpfs { " to tmpfs" } else { "" };
+                (format!("file of {mib} MiB{place}"), "file", None)
             }
             Job::Tree | Job::SlowTree => {
                 run("sh", &["-ec", COPY_TREE, &tree.canonicalize()?.to_string_lossy()])?;
