@@ -201,7 +201,7 @@ impl Sender {
                 }
             }
         };
-        let mut removals = None;
+        let (mut removals, mut sent_before) = (None, 0);
         let sending = async {
             if options.delete_before || has_prelude {
                 removals = prelude(options.delete_before).await?.filter(|_| options.delete_before);
@@ -211,6 +211,7 @@ impl Sender {
             if lacks_space(&outcome) && options.may_remove_first() && !options.delete_before {
                 removals = prelude(true).await?;
                 if removals.as_ref().is_some_and(|it| it.removed > 0) {
+                    sent_before = outcome.ok().flatten().map_or(0, |report| report.sent_bytes);
                     return copy().await;
                 }
             }
@@ -228,7 +229,7 @@ impl Sender {
                     (sender.events)(Event::Failed(code, format!("{unlisted} more entries were not copied")));
                 }
                 source.remove_stored();
-                report.sent_bytes
+                sent_before + report.sent_bytes
             }
             Ok(None) => 0,
             Err(error) => {
@@ -291,9 +292,12 @@ impl Sender {
 }
 
 fn lacks_space(outcome: &Outcome) -> bool {
-    let is_full = |failure: &FailedEntry| failure.error.reason == FailureReason::StorageFull;
     match outcome {
-        Ok(report) => report.iter().flat_map(|it| &it.failures).any(is_full),
+        Ok(report) => {
+            let has = |reason| report.iter().flat_map(|it| &it.failures).any(|it| it.error.reason == reason);
+            // After another error of the disk, an old entry can be the only copy of a renamed file.
+            has(FailureReason::StorageFull) && !has(FailureReason::Io)
+        }
         Err(TransferError::PeerFailed { refusal, .. } | TransferError::Refused { refusal, .. }) => {
             refusal.code == FailureCode::StorageFull
         }

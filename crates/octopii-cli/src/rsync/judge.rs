@@ -231,8 +231,11 @@ impl Judge for Destination {
         state.totals.listed[class(&listed.status)] += 1;
         state.totals.listed_bytes = state.totals.listed_bytes.saturating_add(size(listed));
         state.seen = listed.entry + 1;
+        // The earlier attempt can have failed to create a directory.
+        let was_entered =
+            matches!(ruling, Ruling::Enter(..)) && (listed.found.is_some() || self.rules.options.dry_run);
         let is_repeated = listed.entry < state.seen_before
-            && matches!(ruling, Ruling::Skip | Ruling::Keep | Ruling::Enter(..));
+            && (was_entered || matches!(ruling, Ruling::Skip | Ruling::Keep));
         state.waiting.extend(change.filter(|_| !is_repeated).map(|change| (listed.entry, (change, false))));
         Ok(ruling)
     }

@@ -236,9 +236,12 @@ impl Options {
     }
 
     /// Returns whether entries can go before the new ones have arrived. A backup frees no space, and a file that is
-    /// sent again would replace it.
+    /// sent again would replace it. A second attempt must also recognize the files of the first one by their times, and
+    /// would show half of the delayed updates.
     pub(super) fn may_remove_first(&self) -> bool {
-        self.delete_before || self.delete && !(self.delete_delay || self.delete_after || self.backup)
+        let can_repeat = self.times && !self.ignore_times && !self.delay_updates;
+        self.delete_before
+            || self.delete && can_repeat && !(self.delete_delay || self.delete_after || self.backup)
     }
 
     pub(super) fn time_limit(&self) -> Option<Duration> {

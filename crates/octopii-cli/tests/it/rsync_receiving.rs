@@ -192,6 +192,8 @@ fn full_disk_makes_plain_delete_remove_first() {
             ("--delete -b", "11 1"),
             ("--delete-delay", "11 1"),
             ("--delete-after", "11 1"),
+            ("--delete --delay-updates", "11 1"),
+            ("--delete --no-times", "11 1"),
             ("--force", "11 1"),
         ] {
             // Prints the exit code, the number of files `old1`, and whether the copy is complete.
