@@ -17,7 +17,7 @@ use crate::memory;
 /// Returns the path of the `octopii` command, beside this program.
 pub(crate) fn octopii_command() -> Outcome<PathBuf> {
     let path = std::env::current_exe()?.with_file_name("octopii");
-    if path.exists() { Ok(path) } else { Err("build the command first: cargo build --profile dist".into()) }
+    if path.exists() { Ok(path) } else { Err("build the command first: cargo build --release".into()) }
 }
 
 /// Arguments that make this process a sender or a receiver.

@@ -16,7 +16,7 @@ mod rivals;
 
 use std::any::Any;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig, NewRenoConfig};
@@ -41,8 +41,10 @@ const MIN_WINDOW_DATAGRAMS: u64 = 16;
 /// the tunnel is busy.
 const TUNNEL_RTT: Duration = Duration::from_millis(8);
 
-/// Time for which the queue stays short after a call beside a transfer.
-const SHORT_QUEUE: Duration = Duration::from_secs(1);
+/// The queue stays short while other streams write this often in a period beside a transfer. Heartbeats do, but not a
+/// command that polls for progress.
+const BUSY_WRITES: u32 = 5;
+const BUSY_PERIOD: Duration = Duration::from_secs(1);
 
 /// Returns the controller for the connections of an endpoint.
 pub(crate) fn controller(
@@ -80,10 +82,10 @@ pub(crate) fn link_load(quic: &quinn::Connection) -> LinkLoad {
     controller.map(|controller| controller.meter.load).unwrap_or_default()
 }
 
-/// Makes the connection keep its queue short for a while, because other data shares it with a transfer.
-pub(crate) fn shorten_queue(quic: &quinn::Connection) {
+/// Counts a write that can wait behind a transfer.
+pub(crate) fn wrote_beside_transfer(quic: &quinn::Connection) {
     if let Ok(controller) = quic.congestion_state().into_any().downcast::<PathController>() {
-        controller.wants_short_queue.store(true, Relaxed);
+        controller.other_writes.fetch_add(1, Relaxed);
     }
 }
 
@@ -123,8 +125,9 @@ impl ControllerFactory for Factory {
             meter: LoadMeter::default(),
             rivals: Rivals::new(now),
             acks: AckRoom::new(self.arrivals.clone()),
-            wants_short_queue: Arc::default(),
-            short_queue_until: None,
+            other_writes: Arc::default(),
+            counted_since: now,
+            was_busy: false,
             factory: self,
         })
     }
@@ -141,9 +144,11 @@ struct PathController {
     acks: AckRoom,
     meter: LoadMeter,
     rivals: Rivals,
-    /// Shared with the clones, because quinn hands out nothing else.
-    wants_short_queue: Arc<AtomicBool>,
-    short_queue_until: Option<Instant>,
+    /// Writes beside a transfer in this period. Shared with the clones, because quinn hands out nothing else.
+    other_writes: Arc<AtomicU32>,
+    counted_since: Instant,
+    /// Whether the previous period had [`BUSY_WRITES`].
+    was_busy: bool,
 }
 
 impl PathController {
@@ -155,7 +160,7 @@ impl PathController {
             Some(Step::Pause) => least,
             None => match self.rivals.shared_rtt() {
                 Some(rtt) => self.path.competing_limit(rtt),
-                None if self.short_queue_until.is_some() => self.path.limit(),
+                None if self.was_busy || self.other_writes.load(Relaxed) >= BUSY_WRITES => self.path.limit(),
                 None => self.path.limit_with_slack(),
             },
         }
@@ -187,10 +192,9 @@ impl Controller for PathController {
     }
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest_acked: Option<u64>) {
-        self.short_queue_until = match self.wants_short_queue.swap(false, Relaxed) {
-            true => Some(now + SHORT_QUEUE),
-            false => self.short_queue_until.filter(|until| now < *until),
-        };
+        if now >= self.counted_since + BUSY_PERIOD {
+            (self.counted_since, self.was_busy) = (now, self.other_writes.swap(0, Relaxed) >= BUSY_WRITES);
+        }
         self.probe.set_in_flight(in_flight);
         self.inner.on_end_acks(now, in_flight, app_limited, largest_acked);
     }
@@ -223,7 +227,7 @@ impl Controller for PathController {
             inner: self.inner.clone_box(),
             factory: Arc::clone(&self.factory),
             acks: self.acks.clone(),
-            wants_short_queue: Arc::clone(&self.wants_short_queue),
+            other_writes: Arc::clone(&self.other_writes),
             ..*self
         })
     }

@@ -184,6 +184,8 @@ pub(crate) struct SendAccount {
     written: u64,
     is_bulk: bool,
     is_transfer: bool,
+    /// Whether this is the stream for the welcome and the reports, the only one with a single direction.
+    is_reporting: bool,
     /// Whether the stream can use all of the send window. Unary calls leave an eighth.
     is_urgent: bool,
 }
@@ -196,6 +198,7 @@ impl SendAccount {
             written: 0,
             is_bulk: false,
             is_transfer: false,
+            is_reporting: id.dir() == quinn::Dir::Uni,
             is_urgent: false,
         }
     }
@@ -247,8 +250,8 @@ impl SendAccount {
         if self.is_bulk {
             self.credit.unread.lock().update(self.id, |stream| stream.written = self.written);
         }
-        if !self.is_transfer && self.credit.transfers.load(Ordering::Relaxed) > 0 {
-            crate::congestion::shorten_queue(&self.credit.quic);
+        if !self.is_transfer && !self.is_reporting && self.credit.transfers.load(Ordering::Relaxed) > 0 {
+            crate::congestion::wrote_beside_transfer(&self.credit.quic);
         }
     }
 

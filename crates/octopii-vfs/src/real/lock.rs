@@ -168,10 +168,8 @@ impl FileLayer for LockedFile {
         self.unaligned(|| self.file.write_all_at(data, offset))
     }
 
-    /// Reserves nothing on btrfs. It frees an extent only as a whole, so a partial file could not release the rest.
-    /// Reserves nothing on tmpfs either, where that takes as long as writing while the sender waits.
     fn allocate(&self, len: u64) -> io::Result<()> {
-        if system().has_costly_reservations(&self.file.0) { Ok(()) } else { self.file.allocate(len) }
+        if system().is_reservation_costly(&self.file.0, len) { Ok(()) } else { self.file.allocate(len) }
     }
 
     fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()> {

@@ -110,8 +110,8 @@ pub(super) trait System: Sync {
     /// Fails with `NOSPC` or `DQUOT` if the first `len` bytes do not fit the disk. Reserves them if it can.
     fn allocate(&self, file: &File, len: u64) -> Result<(), Errno>;
 
-    /// Returns whether the file system frees reserved space only as a whole, or fills it when it reserves it.
-    fn has_costly_reservations(&self, file: &File) -> bool;
+    /// Returns whether a partial file of `len` bytes is better off without a reservation.
+    fn is_reservation_costly(&self, file: &File, len: u64) -> bool;
 
     /// Like [`VfsFile::next_data_range`](crate::VfsFile::next_data_range), for the part `rest` of the file.
     fn next_data_range(&self, file: &File, rest: Range<u64>) -> Option<Range<u64>>;

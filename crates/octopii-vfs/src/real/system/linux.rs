@@ -17,6 +17,7 @@ use rustix::io::{Errno, retry_on_intr};
 
 use super::{Access, MountId, Scope, System, device_of};
 use crate::real::inode::{extended_attributes, owner_ids, status_of, timestamps};
+use crate::real::space::free_bytes;
 use crate::real::syncfs;
 use crate::{ExtendedAttributes, Names, SpecialFile, Status, Timestamp, VfsInode};
 
@@ -115,10 +116,16 @@ impl System for Linux {
         })
     }
 
-    fn has_costly_reservations(&self, file: &File) -> bool {
+    fn is_reservation_costly(&self, file: &File, len: u64) -> bool {
         const BTRFS: u32 = 0x9123_683e;
         const TMPFS: u32 = 0x0102_1994;
-        rustix::fs::fstatfs(file).is_ok_and(|stat| [BTRFS, TMPFS].contains(&(stat.f_type as u32)))
+        rustix::fs::fstatfs(file).is_ok_and(|stat| match stat.f_type as u32 {
+            // It frees an extent only as a whole, so a partial file could not release the rest.
+            BTRFS => true,
+            // Reserving takes as long as writing, and the sender waits meanwhile. That pays only if space is scarce.
+            TMPFS => free_bytes(Ok(stat)).is_ok_and(|free| len <= free / 4),
+            _ => false,
+        })
     }
 
     fn next_data_range(&self, file: &File, rest: Range<u64>) -> Option<Range<u64>> {

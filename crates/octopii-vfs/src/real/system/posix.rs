@@ -96,7 +96,7 @@ impl System for Posix {
         if missing > free_bytes(fstatfs(file))? { Err(Errno::NOSPC) } else { Ok(()) }
     }
 
-    fn has_costly_reservations(&self, _: &File) -> bool {
+    fn is_reservation_costly(&self, _: &File, _: u64) -> bool {
         false
     }
 
