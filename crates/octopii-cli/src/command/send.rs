@@ -25,6 +25,9 @@ use crate::process::signals::Stop;
 /// Time limit for asking nodes for the members.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Items in a row that reach no peer before the others are given up. Each costs the timeout of a connection.
+const MAX_UNREACHABLE: usize = 3;
+
 pub(crate) async fn run(cx: &mut Context, mut plan: Plan<Push>) -> Result<(), Failure> {
     if let (true, Route::Peers { peers, identity, .. }) = (plan.content.is_to_all, &mut plan.route) {
         let cluster = ClusterStatus::query(&cx.client(peers, identity.as_deref(), MEMBERS_TIMEOUT)?).await?;
@@ -72,6 +75,12 @@ async fn send_all(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<(), Fail
         if results.last().and_then(|last| last.failure.as_ref()).is_some_and(|why| why.kind == Kind::Stopped)
         {
             break;
+        }
+        let is_unreachable =
+            |result: &ItemResult| result.failure.as_ref().is_some_and(|why| why.kind == Kind::Unreachable);
+        if results.last_chunk::<MAX_UNREACHABLE>().is_some_and(|last| last.iter().all(is_unreachable)) {
+            let untried = || ItemResult::failed(Failure::unreachable("not tried, because no peer answers"));
+            results.resize_with(plan.content.items.len(), untried);
         }
     }
     conclude(delivery.output, plan, &results, delivery.peers.len())

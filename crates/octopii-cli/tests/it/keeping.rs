@@ -152,6 +152,16 @@ fn receiver_with_a_count_takes_only_the_first_of_many_files() {
 }
 
 #[test]
+fn many_files_do_not_each_wait_for_a_dead_peer() {
+    let (home, silent) = (Home::new(), std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
+    let names: Vec<_> = (0..10).map(|n| format!("f{n}")).collect();
+    names.iter().for_each(|name| std::fs::write(home.path().join(name), name).unwrap());
+    let addr = silent.local_addr().unwrap().to_string();
+    let sent = home.command(&["send"]).args(&names).arg(addr).output().unwrap();
+    assert_eq!((sent.status.code(), stdout(&sent).matches("(not tried").count()), (Some(4), 7), "{sent:?}");
+}
+
+#[test]
 fn files_with_a_time_limit_travel_one_by_one() {
     arrive_in_order(&[], &["--timeout", "60s"], 40);
 }
