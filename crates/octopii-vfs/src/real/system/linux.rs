@@ -122,8 +122,9 @@ impl System for Linux {
         rustix::fs::fstatfs(file).is_ok_and(|stat| match stat.f_type as u32 {
             // It frees an extent only as a whole, so a partial file could not release the rest.
             BTRFS => true,
-            // Reserving takes as long as writing, and the sender waits meanwhile. That pays only if space is scarce.
-            TMPFS => free_bytes(Ok(stat)).is_ok_and(|free| len <= free / 4),
+            // Reserving takes as long as writing, and the sender waits meanwhile. That matters only for a large file,
+            // and is worth it if space is scarce.
+            TMPFS => len > 64 << 20 && free_bytes(Ok(stat)).is_ok_and(|free| len <= free / 4),
             _ => false,
         })
     }

@@ -133,7 +133,7 @@ fn what_is_kept_takes_no_more_room_than_it_has_bytes() {
     let about = JournalHeader { key: ResumeKey([1; 16]), size: None, block_size: 4096 };
     let open = || PartialFile::open_resumable(&vfs, dir, about).unwrap().unwrap().0;
     let mut file = open();
-    vfs.open(file.path(), OpenMode::ReadWrite).unwrap().allocate(64 << 20).unwrap();
+    file.file().allocate(64 << 20).unwrap();
     file.file().write_all_at(&[1; 1000], 0).unwrap();
     let path = file.path().to_owned();
     let taken = || std::fs::metadata(&path).unwrap().blocks() * 512;
