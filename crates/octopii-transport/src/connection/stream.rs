@@ -127,9 +127,6 @@ const COPIED: usize = 16 << 10;
 /// Maximum number of bytes per read from quinn.
 const READ_STEP: usize = 64 << 10;
 
-/// Maximum number of packets per read from quinn, within a frame. They hold about [`READ_STEP`] bytes on an Ethernet.
-const READ_PARTS: usize = 48;
-
 impl SendStream {
     pub(crate) fn new(inner: quinn::SendStream) -> Self {
         Self { inner, done: false, account: None, _in_use: None }
@@ -462,24 +459,14 @@ impl RecvStream {
     /// Waits for more bytes. Returns `false` at the end of the stream. Copies the new bytes only if earlier
     /// ones are still unread.
     async fn fill(&mut self) -> Result<bool, StreamError> {
+        let Some(chunk) = self.receive(READ_STEP).await? else { return Ok(false) };
         if self.received().is_empty() {
-            let Some(chunk) = self.receive(READ_STEP).await? else { return Ok(false) };
             self.ready = chunk;
-            return Ok(true);
+        } else {
+            let ready = std::mem::take(&mut self.ready);
+            self.partial.extend_from_slice(&ready);
+            self.partial.extend_from_slice(&chunk);
         }
-        let read = poll_fn(|cx| {
-            let mut parts = [const { Bytes::new() }; READ_PARTS];
-            let filled = ready!(pin!(self.inner.read_chunks(&mut parts)).poll(cx)).map_err(read_error)?;
-            Poll::Ready(Ok(filled.map(|filled| {
-                let len = parts[..filled].iter().map(Bytes::len).sum();
-                self.partial.reserve(self.ready.len() + len);
-                self.partial.extend_from_slice(&std::mem::take(&mut self.ready));
-                parts[..filled].iter().for_each(|part| self.partial.extend_from_slice(part));
-                len
-            })))
-        });
-        let Some(len) = read.await? else { return Ok(false) };
-        self.count(len);
         Ok(true)
     }
 
