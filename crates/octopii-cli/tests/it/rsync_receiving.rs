@@ -167,6 +167,27 @@ fn existing_name_of_a_hard_link_is_updated_as_if_it_were_the_first() {
 }
 
 #[test]
+fn new_name_of_a_hard_link_shares_the_file_of_an_older_snapshot() {
+    for (new, old) in [("a", "m"), ("a", "x/y/m"), ("x/a", "x/y/m")] {
+        for options in ["-aHOi", "-aHOic", "-aHOi --delete-before"] {
+            let home = prepared(&format!("put s/{old}; cp -R s old; ln s/{old} s/{new}"));
+            for dry_run in [" -n", ""] {
+                let (code, lines) = rsync(&home, &format!("{options}{dry_run} --link-dest=../old s/ next/"));
+                let files: Vec<_> = lines.lines().filter(|line| line[1..].starts_with('f')).collect();
+                assert_eq!((code, files), (0, vec![&*format!("hf+++++++++ {new} => {old}")]), "{options}");
+            }
+            shell(&home, &format!("test next/{new} -ef old/{old}; test next/{old} -ef old/{old}"));
+        }
+    }
+}
+
+#[test]
+fn rule_file_excludes_a_listed_file_but_not_its_directories() {
+    let home = prepared("put s/a/b/f s/c/g; echo '- f' >s/a/.rsync-filter; printf 'a/b/f\\nc/g\\n' >list");
+    assert_eq!((rsync(&home, "-aF --exclude=g --files-from=list s d").0, &*tree(&home)), (0, "a a/b"));
+}
+
+#[test]
 fn link_to_an_older_snapshot_replaces_a_directory() {
     let home = prepared("put s/f s/g d/g/inner; mkdir d/f; cp -R s old");
     assert_eq!((rsync(&home, "-a --link-dest=../old s/ d/").0, &*tree(&home)), (23, "f g g/inner"));

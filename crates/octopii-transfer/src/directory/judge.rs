@@ -78,6 +78,8 @@ pub struct Listed<'a> {
 pub enum Ruling {
     /// The entry, with all that it contains, is left out and has no outcome.
     Skip,
+    /// Like `Skip`, but the judge sees the content of a directory, as if it were new. It can only skip that too.
+    Look,
     /// The existing entry is a copy.
     Keep,
     /// The receiver stores the entry.

@@ -1,7 +1,7 @@
 //! The decision about one entry, and its line of `-i`.
 
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii::transfer::judge::{Listed, Ruling, Setter};
@@ -14,6 +14,9 @@ use super::{Destination, Snapshot, State, class, item, size};
 use crate::rsync::change::{Change, Item};
 use crate::rsync::names::{ACLS, is_acl, value};
 use crate::rsync::source::{NO_SOURCE, is_same_file, is_unsafe};
+
+/// An entry of an older snapshot, with its name there.
+type Older<'a> = (&'a Snapshot, &'a Path, Compared);
 
 impl Destination {
     /// Returns the ruling, and what to report once it is carried out.
@@ -32,11 +35,7 @@ impl Destination {
         let found = listed.found.filter(|found| class(found) == class(&listed.status));
         let key = link_key(listed).filter(|_| options.hard_links && !is_directory);
         if state.is_prelude && !(is_directory && found.is_some()) {
-            if let Some((key, found)) = key.zip(found).filter(|_| self.skip(listed).is_none()) {
-                let real = self.keep.lock().behind_link(path).unwrap_or_else(|| state.real_dir.join(path));
-                state.hard_links.note_existing(key, path, real, found.attributes.id)?;
-            }
-            return Ok((Ruling::Skip, None));
+            return Ok((self.note_names(state, listed, key, found)?, None));
         }
         if let Some(notice) = self.skip(listed).filter(|_| !is_root) {
             return Ok((Ruling::Skip, notice.map(Change::Notice)));
@@ -81,11 +80,16 @@ impl Destination {
         let replaces_dir =
             !is_directory && listed.found.is_some_and(|it| it.attributes.kind == EntryKind::Directory);
         let may_share = own.is_none() && !replaces_dir || kind == EntryKind::File;
-        let older = may_share.then(|| self.older(listed, &wanted, name)).flatten();
-        let equal = older.filter(|(_, it)| !is_directory && it.is_equal());
+        // An older snapshot can have the file under another one of its names.
+        let others = key.as_ref().filter(|_| first.is_none()).map(|key| state.hard_links.older_names(key));
+        let others = others.iter().flatten().map(PathBuf::as_path).filter(|other| *other != name);
+        let same_name = may_share.then(|| self.older(listed, &wanted, [name])).flatten();
+        let others = others.filter(|_| may_share && !same_name.is_some_and(|(_, _, it)| it.is_equal()));
+        let older = best(same_name.into_iter().chain(self.older(listed, &wanted, others)));
+        let equal = older.filter(|(_, _, it)| !is_directory && it.is_equal());
         let (id, mut link) = (found.map(|found| found.attributes.id), Vec::new());
         // `shown` is what the line of `-i` compares with.
-        let mut shown = own.or(older.map(|(_, it)| it)).filter(|_| later.is_none());
+        let mut shown = own.or(same_name.map(|(_, _, it)| it)).filter(|_| later.is_none());
         // Another name of the entry can be in an older snapshot, which must not change.
         let can_stay =
             |own: Compared| own.is_equal() || own.status.links == 1 || options.link_dest.is_empty();
@@ -111,12 +115,16 @@ impl Destination {
                 }
                 (Ruling::Enter(setter, prunes), if own.is_some() { '.' } else { 'c' })
             }
-            (_, Some((_, equal))) if id == Some(equal.status.attributes.id) && keeps() => {
+            (_, Some((_, _, equal))) if id == Some(equal.status.attributes.id) && keeps() => {
                 stays = true;
                 kept
             }
-            (_, Some(((dir, _), equal))) if (listed.link)(&dir.join(name)) => {
-                shown = Some(equal);
+            (_, Some(((dir, _), older_name, equal))) if (listed.link)(&dir.join(older_name)) => {
+                if older_name == name {
+                    shown = Some(equal);
+                } else {
+                    link = [b" => ", older_name.as_os_str().as_bytes()].concat();
+                }
                 (Ruling::Linked, 'h')
             }
             _ if is_current && own.is_some_and(can_stay) && keeps() => {
@@ -130,7 +138,7 @@ impl Destination {
             }
             _ => {
                 later.iter().for_each(|_| (listed.suggest)(at.0, at.1, false));
-                older.iter().for_each(|((_, dir), older)| (listed.suggest)(dir, name, older.has_content));
+                older.iter().for_each(|((_, dir), name, it)| (listed.suggest)(dir, name, it.has_content));
                 let is_sent = kind == EntryKind::File && !shown.is_some_and(|it| it.has_content);
                 (Ruling::Store(setter), if is_sent { '>' } else { 'c' })
             }
@@ -166,6 +174,32 @@ impl Destination {
             ruling,
             Some(Change::Item(Item { link, size, mode, modified, owner, ..item(flags, path, kind) })),
         ))
+    }
+
+    /// In a prelude, remembers where the destination and the older snapshots have a file with several names.
+    fn note_names(
+        &self,
+        state: &mut State,
+        listed: &Listed<'_>,
+        key: Option<Vec<u8>>,
+        found: Option<Status>,
+    ) -> Result<Ruling, EntryError> {
+        let (path, snapshots) = (listed.path, self.older.get().map_or(&[][..], Vec::as_slice));
+        if listed.entry > 0 && self.skip(listed).is_some() {
+            return Ok(Ruling::Skip);
+        }
+        let Some(key) = key else {
+            let looks = self.rules.options.hard_links && !snapshots.is_empty();
+            return Ok(if looks { Ruling::Look } else { Ruling::Skip });
+        };
+        for older in snapshots.iter().filter_map(|(_, dir)| dir.status(path).ok()) {
+            state.hard_links.note_older(&key, path, older.attributes.id)?;
+        }
+        if let Some(found) = found {
+            let real = self.keep.lock().behind_link(path).unwrap_or_else(|| state.real_dir.join(path));
+            state.hard_links.note_existing(key, path, real, found.attributes.id)?;
+        }
+        Ok(Ruling::Skip)
     }
 
     /// Returns what sets the metadata of an entry. It gets the source anew, which can change in transit.
@@ -269,13 +303,19 @@ impl Destination {
         Compared { status, has_content, differs }
     }
 
-    /// Returns the first of the best matches for `path` below `--link-dest`, with its directory.
-    fn older(&self, listed: &Listed<'_>, wanted: &Wanted, path: &Path) -> Option<(&Snapshot, Compared)> {
-        let matches = self.older.get()?.iter().filter_map(|older @ (_, dir)| {
-            let status = dir.status(path).ok().filter(|it| class(it) == class(&listed.status))?;
-            Some((older, self.compare(listed, wanted, (dir, path), status)))
-        });
-        matches.min_by_key(|(_, it)| (!it.has_content, !it.is_equal()))
+    /// Returns the best match for one of `names` below `--link-dest`.
+    fn older<'a>(
+        &'a self,
+        listed: &Listed<'_>,
+        wanted: &Wanted,
+        names: impl IntoIterator<Item = &'a Path>,
+    ) -> Option<Older<'a>> {
+        let snapshots = self.older.get()?;
+        let places = names.into_iter().flat_map(|name| snapshots.iter().map(move |older| (older, name)));
+        best(places.filter_map(|(older @ (_, dir), name)| {
+            let status = dir.status(name).ok().filter(|it| class(it) == class(&listed.status))?;
+            Some((older, name, self.compare(listed, wanted, (dir, name), status)))
+        }))
     }
 
     fn flags(
@@ -310,4 +350,9 @@ impl Destination {
             .chain(letters.map(|(letter, is_set)| if is_set { letter } else { none }))
             .collect()
     }
+}
+
+/// Returns the first of the best matches.
+fn best<'a>(matches: impl Iterator<Item = Older<'a>>) -> Option<Older<'a>> {
+    matches.min_by_key(|(_, _, it)| (!it.has_content, !it.is_equal()))
 }

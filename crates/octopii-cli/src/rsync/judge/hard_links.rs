@@ -11,9 +11,11 @@ use super::class;
 use super::metadata::Compared;
 use crate::rsync::names::{INODE, value};
 
-/// Maximum memory for the names in each of the two maps, in bytes, and the cost of each beside its paths.
+/// Maximum memory for the names of the prelude, and for those of an attempt, in bytes, and the cost of each beside its paths.
 const MAX_NAMES: usize = 256 << 20;
 const NAME_COST: usize = 128;
+/// Maximum number of files in older snapshots that one source is compared with, beside those of its first name.
+const MAX_OLDER: usize = 20;
 
 /// The sources with several names, by their [`link_key`].
 #[derive(Debug, Default)]
@@ -21,6 +23,8 @@ pub(super) struct HardLinks {
     firsts: BTreeMap<Vec<u8>, First>,
     /// Path, real path and id of the first name that the prelude has found at the destination.
     existing: BTreeMap<Vec<u8>, (PathBuf, PathBuf, Id)>,
+    /// The names that the prelude has found in older snapshots, one for each file there.
+    older: BTreeMap<Vec<u8>, Vec<(Id, PathBuf)>>,
     first_bytes: usize,
     existing_bytes: usize,
 }
@@ -85,6 +89,19 @@ impl HardLinks {
         if !self.existing.contains_key(&key) {
             count(&mut self.existing_bytes, &key, &[path, &real])?;
             self.existing.insert(key, (path.to_owned(), real, id));
+        }
+        Ok(())
+    }
+
+    pub(super) fn older_names(&self, key: &[u8]) -> Vec<PathBuf> {
+        self.older.get(key).into_iter().flatten().map(|(_, path)| path.clone()).collect()
+    }
+
+    pub(super) fn note_older(&mut self, key: &[u8], path: &Path, id: Id) -> Result<(), EntryError> {
+        let names = self.older.entry(key.to_owned()).or_default();
+        if names.len() < MAX_OLDER && names.iter().all(|(known, _)| *known != id) {
+            count(&mut self.existing_bytes, key, &[path])?;
+            names.push((id, path.to_owned()));
         }
         Ok(())
     }

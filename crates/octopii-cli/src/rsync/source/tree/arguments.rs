@@ -10,7 +10,7 @@ use octopii_vfs::{RealVfs, Vfs};
 
 use super::{Errors, Place, Tree, split};
 use crate::rsync::change::Report;
-use crate::rsync::filter::Question;
+use crate::rsync::filter::{Filter, Question};
 use crate::rsync::options::{Options, Refusal};
 use crate::rsync::scope::{self, Argument, Role, read_rules};
 
@@ -67,6 +67,7 @@ impl Tree {
             }
         }
         let (options, implied) = (&self.options, name.ancestors().skip(1).collect::<Vec<_>>());
+        let typed_rules = place.filter.clone();
         if options.relative {
             let above = place.filter.scan_above(Path::new(""), &read_rules)?;
             place.filter =
@@ -84,7 +85,12 @@ impl Tree {
             }
             Ok(found) => found,
         };
-        if *name != Path::new("") && place.filter.excludes(Question::Hide, name, found.is_dir()) {
+        let hides = |filter: &Filter| filter.excludes(Question::Hide, name, found.is_dir());
+        if *name != Path::new("") && hides(&place.filter) {
+            // The rule files of a directory count only once that directory is in the list.
+            if !hides(&typed_rules) && options.implied_dirs {
+                self.insert_above(name, &place);
+            }
             return Ok(());
         } else if found.is_dir() && !options.dirs {
             let name = if *name == Path::new("") { Path::new(".") } else { name };
@@ -94,11 +100,15 @@ impl Tree {
             place.filter = place.filter.scan_above(name, &read_rules)?;
         }
         self.arguments += 1;
-        for dir in implied.into_iter().filter(|dir| *dir != Path::new("")) {
-            self.insert(dir, Place { role: Role::Implied, ..place.clone() });
-        }
+        self.insert_above(name, &place);
         self.insert(name, Place { id: found.has_content.then_some(found.status.attributes.id), ..place });
         Ok(())
+    }
+
+    fn insert_above(&mut self, name: &Path, place: &Place) {
+        for dir in name.ancestors().skip(1).filter(|dir| *dir != Path::new("")) {
+            self.insert(dir, Place { role: Role::Implied, ..place.clone() });
+        }
     }
 
     fn insert(&mut self, path: &Path, place: Place) {

@@ -71,6 +71,7 @@ impl Checker {
         let unlisted = level.judged.as_mut().and_then(|dir| dir.unlisted.as_mut());
         let is_missing = unlisted.is_some_and(|names| !names.remove(OsStr::from_bytes(&name)));
         let (parent, similar) = (level.state, level.similar.add(&name));
+        let mut unentered = DirState::Refused;
         let outcome = inode.map_err(|why| EntryError::new(why, "omitted by the sender")).and_then(|inode| {
             // A new destination inside the source is no part of it.
             let is_destination = !is_root && self.overlap.check_listed(&path).is_err();
@@ -135,6 +136,10 @@ impl Checker {
             }
             match (ruling, node) {
                 (Ruling::Skip, _) => Ok(Verdict::Noted),
+                (Ruling::Look, _) => {
+                    unentered = DirState::Fresh;
+                    Ok(Verdict::Noted)
+                }
                 (Ruling::Keep, _) => {
                     // Another program can have written the file just now.
                     if kind == EntryKind::File && root.syncs_each() {
@@ -180,9 +185,9 @@ impl Checker {
             }
         });
         if is_directory && !is_root && self.levels.len() == depth {
-            self.levels.push(OpenDir::new(path.clone(), DirState::Refused, None, &self.extras));
+            self.levels.push(OpenDir::new(path.clone(), unentered, None, &self.extras));
         } else if is_root && self.levels[0].judged.is_none() {
-            self.levels[0].state = DirState::Refused;
+            self.levels[0].state = unentered;
         }
         match &outcome {
             Ok(Verdict::Unchanged) => checked.settled.push((path, EntryOutcome::Unchanged)),
