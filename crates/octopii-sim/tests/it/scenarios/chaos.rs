@@ -100,6 +100,10 @@ pub(super) fn run(seed: u64) -> Trace {
 fn inject_fault(scenario: &mut Scenario, world: &World, victim: usize, rng: &mut Rng) {
     let (name, node) = (HOSTS[victim], &world.nodes[victim]);
     let others = || HOSTS.into_iter().filter(|other| *other != name);
+    let shrink = |scenario: &Scenario, bytes| {
+        world.history.lock().unwrap().short.insert(name);
+        scenario.disk(name).set_capacity(bytes);
+    };
     match rng.below(13) {
         0 => scenario.disk(name).kill_after(rng.below(60)),
         1 => scenario.crash_after(name, rng.below(60)),
@@ -108,7 +112,7 @@ fn inject_fault(scenario: &mut Scenario, world: &World, victim: usize, rng: &mut
         5 => others().filter(|_| rng.one_in(2)).for_each(|other| scenario.partition(name, other)),
         6 => node.has_slow_disk.store(true, Ordering::Relaxed),
         // The store refuses to grow. The node must neither stop nor need a restart.
-        7 => scenario.disk(name).set_capacity(48 << 20),
+        7 => shrink(scenario, 48 << 20),
         8 if scenario.is_up(name) => scenario.kill(name),
         // To the others, a living node looks killed. In one case it still reaches them.
         8 | 9 => others().filter(|_| !rng.one_in(4)).for_each(|other| scenario.reject(other, name)),
@@ -119,7 +123,7 @@ fn inject_fault(scenario: &mut Scenario, world: &World, victim: usize, rng: &mut
         11 => node.is_stopping.set(true),
         _ => {
             // The larger disk has room for the log, but not for checkpoints.
-            scenario.disk(name).set_capacity(if rng.one_in(2) { 0 } else { 8 << 20 });
+            shrink(scenario, if rng.one_in(2) { 0 } else { 8 << 20 });
             node.has_full_disk.set(true);
         }
     }

@@ -1,6 +1,6 @@
 //! Record of the committed log, and of everything that the clients have seen.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -22,6 +22,19 @@ pub(super) struct History {
     /// Highest revision that a client has received.
     pub(super) acknowledged: u64,
     pub(super) register: Vec<Access>,
+    /// The revisions that each machine has applied itself.
+    revisions: BTreeMap<String, BTreeSet<u64>>,
+    /// Machines that have been short of space.
+    pub(super) short: BTreeSet<&'static str>,
+}
+
+impl History {
+    /// Returns whether a machine that was short of space got a snapshot that ends before the revision `first`. Such a
+    /// snapshot has no history. `latest` is the revision at the time in question.
+    pub(super) fn has_lean_snapshot(&self, first: u64, latest: u64) -> bool {
+        let mut short = self.short.iter().filter_map(|name| self.revisions.get(*name));
+        short.any(|own| !own.contains(&(first - 1)) && (own.contains(&first) || first > latest))
+    }
 }
 
 /// A request with its reply.
@@ -54,6 +67,7 @@ impl DiskStateMachine for RecordingStore {
             self.machine.record(format_args!("revision {}", state.revision()), command);
             let (mut history, command) = (self.history.lock().unwrap(), KvCommand::decode(command).unwrap());
             history.log.entry(state.revision()).or_insert((command.clone(), world::elapsed()));
+            history.revisions.entry(self.machine.name().to_owned()).or_default().insert(state.revision());
             history.applied.push((command, KvReply::decode(&reply).unwrap()));
         }
         Ok(reply)

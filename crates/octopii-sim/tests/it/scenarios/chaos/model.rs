@@ -61,6 +61,8 @@ pub(super) fn check(history: &History) {
             // The history of the nodes has room for more revisions than this.
             (Request::Watch(_, from), KvResponse::Compacted { first })
                 if from < first && first + 20 < reply.revision => {}
+            (Request::Watch(_, from), KvResponse::Compacted { first })
+                if from < first && history.has_lean_snapshot(*first, reply.revision) => {}
             (Request::Watch(..), _) => panic!("wrong reply to a watch: {call:?}"),
         }
     }
