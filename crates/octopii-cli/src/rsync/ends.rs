@@ -173,8 +173,11 @@ impl Sender {
             return 0;
         };
         let Some((source, plan)) = opened else { return 0 };
-        let (options, has_prelude) =
-            (&sender.options, sender.options.hard_links && sender.file_name.is_none());
+        let options = &sender.options;
+        // A destination that can be a file has no entries yet, but an older snapshot has.
+        let has_names =
+            sender.file_name.is_none() || !options.link_dest.is_empty() && plan.purpose() == INBOX;
+        let has_prelude = options.hard_links && has_names;
         let transfer =
             async |plan: TransferPlan| Ok(node.transfer(source.content(), to).plan(plan).await?.tree);
         let prelude = async |removes: bool| -> Outcome {

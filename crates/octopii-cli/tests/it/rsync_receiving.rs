@@ -169,10 +169,12 @@ fn existing_name_of_a_hard_link_is_updated_as_if_it_were_the_first() {
 #[test]
 fn new_name_of_a_hard_link_shares_the_file_of_an_older_snapshot() {
     for (new, old) in [("a", "m"), ("a", "x/y/m"), ("x/a", "x/y/m")] {
-        for options in ["-aHOi", "-aHOic", "-aHOi --delete-before"] {
+        for options in
+            ["-aHOi s/ next/", "-aHOi s/ next", "-aHOic s/ next/", "-aHOi --delete-before s/ next/"]
+        {
             let home = prepared(&format!("put s/{old}; cp -R s old; ln s/{old} s/{new}"));
             for dry_run in [" -n", ""] {
-                let (code, lines) = rsync(&home, &format!("{options}{dry_run} --link-dest=../old s/ next/"));
+                let (code, lines) = rsync(&home, &format!("{options}{dry_run} --link-dest=../old"));
                 let files: Vec<_> = lines.lines().filter(|line| line[1..].starts_with('f')).collect();
                 assert_eq!((code, files), (0, vec![&*format!("hf+++++++++ {new} => {old}")]), "{options}");
             }

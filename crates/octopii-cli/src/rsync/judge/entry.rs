@@ -82,10 +82,9 @@ impl Destination {
         let may_share = own.is_none() && !replaces_dir || kind == EntryKind::File;
         // An older snapshot can have the file under another one of its names.
         let others = key.as_ref().filter(|_| first.is_none()).map(|key| state.hard_links.older_names(key));
-        let others = others.iter().flatten().map(PathBuf::as_path).filter(|other| *other != name);
+        let others = others.iter().flatten().map(PathBuf::as_path);
         let same_name = may_share.then(|| self.older(listed, &wanted, [name])).flatten();
-        let others = others.filter(|_| may_share && !same_name.is_some_and(|(_, _, it)| it.is_equal()));
-        let older = best(same_name.into_iter().chain(self.older(listed, &wanted, others)));
+        let older = same_name.or_else(|| self.older(listed, &wanted, others.filter(|_| may_share)));
         let equal = older.filter(|(_, _, it)| !is_directory && it.is_equal());
         let (id, mut link) = (found.map(|found| found.attributes.id), Vec::new());
         // `shown` is what the line of `-i` compares with.
@@ -303,7 +302,7 @@ impl Destination {
         Compared { status, has_content, differs }
     }
 
-    /// Returns the best match for one of `names` below `--link-dest`.
+    /// Returns the first of the best matches for one of `names` below `--link-dest`.
     fn older<'a>(
         &'a self,
         listed: &Listed<'_>,
@@ -312,10 +311,11 @@ impl Destination {
     ) -> Option<Older<'a>> {
         let snapshots = self.older.get()?;
         let places = names.into_iter().flat_map(|name| snapshots.iter().map(move |older| (older, name)));
-        best(places.filter_map(|(older @ (_, dir), name)| {
+        let matches = places.filter_map(|(older @ (_, dir), name)| {
             let status = dir.status(name).ok().filter(|it| class(it) == class(&listed.status))?;
             Some((older, name, self.compare(listed, wanted, (dir, name), status)))
-        }))
+        });
+        matches.min_by_key(|(_, _, it)| (!it.has_content, !it.is_equal()))
     }
 
     fn flags(
@@ -350,9 +350,4 @@ impl Destination {
             .chain(letters.map(|(letter, is_set)| if is_set { letter } else { none }))
             .collect()
     }
-}
-
-/// Returns the first of the best matches.
-fn best<'a>(matches: impl Iterator<Item = Older<'a>>) -> Option<Older<'a>> {
-    matches.min_by_key(|(_, _, it)| (!it.has_content, !it.is_equal()))
 }
