@@ -184,9 +184,29 @@ fn new_name_of_a_hard_link_shares_the_file_of_an_older_snapshot() {
 }
 
 #[test]
+fn names_that_are_up_to_date_stay_beside_an_older_snapshot() {
+    for (setup, lines) in [
+        ("cp s/m d/m; ln d/m d/a", 0),
+        ("ln old/m d/m; echo stale >d/a", 1),
+        ("ln old/m d/m; ln old/m old/a; echo stale >d/a", 0),
+    ] {
+        let home = prepared(&format!("put s/m; cp -R s old; ln s/m s/a; {setup}"));
+        let (code, output) = rsync(&home, "-aHOi --link-dest=../old s/ d");
+        assert_eq!((code, &*tree(&home)), (0, "a m"), "{setup}");
+        assert_eq!(output.lines().count(), lines, "{setup}: {output}");
+        shell(&home, "test d/a -ef d/m; cmp s/a d/a");
+    }
+}
+
+#[test]
 fn rule_file_excludes_a_listed_file_but_not_its_directories() {
-    let home = prepared("put s/a/b/f s/c/g; echo '- f' >s/a/.rsync-filter; printf 'a/b/f\\nc/g\\n' >list");
-    assert_eq!((rsync(&home, "-aF --exclude=g --files-from=list s d").0, &*tree(&home)), (0, "a a/b"));
+    for (options, expected) in [("-arF", "a a/b"), ("-arFm", "")] {
+        let list = "echo a/b/f >list; echo c/g >>list";
+        let home = prepared(&format!("put s/a/b/f s/c/g; echo '- *' >s/a/b/.rsync-filter; {list}; rmdir d"));
+        assert_eq!(rsync(&home, &format!("{options} --exclude=g --files-from=list s d")).0, 0);
+        shell(&home, "mkdir -p d");
+        assert_eq!(tree(&home), expected);
+    }
 }
 
 #[test]

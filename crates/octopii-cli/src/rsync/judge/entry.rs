@@ -84,7 +84,8 @@ impl Destination {
         let others = key.as_ref().filter(|_| first.is_none()).map(|key| state.hard_links.older_names(key));
         let others = others.iter().flatten().map(PathBuf::as_path);
         let same_name = may_share.then(|| self.older(listed, &wanted, [name])).flatten();
-        let older = same_name.or_else(|| self.older(listed, &wanted, others.filter(|_| may_share)));
+        let older =
+            same_name.or_else(|| self.older(listed, &wanted, others.filter(|_| may_share && !is_current)));
         let equal = older.filter(|(_, _, it)| !is_directory && it.is_equal());
         let (id, mut link) = (found.map(|found| found.attributes.id), Vec::new());
         // `shown` is what the line of `-i` compares with.
@@ -95,6 +96,7 @@ impl Destination {
         let keeps = || later.as_ref().is_none_or(|later| (listed.link)(&later.real));
         let (kept, mut stays) =
             (if later.is_some() { (Ruling::Linked, 'h') } else { (Ruling::Keep, '.') }, false);
+        let mut shared = None;
         let (ruling, update) = match (&first, equal) {
             (Some(first), _) if id.is_some() && first.id == id => {
                 let before = first.later.as_deref().filter(|(name, _)| name == path);
@@ -119,6 +121,7 @@ impl Destination {
                 kept
             }
             (_, Some(((dir, _), older_name, equal))) if (listed.link)(&dir.join(older_name)) => {
+                shared = Some(equal.status.attributes.id);
                 if older_name == name {
                     shown = Some(equal);
                 } else {
@@ -143,7 +146,8 @@ impl Destination {
             }
         };
         if let Some(key) = key.filter(|_| first.is_none()) {
-            let (id, later) = (id.filter(|_| stays), later.filter(|_| stays).map(|it| it.path).zip(own));
+            let (id, later) =
+                (id.filter(|_| stays).or(shared), later.filter(|_| stays).map(|it| it.path).zip(own));
             later.iter().for_each(|(name, _)| link = [b" => ", name.as_os_str().as_bytes()].concat());
             state.hard_links.note_first(
                 key,

@@ -36,7 +36,7 @@ type Id = (u64, u64);
 pub(super) struct First {
     pub(super) entry: u64,
     pub(super) path: PathBuf,
-    /// Its id at the destination, if an existing file stays.
+    /// Its id at the destination, if an existing file stays, or that of the file in an older snapshot that it shares.
     pub(super) id: Option<Id>,
     /// The later name of that file if the first one is new, and what has differed there.
     pub(super) later: Option<Box<(PathBuf, Compared)>>,
@@ -98,10 +98,10 @@ impl HardLinks {
     }
 
     pub(super) fn note_older(&mut self, key: &[u8], path: &Path, id: Id) -> Result<(), EntryError> {
-        let names = self.older.entry(key.to_owned()).or_default();
+        let names = self.older.get(key).map_or(&[][..], Vec::as_slice);
         if names.len() < MAX_OLDER && names.iter().all(|(known, _)| *known != id) {
             count(&mut self.existing_bytes, key, &[path])?;
-            names.push((id, path.to_owned()));
+            self.older.entry(key.to_owned()).or_default().push((id, path.to_owned()));
         }
         Ok(())
     }

@@ -88,8 +88,10 @@ impl Tree {
         let hides = |filter: &Filter| filter.excludes(Question::Hide, name, found.is_dir());
         if *name != Path::new("") && hides(&place.filter) {
             // The rule files of a directory count only once that directory is in the list.
-            if !hides(&typed_rules) && options.implied_dirs {
-                self.insert_above(name, &place);
+            let is_listed = options.implied_dirs && implied.len() > 1 && (options.dirs || !found.is_dir());
+            if is_listed && !hides(&typed_rules) {
+                self.arguments += 1;
+                self.insert_above(name, &Place { filter: typed_rules, ..place });
             }
             return Ok(());
         } else if found.is_dir() && !options.dirs {
