@@ -29,17 +29,22 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Returns whether a machine that was short of space got a snapshot that ends before the revision `first`. Such a
-    /// snapshot has no history. `latest` is the revision at the time in question.
-    pub(super) fn has_lean_snapshot(&self, first: u64, latest: u64) -> bool {
-        let mut short = self.short.iter().filter_map(|name| self.revisions.get(*name));
-        short.any(|own| !own.contains(&(first - 1)) && (own.contains(&first) || first > latest))
+    /// Returns whether the history of `node` can begin at the revision `first`, because of a snapshot without history. A
+    /// machine that is short of space gets such a snapshot, and passes its short history on. `latest` is the current revision.
+    pub(super) fn has_lean_snapshot(&self, node: &str, first: u64, latest: u64) -> bool {
+        let has_applied =
+            |name, revision| self.revisions.get(name).is_some_and(|own| own.contains(&revision));
+        let has_resumed =
+            |name| !has_applied(name, first - 1) && (has_applied(name, first) || first == latest + 1);
+        !has_applied(node, first - 1) && self.short.iter().copied().any(has_resumed)
     }
 }
 
 /// A request with its reply.
 #[derive(Debug)]
 pub(super) struct Call {
+    /// Machine of the client, and of the node that has answered.
+    pub(super) node: String,
     pub(super) request: Request,
     /// Highest revision that any client had received before the request.
     pub(super) after: u64,

@@ -36,7 +36,7 @@ pub(super) fn check(history: &History) {
         assert_eq!(Some(response), states[revision].response.as_ref(), "wrong reply at revision {revision}");
     };
     history.applied.iter().for_each(|(command, reply)| check_command(command, reply));
-    for call @ Call { request, after, reply } in &history.calls {
+    for call @ Call { node, request, after, reply } in &history.calls {
         let check_read = |keys: &KeyRange| {
             assert!(reply.revision >= *after, "stale read: {call:?}");
             let found = states[&reply.revision].keys.values().filter(|entry| keys.contains(&entry.key));
@@ -62,7 +62,7 @@ pub(super) fn check(history: &History) {
             (Request::Watch(_, from), KvResponse::Compacted { first })
                 if from < first && first + 20 < reply.revision => {}
             (Request::Watch(_, from), KvResponse::Compacted { first })
-                if from < first && history.has_lean_snapshot(*first, reply.revision) => {}
+                if from < first && history.has_lean_snapshot(node, *first, reply.revision) => {}
             (Request::Watch(..), _) => panic!("wrong reply to a watch: {call:?}"),
         }
     }

@@ -158,7 +158,12 @@ impl Client<'_> {
         // A client on a machine without power receives no reply.
         let mut history = self.machine.is_on().then(|| self.history.lock().unwrap())?;
         history.acknowledged = history.acknowledged.max(reply.revision);
-        history.calls.push(Call { request, after, reply: reply.clone() });
+        history.calls.push(Call {
+            node: self.machine.name().to_owned(),
+            request,
+            after,
+            reply: reply.clone(),
+        });
         Some(reply)
     }
 
