@@ -44,6 +44,8 @@ tests:
       - { series: 'octopii_member_revoked{member="3"}', values: 0x40 }
       - { series: 'octopii_http_tokens_expiring{job="octopii-sick"}', values: 2x40 }
       - { series: 'octopii_http_tokens_expiring{job="octopii-healthy"}', values: 0x40 }
+      - { series: 'octopii_certificates_expiring{job="octopii-sick"}', values: 1x40 }
+      - { series: 'octopii_certificates_expiring{job="octopii-healthy"}', values: 0x40 }
       - { series: 'octopii_disk_free_bytes{instance="sick"}', values: 5e10-1e9x40 }
       - { series: 'octopii_disk_free_bytes{instance="healthy"}', values: 5e10-1e6x40 }
       - { series: 'octopii_sync_duration_seconds_bucket{instance="sick",le="0.5"}', values: 0+10x40 }
@@ -67,6 +69,7 @@ tests:
           - { labels: '{alertname="OctopiiWritesRefused",instance="sick"}', value: 1 }
           - { labels: '{alertname="OctopiiMemberRevoked"}', value: 1 }
           - { labels: '{alertname="OctopiiTokensExpire"}', value: 1 }
+          - { labels: '{alertname="OctopiiCertificatesExpire"}', value: 1 }
           - { labels: '{alertname="OctopiiDiskLow",instance="sick"}', value: 1 }
           - { labels: '{alertname="OctopiiSlowDisk",instance="sick"}', value: 1 }
           - { labels: '{alertname="OctopiiTransfersFail",instance="sick"}', value: 1 }

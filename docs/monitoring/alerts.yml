@@ -75,6 +75,14 @@ groups:
           summary: "HTTP tokens of {{ $labels.job }} expire within 7 days."
           description: "`octopii http-token list` names them. Create new ones, and revoke the old ones."
 
+      - alert: OctopiiCertificatesExpire
+        expr: max by (job) (octopii_certificates_expiring) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "Certificates of nodes or clients of {{ $labels.job }} expire soon."
+          description: "`octopii cluster status` names them. Issue new ones."
+
       - alert: OctopiiDiskLow
         expr: >
           octopii_disk_free_bytes < 2 ^ 30

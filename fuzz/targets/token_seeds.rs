@@ -1,4 +1,4 @@
-//! Writes join tokens, certificates and revocations to a directory, as initial inputs of the fuzzer.
+//! Writes join tokens, certificates, rights and revocations to a directory, as initial inputs of the fuzzer.
 
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
@@ -25,6 +25,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let certified = authority.certify(1, PeerRole::Client, &NodeKey::generate()?.public())?;
     write("certified", 2, &certified.to_bytes())?;
+    write("rights", 6, b"prefix=app/%FF,prefix=locks/app/,read-only,calls,files,expires=4000000000")?;
     write("node", 3, &authority.revoke(RevocationSubject::Node(7), 5)?.to_bytes())?;
     write("certificate", 3, &authority.revoke(RevocationSubject::Certificate(authority.hash()), 5)?.to_bytes())?;
     Ok(())

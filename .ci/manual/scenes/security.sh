@@ -1,5 +1,22 @@
 #? cluster revoked
+#~ (?<=expires=)\d+
 eval "$(form-cluster)"
+#> cluster status --identity shop.pem
+# Every command of the store works within the prefix.
+shop() { OCTOPII_IDENTITY=shop.pem octopii kv "$@"; }
+shop put shop/session 1 --ttl 1m
+test "$(shop hold shop/host up -- octopii kv get shop/host)" = up
+test "$(shop watch shop/ --count 1 -- echo reload)" = reload
+shop watch shop/open --from 1 --count 1 | grep yes
+shop lock shop/queue -- sh -c 'touch held; sleep 2' &
+await 'test -e held'
+shop lock shop/queue -- true
+shop export shop/ >shop.jsonl
+shop export shop/nothing | shop import
+shop del shop/ --prefix
+shop import shop.jsonl
+test "$(shop list shop/)" = 'shop/open = yes'
+! shop list || exit 1
 #> cluster remove
 octopii kv put limits/api 100 --identity billing.pem
 ! octopii cluster backup - --identity billing.pem >/dev/null || exit 1

@@ -1,4 +1,4 @@
-//! Bearer tokens and their limits.
+//! Bearer tokens.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +9,6 @@ use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
 use octopii::identity::HttpToken;
-use octopii::kv::KeyRange;
 use octopii::vfs::{RealVfs, create_file_durable, decode_text, read_private_file};
 use octopii::{Code, OctopiiNode};
 use parking_lot::Mutex;
@@ -130,15 +129,6 @@ impl Tokens {
     }
 }
 
-/// Returns whether all `keys` begin with one of the prefixes of a token.
-pub(crate) fn covers(token: &HttpToken, keys: &KeyRange) -> bool {
-    let contains = |allowed: KeyRange| {
-        allowed.start <= keys.start
-            && allowed.end.is_none_or(|limit| keys.end.as_ref().is_some_and(|end| *end <= limit))
-    };
-    token.prefixes.is_empty() || token.prefixes.iter().map(KeyRange::prefix).any(contains)
-}
-
 /// Returns the hash of the token in a file. Creates the file if it is missing. Blocks.
 pub(crate) fn read_token_file(path: &Path) -> Result<[u8; 32], HttpError> {
     let failed = |reason: String| HttpError::File { path: path.to_owned(), reason };
@@ -160,6 +150,8 @@ pub(crate) fn read_token_file(path: &Path) -> Result<[u8; 32], HttpError> {
 
 #[cfg(test)]
 mod tests {
+    use octopii::kv::KeyRange;
+
     use super::*;
 
     #[test]
@@ -172,7 +164,8 @@ mod tests {
             let mut token = HttpToken::default();
             token.prefixes = vec![prefix.clone()];
             for keys in [KeyRange::key(word), KeyRange::prefix(word)] {
-                assert_eq!(covers(&token, &keys), word.starts_with(prefix), "{prefix:?} {keys:?}");
+                let is_covered = token.rights().check_keys(&keys.start, keys.end.as_deref()).is_ok();
+                assert_eq!(is_covered, word.starts_with(prefix), "{prefix:?} {keys:?}");
             }
         }
     }

@@ -7,11 +7,11 @@ use std::time::Duration;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Method, header};
-use octopii::identity::HttpToken;
+use octopii::identity::{HttpToken, Right, Rights};
 use octopii::kv::KeyRange;
 use octopii::{Code, Guest, Kv};
 
-use crate::access::{Remote, covers};
+use crate::access::Remote;
 use crate::app::App;
 use crate::error::ApiError;
 
@@ -27,6 +27,7 @@ const CONDITIONAL: [&str; 4] = ["/v1/kv/", "/v1/inbox/", "/v1/files/", "/v1/sha2
 pub(crate) struct Caller {
     pub(crate) app: Arc<App>,
     pub(crate) token: Arc<HttpToken>,
+    rights: Rights,
     secret: String,
     addr: SocketAddr,
     idempotency_key: Option<Vec<u8>>,
@@ -64,7 +65,14 @@ impl FromRequestParts<Arc<App>> for Caller {
         if !app.tokens.is_of_file(&token) {
             crate::revision::check(app, &parts.headers).await?;
         }
-        Ok(Self { app: Arc::clone(app), token, secret, addr: remote.addr, idempotency_key })
+        Ok(Self {
+            app: Arc::clone(app),
+            rights: token.rights(),
+            token,
+            secret,
+            addr: remote.addr,
+            idempotency_key,
+        })
     }
 }
 
@@ -92,24 +100,19 @@ impl Caller {
 
     /// Returns the store, for commands that are safe to repeat. It ignores the idempotency key.
     pub(crate) fn repeatable_writer(&self, keys: &[KeyRange]) -> Result<Kv, ApiError> {
-        self.check_writable()?;
+        self.require(Right::Write)?;
         self.reader(keys)
     }
 
     /// Returns the access to the list of methods and to shared files.
     pub(crate) fn reading_guest(&self) -> Result<Guest, ApiError> {
-        // A handler can use every key.
-        if !self.token.prefixes.is_empty() {
-            return Err(ApiError::denied(
-                "this token is limited to key prefixes, so it can use neither methods nor files",
-            ));
-        }
+        self.require(Right::FetchFiles)?;
         Ok(self.app.node.guest(self.token.id(), self.token.is_operator, self.addr))
     }
 
-    /// Returns the access to calls and uploads.
-    pub(crate) fn guest(&self) -> Result<Guest, ApiError> {
-        self.check_writable()?;
+    /// Returns the access to calls or to uploads.
+    pub(crate) fn guest(&self, right: Right) -> Result<Guest, ApiError> {
+        self.require(right)?;
         if self.has_idempotency_key() {
             return Err(ApiError::invalid(
                 "the cluster cannot make a call or an upload exactly-once: remove Idempotency-Key",
@@ -118,11 +121,13 @@ impl Caller {
         self.reading_guest()
     }
 
-    fn check_writable(&self) -> Result<(), ApiError> {
-        match self.token.is_read_only {
-            true => Err(ApiError::denied("this token can only read")),
-            false => Ok(()),
-        }
+    fn require(&self, right: Right) -> Result<(), ApiError> {
+        self.rights.check(right).map_err(|_| match self.token.is_read_only && right != Right::FetchFiles {
+            true => ApiError::denied("this token can only read"),
+            false => ApiError::denied(
+                "this token is limited to key prefixes, so it can use neither methods nor files",
+            ),
+        })
     }
 
     fn check_keys(&self, keys: &[KeyRange]) -> Result<(), ApiError> {
@@ -131,7 +136,7 @@ impl Caller {
                 "the store needs a token of a cluster, from `octopii http-token create`",
             ));
         }
-        if !keys.iter().all(|keys| covers(&self.token, keys)) {
+        if keys.iter().any(|keys| self.rights.check_keys(&keys.start, keys.end.as_deref()).is_err()) {
             return Err(ApiError::denied(
                 "the request names keys outside the prefixes of this token: /v1/token lists them",
             ));

@@ -2,13 +2,13 @@
 
 pub(crate) mod access;
 pub(crate) mod command;
-mod guard;
 pub(crate) mod keys;
 mod leases;
 mod locks;
 pub(crate) mod machine;
 pub(crate) mod message;
 mod renewals;
+pub(crate) mod rights;
 mod streams;
 pub(crate) mod token_requests;
 pub mod watch;

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_transport::{AcceptorTaken, Endpoint, Incoming, NodeId, PeerIdentity, StreamError, StreamKind};
+use octopii_transport::{
+    AcceptorTaken, Endpoint, Incoming, NodeId, PeerIdentity, Right, StreamError, StreamKind,
+};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::AbortHandle;
@@ -189,6 +191,9 @@ impl Inbox {
 
 /// Receives one message. `own` is the place that is reserved for its sender.
 async fn receive(inbox: Arc<Inbox>, own: Arc<Semaphore>, mut incoming: Incoming, id: u64) {
+    if let Err(denied) = incoming.connection.rights().check(Right::Call) {
+        return answer(incoming, Err(denied.into()), inbox.options.receive_timeout).await;
+    }
     // Reads the message only after there is room for it.
     let room = tokio::select! {
         biased;
@@ -213,6 +218,10 @@ async fn receive(inbox: Arc<Inbox>, own: Arc<Semaphore>, mut incoming: Incoming,
     };
     // The message has left the inbox. The acknowledgement can take longer and must not occupy its room.
     drop(room);
+    answer(incoming, result, time).await;
+}
+
+async fn answer(mut incoming: Incoming, result: Result<(), Status>, time: Duration) {
     let reply = match result.and_then(|()| response_head(true, 0)) {
         Ok(head) => Bytes::copy_from_slice(&head),
         Err(status) => failure_frame(&status),

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
+use octopii_transport::{Right, Rights};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -37,6 +38,7 @@ pub(crate) type Handler = Arc<dyn Fn(Request) -> Replying + Send + Sync>;
 #[derive(Clone, Default)]
 pub struct Router {
     methods: BTreeMap<String, Method>,
+    required: BTreeMap<String, Right>,
 }
 
 #[derive(Clone)]
@@ -172,6 +174,23 @@ impl Router {
         });
         self.insert(method.into(), shape, handler);
         self
+    }
+
+    /// Sets the right that a caller with a limited certificate needs for a method, before or after its registration.
+    ///
+    /// The default is [`Right::Call`], and [`Right::Unlimited`] for names that begin with `octopii.`. With [`Right::Connect`],
+    /// every caller reaches the handler, which can then check [`Context::rights`].
+    pub fn require(&mut self, method: impl Into<String>, right: Right) -> &mut Self {
+        self.required.insert(method.into(), right);
+        self
+    }
+
+    pub(crate) fn check_rights(&self, method: &str, rights: &Rights) -> Result<(), Status> {
+        if rights.is_limited() {
+            let default = if method.starts_with("octopii.") { Right::Unlimited } else { Right::Call };
+            rights.check(self.required.get(method).copied().unwrap_or(default))?;
+        }
+        Ok(())
     }
 
     fn insert(&mut self, name: String, shape: Shape, handler: Handler) -> &mut Method {

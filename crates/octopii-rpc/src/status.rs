@@ -229,6 +229,12 @@ impl Status {
     }
 }
 
+impl From<octopii_transport::Denied> for Status {
+    fn from(denied: octopii_transport::Denied) -> Self {
+        Self::new(Code::PermissionDenied, denied.to_string())
+    }
+}
+
 impl From<CodecError> for Status {
     fn from(e: CodecError) -> Self {
         Self::new(Code::InvalidArgument, e.to_string())

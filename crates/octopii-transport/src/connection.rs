@@ -26,7 +26,8 @@ use crate::connection::slots::{Class, Slots};
 use crate::connection::stream::lost;
 use crate::socket::canonical;
 use crate::{
-    CertificateHash, Limits, PeerIdentity, RecvStream, RequestQueue, SendStream, StreamError, StreamKind,
+    CertificateHash, Limits, PeerIdentity, RecvStream, RequestQueue, Rights, SendStream, StreamError,
+    StreamKind,
 };
 
 /// A connection to a peer with a verified certificate. Clones are handles to the same connection.
@@ -41,6 +42,7 @@ pub struct Connection {
 pub(crate) struct State {
     pub(crate) peer: PeerIdentity,
     pub(crate) certificate: CertificateHash,
+    rights: Rights,
     /// Whether this node dialled the connection.
     pub(crate) dialled: bool,
     pub(crate) opened: Instant,
@@ -79,7 +81,7 @@ pub struct ConnectionStats {
 impl Connection {
     pub(crate) fn new(
         inner: quinn::Connection,
-        (peer, certificate): (PeerIdentity, CertificateHash),
+        (peer, certificate, rights): (PeerIdentity, CertificateHash, Rights),
         dialled: bool,
         limits: &Limits,
     ) -> Self {
@@ -87,6 +89,7 @@ impl Connection {
         let state = State {
             peer,
             certificate,
+            rights,
             dialled,
             opened: now,
             activity: Arc::default(),
@@ -252,6 +255,11 @@ impl Connection {
     /// Returns the identity of the peer, read from its certificate.
     pub fn peer(&self) -> &PeerIdentity {
         &self.state.peer
+    }
+
+    /// Returns the rights of the peer, read from its certificate. The connection ends within a second of their end.
+    pub fn rights(&self) -> &Rights {
+        &self.state.rights
     }
 
     /// Returns the hash of the peer's certificate, for example to

@@ -48,8 +48,8 @@ pub use error::{BindError, ConnectError};
 pub use executor::Executor;
 pub use identity::revocation::{Revocation, RevocationStore, RevocationSubject, RevokeError};
 pub use identity::{
-    CertificateHash, ClusterAuthority, ClusterId, Identity, IdentityError, IssuedCertificate, NameRules,
-    NodeId, NodeKey, PeerIdentity, PeerRole,
+    CertificateHash, ClusterAuthority, ClusterId, Denied, Identity, IdentityError, IssuedCertificate,
+    NameRules, NodeId, NodeKey, PeerIdentity, PeerRole, Right, Rights,
 };
 pub use join::{
     Admission, Applicant, JoinError, JoinRefusal, JoinToken, Ticket, TicketError, TicketUse, TokenError,

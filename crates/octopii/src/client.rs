@@ -5,7 +5,7 @@ mod commands;
 mod failover;
 mod feed;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +17,8 @@ use octopii_raft::watch::Feed;
 use octopii_raft::{HttpToken, KeyRange, KvReply, Proposer};
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Status, StreamKind};
 use octopii_transport::{
-    Address, BindError, ConnectError, Endpoint, EndpointOptions, Executor, Identity, JoinToken, NodeId,
+    Address, BindError, ConnectError, Endpoint, EndpointOptions, Executor, Identity, IdentityError,
+    JoinToken, NodeId, Rights,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -26,7 +27,8 @@ use tokio::time::Instant;
 use self::failover::{MemberConnections, RetryRule};
 use crate::certificates::http_tokens::{self, HttpTokenRequest};
 use crate::certificates::issuing::{
-    CREATE_TOKEN, IssuedList, LIST_ISSUED, LIST_TOKENS, REVOKE_TOKEN, TokenRequest, TokenSummary,
+    CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, IssuedList, LIST_ISSUED, LIST_TOKENS, REVOKE_TOKEN,
+    TokenRequest, TokenSummary,
 };
 use crate::certificates::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, RevokedSummary};
 use crate::certificates::rotation::ROTATE;
@@ -243,7 +245,21 @@ impl Client {
 
     /// Creates a join token on the first node that issues certificates. Requires the role `operator`.
     pub async fn create_token(&self, request: &TokenRequest) -> Result<JoinToken, Status> {
-        let text: String = self.ask_typed(CREATE_TOKEN, request, RetryRule::OnlyIfNotExecuted).await?;
+        self.create_token_with(request, &Rights::default()).await
+    }
+
+    /// Like [`create_token`](Self::create_token), for a certificate with these rights. Only the role `client` can have
+    /// limits. An issuing node before 0.1.2 refuses them with [`Code::Unimplemented`].
+    pub async fn create_token_with(
+        &self,
+        request: &TokenRequest,
+        rights: &Rights,
+    ) -> Result<JoinToken, Status> {
+        let rule = RetryRule::OnlyIfNotExecuted;
+        let text: String = match rights.is_limited() {
+            true => self.ask_typed(CREATE_LIMITED_TOKEN, &(request, rights.to_string()), rule).await?,
+            false => self.ask_typed(CREATE_TOKEN, request, rule).await?,
+        };
         text.parse().map_err(|e: octopii_transport::TokenError| Status::new(Code::DataLoss, e.to_string()))
     }
 
@@ -295,6 +311,19 @@ impl Client {
     /// Returns the certificates that the first issuing node has issued: those of `node`, or all of them.
     pub async fn issued(&self, node: Option<NodeId>) -> Result<IssuedList, Status> {
         self.ask_typed(LIST_ISSUED, &node, RetryRule::ReadOnly).await
+    }
+
+    /// Returns the rights of those [issued](Self::issued) certificates that have limits, by their hash.
+    pub async fn issued_rights(&self) -> Result<BTreeMap<String, Rights>, Status> {
+        let texts: BTreeMap<String, String> =
+            match self.ask_typed(ISSUED_RIGHTS, &(), RetryRule::ReadOnly).await {
+                // A node of an earlier release issues no such certificates.
+                Err(status) if status.code == Code::Unimplemented => BTreeMap::new(),
+                answer => answer?,
+            };
+        let parsed: Result<_, IdentityError> =
+            texts.into_iter().map(|(hash, text)| Ok((hash, text.parse()?))).collect();
+        parsed.map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
 
     /// Replaces the key and certificate of one node. The node requests the certificate from `issuer`. `None`

@@ -198,8 +198,9 @@ pub mod raft {
 pub mod identity {
     pub use octopii_raft::HttpToken;
     pub use octopii_transport::{
-        CertificateHash, ClusterAuthority, ClusterId, Identity, IdentityError, JoinError, JoinRefusal,
-        JoinToken, NameRules, PeerIdentity, PeerRole, Revocation, RevocationSubject, RevokeError, TokenError,
+        CertificateHash, ClusterAuthority, ClusterId, Denied, Identity, IdentityError, JoinError,
+        JoinRefusal, JoinToken, NameRules, PeerIdentity, PeerRole, Revocation, RevocationSubject,
+        RevokeError, Right, Rights, TokenError,
     };
 
     pub use crate::certificates::http_tokens::HttpTokenRequest;

@@ -1,6 +1,7 @@
 //! RPC methods of every node: access to the replicated state machine, and status and membership of the
 //! cluster.
 
+pub(crate) mod builtins;
 pub(crate) mod commands;
 pub(crate) mod health;
 pub(crate) mod renewals;
@@ -14,11 +15,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
 use octopii_raft::watch::Publisher;
-use octopii_raft::{Consensus, ConsensusError, Formation, Role};
-use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Context, Router, Status};
-use octopii_transport::{Address, Connection, Endpoint, NodeId, PeerRole};
+use octopii_raft::{Consensus, ConsensusError, Formation, Role, StoreCaller};
+use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Context, Status};
+use octopii_transport::{Address, Connection, Endpoint, NodeId, PeerRole, Right};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+use self::builtins::Builtins;
 
 /// Method that returns its request. Use it to check a connection or to measure the round trip.
 pub const ECHO: &str = "octopii.echo";
@@ -133,49 +136,76 @@ pub enum MembershipChange {
     AddCaller,
 }
 
-type RawHandler = fn(&Consensus, Bytes) -> BoxFuture<'_, Result<Bytes, ConsensusError>>;
+type RawHandler = fn(&StoreCaller, Bytes) -> BoxFuture<'_, Result<Bytes, Status>>;
 
-pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, publisher: Option<&Publisher>) {
+pub(crate) fn register(router: &mut Builtins, endpoint: &Endpoint, publisher: Option<&Publisher>) {
     let consensus = publisher.map(Publisher::consensus);
     let (node_id, addr) = (endpoint.node_id(), endpoint.local_addr());
     let for_status = consensus.cloned();
-    router.register(STATUS, move |_: Context, (): ()| {
-        let status = status(node_id, addr, for_status.as_ref());
-        async move { Ok(status) }
-    });
-    router.register_raw(ECHO, |_: Context, body: Bytes| async move { Ok(body) });
     router
+        .require(STATUS, Right::Connect)
+        .register(STATUS, move |_: Context, (): ()| {
+            let status = status(node_id, addr, for_status.as_ref());
+            async move { Ok(status) }
+        })
         .describe(
             STATUS,
             "() -> NodeStatus",
             "Returns the state of this node and its view of the cluster.",
             true,
         )
-        .describe_response::<NodeStatus>(STATUS)
+        .describe_response::<NodeStatus>(STATUS);
+    router
+        .require(ECHO, Right::Connect)
+        .register_raw(ECHO, |_: Context, body: Bytes| async move { Ok(body) })
         .describe(ECHO, "(bytes) -> bytes", "Returns the request.", true);
     let Some((consensus, publisher)) = consensus.cloned().zip(publisher) else { return };
     commands::register(router, &consensus);
     renewals::register(router, &consensus);
     streams::register(router, publisher, endpoint.monitor());
-    let mut register_raw = |method, to_status: fn(ConsensusError) -> Status, handler: RawHandler| {
+    let mut register_raw = |method, right, handler: RawHandler| {
         let consensus = consensus.clone();
-        router.register_raw(method, move |_: Context, body: Bytes| {
-            let consensus = consensus.clone();
-            async move { handler(&consensus, body).await.map_err(|e| explain(&consensus, to_status(e))) }
+        router.require(method, right).register_raw(method, move |context: Context, body: Bytes| {
+            let caller = StoreCaller::new(consensus.clone(), &context);
+            async move { handler(&caller, body).await.map_err(|status| explain(&caller.consensus, status)) }
         });
     };
-    register_raw(PROPOSE, change_status, |node, command| node.propose(command).boxed());
-    register_raw(PROPOSE_NUMBERED, change_status, |node, command| node.propose_numbered(command).boxed());
-    register_raw(QUORUM, query_status, |node, _| node.current_revision().map_ok(|_| Bytes::new()).boxed());
-    register_raw(CHECK_STORE, query_status, |node, _| node.check_store().map_ok(|()| Bytes::new()).boxed());
-    register_raw(QUERY, query_status, |node, query| Box::pin(async move { node.query(&query).await }));
-    let asking = consensus.clone();
-    router.register(INCARNATIONS, move |_: Context, (): ()| std::future::ready(Ok(asking.incarnations())));
-    register_with(router, FORMATION, &consensus, async |consensus, _, (): ()| Ok(consensus.formation()));
-    register_with(router, CHECK_COMMIT, &consensus, async |consensus, _, (): ()| {
-        consensus.check_commit().await.map_err(query_status)
+    register_raw(PROPOSE, Right::Write, |caller, command| {
+        Box::pin(async move {
+            let reply = caller.consensus.propose(caller.command(command).await?).await;
+            caller.reply(reply.map_err(change_status)?)
+        })
     });
-    register_with(router, MEMBER, &consensus, async |consensus, context, change: MembershipChange| {
+    register_raw(PROPOSE_NUMBERED, Right::Write, |caller, command| {
+        Box::pin(async move {
+            let reply = caller.consensus.propose_numbered(caller.numbered(command).await?).await;
+            caller.reply(reply.map_err(change_status)?)
+        })
+    });
+    register_raw(QUORUM, Right::Connect, |caller, _| {
+        caller.consensus.current_revision().map_ok(|_| Bytes::new()).map_err(query_status).boxed()
+    });
+    register_raw(CHECK_STORE, Right::Connect, |caller, _| {
+        caller.consensus.check_store().map_ok(|()| Bytes::new()).map_err(query_status).boxed()
+    });
+    register_raw(QUERY, Right::Connect, |caller, query| {
+        Box::pin(async move {
+            caller.check_query(&query)?;
+            caller.consensus.query(&query).await.map_err(query_status)
+        })
+    });
+    router.add(INCARNATIONS, Right::Connect, &consensus, async |consensus, _, (): ()| {
+        Ok(consensus.incarnations())
+    });
+    router.add(FORMATION, Right::Connect, &consensus, async |consensus, _, (): ()| Ok(consensus.formation()));
+    router.add(CHECK_COMMIT, Right::Connect, &consensus, async |consensus, context, (): ()| {
+        // A reader must not make the log grow.
+        match context.rights.check(Right::Write) {
+            Ok(()) => consensus.check_commit().await.map_err(query_status),
+            Err(_) => consensus.current_revision().await.map(drop).map_err(query_status),
+        }
+    });
+    router.add(MEMBER, Right::Unlimited, &consensus, async |consensus, context, change: MembershipChange| {
         require_administrator(&context)?;
         match change {
             MembershipChange::Add { id, addr } => consensus.add_learner(id, addr).await,
@@ -197,22 +227,6 @@ pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, publisher: Opti
         .describe_response::<Formation>(FORMATION)
         .describe_response::<BTreeMap<NodeId, u64>>(INCARNATIONS)
         .describe_response::<()>(CHECK_COMMIT);
-}
-
-/// Registers a handler that gets its own clone of `state` for each call.
-pub(crate) fn register_with<S, Req, Resp, Fut>(
-    router: &mut Router,
-    method: &str,
-    state: &S,
-    handler: impl Fn(S, Context, Req) -> Fut + Send + Sync + 'static,
-) where
-    S: Clone + Send + Sync + 'static,
-    Req: DeserializeOwned + Send + 'static,
-    Resp: Serialize + Send + 'static,
-    Fut: Future<Output = Result<Resp, Status>> + Send + 'static,
-{
-    let state = state.clone();
-    router.register(method, move |context, request| handler(state.clone(), context, request));
 }
 
 /// Permits only members and operators. Clients must not administer the cluster.

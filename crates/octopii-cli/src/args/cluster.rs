@@ -1,10 +1,12 @@
 //! Arguments of `octopii cluster` and `token`.
 
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use clap::Subcommand;
-use octopii::identity::{CertificateHash, PeerRole};
+use clap::{Args, Subcommand};
+use octopii::identity::{CertificateHash, PeerRole, Rights};
 use octopii::{Address, NodeId};
 
 use super::parse;
@@ -18,6 +20,55 @@ pub(crate) enum MemberName {
 
 fn member(text: &str) -> Result<MemberName, String> {
     text.parse().map(MemberName::Id).or_else(|_| parse::peer(text).map(MemberName::At))
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RightsArgs {
+    /// For --role client: allow only keys and locks with this prefix, and neither calls nor files; repeatable
+    #[arg(long = "prefix", value_name = "PREFIX")]
+    prefixes: Vec<OsString>,
+    /// For --role client: allow no writes, no calls and no sending of files
+    #[arg(long)]
+    read_only: bool,
+    /// For --role client: end the certificate this long after this command. No renewal extends it
+    #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+    certificate_ttl: Option<Duration>,
+    /// Allow calls and messages in spite of --prefix and --read-only
+    #[arg(long)]
+    allow_calls: bool,
+    /// Allow files in spite of --prefix. With --read-only, allow only fetching them
+    #[arg(long)]
+    allow_files: bool,
+}
+
+impl RightsArgs {
+    pub(crate) fn rights(self) -> Result<Rights, &'static str> {
+        let mut rights = Rights::default();
+        for prefix in self.prefixes.into_iter().map(OsStringExt::into_vec) {
+            if prefix.is_empty() {
+                return Err(
+                    "a prefix is empty: check whether a variable is not set, or leave out --prefix to allow all keys",
+                );
+            }
+            let locks = [b"locks/", &prefix[..]].concat();
+            rights = rights.with_prefix(prefix).with_prefix(locks);
+        }
+        rights = if self.read_only { rights.read_only() } else { rights };
+        if (self.allow_calls || self.allow_files) && !rights.is_limited() {
+            return Err("--allow-calls and --allow-files take nothing away: add --prefix or --read-only");
+        }
+        rights = if self.allow_calls { rights.with_calls() } else { rights };
+        rights = if self.allow_files { rights.with_files() } else { rights };
+        match self.certificate_ttl {
+            Some(ttl) if ttl.as_secs() == 0 => {
+                Err("--certificate-ttl must be at least 1s: leave it out for a certificate without an end")
+            }
+            Some(ttl) => {
+                Ok(rights.until(UNIX_EPOCH.elapsed().unwrap_or_default().saturating_add(ttl).as_secs()))
+            }
+            None => Ok(rights),
+        }
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -105,7 +156,7 @@ pub(crate) enum ClusterCommand {
     },
     /// List the revoked nodes and certificates
     Revoked,
-    /// List the certificates that the issuing node has issued, with node, time and address
+    /// List the certificates that the issuing node has issued, with node, time, address and rights
     Issued {
         /// Only certificates of this node
         id: Option<NodeId>,
@@ -141,6 +192,8 @@ pub(crate) enum ClusterCommand {
         /// File for the identity (mode 0600)
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
+        #[command(flatten)]
+        rights: RightsArgs,
     },
 }
 
@@ -161,6 +214,8 @@ pub(crate) enum TokenCommand {
         /// listening address
         #[arg(long = "address", value_name = "ADDR")]
         addresses: Vec<String>,
+        #[command(flatten)]
+        rights: RightsArgs,
     },
     /// List the tokens and their state
     List,

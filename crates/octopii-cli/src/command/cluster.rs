@@ -6,12 +6,14 @@ mod status;
 use std::path::Path;
 use std::time::SystemTime;
 
-use octopii::identity::{ClusterAuthority, IssuedSummary, PeerRole, RevocationSubject, RevokeRequest};
+use octopii::identity::{
+    ClusterAuthority, IssuedSummary, PeerRole, RevocationSubject, RevokeRequest, Rights,
+};
 use octopii::raft::MembershipChange;
 use octopii::transfer::display_path;
 use octopii::vfs::{RealVfs, create_file_durable};
 use octopii::{Address, Client, NodeId};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::args::{ClusterCommand, Targeted};
 use crate::context::Context;
@@ -40,8 +42,8 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
         }
         ClusterCommand::Revoked => return revoked(&client()?, output).await,
         ClusterCommand::Issued { id } => return issued(&client()?, output, id).await,
-        ClusterCommand::Issue { authority, id, role, out } => {
-            return issue(output, &authority, id, role, &out);
+        ClusterCommand::Issue { authority, id, role, out, rights } => {
+            return issue(output, &authority, id, (role, rights.rights().map_err(Failure::failed)?), &out);
         }
         ClusterCommand::Backup { file } => return backup::save(&client()?, output, &file).await,
         ClusterCommand::Restore { file, data_dir } => return backup::restore(output, &file, &data_dir),
@@ -206,14 +208,30 @@ async fn other_certificates(client: &Client, hash: &str) -> Option<(NodeId, Vec<
 }
 
 async fn issued(client: &Client, output: Output, id: Option<NodeId>) -> Result<(), Failure> {
-    let list = client.issued(id).await?;
+    let (list, mut limited) = (client.issued(id).await?, client.issued_rights().await?);
     for entry in &list.entries {
-        output.result(format_args!("node {:>7}  {}", entry.node_id, certificate_line(entry)), &json!(entry));
+        let (limits, object) =
+            with_rights(&limited.remove(&entry.certificate).unwrap_or_default(), json!(entry));
+        output
+            .result(format_args!("node {:>7}  {}{limits}", entry.node_id, certificate_line(entry)), &object);
     }
     if list.dropped > 0 {
         output.line(format_args!("the record no longer contains {} older certificates", list.dropped));
     }
     Ok(())
+}
+
+/// Returns the limits of a certificate as the end of a line, and adds them to its `object`.
+fn with_rights(rights: &Rights, mut object: Value) -> (String, Value) {
+    if !rights.is_limited() {
+        return (String::new(), object);
+    }
+    (object["rights"], object["expires"]) = (json!(rights.to_string()), json!(rights.expires()));
+    let mut text = format!(" ({rights})");
+    if let Some(end) = rights.expires() {
+        text = text.replace(&format!("expires={end}"), &format!("expires {}", relative_time(end)));
+    }
+    (text.replace(',', ", "), object)
 }
 
 fn certificate_line(entry: &IssuedSummary) -> String {
@@ -256,12 +274,19 @@ async fn rotate(client: &Client, output: Output, issuer: Option<Address>) -> Res
     failed.map_or(Ok(()), |status| Err(status.into()))
 }
 
-fn issue(output: Output, authority: &Path, id: NodeId, role: PeerRole, out: &Path) -> Result<(), Failure> {
+fn issue(
+    output: Output,
+    authority: &Path,
+    id: NodeId,
+    (role, rights): (PeerRole, Rights),
+    out: &Path,
+) -> Result<(), Failure> {
     let authority = read_authority(authority)?;
-    write_secret(out, &authority.issue_as(id, role).map_err(Failure::failed)?.to_pem())?;
+    write_secret(out, &authority.issue_with(id, role, &rights).map_err(Failure::failed)?.to_pem())?;
+    let (limits, object) = with_rights(&rights, json!({ "node": id, "role": role.to_string() }));
     output.result(
-        format_args!("identity of {role} {id} in {}; keep it secret", display_path(out)),
-        &json!({ "node": id, "role": role.to_string() }).with_name("identity", out),
+        format_args!("identity of {role} {id}{limits} in {}; keep it secret", display_path(out)),
+        &object.with_name("identity", out),
     );
     Ok(())
 }

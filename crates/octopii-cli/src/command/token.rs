@@ -11,10 +11,11 @@ use crate::output::{CommandLine, relative_time, unix_seconds};
 pub(crate) async fn run(cx: &mut Context, args: Targeted<TokenCommand>) -> Result<(), Failure> {
     let (client, output) = (args.target.client(cx)?, cx.output);
     match args.command {
-        TokenCommand::Create { role, ttl, id, addresses } => {
+        TokenCommand::Create { role, ttl, id, addresses, rights } => {
+            let rights = rights.rights().map_err(Failure::failed)?;
             let request =
                 TokenRequest { role: role.to_string(), lifetime_secs: ttl.as_secs(), node_id: id, addresses };
-            let token = client.create_token(&request).await?;
+            let token = client.create_token_with(&request, &rights).await?;
             let object = json!({
                 "token": token.expose(),
                 "id": token.verifier().short(),

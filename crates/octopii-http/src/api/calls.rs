@@ -9,6 +9,7 @@ use axum::http::Uri;
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
+use octopii::identity::Right;
 use octopii::rpc::{LocalCall, MethodInfo};
 use octopii::{Code, Guest};
 use serde::Serialize;
@@ -77,7 +78,8 @@ fn infos<'a>(app: &'a App, guest: &Guest) -> &'a [MethodInfo] {
     responses((status = 200, description = "The response", content((serde_json::Value = "application/json"), ("text/event-stream"))))
 )]
 pub(super) async fn call(caller: Caller, uri: Uri, body: Body) -> Result<Response, ApiError> {
-    let (guest, name, [timeout]) = (caller.guest()?, text_tail(&uri)?, query(&uri, ["timeout_ms"])?);
+    let (guest, name, [timeout]) =
+        (caller.guest(Right::Call)?, text_tail(&uri)?, query(&uri, ["timeout_ms"])?);
     let (app, timeout) = (caller.app, Duration::from_millis(timeout.number()?.unwrap_or(DEFAULT_TIMEOUT_MS)));
     Guest::check_method(&name)?;
     let info = infos(&app, &guest).iter().find(|info| info.name == name);

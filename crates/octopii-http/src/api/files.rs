@@ -12,6 +12,7 @@ use bytes::Bytes;
 use data_encoding::HEXLOWER_PERMISSIVE;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use octopii::Code;
+use octopii::identity::Right;
 use octopii::transfer::{
     Digest, Download, FailureCode, Location, Refusal, SharedFile, SharedKind, decode_name, encode_name,
 };
@@ -51,7 +52,7 @@ pub(super) async fn upload(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<Uploaded>), ApiError> {
-    let (guest, name, [sha256]) = (caller.guest()?, tail(&uri), query(&uri, ["sha256"])?);
+    let (guest, name, [sha256]) = (caller.guest(Right::SendFiles)?, tail(&uri), query(&uri, ["sha256"])?);
     let parse = |hex: Vec<u8>| Some(Digest(HEXLOWER_PERMISSIVE.decode(&hex).ok()?.try_into().ok()?));
     let parse = |hex| parse(hex).ok_or_else(|| ApiError::invalid("sha256 must have 64 hexadecimal digits"));
     let (digest, size) = (sha256.bytes.map(parse).transpose()?, body.size_hint().exact());

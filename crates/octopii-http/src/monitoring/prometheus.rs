@@ -72,6 +72,11 @@ impl Text {
         );
         self.gauge("http_tokens_expiring", "HTTP tokens that expire within 7 days.")
             .value(verdict.expiring_tokens);
+        self.gauge(
+            "certificates_expiring",
+            "Certificates that expire soon: that of this node, and those of connected clients.",
+        )
+        .value(verdict.expiring_certificates);
         // Only the leader hears from all members.
         if status.role == "leader" {
             self.gauge("spare_voters", "Further voters that may fail before writes stop.")

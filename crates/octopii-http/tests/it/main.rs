@@ -14,6 +14,7 @@ mod locks;
 mod monitoring;
 mod reference;
 mod retries;
+mod rights;
 mod store;
 mod support;
 mod third_fixture;

@@ -1,4 +1,4 @@
-//! State of the HTTP gateway: tokens, owners of leases, and idempotency keys.
+//! State of the rights: HTTP tokens, owners of leases, and idempotency keys.
 //!
 //! All its entries in the map begin with `h`, so they are outside the key space.
 

@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
+use octopii_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::kv::access::message::{ACCESS, AccessCommand};
@@ -20,15 +21,19 @@ const LATER: u8 = 128;
 /// Tag of a [`LockCommand`].
 const LOCK: u8 = LATER + 3;
 
-pub(super) enum StoreCommand {
+/// Tag of the command of a limited certificate. Its node id (8 bytes) and the command follow.
+pub(super) const FOR_NODE: u8 = LATER + 4;
+
+pub(super) enum StoreCommand<'a> {
     Public(KvCommand),
     Access(AccessCommand),
     Lock(LockCommand),
+    ForNode(NodeId, &'a [u8]),
 }
 
-impl StoreCommand {
+impl<'a> StoreCommand<'a> {
     /// Decodes a command, if a cluster with this version can apply it.
-    pub(super) fn decode(bytes: &[u8], cluster_version: u32) -> Result<Self, Rejected> {
+    pub(super) fn decode(bytes: &'a [u8], cluster_version: u32) -> Result<Self, Rejected> {
         match bytes.first() {
             Some(tag @ LATER..=250) if u32::from(tag - LATER) > cluster_version => {
                 Err(Rejected::new(format_args!(
@@ -40,6 +45,10 @@ impl StoreCommand {
                 wire::decode(&bytes[ACCESS.len()..]).map(Self::Access).map_err(Rejected::new)
             }
             Some(&LOCK) => wire::decode(&bytes[1..]).map(Self::Lock).map_err(Rejected::new),
+            // Nested commands would let a client choose the depth of a recursion.
+            Some(&FOR_NODE) if bytes.get(9).is_some_and(|inner| *inner != FOR_NODE) => {
+                Ok(Self::ForNode((&bytes[1..]).get_u64_le(), &bytes[9..]))
+            }
             _ => KvCommand::decode(bytes).map(Self::Public).map_err(Rejected::new),
         }
     }

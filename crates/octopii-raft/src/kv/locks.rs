@@ -138,7 +138,13 @@ fn waiter_key(name: &[u8], revision: u64) -> Vec<u8> {
     [b"lock-queue/", name, format!("/{revision:0DIGITS$}").as_bytes()].concat()
 }
 
-fn lock_key(name: &[u8]) -> Vec<u8> {
+/// Returns the key of the lock for which the key `waiter` waits.
+pub(super) fn lock_of(waiter: &[u8]) -> Option<Vec<u8>> {
+    let (name, place) = waiter.strip_prefix(b"lock-queue/")?.split_last_chunk::<DIGITS>()?;
+    name.strip_suffix(b"/").filter(|_| place.iter().all(u8::is_ascii_digit)).map(lock_key)
+}
+
+pub(super) fn lock_key(name: &[u8]) -> Vec<u8> {
     [LOCKS, name].concat()
 }
 

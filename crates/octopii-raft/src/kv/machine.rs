@@ -12,7 +12,8 @@ use crate::kv::leases::{Lease, Weight, weight};
 use crate::kv::message::{
     KeyRange, KvCommand, KvQuery, KvReply, KvResponse, KvTransaction, Operation, PAGE_END,
 };
-use crate::kv::{guard, keys, locks};
+use crate::kv::rights::guard;
+use crate::kv::{keys, locks};
 use crate::protocol::version;
 use crate::protocol::wire::{self, read_array, read_bytes};
 use crate::snapshot::header::FIRST_REVISION;
@@ -53,6 +54,9 @@ impl DiskStateMachine for KvStore {
                 return stores_values || self.is_reserved(&command) || self.needs_space(&command);
             }
             Ok(StoreCommand::Access(command)) => return matches!(command, AccessCommand::Create { .. }),
+            Ok(StoreCommand::ForNode(_, command)) => {
+                return self.is_reserved(command) || self.needs_space(command);
+            }
             Err(_) => return true,
         };
         match command {
@@ -154,11 +158,12 @@ fn answer(state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
     Ok(KvReply { revision: state.revision(), response }.encode())
 }
 
-/// Decodes a [`KvCommand`], also if it is for a token.
+/// Decodes a [`KvCommand`], also if it is for a token or a limited certificate.
 fn public_command(command: &[u8]) -> Option<KvCommand> {
     match StoreCommand::decode(command, version::LATEST).ok()? {
         StoreCommand::Public(command) => Some(command),
         StoreCommand::Access(AccessCommand::ForToken { command, .. }) => KvCommand::decode(&command).ok(),
+        StoreCommand::ForNode(_, command) => KvCommand::decode(command).ok(),
         _ => None,
     }
 }
@@ -168,10 +173,11 @@ fn returns_values(command: &[u8]) -> bool {
     steps.then.iter().chain(&steps.otherwise).any(|step| matches!(step, Operation::Get(_)))
 }
 
-fn apply(state: &mut StateWriter<'_>, command: StoreCommand) -> Result<Bytes, MachineError> {
+fn apply(state: &mut StateWriter<'_>, command: StoreCommand<'_>) -> Result<Bytes, MachineError> {
     let command = match command {
         StoreCommand::Public(command) => command,
         StoreCommand::Access(command) => return guard::apply(state, command, apply),
+        StoreCommand::ForNode(node, command) => return guard::apply_for_node(state, node, command, apply),
         StoreCommand::Lock(command) => return locks::apply(state, command),
     };
     let response = match command {

@@ -4,6 +4,7 @@ use std::io;
 
 use crate::consensus::Consensus;
 use crate::error::ConsensusError;
+use crate::kv::access::owners::{self, Owner};
 use crate::kv::leases::Lease;
 use crate::protocol::version;
 use crate::state_machine::Rejected;
@@ -18,6 +19,15 @@ impl Consensus {
     /// Returns whether each lease is renewed. If it is not, propose [`RenewLease`](crate::KvCommand::RenewLease). The
     /// lease may have ended, this node may lag, or a member may run an older release.
     pub async fn renew_leases(&self, leases: Vec<u64>) -> Result<Vec<bool>, ConsensusError> {
+        self.renew_leases_of(None, leases).await
+    }
+
+    /// With an `owner`, renews only its leases.
+    pub(super) async fn renew_leases_of(
+        &self,
+        owner: Option<Owner>,
+        leases: Vec<u64>,
+    ) -> Result<Vec<bool>, ConsensusError> {
         if leases.len() > Self::MAX_RENEWALS {
             let limit = Self::MAX_RENEWALS;
             return Err(Rejected::new(format_args!("a call renews at most {limit} leases: split it")).into());
@@ -29,7 +39,10 @@ impl Consensus {
         }
         // The state of this node can be outdated. The leader then finds that a timer is cancelled.
         let finding = self.machine().read_for_renewal(move |state| {
-            let timer = |id| Ok(Lease::find(state, id)?.map(|lease| lease.renewed));
+            let timer = |id| {
+                let may_renew = owner.is_none() || owners::find(state, id)? == owner;
+                Ok(Lease::find(state, id)?.filter(|_| may_renew).map(|lease| lease.renewed))
+            };
             leases.into_iter().map(timer).collect::<io::Result<Vec<_>>>()
         });
         let timers = finding.await?;

@@ -8,6 +8,7 @@ use octopii_vfs::Vfs;
 use serde::de::DeserializeOwned;
 
 use super::access::message::{ACCESS, AccessCommand, Guarded, HttpToken, Idempotency, TokenRefusal, id_of};
+use super::access::owners::Owner;
 use super::access::{idempotency, owners, tokens};
 use crate::consensus::Consensus;
 use crate::error::{ConsensusError, SnapshotError};
@@ -73,7 +74,8 @@ impl Consensus {
     /// Returns the id of the token that owns a lease, from the state of this node. The owner never changes.
     pub async fn lease_owner(&self, lease: u64) -> Result<Option<u64>, ConsensusError> {
         self.require_store()?;
-        self.machine().read_for_renewal(move |state| owners::find(state, lease)).await
+        let owner = self.machine().read_for_renewal(move |state| owners::find(state, lease)).await?;
+        Ok(if let Some(Owner::Token(id)) = owner { Some(id) } else { None })
     }
 
     /// Proposes a transaction, or a command for a lease or a lock, for the token with this id. The caller must check

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use octopii_transport::PeerIdentity;
+use octopii_transport::{PeerIdentity, Rights};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::futures::TaskLocalFuture;
@@ -26,6 +26,8 @@ use crate::{Encoding, Metadata, MetadataError, Shape, TraceContext};
 pub struct Context {
     /// Identity of the caller, from its verified certificate.
     pub peer: PeerIdentity,
+    /// Rights in that certificate. The server has checked the one that the method [requires](crate::Router::require).
+    pub rights: Rights,
     /// Address of the caller.
     pub remote_addr: SocketAddr,
     /// Deadline of the caller or limit of this server, whichever is earlier.

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use octopii_transport::Right;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -94,6 +95,8 @@ impl Router {
     /// - serde drops unknown fields. `service!` detects the loss and fails the call. With
     ///   [`register`](Self::register), add `#[serde(deny_unknown_fields)]` to get the same protection.
     pub fn with_reflection(&mut self) -> &mut Self {
+        // Every typed call begins with the check of its types.
+        self.require(METHODS, Right::Connect).require(SCHEMA, Right::Connect).require(TYPES, Right::Connect);
         let listed: Arc<OnceLock<Listed>> = Arc::default();
         let methods = Arc::clone(&listed);
         self.register(METHODS, move |_: Context, (): ()| {

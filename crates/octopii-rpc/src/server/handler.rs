@@ -36,6 +36,7 @@ pub(super) fn begin<'a>(
 ) -> Result<AdmittedCall<'a>, Status> {
     let wire::RequestFrame { head, body } = wire::RequestFrame::decode(frame)?;
     let method = shared.router.method(&head.method, head.shape)?;
+    shared.router.check_rights(&head.method, connection.rights())?;
     let (admission, peer) = (&shared.admission, connection.peer().node_id);
     let permit =
         if head.shape == Shape::Unary { admission.begin(peer) } else { admission.begin_stream(peer) }?;
@@ -54,6 +55,7 @@ pub(super) fn context(
 ) -> Context {
     Context {
         peer: *connection.peer(),
+        rights: connection.rights().clone(),
         remote_addr,
         deadline,
         method: head.method,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use octopii_transport::{Executor, PeerIdentity};
+use octopii_transport::{Executor, PeerIdentity, Rights};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout_at};
 
@@ -112,6 +112,7 @@ async fn run(
         (Executor::after(Instant::now(), timeout.min(longest)), EndOnDrop(Cancellation::default()));
     let context = Context {
         peer,
+        rights: Rights::default(),
         remote_addr,
         deadline,
         method: name,

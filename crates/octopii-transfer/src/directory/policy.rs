@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use octopii_transport::PeerIdentity;
+use octopii_transport::{PeerIdentity, Rights};
 
 use super::judge::Judge;
 use super::path::MAX_DEPTH;
@@ -154,6 +154,11 @@ pub trait TreePolicy: Send + Sync + 'static {
     ///
     /// The receiver also asks with a dry run for each name in [`link_dest`](crate::TransferPlan::link_dest).
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal>;
+
+    /// Returns whether [`accept`](Self::accept) also sees this offer of a sender with rights that do not permit it. Default: no.
+    fn admits_limited(&self, _offer: &TreeOffer, _rights: &Rights) -> bool {
+        false
+    }
 
     /// Returns the rules for an accepted offer. The receiver asks again before it removes files.
     fn terms(&self, offer: &TreeOffer) -> TreeTerms {

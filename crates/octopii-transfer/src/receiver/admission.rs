@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii_transport::{Backoff, Connection};
+use octopii_transport::{Backoff, Connection, Right};
 use octopii_vfs::{FileKind, OpenMode};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
@@ -82,6 +82,16 @@ pub(crate) async fn accept(
         peer: *connection.peer(),
         remote_addr: connection.remote_addr(),
     });
+    // The files of a directory pass only if its policy has admitted their sender.
+    if let Err(denied) = connection.rights().check(Right::SendFiles)
+        && shared.parents(&offer).is_none()
+    {
+        let (policy, asked, rights) =
+            (shared.policy(&offer.purpose)?, Arc::clone(&offer), connection.rights().clone());
+        if !shared.executor.blocking(move || policy.admits_limited(&asked, &rights)).await {
+            return Err(Refusal::new(FailureCode::Rejected, denied.to_string()));
+        }
+    }
     let may_free_space = || shared.parents(&offer).is_some_and(|parents| parents.may_free_space(&offer));
     let mut attempts = 0;
     loop {

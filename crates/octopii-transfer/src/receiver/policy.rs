@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use octopii_transport::PeerIdentity;
+use octopii_transport::{PeerIdentity, Rights};
 use octopii_vfs::FileHandle;
 
 use crate::{AckLevel, Digest, Existing, FailureCode, Pipe, Refusal, TransferError, TransferId};
@@ -94,6 +94,11 @@ pub struct ReceivedChunk {
 pub trait ReceivePolicy: Send + Sync + 'static {
     /// Accepts or refuses an offer. The sender receives the message of the refusal.
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal>;
+
+    /// Returns whether [`accept`](Self::accept) also sees this offer of a sender with rights that do not permit it. Default: no.
+    fn admits_limited(&self, _offer: &Offer, _rights: &Rights) -> bool {
+        false
+    }
 
     /// Called before [`accept`](Self::accept). The callback tells whether the offer would change the metadata of a file.
     #[doc(hidden)]

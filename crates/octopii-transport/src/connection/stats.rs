@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::connection::sampler::SAMPLE_EVERY;
-use crate::{CertificateHash, Connection, PeerIdentity};
+use crate::{CertificateHash, Connection, PeerIdentity, Rights};
 
 /// Statistics of one open connection, returned by [`Endpoint::connections`](crate::Endpoint::connections).
 #[derive(Debug, Clone, PartialEq)]
@@ -16,6 +16,8 @@ pub struct PeerStats {
     pub peer: PeerIdentity,
     /// Hash of the peer's certificate.
     pub certificate: CertificateHash,
+    /// Rights in the peer's certificate.
+    pub rights: Rights,
     /// Address of the peer.
     pub remote: SocketAddr,
     /// Whether this node dialled the connection.
@@ -87,6 +89,7 @@ pub(crate) fn describe(connection: &Connection, now: Instant, keep_alive: Durati
     PeerStats {
         peer: state.peer,
         certificate: state.certificate,
+        rights: connection.rights().clone(),
         remote: connection.remote_addr(),
         dialled: state.dialled,
         open_for: now.duration_since(state.opened),

@@ -66,13 +66,16 @@ pub(super) async fn accept_connections(shared: Arc<Shared>, _running: DropGuard)
     shared.dispatch.close();
 }
 
-/// Samples the statistics of all connections, once a second.
+/// Samples the statistics of all connections once a second, and closes those with rights that have ended.
 async fn sample(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(SAMPLE_EVERY).await;
         let now = Instant::now();
         for connection in shared.connections.live() {
             connection.state().sampler.update(connection.quic(), now);
+            if connection.rights().has_expired() {
+                connection.close("the certificate has expired");
+            }
         }
     }
 }

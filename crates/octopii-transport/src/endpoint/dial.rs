@@ -84,6 +84,7 @@ pub(super) fn other_family(local: SocketAddr, remote: SocketAddr) -> Option<Stri
 
 /// QUIC transmits a TLS alert as the error code 0x100 + alert (RFC 9001, section 4.8).
 const NO_APPLICATION_PROTOCOL: u64 = 0x100 + 120;
+const CERTIFICATE_EXPIRED: u64 = 0x100 + 45;
 
 fn connect_error(addr: SocketAddr, e: &quinn::ConnectionError) -> ConnectError {
     let code = match e {
@@ -98,6 +99,11 @@ fn connect_error(addr: SocketAddr, e: &quinn::ConnectionError) -> ConnectError {
     match (e, code) {
         (_, Some(NO_APPLICATION_PROTOCOL)) | (quinn::ConnectionError::VersionMismatch, _) => {
             ConnectError::WireVersion(addr)
+        }
+        (quinn::ConnectionError::ConnectionClosed(_), Some(CERTIFICATE_EXPIRED)) => {
+            let reason = "the certificate of this node has expired, or is not valid yet by the peer's clock"
+                .to_owned();
+            ConnectError::NotTrusted { addr, reason }
         }
         (_, Some(code)) if (0x100..0x200).contains(&code) => {
             ConnectError::NotTrusted { addr, reason: e.to_string() }

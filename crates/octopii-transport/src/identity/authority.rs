@@ -1,6 +1,7 @@
 //! The certificate authority of a cluster.
 
 use std::fmt;
+use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -9,11 +10,11 @@ use rcgen::{
 use rustls::pki_types::CertificateDer;
 
 use super::key::{MAX_ROOTS, PublicKey, endorsed, new_key, renewal, signing, verify};
-use super::names::{cluster_name, named_cluster, node_name};
+use super::names::{LIMITED, RIGHTS, cluster_name, named_cluster, node_name};
 use super::pem::{certificates, pem, private_key, public_key_of};
 use super::{
     CertificateHash, ClusterId, Identity, IdentityError, IssuedCertificate, NodeId, NodeKey, PeerIdentity,
-    PeerRole, peer_identity,
+    PeerRole, Rights, peer_identity,
 };
 
 /// Private certificate authority of a cluster (Ed25519). Secret: its holder can admit nodes to the cluster.
@@ -96,8 +97,19 @@ impl ClusterAuthority {
 
     /// Generates a key and issues a certificate for it.
     pub fn issue_as(&self, node_id: NodeId, role: PeerRole) -> Result<Identity, IdentityError> {
+        self.issue_with(node_id, role, &Rights::default())
+    }
+
+    /// Like [`issue_as`](Self::issue_as), with rights. Only the role `client` can have limits. Nodes before 0.1.2 refuse
+    /// a certificate with limits.
+    pub fn issue_with(
+        &self,
+        node_id: NodeId,
+        role: PeerRole,
+        rights: &Rights,
+    ) -> Result<Identity, IdentityError> {
         let key = NodeKey::generate()?;
-        let certified = self.certify(node_id, role, &key.public())?;
+        let certified = self.certify_with(node_id, role, rights, &key.public())?;
         key.into_identity(certified, &self.hash())
     }
 
@@ -108,8 +120,19 @@ impl ClusterAuthority {
         role: PeerRole,
         public_key: &[u8; 32],
     ) -> Result<IssuedCertificate, IdentityError> {
+        self.certify_with(node_id, role, &Rights::default(), public_key)
+    }
+
+    /// Like [`certify`](Self::certify), with rights as for [`issue_with`](Self::issue_with).
+    pub fn certify_with(
+        &self,
+        node_id: NodeId,
+        role: PeerRole,
+        rights: &Rights,
+        public_key: &[u8; 32],
+    ) -> Result<IssuedCertificate, IdentityError> {
         let issuer = Issuer::new(authority_params(self.cluster), &self.key);
-        let name = node_name(node_id, role, self.cluster);
+        let name = node_name(node_id, if rights.is_limited() { LIMITED } else { role.name() }, self.cluster);
         let mut params =
             CertificateParams::new([cluster_name(self.cluster), name.clone()]).map_err(signing)?;
         params.distinguished_name.push(DnType::CommonName, format!("node-{node_id}"));
@@ -120,6 +143,9 @@ impl ClusterAuthority {
         if self.ignores_clocks {
             params.not_before = rcgen::date_time_ymd(1970, 1, 1);
             params.not_after = rcgen::date_time_ymd(9999, 12, 31);
+        }
+        if rights.is_limited() {
+            limit(&mut params, role, rights)?;
         }
         let certificate = params.signed_by(&PublicKey(*public_key), &issuer).map_err(signing)?.der().clone();
         let roots = self.roots();
@@ -132,16 +158,29 @@ impl ClusterAuthority {
     /// `peer` must come from the verified certificate of the connection that requests the renewal. `proof` is
     /// the result of [`NodeKey::renewal_proof`] for the new key. Without a valid proof, the call fails with
     /// [`IdentityError::NotProven`]: a node cannot get a certificate for the key of another node.
+    ///
+    /// **The new certificate has no limits.** If any certificate of the cluster has some, use [`renew_with`](Self::renew_with).
     pub fn renew(
         &self,
         peer: &PeerIdentity,
         public_key: &[u8; 32],
         proof: &[u8],
     ) -> Result<IssuedCertificate, IdentityError> {
+        self.renew_with(peer, &Rights::default(), public_key, proof)
+    }
+
+    /// Like [`renew`](Self::renew), but keeps the `rights` of the requesting connection, and thereby its end.
+    pub fn renew_with(
+        &self,
+        peer: &PeerIdentity,
+        rights: &Rights,
+        public_key: &[u8; 32],
+        proof: &[u8],
+    ) -> Result<IssuedCertificate, IdentityError> {
         if peer.cluster != self.cluster || !verify(public_key, &renewal(peer, public_key), proof) {
             return Err(IdentityError::NotProven);
         }
-        self.certify(peer.node_id, peer.role, public_key)
+        self.certify_with(peer.node_id, peer.role, rights, public_key)
     }
 
     /// Encodes the authority as PEM: its certificate, its private key, and the certificates of the other
@@ -231,7 +270,19 @@ fn authority_params(cluster: ClusterId) -> CertificateParams {
     params
 }
 
-// Certificates practically never expire, so that an overlooked date cannot stop a cluster. Revocations
+/// Writes limited rights into a certificate.
+fn limit(params: &mut CertificateParams, role: PeerRole, rights: &Rights) -> Result<(), IdentityError> {
+    rights.check_issuable(role)?;
+    let uri = format!("{RIGHTS}{rights}").try_into().map_err(signing)?;
+    params.subject_alt_names.push(rcgen::SanType::URI(uri));
+    if let Some(end) = rights.expires().filter(|end| *end < params.not_after.unix_timestamp().unsigned_abs())
+    {
+        params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(end);
+    }
+    Ok(())
+}
+
+// Certificates without limits practically never expire, so that an overlooked date cannot stop a cluster. Revocations
 // exclude nodes.
 fn set_validity(params: &mut CertificateParams) {
     params.not_before = rcgen::date_time_ymd(2025, 1, 1);
@@ -274,7 +325,7 @@ mod tests {
     fn only_an_authority_that_ignores_clocks_issues_certificates_for_every_date() {
         let is_valid = |authority: &ClusterAuthority, year: u64| {
             let identity = authority.issue(1).unwrap();
-            let time = std::time::Duration::from_secs((year - 1970) * 31_556_952);
+            let time = Duration::from_secs((year - 1970) * 31_556_952);
             rustls::client::verify_server_cert_signed_by_trust_anchor(
                 &(&identity.chain()[0]).try_into().unwrap(),
                 &identity.root_store().unwrap(),

@@ -8,17 +8,18 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use super::key::MAX_ROOTS;
-use super::names::named_cluster;
+use super::names::{named_cluster, rights};
 use super::pem::{certificates, normalize, pem, private_key, public_key_of};
 use super::{
     CertificateHash, ClusterId, IdentityError, IssuedCertificate, NameRules, NodeId, NodeKey, PeerIdentity,
-    PeerRole, peer_identity,
+    PeerRole, Rights, peer_identity,
 };
 
 /// Private key and certificate of a node, with the certificates of the authorities that it trusts.
 #[derive(Clone)]
 pub struct Identity {
     peer: PeerIdentity,
+    rights: Rights,
     chain: Vec<CertificateDer<'static>>,
     /// The first one issued the certificate, unless the identity is external.
     roots: Vec<CertificateDer<'static>>,
@@ -42,7 +43,7 @@ impl Identity {
         if roots.is_empty() || roots.len() > MAX_ROOTS {
             return Err(IdentityError::Unusable(format!("it contains {} authorities", roots.len())));
         }
-        Ok(Self { peer, chain, roots, key: Arc::new(key), rules: None })
+        Ok(Self { peer, rights: rights(&chain[0])?, chain, roots, key: Arc::new(key), rules: None })
     }
 
     /// Creates an identity from a certificate of an external authority. All arguments are PEM.
@@ -64,8 +65,8 @@ impl Identity {
         }
         let key = PrivateKeyDer::from_pem_slice(normalize(key).as_bytes())
             .map_err(|_| IdentityError::Malformed { input: "the private key" })?;
-        let peer = rules.identify(&chain[0])?;
-        Ok(Self { peer, chain, roots, key: Arc::new(key), rules: Some(Arc::new(rules)) })
+        let (peer, rights) = (rules.identify(&chain[0])?, rights(&chain[0])?);
+        Ok(Self { peer, rights, chain, roots, key: Arc::new(key), rules: Some(Arc::new(rules)) })
     }
 
     /// Reads the identity from the certificate of a peer. The caller must have verified its chain. Fails if
@@ -101,6 +102,11 @@ impl Identity {
     /// Returns the role from the certificate.
     pub fn role(&self) -> PeerRole {
         self.peer.role
+    }
+
+    /// Returns the rights from the certificate.
+    pub fn rights(&self) -> &Rights {
+        &self.rights
     }
 
     /// Returns the hash of the certificate, for example to [revoke](crate::RevocationSubject::Certificate)

@@ -1,5 +1,8 @@
 //! Checks an identity in the same way as its peers will.
 
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
 use rustls::pki_types::UnixTime;
 use rustls::sign::CertifiedKey;
 use webpki::{EndEntityCert, Error, KeyUsage};
@@ -29,6 +32,25 @@ impl Identity {
         }
     }
 
+    /// Returns the first and the last second in which the certificate is valid, counted from 1970.
+    #[doc(hidden)]
+    pub fn validity(&self) -> RangeInclusive<u64> {
+        // webpki reveals the dates only in its errors.
+        let chain = self.chain();
+        let limit = |seconds| {
+            let (time, usage) =
+                (UnixTime::since_unix_epoch(Duration::from_secs(seconds)), KeyUsage::client_auth());
+            match EndEntityCert::try_from(&chain[0])
+                .and_then(|own| own.verify_for_usage(&[], &[], &[], time, usage, None, None).map(drop))
+            {
+                Err(Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
+                Err(Error::CertExpired { not_after, .. }) => not_after.as_secs(),
+                _ => seconds,
+            }
+        };
+        limit(0)..=limit(u64::MAX)
+    }
+
     fn check_usage(&self, usage: KeyUsage, name: &str) -> Result<(), IdentityError> {
         let (chain, roots) = (self.chain(), self.root_store()?.roots);
         let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
@@ -43,7 +65,7 @@ impl Identity {
 fn explain(error: &Error, usage: &str) -> String {
     match error {
         Error::CertExpired { time, not_after } => format!(
-            "it or its issuer expired {} ago: renew it, or correct the clock",
+            "it or its issuer expired {} ago: replace it, or correct the clock",
             between(*not_after, *time)
         ),
         Error::CertNotValidYet { time, not_before } => format!(

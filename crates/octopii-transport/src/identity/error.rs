@@ -66,6 +66,9 @@ pub enum IdentityError {
     /// The input is not an authority of the cluster. It may be the identity of a node.
     #[error("this is not the authority of the cluster: use the file that `octopii cluster init` created")]
     NotAnAuthority,
+    /// The rights are invalid. Contains the reason, with a remedy.
+    #[error("the rights of the certificate {0}")]
+    Rights(&'static str),
     /// The key cannot be generated, or cannot sign.
     #[error("cannot create a certificate: {0}")]
     Signing(String),

@@ -9,6 +9,7 @@ mod name_rules;
 mod names;
 mod pem;
 pub(crate) mod revocation;
+mod rights;
 pub(crate) mod tls;
 
 use std::fmt;
@@ -25,6 +26,7 @@ pub use key::{IssuedCertificate, NodeKey};
 pub use name_rules::NameRules;
 pub(crate) use names::{cluster_name, named_cluster, peer_identity};
 pub(crate) use pem::public_key_of;
+pub use rights::{Denied, Right, Rights};
 
 /// Id of a node, unique within its cluster.
 pub type NodeId = u64;
@@ -54,7 +56,7 @@ pub enum PeerRole {
     /// A person or program that administers the cluster. Can make every call.
     Operator,
     /// A user of the cluster's services. Can make calls and send messages and chunks, but cannot change the
-    /// membership.
+    /// membership. Its certificate can have [`Rights`] that permit less.
     Client,
 }
 

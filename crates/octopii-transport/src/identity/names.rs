@@ -2,9 +2,15 @@
 
 use rustls::pki_types::CertificateDer;
 
-use super::{ClusterId, IdentityError, NodeId, PeerIdentity, PeerRole};
+use super::{ClusterId, IdentityError, NodeId, PeerIdentity, PeerRole, Rights};
 
 const SUFFIX: &str = ".octopii.internal";
+
+/// Takes the place of the role for a client with limited rights. Earlier releases refuse such a name.
+pub(super) const LIMITED: &str = "limited";
+
+/// Start of the URI that states the rights.
+pub(super) const RIGHTS: &str = "octopii:";
 
 /// Returns the DNS name that all certificates of a cluster share. The dialling side verifies this name,
 /// because it has only an address and no node id.
@@ -22,8 +28,23 @@ pub(crate) fn peer_identity(certificate: &CertificateDer<'_>) -> Result<PeerIden
     }
 }
 
+/// Reads the rights from a certificate. Fails if this release does not know all of them.
+pub(super) fn rights(certificate: &CertificateDer<'_>) -> Result<Rights, IdentityError> {
+    let parsed = webpki::EndEntityCert::try_from(certificate)
+        .map_err(|_| IdentityError::Malformed { input: "a certificate" })?;
+    let is_limited = |name: &str| name.ends_with(SUFFIX) && name.split('.').nth(1) == Some(LIMITED);
+    if !parsed.valid_dns_names().any(is_limited) {
+        return Ok(Rights::default());
+    }
+    let mut stated = parsed.valid_uri_names().filter_map(|uri| uri.strip_prefix(RIGHTS));
+    match (stated.next(), stated.next()) {
+        (Some(text), None) if !text.is_empty() => text.parse(),
+        _ => Err(IdentityError::InvalidNodeName),
+    }
+}
+
 /// Returns the DNS name that states node id, role and cluster.
-pub(super) fn node_name(node: NodeId, role: PeerRole, cluster: ClusterId) -> String {
+pub(super) fn node_name(node: NodeId, role: impl std::fmt::Display, cluster: ClusterId) -> String {
     format!("node-{node}.{role}.{cluster}{SUFFIX}")
 }
 
@@ -42,10 +63,10 @@ fn parse_node_name(name: &str) -> Option<PeerIdentity> {
     let found = PeerIdentity {
         node_id: node.parse().ok()?,
         cluster: parse_cluster_name(cluster)?,
-        role: role.parse().ok()?,
+        role: if role == LIMITED { PeerRole::Client } else { role.parse().ok()? },
     };
     // Rejects other spellings, such as a sign or leading zeroes.
-    (node_name(found.node_id, found.role, found.cluster) == name).then_some(found)
+    (node_name(found.node_id, role, found.cluster) == name).then_some(found)
 }
 
 pub(super) fn names(
@@ -75,6 +96,42 @@ mod tests {
             format!("{name}.evil.example"),
         ] {
             assert_eq!(parse_node_name(&wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn earlier_releases_find_no_role_in_a_limited_certificate() {
+        let authority = crate::ClusterAuthority::generate().unwrap();
+        let stated = Rights::default().until(4_000_000_000);
+        let identity = authority.issue_with(7, PeerRole::Client, &stated).unwrap();
+        let read = crate::Identity::from_pem(&identity.to_pem()).unwrap();
+        assert_eq!(
+            (read.role(), read.rights(), *read.validity().end()),
+            (PeerRole::Client, &stated, 4_000_000_000)
+        );
+        // They need a name with one of their roles behind the node id.
+        let has_role =
+            |name: String| ["member", "operator", "client"].contains(&name.split('.').nth(1).unwrap());
+        assert!(!names(&identity.chain()[0]).unwrap().any(has_role));
+        for role in [PeerRole::Member, PeerRole::Operator] {
+            assert!(matches!(authority.issue_with(7, role, &stated), Err(IdentityError::Rights(_))));
+        }
+    }
+
+    #[test]
+    fn limited_certificate_needs_one_list_of_known_rights() {
+        let read = |uris: &[&str]| {
+            let mut params = rcgen::CertificateParams::new([node_name(7, LIMITED, ClusterId(1))]).unwrap();
+            params
+                .subject_alt_names
+                .extend(uris.iter().map(|uri| rcgen::SanType::URI((*uri).try_into().unwrap())));
+            rights(params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der())
+        };
+        assert_eq!(read(&["octopii:read-only"]), Ok(Rights::default().read_only()));
+        for uris in
+            [&[][..], &["octopii:"], &["octopii:read-only,later"], &["octopii:calls", "octopii:read-only"]]
+        {
+            assert!(read(uris).is_err(), "{uris:?}");
         }
     }
 }

@@ -11,7 +11,8 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
-use crate::{CertificateHash, Identity, IdentityError, PeerIdentity};
+use super::names::rights;
+use crate::{CertificateHash, Identity, IdentityError, PeerIdentity, Rights};
 
 /// Protocol version. TLS refuses peers with another version.
 const ALPN: &[u8] = b"octopii/1";
@@ -48,18 +49,18 @@ pub(crate) fn client(identity: &Identity) -> Result<Arc<QuicClientConfig>, Ident
     Ok(Arc::new(QuicClientConfig::try_from(config).map_err(unusable)?))
 }
 
-/// Returns the identity of the peer and the hash of its certificate. The handshake has verified the
+/// Returns the identity of the peer, the hash of its certificate and its rights. The handshake has verified the
 /// certificate.
 pub(crate) fn peer(
     connection: &quinn::Connection,
     own: &Identity,
-) -> Result<(PeerIdentity, CertificateHash), IdentityError> {
+) -> Result<(PeerIdentity, CertificateHash, Rights), IdentityError> {
     let chain = connection
         .peer_identity()
         .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok())
         .ok_or(IdentityError::InvalidNodeName)?;
     let certificate = chain.first().ok_or(IdentityError::InvalidNodeName)?;
-    Ok((own.identify(certificate)?, CertificateHash::of(certificate)))
+    Ok((own.identify(certificate)?, CertificateHash::of(certificate), rights(certificate)?))
 }
 
 /// Verifies server certificates of external authorities. Checks the chain like the standard verifier, but

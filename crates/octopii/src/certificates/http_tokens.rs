@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use octopii_raft::{Consensus, HttpToken};
-use octopii_rpc::{Code, Context, Router, Status};
+use octopii_rpc::{Code, Context, Status};
 use octopii_transfer::Digest;
-use octopii_transport::PeerRole;
+use octopii_transport::{PeerRole, Right};
 
 use crate::certificates::now;
-use crate::service::{change_status, query_status, register_with};
+use crate::service::builtins::Builtins;
+use crate::service::{change_status, query_status};
 
 pub(crate) const CREATE: &str = "octopii.create_http_token";
 pub(crate) const LIST: &str = "octopii.list_http_tokens";
@@ -64,17 +65,17 @@ pub(crate) fn is_secret(text: &str) -> bool {
     text.strip_prefix(PREFIX).is_some_and(|random| random.len() == 64)
 }
 
-pub(crate) fn register(router: &mut Router, consensus: Option<&Consensus>) {
+pub(crate) fn register(router: &mut Builtins, consensus: Option<&Consensus>) {
     let Some(consensus) = consensus else { return };
-    register_with(router, CREATE, consensus, async |consensus, context, token: HttpToken| {
+    router.add(CREATE, Right::Unlimited, consensus, async |consensus, context, token: HttpToken| {
         require_operator(&context)?;
         consensus.create_http_token(token, now()).await.map_err(change_status)
     });
-    register_with(router, LIST, consensus, async |consensus, context, (): ()| {
+    router.add(LIST, Right::Unlimited, consensus, async |consensus, context, (): ()| {
         require_operator(&context)?;
         consensus.http_tokens().await.map_err(query_status)
     });
-    register_with(router, REVOKE, consensus, async |consensus, context, id: u64| {
+    router.add(REVOKE, Right::Unlimited, consensus, async |consensus, context, id: u64| {
         require_operator(&context)?;
         consensus.revoke_http_token(id).await.map_err(change_status)
     });

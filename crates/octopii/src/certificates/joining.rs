@@ -134,7 +134,9 @@ mod tests {
                 node_id: None,
                 addresses: vec![endpoint.local_addr().to_string()],
             };
-            self.issuer().create(&request, |_| false, SystemTime::now()).unwrap()
+            self.issuer()
+                .create(&request, octopii_transport::Rights::default(), |_| false, SystemTime::now())
+                .unwrap()
         }
     }
 

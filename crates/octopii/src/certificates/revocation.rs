@@ -3,14 +3,15 @@
 use std::io;
 use std::sync::Arc;
 
-use octopii_rpc::{Code, Router, Status};
-use octopii_transport::{Endpoint, Revocation, RevocationStore, RevocationSubject, RevokeError};
+use octopii_rpc::{Code, Status};
+use octopii_transport::{Endpoint, Revocation, RevocationStore, RevocationSubject, RevokeError, Right};
 use serde::{Deserialize, Serialize};
 
 use crate::certificates::issuing::Issuer;
 use crate::certificates::now;
 use crate::data_dir::LeasedFile;
-use crate::service::{register_with, require_administrator, require_operator};
+use crate::service::builtins::Builtins;
+use crate::service::{require_administrator, require_operator};
 
 pub(crate) const REVOKE: &str = "octopii.revoke";
 pub(crate) const LIST_REVOKED: &str = "octopii.revoked";
@@ -50,18 +51,23 @@ impl RevocationStore for LeasedFile {
     }
 }
 
-pub(crate) fn register(router: &mut Router, endpoint: &Endpoint, issuer: Option<&Arc<Issuer>>) {
+pub(crate) fn register(router: &mut Builtins, endpoint: &Endpoint, issuer: Option<&Arc<Issuer>>) {
     let state = (endpoint.clone(), issuer.cloned());
-    register_with(router, REVOKE, &state, async |(endpoint, issuer), context, request: RevokeRequest| {
-        match request {
-            // The authority has signed the revocation, so the sender is irrelevant.
-            RevokeRequest::Signed(_) => require_administrator(&context)?,
-            RevokeRequest::Node(_) | RevokeRequest::Certificate(_) => require_operator(&context)?,
-        }
-        let revocation = signed(request, issuer.as_deref())?;
-        endpoint.revoke(&revocation).await.map_err(revoke_status)
-    });
-    register_with(router, LIST_REVOKED, endpoint, async |endpoint, context, (): ()| {
+    router.add(
+        REVOKE,
+        Right::Unlimited,
+        &state,
+        async |(endpoint, issuer), context, request: RevokeRequest| {
+            match request {
+                // The authority has signed the revocation, so the sender is irrelevant.
+                RevokeRequest::Signed(_) => require_administrator(&context)?,
+                RevokeRequest::Node(_) | RevokeRequest::Certificate(_) => require_operator(&context)?,
+            }
+            let revocation = signed(request, issuer.as_deref())?;
+            endpoint.revoke(&revocation).await.map_err(revoke_status)
+        },
+    );
+    router.add(LIST_REVOKED, Right::Unlimited, endpoint, async |endpoint, context, (): ()| {
         require_administrator(&context)?;
         Ok(endpoint.durable_revocations().iter().map(RevokedSummary::from).collect::<Vec<_>>())
     });

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, CodecError, Router, Status};
+use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, CodecError, Status};
 use octopii_transport::{
     Address, CertificateHash, Endpoint, Identity, IdentityError, IssuedCertificate, NodeKey, PeerRole,
-    RevocationSubject, RevokeError,
+    RevocationSubject, RevokeError, Right,
 };
 use octopii_vfs::{FileKind, Vfs};
 use tokio::sync::Mutex;
@@ -19,7 +19,8 @@ use crate::config::ExternalIdentity;
 use crate::data_dir::WriteLease;
 use crate::data_dir::identity_files::{check_identity, read_external, read_identity, write_identity};
 use crate::error::{DataDirError, io_error};
-use crate::service::{connect_to_member, register_with, require_administrator};
+use crate::service::builtins::Builtins;
+use crate::service::{connect_to_member, require_administrator};
 
 /// Error of an identity change. The node keeps its current identity.
 #[derive(Debug, thiserror::Error)]
@@ -192,8 +193,8 @@ impl Rotation {
         Ok(changed)
     }
 
-    pub(crate) fn register(&self, router: &mut Router) {
-        register_with(router, ROTATE, self, async |rotation, context, issuer: Option<Address>| {
+    pub(crate) fn register(&self, router: &mut Builtins) {
+        router.add(ROTATE, Right::Unlimited, self, async |rotation, context, issuer: Option<Address>| {
             require_administrator(&context)?;
             let hash = rotation.rotate(issuer).await.map_err(status)?;
             Ok(hash.to_string())
@@ -248,12 +249,13 @@ impl Inner {
         key: &NodeKey,
         issuer: Option<Address>,
     ) -> Result<IssuedCertificate, RotateError> {
-        let peer = self.endpoint.identity().peer();
+        let identity = self.endpoint.identity();
+        let peer = identity.peer();
         let request = Renewal::new(key, &peer)?;
         // An issuing node issues its own certificate and ignores `issuer`.
         if let Some(own) = &self.issuer {
             let own = Arc::clone(own);
-            let renewing = move || own.renew(&peer, &request, None, SystemTime::now());
+            let renewing = move || own.renew((&peer, identity.rights()), &request, None, SystemTime::now());
             let renewed = self.endpoint.executor().blocking(renewing).await;
             let certified = renewed.map_err(|e| RotateError::NotIssued(renew_status(&e)))?;
             tracing::info!(node_id = peer.node_id, certificate = %certified.hash(), "renewed the certificate of this node");

@@ -13,7 +13,9 @@ use octopii_transport::{Address, ConnectError, Connection};
 use tokio::time::Instant;
 
 use super::{Client, no_answer};
-use crate::certificates::issuing::{CREATE_TOKEN, LIST_ISSUED, LIST_TOKENS, REVOKE_TOKEN};
+use crate::certificates::issuing::{
+    CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, LIST_ISSUED, LIST_TOKENS, REVOKE_TOKEN,
+};
 use crate::certificates::revocation::REVOKE;
 use crate::service::{ECHO, QUORUM};
 
@@ -63,8 +65,16 @@ impl Client {
     ) -> Result<Bytes, Status> {
         let executor = self.endpoint.executor();
         let mut connections = MemberConnections::new(self, end);
-        connections.is_for_issuer =
-            [CREATE_TOKEN, LIST_TOKENS, REVOKE_TOKEN, LIST_ISSUED, REVOKE].contains(&method);
+        connections.is_for_issuer = [
+            CREATE_TOKEN,
+            CREATE_LIMITED_TOKEN,
+            LIST_TOKENS,
+            REVOKE_TOKEN,
+            LIST_ISSUED,
+            ISSUED_RIGHTS,
+            REVOKE,
+        ]
+        .contains(&method);
         let mut calls = FuturesUnordered::new();
         // The node that was asked last. `None` if the next node should be asked.
         let mut current: Option<Connection> = None;

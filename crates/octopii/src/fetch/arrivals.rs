@@ -14,7 +14,7 @@ use octopii_transfer::{
     ReceivedChunk, ReceivedTree, Refusal, Transfer, TransferError, TransferId, TransferPlan, TreeDestination,
     TreeOffer, TreePolicy, TreeReport, TreeTerms, decode_name, encode_name,
 };
-use octopii_transport::{NodeId, PeerIdentity};
+use octopii_transport::{NodeId, PeerIdentity, Rights};
 use octopii_vfs::{FileKind, Vfs};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -207,6 +207,11 @@ fn not_requested() -> Refusal {
 }
 
 impl ReceivePolicy for Arrivals {
+    // This node accepts only what it has requested.
+    fn admits_limited(&self, _: &Offer, _: &Rights) -> bool {
+        true
+    }
+
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
         let Expected { to, plan, .. } = &*self.begin(offer.id, &offer.peer)?;
         if plan.dry_run() {
@@ -257,6 +262,10 @@ impl ReceivePolicy for Arrivals {
 }
 
 impl TreePolicy for Arrivals {
+    fn admits_limited(&self, _: &TreeOffer, _: &Rights) -> bool {
+        true
+    }
+
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
         let Expected { to, plan, digest, .. } = &*self.begin(offer.id, &offer.peer)?;
         if digest.is_some() || offer.dry_run != plan.dry_run() {

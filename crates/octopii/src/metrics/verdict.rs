@@ -10,7 +10,7 @@ use crate::Client;
 use crate::service::health::{HEALTH, Report};
 use crate::service::{Member, NodeStatus};
 
-/// Maximum number of tokens that get a warning of their own.
+/// Maximum number of tokens, and of certificates, that get a warning of their own.
 const NAMED_TOKENS: usize = 5;
 
 /// Health of a cluster, as far as the nodes that were asked know it.
@@ -28,6 +28,8 @@ pub struct Verdict {
     pub lag: BTreeMap<NodeId, u64>,
     /// Number of HTTP tokens that expire within seven days.
     pub expiring_tokens: usize,
+    /// Number of nodes and connected clients with a certificate that expires soon.
+    pub expiring_certificates: usize,
     /// All findings as sentences with their next step, the most urgent first.
     pub warnings: Vec<String>,
     voters: BTreeSet<NodeId>,
@@ -77,6 +79,14 @@ impl Verdict {
                 room >> 20
             ),
         }));
+        let certificates: BTreeMap<_, _> = reports.iter().flat_map(|it| &it.expiring_certificates).collect();
+        warnings.extend(certificates.iter().take(NAMED_TOKENS).map(|(id, left)| match left.div_ceil(3600) {
+            0 => format!("the certificate of node {id} has expired: issue a new one"),
+            hours => format!("the certificate of node {id} expires within {hours} h: issue a new one"),
+        }));
+        if certificates.len() > NAMED_TOKENS {
+            warnings.push(format!("{} certificates expire within 7 days", certificates.len()));
+        }
         let has_names = |it: &&Report| it.expiring.first().is_some_and(|(_, name)| name.is_some());
         let expiring = reports
             .iter()
@@ -106,6 +116,7 @@ impl Verdict {
             full,
             lag,
             expiring_tokens: expiring.len(),
+            expiring_certificates: certificates.len(),
             warnings,
             voters,
             working,

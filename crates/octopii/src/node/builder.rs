@@ -136,7 +136,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Shares a directory or a file with all peers that have a certificate of the cluster. They can read it with
+    /// Shares a directory or a file with all peers that have the [right](crate::identity::Right::FetchFiles). They can read it with
     /// [`OctopiiNode::fetch`](crate::OctopiiNode::fetch) and [`OctopiiNode::list_shared`](crate::OctopiiNode::list_shared). By default, a node shares nothing.
     ///
     /// Peers see the directory under the last component of `path`. No path leads out of it: symbolic links in

@@ -8,11 +8,11 @@ use std::time::SystemTime;
 
 use octopii_raft::watch::{Feed, Publisher};
 use octopii_raft::{AnyStateMachine, BootstrapError, Consensus, ConsensusOptions, adopt_backup};
-use octopii_rpc::{Client as RpcClient, Context, Messenger, Server, StreamKind};
+use octopii_rpc::{Client as RpcClient, Messenger, Server, StreamKind};
 use octopii_transfer::{Transfer, TreeInbox};
 use octopii_transport::{
     Address, Admission, BindError, ClusterAuthority, Endpoint, EndpointOptions, Executor, NodeId, PeerRole,
-    Tunnels,
+    Right, Tunnels,
 };
 use octopii_vfs::Vfs;
 use octopii_wal::{Committer, Options as WalOptions, WriteAheadLog};
@@ -33,6 +33,7 @@ use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
 use crate::fetch::arrivals::Arrivals;
 use crate::fetch::sharing::serve;
 use crate::fetch::sharing::shares::Shares;
+use crate::service::builtins::Builtins;
 use crate::{Config, IdentitySource, OctopiiRuntime, Settings, service};
 
 /// Reason why a layer can take its kind of streams.
@@ -56,13 +57,14 @@ impl NodeBuilder {
 async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiNode, StartError> {
     let (executor, members_given) = (runtime.executor(), !builder.config.members.is_empty());
     let (disk, shares) = prepare(executor, &mut builder).await?;
-    let NodeBuilder { settings, mut router, state_machine, policies, vfs, network, takes_any_order, .. } =
+    let NodeBuilder { settings, router, state_machine, policies, vfs, network, takes_any_order, .. } =
         builder;
     for name in router.methods().filter(|name| name.starts_with("octopii.")) {
         tracing::warn!(
             "rename the handler {name:?}: the prefix is reserved, and a built-in method of that name would replace it"
         );
     }
+    let mut router = Builtins::new(router);
     let endpoint = bind(executor, &disk, network.tunnels).await?;
     let (transfer, inbox) = start_transfers(&endpoint, &vfs, &disk, builder.is_temporary);
     policies.into_iter().for_each(|install| install(&transfer));
@@ -92,9 +94,8 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
     let location = (identity_location(&config, &data_dir), data_dir.lease());
     let rotation = Rotation::new(endpoint.clone(), rpc.clone(), Arc::clone(&vfs), location, issuer);
     rotation.register(&mut router);
-    router.register(service::ANY_ORDER, move |_: Context, (): ()| std::future::ready(Ok(takes_any_order)));
-    router.with_reflection();
-    let server = Server::spawn(&endpoint, StreamKind::Rpc, router, config.rpc.clone()).expect(FRESH);
+    router.add(service::ANY_ORDER, Right::Connect, &takes_any_order, async |takes, _, (): ()| Ok(takes));
+    let server = Server::spawn(&endpoint, StreamKind::Rpc, router.finish(), config.rpc.clone()).expect(FRESH);
     let waits = settings.no_form && consensus.as_ref().is_some_and(|own| own.status().members.is_empty());
     let members = if waits { BTreeMap::new() } else { config.members.clone() };
     let must_wait = members.len() == 1 && !uses_local_authority(&config);

@@ -1,24 +1,23 @@
 //! What one node knows about the health of its cluster. `metrics/verdict.rs` judges these reports.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use octopii_raft::{Consensus, Troubles};
-use octopii_rpc::Router;
-use octopii_transport::{Endpoint, NodeId, PeerRole, Revocation, RevocationSubject, Traffic};
+use octopii_transport::{Endpoint, NodeId, PeerRole, Revocation, RevocationSubject, Right, Traffic};
 use octopii_vfs::Vfs;
 use serde::{Deserialize, Serialize};
 
-use super::register_with;
+use super::builtins::Builtins;
 
 pub(crate) const HEALTH: &str = "octopii.health";
 
 /// Time for which a report waits for the disk.
 pub(crate) const DISK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A token expires soon if it has at most this many seconds left.
+/// A token or a certificate expires soon if it has at most this many seconds left.
 const SOON: u64 = 7 * 24 * 3600;
 
 /// Report of one node. Nodes exchange it in bincode, so further fields need a new method.
@@ -38,6 +37,8 @@ pub struct Report {
     pub(crate) revoked: BTreeSet<NodeId>,
     /// Seconds left, id and name of the HTTP tokens that expire soon, the earliest first.
     pub(crate) expiring: Vec<(u64, Option<(u64, String)>)>,
+    /// Seconds left for the certificates that expire soon, of this node and of its limited peers.
+    pub(crate) expiring_certificates: BTreeMap<NodeId, u64>,
 }
 
 impl Report {
@@ -49,6 +50,7 @@ impl Report {
     ) -> Self {
         let (node_id, certificate) = (endpoint.node_id(), endpoint.identity().hash().to_string());
         let (troubles, mut expiring) = (consensus.map(Consensus::troubles).unwrap_or_default(), Vec::new());
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let subjects: Vec<_> = endpoint.revocations().iter().map(Revocation::subject).collect();
         // The revocation of a certificate names no node. The leader finds out when it dials the silent member.
         let is_revoked = |id: &NodeId| {
@@ -66,7 +68,6 @@ impl Report {
             && let Some(Ok(tokens)) =
                 endpoint.executor().timeout(DISK_TIMEOUT, consensus.stored_http_tokens()).await
         {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
             let left =
                 tokens.into_iter().map(|it| (it.expires.saturating_sub(now), Some((it.id(), it.name))));
             expiring.extend(left.filter(|(left, _)| (1..=SOON).contains(left)));
@@ -74,7 +75,18 @@ impl Report {
         }
         let traffic = endpoint.monitor().traffic.load();
         let formation = consensus.and_then(|consensus| consensus.formation().id);
-        Self { node_id, certificate, formation, disk_free, traffic, troubles, revoked, expiring }
+        let expiring_certificates = expiring_certificates(endpoint, now);
+        Self {
+            node_id,
+            certificate,
+            formation,
+            disk_free,
+            traffic,
+            troubles,
+            revoked,
+            expiring,
+            expiring_certificates,
+        }
     }
 
     /// Returns the report for a reader. Only operators learn the ids and names of tokens.
@@ -84,8 +96,19 @@ impl Report {
     }
 }
 
+fn expiring_certificates(endpoint: &Endpoint, now: u64) -> BTreeMap<NodeId, u64> {
+    let (begin, end) = endpoint.identity().validity().into_inner();
+    // An external authority can issue certificates for a day, and usually renews them after two thirds of it.
+    let own =
+        Some((endpoint.node_id(), end)).filter(|_| end.saturating_sub(now) <= end.saturating_sub(begin) / 4);
+    let peers =
+        endpoint.connections().into_iter().filter_map(|it| Some((it.peer.node_id, it.rights.expires()?)));
+    let left = peers.chain(own).map(|(id, end)| (id, end.saturating_sub(now)));
+    left.filter(|(_, left)| *left <= SOON).collect()
+}
+
 pub(crate) fn register(
-    router: &mut Router,
+    router: &mut Builtins,
     endpoint: &Endpoint,
     consensus: Option<&Consensus>,
     vfs: &Arc<dyn Vfs>,
@@ -93,7 +116,7 @@ pub(crate) fn register(
 ) {
     let disk = Arc::new(tokio::sync::Mutex::new((Arc::clone(vfs), dir.to_owned())));
     let state = (endpoint.clone(), consensus.cloned(), disk);
-    register_with(router, HEALTH, &state, async |(endpoint, consensus, disk), context, (): ()| {
+    router.add(HEALTH, Right::Connect, &state, async |(endpoint, consensus, disk), context, (): ()| {
         let measuring = async {
             // A disk that hangs occupies one thread, not one for each call.
             let disk = disk.lock_owned().await;

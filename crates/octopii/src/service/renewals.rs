@@ -3,15 +3,16 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use octopii_raft::Consensus;
-use octopii_rpc::{Code, Router, Status};
-use octopii_transport::Executor;
+use octopii_raft::{Consensus, StoreCaller};
+use octopii_rpc::{Code, Status};
+use octopii_transport::{Executor, Right};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::{query_status, register_with};
+use super::builtins::Builtins;
+use super::query_status;
 
 /// Renews leases without a log entry: their ids → whether each one is renewed.
 pub(crate) const RENEW: &str = "octopii.renew_leases";
@@ -19,9 +20,9 @@ pub(crate) const RENEW: &str = "octopii.renew_leases";
 /// Time for which a renewal waits for others.
 const GATHER: Duration = Duration::from_millis(2);
 
-pub(super) fn register(router: &mut Router, consensus: &Consensus) {
-    register_with(router, RENEW, consensus, async |consensus, _, leases: Vec<u64>| {
-        consensus.renew_leases(leases).await.map_err(query_status)
+pub(super) fn register(router: &mut Builtins, consensus: &Consensus) {
+    router.add(RENEW, Right::Write, consensus, async |consensus, context, leases: Vec<u64>| {
+        StoreCaller::new(consensus, &context).renew_leases(leases).await.map_err(query_status)
     });
 }
 

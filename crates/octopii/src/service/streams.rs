@@ -8,12 +8,13 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use octopii_raft::watch::{Publisher, Request};
-use octopii_raft::{ConsensusError, KeyRange};
-use octopii_rpc::{Code, Context, Requests, Router, Status};
-use octopii_transport::Monitor;
+use octopii_raft::{ConsensusError, KeyRange, StoreCaller};
+use octopii_rpc::{Code, Context, Requests, Status};
+use octopii_transport::{Monitor, Right};
 use serde::{Deserialize, Serialize};
 
-use super::{nested_query_status, query_status, register_with, require_administrator};
+use super::builtins::Builtins;
+use super::{nested_query_status, query_status, require_administrator};
 use crate::service::slots::{Slot, Slots};
 
 pub(crate) const LIST: &str = "octopii.list_keys";
@@ -38,7 +39,7 @@ pub(crate) enum Part {
 /// A revision, and the parts of a read at this revision.
 pub(crate) type LongRead<E = Status> = (u64, BoxStream<'static, Result<Bytes, E>>);
 
-pub(super) fn register(router: &mut Router, publisher: &Publisher, monitor: &Arc<Monitor>) {
+pub(super) fn register(router: &mut Builtins, publisher: &Publisher, monitor: &Arc<Monitor>) {
     let consensus = publisher.consensus();
     let shared = Arc::new((consensus.clone(), Slots::new(monitor)));
     let listing = Arc::clone(&shared);
@@ -46,6 +47,7 @@ pub(super) fn register(router: &mut Router, publisher: &Publisher, monitor: &Arc
         let shared = Arc::clone(&listing);
         async move {
             let (consensus, slots) = &*shared;
+            StoreCaller::new(consensus.clone(), &context).check_read(&keys)?;
             let slot = slots.acquire(context.peer.node_id).await?;
             respond(
                 slot,
@@ -53,25 +55,45 @@ pub(super) fn register(router: &mut Router, publisher: &Publisher, monitor: &Arc
             )
         }
     };
-    router.register_server_stream(LIST_FIRST, list.clone());
-    router.register_server_stream(LIST, move |context: Context, keys: KeyRange| {
-        list(context, (keys, u64::MAX))
-    });
-    router.register_server_stream(BACKUP, move |context: Context, (): ()| {
-        let shared = Arc::clone(&shared);
-        async move {
-            require_administrator(&context)?;
-            let (consensus, slots) = &*shared;
-            respond(slots.acquire(context.peer.node_id).await?, convert(consensus.backup().await))
-        }
-    });
-    register_with(router, WATCH, consensus, async |consensus, _, (keys, from): (KeyRange, u64)| {
-        consensus.watch_keys(&keys, from, WATCH_WAIT).await.map_err(query_status)
-    });
+    router.require(LIST_FIRST, Right::Connect).register_server_stream(LIST_FIRST, list.clone());
+    router
+        .require(LIST, Right::Connect)
+        .register_server_stream(LIST, move |context: Context, keys: KeyRange| {
+            list(context, (keys, u64::MAX))
+        });
+    router.require(BACKUP, Right::Unlimited).register_server_stream(
+        BACKUP,
+        move |context: Context, (): ()| {
+            let shared = Arc::clone(&shared);
+            async move {
+                require_administrator(&context)?;
+                let (consensus, slots) = &*shared;
+                respond(slots.acquire(context.peer.node_id).await?, convert(consensus.backup().await))
+            }
+        },
+    );
+    router.add(
+        WATCH,
+        Right::Connect,
+        consensus,
+        async |consensus, context, (keys, from): (KeyRange, u64)| {
+            StoreCaller::new(consensus.clone(), &context).check_read(&keys)?;
+            consensus.watch_keys(&keys, from, WATCH_WAIT).await.map_err(query_status)
+        },
+    );
     let publisher = publisher.clone();
-    router.register_bidirectional(FEED, move |_: Context, requests: Requests<Request>| {
-        std::future::ready(Ok(publisher.serve(requests.boxed())))
-    });
+    router.require(FEED, Right::Connect).register_bidirectional(
+        FEED,
+        move |context: Context, requests: Requests<Request>| {
+            let caller = StoreCaller::new(publisher.consensus().clone(), &context);
+            let checked = requests.map(move |request| {
+                let request = request?;
+                request.keys().try_for_each(|keys| caller.check_read(keys))?;
+                Ok(request)
+            });
+            std::future::ready(Ok(publisher.serve(checked.boxed())))
+        },
+    );
 }
 
 /// Converts the errors of a read on this node.

@@ -85,7 +85,8 @@ pub(super) async fn run(kv: &Kv, output: Output, file: Option<&Path>) -> Result<
 /// Only the nodes know their `max_command`. The test is a transaction whose put never runs.
 async fn find_room(kv: &Kv, wanted: usize, (largest, key): (usize, Vec<u8>)) -> Result<usize, Failure> {
     let mut room = wanted.max(largest);
-    loop {
+    // Without a key, the test would name the empty one, which a certificate may not permit.
+    while room > 0 {
         let filler = vec![0; room.saturating_sub(key.len() + OVERHEAD)];
         match kv.transaction().otherwise().put(&key, filler).commit().await {
             Ok(_) => return Ok(room),
@@ -99,6 +100,7 @@ async fn find_room(kv: &Kv, wanted: usize, (largest, key): (usize, Vec<u8>)) -> 
             }
         }
     }
+    Ok(0)
 }
 
 fn read_part(copy: &mut impl Read) -> io::Result<Vec<u8>> {

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use octopii_rpc::{Code, Status};
+use octopii_transport::Rights;
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::wire;
@@ -29,6 +30,12 @@ impl HttpToken {
     pub fn id(&self) -> u64 {
         id_of(&self.hash)
     }
+
+    /// Returns its limits, without the expiry.
+    pub fn rights(&self) -> Rights {
+        let rights = self.prefixes.iter().cloned().fold(Rights::default(), Rights::with_prefix);
+        if self.is_read_only { rights.read_only() } else { rights }
+    }
 }
 
 pub(crate) fn id_of(hash: &[u8; 32]) -> u64 {
@@ -54,7 +61,7 @@ impl Idempotency {
     }
 }
 
-/// Reason why the store has refused the command of a token. The command has changed nothing.
+/// Reason why the store has refused the command of a token or of a limited certificate. The command has changed nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum TokenRefusal {

@@ -1,20 +1,34 @@
-//! Owners of leases in the map: `ho` and the id of the lease. The value is the id of the token.
+//! Owners of leases in the map: `ho` and the id of the lease. The value is the id of a token, or that of a node and
+//! the byte 1.
 
 use std::io;
 
 use bytes::Buf;
+use octopii_transport::NodeId;
 
 use super::idempotency;
 use crate::state_machine::Rejected;
 use crate::store::disk_machine::MachineError;
 use crate::store::state::{StateView, StateWriter};
 
-pub(crate) fn find(state: &StateView, lease: u64) -> io::Result<Option<u64>> {
-    Ok(state.get(&stored_key(lease))?.map(|mut owner| owner.try_get_u64_le()).transpose()?)
+/// The holder of a token, or of a limited certificate. Leases of other certificates have no owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Owner {
+    Token(u64),
+    Node(NodeId),
 }
 
-pub(crate) fn set(state: &mut StateWriter<'_>, lease: u64, token: u64) -> Result<(), Rejected> {
-    state.put(&stored_key(lease), token.to_le_bytes().to_vec())
+pub(crate) fn find(state: &StateView, lease: u64) -> io::Result<Option<Owner>> {
+    let Some(mut stored) = state.get(&stored_key(lease))? else { return Ok(None) };
+    let id = stored.try_get_u64_le()?;
+    Ok(Some(if stored.is_empty() { Owner::Token(id) } else { Owner::Node(id) }))
+}
+
+pub(crate) fn set(state: &mut StateWriter<'_>, lease: u64, owner: Owner) -> Result<(), Rejected> {
+    match owner {
+        Owner::Token(id) => state.put(&stored_key(lease), id.to_le_bytes().to_vec()),
+        Owner::Node(id) => state.put(&stored_key(lease), [&id.to_le_bytes()[..], &[1]].concat()),
+    }
 }
 
 /// Removes the owner of a lease that has ended.

@@ -228,8 +228,10 @@ impl<S: Source> Task<S> {
     async fn after_failure(&mut self, status: &Status) {
         tracing::debug!("the stream of the watches has ended: {status}");
         self.failures += 1;
-        // A node of an earlier release lacks the method.
-        if self.failures >= MAX_FAILURES || status.code == Code::Unimplemented {
+        // A node of an earlier release lacks the method. If the rights do not cover one watch, the others must continue.
+        if self.failures >= MAX_FAILURES
+            || matches!(status.code, Code::Unimplemented | Code::PermissionDenied)
+        {
             self.shared.change(|all| all.set_polling(true));
             sleep(POLLING).await;
             self.shared.change(|all| all.set_polling(false));

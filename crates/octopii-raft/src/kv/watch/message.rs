@@ -12,6 +12,13 @@ pub struct Request {
     pub(super) add: Vec<NewSubscription>,
 }
 
+impl Request {
+    /// Returns the keys of the new subscriptions.
+    pub fn keys(&self) -> impl Iterator<Item = &KeyRange> {
+        self.add.iter().map(|new| &new.keys)
+    }
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct NewSubscription {
     /// Higher than all earlier ids of the feed, and than 0.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
-use octopii_transport::{Connection, Incoming};
+use octopii_transport::{Connection, Incoming, Right};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -89,7 +89,13 @@ async fn accept(trees: &Arc<Trees>, connection: &Connection, mut open: Open) -> 
     let (purpose, meta) = (open.purpose.clone(), open.meta.clone());
     let offer = TreeOffer { id, delete, dry_run, purpose, name, meta, peer, remote_addr };
     let (asked, question) = (Arc::clone(&policy), offer.clone());
+    let rights = connection.rights().clone();
     let deciding = move || {
+        if let Err(denied) = rights.check(Right::SendFiles)
+            && !asked.admits_limited(&question, &rights)
+        {
+            return Err(Refusal::new(FailureCode::Rejected, denied.to_string()));
+        }
         let to = asked.accept(&question)?;
         Ok::<_, Refusal>((to, asked.is_fresh(), asked.is_privileged(&question), asked.terms(&question)))
     };

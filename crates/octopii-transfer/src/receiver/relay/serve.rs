@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_transport::{Connection, SendStream, StreamError};
+use octopii_transport::{Connection, Right, SendStream, StreamError};
 use tokio::time::timeout;
 
 use crate::protocol::blocks::compression::{AUTOMATIC, Compressor};
@@ -28,6 +28,8 @@ pub(crate) async fn serve(
 ) -> Result<(), TransferError> {
     let held =
         relay_store.find(fetch.key).filter(|held| fetch.offset.is_multiple_of(u64::from(held.block_size)));
+    // A receiver without this right gets the content from the sender.
+    let held = held.filter(|_| connection.rights().check(Right::FetchFiles).is_ok());
     let found =
         held.ok_or((FailureCode::Rejected, "this node does not have that content")).and_then(|held| {
             let lent = relay_store

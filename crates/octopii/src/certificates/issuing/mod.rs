@@ -4,13 +4,14 @@ mod record;
 mod service;
 mod tokens;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use octopii_transport::{
     Admission, Applicant, CertificateHash, ClusterAuthority, Identity, IdentityError, IssuedCertificate,
-    JoinRefusal, JoinToken, NodeId, PeerIdentity, PeerRole, TokenVerifier,
+    JoinRefusal, JoinToken, NodeId, PeerIdentity, PeerRole, Rights, TokenVerifier,
 };
 use parking_lot::Mutex;
 
@@ -19,7 +20,8 @@ use record::Issued;
 pub use record::IssuedBy;
 pub(crate) use record::IssuedRecord;
 pub(crate) use service::{
-    CREATE_TOKEN, LIST_ISSUED, LIST_TOKENS, RENEW, REVOKE_TOKEN, Renewal, register, renew_status,
+    CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, LIST_ISSUED, LIST_TOKENS, RENEW, REVOKE_TOKEN,
+    Renewal, register, renew_status,
 };
 pub use service::{IssuedList, IssuedSummary, TokenRequest};
 pub(crate) use tokens::TokenStore;
@@ -77,6 +79,7 @@ impl Issuer {
     pub(crate) fn create(
         &self,
         request: &TokenRequest,
+        rights: Rights,
         is_taken_elsewhere: impl Fn(NodeId) -> bool,
         now: SystemTime,
     ) -> Result<JoinToken, TokenStoreError> {
@@ -92,11 +95,14 @@ impl Issuer {
         if !self.is_consistent() {
             return Err(TokenStoreError::AuthorityChanging);
         }
+        rights.check_issuable(request.role()?)?;
+        // After the end of the rights, the token could not give a valid certificate.
+        let left = rights.expires().map_or(u64::MAX, |end| end.saturating_sub(seconds(now)));
         let token = JoinToken::generate(
             self.authority.cluster(),
             self.authority.hash(),
             request.role()?,
-            now + lifetime,
+            now + lifetime.min(Duration::from_secs(left)),
             addresses,
         )?;
         let mut store = self.store.lock();
@@ -106,7 +112,7 @@ impl Issuer {
             Some(id) => id,
             None => store.free_id(is_taken).ok_or(TokenStoreError::NoId)?,
         };
-        let new = NewToken { verifier: token.verifier(), role: token.role(), node_id };
+        let new = NewToken { verifier: token.verifier(), role: token.role(), rights, node_id };
         store.add(new, now, token.expires())?;
         Ok(token)
     }
@@ -115,17 +121,17 @@ impl Issuer {
         self.store.lock().list(now)
     }
 
-    /// Issues a certificate for a new key of a node. Node id and role stay the same. `from` is the address of
+    /// Issues a certificate for a new key of a node. Node id, role and rights stay the same. `from` is the address of
     /// the requesting node, or `None` for this node itself. The record of the certificate is durable on
     /// return.
     pub(crate) fn renew(
         &self,
-        peer: &PeerIdentity,
+        (peer, rights): (&PeerIdentity, &Rights),
         request: &Renewal,
         from: Option<SocketAddr>,
         now: SystemTime,
     ) -> Result<IssuedCertificate, RenewError> {
-        let certified = self.authority.renew(peer, &request.public_key, &request.proof)?;
+        let certified = self.authority.renew_with(peer, rights, &request.public_key, &request.proof)?;
         let at = seconds(now);
         let mut record = self.issued.lock();
         if record.is_rate_limited(peer.node_id, at) {
@@ -133,15 +139,16 @@ impl Issuer {
         }
         let by = if from.is_some() { IssuedBy::Renewal } else { IssuedBy::Own };
         let (node_id, role, certificate) = (peer.node_id, peer.role, certified.hash());
-        record.add(Issued { at, node_id, role, by, from, certificate }).map_err(RenewError::NotRecorded)?;
+        let issued = Issued { at, node_id, role, rights: rights.clone(), by, from, certificate };
+        record.add(issued).map_err(RenewError::NotRecorded)?;
         Ok(certified)
     }
 
     /// Records this node's own certificate, from any source.
     pub(crate) fn record_own(&self, identity: &Identity, now: SystemTime) -> std::io::Result<()> {
         let (peer, certificate) = (identity.peer(), identity.hash());
-        let (node_id, role, by) = (peer.node_id, peer.role, IssuedBy::Own);
-        let own = Issued { at: seconds(now), node_id, role, by, from: None, certificate };
+        let (node_id, role, rights, by) = (peer.node_id, peer.role, identity.rights().clone(), IssuedBy::Own);
+        let own = Issued { at: seconds(now), node_id, role, rights, by, from: None, certificate };
         self.issued.lock().add(own)
     }
 
@@ -166,6 +173,13 @@ impl Issuer {
         IssuedList { entries: entries.collect(), dropped: record.dropped() }
     }
 
+    /// Returns the rights of the recorded certificates with limits, by their hash.
+    fn issued_rights(&self) -> BTreeMap<String, String> {
+        let record = self.issued.lock();
+        let limited = record.all().iter().filter(|issued| issued.rights.is_limited());
+        limited.map(|issued| (issued.certificate.to_string(), issued.rights.to_string())).collect()
+    }
+
     pub(crate) fn authority(&self) -> &ClusterAuthority {
         &self.authority
     }
@@ -184,18 +198,18 @@ impl Issuer {
             );
             return Err(JoinRefusal::Failed);
         }
-        let certify = |node_id, role| {
-            self.authority.certify(node_id, role, public_key).map_err(|e| {
+        let certify = |node_id, role, rights: &Rights| {
+            self.authority.certify_with(node_id, role, rights, public_key).map_err(|e| {
                 tracing::error!("cannot issue a certificate for node {node_id}: {e}");
                 JoinRefusal::Failed
             })
         };
-        let (node_id, role, certified) = {
+        let (node_id, role, rights, certified) = {
             let mut store = self.store.lock();
             store.redeem(token, public_key, now, certify)?
         };
         let (at, by, certificate) = (seconds(now), IssuedBy::Token, certified.hash());
-        let issued = Issued { at, node_id, role, by, from: Some(remote), certificate };
+        let issued = Issued { at, node_id, role, rights, by, from: Some(remote), certificate };
         // After this error, the same key can repeat the request and gets the same certificate.
         self.issued.lock().add(issued).map_err(|e| {
             tracing::error!("cannot record the certificate for node {node_id}, so it is not issued: {e}");
@@ -258,10 +272,10 @@ mod tests {
         };
         let (now, old_hash, new_hash) = (SystemTime::now(), old.hash(), new.hash());
         let carried = new.issue(1).unwrap();
-        let earlier = open(old, old_hash).create(&request, |_| false, now).unwrap();
+        let earlier = open(old, old_hash).create(&request, Rights::default(), |_| false, now).unwrap();
 
         let changing = open(new, old_hash);
-        let refused = changing.create(&request, |_| false, now);
+        let refused = changing.create(&request, Rights::default(), |_| false, now);
         assert!(matches!(refused, Err(TokenStoreError::AuthorityChanging)));
         let key = NodeKey::generate().unwrap();
         let ask =
@@ -270,7 +284,7 @@ mod tests {
         assert_eq!(changing.list(now)[0].state, TokenState::Waiting);
 
         changing.set_own_authority(&carried);
-        let token = changing.create(&request, |_| false, now).unwrap();
+        let token = changing.create(&request, Rights::default(), |_| false, now).unwrap();
         assert_eq!(token.authority(), new_hash);
         let certified = ask(token.verifier()).unwrap();
         let hash = certified.hash().to_string();
@@ -304,7 +318,7 @@ mod tests {
         let (now, from) = (SystemTime::now(), SocketAddr::from(([127, 0, 0, 1], 9)));
         let key = NodeKey::generate().unwrap().public();
         let before = open(old);
-        let token = before.create(&request, |_| false, now).unwrap().verifier();
+        let token = before.create(&request, Rights::default(), |_| false, now).unwrap().verifier();
         let first = before.redeem(&token, &key, from, now).unwrap().hash();
         // If the response was lost, the same key gets the same certificate.
         assert_eq!(before.redeem(&token, &key, from, now).unwrap().hash(), first);
@@ -332,12 +346,12 @@ mod tests {
             node_id: None,
             addresses: Vec::new(),
         };
-        let token = issuer.create(&request, |_| false, now).unwrap();
+        let token = issuer.create(&request, Rights::default(), |_| false, now).unwrap();
         let key = NodeKey::generate().unwrap();
         let join = || issuer.redeem(&token.verifier(), &key.public(), from, now);
         let new_key = NodeKey::generate().unwrap();
         let renewal = Renewal::new(&new_key, &member.peer()).unwrap();
-        let renew = || issuer.renew(&member.peer(), &renewal, Some(from), now);
+        let renew = || issuer.renew((&member.peer(), member.rights()), &renewal, Some(from), now);
         assert_eq!(join().unwrap_err(), JoinRefusal::Failed);
         assert!(matches!(renew().unwrap_err(), RenewError::NotRecorded(_)));
         assert!(issuer.issued(None, |_, _| false).entries.is_empty());
@@ -354,7 +368,7 @@ mod tests {
         for _ in 0..59 {
             let key = NodeKey::generate().unwrap();
             let request = Renewal::new(&key, &member.peer()).unwrap();
-            issuer.renew(&member.peer(), &request, Some(from), now).unwrap();
+            issuer.renew((&member.peer(), member.rights()), &request, Some(from), now).unwrap();
         }
         assert!(matches!(renew().unwrap_err(), RenewError::TooOften(7)));
     }

@@ -6,7 +6,7 @@ use std::fmt::Write;
 use std::io;
 use std::net::SocketAddr;
 
-use octopii_transport::{CertificateHash, NodeId, PeerRole};
+use octopii_transport::{CertificateHash, NodeId, PeerRole, Rights};
 use serde::{Deserialize, Serialize};
 
 use crate::data_dir::LeasedFile;
@@ -17,7 +17,7 @@ use crate::error::DataDirError;
 const MAX: usize = 8192;
 
 /// Maximum size of the file in bytes. The longest record is shorter.
-const MAX_FILE: u64 = 4 << 20;
+const MAX_FILE: u64 = 16 << 20;
 
 /// Maximum number of certificates for one node within [`WINDOW`].
 const PER_WINDOW: usize = 60;
@@ -32,6 +32,7 @@ pub(crate) struct Issued {
     pub(crate) at: u64,
     pub(crate) node_id: NodeId,
     pub(crate) role: PeerRole,
+    pub(crate) rights: Rights,
     pub(crate) by: IssuedBy,
     /// Address that requested the certificate. `None` for this node's own certificate.
     pub(crate) from: Option<SocketAddr>,
@@ -148,9 +149,10 @@ impl RecordContent {
 
     fn to_text(&self) -> String {
         let mut text = format!("{HEAD}{}\n", self.dropped);
-        for Issued { at, node_id, role, by, from, certificate } in &self.issued {
+        for Issued { at, node_id, role, rights, by, from, certificate } in &self.issued {
             let from = from.map_or_else(|| "-".to_owned(), |from| from.to_string());
-            writeln!(text, "{at} {node_id} {role} {} {from} {certificate}", by.as_str())
+            let space = if rights.is_limited() { " " } else { "" };
+            writeln!(text, "{at} {node_id} {role} {} {from} {certificate}{space}{rights}", by.as_str())
                 .expect("a text grows");
         }
         let sum = crc32c::crc32c(text.as_bytes());
@@ -196,6 +198,7 @@ fn parse_line(line: &str) -> Option<Issued> {
             from => Some(from.parse().ok()?),
         },
         certificate: word()?.parse().ok()?,
+        rights: word().unwrap_or_default().parse().ok()?,
     };
     word().is_none().then_some(issued)
 }
@@ -211,6 +214,7 @@ mod tests {
             at: 1_700_000_000 + n,
             node_id,
             role: PeerRole::Member,
+            rights: Rights::default(),
             by: if n == 0 { IssuedBy::Own } else { IssuedBy::Renewal },
             from: (n > 0).then(|| ([10, 0, 0, 1], 4701).into()),
             certificate: format!("{n:064x}").parse().unwrap(),

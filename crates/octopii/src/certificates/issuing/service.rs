@@ -1,26 +1,31 @@
 //! RPC methods of an issuing node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use octopii_raft::Consensus;
-use octopii_rpc::{Code, Context, Router, Status};
+use octopii_rpc::{Code, Context, Status};
 use octopii_transport::{
     CertificateHash, Endpoint, IdentityError, NodeId, NodeKey, PeerIdentity, Revocation, RevocationSubject,
+    Right, Rights,
 };
 use serde::{Deserialize, Serialize};
 
 use super::record::IssuedBy;
 use super::tokens::{TokenStoreError, TokenSummary};
 use super::{Issuer, RenewError};
-use crate::service::{register_with, require_administrator, require_operator};
+use crate::service::builtins::Builtins;
+use crate::service::{require_administrator, require_operator};
 
 pub(crate) const CREATE_TOKEN: &str = "octopii.token.create";
+/// Like [`CREATE_TOKEN`], with the text of the rights. An earlier release lacks it, and so cannot ignore them.
+pub(crate) const CREATE_LIMITED_TOKEN: &str = "octopii.token.create_limited";
 pub(crate) const LIST_TOKENS: &str = "octopii.token.list";
 pub(crate) const REVOKE_TOKEN: &str = "octopii.token.revoke";
 pub(crate) const RENEW: &str = "octopii.renew";
 pub(crate) const LIST_ISSUED: &str = "octopii.issued";
+pub(crate) const ISSUED_RIGHTS: &str = "octopii.issued_rights";
 
 /// Request for a new join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,44 +85,45 @@ impl Renewal {
 }
 
 pub(crate) fn register(
-    router: &mut Router,
+    router: &mut Builtins,
     endpoint: &Endpoint,
     consensus: Option<&Consensus>,
     issuer: Option<&Arc<Issuer>>,
 ) {
     let Some(issuer) = issuer else {
-        for method in [CREATE_TOKEN, LIST_TOKENS, REVOKE_TOKEN, RENEW, LIST_ISSUED] {
-            router.register_raw(method, |_: Context, _| async { Err(not_issuing()) });
+        for method in
+            [CREATE_TOKEN, CREATE_LIMITED_TOKEN, LIST_TOKENS, REVOKE_TOKEN, RENEW, LIST_ISSUED, ISSUED_RIGHTS]
+        {
+            router
+                .require(method, Right::Connect)
+                .register_raw(method, |_: Context, _| async { Err(not_issuing()) });
         }
         return;
     };
     let state = (Arc::clone(issuer), endpoint.clone());
     let creator = (Arc::clone(issuer), endpoint.clone(), consensus.cloned());
-    register_with(router, CREATE_TOKEN, &creator, async |(issuer, endpoint, consensus), context, request| {
-        require_operator(&context)?;
-        let used = used_ids(&endpoint, consensus.as_ref());
-        let is_used = move |id| used.contains(&id);
-        let creating = move || issuer.create(&request, is_used, SystemTime::now());
-        Ok(endpoint.executor().blocking(creating).await.map_err(store_status)?.expose())
+    router.add(CREATE_TOKEN, Right::Unlimited, &creator, |creator, context, request| {
+        create_token(creator, context, (request, String::new()))
     });
-    register_with(router, LIST_TOKENS, &state, async |(issuer, endpoint), context, (): ()| {
+    router.add(CREATE_LIMITED_TOKEN, Right::Unlimited, &creator, create_token);
+    router.add(LIST_TOKENS, Right::Unlimited, &state, async |(issuer, endpoint), context, (): ()| {
         require_administrator(&context)?;
         Ok(endpoint.executor().blocking(move || issuer.list(SystemTime::now())).await)
     });
-    register_with(router, REVOKE_TOKEN, &state, async |(issuer, endpoint), context, id: String| {
+    router.add(REVOKE_TOKEN, Right::Unlimited, &state, async |(issuer, endpoint), context, id: String| {
         require_operator(&context)?;
         endpoint.executor().blocking(move || issuer.store.lock().revoke(&id)).await.map_err(store_status)
     });
-    register_with(router, RENEW, &state, async |(issuer, endpoint), context, request: Renewal| {
-        let (peer, remote) = (context.peer, context.remote_addr);
+    router.add(RENEW, Right::Connect, &state, async |(issuer, endpoint), context, request: Renewal| {
+        let Context { peer, rights, remote_addr: remote, .. } = context;
         // An attacker with a node's key can exchange it for another one. The record must show the result.
-        let renewing = move || issuer.renew(&peer, &request, Some(remote), SystemTime::now());
+        let renewing = move || issuer.renew((&peer, &rights), &request, Some(remote), SystemTime::now());
         let certified = endpoint.executor().blocking(renewing).await.map_err(|e| renew_status(&e))?;
         let certificate = certified.hash();
         tracing::info!(node_id = peer.node_id, role = %peer.role, %remote, %certificate, "renewed a certificate");
         Ok(certified.to_bytes())
     });
-    register_with(router, LIST_ISSUED, &state, async |(issuer, endpoint), context, node_id| {
+    router.add(LIST_ISSUED, Right::Unlimited, &state, async |(issuer, endpoint), context, node_id| {
         require_administrator(&context)?;
         let revoked: BTreeSet<RevocationSubject> =
             endpoint.durable_revocations().iter().map(Revocation::subject).collect();
@@ -128,11 +134,29 @@ pub(crate) fn register(
         // The call blocks while another certificate is recorded.
         Ok(endpoint.executor().blocking(move || issuer.issued(node_id, is_revoked)).await)
     });
+    router.add(ISSUED_RIGHTS, Right::Unlimited, &state, async |(issuer, endpoint), context, (): ()| {
+        require_administrator(&context)?;
+        Ok(endpoint.executor().blocking(move || issuer.issued_rights()).await)
+    });
     router
         .describe_response::<String>(CREATE_TOKEN)
+        .describe_response::<String>(CREATE_LIMITED_TOKEN)
+        .describe_response::<BTreeMap<String, String>>(ISSUED_RIGHTS)
         .describe_response::<IssuedList>(LIST_ISSUED)
         .describe_response::<Vec<TokenSummary>>(LIST_TOKENS)
         .describe_response::<bool>(REVOKE_TOKEN);
+}
+
+async fn create_token(
+    (issuer, endpoint, consensus): (Arc<Issuer>, Endpoint, Option<Consensus>),
+    context: Context,
+    (request, rights): (TokenRequest, String),
+) -> Result<String, Status> {
+    require_operator(&context)?;
+    let used = used_ids(&endpoint, consensus.as_ref());
+    let is_used = move |id| used.contains(&id);
+    let creating = move || issuer.create(&request, rights.parse::<Rights>()?, is_used, SystemTime::now());
+    Ok(endpoint.executor().blocking(creating).await.map_err(store_status)?.expose())
 }
 
 /// Returns the ids of all members and of all revoked nodes.
@@ -156,7 +180,7 @@ fn not_issuing() -> Status {
 
 pub(crate) fn renew_status(e: &RenewError) -> Status {
     let code = match e {
-        RenewError::Identity(IdentityError::NotProven) => Code::PermissionDenied,
+        RenewError::Identity(IdentityError::NotProven | IdentityError::Rights(_)) => Code::PermissionDenied,
         RenewError::TooOften(_) => Code::ResourceExhausted,
         RenewError::Identity(_) | RenewError::NotRecorded(_) => Code::Internal,
     };

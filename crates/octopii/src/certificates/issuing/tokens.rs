@@ -3,12 +3,14 @@
 use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
-use octopii_transport::{IssuedCertificate, JoinRefusal, NodeId, PeerRole, TokenError, TokenVerifier};
+use octopii_transport::{
+    IdentityError, IssuedCertificate, JoinRefusal, NodeId, PeerRole, Rights, TokenError, TokenVerifier,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::certificates::seconds;
 use crate::data_dir::LeasedFile;
-use crate::data_dir::identity_files::read_text;
+use crate::data_dir::identity_files::{MAX_FILE, read_text};
 use crate::data_dir::versioned::parse_versioned;
 use crate::error::DataDirError;
 
@@ -46,6 +48,8 @@ pub(crate) enum TokenStoreError {
     Role,
     #[error(transparent)]
     Token(#[from] TokenError),
+    #[error(transparent)]
+    Rights(#[from] IdentityError),
     #[error("cannot store the tokens, so nothing has changed: {0}")]
     Io(std::io::Error),
 }
@@ -103,6 +107,9 @@ struct TokenRecord {
     /// Public key of the token. It reveals neither the token's secret nor a proof.
     verifier: String,
     role: String,
+    /// Earlier releases refuse a file with this field, so they cannot issue a certificate without the limits.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    rights: String,
     created: u64,
     expires: u64,
     node_id: NodeId,
@@ -117,6 +124,7 @@ struct TokenRecord {
 pub(super) struct NewToken {
     pub(super) verifier: TokenVerifier,
     pub(super) role: PeerRole,
+    pub(super) rights: Rights,
     pub(super) node_id: NodeId,
 }
 
@@ -165,6 +173,7 @@ impl TokenStore {
         next.token.push(TokenRecord {
             verifier: new.verifier.to_string(),
             role: new.role.to_string(),
+            rights: new.rights.to_string(),
             created: now,
             expires: seconds(expires),
             node_id: new.node_id,
@@ -184,8 +193,8 @@ impl TokenStore {
         verifier: &TokenVerifier,
         public_key: &[u8; 32],
         now: SystemTime,
-        certify: impl FnOnce(NodeId, PeerRole) -> Result<IssuedCertificate, JoinRefusal>,
-    ) -> Result<(NodeId, PeerRole, IssuedCertificate), JoinRefusal> {
+        certify: impl FnOnce(NodeId, PeerRole, &Rights) -> Result<IssuedCertificate, JoinRefusal>,
+    ) -> Result<(NodeId, PeerRole, Rights, IssuedCertificate), JoinRefusal> {
         let (verifier, key) = (verifier.to_string(), HEXLOWER.encode(public_key));
         let found = self.content.token.iter().position(|t| t.verifier == verifier);
         let at = found.ok_or(JoinRefusal::Unknown)?;
@@ -198,13 +207,14 @@ impl TokenStore {
             return Err(JoinRefusal::Expired);
         }
         let id = token.node_id;
-        let certified = certify(id, role)?;
+        let rights = token.rights.parse().map_err(|e: IdentityError| failed(&e.to_string()))?;
+        let certified = certify(id, role, &rights)?;
         let certificate = certified.hash().to_string();
         if token.used_by.is_some() {
             if token.certificate.as_ref() != Some(&certificate) {
                 return Err(JoinRefusal::Used);
             }
-            return Ok((id, role, certified));
+            return Ok((id, role, rights, certified));
         }
         let mut next = self.content.clone();
         next.token[at].used_by = Some(key);
@@ -214,7 +224,7 @@ impl TokenStore {
         }
         next.ids.push(id);
         self.replace(next).map_err(|e| failed(&format!("{}: {e}", self.file.path.display())))?;
-        Ok((id, role, certified))
+        Ok((id, role, rights, certified))
     }
 
     pub(super) fn list(&self, now: SystemTime) -> Vec<TokenSummary> {
@@ -255,6 +265,9 @@ impl TokenStore {
     /// Writes the new state to the disk, then adopts it. An error leaves the state unchanged.
     fn replace(&mut self, next: TokenFile) -> std::io::Result<()> {
         let text = toml::to_string(&next).map_err(std::io::Error::other)?;
+        if text.len() as u64 > MAX_FILE {
+            return Err(std::io::Error::other("the file would exceed 1 MiB: revoke some tokens"));
+        }
         self.file.write(text.as_bytes())?;
         self.content = next;
         Ok(())
@@ -292,7 +305,13 @@ mod tests {
         let (cluster, hash, expires) = (authority.cluster(), authority.hash(), now() + HOUR);
         let token = JoinToken::generate(cluster, hash, role, expires, vec!["a:1".to_owned()]).unwrap();
         let node_id = node_id.or_else(|| store.free_id(|_| false)).unwrap();
-        store.add(NewToken { verifier: token.verifier(), role, node_id }, now(), expires).unwrap();
+        store
+            .add(
+                NewToken { verifier: token.verifier(), role, rights: Rights::default(), node_id },
+                now(),
+                expires,
+            )
+            .unwrap();
         token
     }
 
@@ -305,8 +324,8 @@ mod tests {
         authority: &ClusterAuthority,
     ) -> Result<(NodeId, PeerRole), JoinRefusal> {
         let key = [key; 32];
-        let certify = |id, role| authority.certify(id, role, &key).map_err(|e| panic!("{e}"));
-        store.redeem(&token.verifier(), &key, now, certify).map(|(id, role, _)| (id, role))
+        let certify = |id, role, _: &Rights| authority.certify(id, role, &key).map_err(|e| panic!("{e}"));
+        store.redeem(&token.verifier(), &key, now, certify).map(|(id, role, ..)| (id, role))
     }
 
     #[test]
@@ -324,8 +343,8 @@ mod tests {
             // If the response was lost, the same key gets the same result.
             assert_eq!(redeem(store, &token, 1, now(), &authority), Ok((id, role)));
             assert_eq!(redeem(store, &token, 2, now(), &authority), Err(JoinRefusal::Used));
-            let refused =
-                store.redeem(&token.verifier(), &[2; 32], now(), |_, _| panic!("another key is certified"));
+            let refused = store
+                .redeem(&token.verifier(), &[2; 32], now(), |_, _, _| panic!("another key is certified"));
             assert!(matches!(refused, Err(JoinRefusal::Used)));
             assert_eq!(store.list(now())[0].state, TokenState::Used);
         }
@@ -370,7 +389,12 @@ mod tests {
         // A full store refuses new tokens. It does not drop unused ones.
         let record = store.content.token[0].clone();
         store.content.token = vec![record; MAX_TOKENS];
-        let new = || NewToken { verifier: token.verifier(), role: PeerRole::Member, node_id: 1 };
+        let new = || NewToken {
+            verifier: token.verifier(),
+            role: PeerRole::Member,
+            rights: Rights::default(),
+            node_id: 1,
+        };
         let refused = store.add(new(), now(), now() + HOUR);
         assert!(matches!(refused, Err(TokenStoreError::Full)));
         // A used token makes room for a new one. The oldest is dropped, because its node has had the most

@@ -8,11 +8,11 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::{iter, unfold};
 use futures_util::{Stream, StreamExt, TryStreamExt};
-use octopii_rpc::{Code, Context, Router, Status};
+use octopii_rpc::{Code, Context, Status};
 use octopii_transfer::{
     ChunkSource, Digest, FailureCode, Refusal, SharedDir, Source, Transfer, TransferError, encode_name,
 };
-use octopii_transport::{Endpoint, PeerIdentity};
+use octopii_transport::{Endpoint, PeerIdentity, Right};
 use octopii_vfs::{Attributes, EntryKind, OpenMode, Timestamp, Vfs};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -25,6 +25,7 @@ use crate::fetch::message::{
     FETCH, FetchProgress, FetchRequest, LIST, Requested, SharedFile, SharedKind, refusal_status,
 };
 use crate::fetch::pull::{Changes, PULL, PullEvent, PullOptions, PullRequest, Summary, WATCH, WatchRequest};
+use crate::service::builtins::Builtins;
 use crate::service::slots::Slots;
 
 /// Maximum level of compression. The caller requests a level, but this node needs its processor for others too.
@@ -62,7 +63,7 @@ pub(crate) struct ShareServer {
 
 /// Registers the methods. Without shared directories, they say so.
 pub(crate) fn register(
-    router: &mut Router,
+    router: &mut Builtins,
     endpoint: &Endpoint,
     transfer: &Transfer,
     vfs: &Arc<dyn Vfs>,
@@ -79,30 +80,39 @@ pub(crate) fn register(
         watches: Slots::new(endpoint.monitor()),
     });
     let [fetching, pulling, watching, listing] = [(); 4].map(|()| Arc::clone(&server));
-    router.register_server_stream(FETCH, move |context: Context, fetch: FetchRequest| {
-        let events =
-            Arc::clone(&fetching).pull(context, PullRequest { fetch, options: PullOptions::default() });
-        ready(Ok(events.try_filter_map(|event| match event {
-            PullEvent::Progress(progress) => ready(Ok(Some(progress))),
-            PullEvent::Sent(_) | PullEvent::WouldSend(..) => ready(Ok(None)),
-        })))
-    });
-    router.register_server_stream(PULL, move |context: Context, request: PullRequest| {
-        ready(Ok(Arc::clone(&pulling).pull(context, request)))
-    });
-    router.register_server_stream(WATCH, move |context: Context, request: WatchRequest| {
-        let server = Arc::clone(&watching);
-        async move {
-            let found = server.shares.find(&context.peer, &request.path)?;
-            let slot = server.watches.acquire(context.peer.node_id).await?;
-            let (executor, vfs) = (server.transfer.executor().clone(), Arc::clone(&server.vfs));
-            changes::watch(executor, vfs, found, request, slot).await
-        }
-    });
-    router.register_server_stream(LIST, move |context: Context, path: String| {
-        Arc::clone(&listing).list(context.peer, path)
-    });
+    router.require(FETCH, Right::FetchFiles).register_server_stream(
+        FETCH,
+        move |context: Context, fetch: FetchRequest| {
+            let events =
+                Arc::clone(&fetching).pull(context, PullRequest { fetch, options: PullOptions::default() });
+            ready(Ok(events.try_filter_map(|event| match event {
+                PullEvent::Progress(progress) => ready(Ok(Some(progress))),
+                PullEvent::Sent(_) | PullEvent::WouldSend(..) => ready(Ok(None)),
+            })))
+        },
+    );
     router
+        .require(PULL, Right::FetchFiles)
+        .register_server_stream(PULL, move |context: Context, request: PullRequest| {
+            ready(Ok(Arc::clone(&pulling).pull(context, request)))
+        });
+    router.require(WATCH, Right::FetchFiles).register_server_stream(
+        WATCH,
+        move |context: Context, request: WatchRequest| {
+            let server = Arc::clone(&watching);
+            async move {
+                let found = server.shares.find(&context.peer, &request.path)?;
+                let slot = server.watches.acquire(context.peer.node_id).await?;
+                let (executor, vfs) = (server.transfer.executor().clone(), Arc::clone(&server.vfs));
+                changes::watch(executor, vfs, found, request, slot).await
+            }
+        },
+    );
+    router
+        .require(LIST, Right::FetchFiles)
+        .register_server_stream(LIST, move |context: Context, path: String| {
+            Arc::clone(&listing).list(context.peer, path)
+        })
         .describe(
             FETCH,
             "(FetchRequest) -> stream FetchProgress",

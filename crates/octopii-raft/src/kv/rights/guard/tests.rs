@@ -126,3 +126,22 @@ fn tokens_need_version_three_and_cannot_manage_tokens() {
     store.apply(&nested.encode()).unwrap_err();
     assert!(tokens::find(&store.0, 2).unwrap().is_some());
 }
+
+#[test]
+fn certificates_need_version_four_and_share_no_lease_with_a_token() {
+    let for_node = |command: &[u8]| [&[132][..], &1_u64.to_le_bytes(), command].concat();
+    let (mut store, grant) = (Store::new(), KvCommand::GrantLease(Duration::from_secs(1)));
+    let early = store.0.apply(&KvStore, 10, version::THIRD, &for_node(&grant.encode()), &mut Vec::new());
+    assert!(early.unwrap_err().to_string().contains("needs cluster version 4"));
+    let of_token = store.once(1, 0, &grant).unwrap();
+    let reply = store.apply(&for_node(&KvCommand::RevokeLease(of_token).encode())).unwrap();
+    assert_eq!(wire::decode::<Guarded>(&reply).unwrap(), Err(TokenRefusal::ForeignLease));
+    store.apply(&for_node(&grant.encode())).unwrap();
+    assert_eq!(
+        store.once(1, 1, &KvCommand::RevokeLease(store.0.revision())),
+        Err(TokenRefusal::ForeignLease)
+    );
+    for inner in [&AccessCommand::Revoke(2).encode()[..], &for_node(&grant.encode()), &[]] {
+        store.apply(&for_node(inner)).unwrap_err();
+    }
+}

@@ -1,0 +1,208 @@
+//! Applies the commands for tokens and limited certificates.
+//!
+//! The node that gets a request checks its rights, which never change. This module checks the rules that depend on the state:
+//! the holder owns the leases, a token still exists, and its request is no copy.
+
+#[cfg(test)]
+mod tests;
+
+use std::io;
+
+use bytes::Bytes;
+use octopii_transport::NodeId;
+
+use crate::kv::access::message::{AccessCommand, Guarded, Idempotency, TokenRefusal};
+use crate::kv::access::owners::Owner;
+use crate::kv::access::{idempotency, owners, tokens};
+use crate::kv::command::{LockCommand, LockLease, StoreCommand};
+use crate::kv::keys;
+use crate::kv::leases::{Lease, Weight};
+use crate::kv::message::{KeyRange, KvCommand, Operation};
+use crate::protocol::wire;
+use crate::state_machine::Rejected;
+use crate::store::disk_machine::MachineError;
+use crate::store::state::{StateView, StateWriter};
+
+/// Applies a command of the store.
+type Apply = fn(&mut StateWriter<'_>, StoreCommand<'_>) -> Result<Bytes, MachineError>;
+
+pub(in crate::kv) fn apply(
+    state: &mut StateWriter<'_>,
+    command: AccessCommand,
+    apply_inner: Apply,
+) -> Result<Bytes, MachineError> {
+    // A renewal over HTTP needs its token.
+    if matches!(command, AccessCommand::Create { .. } | AccessCommand::Revoke(_)) {
+        state.notify_renewals();
+    }
+    let reply = match command {
+        AccessCommand::Create { token, now } => tokens::create(state, &token, now).map(|()| Vec::new())?,
+        AccessCommand::Revoke(id) => wire::encode(&tokens::revoke(state, id)?),
+        AccessCommand::Forget { timer, until } => {
+            idempotency::forget(state, timer, until).map(|()| Vec::new())?
+        }
+        AccessCommand::ForToken { token, idempotency, command } => {
+            encode(apply_for(state, token, idempotency, &command, apply_inner)?)
+        }
+    };
+    Ok(reply.into())
+}
+
+fn apply_for(
+    state: &mut StateWriter<'_>,
+    id: u64,
+    mark: Option<Idempotency>,
+    command: &[u8],
+    apply_inner: Apply,
+) -> Result<Result<Bytes, TokenRefusal>, MachineError> {
+    let Some(token) = tokens::find(state, id)? else {
+        // A waiter must be able to leave. Otherwise it would get the lock, and block it.
+        return Ok(match StoreCommand::decode(command, state.cluster_version) {
+            Ok(leave @ StoreCommand::Lock(LockCommand::Leave { lease, .. }))
+                if owners::find(state, lease)? == Some(Owner::Token(id)) =>
+            {
+                Ok(apply_inner(state, leave)?)
+            }
+            _ => Err(TokenRefusal::Revoked),
+        });
+    };
+    if let Some(earlier) = mark.map(|mark| idempotency::find(state, id, mark)).transpose()?.flatten() {
+        return Ok(earlier);
+    }
+    let command = StoreCommand::decode(command, state.cluster_version)?;
+    let reply = apply_checked(
+        state,
+        Holder { owner: Owner::Token(id), is_operator: token.is_operator },
+        command,
+        apply_inner,
+    )?;
+    if let (Some(mark), Ok(reply)) = (mark, &reply) {
+        idempotency::record(state, id, mark, reply)?;
+    }
+    Ok(reply)
+}
+
+/// Applies a command for the limited certificates of a node. Replies with a [`Guarded`].
+pub(in crate::kv) fn apply_for_node(
+    state: &mut StateWriter<'_>,
+    node: NodeId,
+    command: &[u8],
+    apply_inner: Apply,
+) -> Result<Bytes, MachineError> {
+    let command = StoreCommand::decode(command, state.cluster_version)?;
+    let holder = Holder { owner: Owner::Node(node), is_operator: false };
+    Ok(encode(apply_checked(state, holder, command, apply_inner)?).into())
+}
+
+fn encode(reply: Result<Bytes, TokenRefusal>) -> Vec<u8> {
+    wire::encode::<Guarded>(&reply.map(|reply| Vec::from(reply).into()))
+}
+
+#[derive(Clone, Copy)]
+struct Holder {
+    owner: Owner,
+    /// Whether it can change keys with the lease of another holder.
+    is_operator: bool,
+}
+
+fn apply_checked(
+    state: &mut StateWriter<'_>,
+    holder: Holder,
+    command: StoreCommand<'_>,
+    apply_inner: Apply,
+) -> Result<Result<Bytes, TokenRefusal>, MachineError> {
+    if let Some(refusal) = check(state, holder, &command)? {
+        return Ok(Err(refusal));
+    }
+    let may_grant = matches!(
+        command,
+        StoreCommand::Public(KvCommand::GrantLease(_))
+            | StoreCommand::Lock(LockCommand::Acquire { lease: LockLease::New(_), .. })
+    );
+    let reply = apply_inner(state, command)?;
+    if may_grant && Lease::find(state, state.revision())?.is_some() {
+        owners::set(state, state.revision(), holder.owner)?;
+    }
+    Ok(Ok(reply))
+}
+
+/// Returns the reason why a holder cannot apply a command. Rejects every command that it has no rule for.
+fn check(
+    state: &StateView,
+    holder: Holder,
+    command: &StoreCommand<'_>,
+) -> Result<Option<TokenRefusal>, MachineError> {
+    // Members of 0.1.1 reject some commands for tokens, so all members must.
+    let is_node = matches!(holder.owner, Owner::Node(_));
+    Ok(match command {
+        StoreCommand::Public(KvCommand::GrantLease(_)) => None,
+        StoreCommand::Public(KvCommand::RenewLease(lease))
+        | StoreCommand::Lock(LockCommand::Acquire { lease: LockLease::Existing(lease), .. }) => {
+            check_lease(state, holder, *lease)?
+        }
+        StoreCommand::Public(KvCommand::RevokeLease(lease))
+        | StoreCommand::Lock(LockCommand::Leave { lease, .. }) => {
+            check_lease(state, holder, *lease)?.filter(|refusal| *refusal != TokenRefusal::LeaseEnded)
+        }
+        StoreCommand::Public(KvCommand::Transaction(transaction)) => {
+            transaction.check_size()?;
+            let holds = keys::all_hold(state, &transaction.conditions)?;
+            check_operations(state, holder, if holds { &transaction.then } else { &transaction.otherwise })?
+        }
+        StoreCommand::Public(
+            KvCommand::Put { key, .. } | KvCommand::Delete { key } | KvCommand::CompareAndSet { key, .. },
+        ) if is_node => {
+            has_foreign_key(state, holder, &KeyRange::key(key))?.then_some(TokenRefusal::ForeignKey)
+        }
+        StoreCommand::Lock(LockCommand::Acquire { .. }) if is_node => None,
+        StoreCommand::Lock(LockCommand::Prolong { lease, .. }) if is_node => {
+            check_lease(state, holder, *lease)?
+        }
+        _ => return Err(Rejected::new("a token cannot use this command: use a transaction").into()),
+    })
+}
+
+fn check_operations(
+    state: &StateView,
+    holder: Holder,
+    operations: &[Operation],
+) -> Result<Option<TokenRefusal>, MachineError> {
+    for operation in operations {
+        let changed = match operation {
+            Operation::Get(_) => continue,
+            Operation::Delete(range) => range.clone(),
+            Operation::Put { key, lease, .. } => {
+                if let Some(refusal) =
+                    lease.map(|lease| check_lease(state, holder, lease)).transpose()?.flatten()
+                {
+                    return Ok(Some(refusal));
+                }
+                KeyRange::key(key)
+            }
+        };
+        if !holder.is_operator && has_foreign_key(state, holder, &changed)? {
+            return Ok(Some(TokenRefusal::ForeignKey));
+        }
+    }
+    Ok(None)
+}
+
+fn has_foreign_key(state: &StateView, holder: Holder, changed: &KeyRange) -> Result<bool, MachineError> {
+    for (_, stored) in keys::removable(state, changed, &mut Weight::default())? {
+        if let Some(lease) = stored.lease
+            && owners::find(state, lease)? != Some(holder.owner)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn check_lease(state: &StateView, holder: Holder, lease: u64) -> io::Result<Option<TokenRefusal>> {
+    if owners::find(state, lease)? == Some(holder.owner) {
+        return Ok(None);
+    }
+    // For a certificate, the command itself reports the end of a lease, as it does without limits.
+    let ended = matches!(holder.owner, Owner::Token(_)).then_some(TokenRefusal::LeaseEnded);
+    Ok(Lease::find(state, lease)?.map_or(ended, |_| Some(TokenRefusal::ForeignLease)))
+}

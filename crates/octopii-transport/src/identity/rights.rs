@@ -1,0 +1,254 @@
+//! The rights of a client. Certificates and HTTP tokens share this check.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+
+use super::{IdentityError, PeerRole};
+
+/// Limits of a certificate with the role `client`, or of an HTTP token. The default has none. Cloning is cheap.
+///
+/// ```
+/// use octopii_transport::{Right, Rights};
+///
+/// let rights = Rights::default().with_prefix("app/").read_only();
+/// assert_eq!(rights.to_string(), "prefix=app/,read-only");
+/// assert!(rights.check(Right::Write).is_err());
+/// ```
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Rights(Option<Arc<Limits>>);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Limits {
+    prefixes: Vec<Vec<u8>>,
+    is_read_only: bool,
+    allows_calls: bool,
+    allows_files: bool,
+    expires: Option<u64>,
+}
+
+/// Something that [`Rights`] can permit. The role of the caller must permit it too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Right {
+    /// Nothing beyond a connection. Every certificate has this right.
+    Connect,
+    /// Changes of the replicated state.
+    Write,
+    /// Calls to the methods of an application, and messages.
+    Call,
+    /// Sending files and directories.
+    SendFiles,
+    /// Listing and fetching shared files.
+    FetchFiles,
+    /// Only for certificates without limits.
+    Unlimited,
+}
+
+/// The rights of a certificate do not permit a request.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("the certificate does not permit {request}: its rights are {rights}")]
+pub struct Denied {
+    request: &'static str,
+    rights: Rights,
+}
+
+impl Rights {
+    /// Maximum length of the text form in a certificate, in bytes.
+    pub const MAX_TEXT: usize = 1024;
+
+    /// Permits the keys that begin with `prefix`. With any prefix, other keys, calls and files are denied. The lock `NAME`
+    /// counts as the key `locks/NAME`.
+    #[must_use]
+    pub fn with_prefix(self, prefix: impl Into<Vec<u8>>) -> Self {
+        self.change(|limits| limits.prefixes.push(prefix.into()))
+    }
+
+    /// Denies writes, calls and sending files.
+    #[must_use]
+    pub fn read_only(self) -> Self {
+        self.change(|limits| limits.is_read_only = true)
+    }
+
+    /// Permits calls and messages in spite of the other limits. A handler can use every key.
+    #[must_use]
+    pub fn with_calls(self) -> Self {
+        self.change(|limits| limits.allows_calls = true)
+    }
+
+    /// Permits files in spite of prefixes. [`read_only`](Self::read_only) still denies sending them.
+    #[must_use]
+    pub fn with_files(self) -> Self {
+        self.change(|limits| limits.allows_files = true)
+    }
+
+    /// Ends the certificate after this time, in seconds since 1970.
+    #[must_use]
+    pub fn until(self, expires: u64) -> Self {
+        self.change(|limits| limits.expires = Some(expires))
+    }
+
+    /// Returns whether these rights differ from the default.
+    pub fn is_limited(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Returns the prefixes. Without any, all keys are permitted.
+    pub fn prefixes(&self) -> &[Vec<u8>] {
+        self.0.as_ref().map_or(&[], |limits| &limits.prefixes)
+    }
+
+    /// Returns the end, in seconds since 1970.
+    pub fn expires(&self) -> Option<u64> {
+        self.0.as_ref()?.expires
+    }
+
+    /// Fails unless these rights include `right`. The transport checks the end.
+    pub fn check(&self, right: Right) -> Result<(), Denied> {
+        let Some(limits) = &self.0 else { return Ok(()) };
+        let (has_all_keys, writes) = (limits.prefixes.is_empty(), !limits.is_read_only);
+        let has_files = has_all_keys || limits.allows_files;
+        match right {
+            Right::Connect => Ok(()),
+            Right::Write => self.require(writes, "writes"),
+            Right::Call => self.require(has_all_keys && writes || limits.allows_calls, "calls or messages"),
+            Right::SendFiles => self.require(has_files && writes, "sending files"),
+            Right::FetchFiles => self.require(has_files, "fetching files"),
+            Right::Unlimited => self.require(false, "this request"),
+        }
+    }
+
+    /// Fails unless one prefix covers all keys from `start` to the exclusive `end`. `None` extends the range to the last key.
+    pub fn check_keys(&self, start: &[u8], end: Option<&[u8]>) -> Result<(), Denied> {
+        let covers = |prefix: &Vec<u8>| {
+            let last = prefix.iter().rposition(|byte| *byte < u8::MAX);
+            let limit = last.map(|at| prefix[..at].iter().copied().chain([prefix[at] + 1]));
+            start.starts_with(prefix)
+                && limit.is_none_or(|limit| end.is_some_and(|end| end.iter().copied().le(limit)))
+        };
+        self.require(self.prefixes().is_empty() || self.prefixes().iter().any(covers), "these keys")
+    }
+
+    /// Fails unless a new certificate with this role can have these rights.
+    #[doc(hidden)]
+    pub fn check_issuable(&self, role: PeerRole) -> Result<(), IdentityError> {
+        if self.is_limited() && role != PeerRole::Client {
+            Err(IdentityError::Rights("can have limits only with the role client (--role client)"))
+        } else if self.has_expired() {
+            Err(IdentityError::Rights("have ended: choose a later end, or correct the clock"))
+        } else {
+            self.to_string().parse::<Self>().map(drop)
+        }
+    }
+
+    pub(crate) fn has_expired(&self) -> bool {
+        self.expires().is_some_and(|end| UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() > end))
+    }
+
+    fn require(&self, is_permitted: bool, request: &'static str) -> Result<(), Denied> {
+        if is_permitted { Ok(()) } else { Err(Denied { request, rights: self.clone() }) }
+    }
+
+    fn change(mut self, change: impl FnOnce(&mut Limits)) -> Self {
+        change(Arc::make_mut(self.0.get_or_insert_default()));
+        self
+    }
+}
+
+/// Writes words with commas between them. The text is part of a URI, and is empty for the default.
+impl fmt::Display for Rights {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(limits) = &self.0 else { return Ok(()) };
+        let escape = |byte: &u8| match byte.is_ascii_alphanumeric() || b"/._-:".contains(byte) {
+            true => char::from(*byte).to_string(),
+            false => format!("%{byte:02X}"),
+        };
+        let word = |prefix: &Vec<u8>| format!("prefix={}", prefix.iter().map(escape).collect::<String>());
+        let mut words: Vec<_> = limits.prefixes.iter().map(word).collect();
+        words.extend(limits.is_read_only.then(|| "read-only".to_owned()));
+        words.extend(limits.allows_calls.then(|| "calls".to_owned()));
+        words.extend(limits.allows_files.then(|| "files".to_owned()));
+        words.extend(limits.expires.map(|end| format!("expires={end}")));
+        f.write_str(&words.join(","))
+    }
+}
+
+impl FromStr for Rights {
+    type Err = IdentityError;
+
+    /// Accepts only the exact text form. An unknown word is an error, because it may be a limit.
+    fn from_str(text: &str) -> Result<Self, IdentityError> {
+        if text.len() > Self::MAX_TEXT {
+            return Err(IdentityError::Rights("exceed 1,024 bytes: use fewer or shorter prefixes"));
+        }
+        let add = |rights: Self, word: &str| match word.split_once('=').ok_or(word) {
+            Ok(("prefix", prefix)) => Some(rights.with_prefix(unescape(prefix)?)),
+            Ok(("expires", end)) => Some(rights.until(end.parse().ok()?)),
+            Err("read-only") => Some(rights.read_only()),
+            Err("calls") => Some(rights.with_calls()),
+            Err("files") => Some(rights.with_files()),
+            _ => None,
+        };
+        let rights = text.split_terminator(',').try_fold(Self::default(), add);
+        let exact = rights.filter(|rights| rights.to_string() == text);
+        exact.ok_or(IdentityError::Rights("are unknown to this release: upgrade Octopii"))
+    }
+}
+
+fn unescape(text: &str) -> Option<Vec<u8>> {
+    let mut parts = text.split('%');
+    let mut bytes = parts.next()?.as_bytes().to_vec();
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(2)?;
+        bytes.push(u8::from_str_radix(digits, 16).ok()?);
+        bytes.extend(rest.as_bytes());
+    }
+    Some(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rights_have_one_text_and_unknown_words_are_refused() {
+        let rights = Rights::default().with_prefix(*b"a, =%\xff/").with_prefix("").read_only();
+        let rights = rights.with_calls().with_files().until(7);
+        let text = "prefix=a%2C%20%3D%25%FF/,prefix=,read-only,calls,files,expires=7";
+        assert_eq!((rights.to_string().as_str(), text.parse()), (text, Ok(rights)));
+        assert_eq!("".parse(), Ok(Rights::default()));
+        let long = format!("prefix={}", "a".repeat(Rights::MAX_TEXT));
+        for wrong in [
+            "read-only,releases",
+            "releases=app",
+            "calls,read-only",
+            "calls,calls",
+            "calls,",
+            ",",
+            "prefix=%2f",
+            "prefix=%2",
+            "prefix=%ä",
+            "prefix=a b",
+            "expires=07",
+            "expires=1,expires=2",
+            &long,
+        ] {
+            assert!(wrong.parse::<Rights>().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_range_must_lie_within_one_prefix() {
+        let rights = Rights::default().with_prefix("b/").with_prefix("d/");
+        let covers = |start: &str, end: Option<&str>| {
+            rights.check_keys(start.as_bytes(), end.map(str::as_bytes)).is_ok()
+        };
+        assert!(covers("b/", Some("b0")) && covers("d/x", Some("d/y")));
+        for (start, end) in
+            [("b/", None), ("b/", Some("b0\0")), ("b", Some("b0")), ("b/", Some("d0")), ("c", Some("b0"))]
+        {
+            assert!(!covers(start, end), "{start} {end:?}");
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! The registration of the methods `octopii.*`.
+
+use octopii_rpc::{Context, Router, Status};
+use octopii_transport::Right;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// A router that takes a method only with the right that a limited certificate needs for it. If its request names keys, the
+/// handler must also pass them to a [`StoreCaller`](octopii_raft::StoreCaller).
+pub(crate) struct Builtins(Router);
+
+impl Builtins {
+    /// Begins with the methods of the application.
+    pub(crate) fn new(router: Router) -> Self {
+        Self(router)
+    }
+
+    /// Returns the router, for the registration of `method`. It refuses limited certificates for any other built-in method.
+    pub(crate) fn require(&mut self, method: &str, right: Right) -> &mut Router {
+        self.0.require(method, right)
+    }
+
+    /// Registers a handler that gets its own clone of `state` for each call.
+    pub(crate) fn add<S, Req, Resp, Fut>(
+        &mut self,
+        method: &str,
+        right: Right,
+        state: &S,
+        handler: impl Fn(S, Context, Req) -> Fut + Send + Sync + 'static,
+    ) where
+        S: Clone + Send + Sync + 'static,
+        Req: DeserializeOwned + Send + 'static,
+        Resp: Serialize + Send + 'static,
+        Fut: Future<Output = Result<Resp, Status>> + Send + 'static,
+    {
+        let state = state.clone();
+        self.require(method, right)
+            .register(method, move |context, request| handler(state.clone(), context, request));
+    }
+
+    pub(crate) fn describe_response<Resp: DeserializeOwned>(&mut self, method: &str) -> &mut Self {
+        self.0.describe_response::<Resp>(method);
+        self
+    }
+
+    pub(crate) fn finish(mut self) -> Router {
+        self.0.with_reflection();
+        self.0
+    }
+}
