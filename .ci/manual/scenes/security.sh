@@ -17,6 +17,13 @@ shop del shop/ --prefix
 shop import shop.jsonl
 test "$(shop list shop/)" = 'shop/open = yes'
 ! shop list || exit 1
+# Options that would give more than they seem to are refused.
+for options in '--read-only' '--role client --prefix=' '--role client --allow-calls' '--role client --certificate-ttl 0s'; do
+    ! octopii cluster issue --id 104 --out wide.pem $options || exit 1
+    ! octopii token create $options || exit 1
+done
+octopii cluster issue --id 104 --role client --prefix shop/ --read-only --allow-calls --allow-files --out reader.pem --json |
+    grep -F '"rights":"prefix=shop/,prefix=locks/shop/,read-only,calls,files"'
 #> cluster remove
 octopii kv put limits/api 100 --identity billing.pem
 ! octopii cluster backup - --identity billing.pem >/dev/null || exit 1

@@ -5,7 +5,9 @@ mod table;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use octopii::identity::{ClusterAuthority, Identity, PeerRole, Right, Rights, TokenRequest, local_authority};
+use octopii::identity::{
+    ClusterAuthority, Identity, NameRules, PeerRole, Right, Rights, TokenRequest, local_authority,
+};
 use octopii::kv::{KeyRange, WatchError};
 use octopii::raft::{KvCommand, KvQuery, KvResponse};
 use octopii::rpc::{Context, Router};
@@ -244,6 +246,26 @@ async fn certificate_is_announced_and_cut_off_at_its_end() {
     };
     timeout(Duration::from_secs(30), asking).await.expect("the connection outlives the certificate");
     assert!(now() > end);
+}
+
+#[tokio::test]
+async fn external_certificate_is_announced_in_its_last_quarter() {
+    let (root_key, mut root) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+    root.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let (roots, issuer) = (root.self_signed(&root_key).unwrap().pem(), rcgen::Issuer::new(root, root_key));
+    let time = |seconds| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
+    for (hours_left, count) in [(7, 0), (5, 1)] {
+        let (key, end) = (rcgen::KeyPair::generate().unwrap(), now() + hours_left * 3600);
+        let mut params = rcgen::CertificateParams::new(["node-1.test".to_owned()]).unwrap();
+        (params.not_before, params.not_after) = (time(end - 86_400), time(end));
+        let rules = NameRules::new("test", [("node-{id}.test", PeerRole::Member)]).unwrap();
+        let chain = params.signed_by(&key, &issuer).unwrap().pem();
+        let identity = Identity::external(&chain, &key.serialize_pem(), &roots, rules).unwrap();
+        let adjust = |config: &mut Config| config.identity = IdentitySource::Identity(identity.clone());
+        let cluster = Cluster::configured(1, adjust, |builder| builder).await;
+        let text = octopii_http::prometheus_text(&cluster.nodes[0].metrics().await);
+        assert!(text.contains(&format!("\noctopii_certificates_expiring {count}\n")), "{text}");
+    }
 }
 
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
