@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser};
 use clap::{Args as ClapArgs, Parser, Subcommand};
-use octopii::{Address, Client};
+use octopii::{Address, Client, network};
 
 pub(crate) use self::client::{Call, KvCommand};
 pub(crate) use self::cluster::{ClusterCommand, MemberName, TokenCommand};
@@ -103,6 +103,34 @@ pub(crate) enum Command {
     Remote(Remote),
 }
 
+impl Command {
+    /// Returns whether the command listens on TCP, and how it dials.
+    pub(crate) fn network(&self) -> (bool, network::Transport) {
+        let (listens, transport) = match self {
+            Self::Send(send) => (send.issued.tcp, Some(send.transfer.ssh.transport)),
+            Self::Get(Get { transfer: TransferArgs { ssh, .. }, .. }) | Self::Ls(Ls { ssh, .. }) => {
+                (false, Some(ssh.transport))
+            }
+            Self::Recv(recv) => (recv.issued.tcp, recv.dial.transport),
+            Self::Share(share) => (share.tcp, None),
+            Self::Call(call) => (false, call.dial.transport),
+            Self::Kv(Targeted { target, .. })
+            | Self::Cluster(Targeted { target, .. })
+            | Self::Token(Targeted { target, .. })
+            | Self::HttpToken(Targeted { target, .. }) => (false, target.dial.transport),
+            _ => (false, None),
+        };
+        (listens, transport.unwrap_or_default().into())
+    }
+}
+
+#[derive(Debug, Clone, ClapArgs)]
+pub(crate) struct DialArgs {
+    /// What carries the connections; auto uses TCP while UDP does not work [default: auto]
+    #[arg(long, value_name = "KIND", env = "OCTOPII_TRANSPORT", global = true, value_parser = Transport::without_ssh())]
+    pub(crate) transport: Option<Transport>,
+}
+
 #[derive(Debug, Clone, ClapArgs)]
 pub(crate) struct IdentityArgs {
     /// Certificate and key created by `octopii cluster issue`; created automatically on loopback
@@ -130,6 +158,8 @@ pub(crate) struct Target {
     /// Certificate and key created by `octopii cluster issue`; created automatically on loopback
     #[arg(long, value_name = "FILE", env = "OCTOPII_IDENTITY", global = true)]
     pub(crate) identity: Option<PathBuf>,
+    #[command(flatten)]
+    dial: DialArgs,
 }
 
 /// The value of one option with a list of addresses.

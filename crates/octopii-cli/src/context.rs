@@ -12,6 +12,7 @@ use octopii::transfer::{
 };
 use octopii::{
     Address, Client, Config, HttpSettings, IdentitySource, NodeBuilder, NodeId, OctopiiNode, OctopiiRuntime,
+    Settings,
 };
 use octopii_http::HttpServer;
 use serde_json::{Value, json};
@@ -28,6 +29,8 @@ pub(crate) const HTTP_ANNOUNCEMENT: &str = "HTTP on ";
 pub(crate) struct Context {
     pub(crate) runtime: OctopiiRuntime,
     pub(crate) output: Output,
+    /// For the clients and the temporary nodes.
+    pub(crate) settings: Settings,
     pub(crate) http: Option<HttpServer>,
     pub(crate) nodes: Vec<OctopiiNode>,
     clients: Vec<Client>,
@@ -37,7 +40,8 @@ pub(crate) struct Context {
 
 impl Context {
     pub(crate) fn new(runtime: OctopiiRuntime, output: Output) -> Self {
-        Self { runtime, output, http: None, nodes: Vec::new(), clients: Vec::new(), dirs: Vec::new() }
+        let (settings, http, nodes, clients, dirs) = Default::default();
+        Self { runtime, output, settings, http, nodes, clients, dirs }
     }
 
     /// Returns a client of `nodes`, with the identity in `file` or a temporary one.
@@ -49,7 +53,8 @@ impl Context {
     ) -> Result<Client, Failure> {
         identity::require(nodes, file)?;
         let own = identity::load(file, None)?;
-        let client = Client::new(&self.runtime, &own, nodes, timeout).map_err(Failure::failed)?;
+        let client = Client::with_settings(&self.runtime, &own, nodes, timeout, &self.settings)
+            .map_err(Failure::failed)?;
         self.clients.push(client.clone());
         Ok(client)
     }
@@ -67,7 +72,7 @@ impl Context {
         let mut config = temporary_config(dir.path(), bind, own);
         config.transfer.min_free_space = min_free_space;
         self.dirs.push(dir);
-        Ok(OctopiiNode::builder(config).temporary_data_dir())
+        Ok(OctopiiNode::builder(config).settings(self.settings.clone()).temporary_data_dir())
     }
 
     pub(crate) async fn start(&mut self, builder: NodeBuilder) -> Result<OctopiiNode, Failure> {

@@ -106,6 +106,7 @@ fn run(output: Output, command: Command) -> Result<(), Failure> {
     let runtime = OctopiiRuntime::try_new(threads(&command))
         .map_err(|e| Failure::failed(format!("cannot start threads: {e}")))?;
     let mut cx = Context::new(runtime.clone(), output);
+    (cx.settings.endpoint.tcp, cx.settings.endpoint.transport) = command.network();
     let outcome = runtime.block_on(async {
         let outcome = dispatch(&mut cx, command).await;
         cx.close().await;

@@ -27,6 +27,9 @@ use crate::output::log::ADVICE;
 use crate::ssh::{HostPath, Hosts, Launch, Task};
 use crate::ticket::Meeting;
 
+const LISTENS_ON_TCP: &str =
+    "--tcp is for the side that listens: this one tries TCP by itself, or use --transport tcp";
+
 /// A [`Push`] or a [`Pull`], with the way to its peers and its options.
 pub(crate) struct Plan<C> {
     pub(crate) content: C,
@@ -114,7 +117,8 @@ pub(crate) fn meeting(
     permits: TicketUse,
     other: CommandLine,
 ) -> Result<Meeting, Failure> {
-    let TicketArgs { keep: reusable, ttl: lifetime, listen: bind, advertise } = args.clone();
+    let TicketArgs { keep: reusable, ttl: lifetime, listen: bind, advertise, tcp } = args.clone();
+    forbid(ticket.is_some() && tcp, LISTENS_ON_TCP)?;
     forbid(ticket.is_some() && advertise.is_some(), "--advertise is for the machine that prints the ticket")?;
     let options = PairingOptions { bind, lifetime, reusable, ..PairingOptions::default() };
     Ok(Meeting { ticket, permits, other, options, advertise })

@@ -6,12 +6,11 @@
 
 mod address;
 mod bootstrap;
-mod frame;
+mod channel;
 mod host;
 mod login;
 mod message;
 mod node;
-mod pipe;
 mod process;
 pub(crate) mod remote;
 mod session;

@@ -148,8 +148,10 @@ impl Meeting {
             None => Vec::new(),
         };
         let pairing = match &self.ticket {
-            Some(ticket) => Pairing::join(runtime, ticket, options).boxed_local(),
-            None => Pairing::issue_advertised(runtime, self.permits, options, &advertised).boxed_local(),
+            Some(ticket) => Pairing::join_with(runtime, ticket, options, &cx.settings).boxed_local(),
+            None => {
+                Pairing::issue_with(runtime, self.permits, options, &advertised, &cx.settings).boxed_local()
+            }
         };
         let pairing = pairing.await.map_err(failure)?;
         cx.nodes.push(pairing.node().clone());
@@ -161,9 +163,10 @@ impl Meeting {
         let through = through.map_or(String::new(), |addr| format!(", through {addr}"));
         let command = self.other.clone().arg(&text).to_string();
         let uses = if self.options.reusable { "until you stop this command" } else { "once" };
+        let kinds = if cx.settings.endpoint.tcp { "UDP or TCP" } else { "UDP" };
         cx.output.quiet(false).result(
             format_args!(
-                "On the other machine, type:\n\n    {command}\n\nThis works {uses}. The other machine connects to UDP port {port} here{through}."
+                "On the other machine, type:\n\n    {command}\n\nThis works {uses}. The other machine connects to {kinds} port {port} here{through}."
             ),
             &json!({ "event": "ticket", "ticket": text, "command": command, "port": port }),
         );

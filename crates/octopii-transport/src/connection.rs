@@ -59,6 +59,17 @@ pub(crate) struct State {
     doubted_below: watch::Sender<u64>,
     queues: [RequestQueue; StreamKind::ALL.len()],
     attached: OnceLock<Box<dyn Any + Send + Sync>>,
+    pub(crate) tcp: OnceLock<OverTcp>,
+}
+
+/// The TCP connection that carries a connection.
+#[derive(Debug)]
+pub(crate) struct OverTcp {
+    pub(crate) remote: SocketAddr,
+    /// Port at which the peer says that it is reached.
+    pub(crate) listens: u16,
+    /// A second connection, for the streams of consensus. In one queue of TCP, heartbeats would wait behind a transfer.
+    pub(crate) consensus: Option<Connection>,
 }
 
 /// Statistics of a connection, returned by [`Connection::stats`].
@@ -102,6 +113,7 @@ impl Connection {
             doubted_below: watch::Sender::new(0),
             queues: Default::default(),
             attached: OnceLock::new(),
+            tcp: OnceLock::new(),
         };
         Self { inner, state: Arc::new(state) }
     }
@@ -163,7 +175,7 @@ impl Connection {
             StreamKind::Message => Some(Class::Message),
             StreamKind::Transfer | StreamKind::Tree => Some(Class::Transfer),
         };
-        self.open_as(kind, class, first.as_ref(), rest).await
+        self.carrying(kind).open_as(kind, class, first.as_ref(), rest).await
     }
 
     /// Opens a stream like [`open_with`](Self::open_with), for a call that can last long. Its receiving half
@@ -175,9 +187,25 @@ impl Connection {
         kind: StreamKind,
         first: &[u8],
     ) -> Result<(SendStream, RecvStream), StreamError> {
-        let (send, mut recv) = self.open_as(kind, Some(Class::CallStream), first, Bytes::new()).await?;
+        let (send, mut recv) =
+            self.carrying(kind).open_as(kind, Some(Class::CallStream), first, Bytes::new()).await?;
         recv.set_bulk();
         Ok((send, recv))
+    }
+
+    /// Returns the connection for streams of this kind.
+    pub(crate) fn carrying(&self, kind: StreamKind) -> &Self {
+        self.state
+            .tcp
+            .get()
+            .and_then(|tcp| tcp.consensus.as_ref())
+            .filter(|_| kind == StreamKind::Raft)
+            .unwrap_or(self)
+    }
+
+    /// Returns whether TCP carries the connection.
+    pub fn is_tcp(&self) -> bool {
+        self.state.tcp.get().is_some()
     }
 
     /// Streams without a class can use all streams of the peer.
@@ -270,7 +298,7 @@ impl Connection {
 
     /// Returns the current address of the peer. It can change while the connection is open.
     pub fn remote_addr(&self) -> SocketAddr {
-        canonical(self.inner.remote_address())
+        self.state.tcp.get().map_or_else(|| canonical(self.inner.remote_address()), |tcp| tcp.remote)
     }
 
     /// Returns whether the connection is closed or lost.
@@ -317,14 +345,14 @@ impl Connection {
 
     /// Closes the connection after `quiet` without open streams. Never interrupts an open stream.
     pub(crate) async fn close_when_unused(self, quiet: Duration, reason: &'static [u8]) {
-        let activity = &self.state.activity;
+        let both = [&self, self.carrying(StreamKind::Raft)].map(|it| &it.state.activity);
         loop {
-            let before = activity.total();
+            let before = both.map(|activity| (activity.total(), 0));
             tokio::select! {
                 () = self.closed() => return,
                 () = tokio::time::sleep(quiet) => {}
             }
-            if (before, 0) == (activity.total(), activity.open()) {
+            if before == both.map(|activity| (activity.total(), activity.open())) {
                 return self.inner.close(0u32.into(), reason);
             }
         }

@@ -26,6 +26,14 @@ pub enum BindError {
         /// Error of the operating system.
         source: io::Error,
     },
+    /// The port for TCP cannot be opened.
+    #[error("cannot listen on TCP at {addr}: {source}; HTTP and other programs need another port")]
+    Tcp {
+        /// Address of the endpoint.
+        addr: SocketAddr,
+        /// Error of the operating system.
+        source: io::Error,
+    },
     /// Connections cannot work with an option. The text names the option and its valid values.
     #[error("invalid setting {0}")]
     InvalidOption(String),
@@ -37,6 +45,17 @@ pub enum BindError {
     Identity(#[from] IdentityError),
 }
 
+impl BindError {
+    /// Returns whether another socket has the port, for UDP or for TCP.
+    #[doc(hidden)]
+    pub fn is_in_use(&self) -> bool {
+        match self {
+            Self::Tcp { source, .. } => source.kind() == io::ErrorKind::AddrInUse,
+            other => matches!(other, Self::AddressInUse(_)),
+        }
+    }
+}
+
 /// Error of [`Endpoint::connect`](crate::Endpoint::connect). A later attempt can succeed, unless the variant
 /// says otherwise.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -46,8 +65,16 @@ pub enum ConnectError {
     #[error(transparent)]
     NotAnAddress(#[from] NotAnAddress),
     /// No answer in time.
-    #[error("no answer from {0}: check that a node runs there, and that its firewall permits UDP port {port}", port = .0.port())]
+    #[error("no answer from {0}: check that a node runs there, and that its firewall permits UDP port {port}, or TCP if the node has --tcp", port = .0.port())]
     Unreachable(SocketAddr),
+    /// Only TCP is allowed, and no node answers there.
+    #[error("no answer from {addr} over TCP ({reason}): start it with --tcp, and let TCP port {port} through its firewall", port = .addr.port())]
+    NoTcp {
+        /// Dialled address.
+        addr: SocketAddr,
+        /// Reason of the failure.
+        reason: String,
+    },
     /// One side rejected the certificate of the other side. Another attempt will not help.
     #[error("{addr} is not a member of this cluster (or does not accept this node's certificate): {reason}")]
     NotTrusted {

@@ -1,7 +1,7 @@
 //! Network layer of Octopii: a QUIC endpoint with mutual TLS, a connection pool and typed streams.
 //!
 //! - [`Endpoint`] binds one UDP port. It accepts and dials connections, and keeps one live connection per
-//!   peer address.
+//!   peer address. Where UDP does not pass, TCP carries the same datagrams ([`Transport`]).
 //! - [`Identity`] holds the certificate of a node, and [`ClusterAuthority`] issues it. Both sides of every
 //!   connection verify the certificate of the other side. No option disables this. The node id of a peer
 //!   comes from its certificate, never from its address.
@@ -55,6 +55,8 @@ pub use join::{
     Admission, Applicant, JoinError, JoinRefusal, JoinToken, Ticket, TicketError, TicketUse, TokenError,
     TokenVerifier, join, join_with_ticket,
 };
+#[doc(hidden)]
+pub use join::{join_over, join_with_ticket_over};
 pub use limits::Limits;
 #[doc(hidden)]
 pub use monitor::Traffic;
@@ -63,4 +65,7 @@ pub use monitor::{Event, EventKind, Monitor};
 pub use options::EndpointOptions;
 pub use pool::names::Resolve;
 pub use socket::DatagramSocket;
+#[doc(hidden)]
+pub use socket::pipe;
+pub use socket::tcp::Transport;
 pub use socket::tunnels::Tunnels;

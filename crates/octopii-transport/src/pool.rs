@@ -253,7 +253,16 @@ impl Pool {
         let same_life = older.peer() == newer.peer()
             && older.instance().is_some()
             && older.instance() == newer.instance();
+        // The peer may only be probing UDP. This node returns to it after a probe of its own.
+        if same_life && older.is_tcp() && !newer.state().dialled {
+            return Link::Live(older.clone());
+        }
+        // Two peers have the same port number by chance. The one over TCP can dial from another.
+        if older.is_tcp() && !older.state().dialled && older.id() != newer.id() {
+            older.close("another peer has this address");
+        }
         let crossed = older.state().dialled != newer.state().dialled && self.node_id != newer.peer().node_id;
+        let crossed = crossed && older.is_tcp() == newer.is_tcp();
         let ours_wins = self.node_id < newer.peer().node_id;
         let (winner, loser) = if same_life && crossed && older.state().dialled == ours_wins {
             (older, newer)

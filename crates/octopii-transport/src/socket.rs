@@ -3,7 +3,9 @@
 pub(crate) mod batch;
 pub(crate) mod closed_ports;
 pub(crate) mod handshake_limiter;
+pub mod pipe;
 mod system;
+pub(crate) mod tcp;
 pub(crate) mod tunnels;
 
 use std::fmt;
@@ -115,6 +117,12 @@ pub(crate) fn canonical(addr: SocketAddr) -> SocketAddr {
         },
         SocketAddr::V4(_) => addr,
     }
+}
+
+/// Replaces the port, and keeps the interface of a link-local address.
+pub(crate) fn with_port(mut addr: SocketAddr, port: u16) -> SocketAddr {
+    addr.set_port(port);
+    addr
 }
 
 /// Adapts a [`DatagramSocket`] to quinn.

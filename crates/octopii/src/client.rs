@@ -146,6 +146,7 @@ impl Client {
         let options = EndpointOptions { bind: client_bind_address(&nodes), ..EndpointOptions::default() };
         let options = settings.endpoint.apply(options).map_err(BindError::InvalidOption)?;
         let endpoint = Endpoint::bind(runtime.executor(), identity, options)?;
+        endpoint.set_transport(settings.endpoint.transport);
         Ok(Self { _runtime: Some(runtime.clone()), ..Self::on_endpoint(endpoint, nodes, timeout, settings) })
     }
 
@@ -493,7 +494,7 @@ pub(crate) fn has_ipv6() -> bool {
 fn no_answer(node: &Address) -> Status {
     let port = node.port();
     let message = format!(
-        "no answer from {node}: check that a node is running there, and that its firewall permits UDP port {port}"
+        "no answer from {node}: check that a node is running there, and that its firewall permits UDP port {port}, or TCP if the node has --tcp"
     );
     Status::new(Code::Unavailable, message).nested()
 }

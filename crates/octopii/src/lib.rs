@@ -224,9 +224,11 @@ pub mod identity {
 /// - A silent connection is pinged after 2 s, and lost after 10 s. After a shorter cut, it continues within moments.
 /// - Connections survive a change of the peer's address.
 pub mod network {
+    #[doc(hidden)]
+    pub use octopii_transport::pipe;
     pub use octopii_transport::{
         Address, BindError, Congestion, ConnectError, DatagramSocket, Executor, Health, Limits, NodeId,
-        NotAnAddress, PeerStats, Profile, Resolve, Tunnels,
+        NotAnAddress, PeerStats, Profile, Resolve, Transport, Tunnels,
     };
 
     pub use crate::client::client_bind_address;

@@ -132,7 +132,7 @@ pub enum MembershipChange {
         /// Address at which the member runs now.
         addr: Address,
     },
-    /// Adds the calling node as a learner, with the address that it calls from. Does nothing for a member.
+    /// Adds the calling node as a learner, with the IP address that it calls from, and its port. Does nothing for a member.
     AddCaller,
 }
 
@@ -205,23 +205,33 @@ pub(crate) fn register(router: &mut Builtins, endpoint: &Endpoint, publisher: Op
             Err(_) => consensus.current_revision().await.map(drop).map_err(query_status),
         }
     });
-    router.add(MEMBER, Right::Unlimited, &consensus, async |consensus, context, change: MembershipChange| {
-        require_administrator(&context)?;
-        match change {
-            MembershipChange::Add { id, addr } => consensus.add_learner(id, addr).await,
-            MembershipChange::Promote { id } => consensus.promote_learner(id).await,
-            MembershipChange::Remove { id } => consensus.remove(id).await,
-            MembershipChange::TransferLeader { to } => consensus.transfer_leader(to).await,
-            MembershipChange::Replace { old, new } => consensus.replace(old, new).await,
-            MembershipChange::Move { id, addr } => consensus.move_member(id, addr).await,
-            MembershipChange::AddCaller => {
-                let id = context.peer.node_id;
-                let is_member = consensus.status().members.iter().any(|member| member.id == id);
-                if is_member { Ok(()) } else { consensus.add_learner(id, context.remote_addr).await }
+    let state = (consensus.clone(), endpoint.clone());
+    router.add(
+        MEMBER,
+        Right::Unlimited,
+        &state,
+        async |(consensus, endpoint), context, change: MembershipChange| {
+            require_administrator(&context)?;
+            match change {
+                MembershipChange::Add { id, addr } => consensus.add_learner(id, addr).await,
+                MembershipChange::Promote { id } => consensus.promote_learner(id).await,
+                MembershipChange::Remove { id } => consensus.remove(id).await,
+                MembershipChange::TransferLeader { to } => consensus.transfer_leader(to).await,
+                MembershipChange::Replace { old, new } => consensus.replace(old, new).await,
+                MembershipChange::Move { id, addr } => consensus.move_member(id, addr).await,
+                MembershipChange::AddCaller => {
+                    let id = context.peer.node_id;
+                    let is_member = consensus.status().members.iter().any(|member| member.id == id);
+                    if is_member {
+                        Ok(())
+                    } else {
+                        consensus.add_learner(id, endpoint.listening_addr(context.remote_addr)).await
+                    }
+                }
             }
-        }
-        .map_err(change_status)
-    });
+            .map_err(change_status)
+        },
+    );
     router
         .describe_response::<()>(MEMBER)
         .describe_response::<Formation>(FORMATION)

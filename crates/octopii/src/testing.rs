@@ -96,6 +96,8 @@ pub async fn cluster(count: usize, runtime: &OctopiiRuntime) -> Result<Cluster, 
 /// The nodes drop their datagrams to the other group, so they notice the cut only by timeouts, as in a real
 /// network. Other nodes and clients still reach both groups. Several cuts add up.
 ///
+/// It cuts only UDP, so the nodes must not listen on TCP.
+///
 /// ```no_run
 /// # use octopii::testing::{self, Cluster};
 /// # async fn example(cluster: Cluster) {

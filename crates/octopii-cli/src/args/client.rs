@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use octopii::Address;
 
-use super::{IdentityArgs, parse};
+use super::{DialArgs, IdentityArgs, parse};
 use crate::exit::{Failure, forbid};
 
 const TRANSACTION_HELP: &str = "\
@@ -190,4 +190,6 @@ pub(crate) struct Call {
     pub(crate) timeout: Duration,
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,
+    #[command(flatten)]
+    pub(crate) dial: DialArgs,
 }

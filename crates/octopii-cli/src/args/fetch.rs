@@ -23,6 +23,9 @@ pub(crate) struct Share {
     /// UDP address to listen on
     #[arg(long, value_name = "ADDR", value_parser = parse::address, default_value = "127.0.0.1:4700")]
     pub(crate) bind: SocketAddr,
+    /// Also listen on TCP, at the same address, for networks without UDP
+    #[arg(long)]
+    pub(crate) tcp: bool,
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,
     #[command(flatten)]

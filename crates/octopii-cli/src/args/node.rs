@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 use octopii::{Address, NodeId};
 
 use super::http::HttpArgs;
-use super::parse;
+use super::{DialArgs, parse};
 
 #[derive(Debug, Args)]
 pub(crate) struct Demo {
@@ -59,6 +59,11 @@ pub(crate) struct Node {
     /// UDP address to listen on
     #[arg(long, value_name = "ADDR", value_parser = parse::address)]
     pub(crate) bind: Option<SocketAddr>,
+    /// Also listen on TCP, at the same address, for networks without UDP
+    #[arg(long)]
+    pub(crate) tcp: bool,
+    #[command(flatten)]
+    pub(crate) dial: DialArgs,
     /// Address at which the other members reach this node, such as node-2.example.com:4701. If the cluster has
     /// stored another one, the node moves itself
     #[arg(long, value_name = "HOST:PORT", value_parser = parse::peer)]

@@ -3,7 +3,9 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
+use octopii::network;
 use octopii::transfer::Digest;
 
 use super::parse;
@@ -19,19 +21,38 @@ pub(crate) struct SshArgs {
     #[arg(long, help_heading = SSH)]
     pub(crate) no_upload: bool,
     /// What carries the data
-    #[arg(long, value_enum, value_name = "KIND", default_value_t, help_heading = SSH)]
+    #[arg(long, value_enum, value_name = "KIND", default_value_t, help_heading = None)]
     pub(crate) transport: Transport,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Transport {
-    /// UDP, or the ssh connection if UDP is blocked or throttled
+    /// UDP if it works. Otherwise the ssh connection, or TCP for a peer or a ticket
     #[default]
     Auto,
     /// Only UDP
     Udp,
+    /// Only TCP. A peer or the command that prints a ticket needs --tcp
+    Tcp,
     /// Only the ssh connection
     Ssh,
+}
+
+impl Transport {
+    /// Returns the parser for commands that use no ssh.
+    pub(super) fn without_ssh() -> impl TypedValueParser<Value = Self> {
+        PossibleValuesParser::new(["auto", "udp", "tcp"]).try_map(|word| Self::from_str(&word, false))
+    }
+}
+
+impl From<Transport> for network::Transport {
+    fn from(transport: Transport) -> Self {
+        match transport {
+            Transport::Auto | Transport::Ssh => Self::Auto,
+            Transport::Udp => Self::Udp,
+            Transport::Tcp => Self::Tcp,
+        }
+    }
 }
 
 #[derive(Debug, Args)]

@@ -10,7 +10,7 @@ use clap::{ArgAction, Args, ValueEnum};
 
 use super::http::HttpArgs;
 use super::patterns::{PatternArgs, SELECTION};
-use super::{Addresses, IdentityArgs, LOCAL_NODES, SshArgs, parse};
+use super::{Addresses, DialArgs, IdentityArgs, LOCAL_NODES, SshArgs, parse};
 use crate::compat::ExistingNames;
 
 // Headings in the help.
@@ -175,6 +175,9 @@ pub(crate) struct TicketArgs {
     /// Address that is forwarded to this machine, such as that of its router
     #[arg(long, value_name = "HOST[:PORT]", value_parser = parse::advertised, help_heading = TICKET)]
     pub(crate) advertise: Option<(String, u16)>,
+    /// Also listen on TCP, at the same port number, for networks without UDP
+    #[arg(long, help_heading = TICKET)]
+    pub(crate) tcp: bool,
 }
 
 /// Acknowledgement to wait for.
@@ -229,6 +232,8 @@ pub(crate) struct Recv {
     pub(crate) privileged: bool,
     #[command(flatten)]
     pub(crate) identity: IdentityArgs,
+    #[command(flatten)]
+    pub(crate) dial: DialArgs,
     #[command(flatten)]
     pub(crate) http: HttpArgs,
 }

@@ -151,6 +151,8 @@ fn config(args: Node) -> Result<(Config, Settings), Failure> {
         Config::load_with_settings(args.config.as_deref()).map_err(Failure::failed)?;
     settings.advertise = args.advertise.or(settings.advertise);
     settings.no_form |= args.no_form;
+    settings.endpoint.tcp |= args.tcp;
+    settings.endpoint.transport = args.dial.transport.map_or(settings.endpoint.transport, Into::into);
     settings.http = args.http.apply(settings.http);
     config.data_dir = args.data_dir.unwrap_or(config.data_dir);
     config.bind = args.bind.unwrap_or(config.bind);

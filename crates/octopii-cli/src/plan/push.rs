@@ -13,8 +13,8 @@ use serde_json::json;
 
 use super::patterns::Patterns;
 use super::{
-    Plan, check_standard_input, check_transport, ends_with_slash, list, meeting, options, over_ssh, to_peers,
-    warn_of_slash,
+    LISTENS_ON_TCP, Plan, check_standard_input, check_transport, ends_with_slash, list, meeting, options,
+    over_ssh, to_peers, warn_of_slash,
 };
 use crate::args::{Ack, Send};
 use crate::delivery::{Producer, Route};
@@ -79,6 +79,7 @@ impl Plan<Push> {
             advertises && !uses_ticket,
             "--advertise is for a printed ticket: leave it out, or the peers",
         )?;
+        forbid(args.issued.tcp && !uses_ticket, LISTENS_ON_TCP)?;
         let can_watch = has_directory && items.len() == 1 && !uses_ticket;
         forbid(
             args.transfer.watch && !can_watch,

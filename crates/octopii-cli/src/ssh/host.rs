@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii::network::Tunnels;
+use octopii::network::pipe::Pipe;
 use octopii::rpc::ECHO;
 use octopii::{Bytes, NodeId, OctopiiNode};
 use serde_json::json;
@@ -18,10 +19,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::address::HostPath;
+use super::channel::{pad, queue, unexpected};
 use super::login::{Login, Logins};
 use super::message::{Message, Pong, Request, Started};
 use super::node::{self, SILENCE};
-use super::pipe::{Pipe, unexpected};
 use super::throttle::{Sending, Throttle};
 use crate::args::Transport;
 use crate::exit::Failure;
@@ -93,7 +94,7 @@ struct Pings<'a> {
 impl Host {
     /// Runs until the command closes, or the host is lost for good.
     pub(super) async fn run(self) {
-        let (pipe, mut closing) = (Arc::new(Pipe::new()), self.common.is_closing.subscribe());
+        let (pipe, mut closing) = (Arc::new(Pipe::default()), self.common.is_closing.subscribe());
         let (mut failures, mut pause) = (0, FIRST_PAUSE);
         loop {
             let port = self.addr().map_or(0, |addr| addr.port());
@@ -138,7 +139,7 @@ impl Host {
     ) -> Option<Failure> {
         let Login { process, channel, started } = login;
         let (pongs, latest) = watch::channel(Pong::default());
-        let moving = pipe.connect(channel, LOST, |message| match message {
+        let moving = channel.carry(pipe, LOST, |message| match message {
             Message::Pong(pong) => {
                 pongs.send_replace(pong);
                 Ok(())
@@ -167,7 +168,8 @@ impl Host {
         mut pings: Pings<'_>,
     ) -> io::Result<Infallible> {
         let Common { node, tunnels, logins, .. } = &*self.common;
-        let (known, may_tunnel) = (self.addr(), logins.transport != Transport::Udp);
+        let (known, may_tunnel) = (self.addr(), matches!(logins.transport, Transport::Auto | Transport::Ssh));
+        let (path, word) = if logins.transport == Transport::Tcp { ("TCP", "tcp") } else { ("UDP", "udp") };
         let direct = match started.is_known && !known.is_some_and(|addr| tunnels.contains(addr)) {
             true => tokio::select! {
                 biased;
@@ -178,11 +180,13 @@ impl Host {
         };
         let addr = known.or(direct).unwrap_or_else(|| self.tunnel_address(started));
         match direct {
-            Some(_) => self.report("udp", format_args!("connected over UDP, to {addr}")),
+            Some(_) => self.report(word, format_args!("connected over {path}, to {addr}")),
             None if may_tunnel => self.enter_tunnel(addr, pipe, "connected through ssh, without UDP").await?,
             None => {
-                let (host, advice) = (&self.target.host, "open its firewall, or leave out --transport udp");
-                let message = format!("UDP does not reach {host}: {advice}");
+                let host = &self.target.host;
+                let message = format!(
+                    "{path} does not reach {host}: open its firewall, or leave out --transport {word}"
+                );
                 return Err(io::Error::new(io::ErrorKind::HostUnreachable, message));
             }
         }
@@ -284,7 +288,7 @@ impl Host {
 impl Pings<'_> {
     fn send(&mut self) -> io::Result<()> {
         self.sent += 1;
-        self.pipe.send(&Message::Ping(self.sent))
+        queue(self.pipe, &Message::Ping(self.sent))
     }
 
     async fn ping(&mut self) -> io::Result<Pong> {
@@ -323,7 +327,7 @@ impl Pings<'_> {
         let Some(of_host) = self.ping().await?.sending else { return Ok(false) };
         let (ping, is_pull) = (begun.elapsed(), of_host.rate > own.rate);
         let Some(len) = throttle.check(if is_pull { of_host } else { own }, ping) else { return Ok(false) };
-        if is_pull { self.pipe.send(&Message::Pad(len)) } else { self.pipe.pad(len) }?;
+        if is_pull { queue(self.pipe, &Message::Pad(len)) } else { pad(self.pipe, len) }?;
         // The answer arrives behind the padding.
         self.ping().await?;
         Ok(begun.elapsed() < 2 * ping + Duration::from_secs(1))

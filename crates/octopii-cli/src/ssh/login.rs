@@ -13,8 +13,8 @@ use tokio::time::timeout;
 
 use super::address::{HostPath, names_file};
 use super::bootstrap::{self, Dialogue, Launch, Step, open_own_binary};
+use super::channel::{Channel, unexpected};
 use super::message::{Message, Request, Started, Task};
-use super::pipe::{Channel, unexpected};
 use super::process::{Process, Program};
 use crate::args::Transport;
 use crate::exit::Failure;

@@ -47,6 +47,9 @@ pub(super) struct Request {
     /// Further paths to share. Version 0.1.1 ignores them.
     #[serde(default)]
     pub(super) more: Vec<OsString>,
+    /// Whether the remote side also listens on TCP, and relays over it. Version 0.1.1 ignores it.
+    #[serde(default)]
+    pub(super) tcp: bool,
     /// What [`Task::Rsync`] has to do. It can exceed a message, so it has frames of its own.
     #[serde(skip)]
     pub(super) job: Vec<u8>,

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use octopii::identity::Identity;
-use octopii::network::{Limits, Tunnels};
+use octopii::network::{Limits, Transport, Tunnels};
 use octopii::transfer::INBOX;
 use octopii::{NodeBuilder, OctopiiNode, Settings};
 use tempfile::TempDir;
@@ -45,7 +45,10 @@ pub(super) async fn start(
     // Without a state directory, the data directory holds the state of transfers. Otherwise, it can go now, and a
     // killed process leaves nothing behind.
     let needs_dir = config.transfer.state_dir.is_none();
-    let mut settings = Settings::default();
+    let (mut settings, is_tcp) = (Settings::default(), cx.settings.endpoint.transport == Transport::Tcp);
+    // The ssh connection is the only fallback, so no host opens a further port by default.
+    settings.endpoint.transport = if is_tcp { Transport::Tcp } else { Transport::Udp };
+    settings.endpoint.tcp = is_tcp && listens;
     // A connection must survive until it has moved from UDP into the tunnel.
     settings.endpoint.idle_timeout = Some(SILENCE);
     settings.endpoint.connect_timeout = listens.then_some(RELAY_TIMEOUT);

@@ -17,7 +17,7 @@ use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::pipe;
+use super::channel;
 use crate::exit::one_line;
 use crate::output::log::{ADVICE, HAS_LOGIN, STDERR, WARNING};
 use crate::ticket;
@@ -114,8 +114,8 @@ impl Program {
         let (Some(stdin), Some(stdout), Some(stderr)) = streams else {
             return Err(io::ErrorKind::BrokenPipe.into());
         };
-        pipe::enlarge(&stdin);
-        pipe::enlarge(&stdout);
+        channel::enlarge(&stdin);
+        channel::enlarge(&stdout);
         let (messages, mut reading) = (Arc::default(), JoinSet::new());
         reading.spawn(read_messages(stderr, login.to_owned(), Arc::clone(&messages)));
         let output = Some(stdout.as_fd().try_clone_to_owned()?);

@@ -10,7 +10,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use octopii::identity::Identity;
-use octopii::network::Tunnels;
+use octopii::network::pipe::Pipe;
+use octopii::network::{Transport, Tunnels};
 use octopii::transfer::{
     Destination, Digest, Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree,
     Refusal, SharedPath, TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeTerms, display_path,
@@ -23,9 +24,9 @@ use tokio::time::Instant;
 
 use super::address::names_file;
 use super::bootstrap::open_own_binary;
+use super::channel::{Channel, enlarge, pad, queue, unexpected};
 use super::message::{MARKER, Message, PROTOCOL, Pong, RSYNC_PROTOCOL, Request, Started, Task};
 use super::node::{self, NOT_REQUESTED, SILENCE};
-use super::pipe::{self, Channel, Pipe, unexpected};
 use super::throttle::Sending;
 use crate::args::Remote;
 use crate::context::Context;
@@ -65,7 +66,7 @@ pub(crate) async fn run(cx: &mut Context, args: Remote, serve: Serve) -> Result<
     let Message::Start(request) = channel.receive(SILENCE).await.map_err(Failure::failed)? else {
         return Err(Failure::failed(unexpected()));
     };
-    let (pipe, tunnels, command) = (Arc::new(Pipe::new()), Tunnels::default(), request.client);
+    let (pipe, tunnels, command) = (Arc::new(Pipe::default()), Tunnels::default(), request.client);
     let (node, started) = match start(cx, request, &tunnels, serve).await {
         Ok(started) => started,
         Err(failure) => {
@@ -81,16 +82,15 @@ pub(crate) async fn run(cx: &mut Context, args: Remote, serve: Serve) -> Result<
         let answer = |message| match message {
             Message::Ping(number) => {
                 let sending = Some(Sending::measure(&measured, command));
-                pipe.send(&Message::Pong(Pong {
-                    number,
-                    has_received_udp: tunnels.has_received_udp(),
-                    sending,
-                }))
+                queue(
+                    &pipe,
+                    &Message::Pong(Pong { number, has_received_udp: tunnels.has_received_udp(), sending }),
+                )
             }
-            Message::Pad(len) => pipe.pad(len),
+            Message::Pad(len) => pad(&pipe, len),
             _ => Err(unexpected()),
         };
-        pipe.connect(channel, SILENCE, answer).await
+        channel.carry(&pipe, SILENCE, answer).await
     });
     let ended = tokio::select! {
         ended = serving => ended.unwrap_or(Ok(())),
@@ -118,7 +118,7 @@ fn open_channel() -> io::Result<Channel<Receiver, Sender>> {
     let take = |stream: &dyn AsFd| -> io::Result<OwnedFd> {
         let stream = stream.as_fd().try_clone_to_owned()?;
         rustix::io::ioctl_fionbio(&stream, true)?;
-        pipe::enlarge(&stream);
+        enlarge(&stream);
         Ok(stream)
     };
     let reader = Receiver::from_owned_fd_unchecked(take(&io::stdin())?)?;
@@ -131,7 +131,8 @@ async fn start(
     tunnels: &Tunnels,
     serve: Serve,
 ) -> Result<(OctopiiNode, Started), Failure> {
-    let Request { identity, client, port, path: typed, task, file, more, job } = request;
+    let Request { identity, client, port, path: typed, task, file, more, tcp, job } = request;
+    cx.settings.endpoint.transport = if tcp { Transport::Tcp } else { Transport::Udp };
     let (file, task) = file.map_or((None, task), |(name, task)| (Some(name), task));
     let identity = Identity::from_pem(&identity).map_err(Failure::failed)?;
     let (shares, mut shared) = match task {
@@ -384,6 +385,7 @@ mod tests {
         async fn remote(&self, task: Task) -> OctopiiNode {
             let identity = self.authority.issue_as(HOST, PeerRole::Client).unwrap().to_pem();
             let request = Request {
+                tcp: false,
                 identity,
                 client: CLIENT,
                 port: 0,

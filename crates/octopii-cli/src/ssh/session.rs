@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use octopii::identity::{ClusterAuthority, PeerRole};
+use octopii::network::pipe::Pipe;
 use octopii::network::{Tunnels, client_bind_address};
 use octopii::{Address, NodeBuilder, NodeId, OctopiiNode};
 use serde_json::json;
@@ -17,7 +18,7 @@ use super::host::{Common, Host, Reached, State};
 use super::login::{Hosts, Logins};
 use super::message::Request;
 use super::node::{self, Permit};
-use super::pipe::Pipe;
+use crate::args::Transport;
 use crate::context::Context;
 use crate::exit::{Failure, Kind};
 use crate::process::signals::Stop;
@@ -59,8 +60,17 @@ impl Session {
             let node_id = node_id("host", format!("{} {earlier}", target.login()).as_bytes());
             let (path, file) = (target.path.clone().into(), hosts.file.clone().map(|name| (name, task)));
             let (identity, more) = (issue(node_id)?.to_pem(), hosts.more.clone());
-            let request =
-                Request { identity, client, port: 0, path, task, file, more, job: hosts.job.clone() };
+            let request = Request {
+                identity,
+                client,
+                port: 0,
+                path,
+                task,
+                file,
+                more,
+                tcp: hosts.transport == Transport::Tcp,
+                job: hosts.job.clone(),
+            };
             let (common, state) = (Arc::clone(&session.common), watch::Sender::default());
             states.push((target.clone(), state.subscribe()));
             let host = Host { common, target, index, node_id, request, state };
@@ -165,7 +175,7 @@ pub(crate) async fn start_alone(
     let (tunnels, [bind, own]) = (Tunnels::default(), [0, 22].map(|port| (Ipv4Addr::LOCALHOST, port).into()));
     tunnels.open(own, Arc::new(Pipe::looped()));
     // A pipe without a connection replaces UDP, so the copy also works where sockets are forbidden.
-    let permit = |builder: NodeBuilder| permit(builder.socket(Arc::new(Pipe::new()), [0; 32]));
+    let permit = |builder: NodeBuilder| permit(builder.socket(Arc::new(Pipe::default()), [0; 32]));
     let node = node::start(cx, identity, bind, true, &tunnels, &permit).await?;
     node::connect(&node, own).await.map_err(Failure::failed)?;
     Ok((node, own))

@@ -39,6 +39,8 @@ impl Text {
         let started = metrics.started.duration_since(UNIX_EPOCH).unwrap_or_default();
         self.gauge("start_time_seconds", "Start of the node, since 1970.").value(started.as_secs());
         self.gauge("connections", "Open QUIC connections.").value(metrics.connections.len());
+        self.gauge("connections_over_tcp", "Open connections that TCP carries.")
+            .value(metrics.connections.iter().filter(|it| it.over_tcp).count());
         self.gauge("revocations", "Revocations in force.").value(metrics.revocations);
         self.counter("limit_hits_total", "Requests that a limit has refused or delayed.")
             .by("limit", &metrics.limit_hits);
@@ -159,6 +161,9 @@ impl Text {
             .collect();
         self.gauge("member_round_trip_seconds", "Round trip to a connected member.")
             .by("member", round_trips);
+        let paths = metrics.answers.1.over_tcp.iter().map(|(id, is)| (id, u8::from(*is)));
+        self.gauge("member_over_tcp", "Whether TCP instead of UDP leads to a connected member.")
+            .by("member", paths);
     }
 
     fn store(&mut self, ConsensusMetrics { stats, watches, .. }: &ConsensusMetrics) {

@@ -91,6 +91,7 @@ fn cluster(
     let answer = |id| statuses.iter().find(|answer| answer.node_id == id);
     let verdict =
         Verdict::new(&own.members, statuses, reports, &|id| !answer(id).is_some_and(|it| it.is_active()));
+    let paths = reports.iter().find(|report| report.node_id == own.node_id).map(|report| &report.over_tcp);
     let members = own.members.iter().map(|member| {
         let report = reports.iter().find(|report| report.node_id == member.id);
         json!({
@@ -99,6 +100,7 @@ fn cluster(
             "voter": member.voter,
             "answers": answer(member.id).is_some(),
             "version": answer(member.id).map(|it| &it.version),
+            "path": paths.and_then(|paths| paths.get(&member.id)).map(|is_tcp| if *is_tcp { "TCP" } else { "UDP" }),
             "lag": verdict.lag.get(&member.id),
             "disk_free": report.and_then(|report| report.disk_free),
             "is_full": verdict.full.contains(&member.id),

@@ -26,7 +26,9 @@ impl Network {
         let is_silent = async {
             let connection = match self.endpoint.connect(addr).await {
                 Ok(connection) => connection,
-                Err(error) => return matches!(error, ConnectError::Unreachable(_)),
+                Err(error) => {
+                    return matches!(error, ConnectError::Unreachable(_) | ConnectError::NoTcp { .. });
+                }
             };
             let request = wire::encode(&HelloRequest { from_incarnation: self.incarnation });
             let answer = self.client.call_on(&connection, message::HELLO, request.into(), patience).await;

@@ -22,6 +22,8 @@ pub struct PeerStats {
     pub remote: SocketAddr,
     /// Whether this node dialled the connection.
     pub dialled: bool,
+    /// Whether TCP carries the connection.
+    pub over_tcp: bool,
     /// Time since the connection was opened.
     pub open_for: Duration,
     /// Smoothed round-trip time.
@@ -92,6 +94,7 @@ pub(crate) fn describe(connection: &Connection, now: Instant, keep_alive: Durati
         rights: connection.rights().clone(),
         remote: connection.remote_addr(),
         dialled: state.dialled,
+        over_tcp: connection.is_tcp(),
         open_for: now.duration_since(state.opened),
         rtt: stats.path.rtt,
         min_rtt: stats.path.min_rtt,

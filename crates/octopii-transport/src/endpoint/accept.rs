@@ -4,22 +4,27 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::DropGuard;
 
 use super::Incoming;
+use super::paths::{self, PROBE_STREAM};
 use super::revocations::{REVOCATION_STREAM, receive_revocations, send_revocations};
 use super::shared::Shared;
+use super::tcp::Carrier;
 use super::welcome::{await_welcome, welcome};
 use crate::connection::sampler::SAMPLE_EVERY;
 use crate::connection::stream::StreamKind;
 use crate::endpoint::connections::{PeerRejection, REVOKED};
 use crate::identity::tls;
 use crate::join::is_join_request;
+use crate::pool::Dialer;
 use crate::socket::canonical;
 use crate::socket::handshake_limiter::{HandshakeLimiter, HandshakePermit};
-use crate::{Connection, PeerRole};
+use crate::socket::tunnels::is_carried;
+use crate::{ConnectError, Connection, PeerRole};
 
 /// Error code for refused streams, and for connections with a certificate that names no node of the cluster.
 const REFUSED: u32 = 1;
@@ -38,18 +43,28 @@ pub(super) async fn accept_connections(shared: Arc<Shared>, _running: DropGuard)
     let sampling = shared.executor.spawn(sample(Arc::clone(&shared)));
     let doubting = shared.executor.spawn(doubt_connections(Arc::clone(&shared)));
     while let Some(incoming) = shared.quic.accept().await {
-        if is_join_request(&incoming) {
-            accept_join_request(&shared, incoming);
+        let from = incoming.remote_address();
+        let carrier = shared.tcp.as_ref().filter(|_| is_carried(from)).and_then(|tcp| tcp.claim(from));
+        // A peer over UDP can have the same port number. The dialling side then tries another one.
+        let carrier = carrier.filter(|it| shared.pool.live(it.remote).is_none());
+        if is_carried(from) && carrier.is_none() {
+            // A TCP connection has one handshake.
+            incoming.ignore();
             continue;
         }
-        let is_proven = incoming.remote_address_validated();
-        if !is_proven && incoming.may_retry() && handshakes.is_quarter_full() {
+        let proven =
+            carrier.as_ref().map(|it| it.remote).or(incoming.remote_address_validated().then_some(from));
+        if is_join_request(&incoming) {
+            accept_join_request(&shared, incoming, proven, carrier);
+            continue;
+        }
+        if proven.is_none() && incoming.may_retry() && handshakes.is_quarter_full() {
             // Under load, a peer must prove its address before it gets a handshake. An error means that it
             // already has.
             let _ = incoming.retry();
             continue;
         }
-        let Some(permit) = handshakes.try_acquire(is_proven.then(|| incoming.remote_address())) else {
+        let Some(permit) = handshakes.try_acquire(proven) else {
             incoming.refuse();
             shared.monitor.hit("handshakes");
             continue;
@@ -57,7 +72,7 @@ pub(super) async fn accept_connections(shared: Arc<Shared>, _running: DropGuard)
         shared.executor.spawn(accept_connection(
             Arc::clone(&shared),
             incoming,
-            permit,
+            (permit, carrier),
             Arc::clone(&connections),
         ));
     }
@@ -84,21 +99,29 @@ async fn sample(shared: Arc<Shared>) {
 async fn doubt_connections(shared: Arc<Shared>) {
     loop {
         let closed = shared.closed_ports.take().await;
-        closed.into_iter().filter_map(|addr| shared.pool.get_unchecked(addr)).for_each(|it| it.doubt());
+        let connections = closed.into_iter().filter_map(|addr| shared.pool.get_unchecked(addr));
+        // A firewall rejects the probes of UDP beside a connection over TCP.
+        connections.filter(|it| !it.is_tcp()).for_each(|it| it.doubt());
     }
 }
 
 /// Starts the connection of a joining node. Joining nodes never occupy the handshakes of members. They cost
 /// nothing until their address is proven.
-fn accept_join_request(shared: &Arc<Shared>, incoming: quinn::Incoming) {
+fn accept_join_request(
+    shared: &Arc<Shared>,
+    incoming: quinn::Incoming,
+    proven: Option<SocketAddr>,
+    carrier: Option<Carrier>,
+) {
     let config = shared.credentials().join.clone();
     let (Some(server), Some(config)) = (&shared.join_server, config) else { return incoming.refuse() };
-    if !incoming.remote_address_validated() && incoming.may_retry() {
+    if proven.is_none() && incoming.may_retry() {
         // An error means that the address is already proven.
         let _ = incoming.retry();
         return;
     }
-    let Some(permit) = server.permit(incoming.remote_address()) else {
+    let remote = canonical(proven.unwrap_or(incoming.remote_address()));
+    let Some(permit) = server.permit(remote) else {
         shared.monitor.hit("joins");
         return incoming.refuse();
     };
@@ -106,19 +129,20 @@ fn accept_join_request(shared: &Arc<Shared>, incoming: quinn::Incoming) {
     let executor = shared.executor.clone();
     executor.spawn(async move {
         if let Some(server) = &shared.join_server {
-            server.serve(&shared.executor, incoming, config, permit).await;
+            server.serve(&shared.executor, incoming, remote, config, permit).await;
         }
+        drop(carrier);
     });
 }
 
 async fn accept_connection(
     shared: Arc<Shared>,
     incoming: quinn::Incoming,
-    handshake: HandshakePermit,
+    (handshake, carrier): (HandshakePermit, Option<Carrier>),
     connections: Arc<Semaphore>,
 ) {
-    let remote = canonical(incoming.remote_address());
-    let accepted = match shared.has_tunnel(remote) {
+    let remote = carrier.as_ref().map_or(canonical(incoming.remote_address()), |it| it.remote);
+    let accepted = match shared.has_tunnel(incoming.remote_address()) {
         true => incoming.accept_with(Arc::clone(&shared.credentials().in_tunnel)),
         false => incoming.accept(),
     };
@@ -145,6 +169,9 @@ async fn accept_connection(
         let reason = b"too many connections: raise limits.connections there";
         return quic.close(TOO_MANY_CONNECTIONS.into(), reason);
     };
+    if let Some(carrier) = carrier {
+        carrier.attach(&connection, None);
+    }
     match shared.connections.enter(&connection) {
         Ok(()) => {}
         Err(PeerRejection::Revoked) => {
@@ -177,26 +204,82 @@ async fn adopt(shared: Arc<Shared>, remote: SocketAddr, connection: Connection, 
     let Ok(Ok(welcome)) = hello.await else { return connection.state().credit.stop_reports() };
     welcome.apply(&shared, &connection, own);
     shared.pool.adopt(remote, &connection);
-    shared.names.moved(connection.peer().node_id, remote);
+    if !connection.is_tcp() {
+        shared.names.moved(connection.peer().node_id, remote);
+    }
+}
+
+impl Dialer for Shared {
+    async fn dial(&self, addr: SocketAddr) -> Result<Connection, ConnectError> {
+        self.connect(addr).await
+    }
+
+    async fn serve(self: Arc<Self>, connection: Connection) {
+        let consensus = connection.carrying(StreamKind::Raft).clone();
+        if consensus.id() != connection.id() {
+            // The two connections end together.
+            let (shared, first) = (Arc::clone(&self), connection.clone());
+            self.executor.spawn(async move {
+                tokio::select! {
+                    () = first.closed() => {}
+                    () = accept_streams(&shared, &consensus) => {}
+                }
+                [&first, &consensus].into_iter().for_each(|it| it.close("its twin has ended"));
+                shared.connections.leave(&consensus);
+            });
+        }
+        serve_streams(self, connection).await;
+    }
+}
+
+/// Serves the connection that takes the place of `connection`, if another path is better. Boxed, because it recurses.
+fn replace(shared: Arc<Shared>, connection: Connection) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        if let Some(better) = paths::find_better(Arc::clone(&shared), connection).await {
+            let addr = better.remote_addr();
+            shared.pool.adopt(addr, &better);
+            // The peer can have returned to UDP first. Both sides must then select the same connection.
+            let mut crossed = shared.connections.live();
+            crossed.retain(|it| !better.is_tcp() && !it.state().dialled && it.remote_addr() == addr);
+            if let Some(latest) = crossed
+                .iter()
+                .filter(|it| it.instance() == better.instance())
+                .max_by_key(|it| it.state().opened)
+            {
+                shared.pool.adopt(addr, latest);
+            }
+            shared.serve(better).await;
+        }
+    })
 }
 
 /// Passes the streams of a connection to the acceptors, until the connection is closed.
-pub(super) async fn serve_streams(shared: Arc<Shared>, connection: Connection) {
-    if let Some(quiet) = shared.options.close_unused {
+async fn serve_streams(shared: Arc<Shared>, connection: Connection) {
+    // Only the member that has dialled knows whether consensus uses the second one of its TCP connections.
+    let can_have_twin =
+        connection.is_tcp() && !connection.state().dialled && connection.peer().role == PeerRole::Member;
+    if let Some(quiet) = shared.options.close_unused.filter(|_| !can_have_twin) {
         shared.executor.spawn(connection.clone().close_when_unused(quiet, b"unused"));
     }
     if shared.connections.has_revocations() {
         shared.executor.spawn(send_revocations(Arc::clone(&shared), connection.clone()));
     }
+    if shared.tcp.is_some() {
+        shared.executor.spawn(replace(Arc::clone(&shared), connection.clone()));
+    }
+    accept_streams(&shared, &connection).await;
+    shared.connections.leave(&connection);
+    shared.pool.remove(&connection);
+    connection.doubt_for_ever();
+}
+
+async fn accept_streams(shared: &Arc<Shared>, connection: &Connection) {
     while let Ok(streams) = connection.quic().accept_bi().await {
         let (send, recv) = connection.wrap(streams, None);
         let incoming = Incoming { send, recv, connection: connection.clone() };
         // quinn's limit of open streams also bounds the number of these tasks.
-        shared.executor.spawn(deliver(Arc::clone(&shared), incoming));
+        shared.executor.spawn(deliver(Arc::clone(shared), incoming));
     }
-    shared.connections.leave(&connection);
-    shared.pool.remove(&connection);
-    connection.doubt_for_ever();
 }
 
 async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
@@ -207,6 +290,11 @@ async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
             Ok(Ok(())) if kind[0] == REVOCATION_STREAM => {
                 let Incoming { send, recv, connection } = incoming;
                 return receive_revocations(shared, send, recv, connection).await;
+            }
+            Ok(Ok(())) if kind[0] == PROBE_STREAM => {
+                let echo = paths::echo(incoming.send, incoming.recv);
+                let outcome = timeout(shared.options.limits.stream_header_timeout, echo).await;
+                return tracing::debug!(?outcome, "answered a probe of UDP");
             }
             Ok(Ok(())) => StreamKind::from_byte(kind[0]),
             Ok(Err(_)) | Err(_) => None,

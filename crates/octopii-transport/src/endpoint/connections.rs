@@ -61,7 +61,10 @@ impl Connections {
         if others >= self.per_peer {
             return Err(PeerRejection::TooMany);
         }
-        if others < FULL_WINDOWS {
+        // A connection over the other path is about to end.
+        if inner.live.values().filter(same).filter(|it| it.is_tcp() == connection.is_tcp()).count()
+            < FULL_WINDOWS
+        {
             connection.set_receive_window(self.window);
         }
         inner.live.insert(connection.quic().stable_id(), connection.clone());

@@ -43,7 +43,7 @@ impl Credentials {
             None => None,
         };
         let mut in_tunnel = server.clone();
-        in_tunnel.transport_config(Arc::new(tunnel_config(options, arrivals)));
+        in_tunnel.transport_config(Arc::new(tunnel_config(options, arrivals))).migration(false);
         Ok((Self { identity: identity.clone(), client, in_tunnel: Arc::new(in_tunnel), join }, server))
     }
 }

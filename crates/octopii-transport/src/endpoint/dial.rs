@@ -1,33 +1,96 @@
 //! Dials connections for the pool.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::accept::serve_streams;
 use super::shared::Shared;
-use super::welcome::{await_welcome, welcome};
+use super::tcp::Carrier;
+use super::welcome::{Welcome, await_welcome, welcome};
 use crate::endpoint::connections::{PeerRejection, REVOKED};
 use crate::identity::cluster_name;
 use crate::identity::tls;
-use crate::pool::Dialer;
 use crate::socket::canonical;
-use crate::{ConnectError, Connection};
+use crate::socket::tcp::HEAD_START;
+use crate::{ConnectError, Connection, PeerRole, StreamKind};
 
 const TOO_MANY: &str = "this node has too many connections to it: raise limits.connections_per_peer here";
 
-impl Dialer for Shared {
-    async fn dial(&self, addr: SocketAddr) -> Result<Connection, ConnectError> {
+/// A verified connection that the endpoint does not know yet. Dropping it closes the connection.
+pub(super) struct Dialled {
+    addr: SocketAddr,
+    pub(super) connection: Connection,
+    own: quinn::SendStream,
+    welcome: Welcome,
+    carrier: Option<Carrier>,
+    consensus: Option<Box<Self>>,
+}
+
+impl Dialled {
+    pub(super) fn instance(&self) -> u64 {
+        self.welcome.instance
+    }
+}
+
+impl Shared {
+    /// Connects over UDP, or else over TCP.
+    pub(super) async fn connect(&self, addr: SocketAddr) -> Result<Connection, ConnectError> {
         if let Some(reason) = self.quic.local_addr().ok().and_then(|local| other_family(local, addr)) {
             return Err(ConnectError::InvalidAddress { addr, reason });
         }
+        let was_needed = self.tcp.as_ref().is_some_and(|tcp| tcp.was_needed.load(Relaxed));
+        let head_start = if was_needed { Duration::ZERO } else { HEAD_START };
+        let is_silence = |e: &_| matches!(e, ConnectError::NoTcp { .. });
+        let racing =
+            self.transport(addr).race(head_start, self.over_udp(addr), || self.over_tcp(addr), is_silence);
+        self.admit(Box::pin(racing).await?)
+    }
+
+    pub(super) async fn over_udp(&self, addr: SocketAddr) -> Result<Dialled, ConnectError> {
+        let shaking = timeout(self.options.connect_timeout, self.handshake(addr, addr));
+        shaking.await.unwrap_or(Err(ConnectError::Unreachable(addr)))
+    }
+
+    pub(super) async fn over_tcp(&self, addr: SocketAddr) -> Result<Dialled, ConnectError> {
+        let failed = |reason: &dyn Display| ConnectError::NoTcp { addr, reason: reason.to_string() };
+        let tcp = self.tcp.as_ref().ok_or_else(|| failed(&"the network is simulated"))?;
+        let own = self.quic.local_addr().map_err(|e| failed(&e))?;
+        let one = || async {
+            let mut carrier = tcp.dial(own, addr).await.map_err(|e| failed(&e.kind()))?;
+            let dialled = tokio::select! {
+                biased;
+                dialled = self.handshake(addr, carrier.tunnel) => dialled?,
+                () = carrier.verified.closed() => return Err(failed(&"the connection was closed, or is not Octopii's")),
+            };
+            Ok(Dialled { carrier: Some(carrier), ..dialled })
+        };
+        let both = async {
+            let mut dialled = one().await?;
+            if self.dispatch.queue(StreamKind::Raft).is_some()
+                && dialled.connection.peer().role == PeerRole::Member
+            {
+                // A balancer can lead the second connection to another node.
+                let second = Some(one().await?).filter(|it| it.instance() == dialled.instance());
+                dialled.consensus =
+                    Some(Box::new(second.ok_or_else(|| failed(&"several nodes answer there"))?));
+            }
+            Ok(dialled)
+        };
+        timeout(self.options.connect_timeout, both).await.unwrap_or_else(|_| Err(failed(&"timed out")))
+    }
+
+    /// Connects to the peer at `addr`, with datagrams to `via`.
+    async fn handshake(&self, addr: SocketAddr, via: SocketAddr) -> Result<Dialled, ConnectError> {
         let mut config = self.credentials().client.clone();
-        if self.has_tunnel(addr) {
+        if self.has_tunnel(via) {
             config.transport_config(Arc::clone(&self.credentials().in_tunnel.transport));
         }
         let connecting =
-            self.quic.connect_with(config, addr, &cluster_name(self.cluster)).map_err(|e| match e {
+            self.quic.connect_with(config, via, &cluster_name(self.cluster)).map_err(|e| match e {
                 quinn::ConnectError::EndpointStopping => ConnectError::EndpointClosed,
                 other => ConnectError::InvalidAddress { addr, reason: other.to_string() },
             })?;
@@ -37,35 +100,42 @@ impl Dialer for Shared {
             let welcome = await_welcome(&quic).await?;
             Ok((quic, own, welcome))
         };
-        let (quic, own, welcome) = match timeout(self.options.connect_timeout, admitted).await {
-            Ok(Ok(admitted)) => admitted,
-            Ok(Err(e)) => return Err(connect_error(addr, &e)),
-            Err(_) => return Err(ConnectError::Unreachable(addr)),
-        };
-        let not_trusted = |reason: &str| ConnectError::NotTrusted { addr, reason: reason.to_owned() };
-        let error = match tls::peer(&quic, &self.credentials().identity) {
+        let (quic, own, welcome) = admitted.await.map_err(|e| connect_error(addr, &e))?;
+        let reason = match tls::peer(&quic, &self.credentials().identity) {
             Ok(found) if found.0.cluster == self.cluster => {
                 let connection = Connection::new(quic.clone(), found, true, &self.options.limits);
-                match self.connections.enter(&connection) {
-                    Ok(()) => {
-                        welcome.apply(self, &connection, own);
-                        return Ok(connection);
-                    }
-                    Err(PeerRejection::Revoked) => not_trusted("it is revoked"),
-                    Err(PeerRejection::TooMany) => {
-                        ConnectError::Refused { addr, reason: TOO_MANY.to_owned() }
-                    }
-                }
+                return Ok(Dialled { addr, connection, own, welcome, carrier: None, consensus: None });
             }
-            Ok(_) => not_trusted("it belongs to another cluster"),
-            Err(e) => not_trusted(&e.to_string()),
+            Ok(_) => "it belongs to another cluster".to_owned(),
+            Err(e) => e.to_string(),
         };
         quic.close(0u32.into(), b"");
-        Err(error)
+        Err(ConnectError::NotTrusted { addr, reason })
     }
 
-    async fn serve(self: Arc<Self>, connection: Connection) {
-        serve_streams(self, connection).await;
+    /// Adds a connection to those of the endpoint. The caller must serve its streams.
+    pub(super) fn admit(&self, dialled: Dialled) -> Result<Connection, ConnectError> {
+        let Dialled { addr, connection, own, welcome, carrier, consensus } = dialled;
+        self.tcp.iter().for_each(|tcp| tcp.was_needed.store(carrier.is_some(), Relaxed));
+        let consensus = consensus.map(|second| self.admit(*second)).transpose()?;
+        if let Some(carrier) = carrier {
+            carrier.attach(&connection, consensus.clone());
+        }
+        let error = match self.connections.enter(&connection) {
+            Ok(()) => {
+                welcome.apply(self, &connection, own);
+                return Ok(connection);
+            }
+            Err(PeerRejection::Revoked) => {
+                ConnectError::NotTrusted { addr, reason: "it is revoked".to_owned() }
+            }
+            Err(PeerRejection::TooMany) => ConnectError::Refused { addr, reason: TOO_MANY.to_owned() },
+        };
+        for connection in consensus.iter().chain([&connection]) {
+            connection.close("");
+            self.connections.leave(connection);
+        }
+        Err(error)
     }
 }
 

@@ -5,9 +5,11 @@ mod acceptor;
 pub(crate) mod connections;
 mod credentials;
 mod dial;
+mod paths;
 pub(crate) mod port;
 mod revocations;
 mod shared;
+mod tcp;
 mod welcome;
 
 use std::net::SocketAddr;
@@ -25,6 +27,7 @@ pub use self::acceptor::{Acceptor, AcceptorTaken, Incoming};
 use self::credentials::Credentials;
 use self::revocations::{apply, store, subjects};
 use self::shared::Shared;
+use self::tcp::Tcp;
 use crate::connection::stats;
 use crate::endpoint::connections::Connections;
 use crate::endpoint::port::Port;
@@ -36,10 +39,11 @@ use crate::pool::Pool;
 use crate::pool::names::Names;
 use crate::socket::batch::Batching;
 use crate::socket::closed_ports::ClosedPorts;
-use crate::socket::{self, Adapted, canonical};
+use crate::socket::{self, Adapted, canonical, with_port};
 use crate::{
     Address, BindError, ClusterAuthority, ClusterId, ConnectError, Connection, EndpointOptions, Executor,
-    Identity, IdentityError, Monitor, NodeId, PeerStats, Revocation, RevokeError, StreamKind, Tunnels,
+    Identity, IdentityError, Monitor, NodeId, PeerStats, Revocation, RevokeError, StreamKind, Transport,
+    Tunnels,
 };
 
 /// A bound UDP port with the identity of a node. Accepts and dials connections, and keeps them for reuse.
@@ -93,9 +97,16 @@ impl Endpoint {
             }
             None => socket::bind(bind_addr, mtu, options.profile().socket_buffer(), executor, &closed_ports)?,
         };
-        let (socket, largest) = match &tunnels {
-            Some(tunnels) => (tunnels.beside(socket), mtu.max(Tunnels::MAX_DATAGRAM)),
-            None => (Ok(socket), mtu),
+        // A peer may send datagrams of this size. A setting limits them in both directions, and so over TCP too.
+        let is_large = tunnels.is_some() || options.socket.is_none() && options.mtu.is_none();
+        let largest = if is_large { mtu.max(Tunnels::MAX_DATAGRAM) } else { mtu };
+        // A simulated network has no TCP.
+        let tunnels = tunnels.or_else(|| options.socket.is_none().then(Tunnels::default));
+        let tcp =
+            tunnels.clone().filter(|_| options.socket.is_none()).map(|it| Tcp::new(executor.clone(), it));
+        let socket = match &tunnels {
+            Some(tunnels) => tunnels.beside(socket, largest),
+            None => Ok(socket),
         };
         let monitor = Arc::new(Monitor::new(identity.node_id()));
         let port = socket.and_then(|socket| Port::new(socket, Arc::clone(&monitor)));
@@ -147,6 +158,7 @@ impl Endpoint {
             port,
             closed_ports,
             tunnels,
+            tcp,
             monitor,
             closing: OnceLock::new(),
             ended: CancellationToken::new(),
@@ -168,6 +180,37 @@ impl Endpoint {
         shared.monitor.declare_limits(&accept::LIMITS);
         executor.spawn(accept_connections(Arc::clone(&shared), shared.ended.clone().drop_guard()));
         Ok(Self { _open: Arc::new(CloseOnDrop(Arc::clone(&shared))), shared })
+    }
+
+    /// Also accepts connections over TCP, at the same address. Does nothing if the endpoint does so already.
+    pub fn listen_on_tcp(&self) -> Result<(), BindError> {
+        let (shared, addr) = (&self.shared, self.local_addr());
+        let failed = |source| BindError::Tcp { addr, source };
+        let tcp = shared.tcp.as_ref().ok_or_else(|| failed(std::io::ErrorKind::Unsupported.into()))?;
+        let (mut task, _entered) = (tcp.listener.lock(), shared.executor.handle().enter());
+        if task.is_none() && !shared.ended.is_cancelled() {
+            let (listener, limits) =
+                (socket::tcp::listen(addr).map_err(failed)?, shared.options.limits.clone());
+            *task = Some(shared.executor.spawn(Arc::clone(tcp).accept(
+                listener,
+                limits,
+                Arc::clone(&shared.monitor),
+            )));
+        }
+        Ok(())
+    }
+
+    /// Selects what carries the connections that this endpoint dials from now on. Default: [`Transport::Auto`].
+    pub fn set_transport(&self, transport: Transport) {
+        self.shared.tcp.iter().for_each(|tcp| *tcp.transport.lock() = transport);
+    }
+
+    /// Returns the address at which the peer of a connection from `remote` is reached. Over TCP, the peer states its port.
+    #[doc(hidden)]
+    pub fn listening_addr(&self, remote: SocketAddr) -> SocketAddr {
+        let live = self.shared.connections.live();
+        let tcp = live.iter().filter_map(|it| it.state().tcp.get()).find(|tcp| tcp.remote == remote);
+        tcp.map_or(remote, |tcp| with_port(remote, tcp.listens))
     }
 
     /// Returns a live, verified connection to `address`. Reuses an existing connection, or dials a new one.

@@ -11,13 +11,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::acceptor::Dispatch;
 use super::credentials::Credentials;
+use super::tcp::Tcp;
 use crate::endpoint::connections::Connections;
 use crate::endpoint::port::Port;
 use crate::join::JoinServer;
 use crate::pool::Pool;
 use crate::pool::names::Names;
 use crate::socket::closed_ports::ClosedPorts;
-use crate::{ClusterId, Connection, EndpointOptions, Executor, Monitor, NodeId, RevocationSubject, Tunnels};
+use crate::{
+    ClusterId, Connection, EndpointOptions, Executor, Monitor, NodeId, RevocationSubject, Transport, Tunnels,
+};
 
 /// State shared by the tasks of an endpoint.
 #[derive(Debug)]
@@ -27,6 +30,7 @@ pub(crate) struct Shared {
     pub(super) port: Arc<Port>,
     pub(super) closed_ports: ClosedPorts,
     pub(super) tunnels: Option<Tunnels>,
+    pub(super) tcp: Option<Arc<Tcp>>,
     /// The connections that were open when the endpoint began to close.
     pub(super) closing: OnceLock<Vec<Connection>>,
     /// Cancelled when the endpoint begins to close, or its runtime ends.
@@ -86,6 +90,11 @@ impl Shared {
     /// packet. This takes 90 ms on a local network, and seconds for an unanswered dial.
     pub(super) async fn close(&self, limit: Duration) {
         let mut open = self.disconnect().to_vec();
+        if let Some(listener) = self.tcp.as_ref().and_then(|tcp| tcp.listener.lock().take()) {
+            listener.abort();
+            // The task never ends by itself, so this only waits until its port is free.
+            let _ = listener.await;
+        }
         let end = self.executor.deadline(limit.max(LAST_PACKET));
         loop {
             open.retain(|connection| connection.quic().stats().frame_rx.connection_close == 0);
@@ -99,6 +108,14 @@ impl Shared {
 
     pub(super) fn has_tunnel(&self, addr: SocketAddr) -> bool {
         self.tunnels.as_ref().is_some_and(|tunnels| tunnels.contains(addr))
+    }
+
+    /// Returns what can carry a new connection to `addr`. A tunnel takes the place of UDP.
+    pub(super) fn transport(&self, addr: SocketAddr) -> Transport {
+        self.tcp
+            .as_ref()
+            .filter(|_| !self.has_tunnel(addr))
+            .map_or(Transport::Udp, |tcp| *tcp.transport.lock())
     }
 
     pub(super) fn credentials(&self) -> Arc<Credentials> {

@@ -14,7 +14,7 @@ use crate::{Connection, RecvStream, SendStream, StreamError};
 /// The welcome of a peer.
 #[derive(Debug)]
 pub(super) struct Welcome {
-    instance: u64,
+    pub(super) instance: u64,
     /// The peer's limit of open streams, and the stream with its reports. Older peers send neither.
     rest: Option<(u32, quinn::RecvStream)>,
 }

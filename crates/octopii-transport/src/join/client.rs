@@ -1,15 +1,17 @@
 //! Client side of the join protocol.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, RootCertStore};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::message::{MAX_RESPONSE, read_response, request, statement};
 use super::secret::Secret;
@@ -17,9 +19,12 @@ use super::{ALPN, JoinRefusal, JoinToken, MARK, binding};
 use crate::connection::stream;
 use crate::identity::tls;
 use crate::identity::{cluster_name, named_cluster, peer_identity};
+use crate::socket::Adapted;
+use crate::socket::pipe::Pipe;
+use crate::socket::tcp::{HEAD_START, LINGER, Stream};
 use crate::{
     CertificateHash, Executor, Identity, IdentityError, IssuedCertificate, NodeKey, PeerRole, RecvStream,
-    SendStream, StreamError,
+    SendStream, StreamError, Transport,
 };
 
 /// Error of [`join()`](crate::join()).
@@ -27,7 +32,9 @@ use crate::{
 #[non_exhaustive]
 pub enum JoinError {
     /// No answer in time. The token is still valid for the same key.
-    #[error("no answer from {0}: check that the issuing node runs there, and that the firewall permits UDP")]
+    #[error(
+        "no answer from {0}: check that the issuing node runs there, and that the firewall permits UDP, or TCP if the node has --tcp"
+    )]
     Unreachable(String),
     /// The node does not issue certificates, or is overloaded.
     #[error(
@@ -64,11 +71,12 @@ pub enum JoinError {
     ShuttingDown,
 }
 
-/// The parts of a join token or a ticket that both sides verify.
+/// The parts of a join token or a ticket that both sides verify, and the way to its issuer.
 #[derive(Clone)]
 pub(super) struct Invitation {
     pub(super) secret: Secret,
     pub(super) authority: AuthorityPin,
+    pub(super) transport: Transport,
 }
 
 /// Start of the hash of an authority's certificate. Join tokens contain the whole hash, tickets 16 bytes.
@@ -99,12 +107,24 @@ pub async fn join(
     key: NodeKey,
     timeout: Duration,
 ) -> Result<Identity, JoinError> {
+    join_over(Transport::Auto, executor, token, key, timeout).await
+}
+
+/// Like [`join()`], with a choice of the transport.
+pub async fn join_over(
+    transport: Transport,
+    executor: &Executor,
+    token: &JoinToken,
+    key: NodeKey,
+    timeout: Duration,
+) -> Result<Identity, JoinError> {
     let (token, own) = (token.clone(), executor.clone());
-    let joining = async move { join_on(&own, &token, key, timeout).await };
+    let joining = async move { join_on(transport, &own, &token, key, timeout).await };
     executor.run(joining).await.unwrap_or(Err(JoinError::ShuttingDown))
 }
 
 async fn join_on(
+    transport: Transport,
     executor: &Executor,
     token: &JoinToken,
     key: NodeKey,
@@ -113,7 +133,7 @@ async fn join_on(
     let end = Executor::after(Instant::now(), limit);
     let mut last = JoinError::Unreachable("no address".to_owned());
     let authority = AuthorityPin(token.authority().0.to_vec());
-    let invitation = Invitation { secret: token.secret.clone(), authority };
+    let invitation = Invitation { secret: token.secret.clone(), authority, transport };
     // The second round repeats requests with a lost response.
     let tries = token.addresses().iter().chain(token.addresses());
     let total = token.addresses().len() * 2;
@@ -169,22 +189,37 @@ pub(super) async fn request_certificate(
 ) -> Result<IssuedCertificate, JoinError> {
     let unreachable = || JoinError::Unreachable(address.to_owned());
     let local: SocketAddr = if to.is_ipv6() { ([0u16; 8], 0).into() } else { ([0u8; 4], 0).into() };
-    let socket = std::net::UdpSocket::bind(local).map_err(|_| unreachable())?;
-    let entered = executor.handle().enter();
-    let endpoint =
-        quinn::Endpoint::new(quinn::EndpointConfig::default(), None, socket, Arc::new(executor.clone()))
+    let ask = |endpoint: io::Result<quinn::Endpoint>, to| async move {
+        let endpoint = endpoint.map_err(|_| unreachable())?;
+        let connecting = endpoint
+            .connect_with(client_config(invitation.authority.clone())?, to, SERVER_NAME)
             .map_err(|_| unreachable())?;
-    drop(entered);
-    let connecting = endpoint
-        .connect_with(client_config(invitation.authority.clone())?, to, SERVER_NAME)
-        .map_err(|_| unreachable())?;
-    let connection = connecting.await.map_err(|e| connect_error(address, &e))?;
-    let answer = exchange(&invitation.secret, key, &connection, address).await;
-    connection.close(0u32.into(), b"");
-    endpoint.close(0u32.into(), b"");
-    // Gives the close time to reach the issuing node. If it is lost, that node waits for its idle timeout.
-    let _ = timeout(Duration::from_millis(200), endpoint.wait_idle()).await;
-    answer
+        let connection = connecting.await.map_err(|e| connect_error(address, &e))?;
+        let answer = exchange(&invitation.secret, key, &connection, address).await;
+        connection.close(0u32.into(), b"");
+        endpoint.close(0u32.into(), b"");
+        // Gives the close time to reach the issuing node. If it is lost, that node waits for its idle timeout.
+        let _ = timeout(Duration::from_millis(200), endpoint.wait_idle()).await;
+        answer
+    };
+    let (config, runtime) = (quinn::EndpointConfig::default, || Arc::new(executor.clone()));
+    let udp = async {
+        let socket = std::net::UdpSocket::bind(local);
+        ask(socket.and_then(|socket| quinn::Endpoint::new(config(), None, socket, runtime())), to).await
+    };
+    let tcp = || async {
+        let (stream, pipe) =
+            (Stream::dial(local, to).await.map_err(|_| unreachable())?, Arc::new(Pipe::default()));
+        let (moving, socket) = (stream.carry(&pipe, |_| true), Arc::new(Adapted(Arc::<Pipe>::clone(&pipe))));
+        tokio::select! {
+            answer = ask(quinn::Endpoint::new_with_abstract_socket(config(), None, socket, runtime()), Pipe::PEER) => answer,
+            // The answer can be on its way through QUIC.
+            () = moving.then(|_| sleep(LINGER)) => Err(unreachable()),
+        }
+    };
+    // Both requests can arrive. They have the same key, and so get the same certificate.
+    Box::pin(invitation.transport.race(HEAD_START, udp, tcp, |e| matches!(e, JoinError::Unreachable(_))))
+        .await
 }
 
 async fn exchange(

@@ -12,13 +12,13 @@ mod ticket;
 mod ticket_client;
 mod token;
 
-pub use client::{JoinError, join};
+pub use client::{JoinError, join, join_over};
 pub use message::JoinRefusal;
 pub use secret::TokenVerifier;
 pub use server::{Admission, Applicant};
 pub(crate) use server::{JoinServer, is_join_request};
 pub use ticket::{Ticket, TicketError, TicketUse};
-pub use ticket_client::join_with_ticket;
+pub use ticket_client::{join_with_ticket, join_with_ticket_over};
 pub use token::{JoinToken, TokenError};
 
 /// Protocol version of join connections. It differs from that of the members, so neither side can be mistaken

@@ -13,7 +13,6 @@ use tokio::time::timeout;
 use super::message::{REQUEST, read_request, response};
 use super::{ALPN, JoinRefusal, MARK, TokenVerifier, binding};
 use crate::identity::tls;
-use crate::socket::canonical;
 use crate::socket::handshake_limiter::{HandshakeLimiter, HandshakePermit};
 use crate::{Executor, Identity, IdentityError, IssuedCertificate, RecvStream, SendStream};
 
@@ -110,10 +109,10 @@ impl JoinServer {
         &self,
         executor: &Executor,
         incoming: quinn::Incoming,
+        remote: SocketAddr,
         config: Arc<quinn::ServerConfig>,
         permit: HandshakePermit,
     ) {
-        let remote = canonical(incoming.remote_address());
         let connecting = match incoming.accept_with(config) {
             Ok(connecting) => connecting,
             Err(e) => return tracing::debug!(%remote, "cannot accept a join request: {e}"),

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::client::{AuthorityPin, Invitation, JoinError, request_certificate};
 use super::ticket::Ticket;
-use crate::{Executor, Identity, NodeKey};
+use crate::{Executor, Identity, NodeKey, Transport};
 
 /// Exchanges a ticket for an identity, like [`join`](crate::join()). Also returns the address that has answered.
 ///
@@ -21,19 +21,32 @@ pub async fn join_with_ticket(
     key: NodeKey,
     timeout: Duration,
 ) -> Result<(Identity, SocketAddr), JoinError> {
+    join_with_ticket_over(Transport::Auto, executor, ticket, key, timeout).await
+}
+
+/// Like [`join_with_ticket`], with a choice of the transport.
+pub async fn join_with_ticket_over(
+    transport: Transport,
+    executor: &Executor,
+    ticket: &Ticket,
+    key: NodeKey,
+    timeout: Duration,
+) -> Result<(Identity, SocketAddr), JoinError> {
     let (ticket, own) = (ticket.clone(), executor.clone());
-    let joining = async move { request_from_all(&own, &ticket, key, timeout).await };
+    let joining = async move { request_from_all(transport, &own, &ticket, key, timeout).await };
     executor.run(joining).await.unwrap_or(Err(JoinError::ShuttingDown))
 }
 
 async fn request_from_all(
+    transport: Transport,
     executor: &Executor,
     ticket: &Ticket,
     key: NodeKey,
     limit: Duration,
 ) -> Result<(Identity, SocketAddr), JoinError> {
     let authority = AuthorityPin(ticket.authority.to_vec());
-    let (invitation, key) = (Invitation { secret: ticket.secret.clone(), authority }, Arc::new(key));
+    let (invitation, key) =
+        (Invitation { secret: ticket.secret.clone(), authority, transport }, Arc::new(key));
     let mut requests = JoinSet::new();
     for to in ticket.addresses() {
         let (executor, invitation, key) = (executor.clone(), invitation.clone(), Arc::clone(&key));

@@ -1,11 +1,11 @@
 //! Tunnels: reliable paths to single peers, beside the UDP socket of an endpoint.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSliceMut};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Wake, Waker};
 
 use parking_lot::Mutex;
 use quinn::udp::{RecvMeta, Transmit};
@@ -25,12 +25,27 @@ pub struct Tunnels(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    sockets: BTreeMap<SocketAddr, Arc<dyn DatagramSocket>>,
-    /// Wakes the endpoint, which must poll a new tunnel.
+    sockets: BTreeMap<SocketAddr, (Arc<dyn DatagramSocket>, Waker)>,
+    /// The tunnels that can have a datagram. They take turns, and idle ones cost no time.
+    ready: VecDeque<SocketAddr>,
+    /// Wakes the endpoint.
     receiver: Option<Waker>,
-    /// Counts the receive calls. Each begins with another tunnel.
-    turn: usize,
     has_received_udp: bool,
+}
+
+/// Marks one tunnel as ready.
+struct Signal(SocketAddr, Weak<Mutex<State>>);
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        let Some(state) = self.1.upgrade() else { return };
+        let receiver = {
+            let mut state = state.lock();
+            state.ready.push_back(self.0);
+            state.receiver.take()
+        };
+        receiver.into_iter().for_each(Waker::wake);
+    }
 }
 
 impl Tunnels {
@@ -44,11 +59,14 @@ impl Tunnels {
     ///
     /// A connection that this endpoint has dialled continues in the tunnel, with its streams.
     pub fn open(&self, addr: SocketAddr, socket: Arc<dyn DatagramSocket>) {
-        let mut state = self.0.lock();
-        state.sockets.insert(canonical(addr), socket);
-        if let Some(receiver) = state.receiver.take() {
-            receiver.wake();
-        }
+        let signal = Waker::from(Arc::new(Signal(canonical(addr), Arc::downgrade(&self.0))));
+        // Dropping a socket can wake its signal, which needs the lock.
+        let _replaced = self.0.lock().sockets.insert(canonical(addr), (socket, signal.clone()));
+        signal.wake();
+    }
+
+    pub(crate) fn close(&self, addr: SocketAddr) {
+        let _closed = self.0.lock().sockets.remove(&addr);
     }
 
     /// Returns whether the peer at `addr` has a tunnel.
@@ -61,11 +79,26 @@ impl Tunnels {
         self.0.lock().has_received_udp
     }
 
-    /// Returns a socket that combines `udp` with the tunnels.
-    pub(crate) fn beside(&self, udp: Arc<dyn AsyncUdpSocket>) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+    /// Returns a socket that combines `udp` with the tunnels, for an endpoint with this `largest` datagram.
+    pub(crate) fn beside(
+        &self,
+        udp: Arc<dyn AsyncUdpSocket>,
+        largest: u16,
+    ) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let is_ipv6 = udp.local_addr()?.is_ipv6();
-        Ok(Arc::new(Combined { udp, tunnels: self.clone(), is_ipv6 }))
+        Ok(Arc::new(Combined { udp, tunnels: self.clone(), is_ipv6, largest }))
     }
+}
+
+/// Returns an address for a tunnel that no datagram can come from: that of a random multicast group.
+pub(crate) fn carried_address() -> SocketAddr {
+    let group = Ipv4Addr::from_bits(0xe000_0000 | rand::random::<u32>() >> 4);
+    (group, rand::random_range(1..=u16::MAX)).into()
+}
+
+/// Returns whether `addr` is a [`carried_address`].
+pub(crate) fn is_carried(addr: SocketAddr) -> bool {
+    canonical(addr).ip().is_multicast()
 }
 
 #[derive(Debug)]
@@ -73,6 +106,7 @@ struct Combined {
     udp: Arc<dyn AsyncUdpSocket>,
     tunnels: Tunnels,
     is_ipv6: bool,
+    largest: u16,
 }
 
 impl Combined {
@@ -83,23 +117,33 @@ impl Combined {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> io::Result<usize> {
-        let mut state = self.tunnels.0.lock();
-        state.receiver = Some(cx.waker().clone());
-        state.turn = state.turn.wrapping_add(1);
-        let (count, mut filled) = (state.sockets.len(), 0);
-        for (addr, socket) in state.sockets.iter().cycle().skip(state.turn % count.max(1)).take(count) {
-            // quinn compares addresses in the form in which the UDP socket reports them.
-            let addr = match addr {
-                SocketAddr::V4(v4) if self.is_ipv6 => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
-                addr => *addr,
+        let (mut filled, mut busy) = (0, None);
+        for _ in 0..bufs.len() {
+            let (addr, tunnel) = {
+                let mut state = self.tunnels.0.lock();
+                state.ready.extend(busy.take());
+                let Some(addr) = state.ready.pop_front() else {
+                    state.receiver.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+                    return Ok(filled);
+                };
+                (addr, state.sockets.get(&addr).cloned())
             };
-            while filled < bufs.len()
-                && let Poll::Ready((len, _)) = socket.poll_recv(cx, &mut bufs[filled])?
+            if let Some((socket, signal)) = tunnel
+                && let Poll::Ready((len, _)) =
+                    socket.poll_recv(&mut Context::from_waker(&signal), &mut bufs[filled])?
             {
+                busy = Some(addr);
+                // quinn compares addresses in the form in which the UDP socket reports them.
+                let addr = match addr {
+                    SocketAddr::V4(v4) if self.is_ipv6 => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
+                    addr => addr,
+                };
                 meta[filled] = RecvMeta { addr, len, stride: len, ecn: None, dst_ip: None };
                 filled += 1;
             }
         }
+        self.tunnels.0.lock().ready.extend(busy);
+        cx.waker().wake_by_ref();
         Ok(filled)
     }
 }
@@ -111,8 +155,9 @@ impl AsyncUdpSocket for Combined {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let to = canonical(transmit.destination);
-        let Some(tunnel) = self.tunnels.0.lock().sockets.get(&to).cloned() else {
-            return self.udp.try_send(transmit);
+        let Some((tunnel, _)) = self.tunnels.0.lock().sockets.get(&to).cloned() else {
+            // The last datagrams for a closed tunnel must not reach the network.
+            return if is_carried(to) { Ok(()) } else { self.udp.try_send(transmit) };
         };
         let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
         transmit.contents.chunks(size).try_for_each(|datagram| tunnel.try_send(datagram, to))
@@ -147,7 +192,7 @@ impl AsyncUdpSocket for Combined {
 
     fn max_receive_segments(&self) -> usize {
         // quinn multiplies this by the size of the largest datagram, for each of its buffers.
-        self.udp.max_receive_segments().min(MAX_RECEIVE_BYTES.div_ceil(Tunnels::MAX_DATAGRAM.into()))
+        MAX_RECEIVE_BYTES.div_ceil(self.largest.into())
     }
 
     fn may_fragment(&self) -> bool {

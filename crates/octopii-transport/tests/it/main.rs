@@ -20,6 +20,7 @@ mod revocation_store;
 mod revoking;
 mod streams;
 mod succession;
+mod tcp;
 mod tunnels;
 
 use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor};

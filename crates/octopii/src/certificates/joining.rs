@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii_transport::{Executor, Identity, JoinError, JoinToken, NodeKey};
+use octopii_transport::{Executor, Identity, JoinError, JoinToken, NodeKey, Transport};
 use octopii_vfs::{LockGuard, Vfs, create_dir_all_durable, write_file_durable};
 
 use crate::data_dir::identity_files::{read_identity, read_secret, write_identity};
@@ -26,11 +26,12 @@ pub(crate) async fn join_into(
     vfs: &Arc<dyn Vfs>,
     dir: &Path,
     token: &JoinToken,
+    transport: Transport,
 ) -> Result<(), JoinClusterError> {
     let (own_vfs, own_dir, own_token) = (Arc::clone(vfs), dir.to_owned(), token.clone());
     let prepared = executor.blocking(move || prepare(&*own_vfs, &own_dir, &own_token)).await?;
     let Some(Prepared { key, _lock }) = prepared else { return Ok(()) };
-    let identity = octopii_transport::join(executor, token, key, TIMEOUT).await?;
+    let identity = octopii_transport::join_over(transport, executor, token, key, TIMEOUT).await?;
     let (vfs, dir) = (Arc::clone(vfs), dir.to_owned());
     // The write holds the lock until it has ended, even if this future is dropped. The next start writes to
     // the same file.
@@ -165,10 +166,10 @@ mod tests {
         let first = octopii_transport::join(&executor, &token, key, TIMEOUT).await.unwrap();
         drop(_lock);
 
-        let refused = join_into(&executor, &vfs, &others, &token).await.unwrap_err();
+        let refused = join_into(&executor, &vfs, &others, &token, Transport::Auto).await.unwrap_err();
         let used = matches!(refused, JoinClusterError::Join(JoinError::Refused(JoinRefusal::Used)));
         assert!(used, "a second key could use the token: {refused}");
-        join_into(&executor, &vfs, &mine, &token).await.unwrap();
+        join_into(&executor, &vfs, &mine, &token, Transport::Auto).await.unwrap();
         let kept = read_identity(&*vfs, &mine.join("identity.pem")).unwrap().unwrap();
         assert_eq!(
             (kept.node_id(), kept.hash()),
@@ -182,7 +183,7 @@ mod tests {
         drop(crate::data_dir::DataDir::open(&vfs, &mut config).unwrap().assign_to_node(&vfs).unwrap());
         assert!(!mine.join(JOIN_KEY_FILE).exists());
         // The same command succeeds again, because the directory contains an identity.
-        join_into(&executor, &vfs, &mine, &token).await.unwrap();
+        join_into(&executor, &vfs, &mine, &token, Transport::Auto).await.unwrap();
         // A different token requires a different key.
         let before = read_join_key(&*vfs, &others, &token)
             .unwrap()
@@ -222,11 +223,11 @@ mod tests {
         let options = EndpointOptions { admission: Some(admission), ..EndpointOptions::default() };
         let endpoint = Endpoint::bind(&executor, &identity, options).unwrap();
         let (token, dir) = (issuing.token(&endpoint), home.path().join("node"));
-        let refused = join_into(&executor, &vfs, &dir, &token).await.unwrap_err();
+        let refused = join_into(&executor, &vfs, &dir, &token, Transport::Auto).await.unwrap_err();
         assert!(matches!(refused, JoinClusterError::DataDir(_)), "{refused}");
         assert!(dir.join(JOIN_KEY_FILE).exists() && !dir.join("identity.pem").exists());
         full.0.store(false, std::sync::atomic::Ordering::Relaxed);
-        join_into(&executor, &vfs, &dir, &token).await.unwrap();
+        join_into(&executor, &vfs, &dir, &token, Transport::Auto).await.unwrap();
         assert!(!dir.join(JOIN_KEY_FILE).exists() && dir.join("identity.pem").exists());
     }
 

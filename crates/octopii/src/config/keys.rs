@@ -188,6 +188,10 @@ keys! { |draft, value|
     settings.endpoint.idle_timeout = Some(value.time(..)?);
     /// Time without streams after which the node closes a connection. Without it, connections stay open.
     settings.endpoint.close_unused = Some(value.time(..)?);
+    /// Also accept connections [over TCP](../operations/without-udp.md), at the same address. The option is `--tcp`.
+    settings.endpoint.tcp = value.flag()?;
+    /// What carries the connections that this node dials: `udp`, `tcp`, or `auto` for TCP while UDP does not work.
+    settings.endpoint.transport = value.word()?;
 
     /// Interval between the leader's heartbeats, and time limit of one heartbeat. Choose at least twice the round
     /// trip.

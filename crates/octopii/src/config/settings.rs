@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use octopii_rpc::ClientOptions;
-use octopii_transport::{Address, Congestion, EndpointOptions};
+use octopii_transport::{Address, Congestion, EndpointOptions, Transport};
 use octopii_wal::Options as WalOptions;
 
 /// Further settings of a node, beside its [`Config`](crate::Config). Later releases add their settings here.
@@ -98,7 +98,7 @@ impl Default for HttpSettings {
     }
 }
 
-/// Settings of connections. `None`, the default of each field, keeps the value of the
+/// Settings of connections. `None`, the default of an optional field, keeps the value of the
 /// [profile](crate::Config::profile).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -118,6 +118,10 @@ pub struct EndpointSettings {
     /// Closes a connection after this time without open streams. At least 100 ms. With every profile,
     /// connections stay open.
     pub close_unused: Option<Duration>,
+    /// Whether a node also accepts connections over TCP, at the same address. Default: false.
+    pub tcp: bool,
+    /// What carries the connections that the node or the client dials.
+    pub transport: Transport,
 }
 
 /// Settings of a node's write-ahead log. `None`, the default of each field, keeps the default of

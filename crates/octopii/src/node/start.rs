@@ -28,6 +28,7 @@ use crate::certificates::issuing::{self, IssuedRecord, Issuer, TokenStore};
 use crate::certificates::joining::join_into;
 use crate::certificates::revocation;
 use crate::certificates::rotation::{IdentityLocation, Rotation};
+use crate::config::EndpointSettings;
 use crate::data_dir::DataDir;
 use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
 use crate::fetch::arrivals::Arrivals;
@@ -38,6 +39,9 @@ use crate::{Config, IdentitySource, OctopiiRuntime, Settings, service};
 
 /// Reason why a layer can take its kind of streams.
 const FRESH: &str = "the endpoint is new";
+
+/// Number of random ports that a node tries.
+const PORT_ATTEMPTS: usize = 8;
 
 impl NodeBuilder {
     /// Starts the node on `runtime`. Returns when the port is bound and the state on disk is recovered. The
@@ -65,7 +69,7 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
         );
     }
     let mut router = Builtins::new(router);
-    let endpoint = bind(executor, &disk, network.tunnels).await?;
+    let endpoint = bind(executor, &disk, &settings.endpoint, network.tunnels).await?;
     let (transfer, inbox) = start_transfers(&endpoint, &vfs, &disk, builder.is_temporary);
     policies.into_iter().for_each(|install| install(&transfer));
     let arrivals = Arrivals::install(&transfer, &vfs);
@@ -167,21 +171,32 @@ async fn prepare(executor: &Executor, builder: &mut NodeBuilder) -> Result<(Disk
         if config.consensus && token.role() != PeerRole::Member {
             return Err(JoinClusterError::RoleNotPermitted { role: token.role() }.into());
         }
-        join_into(executor, &builder.vfs, &config.data_dir, token).await?;
+        join_into(executor, &builder.vfs, &config.data_dir, token, settings.endpoint.transport).await?;
     }
     let (vfs, simulated) = (Arc::clone(&builder.vfs), executor.is_simulated());
     Ok((executor.blocking(move || open_disk(&vfs, config, &settings, options, simulated)).await?, shares))
 }
 
 /// Binds the port. If the configuration leaves it open, prefers the port of the last start.
-async fn bind(executor: &Executor, disk: &DiskState, via: Option<Tunnels>) -> Result<Endpoint, StartError> {
-    let bind = |options| Endpoint::bind_with_tunnels(executor, &disk.data_dir.identity, options, via.clone());
-    let endpoint = match bind(disk.endpoint.clone()) {
-        Err(BindError::AddressInUse(_)) if disk.config.bind.port() == 0 => {
-            bind(EndpointOptions { bind: disk.config.bind, ..disk.endpoint.clone() })?
-        }
-        bound => bound?,
+async fn bind(
+    executor: &Executor,
+    disk: &DiskState,
+    settings: &EndpointSettings,
+    via: Option<Tunnels>,
+) -> Result<Endpoint, StartError> {
+    let bind = |options| {
+        let endpoint = Endpoint::bind_with_tunnels(executor, &disk.data_dir.identity, options, via.clone())?;
+        endpoint.set_transport(settings.transport);
+        if settings.tcp { endpoint.listen_on_tcp().map(|()| endpoint) } else { Ok(endpoint) }
     };
+    let mut bound = bind(disk.endpoint.clone());
+    // A port that is free for UDP can be taken for TCP.
+    for _ in 0..PORT_ATTEMPTS {
+        if disk.config.bind.port() == 0 && bound.as_ref().is_err_and(BindError::is_in_use) {
+            bound = bind(EndpointOptions { bind: disk.config.bind, ..disk.endpoint.clone() });
+        }
+    }
+    let endpoint = bound?;
     if let Some(issuer) = &disk.issuer {
         endpoint.sign_again(issuer.authority(), crate::certificates::now()).await?;
     }

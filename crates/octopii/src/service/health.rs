@@ -33,6 +33,8 @@ pub struct Report {
     pub disk_free: Option<u64>,
     /// Its traffic since the start.
     pub traffic: Traffic,
+    /// For each member that the node has a connection to, whether TCP carries its calls there.
+    pub over_tcp: BTreeMap<NodeId, bool>,
     pub(crate) troubles: Troubles,
     pub(crate) revoked: BTreeSet<NodeId>,
     /// Seconds left, id and name of the HTTP tokens that expire soon, the earliest first.
@@ -75,6 +77,10 @@ impl Report {
         }
         let traffic = endpoint.monitor().traffic.load();
         let formation = consensus.and_then(|consensus| consensus.formation().id);
+        let members = consensus.map(|consensus| consensus.status().members).unwrap_or_default();
+        let links = members.iter().filter_map(|member| endpoint.cached_connection(&member.addr));
+        let over_tcp =
+            links.map(|link| (link.peer().node_id, link.is_tcp())).filter(|(id, _)| *id != node_id).collect();
         let expiring_certificates = expiring_certificates(endpoint, now);
         Self {
             node_id,
@@ -82,6 +88,7 @@ impl Report {
             formation,
             disk_free,
             traffic,
+            over_tcp,
             troubles,
             revoked,
             expiring,

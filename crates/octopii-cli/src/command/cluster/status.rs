@@ -33,6 +33,13 @@ pub(super) async fn show(client: &Client, output: Output) -> Result<(), Failure>
         verdict.lag.retain(|id, _| cluster.answering().any(|node| node.node_id == *id));
     }
     table(&cluster, &verdict, &reports, lacks_quorum, output);
+    for Report { node_id, over_tcp, .. } in &reports {
+        let others: Vec<_> =
+            over_tcp.iter().filter(|(_, is)| **is).map(|(id, _)| format!("node {id}")).collect();
+        if !others.is_empty() {
+            output.line(format_args!("node {node_id} uses TCP to reach {}", others.join(" and ")));
+        }
+    }
     verdict.warnings.iter().for_each(|warning| output.line(warning));
     for (addr, node) in cluster.non_members() {
         output.line(format_args!(
@@ -94,6 +101,8 @@ fn table(cluster: &ClusterStatus, verdict: &Verdict, reports: &[Report], lacks_q
         (object["revoked"], object["disk_full"]) = (json!(is_revoked), json!(is_full));
         object["formation"] =
             json!(report.and_then(|report| report.formation).map(|id| format!("{id:016x}")));
+        let paths = report.iter().flat_map(|report| &report.over_tcp);
+        object["paths"] = paths.map(|(id, is)| (id.to_string(), if *is { "tcp" } else { "udp" })).collect();
         // Scripts take each line for a node, so the verdict has no line of its own.
         object["cluster"] = json!({
             "may_fail": verdict.may_fail, "refuses_writes": verdict.refusal.is_some(), "warnings": verdict.warnings,

@@ -183,6 +183,7 @@ function memberRow(member, { cluster, node }) {
     element("th", { scope: "row" }, member.id, element("span", { class: "muted" }, member.id === node ? " this" : "")),
     element("td", { class: { "leader": "leader good", "no answer": "bad", "revoked": "bad" }[role] ?? "" }, role),
     element("td", { class: "address" }, member.addr),
+    element("td", { class: "wide" }, member.path ?? "–"),
     element("td", { class: "wide" }, member.version ?? "–"),
     element("td", { class: member.is_full ? "number bad" : "number" }, member.disk_free === null ? "–" : bytes(member.disk_free)),
     element("td", { class: "number" }, member.lag?.toLocaleString() ?? "–"));

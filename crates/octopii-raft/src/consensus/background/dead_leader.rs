@@ -165,5 +165,7 @@ impl DeadLeader {
 
 /// Returns the time in which a living leader answers a probe, even on a new connection.
 fn silence(connection: &Connection) -> Duration {
-    SILENCE + 3 * connection.stats().rtt
+    let rtt = connection.stats().rtt;
+    // A new connection over TCP waits for UDP, and then has two handshakes of each protocol.
+    SILENCE + if connection.is_tcp() { Duration::from_millis(300) + 9 * rtt } else { 3 * rtt }
 }

@@ -79,7 +79,9 @@ async fn connect(shared: &Shared, node: NodeId, addr: SocketAddr) -> Result<Conn
         return Err(ConnectError::Unreachable(addr));
     }
     let connected = shared.endpoint.connect_to(node, addr).await;
-    if matches!(connected, Err(ConnectError::Unreachable(_))) && silent().len() < MAX_SILENT {
+    if matches!(connected, Err(ConnectError::Unreachable(_) | ConnectError::NoTcp { .. }))
+        && silent().len() < MAX_SILENT
+    {
         silent().insert(addr, shared.executor.now());
     }
     connected

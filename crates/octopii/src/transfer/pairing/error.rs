@@ -13,7 +13,7 @@ pub enum PairingError {
     /// No address of the ticket answers.
     #[error(
         "no answer from {addresses}: a ticket works only while the command that printed it runs. If it runs, let UDP port \
-         {port} through the firewall there"
+         {port} through the firewall there, or TCP if that command has --tcp"
     )]
     Unreachable {
         /// Addresses in the ticket.

@@ -16,8 +16,8 @@ use octopii_transfer::{
     TreeDestination, TreeOffer, TreePolicy,
 };
 use octopii_transport::{
-    BindError, ConnectError, Connection, Identity, Limits, NodeId, NodeKey, PeerRole, Ticket, TicketUse,
-    join_with_ticket,
+    ConnectError, Connection, Identity, Limits, NodeId, NodeKey, PeerRole, Ticket, TicketUse,
+    join_with_ticket_over,
 };
 use octopii_vfs::RealVfs;
 use tempfile::TempDir;
@@ -28,7 +28,7 @@ use self::message::Message;
 use crate::client::has_ipv6;
 use crate::data_dir::local_authority::{state_dir, user_key};
 use crate::node::inbox::INBOX;
-use crate::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Peer, StartError};
+use crate::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Peer, Settings, StartError};
 
 /// One of two machines that a [`Ticket`] connects. No cluster and no identity files are necessary.
 ///
@@ -153,6 +153,17 @@ impl Pairing {
         options: PairingOptions,
         advertised: &[SocketAddr],
     ) -> Result<Self, PairingError> {
+        Self::issue_with(runtime, permits, options, advertised, &Settings::default()).await
+    }
+
+    /// Like [`issue_advertised`](Self::issue_advertised), with settings for the node, such as `endpoint.tcp`.
+    pub async fn issue_with(
+        runtime: &OctopiiRuntime,
+        permits: TicketUse,
+        options: PairingOptions,
+        advertised: &[SocketAddr],
+        settings: &Settings,
+    ) -> Result<Self, PairingError> {
         let key = own_key(runtime, &options).await?;
         let expires = (!options.reusable).then(|| runtime.executor().deadline(options.lifetime));
         let own = |source| PairingError::Join(octopii_transport::JoinError::Identity(source));
@@ -160,13 +171,12 @@ impl Pairing {
         let identity = authority.own_identity(key).map_err(own)?;
         let any: IpAddr =
             if has_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-        let start_at = |bind| start(runtime, &identity, bind, &options, Some(Arc::clone(&authority)));
+        let start_at =
+            |bind| start(runtime, &identity, bind, &options, settings, Some(Arc::clone(&authority)));
         let started = match options.bind {
             Some(bind) => start_at(bind).await,
             None => match start_at(SocketAddr::new(any, PORT)).await {
-                Err(PairingError::Start(StartError::Bind(BindError::AddressInUse(_))))
-                    if advertised.is_empty() =>
-                {
+                Err(PairingError::Start(StartError::Bind(e))) if e.is_in_use() && advertised.is_empty() => {
                     start_at(SocketAddr::new(any, 0)).await
                 }
                 started => started,
@@ -190,11 +200,21 @@ impl Pairing {
         ticket: &Ticket,
         options: PairingOptions,
     ) -> Result<Self, PairingError> {
-        let key = own_key(runtime, &options).await?;
-        let joined = join_with_ticket(runtime.executor(), ticket, key, JOIN_TIMEOUT).await;
+        Self::join_with(runtime, ticket, options, &Settings::default()).await
+    }
+
+    /// Like [`join`](Self::join), with settings for the node, such as `endpoint.transport`.
+    pub async fn join_with(
+        runtime: &OctopiiRuntime,
+        ticket: &Ticket,
+        options: PairingOptions,
+        settings: &Settings,
+    ) -> Result<Self, PairingError> {
+        let (key, transport) = (own_key(runtime, &options).await?, settings.endpoint.transport);
+        let joined = join_with_ticket_over(transport, runtime.executor(), ticket, key, JOIN_TIMEOUT).await;
         let (identity, issuer) = joined.map_err(|e| PairingError::of_join(e, ticket))?;
         let bind = crate::client::client_bind_address(&[issuer]);
-        let (node, dir) = start(runtime, &identity, bind, &options, None).await?;
+        let (node, dir) = start(runtime, &identity, bind, &options, settings, None).await?;
         Ok(Self { node, ticket: ticket.clone(), role: Role::Holder { issuer }, _dir: dir })
     }
 
@@ -249,7 +269,7 @@ impl Pairing {
                     false => None,
                 },
                 next = self.replacement(&connected) => Some(next),
-                () = connected.connection.closed() => None,
+                () = self.lost(&connected) => None,
             };
             connected = match next {
                 Some(next) => next,
@@ -305,6 +325,21 @@ impl Pairing {
     /// Stops the temporary node and closes its connections, like [`OctopiiNode::shutdown`].
     pub async fn close(self) {
         self.node.shutdown().await;
+    }
+
+    /// Waits until the connection is closed, and none over another path has taken its place.
+    async fn lost(&self, connected: &Connected) {
+        let mut current = Some(connected.connection.clone());
+        while let Some(connection) = current {
+            connection.closed().await;
+            let next = self.node.parts.endpoint.cached_connection(&connected.addr.into());
+            current = next.filter(|next| {
+                !next.is_closed()
+                    && next.instance() == connection.instance()
+                    && !next.is_tcp()
+                    && connection.is_tcp()
+            });
+        }
     }
 
     async fn reconnect(&self, lost: &Connected) -> Result<Connected, PairingError> {
@@ -460,6 +495,7 @@ fn start<'a>(
     identity: &Identity,
     bind: SocketAddr,
     options: &PairingOptions,
+    settings: &Settings,
     authority: Option<Arc<TicketAuthority>>,
 ) -> BoxFuture<'a, Result<(OctopiiNode, TempDir), PairingError>> {
     let state_dir = options.state_dir.as_ref().map(|dir| dir.join("transfers"));
@@ -469,11 +505,12 @@ fn start<'a>(
         // Only the holder opens connections. Other holders of the same ticket cannot connect to this one.
         limits.handshakes = 0;
     }
+    let settings = settings.clone();
     Box::pin(async move {
         let dir = runtime.executor().blocking(tempfile::tempdir).await;
         let dir = dir.map_err(PairingError::TemporaryDirectory)?;
         let config = Config { bind, identity, consensus: false, limits, transfer, ..Config::new(dir.path()) };
-        let mut builder = OctopiiNode::builder(config).temporary_data_dir();
+        let mut builder = OctopiiNode::builder(config).settings(settings).temporary_data_dir();
         if let Some(authority) = authority {
             builder = builder.admission(authority);
         }

@@ -1,4 +1,4 @@
-//! Frames on an ssh connection: one byte for the kind, two for the length, and the body.
+//! Frames on an ssh or TCP connection: one byte for the kind, two for the length, and the body.
 
 use std::io;
 
@@ -6,11 +6,12 @@ use bytes::{Buf, Bytes, BytesMut};
 
 const HEADER: usize = 3;
 
+/// What a frame contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub enum Kind {
     /// A datagram of QUIC.
     Datagram = 1,
-    /// A message in JSON.
+    /// A message about the connection itself.
     Message = 2,
     /// Bytes without meaning, which measure the speed of the connection.
     Padding = 3,
@@ -19,7 +20,7 @@ pub(super) enum Kind {
 }
 
 /// Appends a frame. Fails if the body has more than 65,535 bytes.
-pub(super) fn encode(kind: Kind, body: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
+pub fn encode(kind: Kind, body: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
     let len = u16::try_from(body.len()).map_err(|_| io::Error::other("the message is too long"))?;
     to.push(kind as u8);
     to.extend_from_slice(&len.to_le_bytes());
@@ -28,7 +29,7 @@ pub(super) fn encode(kind: Kind, body: &[u8], to: &mut Vec<u8>) -> io::Result<()
 }
 
 /// Takes the first frame out of `buffer`, without a copy. Returns `None` if it is incomplete.
-pub(super) fn decode(buffer: &mut BytesMut) -> io::Result<Option<(Kind, Bytes)>> {
+pub fn decode(buffer: &mut BytesMut) -> io::Result<Option<(Kind, Bytes)>> {
     let Some(&[kind, low, high]) = buffer.first_chunk::<HEADER>() else { return Ok(None) };
     let Some(kind) = [Kind::Datagram, Kind::Message, Kind::Padding, Kind::Job]
         .into_iter()

@@ -1,0 +1,109 @@
+//! Replaces a connection over UDP when UDP stops, and one over TCP when UDP works again.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::shared::Shared;
+use crate::connection::stream::lost;
+use crate::{Backoff, Connection, PeerRole, RecvStream, SendStream, StreamError, Transport};
+
+/// First byte of a stream that echoes one frame of [`PROBE`].
+pub(super) const PROBE_STREAM: u8 = 0xfe;
+
+/// Some firewalls pass the first packets of a flow, and so a handshake. This takes about 55 in each direction.
+static PROBE: [u8; 64 << 10] = [0; _];
+
+/// Least time without an acknowledgement after which a path can be dead.
+const SILENCE: Duration = Duration::from_millis(500);
+
+/// Pause before the next attempt with UDP.
+const RETURN: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
+
+/// Returns a connection over the other path, if that has to replace `connection`. Ends with `connection`.
+pub(super) async fn find_better(shared: Arc<Shared>, connection: Connection) -> Option<Connection> {
+    let (addr, is_tcp) = (connection.remote_addr(), connection.is_tcp());
+    // Only the dialling side can replace it. A member dials from its listening port, so that can be either side.
+    let can_dial = connection.state().dialled || !is_tcp && connection.peer().role == PeerRole::Member;
+    if !can_dial || shared.transport(addr) != Transport::Auto {
+        return None;
+    }
+    tokio::select! {
+        () = connection.closed() => None,
+        better = return_to_udp(&shared, &connection), if is_tcp => Some(better),
+        better = leave_udp(&shared, &connection), if !is_tcp => Some(better),
+    }
+}
+
+fn is_in_use(shared: &Shared, connection: &Connection) -> bool {
+    shared.pool.get_unchecked(connection.remote_addr()).is_some_and(|it| it.id() == connection.id())
+}
+
+async fn leave_udp(shared: &Shared, connection: &Connection) -> Connection {
+    let counts = || {
+        let quinn::ConnectionStats { frame_tx: sent, frame_rx, path, .. } = connection.quic().stats();
+        (sent.stream + sent.ping + sent.immediate_ack, frame_rx.acks, SILENCE.max(4 * path.rtt))
+    };
+    loop {
+        let (asked, answered, period) = counts();
+        let is_silent = || counts().1 == answered;
+        sleep(period).await;
+        if !is_silent() || counts().0 == asked {
+            continue;
+        }
+        // The question can have left at the very end of the first period.
+        sleep(period).await;
+        if is_silent()
+            && is_in_use(shared, connection)
+            && let Ok(dialled) = shared.over_tcp(connection.remote_addr()).await
+            // Otherwise the peer has only paused.
+            && is_silent()
+            && let Ok(better) = shared.admit(dialled)
+        {
+            tracing::info!("UDP no longer reaches {}: continuing over TCP", connection.remote_addr());
+            shared.tcp.iter().for_each(|tcp| _ = tcp.stalls.fetch_add(1, Relaxed));
+            // Its streams fail now, so that their owners repeat them.
+            connection.close("UDP no longer gets through");
+            return better;
+        }
+    }
+}
+
+async fn return_to_udp(shared: &Shared, connection: &Connection) -> Connection {
+    // A path that has passed a probe and then failed must not interrupt the work every few seconds.
+    let mut failures = shared.tcp.as_ref().map_or(0, |tcp| tcp.stalls.load(Relaxed).saturating_mul(2));
+    loop {
+        failures = failures.saturating_add(1);
+        sleep(RETURN.jittered(failures)).await;
+        if is_in_use(shared, connection)
+            && let Some(better) = probe(shared, connection.remote_addr(), connection).await
+        {
+            tracing::info!("UDP reaches {} again", connection.remote_addr());
+            return better;
+        }
+    }
+}
+
+/// Returns a connection over UDP if it carries data, and leads to the same process as `current`.
+async fn probe(shared: &Shared, addr: SocketAddr, current: &Connection) -> Option<Connection> {
+    let dialled = shared.over_udp(addr).await.ok().filter(|it| Some(it.instance()) == current.instance())?;
+    let echo = async {
+        let (send, recv) = dialled.connection.quic().open_bi().await.map_err(|e| lost(&e))?;
+        let mut send = SendStream::new(send);
+        send.write_all(&[PROBE_STREAM]).await?;
+        send.write_frame(&PROBE).await?;
+        RecvStream::new(recv).read_frame(PROBE.len()).await
+    };
+    timeout(shared.options.connect_timeout, echo).await.ok()?.ok()??;
+    shared.admit(dialled).ok()
+}
+
+/// Answers a probe.
+pub(super) async fn echo(mut send: SendStream, mut recv: RecvStream) -> Result<(), StreamError> {
+    let probe = recv.read_frame(PROBE.len()).await?;
+    send.write_frame(&probe.unwrap_or_default()).await?;
+    send.finish()
+}

@@ -1,0 +1,184 @@
+//! The TCP connections of an endpoint.
+//!
+//! Each is a tunnel, under an address that no datagram can come from. It can therefore neither take the path of another
+//! peer, nor be mistaken for UDP to the same one.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::connection::OverTcp;
+use crate::socket::canonical;
+use crate::socket::handshake_limiter::{HandshakeLimiter, HandshakePermit};
+use crate::socket::pipe::Pipe;
+use crate::socket::tcp::{LINGER, Stream};
+use crate::socket::tunnels::carried_address;
+use crate::{Connection, Executor, Limits, Monitor, Transport, Tunnels};
+
+/// Bytes that a peer can send before it is verified. Each datagram counts as at least the first one of a handshake.
+const UNVERIFIED_BYTES: usize = 256 << 10;
+const LEAST_COST: usize = 1200;
+
+/// Time for QUIC to read why the peer has closed its connection.
+const LAST_DATAGRAMS: Duration = Duration::from_millis(10);
+
+/// Pause after a failure to accept, such as a lack of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+const ENDED: &str = "the TCP connection has ended";
+
+#[derive(Debug)]
+pub(super) struct Tcp {
+    executor: Executor,
+    tunnels: Tunnels,
+    /// Accepted connections before their first handshake, by the addresses of their tunnels.
+    waiting: Mutex<BTreeMap<SocketAddr, Carrier>>,
+    pub(super) listener: Mutex<Option<JoinHandle<()>>>,
+    pub(super) transport: Mutex<Transport>,
+    /// Whether the latest dial has needed TCP. The next one then does not wait for UDP.
+    pub(super) was_needed: AtomicBool,
+    /// Number of connections over UDP that TCP has had to replace.
+    pub(super) stalls: AtomicU32,
+}
+
+/// A TCP connection before its QUIC connection is verified. Dropping this closes it.
+#[derive(Debug)]
+pub(super) struct Carrier {
+    /// Address of its tunnel.
+    pub(super) tunnel: SocketAddr,
+    pub(super) remote: SocketAddr,
+    /// Port at which the peer says that it is reached.
+    listens: u16,
+    /// Closed when the TCP connection ends. With its QUIC connection, it lasts as long as that.
+    pub(super) verified: oneshot::Sender<quinn::Connection>,
+}
+
+impl Carrier {
+    /// Ties the TCP connection to its verified connection.
+    pub(super) fn attach(self, connection: &Connection, consensus: Option<Connection>) {
+        connection.state().tcp.get_or_init(|| OverTcp {
+            remote: self.remote,
+            listens: self.listens,
+            consensus,
+        });
+        if self.verified.send(connection.quic().clone()).is_err() {
+            connection.close(ENDED);
+        }
+    }
+}
+
+impl Tcp {
+    pub(super) fn new(executor: Executor, tunnels: Tunnels) -> Arc<Self> {
+        let (waiting, listener, transport, was_needed, stalls) = Default::default();
+        Arc::new(Self { executor, tunnels, waiting, listener, transport, was_needed, stalls })
+    }
+
+    /// Connects from `own` to `remote`.
+    pub(super) async fn dial(self: &Arc<Self>, own: SocketAddr, remote: SocketAddr) -> io::Result<Carrier> {
+        let (stream, (opened, carrier)) = (Stream::dial(own, remote).await?, oneshot::channel());
+        let tcp = Arc::clone(self);
+        self.executor.spawn(async move {
+            // The dial can have ended meanwhile.
+            tcp.carry(stream, (remote, remote.port()), None, |it| drop(opened.send(it))).await;
+        });
+        carrier.await.map_err(io::Error::other)
+    }
+
+    /// Returns the accepted connection behind `tunnel`, for its only handshake.
+    pub(super) fn claim(&self, tunnel: SocketAddr) -> Option<Carrier> {
+        self.waiting.lock().remove(&canonical(tunnel))
+    }
+
+    /// Accepts connections for ever. They have places of their own beside those of their handshakes, so idle ones exclude nobody from UDP.
+    pub(super) async fn accept(
+        self: Arc<Self>,
+        listener: TcpListener,
+        limits: Limits,
+        monitor: Arc<Monitor>,
+    ) {
+        let places = HandshakeLimiter::new(limits.handshakes);
+        loop {
+            match listener.accept().await {
+                Ok((stream, remote)) => match places.try_acquire(Some(remote)) {
+                    Some(place) => {
+                        let unverified = (place, limits.handshake_timeout);
+                        self.executor.spawn(Arc::clone(&self).serve(stream, canonical(remote), unverified));
+                    }
+                    None => monitor.hit("handshakes"),
+                },
+                Err(e) if e.kind() == io::ErrorKind::ConnectionAborted => {}
+                Err(e) => {
+                    monitor.hit("connections");
+                    tracing::debug!("cannot accept a TCP connection: {e}");
+                    sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    async fn serve(self: Arc<Self>, stream: TcpStream, remote: SocketAddr, (place, limit): Unverified) {
+        let begun = self.executor.now();
+        match timeout(limit, Stream::accept(stream)).await.map_err(io::Error::from).flatten() {
+            Ok((stream, listens)) => {
+                let offer = |carrier: Carrier| drop(self.waiting.lock().insert(carrier.tunnel, carrier));
+                let unverified = (place, limit.saturating_sub(begun.elapsed()));
+                self.carry(stream, (remote, listens), Some(unverified), offer).await;
+            }
+            Err(e) => tracing::debug!(%remote, "closed a TCP connection: {e}"),
+        }
+    }
+
+    /// Opens a tunnel, passes it to `opened`, and moves its datagrams until the TCP or the QUIC connection ends.
+    async fn carry(
+        &self,
+        stream: Stream,
+        (remote, listens): (SocketAddr, u16),
+        unverified: Option<Unverified>,
+        opened: impl FnOnce(Carrier),
+    ) {
+        let (pipe, (verified, connection)) = (Arc::new(Pipe::default()), oneshot::channel());
+        let (is_limited, mut received) = (AtomicBool::new(unverified.is_some()), 0);
+        let mut moving = pin!(stream.carry(&pipe, |len| {
+            received += if is_limited.load(Relaxed) { len.max(LEAST_COST) } else { 0 };
+            received <= UNVERIFIED_BYTES
+        }));
+        // An endpoint has thousands of them at most, among 2^44 addresses.
+        let tunnel = carried_address();
+        self.tunnels.open(tunnel, Arc::<Pipe>::clone(&pipe));
+        opened(Carrier { tunnel, remote, listens, verified });
+        let ((mut place, limit), mut quic) = (unverified.unzip(), None);
+        let using = async {
+            if let Ok(Ok(connection)) = timeout(limit.unwrap_or(Duration::MAX), connection).await {
+                place = None;
+                is_limited.store(false, Relaxed);
+                quic.insert(connection).closed().await;
+            }
+            sleep(LINGER).await;
+        };
+        tokio::select! {
+            biased;
+            () = using => {}
+            ended = &mut moving => tracing::debug!(%remote, ?ended, "a TCP connection has ended"),
+        }
+        if let Some(quic) = quic
+            && timeout(LAST_DATAGRAMS, quic.closed()).await.is_err()
+        {
+            quic.close(0u32.into(), ENDED.as_bytes());
+        }
+        drop((self.claim(tunnel), place));
+        self.tunnels.close(tunnel);
+    }
+}
+
+/// The place of a peer that is not verified yet, and the time that it has left.
+type Unverified = (HandshakePermit, Duration);

@@ -1,0 +1,174 @@
+//! Datagrams in frames on a stream of bytes: an ssh connection, or a TCP connection.
+
+mod frame;
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::timeout;
+
+pub use self::frame::{Kind, decode, encode};
+use super::DatagramSocket;
+use super::tunnels::Tunnels;
+
+/// Maximum number of bytes that wait for the stream. The window of a connection stops its sender long before.
+const MAX_OUTGOING: usize = 2 * Tunnels::WINDOW;
+
+/// Maximum number of datagrams that wait for the endpoint. Beyond it, the pipe stops reading.
+const MAX_INCOMING: usize = 256;
+
+/// Size of the reads from a busy stream.
+pub const BUFFER: usize = 256 << 10;
+
+/// Size of the reads from a quiet stream. A node can have thousands of them.
+const SMALL_BUFFER: usize = 4 << 10;
+
+/// The queues between an endpoint and one peer. They can outlive a stream.
+#[derive(Debug)]
+pub struct Pipe {
+    /// Encoded frames. `None` without a stream.
+    outgoing: Mutex<Option<Vec<u8>>>,
+    has_outgoing: Notify,
+    arrived: mpsc::Sender<Bytes>,
+    incoming: Mutex<mpsc::Receiver<Bytes>>,
+    is_loop: bool,
+}
+
+/// Reads the frames of a stream.
+#[derive(Debug)]
+pub struct Frames<R> {
+    reader: R,
+    buffer: BytesMut,
+    /// Number of bytes in the latest read.
+    latest: usize,
+}
+
+impl Default for Pipe {
+    fn default() -> Self {
+        Self::with(MAX_INCOMING, false)
+    }
+}
+
+impl Pipe {
+    /// Stands for the other side, which has no address in a pipe. A tunnel supplies its own.
+    pub(crate) const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
+
+    /// Returns a pipe that leads from an endpoint to itself. It holds all datagrams that a window allows.
+    pub fn looped() -> Self {
+        Self::with(MAX_OUTGOING >> 10, true)
+    }
+
+    fn with(capacity: usize, is_loop: bool) -> Self {
+        let ((arrived, incoming), (outgoing, has_outgoing)) = (mpsc::channel(capacity), Default::default());
+        Self { outgoing, has_outgoing, arrived, incoming: Mutex::new(incoming), is_loop }
+    }
+
+    /// Returns a future that moves frames until the other side closes the stream, or sends nothing for `silence`.
+    /// `inspect` sees each received frame. The pipe accepts frames from this call on.
+    pub fn connect(
+        &self,
+        mut frames: Frames<impl AsyncRead + Unpin>,
+        mut writer: impl AsyncWrite + Unpin,
+        silence: Duration,
+        mut inspect: impl FnMut(Kind, &[u8]) -> io::Result<()>,
+    ) -> impl Future<Output = io::Result<()>> {
+        *self.outgoing.lock() = Some(Vec::new());
+        let reading = async move {
+            while let Some((kind, body)) = frames.next(silence).await? {
+                inspect(kind, &body)?;
+                if kind == Kind::Datagram {
+                    self.arrived.send(body).await.map_err(io::Error::other)?;
+                }
+            }
+            Ok(())
+        };
+        let writing = async move {
+            let mut batch = Vec::new();
+            loop {
+                self.has_outgoing.notified().await;
+                if let Some(outgoing) = self.outgoing.lock().as_mut() {
+                    std::mem::swap(outgoing, &mut batch);
+                }
+                writer.write_all(&batch).await?;
+                let needed = if batch.len() < SMALL_BUFFER { BUFFER } else { MAX_OUTGOING };
+                batch.clear();
+                batch.shrink_to(needed);
+            }
+        };
+        async move {
+            let ended = tokio::select! {
+                ended = reading => ended,
+                failed = writing => failed,
+            };
+            *self.outgoing.lock() = None;
+            ended
+        }
+    }
+
+    /// Queues a frame. Drops it without a stream, or if the queue is full. Other frames leave room for messages.
+    pub fn push(&self, kind: Kind, body: &[u8]) -> io::Result<()> {
+        let limit = MAX_OUTGOING + if kind == Kind::Message { BUFFER } else { 0 };
+        if let Some(outgoing) = self.outgoing.lock().as_mut().filter(|outgoing| outgoing.len() < limit) {
+            encode(kind, body, outgoing)?;
+            self.has_outgoing.notify_one();
+        }
+        Ok(())
+    }
+}
+
+impl DatagramSocket for Pipe {
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok((Ipv4Addr::UNSPECIFIED, 0).into())
+    }
+
+    fn try_send(&self, payload: &[u8], _: SocketAddr) -> io::Result<()> {
+        if !self.is_loop {
+            return self.push(Kind::Datagram, payload);
+        }
+        if let Err(e) = self.arrived.try_send(Bytes::copy_from_slice(payload)) {
+            tracing::debug!("QUIC must repeat a datagram: {e}");
+        }
+        Ok(())
+    }
+
+    fn poll_recv(&self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>> {
+        // The queue never ends, because the pipe holds its sender.
+        let Poll::Ready(Some(datagram)) = self.incoming.lock().poll_recv(cx) else { return Poll::Pending };
+        // Like UDP, cuts a datagram that is too long. QUIC then discards it.
+        let len = datagram.len().min(buf.len());
+        buf[..len].copy_from_slice(&datagram[..len]);
+        Poll::Ready(Ok((len, Self::PEER)))
+    }
+}
+
+impl<R: AsyncRead + Unpin> Frames<R> {
+    /// Begins before the first frame.
+    pub fn new(reader: R) -> Self {
+        Self { reader, buffer: BytesMut::new(), latest: 0 }
+    }
+
+    /// Returns `None` at the end of the stream. Fails if nothing arrives for `silence`.
+    pub async fn next(&mut self, silence: Duration) -> io::Result<Option<(Kind, Bytes)>> {
+        loop {
+            if let Some(frame) = decode(&mut self.buffer)? {
+                return Ok(Some(frame));
+            }
+            let size = (8 * self.latest).clamp(SMALL_BUFFER, BUFFER);
+            if self.buffer.capacity() - self.buffer.len() < size / 4 {
+                self.buffer.reserve(size);
+            }
+            let silent = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer for {silence:?}"));
+            self.latest =
+                timeout(silence, self.reader.read_buf(&mut self.buffer)).await.map_err(silent)??;
+            if self.latest == 0 {
+                return Ok(None);
+            }
+        }
+    }
+}
