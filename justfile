@@ -70,6 +70,11 @@ http:
     cargo build -p octopii-cli --bins --examples
     bash .ci/http "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
+# Run the contract of all clients while nftables drops UDP, as root
+without-udp: (_needs "nft" "nftables") (_needs "ip" "iproute2")
+    cargo build -p octopii-cli --bins --examples
+    WITHOUT_UDP=1 bash .ci/http "${CARGO_TARGET_DIR:-target}/debug/octopii"
+
 # Test the gateway with requests that schemathesis derives from its OpenAPI document: `just openapi 500`
 openapi examples="100":
     cargo build -p octopii-cli

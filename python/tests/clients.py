@@ -14,6 +14,8 @@ import uuid
 from enum import IntEnum
 from pathlib import Path
 
+from conftest import node_address
+
 import octopii
 
 TIMEOUT = 6
@@ -74,7 +76,7 @@ class Program:
     """A client that runs one process for each operation."""
 
     def __init__(self, urls):
-        nodes = ",".join(url.removeprefix("http://") for url in urls)
+        nodes = ",".join(map(node_address, urls))
         self.environment = {**os.environ, "OCTOPII_NODES": nodes}
 
     def run(self, *command):

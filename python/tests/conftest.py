@@ -18,6 +18,7 @@ import octopii
 
 PR_SET_PDEATHSIG = 1
 LIBC = ctypes.CDLL(None)
+WITHOUT_UDP = "WITHOUT_UDP" in os.environ
 
 
 def spawn(*command, **options):
@@ -37,6 +38,13 @@ def wait_for(probe, limit=120):
         assert time.monotonic() < end, f"{probe} has not held in {limit} s"
         time.sleep(0.05)
     return result
+
+
+def node_address(url):
+    """Without UDP, HTTP cannot share the address of its node, which then has one of its own."""
+    address = url.removeprefix("http://")
+    port = int(address.split(":")[1])
+    return f"127.1.{port >> 8}.{port & 255}:{port}" if WITHOUT_UDP else address
 
 
 def free_addresses(count):
@@ -69,12 +77,15 @@ class Cluster:
         members = [f"--member={id}={address}" for id, address in enumerate(self.members, 1)]
         for id, (address, url) in enumerate(zip(self.addresses, self.urls, strict=True), 1):
             if url not in self.processes:
-                options = [f"--id={id}", f"--data-dir=node{id}", f"--bind={address}", *members]
-                if self.members != self.addresses:
-                    options.append(f"--advertise={self.members[id - 1]}")
+                options = [f"--id={id}", f"--data-dir=node{id}", *self.listening(id), *members]
                 command = [os.environ["OCTOPII_BINARY"], "node", *options, f"--http={address}"]
                 self.processes[url] = spawn(*command, cwd=self.directory)
         wait_for(lambda: all(self._get(url, "ready") for url in self.urls))
+
+    def listening(self, id):
+        """Returns the options for the port of a node."""
+        own, listed = self.addresses[id - 1], self.members[id - 1]
+        return [f"--bind={own}", *([f"--advertise={listed}"] if own != listed else [])]
 
     def kill(self, url):
         process = self.processes.pop(url)
@@ -95,7 +106,7 @@ class Cluster:
         return sorted(self.urls, key=lambda url: url != leader)
 
     def create_token(self, *options):
-        nodes = [f"--node={address}" for address in self.addresses]
+        nodes = [f"--node={node_address(url)}" for url in self.urls]
         command = [os.environ["OCTOPII_BINARY"], "http-token", "create", "--name=test", "--json"]
         # A new cluster refuses tokens until it has raised its version.
         printed = wait_for(

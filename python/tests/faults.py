@@ -4,9 +4,10 @@ import select
 import shutil
 import signal
 import socket
+import subprocess
 import threading
 
-from conftest import Cluster, free_addresses
+from conftest import Cluster, free_addresses, node_address
 
 
 def endpoint(address):
@@ -69,3 +70,28 @@ class FaultyCluster(Cluster):
         self.kill_all()
         self.relay.is_running = False
         self.relay.join()
+
+
+class ClusterWithoutUdp(FaultyCluster):
+    """It needs a network namespace of its own, in which it drops all UDP."""
+
+    def __init__(self, directory):
+        super().__init__(directory)
+        self.members = [node_address(url) for url in self.urls]
+        self.drop()
+
+    def listening(self, id):
+        return ["--tcp", f"--bind={self.members[id - 1]}"]
+
+    def drop(self, *conditions):
+        rules = "".join(f"{condition} drop;" for condition in ["meta l4proto udp", *conditions])
+        table = f"table ip wall {{ chain in {{ type filter hook input priority 0; {rules} }}; }}"
+        subprocess.run(["nft", f"add table ip wall; delete table ip wall; {table}"], check=True)
+
+    def cut_off(self, url):
+        own, nodes = endpoint(node_address(url))[0], "127.1.0.0/16"
+        self.drop(f"ip saddr {own} ip daddr {nodes}", f"ip saddr {nodes} ip daddr {own}")
+
+    def heal(self):
+        self.drop()
+        super().heal()

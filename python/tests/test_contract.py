@@ -8,8 +8,8 @@ import time
 
 import pytest
 from clients import Command, End, Http, Python, Rust
-from conftest import wait_for
-from faults import FaultyCluster
+from conftest import WITHOUT_UDP, wait_for
+from faults import ClusterWithoutUdp, FaultyCluster
 
 TTL = 6
 """Time to live of a lease that must survive an election and a silent node, in seconds."""
@@ -128,7 +128,7 @@ def check_succession(holders, waiters):
 
 @pytest.fixture(scope="module")
 def faulty(tmp_path_factory):
-    cluster = FaultyCluster(tmp_path_factory.mktemp("contract"))
+    cluster = (ClusterWithoutUdp if WITHOUT_UDP else FaultyCluster)(tmp_path_factory.mktemp("contract"))
     try:
         cluster.form()
         yield cluster

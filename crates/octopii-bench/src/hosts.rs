@@ -68,6 +68,18 @@ impl Host {
         self.run(&format!("ip address add {ip}/16 dev eth0; ip link set eth0 up")).map(drop)
     }
 
+    /// Drops the packets that arrive from now on and meet a condition. Needs `nft`.
+    pub(crate) fn drop_udp(&self, condition: &str) -> Outcome<()> {
+        output(self.command("nft").arg(Self::dropping(condition))).map(drop)
+    }
+
+    /// Returns the rules for that.
+    pub(crate) fn dropping(condition: &str) -> String {
+        format!(
+            "add table inet wall; add chain inet wall in {{ type filter hook input priority 0; }}; add rule inet wall in {condition} drop"
+        )
+    }
+
     /// Limits the rate at which a device sends.
     pub(crate) fn limit(&self, device: &str, mbit: u32) -> Outcome<()> {
         self.run(&format!("tc qdisc add dev {device} root tbf rate {mbit}mbit burst 256kb latency 50ms"))

@@ -88,6 +88,9 @@ struct Args {
     /// Open this log, print its memory use and exit
     #[arg(long, hide = true)]
     memory_of: Option<PathBuf>,
+    /// Run this part of `without-udp`, in the namespace that it has made
+    #[arg(long, value_enum, hide = true)]
+    part: Option<store::without_udp::Part>,
     #[command(flatten)]
     role: process::Role,
 }
@@ -138,6 +141,8 @@ enum Layer {
     Overwrite,
     /// Wakeups of idle nodes, and changes of the leader; not measured by default
     Failover,
+    /// Puts and a file of `--mib` over TCP, and elections on a lossy link; needs root; not measured by default
+    WithoutUdp,
 }
 
 /// The same as in the `octopii` command.
@@ -152,10 +157,13 @@ fn main() -> Outcome<()> {
     if args.role.run()? {
         return Ok(());
     }
+    let time = std::time::Duration::from_secs(args.seconds);
+    if let Some(part) = args.part {
+        return part.run(&args.dir, args.rounds, time);
+    }
     std::fs::create_dir_all(&args.dir)?;
     let scratch = tempfile::Builder::new().prefix("octopii-bench-").tempdir_in(args.dir.canonicalize()?)?;
     let (dir, rounds) = (scratch.path(), args.rounds);
-    let time = std::time::Duration::from_secs(args.seconds);
     for layer in args.layers {
         match layer {
             Layer::Wal => {
@@ -177,6 +185,7 @@ fn main() -> Outcome<()> {
             Layer::Join => store::join(dir, args.millions)?,
             Layer::Overwrite => store::overwrite(dir, rounds, args.keys)?,
             Layer::Failover => store::failover::measure(dir, rounds, time)?,
+            Layer::WithoutUdp => store::without_udp::measure(dir, rounds, time, args.mib)?,
             Layer::Propose => propose::measure(dir, rounds, time)?,
             Layer::FileTools => {
                 network::measure(dir, rounds, (args.mib, &args.tree), &args.jobs, &args.tools)?;

@@ -54,6 +54,26 @@ pub(crate) fn over_ssh(dir: &Path, rounds: usize, mib: usize) -> Outcome<()> {
     Ok(())
 }
 
+/// Prints a row for one file between two hosts, over UDP and with UDP dropped.
+pub(crate) fn without_udp(dir: &Path, rounds: usize, mib: usize) -> Outcome<()> {
+    let (servers, file) = (&Servers::start(dir, Link::two_hosts(None)?)?, &dir.join("large.bin"));
+    write_random(file, mib * MIB)?;
+    let subject = |is_dropped: bool| -> Subject<'_, f64> {
+        Box::new(move || {
+            if is_dropped { servers.block_udp() } else { servers.host().run("nft flush ruleset").map(drop) }?;
+            Ok(servers.copy(Tool::Octopii, file, None)?.seconds)
+        })
+    };
+    let mut taken = in_turn(rounds, &mut [false, true].map(subject))?;
+    let ratio = median(&mut ratios(&taken[0], &taken[1]));
+    println!(
+        "| {mib} MiB, seconds | {:.2} | {:.2} | {ratio:.2} |",
+        median(&mut taken[0]),
+        median(&mut taken[1])
+    );
+    Ok(())
+}
+
 /// Measures files that replace an older version: pairs of an older and a newer file, or else random content.
 pub(crate) fn changed(dir: &Path, mib: usize, versions: &[PathBuf]) -> Outcome<()> {
     println!(

@@ -7,6 +7,7 @@ pub(crate) mod leases;
 mod load;
 mod nodes;
 pub(crate) mod watches;
+pub(crate) mod without_udp;
 
 use std::path::Path;
 use std::pin::pin;

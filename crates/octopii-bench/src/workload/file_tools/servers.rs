@@ -75,8 +75,10 @@ impl Servers {
                 .env("OCTOPII_STATE_DIR", dir.path().join("receiver"));
             Daemon::start(command.stderr(Stdio::null()))
         };
-        let receive =
-            format!("recv there --existing replace --identity receiver.pem --bind {}:4700", link.server_ip);
+        let receive = format!(
+            "recv there --tcp --existing replace --identity receiver.pem --bind {}:4700",
+            link.server_ip
+        );
         let octopii = start(&program, &receive)?;
         let others = [
             start("rsync".as_ref(), "--daemon --no-detach --config=rsyncd.conf")?,
@@ -89,9 +91,7 @@ impl Servers {
 
     /// Drops all UDP that arrives at the server from now on. Needs `nft`.
     pub(super) fn block_udp(&self) -> Outcome<()> {
-        let rules = "add table inet wall; add chain inet wall in { type filter hook input priority 0; }; \
-                     add rule inet wall in meta l4proto udp drop";
-        output(self.link.server().command("nft").arg(rules)).map(drop)
+        self.link.server().drop_udp("meta l4proto udp")
     }
 
     /// Returns the host of the servers.
