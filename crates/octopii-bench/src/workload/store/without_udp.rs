@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use octopii::identity::{ClusterAuthority, Identity};
+use octopii::vfs::{RealVfs, create_file_durable};
 use octopii::{ChunkSource, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
 use octopii_bench::Outcome;
 use octopii_bench::report::median;
@@ -45,13 +46,19 @@ pub(crate) fn measure(dir: &Path, rounds: usize, time: Duration, mib: usize) -> 
     let members: Vec<_> = MEMBERS.iter().zip(1..).map(|(addr, id)| format!("--member={id}={addr}")).collect();
     let mut followers = Vec::new();
     for (addr, id) in MEMBERS.into_iter().zip(1..) {
-        std::fs::write(dir.join(format!("{id}.pem")), authority.issue(id)?.to_pem())?;
+        create_file_durable(
+            &RealVfs,
+            &dir.join(format!("{id}.pem")),
+            authority.issue(id)?.to_pem().as_bytes(),
+        )?;
         let words = format!("node --tcp --data-dir={id} --identity={id}.pem --bind={addr}");
         let mut command = link.server().command(octopii_command()?);
         command.args(words.split(' ')).args(&members).current_dir(dir);
         followers.extend((id > 1).then(|| Daemon::start(&mut command)).transpose()?);
     }
     link.client().drop_udp("meta l4proto udp")?;
+    // The default of most systems, which is slow with loss, so that the queue of a transfer lasts long.
+    link.client().run("ip route replace 10.77.0.0/16 dev eth0 congctl cubic")?;
     run(link.client(), "leader")
 }
 
@@ -97,14 +104,14 @@ async fn puts(runtime: &OctopiiRuntime, dir: &Path, rounds: usize, time: Duratio
 
 /// Leads the cluster, and sends a file to both followers.
 async fn lead(runtime: &OctopiiRuntime, dir: &Path) -> Outcome<()> {
-    const MIB: usize = 16;
+    const MIB: usize = 8;
     let addresses = MEMBERS.iter().map(|addr| addr.parse()).collect::<Result<Vec<SocketAddr>, _>>()?;
     let identity =
         IdentitySource::Identity(Identity::from_pem(&std::fs::read_to_string(dir.join("1.pem"))?)?);
     let members = (1..).zip(addresses.iter().map(|addr| (*addr).into())).collect();
     let config = Config { bind: addresses[0], identity, members, ..Config::new(dir.join("1")) };
     let node = OctopiiNode::builder(config).settings(Settings::load(None)?).start(runtime).await?;
-    node.joined().await?;
+    tokio::time::timeout(Duration::from_secs(60), node.joined()).await??;
     node.kv().put("key", "").await?;
     node.transfer_leader(1).await?;
     let (term, file) =
