@@ -1,7 +1,7 @@
 #? cluster revoked
 #~ (?<=expires=)\d+
 eval "$(form-cluster)"
-#> cluster status --identity shop.pem
+#> kv del limits/ --prefix --identity shop.pem
 # Every command of the store works within the prefix.
 shop() { OCTOPII_IDENTITY=shop.pem octopii kv "$@"; }
 shop put shop/session 1 --ttl 1m

@@ -348,6 +348,12 @@ impl Client {
         &self.rpc
     }
 
+    /// Returns the rights in the certificate of this client.
+    #[doc(hidden)]
+    pub fn rights(&self) -> Rights {
+        self.endpoint.identity().rights().clone()
+    }
+
     /// Returns the addresses of the nodes, in the order given to [`new`](Self::new).
     pub fn nodes(&self) -> &[Address] {
         &self.nodes

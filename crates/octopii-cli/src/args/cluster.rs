@@ -64,7 +64,8 @@ impl RightsArgs {
                 Err("--certificate-ttl must be at least 1s: leave it out for a certificate without an end")
             }
             Some(ttl) => {
-                Ok(rights.until(UNIX_EPOCH.elapsed().unwrap_or_default().saturating_add(ttl).as_secs()))
+                let end = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_add(ttl);
+                Ok(rights.until(end.as_secs()).with_lifetime(ttl.as_secs()))
             }
             None => Ok(rights),
         }

@@ -229,7 +229,8 @@ fn with_rights(rights: &Rights, mut object: Value) -> (String, Value) {
     (object["rights"], object["expires"]) = (json!(rights.to_string()), json!(rights.expires()));
     let mut text = format!(" ({rights})");
     if let Some(end) = rights.expires() {
-        text = text.replace(&format!("expires={end}"), &format!("expires {}", relative_time(end)));
+        text.truncate(text.rfind("expires=").unwrap_or(text.len()));
+        text = format!("{text}expires {})", relative_time(end));
     }
     (text.replace(',', ", "), object)
 }

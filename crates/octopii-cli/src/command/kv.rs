@@ -35,7 +35,8 @@ use crate::output::{Output, display_name};
 use crate::process::signals::Stop;
 
 pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(), Failure> {
-    let (kv, output) = (&args.target.client(cx)?.kv(), cx.output);
+    let client = args.target.client(cx)?;
+    let (kv, output) = (&client.kv(), cx.output);
     let missing = |key: &OsString| {
         Failure::new(Kind::NoSuchKey, format!("no such key: {}", display_name(key.as_bytes())))
     };
@@ -99,7 +100,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
             stop.end(pin!(watch::print(kv.watch(keys).from(from).await?, output, count))).await?;
         }
         KvCommand::Export { prefix } => export::run(kv, output, prefix.text()?.as_bytes()).await?,
-        KvCommand::Import { file } => import::run(kv, output, file.as_deref()).await?,
+        KvCommand::Import { file } => import::run(&client, output, file.as_deref()).await?,
         KvCommand::Txn { words } => transaction::run(kv, output, &words).await?,
         #[cfg(target_os = "linux")]
         KvCommand::Lock { name, ttl, wait, command } => {

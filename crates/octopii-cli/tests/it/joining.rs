@@ -346,3 +346,49 @@ fn joined_node_restarts_with_an_unchanged_command() {
     std::fs::remove_file(cluster.home.path().join("token")).unwrap();
     run();
 }
+
+#[test]
+fn expired_node_names_the_way_to_its_next_certificate() {
+    let cluster = Cluster::new();
+    let token = cluster.token(&["--role", "client", "--id", "7", "--certificate-ttl", "8s"]);
+    let expired = std::time::Instant::now() + std::time::Duration::from_secs(10);
+    assert_eq!(cluster.client(&token, "app").line()["node"], 7);
+    std::thread::sleep(expired.saturating_duration_since(std::time::Instant::now()));
+    let join = Vec::from_iter(
+        "node --join app.token --bind 127.0.0.1:0 --data-dir app --config client.toml".split(' '),
+    );
+    let issue = "cluster issue --role client --id 7";
+    failed(&cluster.home.run(&join), 1, issue);
+    let replace = || {
+        let issue = format!("{issue} --certificate-ttl 1d --out next.pem");
+        assert!(succeeded(&cluster.home.run(&Vec::from_iter(issue.split(' ')))).contains("7 (expires in "));
+        std::fs::rename(cluster.home.path().join("next.pem"), cluster.home.path().join("app/identity.pem"))
+            .unwrap();
+    };
+    replace();
+    let mut node = cluster.home.start(&join);
+    while node.line()["event"] != "ready" {}
+    replace();
+    let pid = node.child.id().to_string();
+    assert!(std::process::Command::new("kill").args(["-HUP", &pid]).status().unwrap().success());
+    assert_eq!(node.line()["changed"], true);
+    let status = ["cluster", "status", "--node", &cluster.first, "--identity", "app/identity.pem"];
+    assert!(!succeeded(&cluster.home.run(&status)).contains("expires within"));
+}
+
+#[test]
+fn key_outside_the_prefixes_imports_nothing() {
+    let cluster = Cluster::new();
+    let run = |line: &str| cluster.home.run(&Vec::from_iter(line.split(' ')));
+    succeeded(&run("cluster issue --role client --id 7 --prefix app/ --out app.pem"));
+    // More than one transaction. The last key is not the largest, which the import tries first.
+    let keys = (0..1100).map(|n| format!("app/{n}")).chain(["out".to_owned()]);
+    cluster.write(
+        "keys",
+        &keys.map(|key| format!("{{\"key\":\"{key}\",\"value\":\"\"}}\n")).collect::<String>(),
+    );
+    let import = run(&format!("kv import keys --identity app.pem --node {}", cluster.first));
+    failed(&import, 1, "out: the certificate does not permit these keys");
+    failed(&import, 1, "nothing was imported");
+    assert_eq!(succeeded(&cluster.operator(&["kv", "list", "app/"])), "");
+}

@@ -1,5 +1,6 @@
 //! Certificates with limited rights. `table` has every operation beside every kind of credential.
 
+mod raw;
 mod table;
 
 use std::time::{Duration, UNIX_EPOCH};
@@ -9,7 +10,9 @@ use octopii::identity::{
     ClusterAuthority, Identity, NameRules, PeerRole, Right, Rights, TokenRequest, local_authority,
 };
 use octopii::kv::{KeyRange, WatchError};
-use octopii::raft::{KvCommand, KvQuery, KvResponse};
+use octopii::raft::{
+    DiskStateMachine, KvCommand, KvQuery, KvResponse, KvStore, MachineError, StateView, StateWriter,
+};
 use octopii::rpc::{Context, Router};
 use octopii::transfer::{
     Destination, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, TreeDestination, TreeInbox,
@@ -168,6 +171,43 @@ async fn leases_and_locks_belong_to_their_certificate() {
 }
 
 #[tokio::test]
+async fn one_node_id_shares_leases_only_with_the_same_prefixes() {
+    let fixture = Fixture::start().await;
+    let [owner, other, reissued] = ["prefix=a,prefix=b", "prefix=ab", "prefix=b,prefix=a,expires=4000000000"]
+        .map(|rights| fixture.client(&fixture.limited(10, rights)));
+    let lease = owner.kv().lease(PATIENCE).await.unwrap();
+    lease.put("b", "1").await.unwrap();
+    denied(other.kv().renew_lease(lease.id()).await);
+    denied(other.kv().revoke_lease(lease.id()).await);
+    assert!(owner.kv().get("b").await.unwrap().is_some());
+    reissued.kv().revoke_lease(lease.id()).await.unwrap();
+    assert_eq!(owner.kv().get("b").await.unwrap(), None);
+}
+
+struct Wrapper;
+
+impl DiskStateMachine for Wrapper {
+    fn apply(&self, state: &mut StateWriter<'_>, command: &[u8]) -> Result<Bytes, MachineError> {
+        KvStore.apply(state, command)
+    }
+
+    fn query(&self, state: &StateView, query: &[u8]) -> Result<Bytes, MachineError> {
+        KvStore.query(state, query)
+    }
+}
+
+#[tokio::test]
+async fn wrapper_of_the_store_renews_without_the_log() {
+    let fixture = Fixture::with(|builder| builder.disk_state_machine(Wrapper)).await;
+    fixture.node().upgrade().await.unwrap();
+    let kv = fixture.client(&fixture.limited(10, "expires=4000000000")).kv();
+    let lease = kv.lease(PATIENCE).await.unwrap();
+    let before = kv.revision().await.unwrap();
+    kv.renew_lease(lease.id()).await.unwrap();
+    assert_eq!(kv.revision().await.unwrap(), before);
+}
+
+#[tokio::test]
 async fn sessions_belong_to_their_certificate() {
     let fixture = Fixture::start().await;
     let propose = async |id, rights, key: &str| {
@@ -231,6 +271,12 @@ async fn certificate_is_announced_and_cut_off_at_its_end() {
     expiring(0).await;
     soon.kv().revision().await.unwrap();
     expiring(1).await;
+    for (hours_left, count) in [(24, 1), (7, 1), (5, 2)] {
+        let rights = format!("expires={},lifetime=86400", now() + hours_left * 3600);
+        let client = fixture.client(&fixture.limited(100 + hours_left, &rights));
+        client.kv().revision().await.unwrap();
+        expiring(count).await;
+    }
 
     let end = now() + 5;
     let client = fixture.client(&fixture.limited(10, &format!("expires={end}")));

@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use octopii_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::kv::access::message::{ACCESS, AccessCommand};
@@ -21,14 +20,14 @@ const LATER: u8 = 128;
 /// Tag of a [`LockCommand`].
 const LOCK: u8 = LATER + 3;
 
-/// Tag of the command of a limited certificate. Its node id (8 bytes) and the command follow.
+/// Tag of the command of a limited certificate. The owner of its leases (8 bytes) and the command follow.
 pub(super) const FOR_NODE: u8 = LATER + 4;
 
 pub(super) enum StoreCommand<'a> {
     Public(KvCommand),
     Access(AccessCommand),
     Lock(LockCommand),
-    ForNode(NodeId, &'a [u8]),
+    ForNode(u64, &'a [u8]),
 }
 
 impl<'a> StoreCommand<'a> {

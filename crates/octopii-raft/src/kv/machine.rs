@@ -177,7 +177,7 @@ fn apply(state: &mut StateWriter<'_>, command: StoreCommand<'_>) -> Result<Bytes
     let command = match command {
         StoreCommand::Public(command) => command,
         StoreCommand::Access(command) => return guard::apply(state, command, apply),
-        StoreCommand::ForNode(node, command) => return guard::apply_for_node(state, node, command, apply),
+        StoreCommand::ForNode(owner, command) => return guard::apply_for_node(state, owner, command, apply),
         StoreCommand::Lock(command) => return locks::apply(state, command),
     };
     let response = match command {

@@ -2,6 +2,8 @@
 
 pub(super) mod guard;
 
+use std::collections::BTreeSet;
+
 use bytes::{Buf, BufMut, Bytes};
 use octopii_rpc::{Code, Context, Status};
 use octopii_transfer::Digest;
@@ -78,7 +80,7 @@ impl StoreCaller {
                 )
             })?;
         }
-        Ok([&[FOR_NODE][..], &self.node.to_le_bytes(), &command].concat().into())
+        Ok([&[FOR_NODE][..], &self.owner().to_le_bytes(), &command].concat().into())
     }
 
     /// Like [`command`](Self::command), for a command that a client has numbered.
@@ -112,9 +114,17 @@ impl StoreCaller {
 
     /// Like [`Consensus::renew_leases`], but a limited certificate renews only its own leases.
     pub async fn renew_leases(&self, leases: Vec<u64>) -> Result<Vec<bool>, ConsensusError> {
-        self.consensus
-            .renew_leases_of(self.rights.is_limited().then_some(Owner::Node(self.node)), leases)
-            .await
+        self.consensus.renew_leases_of(self.owns_leases().then(|| Owner::Node(self.owner())), leases).await
+    }
+
+    /// Returns the owner of the caller's leases. Their end removes keys, so only equal prefixes share them.
+    fn owner(&self) -> u64 {
+        let mut owner = self.node.to_le_bytes().to_vec();
+        for prefix in BTreeSet::from_iter(self.rights.prefixes()) {
+            owner.put_u64_le(prefix.len() as u64);
+            owner.put_slice(prefix);
+        }
+        (&Digest::of(&owner).0[..]).get_u64_le()
     }
 
     fn owns_leases(&self) -> bool {

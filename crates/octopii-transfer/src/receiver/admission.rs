@@ -82,9 +82,10 @@ pub(crate) async fn accept(
         peer: *connection.peer(),
         remote_addr: connection.remote_addr(),
     });
-    // The files of a directory pass only if its policy has admitted their sender.
+    // The files of a directory pass only if its policy has admitted their sender. This check precedes the claim,
+    // which ends another transfer of the same content.
     if let Err(denied) = connection.rights().check(Right::SendFiles)
-        && shared.parents(&offer).is_none()
+        && !shared.parents(&offer).is_some_and(|parents| parents.expects(&offer))
     {
         let (policy, asked, rights) =
             (shared.policy(&offer.purpose)?, Arc::clone(&offer), connection.rights().clone());

@@ -44,6 +44,9 @@ pub(crate) struct ReceiverState {
 
 /// Larger transfers that chunks are a part of.
 pub(crate) trait Parents: Send + Sync {
+    /// Returns whether a running transfer of the same sender has requested a chunk.
+    fn expects(&self, offer: &Offer) -> bool;
+
     /// Returns the slots for a chunk, or refuses it.
     fn slots(&self, offer: &Offer) -> Result<Arc<Semaphore>, Refusal>;
 

@@ -26,6 +26,7 @@ struct Limits {
     allows_calls: bool,
     allows_files: bool,
     expires: Option<u64>,
+    lifetime: Option<u64>,
 }
 
 /// Something that [`Rights`] can permit. The role of the caller must permit it too.
@@ -89,6 +90,12 @@ impl Rights {
         self.change(|limits| limits.expires = Some(expires))
     }
 
+    /// States the seconds from the issue to the [end](Self::until). Warnings then begin only in their last quarter.
+    #[must_use]
+    pub fn with_lifetime(self, seconds: u64) -> Self {
+        self.change(|limits| limits.lifetime = Some(seconds))
+    }
+
     /// Returns whether these rights differ from the default.
     pub fn is_limited(&self) -> bool {
         self.0.is_some()
@@ -102,6 +109,11 @@ impl Rights {
     /// Returns the end, in seconds since 1970.
     pub fn expires(&self) -> Option<u64> {
         self.0.as_ref()?.expires
+    }
+
+    /// Returns the stated lifetime, in seconds.
+    pub fn lifetime(&self) -> Option<u64> {
+        self.0.as_ref()?.lifetime
     }
 
     /// Fails unless these rights include `right`. The transport checks the end.
@@ -170,6 +182,7 @@ impl fmt::Display for Rights {
         words.extend(limits.allows_calls.then(|| "calls".to_owned()));
         words.extend(limits.allows_files.then(|| "files".to_owned()));
         words.extend(limits.expires.map(|end| format!("expires={end}")));
+        words.extend(limits.lifetime.map(|seconds| format!("lifetime={seconds}")));
         f.write_str(&words.join(","))
     }
 }
@@ -185,6 +198,7 @@ impl FromStr for Rights {
         let add = |rights: Self, word: &str| match word.split_once('=').ok_or(word) {
             Ok(("prefix", prefix)) => Some(rights.with_prefix(unescape(prefix)?)),
             Ok(("expires", end)) => Some(rights.until(end.parse().ok()?)),
+            Ok(("lifetime", seconds)) => Some(rights.with_lifetime(seconds.parse().ok()?)),
             Err("read-only") => Some(rights.read_only()),
             Err("calls") => Some(rights.with_calls()),
             Err("files") => Some(rights.with_files()),
@@ -214,8 +228,8 @@ mod tests {
     #[test]
     fn rights_have_one_text_and_unknown_words_are_refused() {
         let rights = Rights::default().with_prefix(*b"a, =%\xff/").with_prefix("").read_only();
-        let rights = rights.with_calls().with_files().until(7);
-        let text = "prefix=a%2C%20%3D%25%FF/,prefix=,read-only,calls,files,expires=7";
+        let rights = rights.with_calls().with_files().until(7).with_lifetime(5);
+        let text = "prefix=a%2C%20%3D%25%FF/,prefix=,read-only,calls,files,expires=7,lifetime=5";
         assert_eq!((rights.to_string().as_str(), text.parse()), (text, Ok(rights)));
         assert_eq!("".parse(), Ok(Rights::default()));
         let long = format!("prefix={}", "a".repeat(Rights::MAX_TEXT));

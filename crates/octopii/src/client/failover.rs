@@ -81,6 +81,8 @@ impl Client {
         let mut last = None;
         // Error of a node that may have made the change. Later refusals do not replace it.
         let mut unknown = None;
+        // Error of a node of an earlier release. It may be the issuing one.
+        let mut outdated = None;
         loop {
             tokio::select! {
                 biased;
@@ -94,6 +96,7 @@ impl Client {
                     };
                     match rule {
                         _ if status.code == Code::Unavailable => last = Some(status),
+                        _ if status.code == Code::Unimplemented && connections.is_for_issuer => outdated = Some(status),
                         RetryRule::ReadOnly if status.code.is_outcome_unknown() => {
                             last = Some(Status::new(Code::Unavailable, status.message).nested());
                         }
@@ -120,7 +123,7 @@ impl Client {
                 else => break,
             }
         }
-        Err(unknown.or(last).unwrap_or_else(|| connections.into_error()))
+        Err(unknown.or(outdated).or(last).unwrap_or_else(|| connections.into_error()))
     }
 
     /// Waits until the client should ask the next node. The current node may still answer.

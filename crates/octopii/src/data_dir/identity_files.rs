@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use octopii_transport::{ClusterAuthority, Identity, IdentityError, PeerRole};
 use octopii_vfs::{FileHandle, FileKind, OpenMode, Vfs, describe_content, write_file_durable};
@@ -122,6 +123,13 @@ pub(crate) fn protect_own_key(vfs: &dyn Vfs, data_dir: &Path, path: &Path) {
 /// Checks that peers accept the identity of a node. `path` is for errors.
 pub(crate) fn check_identity(identity: &Identity, path: &Path) -> Result<(), DataDirError> {
     let checked = identity.check().or_else(|error| {
+        if identity.rights().expires().is_some_and(|end| UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() > end)) {
+            return Err(IdentityError::Unacceptable(format!(
+                "it has expired, and no join token replaces it: run `octopii cluster issue --role client --id {}` with its \
+                 rights, replace this file, and start the node or send it SIGHUP",
+                identity.node_id()
+            )));
+        }
         // Only members must accept connections.
         if identity.role() == PeerRole::Member {
             return Err(error);

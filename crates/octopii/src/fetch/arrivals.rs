@@ -207,9 +207,8 @@ fn not_requested() -> Refusal {
 }
 
 impl ReceivePolicy for Arrivals {
-    // This node accepts only what it has requested.
-    fn admits_limited(&self, _: &Offer, _: &Rights) -> bool {
-        true
+    fn admits_limited(&self, offer: &Offer, _: &Rights) -> bool {
+        self.find(offer.id, &offer.peer).is_some()
     }
 
     fn accept(&self, offer: &Offer) -> Result<Destination, Refusal> {
@@ -262,8 +261,8 @@ impl ReceivePolicy for Arrivals {
 }
 
 impl TreePolicy for Arrivals {
-    fn admits_limited(&self, _: &TreeOffer, _: &Rights) -> bool {
-        true
+    fn admits_limited(&self, offer: &TreeOffer, _: &Rights) -> bool {
+        self.find(offer.id, &offer.peer).is_some()
     }
 
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {

@@ -7,7 +7,7 @@ use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::{Address, NodeId};
 
 use crate::Client;
-use crate::service::health::{HEALTH, Report};
+use crate::service::health::{HEALTH, Report, earliest};
 use crate::service::{Member, NodeStatus};
 
 /// Maximum number of tokens, and of certificates, that get a warning of their own.
@@ -79,7 +79,7 @@ impl Verdict {
                 room >> 20
             ),
         }));
-        let certificates: BTreeMap<_, _> = reports.iter().flat_map(|it| &it.expiring_certificates).collect();
+        let certificates = earliest(reports.iter().flat_map(|it| it.expiring_certificates.clone()));
         warnings.extend(certificates.iter().take(NAMED_TOKENS).map(|(id, left)| match left.div_ceil(3600) {
             0 => format!("the certificate of node {id} has expired: issue a new one"),
             hours => format!("the certificate of node {id} expires within {hours} h: issue a new one"),
@@ -193,6 +193,15 @@ mod tests {
     #[test]
     fn unknown_lag_is_no_figure() {
         assert_eq!(judge(&[], |_| {}).lag, [(1, 5), (2, 4), (3, 3), (4, 2), (6, 0)].into());
+    }
+
+    #[test]
+    fn most_urgent_certificates_are_named() {
+        let verdict =
+            judge(&[], |it| it.expiring_certificates.extend((1..=9).map(|id| (id, (10 - id) * 3600))));
+        assert!(verdict.warnings[0].contains("node 9 expires within 1 h"), "{verdict:?}");
+        assert!(verdict.warnings[4].contains("node 5 expires within 5 h"), "{verdict:?}");
+        assert_eq!(earliest([(1, 9), (2, 5), (1, 3), (2, 7)].into_iter()), [(1, 3), (2, 5)]);
     }
 
     #[test]

@@ -104,14 +104,25 @@ impl Report {
 }
 
 fn expiring_certificates(endpoint: &Endpoint, now: u64) -> BTreeMap<NodeId, u64> {
-    let (begin, end) = endpoint.identity().validity().into_inner();
-    // An external authority can issue certificates for a day, and usually renews them after two thirds of it.
-    let own =
-        Some((endpoint.node_id(), end)).filter(|_| end.saturating_sub(now) <= end.saturating_sub(begin) / 4);
-    let peers =
-        endpoint.connections().into_iter().filter_map(|it| Some((it.peer.node_id, it.rights.expires()?)));
-    let left = peers.chain(own).map(|(id, end)| (id, end.saturating_sub(now)));
-    left.filter(|(_, left)| *left <= SOON).collect()
+    let identity = endpoint.identity();
+    let (begin, end) = identity.validity().into_inner();
+    let own = (identity.node_id(), end, identity.rights().lifetime().or(end.checked_sub(begin)));
+    let peers = endpoint.connections().into_iter();
+    let peers = peers.filter_map(|it| Some((it.peer.node_id, it.rights.expires()?, it.rights.lifetime())));
+    // A certificate can last for a day, and is usually replaced after two thirds of it.
+    let soon = peers.chain([own]).filter_map(|(id, end, lifetime)| {
+        let left = end.saturating_sub(now);
+        (left <= SOON && lifetime.is_none_or(|lifetime| left <= lifetime / 4)).then_some((id, left))
+    });
+    earliest(soon).into_iter().collect()
+}
+
+/// Returns each node once, with the fewest seconds that it has left. The most urgent node comes first.
+pub(crate) fn earliest(left: impl Iterator<Item = (NodeId, u64)>) -> Vec<(NodeId, u64)> {
+    let (mut left, mut seen) = (Vec::from_iter(left), BTreeSet::new());
+    left.sort_by_key(|(id, left)| (*left, *id));
+    left.retain(|(id, _)| seen.insert(*id));
+    left
 }
 
 pub(crate) fn register(

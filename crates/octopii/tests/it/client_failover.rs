@@ -17,13 +17,15 @@ use octopii_rpc::{Server, StreamKind};
 use octopii_transport::{Endpoint, EndpointOptions, Resolve};
 
 const SOON: Duration = Duration::from_secs(20);
-const METHODS: [&str; 8] = [
+const METHODS: [&str; 10] = [
     "octopii.status",
     "octopii.propose",
     "octopii.propose_numbered",
     "octopii.query",
     "octopii.member",
+    "octopii.issued_rights",
     "octopii.token.create",
+    "octopii.token.create_limited",
     "octopii.token.revoke",
     "octopii.revoke",
 ];
@@ -191,6 +193,27 @@ fn refusal_is_not_final_while_another_node_may_execute() {
         let error = client(&refused).propose("x".into()).await.unwrap_err();
         assert!(error.code.is_outcome_unknown(), "{error}");
         assert_eq!((busy.asked(), refused.asked()), (3, 2));
+    });
+}
+
+#[test]
+fn earlier_release_does_not_hide_the_issuing_node() {
+    let runtime = OctopiiRuntime::new(2);
+    runtime.block_on(async {
+        let authority = ClusterAuthority::generate().unwrap();
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let node = |id, answer| FixedAnswerNode::new(&executor, &authority, (id, PeerRole::Member), answer);
+        let refusing = |id, code| node(id, Err(Status::new(code, "refused by the test")));
+        let (older, not_issuing) = (refusing(1, Code::Unimplemented), refusing(2, Code::Unavailable));
+        let recorded = std::collections::BTreeMap::from([("hash", "read-only")]);
+        let issuing = node(3, Ok(Bincode::encode(&recorded).unwrap().into()));
+        let limited = client(&runtime, &authority, &[&older, &issuing]).issued_rights().await.unwrap();
+        let rights = &limited["hash"];
+        assert_eq!((rights.to_string().as_str(), older.asked()), ("read-only", 1));
+        // The older node may be the issuing one.
+        let client = client(&runtime, &authority, &[&older, &not_issuing]);
+        let error = client.create_token_with(&token_request(), rights).await.unwrap_err();
+        assert_eq!((error.code, not_issuing.asked()), (Code::Unimplemented, 1));
     });
 }
 

@@ -5,7 +5,8 @@ use std::io::{self, BufReader, BufWriter, IsTerminal, Read, Seek, Write};
 use std::path::Path;
 use std::pin::pin;
 
-use octopii::{Code, Kv};
+use octopii::kv::KeyRange;
+use octopii::{Client, Code, Kv};
 use serde_json::json;
 
 use super::dump;
@@ -22,7 +23,8 @@ const BATCH_BYTES: usize = 512 << 10;
 /// Upper limit of the bytes that a transaction adds to a key and its value.
 const OVERHEAD: usize = 16;
 
-pub(super) async fn run(kv: &Kv, output: Output, file: Option<&Path>) -> Result<(), Failure> {
+pub(super) async fn run(client: &Client, output: Output, file: Option<&Path>) -> Result<(), Failure> {
+    let (kv, rights) = (&client.kv(), client.rights());
     forbid(file.is_none() && io::stdin().is_terminal(), "give a file or a pipe")?;
     let file = file.filter(|file| *file != Path::new("-"));
     let source = file.unwrap_or(Path::new("standard input"));
@@ -37,6 +39,8 @@ pub(super) async fn run(kv: &Kv, output: Output, file: Option<&Path>) -> Result<
     let mut copy = BufWriter::new(tempfile::tempfile().map_err(no_copy).map_err(refuse)?);
     let (mut total, mut total_bytes, mut largest) = (0, 0, (0, Vec::new()));
     let leased = dump::read(input, &mut |key, value| {
+        let permitted = rights.check_keys(&key, KeyRange::key(&key).end.as_deref());
+        permitted.map_err(|denied| format!("{}: {denied}", display_name(&key)))?;
         let size = key.len() + value.len() + OVERHEAD;
         let parts: [&[u8]; 4] = [&key.len().to_le_bytes(), &key, &value.len().to_le_bytes(), &value];
         parts.iter().try_for_each(|part| copy.write_all(part)).map_err(no_copy)?;

@@ -6,12 +6,15 @@ use bytes::Bytes;
 use octopii::identity::{HttpToken, HttpTokenRequest, Identity, PeerRole};
 use octopii::kv::KeyRange;
 use octopii::raft::{KvCommand, KvQuery};
-use octopii::rpc::{CallOptions, Encoding, METHODS, MethodInfo};
+use octopii::rpc::{CallOptions, Encoding, METHODS, MethodInfo, RpcClient};
+use octopii::transfer::InboxPolicy;
 use octopii::{Client, Code, IdentitySource, Status};
 use octopii_http::HttpServer;
+use octopii_transport::StreamKind;
 use serde_json::{Value, json};
 
 use super::Fixture;
+use super::raw::Raw;
 use crate::support::{PATIENCE, User, settings, text};
 
 /// The columns behind those of a member and an operator. All have the role `client`.
@@ -35,6 +38,7 @@ const SENDERS: &str = "++ ++----+-";
 const FETCHERS: &str = "++ +++---++";
 const UNLIMITED: &str = "++ +-------";
 const ADMINISTRATORS: &str = "++ --------";
+const MEMBERS: &str = "+- --------";
 const OPERATORS: &str = "-+ --------";
 
 fn identities(fixture: &Fixture) -> Vec<Identity> {
@@ -181,7 +185,8 @@ async fn every_method_beside_every_certificate() {
 
 #[tokio::test]
 async fn every_kind_of_stream_beside_every_certificate() {
-    let (fixture, mut table) = (Fixture::start().await, Table::default());
+    let (inbox, mut table) = (tempfile::tempdir().unwrap(), Table::default());
+    let fixture = Fixture::with(|builder| builder.receive("raw", InboxPolicy::new(inbox.path()))).await;
     let (node, shared) = (fixture.node().clone(), fixture.dir.path().join("shared"));
     let addr = node.local_addr();
     tokio::spawn(async move { while node.next_message().await.is_some() {} });
@@ -198,11 +203,30 @@ async fn every_kind_of_stream_beside_every_certificate() {
                 .map_err(|e| e.to_string()),
         ];
         columns.push(
-            outcomes.map(|it| it.inspect_err(|e| assert!(e.contains("does not permit"), "{e}")).is_ok()),
+            outcomes
+                .map(|it| it.inspect_err(|e| assert!(e.contains("does not permit"), "{e}")).is_ok())
+                .to_vec(),
         );
     }
-    let rows = [("message", CALLERS), ("file", SENDERS), ("directory", SENDERS), ("fetch", FETCHERS)];
-    for (at, (name, expected)) in rows.into_iter().enumerate() {
+    let sender = fixture.endpoint(&fixture.limited(7, ""));
+    let _relayed = Raw::begin(&fixture, &sender).await;
+    for (identity, column) in identities(&fixture).iter().zip(&mut columns) {
+        let endpoint = fixture.endpoint(identity);
+        column.push(Raw::is_relayed(&fixture, &endpoint).await);
+        let raft = RpcClient::new(&endpoint, StreamKind::Raft);
+        let answer = raft.call_raw(addr, "missing", Bytes::new(), PATIENCE).await;
+        column.push(answer.unwrap_err().code == Code::Unimplemented);
+    }
+    let rows = [
+        (StreamKind::Message, "message", CALLERS),
+        (StreamKind::Transfer, "file", SENDERS),
+        (StreamKind::Tree, "directory", SENDERS),
+        (StreamKind::Rpc, "fetch", FETCHERS),
+        (StreamKind::Transfer, "fetch from a relay", FETCHERS),
+        (StreamKind::Raft, "consensus", MEMBERS),
+    ];
+    assert_eq!(BTreeSet::from(rows.map(|row| row.0)), StreamKind::ALL.into(), "each kind needs a row");
+    for (at, (_, name, expected)) in rows.into_iter().enumerate() {
         table.compare(name, expected, &columns.iter().map(|column| column[at]).collect::<Vec<_>>());
     }
     assert!(table.0.is_empty(), "{:#?}", table.0);

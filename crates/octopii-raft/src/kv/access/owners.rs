@@ -1,10 +1,9 @@
-//! Owners of leases in the map: `ho` and the id of the lease. The value is the id of a token, or that of a node and
+//! Owners of leases in the map: `ho` and the id of the lease. The value is the id of a token, or the hash for a certificate and
 //! the byte 1.
 
 use std::io;
 
 use bytes::Buf;
-use octopii_transport::NodeId;
 
 use super::idempotency;
 use crate::state_machine::Rejected;
@@ -15,7 +14,8 @@ use crate::store::state::{StateView, StateWriter};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Owner {
     Token(u64),
-    Node(NodeId),
+    /// Hash of the node id and the prefixes.
+    Node(u64),
 }
 
 pub(crate) fn find(state: &StateView, lease: u64) -> io::Result<Option<Owner>> {

@@ -9,7 +9,6 @@ mod tests;
 use std::io;
 
 use bytes::Bytes;
-use octopii_transport::NodeId;
 
 use crate::kv::access::message::{AccessCommand, Guarded, Idempotency, TokenRefusal};
 use crate::kv::access::owners::Owner;
@@ -82,15 +81,15 @@ fn apply_for(
     Ok(reply)
 }
 
-/// Applies a command for the limited certificates of a node. Replies with a [`Guarded`].
+/// Applies a command for a limited certificate. Replies with a [`Guarded`].
 pub(in crate::kv) fn apply_for_node(
     state: &mut StateWriter<'_>,
-    node: NodeId,
+    owner: u64,
     command: &[u8],
     apply_inner: Apply,
 ) -> Result<Bytes, MachineError> {
     let command = StoreCommand::decode(command, state.cluster_version)?;
-    let holder = Holder { owner: Owner::Node(node), is_operator: false };
+    let holder = Holder { owner: Owner::Node(owner), is_operator: false };
     Ok(encode(apply_checked(state, holder, command, apply_inner)?).into())
 }
 

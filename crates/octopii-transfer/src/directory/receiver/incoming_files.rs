@@ -148,6 +148,10 @@ impl Sessions {
 }
 
 impl Parents for Sessions {
+    fn expects(&self, offer: &Offer) -> bool {
+        self.find(offer).is_some()
+    }
+
     fn slots(&self, offer: &Offer) -> Result<Arc<Semaphore>, Refusal> {
         let (session, entry) = self.find(offer).ok_or_else(not_asked_for)?;
         Ok(if offer.purpose == PACKS {

@@ -16,6 +16,8 @@ use crate::error::DataDirError;
 
 /// Maximum number of stored tokens. Expired tokens make room for new ones.
 const MAX_TOKENS: usize = 1024;
+/// Upper limit of the bytes that the use of a token adds to the file.
+const BYTES_OF_USE: usize = 200;
 /// Maximum number of node ids that tokens can assign during the life of the cluster.
 const MAX_IDS: usize = 50_000;
 /// Time for which expired tokens stay in the list.
@@ -27,7 +29,7 @@ const IDS: std::ops::Range<NodeId> = 1_000..1_000_000;
 /// Error of the token store.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TokenStoreError {
-    #[error("{MAX_TOKENS} tokens are unused: revoke some (`octopii token list`), or wait until they expire")]
+    #[error("too many tokens are unused: revoke some (`octopii token list`), or wait until they expire")]
     Full,
     #[error("the lifetime of a token must be between a second and a year")]
     Lifetime,
@@ -156,20 +158,6 @@ impl TokenStore {
         let mut next = self.content.clone();
         let now = seconds(now);
         next.token.retain(|t| t.expires.saturating_add(LISTED_AFTER_EXPIRY.as_secs()) > now);
-        if next.token.len() >= MAX_TOKENS {
-            next.token.retain(|t| t.expires > now);
-        }
-        if next.token.len() >= MAX_TOKENS {
-            // If necessary, drop the oldest used token. The newer ones stay, because their nodes may still
-            // request their certificates again.
-            let used = next.token.iter().enumerate().filter(|(_, t)| t.used_by.is_some());
-            if let Some(oldest) = used.min_by_key(|(_, t)| t.created).map(|(at, _)| at) {
-                next.token.remove(oldest);
-            }
-        }
-        if next.token.len() >= MAX_TOKENS {
-            return Err(TokenStoreError::Full);
-        }
         next.token.push(TokenRecord {
             verifier: new.verifier.to_string(),
             role: new.role.to_string(),
@@ -180,6 +168,15 @@ impl TokenStore {
             used_by: None,
             certificate: None,
         });
+        if !next.fits()? {
+            next.token.retain(|t| t.expires > now);
+            while !next.fits()? {
+                // Drop the oldest used token. The nodes of newer ones may still request their certificates again.
+                let used = next.token.iter().enumerate().filter(|(_, t)| t.used_by.is_some());
+                let (oldest, _) = used.min_by_key(|(_, t)| t.created).ok_or(TokenStoreError::Full)?;
+                next.token.remove(oldest);
+            }
+        }
         self.replace(next).map_err(TokenStoreError::Io)
     }
 
@@ -271,6 +268,15 @@ impl TokenStore {
         self.file.write(text.as_bytes())?;
         self.content = next;
         Ok(())
+    }
+}
+
+impl TokenFile {
+    /// Returns whether the file stays within its limits, even when all tokens are used.
+    fn fits(&self) -> Result<bool, TokenStoreError> {
+        let text = toml::to_string(self).map_err(|e| TokenStoreError::Io(std::io::Error::other(e)))?;
+        let unused = self.token.iter().filter(|t| t.used_by.is_none()).count();
+        Ok(self.token.len() <= MAX_TOKENS && (text.len() + unused * BYTES_OF_USE) as u64 <= MAX_FILE)
     }
 }
 
@@ -408,6 +414,30 @@ mod tests {
         // Expired tokens make room.
         store.add(new(), now() + HOUR + HOUR, now() + HOUR * 3).unwrap();
         assert_eq!(store.content.token.len(), 1);
+    }
+
+    #[test]
+    fn large_rights_leave_room_for_every_use() {
+        let (dir, authority) = (tempfile::tempdir().unwrap(), ClusterAuthority::generate().unwrap());
+        let (mut store, rights) = (open(&dir), Rights::default().with_prefix([b'a'; 1000]));
+        let token = made(&mut store, PeerRole::Client, Some(u64::MAX >> 1));
+        let size = || std::fs::metadata(dir.path().join("tokens.toml")).unwrap().len() as usize;
+        let unused = size();
+        redeem(&mut store, &token, 1, now(), &authority).unwrap();
+        assert!(size() - unused <= BYTES_OF_USE);
+        let used = TokenRecord { rights: rights.to_string(), ..store.content.token[0].clone() };
+        let add = |store: &mut TokenStore| {
+            let (verifier, rights) = (token.verifier(), rights.clone());
+            store.add(NewToken { verifier, role: PeerRole::Client, rights, node_id: 1 }, now(), now() + HOUR)
+        };
+        // These tokens fit only as long as they are unused.
+        store.content.token = vec![TokenRecord { used_by: None, certificate: None, ..used.clone() }; 850];
+        store.replace(store.content.clone()).unwrap();
+        assert!(matches!(add(&mut store), Err(TokenStoreError::Full)));
+        let most = MAX_FILE as usize / (toml::to_string(&used).unwrap().len() + "\n[[token]]\n".len());
+        store.content.token = vec![used; most];
+        add(&mut store).unwrap();
+        assert!(store.content.token.len() <= most && size() + BYTES_OF_USE <= MAX_FILE as usize);
     }
 
     #[test]
