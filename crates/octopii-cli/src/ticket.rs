@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::Command;
 
 use futures_util::FutureExt;
+use octopii::network::Transport;
 use octopii::transfer::{Pairing, PairingError, PairingOptions, Ticket, TicketError, TicketUse};
 use octopii::vfs::{decode_text, describe_content};
 use serde_json::json;
@@ -147,6 +148,8 @@ impl Meeting {
             Some(address) => resolve(address).await?,
             None => Vec::new(),
         };
+        // The side that prints the ticket dials nothing, so there the choice of TCP means to listen on it.
+        cx.settings.endpoint.tcp |= self.ticket.is_none() && cx.settings.endpoint.transport == Transport::Tcp;
         let pairing = match &self.ticket {
             Some(ticket) => Pairing::join_with(runtime, ticket, options, &cx.settings).boxed_local(),
             None => {

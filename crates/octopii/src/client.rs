@@ -444,14 +444,14 @@ impl Client {
         Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
 
-    /// Sends a request to one node only.
+    /// Sends a request that changes nothing to one node only.
     pub(crate) async fn ask_one(&self, node: &Address, method: &str, body: Bytes) -> Result<Bytes, Status> {
         let executor = self.endpoint.executor();
         let end = executor.deadline(self.timeout);
         let connecting = executor.timeout(self.timeout, connect_to_member(&self.endpoint, node));
         let connection = connecting.await.unwrap_or_else(|| Err(no_answer(node)))?;
         self.wait_for_start(&connection, end).await?;
-        self.rpc.call_on(&connection, method, body, end.saturating_duration_since(executor.now())).await
+        self.call(&connection, method, body, end, RetryRule::ReadOnly).await
     }
 
     /// Returns the nodes, beginning with the one that answered last.

@@ -263,15 +263,22 @@ pub(crate) fn require_operator(context: &Context) -> Result<(), Status> {
 }
 
 /// Connects to the member at `addr`. Fails if the peer there has another role: a client also has a
-/// certificate, but must not answer for the cluster. Every error is `Unavailable`, because no request was
-/// sent.
+/// certificate, but must not answer for the cluster. An error is `Unavailable`, because no request was
+/// sent, unless the own certificate has expired.
 pub(crate) async fn connect_to_member(
     endpoint: &Endpoint,
     addr: impl Into<Address>,
 ) -> Result<Connection, Status> {
     let addr = addr.into();
     let unavailable = |reason: String| Status::new(Code::Unavailable, reason).nested();
-    let connection = endpoint.connect(&addr).await.map_err(|e| unavailable(e.to_string()))?;
+    let connection = endpoint.connect(&addr).await.map_err(|e| {
+        // No later attempt can succeed, so watches and waiters must end.
+        if endpoint.identity().rights().expires().is_some_and(|end| end < crate::certificates::now()) {
+            let message = "the certificate of this node has expired: start again with a new one";
+            return Status::new(Code::PermissionDenied, message).nested();
+        }
+        unavailable(e.to_string())
+    })?;
     let peer = connection.peer();
     if peer.role != PeerRole::Member {
         return Err(unavailable(format!(

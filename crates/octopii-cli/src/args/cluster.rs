@@ -10,6 +10,7 @@ use octopii::identity::{CertificateHash, PeerRole, Rights};
 use octopii::{Address, NodeId};
 
 use super::parse;
+use crate::output::log::ADVICE;
 
 /// A member, as the user names it.
 #[derive(Debug, Clone)]
@@ -49,6 +50,13 @@ impl RightsArgs {
                 return Err(
                     "a prefix is empty: check whether a variable is not set, or leave out --prefix to allow all keys",
                 );
+            }
+            let text = String::from_utf8_lossy(&prefix);
+            if ["locks/", "lock-queue/"].iter().any(|keys| keys.starts_with(&*text) || text.starts_with(keys))
+            {
+                tracing::warn!(target: ADVICE, "the prefix {text:?} covers the keys of other holders' locks: begin it with the name of the application");
+            } else if text.contains([',', '*']) {
+                tracing::warn!(target: ADVICE, "the prefix {text:?} is taken literally: repeat --prefix for several, and leave out wildcards");
             }
             let locks = [b"locks/", &prefix[..]].concat();
             rights = rights.with_prefix(prefix).with_prefix(locks);

@@ -171,5 +171,15 @@ fn config(args: Node) -> Result<(Config, Settings), Failure> {
     }
     config.node_id = args.id.or(config.node_id);
     config.members.extend(args.members);
+    let is_shared = |http: SocketAddr| {
+        let overlaps =
+            http.ip() == config.bind.ip() || [http, config.bind].iter().any(|it| it.ip().is_unspecified());
+        overlaps && http.port() == config.bind.port() && http.port() != 0
+    };
+    if settings.endpoint.tcp && settings.http.bind.is_some_and(is_shared) {
+        return Err(Failure::failed(
+            "with --tcp, the node needs its port for itself: give HTTP another one, such as 4780",
+        ));
+    }
     Ok((config, settings))
 }

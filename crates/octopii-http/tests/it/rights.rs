@@ -280,6 +280,7 @@ async fn certificate_is_announced_and_cut_off_at_its_end() {
 
     let end = now() + 5;
     let client = fixture.client(&fixture.limited(10, &format!("expires={end}")));
+    let mut watch = client.kv().watch("key").await.unwrap();
     let asking = async {
         while !client
             .kv()
@@ -292,6 +293,19 @@ async fn certificate_is_announced_and_cut_off_at_its_end() {
     };
     timeout(Duration::from_secs(30), asking).await.expect("the connection outlives the certificate");
     assert!(now() > end);
+    let ending = async {
+        loop {
+            match watch.next().await.unwrap().unwrap_err() {
+                WatchError::Interrupted(_) => {}
+                error => return error,
+            }
+        }
+    };
+    let error = timeout(PATIENCE, ending).await.expect("the watch outlives the certificate");
+    assert!(
+        matches!(&error, WatchError::Refused(status) if status.code == Code::PermissionDenied),
+        "{error}"
+    );
 }
 
 #[tokio::test]

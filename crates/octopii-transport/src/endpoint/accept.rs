@@ -235,9 +235,13 @@ impl Dialer for Shared {
 /// Serves the connection that takes the place of `connection`, if another path is better. Boxed, because it recurses.
 fn replace(shared: Arc<Shared>, connection: Connection) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        if let Some(better) = paths::find_better(Arc::clone(&shared), connection).await {
+        if let Some(better) = paths::find_better(Arc::clone(&shared), connection.clone()).await {
             let addr = better.remote_addr();
             shared.pool.adopt(addr, &better);
+            if better.is_tcp() {
+                // Its streams fail now, and their owners find the new connection.
+                connection.close("UDP no longer gets through");
+            }
             // The peer can have returned to UDP first. Both sides must then select the same connection.
             let mut crossed = shared.connections.live();
             crossed.retain(|it| !better.is_tcp() && !it.state().dialled && it.remote_addr() == addr);

@@ -65,8 +65,6 @@ async fn leave_udp(shared: &Shared, connection: &Connection) -> Connection {
         {
             tracing::info!("UDP no longer reaches {}: continuing over TCP", connection.remote_addr());
             shared.tcp.iter().for_each(|tcp| _ = tcp.stalls.fetch_add(1, Relaxed));
-            // Its streams fail now, so that their owners repeat them.
-            connection.close("UDP no longer gets through");
             return better;
         }
     }

@@ -14,6 +14,7 @@ use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::{Address, Connection, NodeId};
 use tokio::time::Instant;
 
+use super::failover::RetryRule;
 use super::{Client, no_answer};
 use crate::service::{FORMATION, NodeStatus, QUORUM, STATUS, connect_to_member};
 
@@ -61,6 +62,7 @@ impl Client {
         });
         if !is_accepted {
             Box::pin(self.accept(&connection, end, is_for_issuer)).await?;
+            return Ok(self.successor(&connection).unwrap_or(connection));
         }
         Ok(connection)
     }
@@ -90,7 +92,8 @@ impl Client {
         loop {
             // The caller gives up at `end`, and could then not name the reason.
             let left = end.saturating_duration_since(self.executor().now()) / 20 * 19;
-            let status = match self.rpc.call_on(node, FORMATION, Bytes::new(), left).await {
+            let until = self.executor().deadline(left);
+            let status = match self.call(node, FORMATION, Bytes::new(), until, RetryRule::ReadOnly).await {
                 Ok(body) => {
                     return Bincode::decode(&body).map_err(|e| Status::new(Code::DataLoss, e.to_string()));
                 }

@@ -63,7 +63,6 @@ impl Client {
         body: Bytes,
         rule: RetryRule,
     ) -> Result<Bytes, Status> {
-        let executor = self.endpoint.executor();
         let mut connections = MemberConnections::new(self, end);
         connections.is_for_issuer = [
             CREATE_TOKEN,
@@ -113,10 +112,8 @@ impl Client {
                 connected = connections.next(), if current.is_none() && !connections.is_over() => {
                     if let Some((node, connection)) = connected {
                         current = Some(connection.clone());
-                        let (body, left) = (body.clone(), end.saturating_duration_since(executor.now()));
-                        calls.push(async move {
-                            (node, self.rpc.call_on(&connection, method, body, left).await)
-                        });
+                        let body = body.clone();
+                        calls.push(async move { (node, self.call(&connection, method, body, end, rule).await) });
                     }
                 }
                 () = self.wait_for_failover(current.as_ref(), rule), if !connections.is_over() => current = None,
@@ -124,6 +121,35 @@ impl Client {
             }
         }
         Err(unknown.or(outdated).or(last).unwrap_or_else(|| connections.into_error()))
+    }
+
+    /// Calls one node. If TCP has replaced the connection meanwhile, repeats the call there as far as `rule` allows.
+    pub(super) async fn call(
+        &self,
+        connection: &Connection,
+        method: &str,
+        body: Bytes,
+        end: Instant,
+        rule: RetryRule,
+    ) -> Result<Bytes, Status> {
+        let left = || end.saturating_duration_since(self.executor().now());
+        let first = self.rpc.call_on(connection, method, body.clone(), left()).await;
+        let Err(status) = &first else { return first };
+        let is_harmless = rule == RetryRule::ReadOnly || status.code == Code::Unavailable;
+        match self.successor(connection).filter(|_| is_harmless || rule != RetryRule::OnlyIfNotExecuted) {
+            Some(next) => {
+                let second = Box::pin(self.rpc.call_on(&next, method, body, left())).await;
+                if is_harmless { second } else { second.or(first) }
+            }
+            None => first,
+        }
+    }
+
+    /// Returns the connection over TCP that has taken the place of a dead one over UDP.
+    pub(super) fn successor(&self, lost: &Connection) -> Option<Connection> {
+        let next = self.endpoint.cached_connection(&lost.remote_addr().into())?;
+        (lost.is_closed() && !lost.is_tcp() && next.is_tcp() && next.instance() == lost.instance())
+            .then_some(next)
     }
 
     /// Waits until the client should ask the next node. The current node may still answer.

@@ -12,7 +12,7 @@ use octopii::network::Executor;
 use octopii::raft::{KvCommand, MembershipChange};
 use octopii::rpc::{Bincode, Codec, Context, ECHO, Router, ServerOptions};
 use octopii::vfs::RealVfs;
-use octopii::{Client, Code, IdentitySource, OctopiiNode, OctopiiRuntime, Status};
+use octopii::{Client, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings, Status};
 use octopii_rpc::{Server, StreamKind};
 use octopii_transport::{Endpoint, EndpointOptions, Resolve};
 
@@ -413,7 +413,7 @@ fn each_address_of_a_name_is_a_node() {
         let identity = authority.issue_as(1 << 61, PeerRole::Client).unwrap();
         let endpoint = Endpoint::bind(&executor, &identity, options).unwrap();
         let name = "store.test:4701".parse().unwrap();
-        let client = Client::on_endpoint(endpoint, vec![name], SOON, &octopii::Settings::default());
+        let client = Client::on_endpoint(endpoint, vec![name], SOON, &Settings::default());
         assert_eq!(client.query("x".into()).await.unwrap(), "here");
     });
 }
@@ -464,4 +464,36 @@ fn client_with_a_formation_id_accepts_a_node_without_one() {
         cluster.shutdown().await;
         assert_eq!(client.query("x".into()).await.unwrap(), "older");
     });
+}
+
+#[test]
+fn a_request_continues_over_tcp_when_udp_stops_after_the_handshake() {
+    let (dir, runtime) = (tempfile::tempdir().unwrap(), OctopiiRuntime::new(1));
+    runtime.block_on(Box::pin(async {
+        let (mut config, mut settings) = (Config::new(dir.path().join("node")), Settings::default());
+        let port = (20_000..32_000).cycle().skip(std::process::id() as usize % 12_000).find(|port| {
+            UdpSocket::bind(("127.0.0.1", *port)).is_ok()
+                && std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok()
+        });
+        let addr = SocketAddr::from(([127, 0, 0, 1], port.unwrap()));
+        (config.bind, config.node_id, settings.endpoint.tcp) = (addr, Some(1), true);
+        (config.identity, config.members) =
+            (IdentitySource::LocalAuthority(dir.path().into()), [(1, addr.into())].into());
+        let node = OctopiiNode::builder(config).settings(settings).start(&runtime).await.unwrap();
+        node.kv().put("key", "0").await.unwrap();
+        let identity = local_authority(&RealVfs, dir.path()).unwrap().issue_as(9, PeerRole::Client).unwrap();
+        for has_asked in [false, true] {
+            let endpoint = Endpoint::bind(node.executor(), &identity, EndpointOptions::default()).unwrap();
+            let client = Client::on_endpoint(endpoint.clone(), vec![addr.into()], SOON, &Settings::default());
+            endpoint.connect(addr).await.unwrap();
+            if has_asked {
+                client.kv().put("key", "1").await.unwrap();
+            }
+            let before = node.kv().revision().await.unwrap();
+            endpoint.block(addr);
+            assert_eq!(client.kv().put("key", "2").await.unwrap(), before + 1);
+            assert!(endpoint.connect(addr).await.unwrap().is_tcp());
+        }
+        node.shutdown().await;
+    }));
 }

@@ -40,6 +40,10 @@ pub(super) async fn show(client: &Client, output: Output) -> Result<(), Failure>
             output.line(format_args!("node {node_id} uses TCP to reach {}", others.join(" and ")));
         }
     }
+    let uses_tcp = reports.iter().flat_map(|report| report.over_tcp.values()).any(|is_tcp| *is_tcp);
+    if uses_tcp && cluster.answers.values().any(Result::is_err) {
+        output.line("where UDP does not pass, a node without --tcp is unreachable although it runs");
+    }
     verdict.warnings.iter().for_each(|warning| output.line(warning));
     for (addr, node) in cluster.non_members() {
         output.line(format_args!(
@@ -115,6 +119,10 @@ fn table(cluster: &ClusterStatus, verdict: &Verdict, reports: &[Report], lacks_q
             &object,
         );
     }
+}
+
+fn is_loopback(addr: &Address) -> bool {
+    addr.ip().is_some_and(|addr| addr.ip().is_loopback())
 }
 
 fn row([node, addr, role, term, last_log, applied, lag, free, sent, received]: [&str; 10]) -> String {
@@ -195,6 +203,10 @@ impl ClusterStatus {
                     "node {id} runs without its data: start it with its data directory, or `{}`",
                     command("cluster replace")
                 )
+            }
+            // That is a forwarded port.
+            Some((found, _)) if !is_at_its_address && is_loopback(found) && !is_loopback(addr) => {
+                return None;
             }
             Some((found, _)) if !is_at_its_address => {
                 format!(
