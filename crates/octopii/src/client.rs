@@ -427,6 +427,7 @@ impl Client {
                 .await
                 .unwrap_or_else(|| Err(no_answer(&node)))
             {
+                Err(_) if self.successor(&connection).is_some() => connections.repeat(node),
                 Err(status) if status.code == Code::Unavailable => first_error = first_error.or(Some(status)),
                 opened => return opened,
             }

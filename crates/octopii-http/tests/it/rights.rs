@@ -164,7 +164,8 @@ async fn leases_and_locks_belong_to_their_certificate() {
         queue.next().await.unwrap().unwrap();
         lock.release().await.unwrap();
     };
-    let (next, ()) = timeout(PATIENCE, async { tokio::join!(rival.lock("app/l"), release) }).await.unwrap();
+    let (next, ()) =
+        timeout(PATIENCE, Box::pin(async { tokio::join!(rival.lock("app/l"), release) })).await.unwrap();
     assert!(next.unwrap().token() > token);
     assert_eq!(kv.renew_lease(of_lock).await.unwrap_err().code, Code::FailedPrecondition);
     fixture.node().kv().delete("app/held").await.unwrap().unwrap();

@@ -240,6 +240,11 @@ impl<'a> MemberConnections<'a> {
         }
     }
 
+    /// Makes `node` the next one.
+    pub(super) fn repeat(&mut self, node: Address) {
+        self.waiting.push_front(node);
+    }
+
     fn is_over(&self) -> bool {
         self.waiting.is_empty() && self.dialing.is_empty()
     }
