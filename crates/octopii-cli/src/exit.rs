@@ -17,6 +17,7 @@ made); 4 no node could be reached; 5 the key does not exist; 6 a condition does 
 
 Environment:
   OCTOPII_NODES      nodes to ask, for client commands (--node)
+  OCTOPII_TRANSPORT  auto, udp or tcp, for commands that dial (--transport)
   OCTOPII_IDENTITY   certificate and key of client commands (--identity); nodes ignore it
   OCTOPII_TICKET     ticket for `send` and `recv`, which other users cannot read there
   OCTOPII_SSH        command that logs in to a host (-e)
@@ -130,7 +131,7 @@ fn name_in_transfer(error: &TransferError, host: &str) -> String {
 fn name_in_dial(error: &ConnectError, host: &str) -> String {
     match error {
         ConnectError::Unreachable(addr) => format!(
-            "no answer from {host}: check that a node runs there, and that its firewall permits UDP port {}",
+            "no answer from {host}: check that a node runs there, and that its firewall permits UDP port {}, or TCP if the node has --tcp",
             addr.port()
         ),
         ConnectError::Refused { reason, .. } => format!("{host} refused the connection: {reason}"),

@@ -10,7 +10,7 @@ pub(crate) mod streams;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
@@ -273,7 +273,8 @@ pub(crate) async fn connect_to_member(
     let unavailable = |reason: String| Status::new(Code::Unavailable, reason).nested();
     let connection = endpoint.connect(&addr).await.map_err(|e| {
         // No later attempt can succeed, so watches and waiters must end.
-        if endpoint.identity().rights().expires().is_some_and(|end| end < crate::certificates::now()) {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        if endpoint.identity().rights().expires().is_some_and(|end| end < now) {
             let message = "the certificate of this node has expired: start again with a new one";
             return Status::new(Code::PermissionDenied, message).nested();
         }

@@ -21,7 +21,14 @@ pub(crate) struct SshArgs {
     #[arg(long, help_heading = SSH)]
     pub(crate) no_upload: bool,
     /// What carries the data
-    #[arg(long, value_enum, value_name = "KIND", env = "OCTOPII_TRANSPORT", default_value_t, help_heading = None)]
+    #[arg(
+        long,
+        value_enum,
+        value_name = "KIND",
+        env = "OCTOPII_TRANSPORT",
+        default_value_t,
+        help_heading = "Network"
+    )]
     pub(crate) transport: Transport,
 }
 
