@@ -27,6 +27,10 @@ struct Link {
     delay: Duration,
     /// Round-trip time from the third second on.
     detour: Option<Duration>,
+    /// Whether each direction takes a millisecond longer at times.
+    has_jitter: bool,
+    /// Pause between two calls.
+    call_every: Duration,
     /// Whether the receiver sends all the time too, on the same connection.
     is_two_way: bool,
     seed: u64,
@@ -49,6 +53,8 @@ impl Link {
             bytes,
             delay: Duration::ZERO,
             detour: None,
+            has_jitter: false,
+            call_every: Duration::from_millis(20),
             is_two_way: false,
             seed: 1,
         }
@@ -79,6 +85,11 @@ impl Link {
                 scenario.set_latency("sender", "receiver", detour / 2);
             }
             let is_over = || durations.lock().unwrap().transfer > Duration::ZERO;
+            let mut rng = scenario.rng("jitter");
+            while self.has_jitter && !is_over() {
+                scenario.set_latency("sender", "receiver", latency + Duration::from_millis(rng.below(2)));
+                scenario.run_for(Duration::from_millis(1 + rng.below(20)));
+            }
             scenario.run_until(Duration::from_secs(3600), is_over).unwrap();
             std::mem::take(&mut *durations.lock().unwrap())
         })
@@ -143,7 +154,7 @@ impl Link {
                     return;
                 }
                 measured.lock().unwrap().calls.push(begun.elapsed());
-                sleep(Duration::from_millis(20)).await;
+                sleep(self.call_every).await;
             }
         });
         let source = ChunkSource::Memory(vec![7; usize::try_from(self.bytes)?].into());
@@ -260,4 +271,15 @@ fn long_links() {
         }
     }
     row(1024, 200, 0.0);
+}
+
+/// The shortest round trip of such a link is far below the usual one, and a window for it would leave the link idle.
+#[test]
+fn transfer_fills_a_fast_and_short_link_with_jitter() {
+    for (round_trip, call_every) in [(2, 1000), (4, 20)] {
+        let link = Link::new(round_trip, 0.0, 125_000_000, 48 * MIB);
+        let link = Link { has_jitter: true, call_every: Duration::from_millis(call_every), ..link };
+        let share = link.share(&link.measure());
+        assert!(share > 0.8, "{share:.2} of the link, with {round_trip} ms");
+    }
 }
