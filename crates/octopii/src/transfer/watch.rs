@@ -187,10 +187,17 @@ impl Direction for Push<'_> {
 
     async fn changes(&mut self) -> ChangedDirs {
         let connection = self.node.parts.endpoint.cached_connection(self.peer);
+        let lost = async {
+            match connection {
+                Some(connection) => connection.closed().await,
+                // It has ended just after the transfer.
+                None => tokio::time::sleep(Self::BACKOFF.pause(1)).await,
+            }
+        };
         tokio::select! {
             biased;
             // A restarted peer can have another directory.
-            Some(()) = async { connection?.closed().await; Some(()) } => ChangedDirs::all(),
+            () = lost => ChangedDirs::all(),
             () = self.unsent.settled() => if self.takes_parts { self.unsent.take() } else { ChangedDirs::all() },
         }
     }
