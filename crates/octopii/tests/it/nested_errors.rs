@@ -37,7 +37,7 @@ fn only_the_operation_itself_was_not_executed() {
     let (mut router, handles) = (Router::new(), Arc::clone(&started));
     router.register("pay", move |_: Context, (is_local, operation): (bool, String)| {
         let (node, client) = handles.get().unwrap().clone();
-        async move { operate(is_local.then_some(&node), &client, &operation).await }
+        async move { Box::pin(operate(is_local.then_some(&node), &client, &operation)).await }
     });
     runtime.block_on(async {
         let node = OctopiiNode::builder(config).router(router).start(&runtime).await.unwrap();
@@ -45,7 +45,7 @@ fn only_the_operation_itself_was_not_executed() {
         started.set((node.clone(), client.clone())).unwrap();
         for request in OPERATIONS.into_iter().flat_map(|operation| [(true, operation), (false, operation)]) {
             // A client asks the next node only after this code, so the node's own handlers must keep it.
-            let direct = operate(request.0.then_some(&node), &client, request.1).await.unwrap_err();
+            let direct = Box::pin(operate(request.0.then_some(&node), &client, request.1)).await.unwrap_err();
             assert_eq!(direct.code, Code::Unavailable, "{request:?}: {direct}");
             let passed =
                 client.rpc().call::<_, ()>(node.local_addr(), "pay", &request, SOON).await.unwrap_err();
