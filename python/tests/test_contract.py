@@ -128,7 +128,9 @@ def check_succession(holders, waiters):
 
 @pytest.fixture(scope="module")
 def faulty(tmp_path_factory):
-    cluster = (ClusterWithoutUdp if WITHOUT_UDP else FaultyCluster)(tmp_path_factory.mktemp("contract"))
+    cluster = (ClusterWithoutUdp if WITHOUT_UDP else FaultyCluster)(
+        tmp_path_factory.mktemp("contract")
+    )
     try:
         cluster.form()
         yield cluster
