@@ -67,5 +67,7 @@ pub use pool::names::Resolve;
 pub use socket::DatagramSocket;
 #[doc(hidden)]
 pub use socket::pipe;
+#[doc(hidden)]
+pub use socket::tcp::HEAD_START;
 pub use socket::tcp::Transport;
 pub use socket::tunnels::Tunnels;

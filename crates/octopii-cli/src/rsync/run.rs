@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clap::ValueEnum;
 use octopii::rpc::{Bincode, Codec};
 use octopii::{Code, OctopiiNode};
 use serde::Serialize;
@@ -77,7 +78,7 @@ pub(super) async fn run(
         launch: paths::launch(&options)?,
         program: paths::login_program(&options),
         may_upload: true,
-        transport: Transport::Auto,
+        transport: transport()?,
         retries,
     };
     let session = Session::open(cx, &hosts, &mut stop, &permit).await.map_err(refusal)?;
@@ -94,6 +95,13 @@ pub(super) async fn run(
         }
     };
     session.finish(outcome).await.map_err(refusal)
+}
+
+/// Only the variable selects the transport, because the options are those of rsync.
+fn transport() -> Result<Transport, Refusal> {
+    let Some(word) = std::env::var_os("OCTOPII_TRANSPORT") else { return Ok(Transport::Auto) };
+    let unknown = |_| (1, format!("OCTOPII_TRANSPORT is {word:?}: set it to auto, udp, tcp or ssh"));
+    Transport::from_str(&word.to_string_lossy(), false).map_err(unknown)
 }
 
 /// Returns whether a new remote side, which knows nothing of the lost one, can safely do the job again.

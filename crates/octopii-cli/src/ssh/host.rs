@@ -185,7 +185,7 @@ impl Host {
             None => {
                 let host = &self.target.host;
                 let message = format!(
-                    "{path} does not reach {host}: open its firewall, or leave out --transport {word}"
+                    "{path} does not reach {host}: open its firewall, or leave out --transport {word} and OCTOPII_TRANSPORT"
                 );
                 return Err(io::Error::new(io::ErrorKind::HostUnreachable, message));
             }

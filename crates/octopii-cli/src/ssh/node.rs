@@ -36,6 +36,7 @@ pub(super) async fn start(
     bind: SocketAddr,
     listens: bool,
     tunnels: &Tunnels,
+    is_tcp: bool,
     permit: Permit<'_>,
 ) -> Result<OctopiiNode, Failure> {
     let dir = private_dir().map_err(no_temporary_directory)?;
@@ -45,7 +46,7 @@ pub(super) async fn start(
     // Without a state directory, the data directory holds the state of transfers. Otherwise, it can go now, and a
     // killed process leaves nothing behind.
     let needs_dir = config.transfer.state_dir.is_none();
-    let (mut settings, is_tcp) = (Settings::default(), cx.settings.endpoint.transport == Transport::Tcp);
+    let mut settings = Settings::default();
     // The ssh connection is the only fallback, so no host opens a further port by default.
     settings.endpoint.transport = if is_tcp { Transport::Tcp } else { Transport::Udp };
     settings.endpoint.tcp = is_tcp && listens;

@@ -10,8 +10,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use octopii::identity::Identity;
+use octopii::network::Tunnels;
 use octopii::network::pipe::Pipe;
-use octopii::network::{Transport, Tunnels};
 use octopii::transfer::{
     Destination, Digest, Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree,
     Refusal, SharedPath, TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeTerms, display_path,
@@ -132,7 +132,6 @@ async fn start(
     serve: Serve,
 ) -> Result<(OctopiiNode, Started), Failure> {
     let Request { identity, client, port, path: typed, task, file, more, tcp, job } = request;
-    cx.settings.endpoint.transport = if tcp { Transport::Tcp } else { Transport::Udp };
     let (file, task) = file.map_or((None, task), |(name, task)| (Some(name), task));
     let identity = Identity::from_pem(&identity).map_err(Failure::failed)?;
     let (shares, mut shared) = match task {
@@ -174,7 +173,7 @@ async fn start(
             builder.share_path(if archive { share.archive() } else { share })
         })),
     };
-    let node = node::start(cx, identity, bind, true, tunnels, &permit).await?;
+    let node = node::start(cx, identity, bind, true, tunnels, tcp, &permit).await?;
     own.get_or_init(|| node.clone());
     shared.extend(answer.into_inner());
     let (more, shared) = (Some(shared.split_off(shared.len().min(1))), shared.pop().unwrap_or_default());
@@ -404,7 +403,9 @@ mod tests {
         async fn node(&self, authority: &ClusterAuthority, id: NodeId) -> OctopiiNode {
             let (identity, bind) =
                 (authority.issue_as(id, PeerRole::Client).unwrap(), ([127, 0, 0, 1], 0).into());
-            node::start(&mut self.context(), identity, bind, false, &Tunnels::default(), &Ok).await.unwrap()
+            node::start(&mut self.context(), identity, bind, false, &Tunnels::default(), false, &Ok)
+                .await
+                .unwrap()
         }
 
         /// Sends a file and a directory, and checks that both fail with these words.

@@ -45,10 +45,10 @@ impl Session {
         let authority = ClusterAuthority::generate().map_err(Failure::failed)?.ignoring_clocks();
         let issue = |id| authority.issue_as(id, PeerRole::Client).map_err(Failure::failed);
         let client = node_id("client", rustix::system::uname().nodename().to_bytes());
-        let tunnels = Tunnels::default();
+        let (tunnels, tcp) = (Tunnels::default(), hosts.transport == Transport::Tcp);
         // A host name selects both address families.
         let bind = client_bind_address(&["localhost:1".parse::<Address>().map_err(Failure::failed)?]);
-        let node = node::start(cx, issue(client)?, bind, false, &tunnels, permit).await?;
+        let node = node::start(cx, issue(client)?, bind, false, &tunnels, tcp, permit).await?;
         let logins = Logins::new(hosts, output, node.executor().clone());
         let is_closing = watch::Sender::new(false);
         let common = Arc::new(Common { logins, node, tunnels, output, retries, is_closing });
@@ -60,17 +60,8 @@ impl Session {
             let node_id = node_id("host", format!("{} {earlier}", target.login()).as_bytes());
             let (path, file) = (target.path.clone().into(), hosts.file.clone().map(|name| (name, task)));
             let (identity, more) = (issue(node_id)?.to_pem(), hosts.more.clone());
-            let request = Request {
-                identity,
-                client,
-                port: 0,
-                path,
-                task,
-                file,
-                more,
-                tcp: hosts.transport == Transport::Tcp,
-                job: hosts.job.clone(),
-            };
+            let request =
+                Request { identity, client, port: 0, path, task, file, more, tcp, job: hosts.job.clone() };
             let (common, state) = (Arc::clone(&session.common), watch::Sender::default());
             states.push((target.clone(), state.subscribe()));
             let host = Host { common, target, index, node_id, request, state };
@@ -176,7 +167,7 @@ pub(crate) async fn start_alone(
     tunnels.open(own, Arc::new(Pipe::looped()));
     // A pipe without a connection replaces UDP, so the copy also works where sockets are forbidden.
     let permit = |builder: NodeBuilder| permit(builder.socket(Arc::new(Pipe::default()), [0; 32]));
-    let node = node::start(cx, identity, bind, true, &tunnels, &permit).await?;
+    let node = node::start(cx, identity, bind, true, &tunnels, false, &permit).await?;
     node::connect(&node, own).await.map_err(Failure::failed)?;
     Ok((node, own))
 }

@@ -263,3 +263,24 @@ fn issuing_node_need_not_be_a_member() {
     run(format!("cluster revoke 7 {target}"));
     assert!(run(format!("cluster issued 9 {target}")).contains('9'));
 }
+
+#[test]
+fn status_names_links_over_tcp_and_what_a_silent_node_may_lack() {
+    let mut free = free_addresses(20).into_iter().filter(|addr| std::net::TcpListener::bind(addr).is_ok());
+    let (home, [one, two]) = (Home::new(), [(); 2].map(|()| free.next().unwrap().to_string()));
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let with_silent = format!("{one},{}", silent.local_addr().unwrap());
+    let status =
+        |nodes: &str| stdout(&home.run(&["cluster", "status", "--transport", "udp", "--node", nodes]));
+    let start =
+        |dir: &str, args: &[&str]| ready(&home, dir, &[args, &["--tcp", "--transport", "tcp"]].concat());
+    let _first = start("node1", &["--id", "1", "--bind", &one, "--member", &format!("1={one}")]);
+    let shown = status(&with_silent);
+    assert!(shown.contains("unreachable") && !shown.contains("TCP") && !shown.contains("--tcp"), "{shown}");
+    let _second = start("node2", &["--id", "2", "--bind", &two]);
+    succeeded(&home.run(&["cluster", "add", "2", &two, "--node", &one]));
+    let shown = status(&one);
+    assert!(shown.contains("node 1 uses TCP to reach node 2") && !shown.contains("--tcp"), "{shown}");
+    let shown = status(&with_silent);
+    assert!(shown.contains("a node without --tcp is unreachable although it runs"), "{shown}");
+}

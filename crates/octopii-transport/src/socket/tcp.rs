@@ -27,7 +27,7 @@ pub enum Transport {
 }
 
 /// Time for which a dial tries only UDP.
-pub(crate) const HEAD_START: Duration = Duration::from_millis(300);
+pub const HEAD_START: Duration = Duration::from_millis(300);
 
 /// Time for UDP after a refusal over TCP. The two ports can lead to different nodes.
 const LAST_CHANCE: Duration = Duration::from_secs(1);

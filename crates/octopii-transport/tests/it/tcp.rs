@@ -11,7 +11,7 @@ use octopii_transport::{
     StreamKind, Transport,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -300,5 +300,48 @@ async fn two_members_return_to_one_connection_over_udp() {
     until(|| nodes.iter().all(|node| paths(node) == [false])).await;
     for (node, other) in pairs {
         assert!(echoes(&node.cached_connection(&other.into()).unwrap(), StreamKind::Rpc, 1).await);
+    }
+}
+
+/// Forwards one TCP connection to `to`. Returns the address to dial, and a socket that reserves the source port for UDP.
+async fn forward_from_a_free_port(to: SocketAddr) -> (SocketAddr, UdpSocket) {
+    let (udp, tcp) = both_ports().await;
+    drop(tcp);
+    let (source, listener) = (TcpSocket::new_v4().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    source.bind(udp.local_addr().unwrap()).unwrap();
+    let addr = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        let (mut near, _) = listener.accept().await?;
+        tokio::io::copy_bidirectional(&mut near, &mut source.connect(to).await?).await
+    });
+    (addr, udp)
+}
+
+#[tokio::test]
+async fn a_peer_over_tcp_yields_to_one_over_udp_with_the_same_port_number() {
+    for is_tcp_first in [true, false] {
+        let authority = ClusterAuthority::generate().unwrap();
+        let (server, over_tcp) = (server(&authority, Limits::default()), endpoint(&authority, 2));
+        over_tcp.set_transport(Transport::Tcp);
+        let (forwarded, reserved) = forward_from_a_free_port(server.local_addr()).await;
+        let bind = reserved.local_addr().unwrap();
+        drop(reserved);
+        let over_udp = endpoint_with(&authority, 3, EndpointOptions { bind, ..Default::default() });
+        let holder = || server.cached_connection(&bind.into()).map(|it| it.peer().node_id);
+        if is_tcp_first {
+            let displaced = over_tcp.connect(forwarded).await.unwrap();
+            // An unused connection would end anyway.
+            let (mut send, _recv) = displaced.open(StreamKind::Rpc).await.unwrap();
+            send.write_all(&[0]).await.unwrap();
+            until(|| holder() == Some(2)).await;
+            let _connection = over_udp.connect(server.local_addr()).await.unwrap();
+            timeout(PATIENCE, displaced.closed()).await.expect("two peers have one address");
+        } else {
+            let _connection = over_udp.connect(server.local_addr()).await.unwrap();
+            until(|| holder() == Some(3)).await;
+            assert!(matches!(over_tcp.connect(forwarded).await, Err(ConnectError::NoTcp { .. })));
+        }
+        assert!(echoes(&over_tcp.connect(server.local_addr()).await.unwrap(), StreamKind::Rpc, 1).await);
+        assert_eq!(holder(), Some(3));
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use octopii::transfer::{InboxPolicy, Pairing, PairingError, PairingOptions, Ticket, TicketUse, TreeInbox};
-use octopii::{ChunkSource, OctopiiRuntime, Peer, TransferError};
+use octopii::{ChunkSource, OctopiiRuntime, Peer, Settings, TransferError, testing};
 use tempfile::{TempDir, tempdir};
 
 /// Directories of the two users, with a file and a directory to send.
@@ -172,4 +172,31 @@ fn a_side_that_only_sends_receives_nothing() {
         let at = SocketAddr::from(([127, 0, 0, 1], a.node().local_addr().port()));
         b.node().connect(at).await.unwrap_err();
     });
+}
+
+#[test]
+fn an_item_is_not_repeated_when_the_link_returns_to_udp() {
+    let users = Users::new();
+    users.runtime.block_on(Box::pin(async {
+        let (mut settings, options) = (Settings::default(), users.options("issuer"));
+        settings.endpoint.tcp = true;
+        let issuer =
+            Pairing::issue_with(&users.runtime, TicketUse::Send, options, &[], &settings).await.unwrap();
+        let holder = users.join("holder", issuer.ticket()).await.unwrap();
+        testing::partition([issuer.node()], [holder.node()]);
+        let has_tcp = || holder.node().connections().iter().any(|it| it.over_tcp);
+        let sending = holder.send(&[()], async |_: Peer, (): &()| {
+            assert!(has_tcp(), "the item has begun again");
+            testing::heal([issuer.node(), holder.node()]);
+            while has_tcp() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            // The sender gets time to notice the closed connection.
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            Ok::<_, ()>(())
+        });
+        let both = async { tokio::join!(sending, issuer.receive()) };
+        let (sent, received) = tokio::time::timeout(Duration::from_secs(60), Box::pin(both)).await.unwrap();
+        assert_eq!((sent.unwrap(), received.unwrap()), (vec![Ok(())], 0));
+    }));
 }

@@ -224,3 +224,30 @@ impl ClusterStatus {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use octopii::{Code, Status};
+
+    use super::*;
+
+    #[test]
+    fn forwarded_port_is_no_move() {
+        let advice = |listed: &str, found: &str| {
+            let member = Member { id: 1, addr: listed.parse().unwrap(), voter: true, matched: None };
+            let status = json!({
+                "node_id": 1, "addr": listed, "version": "", "role": "leader", "term": 1, "members": [member],
+            });
+            let answers = [
+                (member.addr.clone(), Err(Status::new(Code::Unavailable, "no answer"))),
+                (found.parse().unwrap(), Ok(serde_json::from_value(status).unwrap())),
+            ];
+            ClusterStatus { answers: answers.into(), members: vec![member.clone()] }
+                .advice(&member, &[1].into())
+        };
+        assert_eq!(advice("192.0.2.1:4701", "127.0.0.1:4701"), None);
+        for (listed, found) in [("192.0.2.1:4701", "192.0.2.2:4701"), ("127.0.0.1:4701", "127.0.0.1:4702")] {
+            assert!(advice(listed, found).unwrap().contains("has moved"));
+        }
+    }
+}

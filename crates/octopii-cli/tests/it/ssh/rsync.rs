@@ -289,3 +289,22 @@ fn an_empty_directory_takes_a_new_name_but_replaces_no_file() {
     assert_eq!(succeeded(&rsync(&scene, "-ai empty new")), "cd+++++++++ empty/\n");
     assert!(scene.path("new").is_dir() && !scene.path("new/empty").exists());
 }
+
+#[test]
+fn the_variable_selects_the_transport() {
+    let scene = Scene::new(&[WITH_UDP, "web1"]);
+    let run = |transport: &str, host: &str| {
+        let mut command = scene.command(&["rsync", "-r", "site/", &format!("{host}:{transport}")]);
+        command.env("OCTOPII_TRANSPORT", transport).output().unwrap()
+    };
+    for (transport, host) in [("tcp", WITH_UDP), ("ssh", "web1")] {
+        succeeded(&run(transport, host));
+        assert_eq!(scene.text(format!("hosts/{host}/{transport}/index.html")), "index");
+    }
+    for (transport, code, cause) in
+        [("tcp", 255, "TCP does not reach web1"), ("quic", 1, "OCTOPII_TRANSPORT is")]
+    {
+        let output = run(transport, "web1");
+        assert!(output.status.code() == Some(code) && stderr(&output).contains(cause), "{output:?}");
+    }
+}

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use octopii_transport::Connection;
+use octopii_transport::{Connection, HEAD_START};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use parking_lot::Mutex;
@@ -167,5 +167,24 @@ impl DeadLeader {
 fn silence(connection: &Connection) -> Duration {
     let rtt = connection.stats().rtt;
     // A new connection over TCP waits for UDP, and then has two handshakes of each protocol.
-    SILENCE + if connection.is_tcp() { Duration::from_millis(300) + 9 * rtt } else { 3 * rtt }
+    SILENCE + if connection.is_tcp() { HEAD_START + 9 * rtt } else { 3 * rtt }
+}
+
+#[cfg(test)]
+mod tests {
+    use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor, Transport};
+
+    use super::*;
+
+    /// If only the TCP connection of a living leader has ended, the next dial first waits for UDP.
+    #[tokio::test]
+    async fn silence_over_tcp_outlasts_the_head_start_of_udp() {
+        let authority = ClusterAuthority::generate().unwrap();
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let bind = |id| Endpoint::bind(&executor, &authority.issue(id).unwrap(), EndpointOptions::default());
+        let leader = (0..100).map(|_| bind(1).unwrap()).find(|node| node.listen_on_tcp().is_ok()).unwrap();
+        let follower = bind(2).unwrap();
+        follower.set_transport(Transport::Tcp);
+        assert!(silence(&follower.connect(leader.local_addr()).await.unwrap()) >= HEAD_START + SILENCE);
+    }
 }
