@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use data_encoding::HEXLOWER;
+use octopii::identity::Rights;
 use octopii::rpc::Metadata;
 use octopii::transfer::{display_path, display_text};
 use serde_json::{Value, json};
@@ -241,6 +242,20 @@ pub(crate) fn bytes(n: u64) -> String {
 /// Returns a number with its noun, such as "1 file" or "2 files".
 pub(crate) fn counted(n: u64, noun: &str) -> String {
     format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
+}
+
+/// Returns the limits of a certificate as the end of a line, and adds them to its `object`.
+pub(crate) fn with_rights(rights: &Rights, mut object: Value, end_field: &str) -> (String, Value) {
+    if !rights.is_limited() {
+        return (String::new(), object);
+    }
+    (object["rights"], object[end_field]) = (json!(rights.to_string()), json!(rights.expires()));
+    let mut text = format!(" ({rights})");
+    if let Some(end) = rights.expires() {
+        text.truncate(text.rfind("expires=").unwrap_or(text.len()));
+        text = format!("{text}expires {})", relative_time(end));
+    }
+    (text.replace(',', ", "), object)
 }
 
 /// Returns the seconds since the Unix epoch.

@@ -133,6 +133,12 @@ pub enum ConnectError {
     EndpointClosed,
 }
 
+impl ConnectError {
+    /// The reason of [`NotTrusted`](Self::NotTrusted) if the peer says that this side is revoked. The peer proves nothing.
+    #[doc(hidden)]
+    pub const REVOKED: &str = "the certificate of this node is revoked";
+}
+
 /// Lets functions take any type that converts to an address, with or without parsing.
 impl From<Infallible> for ConnectError {
     fn from(never: Infallible) -> Self {

@@ -24,11 +24,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+pub use self::failover::deny_if_revoked;
 use self::failover::{MemberConnections, RetryRule};
 use crate::certificates::http_tokens::{self, HttpTokenRequest};
 use crate::certificates::issuing::{
     CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, IssuedList, LIST_ISSUED, LIST_TOKENS, REVOKE_TOKEN,
-    TokenRequest, TokenSummary,
+    TOKEN_RIGHTS, TokenRequest, TokenSummary,
 };
 use crate::certificates::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, RevokedSummary};
 use crate::certificates::rotation::ROTATE;
@@ -316,12 +317,20 @@ impl Client {
 
     /// Returns the rights of those [issued](Self::issued) certificates that have limits, by their hash.
     pub async fn issued_rights(&self) -> Result<BTreeMap<String, Rights>, Status> {
-        let texts: BTreeMap<String, String> =
-            match self.ask_typed(ISSUED_RIGHTS, &(), RetryRule::ReadOnly).await {
-                // A node of an earlier release issues no such certificates.
-                Err(status) if status.code == Code::Unimplemented => BTreeMap::new(),
-                answer => answer?,
-            };
+        self.ask_rights(ISSUED_RIGHTS).await
+    }
+
+    /// Returns the rights of those [tokens](Self::tokens) that have limits, by their short name.
+    pub async fn token_rights(&self) -> Result<BTreeMap<String, Rights>, Status> {
+        self.ask_rights(TOKEN_RIGHTS).await
+    }
+
+    async fn ask_rights(&self, method: &str) -> Result<BTreeMap<String, Rights>, Status> {
+        let texts: BTreeMap<String, String> = match self.ask_typed(method, &(), RetryRule::ReadOnly).await {
+            // A node of an earlier release issues no such certificates.
+            Err(status) if status.code == Code::Unimplemented => BTreeMap::new(),
+            answer => answer?,
+        };
         let parsed: Result<_, IdentityError> =
             texts.into_iter().map(|(hash, text)| Ok((hash, text.parse()?))).collect();
         parsed.map_err(|e| Status::new(Code::DataLoss, e.to_string()))
@@ -395,7 +404,7 @@ impl Client {
     }
 
     pub(crate) async fn watch_keys(&self, keys: &KeyRange, from: u64) -> Result<KvReply, Status> {
-        self.ask_typed(WATCH, &(keys, from), RetryRule::ReadOnly).await
+        self.ask_typed(WATCH, &(keys, from), RetryRule::ReadOnly).await.map_err(deny_if_revoked)
     }
 
     /// Starts a list or a backup on the first node that can serve it.

@@ -98,7 +98,7 @@ pub enum IdentitySource {
     /// PEM files from an external authority, such as cert-manager or SPIFFE.
     External(ExternalIdentity),
     /// The certificate in the data directory. If there is none, the node exchanges this token for a
-    /// certificate and stores it there.
+    /// certificate and stores it there. A new token for the same id also replaces a client's certificate that has an end.
     Token(JoinToken),
 }
 

@@ -268,7 +268,8 @@ impl CheckedDir {
                 record
             }
         };
-        if vfs.metadata(&dir.join("identity.pem")).is_ok() {
+        // Beside a certificate with an end, the key can belong to a renewal that the next start completes.
+        if vfs.metadata(&dir.join("identity.pem")).is_ok() && identity.rights().expires().is_none() {
             // A joining node may have been killed before it removed this file. `identity.pem` contains the
             // same key.
             remove_join_key(&**vfs, &dir)?;

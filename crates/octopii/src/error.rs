@@ -232,6 +232,16 @@ pub enum JoinClusterError {
         /// Path of the directory.
         dir: String,
     },
+    /// The token was for another node than the one in the data directory. It is used now, and the identity is unchanged.
+    #[error(
+        "the token was for node {found}, and is used now: create one for this node (`octopii token create --role client --id {expected}`)"
+    )]
+    OtherNode {
+        /// Node id of the token.
+        found: NodeId,
+        /// Node id of the data directory.
+        expected: NodeId,
+    },
 }
 
 /// Formats an error of the log. A member that has lost acknowledged entries must not vote again, so the

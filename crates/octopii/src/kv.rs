@@ -37,6 +37,8 @@ pub use self::list::List;
 pub use self::lock::Lock;
 pub use self::transaction::{Committed, Transaction};
 pub use self::watch::{KeyWatch, WatchError, WatchRequest};
+#[doc(hidden)]
+pub use crate::client::deny_if_revoked;
 pub use crate::config::WatchSettings;
 use crate::service::{explain, nested_query_status};
 use crate::{Client, OctopiiNode};

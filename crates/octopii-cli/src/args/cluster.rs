@@ -216,7 +216,7 @@ pub(crate) enum TokenCommand {
         /// Validity period
         #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "1h")]
         ttl: Duration,
-        /// Id of the joining node; by default a free one
+        /// Id of the joining node; by default a free one. Name the id of a client again to renew its --certificate-ttl
         #[arg(long)]
         id: Option<NodeId>,
         /// Address of the issuing node for joining nodes (IP:PORT or HOST:PORT), repeatable; by default its

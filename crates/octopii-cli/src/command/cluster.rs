@@ -13,14 +13,14 @@ use octopii::raft::MembershipChange;
 use octopii::transfer::display_path;
 use octopii::vfs::{RealVfs, create_file_durable};
 use octopii::{Address, Client, NodeId};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::args::{ClusterCommand, Targeted};
 use crate::context::Context;
 use crate::exit::{Failure, one_line};
 use crate::members::ClusterStatus;
 use crate::output::log::ADVICE;
-use crate::output::{CommandLine, Output, WithName, confirm, relative_time, unix_seconds};
+use crate::output::{CommandLine, Output, WithName, confirm, relative_time, unix_seconds, with_rights};
 
 pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Result<(), Failure> {
     let output = cx.output;
@@ -211,7 +211,7 @@ async fn issued(client: &Client, output: Output, id: Option<NodeId>) -> Result<(
     let (list, mut limited) = (client.issued(id).await?, client.issued_rights().await?);
     for entry in &list.entries {
         let (limits, object) =
-            with_rights(&limited.remove(&entry.certificate).unwrap_or_default(), json!(entry));
+            with_rights(&limited.remove(&entry.certificate).unwrap_or_default(), json!(entry), "expires");
         output
             .result(format_args!("node {:>7}  {}{limits}", entry.node_id, certificate_line(entry)), &object);
     }
@@ -219,20 +219,6 @@ async fn issued(client: &Client, output: Output, id: Option<NodeId>) -> Result<(
         output.line(format_args!("the record no longer contains {} older certificates", list.dropped));
     }
     Ok(())
-}
-
-/// Returns the limits of a certificate as the end of a line, and adds them to its `object`.
-fn with_rights(rights: &Rights, mut object: Value) -> (String, Value) {
-    if !rights.is_limited() {
-        return (String::new(), object);
-    }
-    (object["rights"], object["expires"]) = (json!(rights.to_string()), json!(rights.expires()));
-    let mut text = format!(" ({rights})");
-    if let Some(end) = rights.expires() {
-        text.truncate(text.rfind("expires=").unwrap_or(text.len()));
-        text = format!("{text}expires {})", relative_time(end));
-    }
-    (text.replace(',', ", "), object)
 }
 
 fn certificate_line(entry: &IssuedSummary) -> String {
@@ -284,7 +270,7 @@ fn issue(
 ) -> Result<(), Failure> {
     let authority = read_authority(authority)?;
     write_secret(out, &authority.issue_with(id, role, &rights).map_err(Failure::failed)?.to_pem())?;
-    let (limits, object) = with_rights(&rights, json!({ "node": id, "role": role.to_string() }));
+    let (limits, object) = with_rights(&rights, json!({ "node": id, "role": role.to_string() }), "expires");
     output.result(
         format_args!("identity of {role} {id}{limits} in {}; keep it secret", display_path(out)),
         &object.with_name("identity", out),

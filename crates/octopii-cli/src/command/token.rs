@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::args::{Targeted, TokenCommand};
 use crate::context::Context;
 use crate::exit::Failure;
-use crate::output::{CommandLine, relative_time, unix_seconds};
+use crate::output::{CommandLine, relative_time, unix_seconds, with_rights};
 
 pub(crate) async fn run(cx: &mut Context, args: Targeted<TokenCommand>) -> Result<(), Failure> {
     let (client, output) = (args.target.client(cx)?, cx.output);
@@ -26,7 +26,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<TokenCommand>) -> Resul
             output.result(token.expose(), &object);
         }
         TokenCommand::List => {
-            let tokens = client.tokens().await?;
+            let (tokens, mut limited) = (client.tokens().await?, client.token_rights().await?);
             output.line(format_args!("{:<16} {:<9} {:>8} {:<8} EXPIRES", "TOKEN", "ROLE", "NODE", "STATE"));
             for token in tokens {
                 let state = match token.state {
@@ -34,15 +34,18 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<TokenCommand>) -> Resul
                     TokenState::Used => "used",
                     TokenState::Expired => "expired",
                 };
+                let rights = limited.remove(&token.id).unwrap_or_default();
+                let (limits, object) = with_rights(&rights, json!(token), "certificate_expires");
+                let label = if rights.is_limited() { ", for a certificate" } else { "" };
                 let line = format!(
-                    "{:<16} {:<9} {:>8} {:<8} {}",
+                    "{:<16} {:<9} {:>8} {:<8} {}{label}{limits}",
                     token.id,
                     token.role,
                     token.node_id,
                     state,
                     relative_time(token.expires)
                 );
-                output.result(line, &json!(token));
+                output.result(line, &object);
             }
         }
         TokenCommand::Revoke { id } => {

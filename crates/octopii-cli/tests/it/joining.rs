@@ -358,7 +358,15 @@ fn expired_node_names_the_way_to_its_next_certificate() {
         "node --join app.token --bind 127.0.0.1:0 --data-dir app --config client.toml".split(' '),
     );
     let issue = "cluster issue --role client --id 7";
-    failed(&cluster.home.run(&join), 1, issue);
+    failed(&cluster.home.run(&join), 1, "token create --role client --id 7");
+    let renew = |id| {
+        let token = cluster.token(&["--role", "client", "--id", id, "--certificate-ttl", "1d"]);
+        cluster.write("app.token", &token);
+    };
+    renew("8");
+    failed(&cluster.home.run(&join), 1, "the token was for node 8");
+    renew("7");
+    assert_eq!(cluster.home.start(&join).line()["node"], 7);
     let replace = || {
         let issue = format!("{issue} --certificate-ttl 1d --out next.pem");
         assert!(succeeded(&cluster.home.run(&Vec::from_iter(issue.split(' ')))).contains("7 (expires in "));
@@ -391,4 +399,72 @@ fn key_outside_the_prefixes_imports_nothing() {
     failed(&import, 1, "out: the certificate does not permit these keys");
     failed(&import, 1, "nothing was imported");
     assert_eq!(succeeded(&cluster.operator(&["kv", "list", "app/"])), "");
+}
+
+#[test]
+fn watches_and_waiters_of_a_revoked_client_end() {
+    let cluster = Cluster::new();
+    succeeded(&cluster.home.run(&["cluster", "issue", "--role", "client", "--id", "7", "--out", "app.pem"]));
+    succeeded(&cluster.operator(&["kv", "put", "locks/job", ""]));
+    let start = |line: &str| {
+        let mut command = cluster.home.program("timeout", &["90", env!("CARGO_BIN_EXE_octopii")]);
+        command.args(line.split(' ')).env("OCTOPII_NODES", &cluster.first).env("OCTOPII_IDENTITY", "app.pem");
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    };
+    // `printenv` prints a line and fails, so its watch also asks for the revision again and again.
+    let mut watches =
+        ["kv watch locks/ --from 1", "kv watch key -- printenv OCTOPII_NODES MISSING"].map(start);
+    for watch in &mut watches {
+        assert!(BufReader::new(watch.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap() > 0);
+    }
+    let mut waiter = start("kv lock job -- true");
+    while succeeded(&cluster.operator(&["kv", "list", "lock-queue/"])).is_empty() {
+        assert_eq!(waiter.try_wait().unwrap(), None);
+    }
+    succeeded(&cluster.operator(&["cluster", "revoke", "7"]));
+    for child in watches.into_iter().chain([waiter]) {
+        let output = child.wait_with_output().unwrap();
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(
+            stderr(&output).lines().last().unwrap().contains("is revoked: ask an operator"),
+            "{output:?}"
+        );
+    }
+    failed(&start("kv lock job -- true").wait_with_output().unwrap(), 4, "is revoked");
+}
+
+#[test]
+fn token_list_shows_the_rights() {
+    let cluster = Cluster::new();
+    cluster.token(&[]);
+    cluster.token(&["--role", "client", "--read-only", "--certificate-ttl", "3d"]);
+    let [plain, limited] = &cluster.tokens()[..] else { panic!() };
+    assert_eq!(plain.get("rights"), None);
+    assert!(limited["rights"].as_str().unwrap().starts_with("read-only,expires="), "{limited}");
+    assert!(limited["certificate_expires"].as_u64() > limited["expires"].as_u64(), "{limited}");
+    let shown = succeeded(&cluster.operator(&["token", "list"]));
+    assert_eq!(shown.matches(", for a certificate (read-only, expires in ").count(), 1, "{shown}");
+}
+
+#[test]
+fn surprising_prefixes_get_a_warning() {
+    let home = Home::new();
+    succeeded(&home.run(&["cluster", "init"]));
+    let (locks, literal) = (Some("other holders' locks"), Some("is taken literally"));
+    let cases = [
+        ("lo", locks),
+        ("locks/a", locks),
+        ("lock-q", locks),
+        ("a/,b/", literal),
+        ("a/*", literal),
+        ("logs/", None),
+    ];
+    for (n, (prefix, expected)) in cases.into_iter().enumerate() {
+        let out = format!("{n}.pem");
+        let output = home
+            .run(&["cluster", "issue", "--role", "client", "--id", "7", "--prefix", prefix, "--out", &out]);
+        succeeded(&output);
+        let warning = stderr(&output);
+        assert!(expected.map_or(warning.is_empty(), |it| warning.contains(it)), "{prefix}: {warning}");
+    }
 }

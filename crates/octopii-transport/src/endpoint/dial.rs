@@ -161,8 +161,7 @@ fn connect_error(addr: SocketAddr, e: &quinn::ConnectionError) -> ConnectError {
         quinn::ConnectionError::TransportError(e) => Some(u64::from(e.code)),
         quinn::ConnectionError::ConnectionClosed(close) => Some(u64::from(close.error_code)),
         quinn::ConnectionError::ApplicationClosed(close) if close.error_code == REVOKED.into() => {
-            let reason = "the certificate of this node is revoked".to_owned();
-            return ConnectError::NotTrusted { addr, reason };
+            return ConnectError::NotTrusted { addr, reason: ConnectError::REVOKED.to_owned() };
         }
         _ => None,
     };

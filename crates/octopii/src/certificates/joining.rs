@@ -4,9 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii_transport::{Executor, Identity, JoinError, JoinToken, NodeKey, Transport};
+use octopii_transport::{
+    Executor, Identity, JoinError, JoinRefusal, JoinToken, NodeKey, PeerRole, Transport,
+};
 use octopii_vfs::{LockGuard, Vfs, create_dir_all_durable, write_file_durable};
 
+use crate::certificates::{now, seconds};
 use crate::data_dir::identity_files::{read_identity, read_secret, write_identity};
 use crate::data_dir::{JOIN_KEY_FILE, check_unowned, lock_dir, protect_keys, remove_join_key};
 use crate::error::{DataDirError, JoinClusterError, io_error};
@@ -17,6 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Ensures that `dir` contains `identity.pem`. If the file exists, the token is not used, so the same command
 /// can start a node again. Otherwise exchanges the token for a certificate. The directory is locked before
 /// the token is used.
+///
+/// Only a certificate with an end is replaced, and only by one for the same node. If that fails, it stays in use while it is valid.
 ///
 /// The key is stored before the token is used. If the node is killed in between, the next start requests the
 /// certificate again with the same key. The issuing node then returns the same certificate, until the token
@@ -30,8 +35,27 @@ pub(crate) async fn join_into(
 ) -> Result<(), JoinClusterError> {
     let (own_vfs, own_dir, own_token) = (Arc::clone(vfs), dir.to_owned(), token.clone());
     let prepared = executor.blocking(move || prepare(&*own_vfs, &own_dir, &own_token)).await?;
-    let Some(Prepared { key, _lock }) = prepared else { return Ok(()) };
-    let identity = octopii_transport::join_over(transport, executor, token, key, TIMEOUT).await?;
+    let Some(Prepared { key, current, _lock }) = prepared else { return Ok(()) };
+    let joined =
+        match (octopii_transport::join_over(transport, executor, token, key, TIMEOUT).await, &current) {
+            // A token does not show its node id.
+            (Ok(new), Some(current)) if new.node_id() != current.node_id() => {
+                Err(JoinClusterError::OtherNode { found: new.node_id(), expected: current.node_id() })
+            }
+            (joined, _) => joined.map_err(JoinClusterError::Join),
+        };
+    let is_valid = current.is_some_and(|current| current.rights().expires() >= Some(now()));
+    let identity = match joined {
+        // That is a restart with the token of the current certificate.
+        Err(JoinClusterError::Join(JoinError::Refused(JoinRefusal::Used))) if is_valid => return Ok(()),
+        Err(e) if is_valid => {
+            tracing::warn!(
+                "the join token has given no new certificate, so the current one stays in use: {e}"
+            );
+            return Ok(());
+        }
+        joined => joined?,
+    };
     let (vfs, dir) = (Arc::clone(vfs), dir.to_owned());
     // The write holds the lock until it has ended, even if this future is dropped. The next start writes to
     // the same file.
@@ -46,27 +70,34 @@ pub(crate) async fn join_into(
 /// State of a joining node before its request.
 struct Prepared {
     key: NodeKey,
+    /// The identity that the token may replace.
+    current: Option<Identity>,
     _lock: Box<dyn LockGuard>,
 }
 
-/// Locks the directory and prepares the key. Returns `None` if the directory contains an identity.
+/// Locks the directory and prepares the key. Returns `None` if the directory contains an identity that the token cannot replace.
 fn prepare(vfs: &dyn Vfs, dir: &Path, token: &JoinToken) -> Result<Option<Prepared>, JoinClusterError> {
     create_dir_all_durable(vfs, dir).map_err(|source| io_error(dir, source))?;
     let lock = lock_dir(vfs, dir)?;
     protect_keys(vfs, dir);
-    match read_identity(vfs, &dir.join("identity.pem"))? {
-        Some(identity) if identity.cluster() == token.cluster() => {
+    let current = read_identity(vfs, &dir.join("identity.pem"))?;
+    let can_renew = token.role() == PeerRole::Client && seconds(token.expires()) > now();
+    match &current {
+        Some(identity) if identity.cluster() != token.cluster() => {
+            return Err(JoinClusterError::OtherCluster { dir: dir.display().to_string() });
+        }
+        Some(identity) if can_renew && identity.rights().expires().is_some() => {}
+        Some(_) => {
             remove_join_key(vfs, dir)?;
             return Ok(None);
         }
-        Some(_) => return Err(JoinClusterError::OtherCluster { dir: dir.display().to_string() }),
         None => check_unowned(vfs, dir)?,
     }
     let key = match read_join_key(vfs, dir, token)? {
         Some(key) => key,
         None => create_join_key(vfs, dir, token)?,
     };
-    Ok(Some(Prepared { key, _lock: lock }))
+    Ok(Some(Prepared { key, current, _lock: lock }))
 }
 
 fn finish(vfs: &Arc<dyn Vfs>, dir: &Path, identity: &Identity) -> Result<(), DataDirError> {
@@ -104,8 +135,7 @@ mod tests {
     use std::time::SystemTime;
 
     use octopii_transport::{
-        Admission, Applicant, ClusterAuthority, Endpoint, EndpointOptions, IssuedCertificate, JoinRefusal,
-        PeerRole,
+        Admission, Applicant, ClusterAuthority, Endpoint, EndpointOptions, IssuedCertificate, Rights,
     };
     use octopii_vfs::RealVfs;
 
@@ -129,15 +159,23 @@ mod tests {
         }
 
         fn token(&self, endpoint: &Endpoint) -> JoinToken {
+            self.token_for(endpoint, "member", None, Rights::default())
+        }
+
+        fn token_for(
+            &self,
+            endpoint: &Endpoint,
+            role: &str,
+            node_id: Option<u64>,
+            rights: Rights,
+        ) -> JoinToken {
             let request = TokenRequest {
-                role: "member".to_owned(),
-                lifetime_secs: 60,
-                node_id: None,
+                role: role.to_owned(),
+                lifetime_secs: 600,
+                node_id,
                 addresses: vec![endpoint.local_addr().to_string()],
             };
-            self.issuer()
-                .create(&request, octopii_transport::Rights::default(), |_| false, SystemTime::now())
-                .unwrap()
+            self.issuer().create(&request, rights, |_| false, SystemTime::now()).unwrap()
         }
     }
 
@@ -162,7 +200,7 @@ mod tests {
 
         // The node is killed after the use of the token and before the write of the identity.
         let prepared = prepare(&*vfs, &mine, &token).unwrap().unwrap();
-        let Prepared { key, _lock } = prepared;
+        let Prepared { key, _lock, .. } = prepared;
         let first = octopii_transport::join(&executor, &token, key, TIMEOUT).await.unwrap();
         drop(_lock);
 
@@ -190,6 +228,45 @@ mod tests {
             .expect("the key was not stored before the request");
         let another = prepare(&*vfs, &others, &issuing.token(&endpoint)).unwrap().unwrap();
         assert_ne!(before.public(), another.key.public());
+    }
+
+    #[tokio::test]
+    async fn token_renews_only_an_ending_certificate_of_its_own_node() {
+        let home = tempfile::tempdir().unwrap();
+        let (vfs, executor) = (RealVfs::shared(), Executor::new(tokio::runtime::Handle::current()));
+        let authority = ClusterAuthority::generate().unwrap();
+        let identity = authority.issue(1).unwrap();
+        let issuing = Arc::new(IssuingNode { authority, dir: home.path().to_owned() });
+        let admission: Arc<dyn Admission> = Arc::<IssuingNode>::clone(&issuing);
+        let options = EndpointOptions { admission: Some(admission), ..EndpointOptions::default() };
+        let endpoint = Endpoint::bind(&executor, &identity, options).unwrap();
+        let (dir, end) = (home.path().join("node"), now() + 3600);
+        let token = |id, rights| issuing.token_for(&endpoint, "client", Some(id), rights);
+        let until = |end| Rights::default().until(end);
+        let start = async |token: &JoinToken| {
+            join_into(&executor, &vfs, &dir, token, Transport::Auto).await.unwrap();
+            let mut config = crate::Config::new(&dir);
+            let opened = crate::data_dir::DataDir::open(&vfs, &mut config).unwrap();
+            let identity = opened.assign_to_node(&vfs).unwrap().identity;
+            (identity.node_id(), identity.rights().expires())
+        };
+        let first = token(7, until(end));
+        assert_eq!(start(&first).await, (7, Some(end)));
+        assert_eq!(start(&token(7, until(end + 1))).await, (7, Some(end + 1)));
+        assert_eq!(start(&first).await, (7, Some(end + 1)), "a used token");
+        assert_eq!(start(&token(8, until(end + 2))).await, (7, Some(end + 1)), "the token of another node");
+
+        // The response is lost, and the node starts with its current certificate. The next start still has the key.
+        let next = token(7, until(end + 3));
+        let Prepared { key, _lock: lock, .. } = prepare(&*vfs, &dir, &next).unwrap().unwrap();
+        octopii_transport::join(&executor, &next, key, TIMEOUT).await.unwrap();
+        drop(lock);
+        let opened = crate::data_dir::DataDir::open(&vfs, &mut crate::Config::new(&dir)).unwrap();
+        drop(opened.assign_to_node(&vfs).unwrap());
+        assert_eq!(start(&next).await, (7, Some(end + 3)));
+
+        assert_eq!(start(&token(7, Rights::default())).await, (7, None));
+        assert_eq!(start(&token(7, until(end))).await, (7, None), "a certificate without an end");
     }
 
     /// File system that can fail to create the name `identity.pem`.

@@ -13,9 +13,7 @@ use octopii_transport::{Address, ConnectError, Connection};
 use tokio::time::Instant;
 
 use super::{Client, no_answer};
-use crate::certificates::issuing::{
-    CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, LIST_ISSUED, LIST_TOKENS, REVOKE_TOKEN,
-};
+use crate::certificates::issuing::ADMINISTRATION;
 use crate::certificates::revocation::REVOKE;
 use crate::service::{ECHO, QUORUM};
 
@@ -39,6 +37,17 @@ const ASK_NEXT: Duration = Duration::from_millis(500);
 
 /// Time after which the client checks that the node with its command still reaches a quorum.
 const CHECK_QUORUM: Duration = Duration::from_millis(250);
+
+/// Message of a request for which most nodes have called the client revoked, and none has accepted it.
+const REVOKED: &str =
+    "the certificate of this client is revoked: ask an operator for a new one, and start again with it";
+
+/// Makes the error of a revoked client final, for a caller that would otherwise wait for the end of an outage.
+///
+/// Single requests keep `Unavailable`, because scripts can rely on its exit code.
+pub fn deny_if_revoked(status: Status) -> Status {
+    if status.message == REVOKED { Status::new(Code::PermissionDenied, REVOKED).nested() } else { status }
+}
 
 impl Client {
     pub(super) async fn ask(&self, method: &str, body: Bytes, rule: RetryRule) -> Result<Bytes, Status> {
@@ -64,16 +73,7 @@ impl Client {
         rule: RetryRule,
     ) -> Result<Bytes, Status> {
         let mut connections = MemberConnections::new(self, end);
-        connections.is_for_issuer = [
-            CREATE_TOKEN,
-            CREATE_LIMITED_TOKEN,
-            LIST_TOKENS,
-            REVOKE_TOKEN,
-            LIST_ISSUED,
-            ISSUED_RIGHTS,
-            REVOKE,
-        ]
-        .contains(&method);
+        connections.is_for_issuer = ADMINISTRATION.contains(&method) || method == REVOKE;
         let mut calls = FuturesUnordered::new();
         // The node that was asked last. `None` if the next node should be asked.
         let mut current: Option<Connection> = None;
@@ -202,6 +202,8 @@ pub(super) struct MemberConnections<'a> {
     failed: Option<Status>,
     /// The nodes that belong to another cluster, with their errors.
     foreign: Vec<(Address, Status)>,
+    /// The nodes that call this client revoked.
+    revoking: Vec<Address>,
 }
 
 enum Dialled {
@@ -222,22 +224,32 @@ impl<'a> MemberConnections<'a> {
             is_for_issuer: false,
             failed: None,
             foreign: Vec::new(),
+            revoking: Vec::new(),
         }
     }
 
     /// Returns the reason why there was no connection.
     pub(super) fn into_error(mut self) -> Status {
         let no_node = || Status::new(Code::InvalidArgument, "the client has no node addresses");
+        // Any peer can claim that, so a stray one must not end the watches during an outage.
+        if self.revoking.last().is_some_and(|last| self.is_majority(self.revoking.len(), last)) {
+            return Status::new(Code::Unavailable, REVOKED).nested();
+        }
         let foreign = self.foreign.len();
         let Some((last, status)) = self.foreign.pop() else { return self.failed.unwrap_or_else(no_node) };
-        // A name can have an address of each family for the same node, which may listen on only one of them.
-        let family = |node: &Address| node.ip().map(|addr| addr.is_ipv4());
-        let counts = |node: &&Address| self.client.nodes.contains(node) || family(node) == family(&last);
         // A minority can have lost its data while the others are down. Watches and holders must survive that.
-        match 2 * foreign > self.nodes.iter().filter(counts).count() {
+        match self.is_majority(foreign, &last) {
             true => status,
             false => Status::new(Code::Unavailable, status.message).nested(),
         }
+    }
+
+    /// Returns whether `count` nodes, such as `example`, are more than half of all.
+    fn is_majority(&self, count: usize, example: &Address) -> bool {
+        // A name can have an address of each family for the same node, which may listen on only one of them.
+        let family = |node: &Address| node.ip().map(|addr| addr.is_ipv4());
+        let counts = |node: &&Address| self.client.nodes.contains(node) || family(node) == family(example);
+        2 * count > self.nodes.iter().filter(counts).count()
     }
 
     /// Makes `node` the next one.
@@ -280,6 +292,8 @@ impl<'a> MemberConnections<'a> {
                     self.dial();
                 }
                 Some((node, Err(status))) => {
+                    self.revoking
+                        .extend(status.message.ends_with(ConnectError::REVOKED).then(|| node.clone()));
                     match status.code {
                         Code::FailedPrecondition => self.foreign.push((node, status)),
                         _ => self.failed = Some(status),
@@ -312,5 +326,38 @@ impl<'a> MemberConnections<'a> {
             (node, dialled)
         }));
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::stream;
+    use octopii_rpc::{Context, Router, Server, ServerOptions, StreamKind};
+    use octopii_transport::{ClusterAuthority, Endpoint, EndpointOptions, Executor};
+
+    use super::*;
+    use crate::service::streams::{LIST, Part};
+
+    #[tokio::test]
+    async fn list_opens_again_when_tcp_replaces_its_connection() {
+        let authority = ClusterAuthority::generate().unwrap();
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let bind = |id| Endpoint::bind(&executor, &authority.issue(id).unwrap(), EndpointOptions::default());
+        let node = (0..100).map(|_| bind(1).unwrap()).find(|node| node.listen_on_tcp().is_ok()).unwrap();
+        let (own, addr, mut router) = (bind(2).unwrap(), node.local_addr(), Router::new());
+        let blocked = own.clone();
+        // This response arrives, but the next request does not.
+        router.register_raw(QUORUM, move |_: Context, _: Bytes| {
+            blocked.block(addr);
+            async { Ok(Bytes::new()) }
+        });
+        router.register_server_stream(LIST, async |_: Context, (): ()| {
+            Ok(stream::iter([Ok(Part::Revision(7))]))
+        });
+        let _server = Server::spawn(&node, StreamKind::Rpc, router, ServerOptions::default()).unwrap();
+        let (timeout, settings) = (Duration::from_secs(30), crate::Settings::default());
+        let client = Client::on_endpoint(own.clone(), vec![addr.into()], timeout, &settings);
+        assert_eq!(Box::pin(client.long_read(LIST, &())).await.unwrap().0, 7);
+        assert!(own.connect(addr).await.unwrap().is_tcp());
     }
 }

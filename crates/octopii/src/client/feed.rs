@@ -10,7 +10,7 @@ use octopii_raft::watch::{Feed, Request, Source, Subscriber, Update};
 use octopii_rpc::Status;
 use octopii_transport::Address;
 
-use super::failover::RetryRule;
+use super::failover::{RetryRule, deny_if_revoked};
 use super::{Client, LONG_READ_TIMEOUT, no_answer};
 use crate::service::ECHO;
 use crate::service::streams::FEED;
@@ -34,7 +34,7 @@ impl Source for Members {
         if needs_quorum {
             client.find_quorum(client.executor().deadline(client.timeout)).await?;
         } else {
-            client.ask(ECHO, Bytes::new(), RetryRule::ReadOnly).await?;
+            client.ask(ECHO, Bytes::new(), RetryRule::ReadOnly).await.map_err(deny_if_revoked)?;
         }
         Ok(client.answered.lock().clone().expect("a node has answered, so there is one"))
     }

@@ -12,6 +12,7 @@ use super::Kv;
 use super::lease::Lease;
 use super::lock_queue::{Candidate, Departure, is_outage, key_of, unavailable};
 use super::transaction::Transaction;
+use crate::client::deny_if_revoked;
 
 /// Time for a request that begins shortly before the end of a wait.
 const LAST_ATTEMPT: Duration = Duration::from_secs(2);
@@ -36,7 +37,8 @@ impl Kv {
     /// `locks/NAME`.
     ///
     /// Fails if the cluster does not answer at first. After that, waits through every outage, until the client is
-    /// closed or the node is shut down.
+    /// closed or the node is shut down. If the client's certificate is revoked or expires, the wait ends with
+    /// [`Code::PermissionDenied`].
     ///
     /// Waiters get the lock in the order of their requests. Dropping the future leaves the queue, and frees a lock that it has
     /// just got. Both happen in the background. A waiter that is gone or cut off loses its place after `ttl`, or after 10 s if that is shorter.
@@ -144,6 +146,7 @@ impl Kv {
                 Ok(None) => Ok(None),
                 Err(status) => Err(status),
             };
+            let outcome = if is_patient && waits { outcome.map_err(deny_if_revoked) } else { outcome };
             let status = match outcome {
                 Err(status) if is_patient && is_outage(&status) && !self.is_closed() => status,
                 outcome => return outcome,

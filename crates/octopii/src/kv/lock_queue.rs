@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::lease::Lease;
 use super::watch::WatchError;
 use super::{Kv, Store, other_machine};
+use crate::client::deny_if_revoked;
 
 /// Pause after a request that has failed.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -132,7 +133,7 @@ impl Kv {
                 failed => failed.and_then(Result::err),
             };
             tracing::debug!("reading a key of a lock, because its watch has ended: {failure:?}");
-            match self.entry(key).await {
+            match self.entry(key).await.map_err(deny_if_revoked) {
                 Ok((now, Some(entry))) if known.contains(&entry.modified) => revision = now,
                 Ok(_) => return Ok(None),
                 Err(status) if !is_outage(&status) || self.is_closed() => return Err(status),

@@ -254,6 +254,7 @@ pub enum WatchError {
     /// The cluster refuses the watch. It has ended. [`Code::ResourceExhausted`] means that the node is at its limit.
     /// [`Code::Unavailable`] means that the node of this handle has stopped or was removed, or that its client is closed.
     /// [`Code::FailedPrecondition`] can mean that the cluster was formed anew, so that its revisions have begun again.
+    /// [`Code::PermissionDenied`] means that the certificate does not permit these keys, is revoked or has expired.
     #[error(transparent)]
     Refused(Status),
 }

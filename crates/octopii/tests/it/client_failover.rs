@@ -7,7 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii::identity::{ClusterAuthority, PeerRole, RevokeRequest, TokenRequest, local_authority};
+use octopii::identity::{
+    ClusterAuthority, PeerRole, RevocationSubject, RevokeRequest, TokenRequest, local_authority,
+};
+use octopii::kv::WatchError;
 use octopii::network::Executor;
 use octopii::raft::{KvCommand, MembershipChange};
 use octopii::rpc::{Bincode, Codec, Context, ECHO, Router, ServerOptions};
@@ -496,4 +499,52 @@ fn a_request_continues_over_tcp_when_udp_stops_after_the_handshake() {
         }
         node.shutdown().await;
     }));
+}
+
+#[test]
+fn watches_and_waiters_end_when_most_nodes_call_the_client_revoked() {
+    let runtime = OctopiiRuntime::new(2);
+    let scenario = async {
+        let cluster = octopii::testing::cluster(1, &runtime).await.unwrap();
+        while cluster[0].upgrade().await.is_err() {}
+        let IdentitySource::LocalAuthority(dir) = &cluster.configs()[0].identity else { panic!() };
+        let (authority, own) = (local_authority(&RealVfs, dir).unwrap(), cluster[0].kv());
+        let revocation = authority.revoke(RevocationSubject::Node(9), 1).unwrap();
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let node = |id, role| FixedAnswerNode::new(&executor, &authority, (id, role), None);
+        let (stray, no_member) = (node(2, PeerRole::Member), node(3, PeerRole::Client));
+        stray.endpoint.revoke(&revocation).await.unwrap();
+        let identity = authority.issue_as(9, PeerRole::Client).unwrap();
+        let beside =
+            |other| Client::new(&runtime, &identity, [stray.endpoint.local_addr(), other], SOON).unwrap();
+
+        // The stray peer decides nothing, even while no member answers.
+        let mut in_outage = beside(no_member.endpoint.local_addr()).kv().watch("key").from(1).await.unwrap();
+        assert!(matches!(in_outage.next().await, Some(Err(WatchError::Interrupted(_)))));
+        drop(in_outage);
+        let kv = beside(cluster[0].local_addr()).kv();
+        let (mut watch, _held) = (kv.watch("key").await.unwrap(), own.lock("job").await.unwrap());
+        let revision = kv.put("key", "1").await.unwrap();
+        assert_eq!(watch.next().await.unwrap().unwrap().revision, revision);
+
+        let mut queue = own.watch("lock-queue/").await.unwrap();
+        let revoking = async {
+            queue.next().await.unwrap().unwrap();
+            cluster[0].revoke(&revocation).await.unwrap();
+            loop {
+                match watch.next().await.unwrap().unwrap_err() {
+                    WatchError::Interrupted(_) => {}
+                    error => return Status::from(error),
+                }
+            }
+        };
+        let (watched, waited) = tokio::join!(revoking, kv.try_lock("job", SOON, 10 * SOON));
+        for status in [watched, waited.unwrap_err(), kv.try_lock("job", SOON, 10 * SOON).await.unwrap_err()] {
+            assert_eq!(status.code, Code::PermissionDenied, "{status}");
+            assert!(status.message.contains("is revoked: ask an operator"), "{status}");
+        }
+        assert_eq!(kv.try_lock("job", SOON, Duration::ZERO).await.unwrap_err().code, Code::Unavailable);
+        assert_eq!(kv.get("key").await.unwrap_err().code, Code::Unavailable);
+    };
+    runtime.block_on(async { tokio::time::timeout(6 * SOON, Box::pin(scenario)).await.unwrap() });
 }

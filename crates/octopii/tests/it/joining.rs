@@ -4,10 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use octopii::identity::{
-    ClusterAuthority, JoinClusterError, JoinToken, PeerRole, RevocationSubject, RevokeRequest, TokenRequest,
-    TokenState,
+    ClusterAuthority, JoinClusterError, JoinToken, PeerRole, RevocationSubject, RevokeRequest, Rights,
+    TokenRequest, TokenState,
 };
 use octopii::{Client, Code, Config, DataDirError, IdentitySource, OctopiiNode, OctopiiRuntime, StartError};
+use octopii_transport::{Executor, NodeKey};
 use tempfile::{TempDir, tempdir};
 
 use crate::write_secret;
@@ -190,5 +191,38 @@ fn tokens_never_reuse_ids() {
         let told = told.iter().find(|t| t.id == token.verifier().short()).unwrap().node_id;
         let node = OctopiiNode::start(joining(&cluster.home.path().join("n"), &token, false), &runtime).await;
         assert_eq!(node.unwrap().node_id(), told);
+    });
+}
+
+#[test]
+fn only_a_client_with_an_end_gets_a_second_token() {
+    let runtime = OctopiiRuntime::new(2);
+    runtime.block_on(async {
+        let cluster = IssuingCluster::new(&runtime).await;
+        let ask = async |id, role, rights: &Rights| {
+            let request = TokenRequest { node_id: Some(id), ..cluster.request(role) };
+            cluster.operator.create_token_with(&request, rights).await.map_err(|status| status.code)
+        };
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let (all, ending) = (Rights::default(), Rights::default().until(4_000_000_000));
+        let (client, operator, member) = (PeerRole::Client, PeerRole::Operator, PeerRole::Member);
+        for (id, role, rights) in [
+            (5, client, &ending),
+            (6, client, &ending),
+            (7, client, &all),
+            (8, operator, &all),
+            (9, member, &all),
+        ] {
+            let (token, key) = (ask(id, role, rights).await.unwrap(), NodeKey::generate().unwrap());
+            octopii_transport::join(&executor, &token, key, Duration::from_secs(20)).await.unwrap();
+        }
+        cluster.operator.revoke(&RevokeRequest::Node(6)).await.unwrap();
+        ask(10, client, &ending).await.unwrap();
+        for (id, role) in
+            [(5, member), (5, operator), (6, client), (7, client), (8, client), (9, client), (10, client)]
+        {
+            assert_eq!(ask(id, role, &all).await.map(drop), Err(Code::FailedPrecondition), "{role} {id}");
+        }
+        ask(5, client, &ending).await.unwrap();
     });
 }

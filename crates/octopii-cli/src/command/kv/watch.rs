@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use octopii::kv::{KeyRange, KeyWatch, KvChange, WatchError};
+use octopii::kv::{KeyRange, KeyWatch, KvChange, WatchError, deny_if_revoked};
 use octopii::{Code, Kv, Status};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::SignalKind;
@@ -63,7 +63,7 @@ pub(super) async fn run(kv: &Kv, keys: KeyRange, command: &[OsString], count: u6
                 .await
                 .unwrap_or(Ok(()))?;
             loop {
-                match kv.revision().await {
+                match kv.revision().await.map_err(deny_if_revoked) {
                     Err(e) if e.code == Code::Unavailable || e.code.is_outcome_unknown() => {
                         sleep(PAUSE).await;
                     }

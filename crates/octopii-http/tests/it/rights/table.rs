@@ -107,6 +107,7 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
         ("octopii.token.create_limited", Json(json!([token, "read-only"])), OPERATORS),
         ("octopii.token.list", none(), ADMINISTRATORS),
         ("octopii.token.revoke", Json(json!("missing")), OPERATORS),
+        ("octopii.token.rights", none(), ADMINISTRATORS),
         ("octopii.watch_shared", Failing(json!({ "path": "missing", "exclude": "" }), "missing"), FETCHERS),
     ];
     for (session, key, readers, writers) in

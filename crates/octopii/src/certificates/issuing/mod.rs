@@ -20,8 +20,8 @@ use record::Issued;
 pub use record::IssuedBy;
 pub(crate) use record::IssuedRecord;
 pub(crate) use service::{
-    CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, LIST_ISSUED, LIST_TOKENS, RENEW, REVOKE_TOKEN,
-    Renewal, register, renew_status,
+    ADMINISTRATION, CREATE_LIMITED_TOKEN, CREATE_TOKEN, ISSUED_RIGHTS, LIST_ISSUED, LIST_TOKENS, RENEW,
+    REVOKE_TOKEN, Renewal, TOKEN_RIGHTS, register, renew_status,
 };
 pub use service::{IssuedList, IssuedSummary, TokenRequest};
 pub(crate) use tokens::TokenStore;
@@ -76,6 +76,8 @@ impl Issuer {
 
     /// Creates a join token. `is_taken_elsewhere` returns whether an id belongs, or belonged, to a node that
     /// joined without a token of this node.
+    ///
+    /// No id is assigned twice, except to give a client the certificate after one that ends.
     pub(crate) fn create(
         &self,
         request: &TokenRequest,
@@ -105,10 +107,14 @@ impl Issuer {
             now + lifetime.min(Duration::from_secs(left)),
             addresses,
         )?;
+        let is_renewal = token.role() == PeerRole::Client
+            && request.node_id.is_some_and(|id| self.issued.lock().is_client_with_end(id));
         let mut store = self.store.lock();
         let is_taken = |id| self.taken_ids.contains(&id) || is_taken_elsewhere(id);
         let node_id = match request.node_id {
-            Some(id) if is_taken(id) || store.is_assigned(id) => return Err(TokenStoreError::IdTaken(id)),
+            Some(id) if is_taken(id) || (store.is_assigned(id) && !is_renewal) => {
+                return Err(TokenStoreError::IdTaken(id));
+            }
             Some(id) => id,
             None => store.free_id(is_taken).ok_or(TokenStoreError::NoId)?,
         };

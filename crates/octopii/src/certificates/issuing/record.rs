@@ -120,6 +120,13 @@ impl IssuedRecord {
         self.content.issued.iter().rev().filter(recent).count() >= PER_WINDOW
     }
 
+    /// Returns whether a node has only ever been a client, and has had a certificate with an end.
+    pub(super) fn is_client_with_end(&self, node_id: NodeId) -> bool {
+        let mut own = self.content.issued.iter().filter(|issued| issued.node_id == node_id);
+        own.clone().all(|issued| issued.role == PeerRole::Client)
+            && own.any(|issued| issued.rights.expires().is_some())
+    }
+
     pub(super) fn all(&self) -> &[Issued] {
         &self.content.issued
     }

@@ -22,10 +22,15 @@ pub(crate) const CREATE_TOKEN: &str = "octopii.token.create";
 /// Like [`CREATE_TOKEN`], with the text of the rights. An earlier release lacks it, and so cannot ignore them.
 pub(crate) const CREATE_LIMITED_TOKEN: &str = "octopii.token.create_limited";
 pub(crate) const LIST_TOKENS: &str = "octopii.token.list";
+pub(crate) const TOKEN_RIGHTS: &str = "octopii.token.rights";
 pub(crate) const REVOKE_TOKEN: &str = "octopii.token.revoke";
 pub(crate) const RENEW: &str = "octopii.renew";
 pub(crate) const LIST_ISSUED: &str = "octopii.issued";
 pub(crate) const ISSUED_RIGHTS: &str = "octopii.issued_rights";
+
+/// The methods for which a client looks for the issuing node.
+pub(crate) const ADMINISTRATION: [&str; 7] =
+    [CREATE_TOKEN, CREATE_LIMITED_TOKEN, LIST_TOKENS, TOKEN_RIGHTS, REVOKE_TOKEN, LIST_ISSUED, ISSUED_RIGHTS];
 
 /// Request for a new join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,9 +96,7 @@ pub(crate) fn register(
     issuer: Option<&Arc<Issuer>>,
 ) {
     let Some(issuer) = issuer else {
-        for method in
-            [CREATE_TOKEN, CREATE_LIMITED_TOKEN, LIST_TOKENS, REVOKE_TOKEN, RENEW, LIST_ISSUED, ISSUED_RIGHTS]
-        {
+        for method in ADMINISTRATION.into_iter().chain([RENEW]) {
             router
                 .require(method, Right::Connect)
                 .register_raw(method, |_: Context, _| async { Err(not_issuing()) });
@@ -109,6 +112,10 @@ pub(crate) fn register(
     router.add(LIST_TOKENS, Right::Unlimited, &state, async |(issuer, endpoint), context, (): ()| {
         require_administrator(&context)?;
         Ok(endpoint.executor().blocking(move || issuer.list(SystemTime::now())).await)
+    });
+    router.add(TOKEN_RIGHTS, Right::Unlimited, &state, async |(issuer, endpoint), context, (): ()| {
+        require_administrator(&context)?;
+        Ok(endpoint.executor().blocking(move || issuer.store.lock().rights()).await)
     });
     router.add(REVOKE_TOKEN, Right::Unlimited, &state, async |(issuer, endpoint), context, id: String| {
         require_operator(&context)?;
@@ -142,6 +149,7 @@ pub(crate) fn register(
         .describe_response::<String>(CREATE_TOKEN)
         .describe_response::<String>(CREATE_LIMITED_TOKEN)
         .describe_response::<BTreeMap<String, String>>(ISSUED_RIGHTS)
+        .describe_response::<BTreeMap<String, String>>(TOKEN_RIGHTS)
         .describe_response::<IssuedList>(LIST_ISSUED)
         .describe_response::<Vec<TokenSummary>>(LIST_TOKENS)
         .describe_response::<bool>(REVOKE_TOKEN);

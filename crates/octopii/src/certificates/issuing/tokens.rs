@@ -1,5 +1,6 @@
 //! Durable store of join tokens. A used token stays used after a restart.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
@@ -96,7 +97,7 @@ pub enum TokenState {
 #[serde(deny_unknown_fields)]
 struct TokenFile {
     format: u32,
-    /// Ids of joined nodes. They are never assigned again.
+    /// Ids of joined nodes. They are never assigned to another node.
     #[serde(default)]
     ids: Vec<NodeId>,
     #[serde(default)]
@@ -216,10 +217,12 @@ impl TokenStore {
         let mut next = self.content.clone();
         next.token[at].used_by = Some(key);
         next.token[at].certificate = Some(certificate);
-        if next.ids.len() >= MAX_IDS {
-            return Err(failed("all ids are in use"));
+        if !next.ids.contains(&id) {
+            if next.ids.len() >= MAX_IDS {
+                return Err(failed("all ids are in use"));
+            }
+            next.ids.push(id);
         }
-        next.ids.push(id);
         self.replace(next).map_err(|e| failed(&format!("{}: {e}", self.file.path.display())))?;
         Ok((id, role, rights, certified))
     }
@@ -239,6 +242,12 @@ impl TokenStore {
             },
         };
         self.content.token.iter().map(summary).collect()
+    }
+
+    /// Returns the rights of the tokens with limits, by their short name.
+    pub(super) fn rights(&self) -> BTreeMap<String, String> {
+        let limited = self.content.token.iter().filter(|t| !t.rights.is_empty());
+        limited.map(|t| (short(&t.verifier).to_owned(), t.rights.clone())).collect()
     }
 
     /// Removes a token by its short name from [`list`](Self::list). Returns whether the token existed.
