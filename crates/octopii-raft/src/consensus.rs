@@ -229,7 +229,7 @@ impl Consensus {
     fn check(&self, command: &Command, is_own: bool) -> Result<(), ConsensusError> {
         if self.inner.machine.is_reserved(&command.payload) {
             return Err(
-                Rejected::new("this command is reserved for HTTP tokens: use `octopii http-token`").into()
+                Rejected::new("this command is reserved for HTTP tokens and releases: use `octopii http-token` or `release`").into()
             );
         }
         self.check_content(command, is_own)

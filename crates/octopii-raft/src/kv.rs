@@ -7,6 +7,8 @@ mod leases;
 mod locks;
 pub(crate) mod machine;
 pub(crate) mod message;
+mod release_requests;
+pub mod releases;
 mod renewals;
 pub(crate) mod rights;
 mod streams;

@@ -28,7 +28,7 @@ pub struct Limits {
     /// Open verified connections. Default: 4,096.
     pub connections: usize,
     /// Open verified connections with the same node id. Default: 64, because several programs can share the
-    /// identity of a client.
+    /// identity of a client. A certificate that names a release gets 16 times as many.
     ///
     /// The limits for one connection apply to each of these connections.
     pub connections_per_peer: usize,

@@ -170,7 +170,8 @@ impl ReplicatedState {
             None => catch_panic_with(remedy, || match &mut self.application {
                 Application::InMemory(machine) => Ok(machine.apply(&command.payload)?),
                 Application::OnDisk(machine, state) => {
-                    state.apply(&**machine, revision, version.number, &command.payload, events)
+                    let cluster = (version.number, Some(&self.header.meta.last_membership));
+                    state.apply_among(&**machine, revision, cluster, &command.payload, events)
                 }
             }),
         };

@@ -53,6 +53,7 @@ pub(crate) struct SharedMachine {
     /// all commands, which could not change the map in place.
     for_renewals: Mutex<Option<StateView>>,
     applied: watch::Sender<Applied>,
+    pub(crate) releases_changed: watch::Sender<()>,
     pub(crate) snapshot_written: Notify,
     /// Number of the next steps that run on blocking threads.
     blocking_steps: AtomicU32,
@@ -151,6 +152,7 @@ impl SharedMachine {
             applied: watch::Sender::new(applied),
             history_bytes,
             observers: Mutex::default(),
+            releases_changed: watch::Sender::new(()),
             snapshot_written: Notify::new(),
             blocking_steps: AtomicU32::new(STEPS_AFTER_SLOW),
             has_failed: AtomicBool::new(false),
@@ -330,6 +332,9 @@ impl SharedMachine {
                     && std::mem::take(&mut disk.concerns_renewals)
                 {
                     *self.for_renewals.lock() = Some(disk.clone());
+                }
+                if state.on_disk().is_some_and(|disk| std::mem::take(&mut disk.concerns_releases)) {
+                    self.releases_changed.send_replace(());
                 }
                 self.applied.send_modify(|applied| *applied = Applied::of(state));
                 self.observers.lock().iter().for_each(|observer| observer.reached(state.header.revision));

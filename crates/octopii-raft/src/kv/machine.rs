@@ -1,9 +1,10 @@
 //! Applies the commands of the key-value store and answers its queries.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 
 use bytes::Bytes;
+use octopii_transport::NodeId;
 
 use crate::kv::access::message::{ACCESS, AccessCommand};
 use crate::kv::access::owners;
@@ -12,6 +13,7 @@ use crate::kv::leases::{Lease, Weight, weight};
 use crate::kv::message::{
     KeyRange, KvCommand, KvQuery, KvReply, KvResponse, KvTransaction, Operation, PAGE_END,
 };
+use crate::kv::releases::{self, Change};
 use crate::kv::rights::guard;
 use crate::kv::{keys, locks};
 use crate::protocol::version;
@@ -52,6 +54,9 @@ impl DiskStateMachine for KvStore {
                 // The table of keys stores the reply. Without values, it is a few bytes, so deletions still pass.
                 let stores_values = idempotency.is_some() && returns_values(&command);
                 return stores_values || self.is_reserved(&command) || self.needs_space(&command);
+            }
+            Ok(StoreCommand::Access(AccessCommand::Release(_, change))) => {
+                return matches!(change, Change::Begin { .. });
             }
             Ok(StoreCommand::Access(command)) => return matches!(command, AccessCommand::Create { .. }),
             Ok(StoreCommand::ForNode(_, command)) => {
@@ -99,6 +104,15 @@ impl DiskStateMachine for KvStore {
             timers.remove(&lease.renewed);
         }
         Ok(())
+    }
+
+    fn check_voters(
+        &self,
+        state: &StateView,
+        members: &BTreeMap<NodeId, u64>,
+        change: (&BTreeSet<NodeId>, Option<NodeId>),
+    ) -> io::Result<Option<String>> {
+        releases::check_voters(state, members, change)
     }
 
     fn is_store(&self) -> bool {
@@ -230,6 +244,7 @@ fn end_lease(lease: Option<Lease>, state: &mut StateWriter<'_>) -> Result<KvResp
         let id = lease.id;
         lease.remove(state);
         owners::remove(state, id)?;
+        releases::end_lease(state, id)?;
     }
     Ok(KvResponse::Done)
 }

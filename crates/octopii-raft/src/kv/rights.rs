@@ -133,7 +133,7 @@ impl StoreCaller {
 
     /// Fails for prefixes beside another state machine, because only the requests of the store name their keys.
     fn has_prefixes(&self) -> Result<bool, Status> {
-        let has_prefixes = !self.rights.prefixes().is_empty();
+        let has_prefixes = !self.rights.has_all_keys();
         if has_prefixes && self.consensus.machine().kind != STORE {
             let message = "the certificate is limited to prefixes, but this cluster replicates another state machine than the store";
             return Err(Status::new(Code::PermissionDenied, message));

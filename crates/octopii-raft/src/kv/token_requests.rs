@@ -100,7 +100,7 @@ impl Consensus {
         }
     }
 
-    async fn propose_access<T: DeserializeOwned>(
+    pub(super) async fn propose_access<T: DeserializeOwned>(
         &self,
         command: &AccessCommand,
     ) -> Result<T, ConsensusError> {

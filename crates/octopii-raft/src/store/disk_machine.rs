@@ -1,11 +1,13 @@
 //! The interface of a state machine on disk.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use octopii_transport::NodeId;
 
+use crate::protocol::types::StoredMembership;
 use crate::state_machine::kind::{self, MachineKind};
 use crate::state_machine::{Rejected, StateMachine};
 use crate::store::state::{StateView, StateWriter};
@@ -66,6 +68,17 @@ pub trait DiskStateMachine: Send + Sync + 'static {
     ) -> io::Result<()> {
         timers.clear();
         Ok(())
+    }
+
+    /// Returns the reason why the state needs other voters than those of a change. It also names the member that it removes.
+    #[doc(hidden)]
+    fn check_voters(
+        &self,
+        _state: &StateView,
+        _incarnations: &BTreeMap<NodeId, u64>,
+        _change: (&BTreeSet<NodeId>, Option<NodeId>),
+    ) -> io::Result<Option<String>> {
+        Ok(None)
     }
 
     /// Returns whether this is the key-value store.
@@ -137,12 +150,25 @@ impl StateView {
         command: &[u8],
         events: &mut Vec<u8>,
     ) -> Result<Bytes, MachineError> {
+        self.apply_among(machine, revision, (cluster_version, None), command, events)
+    }
+
+    /// Like [`apply`](Self::apply), with the cluster version and the membership at this position of the log.
+    pub(crate) fn apply_among(
+        &mut self,
+        machine: &dyn DiskStateMachine,
+        revision: u64,
+        (cluster_version, membership): (u32, Option<&StoredMembership>),
+        command: &[u8],
+        events: &mut Vec<u8>,
+    ) -> Result<Bytes, MachineError> {
         // Readers have clones of this view, and their errors do not concern the command.
         match Arc::get_mut(&mut self.failure) {
             Some(failure) => drop(failure.take()),
             None => self.failure = Arc::default(),
         }
         let mut writer = StateWriter::new(self, revision, cluster_version, events);
+        writer.membership = membership;
         let result = machine.apply(&mut writer, command);
         writer.unless_failed(result).inspect_err(|_| writer.roll_back())
     }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes};
 
 pub(super) use self::search::Values;
+use crate::protocol::types::StoredMembership;
 use crate::state_machine::Rejected;
 use crate::store::gaps::{Gaps, Reports};
 use crate::store::{Changes, Entries, Head, Key, StoreView, damaged};
@@ -64,6 +65,8 @@ pub struct StateView {
     pub(crate) deleted_bytes: u64,
     /// Whether the copy for renewals is outdated: a timer, a token or the view of the store has changed.
     pub(crate) concerns_renewals: bool,
+    /// Whether the record of a release can have changed since the latest notification.
+    pub(crate) concerns_releases: bool,
     /// First error of the store during the current command or query. The state machine may hide it, or return others.
     pub(super) failure: Arc<OnceLock<io::Error>>,
 }
@@ -147,6 +150,7 @@ impl StateView {
             latest_timer: 0,
             deleted_bytes: 0,
             concerns_renewals: true,
+            concerns_releases: true,
             failure: Arc::default(),
         }
     }
@@ -249,6 +253,7 @@ pub struct StateWriter<'a> {
     events_before: usize,
     /// Version that every member supports at this position of the log.
     pub(crate) cluster_version: u32,
+    pub(crate) membership: Option<&'a StoredMembership>,
 }
 
 impl<'a> StateWriter<'a> {
@@ -277,6 +282,11 @@ impl<'a> StateWriter<'a> {
         self.state.concerns_renewals = true;
     }
 
+    /// Marks a change of the record of a release.
+    pub(crate) fn notify_releases(&mut self) {
+        self.state.concerns_releases = true;
+    }
+
     /// Adds the size of a deleted key or value.
     pub(crate) fn count_deleted(&mut self, bytes: usize) {
         self.state.deleted_bytes += bytes as u64;
@@ -297,6 +307,7 @@ impl<'a> StateWriter<'a> {
             events_before: events.len(),
             events,
             cluster_version,
+            membership: None,
         }
     }
 

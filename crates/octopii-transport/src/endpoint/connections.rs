@@ -13,6 +13,9 @@ use crate::{Connection, IdentityError, Limits, NodeId};
 /// several for a moment if they dial at the same time, or after a restart.
 const FULL_WINDOWS: usize = 4;
 
+/// Factor for [`Limits::connections_per_peer`] if a certificate names a release. A whole fleet can follow with one.
+const FLEET: usize = 16;
+
 /// Open connections and revocations. Both share one lock, so a peer cannot enter while its revocation is
 /// being added.
 #[derive(Debug)]
@@ -58,7 +61,8 @@ impl Connections {
         inner.refused.remove(&connection.peer().node_id);
         let same = |other: &&Connection| other.peer().node_id == connection.peer().node_id;
         let others = inner.live.values().filter(same).count();
-        if others >= self.per_peer {
+        let fleet = if connection.rights().names_releases() { FLEET } else { 1 };
+        if others >= self.per_peer.saturating_mul(fleet) {
             return Err(PeerRejection::TooMany);
         }
         // A connection over the other path is about to end.

@@ -22,6 +22,8 @@ pub struct Rights(Option<Arc<Limits>>);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Limits {
     prefixes: Vec<Vec<u8>>,
+    followed: Vec<String>,
+    published: Vec<String>,
     is_read_only: bool,
     allows_calls: bool,
     allows_files: bool,
@@ -66,6 +68,19 @@ impl Rights {
         self.change(|limits| limits.prefixes.push(prefix.into()))
     }
 
+    /// Permits reading and following the release `name`, or all releases for `*`. Like a prefix, this denies all that is
+    /// not named.
+    #[must_use]
+    pub fn with_follow(self, name: impl Into<String>) -> Self {
+        self.change(|limits| limits.followed.push(name.into()))
+    }
+
+    /// Like [`with_follow`](Self::with_follow), and also permits changes of the release. No other client can change it.
+    #[must_use]
+    pub fn with_publish(self, name: impl Into<String>) -> Self {
+        self.change(|limits| limits.published.push(name.into()))
+    }
+
     /// Denies writes, calls and sending files.
     #[must_use]
     pub fn read_only(self) -> Self {
@@ -101,7 +116,37 @@ impl Rights {
         self.0.is_some()
     }
 
-    /// Returns the prefixes. Without any, all keys are permitted.
+    /// Returns whether these rights name neither a prefix nor a release.
+    #[doc(hidden)]
+    pub fn has_all_keys(&self) -> bool {
+        self.prefixes().is_empty() && !self.names_releases()
+    }
+
+    /// Returns whether these rights name a release.
+    #[doc(hidden)]
+    pub fn names_releases(&self) -> bool {
+        self.0.as_ref().is_some_and(|limits| !(limits.followed.is_empty() && limits.published.is_empty()))
+    }
+
+    /// Fails unless these rights include reading the release `name`. To `follow` it also writes to the log.
+    #[doc(hidden)]
+    pub fn check_release(&self, name: &str, follows: bool) -> Result<(), Denied> {
+        let is_named =
+            self.0.as_ref().is_some_and(|it| covers(&it.followed, name) || covers(&it.published, name));
+        let is_implied = self.has_all_keys() && (!follows || self.check(Right::Write).is_ok());
+        self.require(
+            is_named || is_implied,
+            if follows { "following this release" } else { "reading this release" },
+        )
+    }
+
+    /// Returns whether these rights name the release for changes.
+    #[doc(hidden)]
+    pub fn publishes(&self, name: &str) -> bool {
+        self.0.as_ref().is_some_and(|limits| !limits.is_read_only && covers(&limits.published, name))
+    }
+
+    /// Returns the prefixes. Without any, all keys are permitted, unless the rights name a release.
     pub fn prefixes(&self) -> &[Vec<u8>] {
         self.0.as_ref().map_or(&[], |limits| &limits.prefixes)
     }
@@ -119,11 +164,11 @@ impl Rights {
     /// Fails unless these rights include `right`. The transport checks the end.
     pub fn check(&self, right: Right) -> Result<(), Denied> {
         let Some(limits) = &self.0 else { return Ok(()) };
-        let (has_all_keys, writes) = (limits.prefixes.is_empty(), !limits.is_read_only);
+        let (has_all_keys, writes) = (self.has_all_keys(), !limits.is_read_only);
         let has_files = has_all_keys || limits.allows_files;
         match right {
             Right::Connect => Ok(()),
-            Right::Write => self.require(writes, "writes"),
+            Right::Write => self.require(writes && (has_all_keys || !limits.prefixes.is_empty()), "writes"),
             Right::Call => self.require(has_all_keys && writes || limits.allows_calls, "calls or messages"),
             Right::SendFiles => self.require(has_files && writes, "sending files"),
             Right::FetchFiles => self.require(has_files, "fetching files"),
@@ -139,7 +184,7 @@ impl Rights {
             start.starts_with(prefix)
                 && limit.is_none_or(|limit| end.is_some_and(|end| end.iter().copied().le(limit)))
         };
-        self.require(self.prefixes().is_empty() || self.prefixes().iter().any(covers), "these keys")
+        self.require(self.has_all_keys() || self.prefixes().iter().any(covers), "these keys")
     }
 
     /// Fails unless a new certificate with this role can have these rights.
@@ -176,8 +221,11 @@ impl fmt::Display for Rights {
             true => char::from(*byte).to_string(),
             false => format!("%{byte:02X}"),
         };
-        let word = |prefix: &Vec<u8>| format!("prefix={}", prefix.iter().map(escape).collect::<String>());
-        let mut words: Vec<_> = limits.prefixes.iter().map(word).collect();
+        let word =
+            |key: &str, value: &[u8]| format!("{key}={}", value.iter().map(escape).collect::<String>());
+        let mut words: Vec<_> = limits.prefixes.iter().map(|prefix| word("prefix", prefix)).collect();
+        words.extend(limits.followed.iter().map(|name| word("follow", name.as_bytes())));
+        words.extend(limits.published.iter().map(|name| word("publish", name.as_bytes())));
         words.extend(limits.is_read_only.then(|| "read-only".to_owned()));
         words.extend(limits.allows_calls.then(|| "calls".to_owned()));
         words.extend(limits.allows_files.then(|| "files".to_owned()));
@@ -197,6 +245,8 @@ impl FromStr for Rights {
         }
         let add = |rights: Self, word: &str| match word.split_once('=').ok_or(word) {
             Ok(("prefix", prefix)) => Some(rights.with_prefix(unescape(prefix)?)),
+            Ok(("follow", name)) => Some(rights.with_follow(String::from_utf8(unescape(name)?).ok()?)),
+            Ok(("publish", name)) => Some(rights.with_publish(String::from_utf8(unescape(name)?).ok()?)),
             Ok(("expires", end)) => Some(rights.until(end.parse().ok()?)),
             Ok(("lifetime", seconds)) => Some(rights.with_lifetime(seconds.parse().ok()?)),
             Err("read-only") => Some(rights.read_only()),
@@ -208,6 +258,10 @@ impl FromStr for Rights {
         let exact = rights.filter(|rights| rights.to_string() == text);
         exact.ok_or(IdentityError::Rights("are unknown to this release: upgrade Octopii"))
     }
+}
+
+fn covers(names: &[String], name: &str) -> bool {
+    names.iter().any(|own| own == name || own == "*")
 }
 
 fn unescape(text: &str) -> Option<Vec<u8>> {
@@ -250,6 +304,31 @@ mod tests {
         ] {
             assert!(wrong.parse::<Rights>().is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn a_named_release_permits_nothing_else() {
+        let rights: Rights = "follow=site,publish=model".parse().unwrap();
+        for right in [Right::Write, Right::Call, Right::SendFiles, Right::FetchFiles, Right::Unlimited] {
+            rights.check(right).unwrap_err();
+        }
+        rights.check_keys(b"site", Some(b"site\0")).unwrap_err();
+        let may = |rights: &Rights, name| {
+            (
+                rights.check_release(name, false).is_ok(),
+                rights.check_release(name, true).is_ok(),
+                rights.publishes(name),
+            )
+        };
+        let expected = [(true, true, false), (true, true, true), (false, false, false)];
+        assert_eq!(["site", "model", "sites"].map(|name| may(&rights, name)), expected);
+        assert_eq!(may(&Rights::default(), "site"), (true, true, false));
+        assert_eq!(may(&Rights::default().read_only(), "site"), (true, false, false));
+        assert_eq!(may(&Rights::default().with_prefix("site"), "site"), (false, false, false));
+        assert_eq!(
+            may(&Rights::default().with_publish("*").to_string().parse().unwrap(), "a"),
+            (true, true, true)
+        );
     }
 
     #[test]

@@ -227,7 +227,7 @@ impl LeaderOperations {
         if voters.len() >= enough || !voters.insert(id) {
             return Attempt::Done(());
         }
-        if let Err(reason) = self.check_new_voters(&voters, Some(id), deadline).await {
+        if let Err(reason) = self.check_new_voters(&voters, (Some(id), None), deadline).await {
             return Attempt::Refused(reason);
         }
         self.commit_change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
@@ -329,17 +329,18 @@ impl LeaderOperations {
         }
         voters.remove(&old);
         voters.extend(successor);
-        if let Err(reason) = self.check_new_voters(&voters, successor, deadline).await {
+        if let Err(reason) = self.check_new_voters(&voters, (successor, Some(old)), deadline).await {
             return Attempt::Refused(reason);
         }
         self.commit_change(ChangeMembers::ReplaceAllVoters(voters), false).await
     }
 
-    /// Checks that the cluster would work with `voters`, and that the one that is `added` works.
+    /// Checks that the cluster would work with `voters`, that the one that is `added` works, and that no release needs
+    /// the one that is `removed`.
     async fn check_new_voters(
         &self,
         voters: &BTreeSet<NodeId>,
-        added: Option<NodeId>,
+        (added, removed): (Option<NodeId>, Option<NodeId>),
         deadline: Instant,
     ) -> Result<(), String> {
         if let Some(id) = added {
@@ -357,7 +358,14 @@ impl LeaderOperations {
                 "the change would leave the cluster without a quorum: {faults}. First start, replace or remove the voters \
                  that do not work"
             )
-        })
+        })?;
+        // This check is the last one, so that no version can be uploaded and committed before the change.
+        let Some(machine) = self.network.machine.disk_machine.clone() else { return Ok(()) };
+        let members = self.local.membership().nodes().map(|(id, member)| (*id, member.incarnation)).collect();
+        let voters = voters.clone();
+        let checking =
+            self.network.machine.read(move |state| machine.check_voters(state, &members, (&voters, removed)));
+        checking.await.map_err(|error| error.to_string())?.map_or(Ok(()), Err)
     }
 
     async fn check_working(&self, voters: &BTreeSet<NodeId>, deadline: Instant) -> Result<(), String> {

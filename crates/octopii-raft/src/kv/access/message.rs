@@ -5,6 +5,7 @@ use octopii_rpc::{Code, Status};
 use octopii_transport::Rights;
 use serde::{Deserialize, Serialize};
 
+use crate::kv::releases::Change;
 use crate::protocol::wire;
 
 /// A bearer token of the HTTP gateway, without its secret.
@@ -131,6 +132,8 @@ pub(crate) enum AccessCommand {
     },
     /// Removes idempotency keys up to the revision `until`. The leader proposes it for the timer of the revision `timer`.
     Forget { timer: u64, until: u64 },
+    /// Changes the release with this name. Needs cluster version 4.
+    Release(String, Change),
 }
 
 /// Start of an [`AccessCommand`]: the tag of cluster version 3, and a byte that its other commands do not use.

@@ -14,10 +14,10 @@ use crate::kv::access::message::{AccessCommand, Guarded, Idempotency, TokenRefus
 use crate::kv::access::owners::Owner;
 use crate::kv::access::{idempotency, owners, tokens};
 use crate::kv::command::{LockCommand, LockLease, StoreCommand};
-use crate::kv::keys;
 use crate::kv::leases::{Lease, Weight};
 use crate::kv::message::{KeyRange, KvCommand, Operation};
-use crate::protocol::wire;
+use crate::kv::{keys, releases};
+use crate::protocol::{version, wire};
 use crate::state_machine::Rejected;
 use crate::store::disk_machine::MachineError;
 use crate::store::state::{StateView, StateWriter};
@@ -42,6 +42,13 @@ pub(in crate::kv) fn apply(
         }
         AccessCommand::ForToken { token, idempotency, command } => {
             encode(apply_for(state, token, idempotency, &command, apply_inner)?)
+        }
+        // A member of 0.1.1 cannot decode the command, and rejects it.
+        AccessCommand::Release(..) if state.cluster_version < version::FOURTH => {
+            return Err(Rejected::new("releases need cluster version 4: upgrade every member").into());
+        }
+        AccessCommand::Release(name, change) => {
+            releases::apply(state, &name, change).map(|()| wire::encode(&state.revision()))?
         }
     };
     Ok(reply.into())
