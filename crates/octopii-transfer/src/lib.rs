@@ -61,7 +61,7 @@ pub use error::{FailureCode, Refusal, SourceError, StartError, TransferError};
 pub use plan::exclude::{Depth, Exclude};
 pub use plan::existing::Existing;
 pub use plan::progress::{Phase, Progress, ProgressFn, ProgressStream, TreeProgress};
-pub use plan::{INBOX, Topology, TransferPlan};
+pub use plan::{INBOX, RELEASE, Topology, TransferPlan};
 pub use protocol::display::{display_path, display_text};
 pub use protocol::id::TransferId;
 pub use protocol::name::check_file_name;

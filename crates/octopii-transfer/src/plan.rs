@@ -28,6 +28,10 @@ use crate::{
 /// Purpose of chunks and directories for a node's inbox, and the default of every transfer.
 pub const INBOX: &str = "inbox";
 
+/// Purpose of the versions of releases. They keep all symbolic links, without the other parts of an archive.
+#[doc(hidden)]
+pub const RELEASE: &str = "octopii.release";
+
 /// Maximum number of paths in [`TransferPlan::link_dest`], and their maximum length in bytes.
 pub(crate) const MAX_LINK_DESTS: usize = 20;
 pub(crate) const MAX_LINK_DEST: usize = 4095;

@@ -129,6 +129,10 @@ pub struct TreeTerms {
     /// Takes all decisions about entries from the receiver.
     #[doc(hidden)]
     pub judge: Option<Arc<dyn Judge>>,
+    /// Whether the directory is a version of a release. Its files lose their write bits, its links can lead anywhere, equal
+    /// content is linked under any time, and it has no record of its source.
+    #[doc(hidden)]
+    pub is_release: bool,
 }
 
 // The type had both traits before it had a judge.

@@ -116,6 +116,7 @@ async fn accept(trees: &Arc<Trees>, connection: &Connection, mut open: Open) -> 
         dry_run,
         is_fresh,
         uses_empty: own.uses_empty_directory,
+        is_recorded: !own.is_release,
     };
     let mut missing = None;
     for dir in std::mem::take(&mut open.link_dest) {

@@ -182,7 +182,8 @@ impl Checker {
                 if level.state == DirState::Refused {
                     return Ok(Verdict::Noted);
                 }
-                let mode = (u32::from(*mode) & self.to.mode_mask) | level.special;
+                let own = if self.terms.is_release { 0o700 } else { 0 };
+                let mode = (u32::from(*mode) & self.to.mode_mask) | level.special | own;
                 let archived = inode.clone().map(|inode| self.rules.admit(inode, &level.path));
                 if level.is_corrected(root, (mode, *modified), archived.as_deref()) {
                     checked.corrected.push((number, root.within(&level.path).to_owned()));
@@ -264,6 +265,7 @@ impl Checker {
         let outcome = outcome.and_then(|()| match entry {
             Entry::File { name: _, size, mode, modified, digest, inode } => {
                 let mode = u32::from(mode) & self.to.mode_mask;
+                let mode = if self.terms.is_release { (mode & 0o555) | 0o400 } else { mode };
                 let archived = inode.map(|inode| self.rules.admit(inode, &path));
                 let wanted = RequestedFile {
                     path: path.clone(),

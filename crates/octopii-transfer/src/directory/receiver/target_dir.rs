@@ -232,7 +232,7 @@ impl Opening<'_> {
                 return Ok(Ok(self.root(path, true, record, None, Vec::new())));
             }
             (Err(_), None) => {
-                record.announce();
+                claim.is_recorded.then(|| record.announce());
                 match base.create_dir(path) {
                     Err(e) if e.kind() == io::ErrorKind::AlreadyExists => return Err(busy()),
                     created => created.map_err(|e| store("creating", e))?,
@@ -247,7 +247,7 @@ impl Opening<'_> {
         // Another transfer can have come before the lock.
         let fresh = is_created && is_empty(base, path);
         let owner = match fresh {
-            true => Some(Owner::new(claim)),
+            true => claim.is_recorded.then(|| Owner::new(claim)),
             false => match self.check_owner(path, &mut record)? {
                 Ok(owner) => owner,
                 Err(why) => return Ok(Err(why)),

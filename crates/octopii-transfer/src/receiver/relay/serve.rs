@@ -29,7 +29,9 @@ pub(crate) async fn serve(
     let held =
         relay_store.find(fetch.key).filter(|held| fetch.offset.is_multiple_of(u64::from(held.block_size)));
     // A receiver without this right gets the content from the sender.
-    let held = held.filter(|_| connection.rights().check(Right::FetchFiles).is_ok());
+    let held = held.filter(|_| {
+        connection.rights().check(Right::FetchFiles).is_ok() || connection.rights().names_releases()
+    });
     let found =
         held.ok_or((FailureCode::Rejected, "this node does not have that content")).and_then(|held| {
             let lent = relay_store

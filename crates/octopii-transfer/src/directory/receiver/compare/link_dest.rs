@@ -74,7 +74,7 @@ impl Checker {
                 hash_file(top, &path, wanted.size, &|| self.pulse.work()).is_ok_and(|own| own == digest)
             };
             let is_equal = found.attributes.len == wanted.size && wanted.digest.map_or(has_time, has_digest);
-            if is_equal && has_time && self.can_share(top, &path, &found, wanted) {
+            if is_equal && (has_time || self.terms.is_release) && self.can_share(top, &path, &found, wanted) {
                 let link = || {
                     let at = self.stage_link(root, (&path, EntryKind::File), &wanted.path)?;
                     let renamed = root.base.rename(&at, &wanted.path, true);

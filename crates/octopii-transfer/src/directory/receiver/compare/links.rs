@@ -27,7 +27,7 @@ impl Checker {
     ) -> Result<Node, EntryError> {
         let refuse = |why| Err(EntryError::new(FailureReason::Link, why));
         let depth = self.levels.len() - 1;
-        if self.rules.is_privileged {
+        if self.rules.is_privileged || self.terms.is_release {
             return Ok(Node::Link(target));
         }
         if !self.to.links {

@@ -9,7 +9,7 @@ use octopii_vfs::{EntryKind, Status};
 use super::{Walk, WalkError, failed};
 use crate::directory::path::{direct_target, stays_inside};
 use crate::directory::protocol::{Entry, MAX_TARGET, encode_special};
-use crate::{EntryError, FailureReason};
+use crate::{EntryError, FailureReason, RELEASE};
 
 impl Walk {
     pub(super) fn link(&self, path: &Path, name: Vec<u8>, status: &Status) -> Result<Entry, WalkError> {
@@ -25,7 +25,8 @@ impl Walk {
         let is_direct = self.is_extended && !stays_inside(&target, depth) && self.is_direct(&target);
         // Receivers of version 0.1.0 refuse `a//b` and `a/`.
         let is_known = self.is_extended || !target.split(|byte| *byte == b'/').any(<[u8]>::is_empty);
-        if !(self.plan.archive || is_direct || (is_known && stays_inside(&target, depth))) {
+        let takes_any = self.plan.archive || self.plan.purpose == RELEASE;
+        if !(takes_any || is_direct || (is_known && stays_inside(&target, depth))) {
             return omit(name, "a symbolic link that may lead out of the directory");
         }
         let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;
