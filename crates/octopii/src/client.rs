@@ -4,11 +4,12 @@ mod belonging;
 mod commands;
 mod failover;
 mod feed;
+pub(crate) mod releases;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,6 +37,7 @@ use crate::certificates::rotation::ROTATE;
 use crate::service::renewals::{RENEW, Renewals};
 use crate::service::streams::{LongRead, Part, WATCH, keep_alive};
 use crate::service::{CHECK_STORE, MEMBER, MembershipChange, NodeStatus, QUERY, STATUS, connect_to_member};
+use crate::versions::desk::Desk;
 use crate::{OctopiiRuntime, Settings};
 
 /// Time limit for all parts of a list or a backup.
@@ -117,6 +119,7 @@ pub struct Client {
     closing: watch::Sender<()>,
     is_closed: watch::Sender<bool>,
     feed: Arc<Feed>,
+    desk: Arc<OnceLock<Desk>>,
     /// `None` in the simulator. Dropped last, because the other fields use it.
     _runtime: Option<OctopiiRuntime>,
 }
@@ -175,6 +178,7 @@ impl Client {
             closing: watch::Sender::new(()),
             is_closed: watch::Sender::new(false),
             feed: Arc::new(Feed::new(settings.watches.buffer)),
+            desk: Arc::default(),
             _runtime: None,
         }
     }

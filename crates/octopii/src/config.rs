@@ -17,7 +17,9 @@ use octopii_rpc::{MessengerOptions, ServerOptions};
 use octopii_transfer::{Existing, TransferOptions};
 use octopii_transport::{Address, EndpointOptions, Identity, JoinToken, Limits, NameRules, NodeId, Profile};
 
-pub use self::settings::{EndpointSettings, HttpSettings, Settings, WalSettings, WatchSettings};
+pub use self::settings::{
+    EndpointSettings, HttpSettings, ReleaseSettings, Settings, WalSettings, WatchSettings,
+};
 #[cfg(feature = "fuzzing")]
 pub use self::value::parse_values;
 pub use self::value::{expand_home, parse_duration, parse_list, parse_size};

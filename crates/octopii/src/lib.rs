@@ -10,6 +10,7 @@
 //! | copy files and directories | [`OctopiiNode::transfer`], [`OctopiiNode::transfer_to_all`] | [`transfer`] |
 //! | copy files between two machines without a cluster | [`transfer::Pairing`] | [`transfer::Ticket`] |
 //! | share configuration and locks between services | [`OctopiiNode::kv`], [`Client::kv`] | [`kv`] |
+//! | ship versions of a directory to many machines | [`Client::releases`], [`OctopiiNode::releases`] | [`release`] |
 //! | call methods of a peer, and send messages | [`Peer::call`], [`service!`], [`Peer::send`] | [`rpc`] |
 //! | replicate state of your own | [`Replicated`] | [`raft`] |
 //! | keep a durable log | [`WriteAheadLog`] | [`wal`] |
@@ -90,16 +91,19 @@ mod config;
 mod data_dir;
 mod error;
 mod fetch;
+mod keeper;
 pub mod kv;
 #[cfg(doctest)]
 mod manual;
 pub mod metrics;
 mod node;
+pub mod release;
 mod replicated;
 mod runtime;
 mod service;
 pub mod testing;
 pub mod transfer;
+mod versions;
 
 pub use bytes::Bytes;
 pub use client::Client;

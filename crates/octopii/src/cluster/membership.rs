@@ -19,7 +19,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 impl OctopiiNode {
     /// Adds this node to the cluster of `members`, such as the addresses in its join token. Waits until it has
-    /// caught up, and returns whether it votes.
+    /// caught up and holds the releases, and returns whether it votes.
     ///
     /// The node takes the place of the member `replaces`. Without one, it becomes a voter if the cluster has
     /// fewer than [`voters`](crate::raft::RaftConfig::voters). After an error or a dropped future, call this again.
@@ -39,6 +39,9 @@ impl OctopiiNode {
                 return Err(error.into());
             }
             self.pause().await;
+        }
+        if let Some((keeper, _)) = &self.parts.keeper {
+            keeper.catch_up(self.parts.config.raft.snapshot_timeout).await;
         }
         let promote = || async {
             match replaces {

@@ -241,6 +241,10 @@ keys! { |draft, value|
     /// Changes that wait in the watching process for the reader of one watch.
     settings.watches.buffer = value.size(..=1 << 30)?;
 
+    /// Directory in which a member keeps the versions of [releases](releases.md), for example on another disk. Without it:
+    /// `releases` in the data directory.
+    settings.releases.dir = Some(value.path()?);
+
     /// Calls in progress, of all peers.
     config.rpc.concurrent_calls = value.number(COUNT)?;
     /// Calls in progress, of one peer.

@@ -46,6 +46,16 @@ pub struct Settings {
     pub http: HttpSettings,
     /// Limits of the watches of the key-value store.
     pub watches: WatchSettings,
+    /// Where a member keeps releases.
+    pub releases: ReleaseSettings,
+}
+
+/// Settings of a member for releases.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReleaseSettings {
+    /// Directory for all versions, for example on another disk. Each member needs its own. Default: `releases` in the data directory.
+    pub dir: Option<PathBuf>,
 }
 
 /// Limits of the watches of the key-value store.

@@ -34,7 +34,9 @@ use crate::error::{DataDirError, JoinClusterError, StartError, io_error};
 use crate::fetch::arrivals::Arrivals;
 use crate::fetch::sharing::serve;
 use crate::fetch::sharing::shares::Shares;
+use crate::keeper::Keeper;
 use crate::service::builtins::Builtins;
+use crate::versions::desk::Desk;
 use crate::{Config, IdentitySource, OctopiiRuntime, Settings, service};
 
 /// Reason why a layer can take its kind of streams.
@@ -93,6 +95,13 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
     service::register(&mut router, &endpoint, publisher.as_ref());
     service::health::register(&mut router, &endpoint, consensus.as_ref(), &vfs, &data_dir.path);
     http_tokens::register(&mut router, consensus.as_ref());
+    let desk = Desk::install(&transfer, &vfs);
+    let keeper = consensus.clone().map(|consensus| {
+        let parts = (endpoint.clone(), desk.clone());
+        let keeper = Keeper::new(consensus, parts, data_dir.path.clone(), settings.releases.dir.clone());
+        keeper.register(&mut router);
+        (Arc::clone(&keeper), executor.spawn(keeper.run()).abort_handle())
+    });
     revocation::register(&mut router, &endpoint, issuer.as_ref());
     issuing::register(&mut router, &endpoint, consensus.as_ref(), issuer.as_ref());
     let location = (identity_location(&config, &data_dir), data_dir.lease());
@@ -121,6 +130,8 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
         releasing: watch::Sender::new(()),
         joining,
         joined,
+        keeper,
+        desk,
         server,
         shares,
         feed: Feed::new(settings.watches.buffer),

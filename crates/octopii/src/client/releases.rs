@@ -1,0 +1,160 @@
+//! The requests of a client for releases, and the copy of a version from a holder.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use octopii_raft::releases::{Change, Content};
+use octopii_rpc::{Bincode, Code, Codec, Status};
+use octopii_transfer::{Transfer, TransferOptions};
+use octopii_transport::Address;
+use octopii_vfs::Vfs;
+
+use super::failover::{MemberConnections, RetryRule};
+use super::{Client, no_answer};
+use crate::service::connect_to_member;
+use crate::service::releases::{CHANGE, READ, Read, View, WORK, Work};
+use crate::versions::call::{Call, OnProgress, is_transient};
+use crate::versions::desk::{Desk, Permit, label};
+use crate::versions::manifest::Depth;
+use crate::versions::shelf::{Shelf, installed, unfinished};
+
+/// Longest wait of a member for a change.
+pub(crate) const READ_WAIT: Duration = Duration::from_secs(5);
+
+/// A version to copy to a shelf.
+pub(crate) struct Wanted<'a> {
+    pub(crate) shelf: &'a Shelf,
+    pub(crate) name: &'a str,
+    pub(crate) version: u64,
+    pub(crate) content: Content,
+    /// The check of a copy that the shelf has already.
+    pub(crate) depth: Depth,
+    /// Maximum size of the new files.
+    pub(crate) room: u64,
+    pub(crate) on_progress: Option<&'a OnProgress>,
+}
+
+impl Client {
+    /// Returns the transfer service of this client. The first call starts it.
+    pub(crate) fn desk(&self, vfs: Arc<dyn Vfs>, options: TransferOptions) -> Desk {
+        let start =
+            || Transfer::start(&self.endpoint, Arc::clone(&vfs), options).expect("a client has no other one");
+        self.desk.get_or_init(|| Desk::install(&start(), &vfs)).clone()
+    }
+
+    pub(crate) async fn read_releases(&self, read: &Read) -> Result<View, Status> {
+        let wait = if read.known.is_some() { READ_WAIT } else { Duration::ZERO };
+        let end = self.executor().deadline(self.timeout.saturating_add(wait));
+        let body = self.ask_until(end, READ, Bincode::encode(read)?.into(), RetryRule::ReadOnly).await;
+        Bincode::decode(&body.map_err(explain)?).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
+    }
+
+    /// Returns the revision of the change.
+    pub(crate) async fn change_release(&self, name: &str, change: Change) -> Result<u64, Status> {
+        // A late copy of any other change is rejected, or has an effect that ends by itself.
+        let is_final = matches!(change, Change::Remove(_) | Change::Waive(_));
+        let rule = if is_final { RetryRule::OnlyIfNotExecuted } else { RetryRule::Numbered };
+        self.ask_typed(CHANGE, &(name, change), rule).await.map_err(explain)
+    }
+
+    /// Runs `attempt` with one member after the other, as long as it fails with an error that `is_local` to a member.
+    pub(crate) async fn with_any_member<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        is_local: fn(&Status) -> bool,
+        attempt: impl Fn(SocketAddr) -> F,
+    ) -> Result<T, Status> {
+        let (mut members, mut first) =
+            (MemberConnections::new(self, self.executor().deadline(self.timeout)), None);
+        while let Some((_, member)) = members.next().await {
+            match attempt(member.remote_addr()).await {
+                Err(error) if is_local(&error) => {
+                    first = first.filter(|it| !is_transient(it)).or(Some(error))
+                }
+                ended => return ended,
+            }
+            members.end = self.executor().deadline(self.timeout);
+        }
+        Err(first.unwrap_or_else(|| members.into_error()))
+    }
+
+    /// Connects to one member, and returns the address for calls.
+    pub(crate) async fn reach(&self, member: &Address) -> Result<SocketAddr, Status> {
+        let connecting = self.executor().timeout(self.timeout, connect_to_member(&self.endpoint, member));
+        Ok(connecting.await.unwrap_or_else(|| Err(no_answer(member)))?.remote_addr())
+    }
+
+    pub(crate) async fn begin_work(
+        &self,
+        member: SocketAddr,
+        work: (&str, u64, Work),
+    ) -> Result<Option<Call>, Status> {
+        Call::open((self.executor(), &self.rpc), member, WORK, &work).await.map_err(explain)
+    }
+
+    /// Makes sure that a shelf has a version, verified and durable. Returns whether that has needed a transfer.
+    ///
+    /// A damaged copy is repaired in its place, because a link can lead there.
+    pub(crate) async fn obtain(&self, desk: &Desk, wanted: Wanted<'_>) -> Result<bool, Status> {
+        let Wanted { shelf, name, version, content, depth, room, on_progress } = wanted;
+        let check = move |shelf: &Shelf| {
+            shelf.has(version).then(|| shelf.verify(&installed(version), &content, depth))
+        };
+        let (place, mut is_suspect) = match desk.on(shelf, check).await {
+            Some(Ok(())) => return Ok(false),
+            Some(Err(damage)) => {
+                tracing::warn!("version {version} of {name} is fetched again: {}", damage.message);
+                (installed(version), true)
+            }
+            None => (unfinished(&content, false), false),
+        };
+        let mut others = desk.on(shelf, Shelf::versions).await?;
+        others.retain(|other| *other != version);
+        others.sort_by_key(|other| other.abs_diff(version));
+        let link_dest: Vec<_> =
+            others.iter().take(2).map(|other| shelf.path.join(installed(*other))).collect();
+        loop {
+            let receive = async |member| {
+                let permit =
+                    Permit { from: None, root: shelf.path.join(&place), link_dest: link_dest.clone(), room };
+                let expectation = desk.expect(label(name, version, false), permit)?;
+                let Some(call) = self.begin_work(member, (name, version, Work::Send { is_suspect })).await?
+                else {
+                    return Ok(());
+                };
+                // The call ends only with the slowest receiver of its chain.
+                tokio::select! {
+                    biased;
+                    ended = expectation.ended() => ended,
+                    ended = call.finish(on_progress) => ended,
+                }
+            };
+            let at = place.clone();
+            let install = move |shelf: &Shelf| {
+                shelf.verify(&at, &content, Depth::Full).and_then(|()| shelf.install(&at, version))
+            };
+            let received = Box::pin(self.with_any_member(is_transient, receive)).await;
+            match async {
+                received?;
+                desk.on_locked((shelf, &place), install).await
+            }
+            .await
+            {
+                Err(damage) if damage.code == Code::DataLoss && !is_suspect => {
+                    tracing::warn!("version {version} of {name} is compared by content: {}", damage.message);
+                    is_suspect = true;
+                }
+                ended => return ended.map(|()| true),
+            }
+        }
+    }
+}
+
+fn explain(status: Status) -> Status {
+    match status.code {
+        Code::Unimplemented => {
+            Status::new(status.code, "releases need a cluster with 0.1.2 on every member: upgrade them")
+        }
+        _ => status,
+    }
+}

@@ -1,0 +1,319 @@
+//! The part of a member in releases. It holds every version that has a record, and removes the others.
+
+mod service;
+mod spread;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use octopii_raft::Consensus;
+use octopii_raft::releases::{Change, Content, MAX_TEXT, Record, Version, check_name};
+use octopii_rpc::{Code, Status};
+use octopii_transport::{Backoff, Endpoint};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use self::spread::Callers;
+use crate::client::releases::Wanted;
+use crate::service::{change_status, query_status};
+use crate::versions::call::is_transient;
+use crate::versions::desk::Desk;
+use crate::versions::manifest::Depth;
+use crate::versions::shelf::{Shelf, installed};
+use crate::{Client, Settings};
+
+/// Interval in which a member compares its directories with records that have not changed.
+const INSPECTION: Duration = Duration::from_secs(60);
+
+const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
+
+/// Number of attempts after which a member records an error that can pass by itself.
+const PATIENCE: u32 = 3;
+
+/// Number of releases that a member receives at the same time.
+const AT_ONCE: usize = 8;
+
+/// Time limit for a connection to a holder.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Space that releases leave beyond the reserve of the store, so that the member does not become short of space.
+const STORE_MARGIN: u64 = 128 << 20;
+
+/// File of a shelf with its [`Inheritance`].
+const INHERITED: &str = "inherited";
+
+pub(crate) struct Keeper {
+    pub(crate) consensus: Consensus,
+    endpoint: Endpoint,
+    pub(crate) desk: Desk,
+    /// Has one shelf for each release.
+    root: PathBuf,
+    data_dir: PathBuf,
+    places: Semaphore,
+    callers: Callers,
+    is_closed: watch::Sender<bool>,
+}
+
+/// The versions that a shelf had before the current log. After a restore, they can be newer than the backup.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct Inheritance {
+    incarnation: u64,
+    versions: BTreeSet<u64>,
+}
+
+/// Shortens a text to the limit of a record.
+pub(crate) fn shortened(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_TEXT)].to_owned()
+}
+
+impl Keeper {
+    pub(crate) fn new(
+        consensus: Consensus,
+        (endpoint, desk): (Endpoint, Desk),
+        data_dir: PathBuf,
+        root: Option<PathBuf>,
+    ) -> Arc<Self> {
+        let (root, places) = (root.unwrap_or_else(|| data_dir.join("releases")), Semaphore::new(AT_ONCE));
+        let (callers, is_closed) = Default::default();
+        Arc::new(Self { consensus, endpoint, desk, root, data_dir, places, callers, is_closed })
+    }
+
+    /// Ends the `task` of [`run`](Self::run), and the calls that only wait.
+    pub(crate) fn close(&self, task: &AbortHandle) {
+        task.abort();
+        self.is_closed.send_replace(true);
+    }
+
+    /// Follows the records, with one job for each release. Without releases, it never wakes.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let (mut changes, mut jobs) = (self.consensus.release_changes(), FuturesUnordered::new());
+        // For each release: the state that its latest job has begun with, and the number of failed jobs in a row.
+        let (mut seen, mut failures) = (BTreeMap::new(), BTreeMap::<String, u32>::new());
+        let (mut running, mut inspection) = (BTreeSet::new(), Instant::now() + INSPECTION);
+        while self.consensus.has_releases() {
+            changes.mark_unchanged();
+            let records = match self.consensus.stored_releases(None).await {
+                Ok((_, records)) => records,
+                Err(error) => {
+                    tracing::debug!("cannot read the releases: {error}");
+                    sleep(RETRY.pause(u32::MAX)).await;
+                    continue;
+                }
+            };
+            let (vfs, root) = (Arc::clone(&self.desk.vfs), self.root.clone());
+            let list = move || {
+                let names =
+                    vfs.read_dir(&root).into_iter().flatten().filter_map(|it| it.name.into_string().ok());
+                // Other directories of that disk are not the business of this member.
+                let is_shelf = |name: &String| {
+                    check_name(name).is_ok() && vfs.metadata(&root.join(name).join(INHERITED)).is_ok()
+                };
+                names.filter(is_shelf).map(|name| (name, 0)).collect()
+            };
+            let mut all: BTreeMap<_, _> = self.endpoint.executor().blocking(list).await;
+            all.extend(records.into_iter().map(|record| (record.name, record.changed)));
+            seen.retain(|name, changed| all.get(name) == Some(changed));
+            failures.retain(|name, _| all.contains_key(name));
+            for (name, changed) in &all {
+                if !seen.contains_key(name) && running.insert(name.clone()) {
+                    seen.insert(name.clone(), *changed);
+                    let job = Arc::clone(&self).job(name.clone(), failures.get(name).copied().unwrap_or(0));
+                    jobs.push(self.endpoint.executor().run(job));
+                }
+            }
+            tokio::select! {
+                biased;
+                Some(Some((name, is_settled))) = jobs.next() => {
+                    running.remove(&name);
+                    if is_settled {
+                        failures.remove(&name);
+                    } else {
+                        seen.remove(&name);
+                        *failures.entry(name).or_default() += 1;
+                    }
+                }
+                Ok(()) = changes.changed() => {}
+                () = sleep_until(inspection), if !all.is_empty() => {
+                    (seen, inspection) = (BTreeMap::new(), Instant::now() + INSPECTION);
+                }
+                else => return,
+            }
+        }
+    }
+
+    /// Returns whether the release needs no further attempt.
+    async fn job(self: Arc<Self>, name: String, failures: u32) -> (String, bool) {
+        let place = self.places.acquire().await;
+        let settled = Box::pin(self.settle(&name, failures)).await;
+        drop(place);
+        if let Err(error) = &settled {
+            match failures == PATIENCE {
+                true => tracing::warn!("the release {name} is incomplete on this member: {}", error.message),
+                false => tracing::debug!("the release {name} is incomplete on this member: {error}"),
+            }
+            sleep(RETRY.jittered(failures + 1)).await;
+        }
+        (name, settled.is_ok())
+    }
+
+    /// Removes the versions without a record, and gets the newest one that this member lacks. Its own record as a holder
+    /// starts the next job.
+    async fn settle(&self, name: &str, failures: u32) -> Result<(), Status> {
+        let (revision, record) = self.read(name).await?;
+        let (node, Record { versions, .. }) = (self.consensus.node_id(), record);
+        let no_member = || Status::new(Code::Unavailable, "this node is not a member");
+        let incarnation = *self.consensus.incarnations().get(&node).ok_or_else(no_member)?;
+        let (shelf, recorded) = (self.shelf(name).await?, versions.clone());
+        let present =
+            self.desk.on(&shelf, move |shelf| collect(shelf, incarnation, revision, &recorded)).await?;
+        let mut outcome = Ok(());
+        for (&version, known) in versions.iter().rev() {
+            let (is_holder, is_present) =
+                (known.holders.iter().any(|it| it.0 == node), present.contains(&version));
+            if is_holder && !is_present {
+                return self.withdraw(name, version, "its copy is missing").await;
+            }
+            if is_holder || (known.holders.is_empty() && !(is_present && known.is_committed)) {
+                continue;
+            }
+            let error = match self.copy(&shelf, name, version, known).await {
+                Ok(()) => return self.change(name, Change::Hold { version, node }).await,
+                Err(error) => error,
+            };
+            if (failures >= PATIENCE || !is_transient(&error)) && !known.troubles.contains_key(&node) {
+                self.change(name, Change::Lack { version, node, trouble: shortened(&error.message) }).await?;
+            }
+            // Without a holder, only an operator can help. The next inspection finds the result.
+            outcome = if known.holders.is_empty() { outcome } else { outcome.and(Err(error)) };
+        }
+        outcome
+    }
+
+    async fn copy(&self, shelf: &Shelf, name: &str, version: u64, known: &Version) -> Result<(), Status> {
+        let content = known.content;
+        if known.holders.is_empty() {
+            self.verify(shelf, version, content).await?;
+        } else {
+            let members = self.consensus.status().members;
+            let address =
+                |node| members.iter().find(|member| member.id == node).map(|member| member.addr.clone());
+            let holders = known.holders.iter().filter_map(|(node, _)| address(*node)).collect();
+            let client =
+                Client::on_endpoint(self.endpoint.clone(), holders, DIAL_TIMEOUT, &Settings::default());
+            let (depth, room) = (Depth::Full, self.room(shelf).await);
+            let wanted = Wanted { shelf, name, version, content, depth, room, on_progress: None };
+            if client.obtain(&self.desk, wanted).await? {
+                return Ok(());
+            }
+        }
+        // A killed process or an operator can have left the copy without a sync.
+        self.desk.on(shelf, move |shelf| shelf.install(&installed(version), version)).await
+    }
+
+    async fn verify(&self, shelf: &Shelf, version: u64, content: Content) -> Result<(), Status> {
+        self.desk.on(shelf, move |shelf| shelf.verify(&installed(version), &content, Depth::Full)).await
+    }
+
+    /// Checks the copy of this holder. A damaged one is withdrawn, and the next job repairs it.
+    async fn inspect(&self, name: &str, version: u64, content: Content) -> Result<(), Status> {
+        let Err(damage) = self.verify(&self.shelf(name).await?, version, content).await else {
+            return Ok(());
+        };
+        self.withdraw(name, version, &damage.message).await.and(Err(damage))
+    }
+
+    async fn withdraw(&self, name: &str, version: u64, why: &str) -> Result<(), Status> {
+        tracing::warn!("this member no longer holds version {version} of the release {name}: {why}");
+        self.change(name, Change::Lack { version, node: self.consensus.node_id(), trouble: shortened(why) })
+            .await
+    }
+
+    async fn change(&self, name: &str, change: Change) -> Result<(), Status> {
+        self.consensus.change_release(name, change).await.map(drop).map_err(change_status)
+    }
+
+    /// Returns a revision with the record at it, linearizably. A missing record has no versions.
+    pub(crate) async fn read(&self, name: &str) -> Result<(u64, Record), Status> {
+        check_name(name).map_err(|why| Status::new(Code::InvalidArgument, why))?;
+        self.consensus.current_revision().await.map_err(query_status)?;
+        let (revision, mut records) =
+            self.consensus.stored_releases(Some(name)).await.map_err(query_status)?;
+        Ok((revision, records.pop().unwrap_or_default()))
+    }
+
+    /// Opens the shelf for a valid name.
+    pub(crate) async fn shelf(&self, name: &str) -> Result<Shelf, Status> {
+        let (vfs, root, path) = (Arc::clone(&self.desk.vfs), self.root.clone(), self.root.join(name));
+        let open = move || {
+            // Only the user of the node can read the releases.
+            octopii_vfs::create_dir_all_durable(&*vfs, &root)
+                .map_err(crate::versions::manifest::failed(&root))?;
+            Shelf::create(&vfs, &path)
+        };
+        self.endpoint.executor().blocking(open).await
+    }
+
+    /// Returns the bytes that a new version can take from the disk of the store. Another disk has no such limit.
+    async fn room(&self, shelf: &Shelf) -> u64 {
+        let (vfs, data_dir) = (Arc::clone(&self.desk.vfs), self.data_dir.clone());
+        let is_apart = self.desk.on(shelf, move |shelf| {
+            let device = |path| Some(vfs.open_dir(path).ok()?.attributes("".as_ref()).ok()?.id.0);
+            device(&shelf.path) != device(&data_dir)
+        });
+        let room = if is_apart.await { None } else { self.consensus.stats().store_room };
+        room.map_or(u64::MAX, |room| room.saturating_sub(STORE_MARGIN))
+    }
+
+    /// Waits until this member holds every committed version that it can get, at most for `limit`.
+    pub(crate) async fn catch_up(&self, limit: Duration) {
+        let (mut changes, node) = (self.consensus.release_changes(), self.consensus.node_id());
+        let is_awaited = |it: &Version| {
+            let is_held = it.holders.iter().any(|(holder, _)| *holder == node);
+            it.is_committed && !is_held && !it.holders.is_empty() && !it.troubles.contains_key(&node)
+        };
+        let waiting = async {
+            while let Ok((_, records)) = self.consensus.stored_releases(None).await
+                && records.iter().any(|record| record.versions.values().any(is_awaited))
+                && changes.changed().await.is_ok()
+            {}
+        };
+        self.endpoint.executor().timeout(limit, waiting).await;
+    }
+}
+
+/// Removes the versions that had no record at `revision`, and returns the others. Blocks.
+fn collect(
+    shelf: &Shelf,
+    incarnation: u64,
+    revision: u64,
+    recorded: &BTreeMap<u64, Version>,
+) -> Result<Vec<u64>, Status> {
+    let (mut present, stored) = (shelf.versions()?, shelf.load::<Inheritance>(INHERITED)?);
+    let own = stored.clone().filter(|stored| stored.incarnation == incarnation);
+    let is_unknown = |version: &u64| own.as_ref().is_none_or(|own| own.versions.contains(version));
+    let versions =
+        present.iter().copied().filter(|it| is_unknown(it) && !recorded.contains_key(it)).collect();
+    let inherited = Inheritance { incarnation, versions };
+    if stored.as_ref() != Some(&inherited) {
+        shelf.store(INHERITED, &inherited)?;
+        for version in &inherited.versions {
+            let path = shelf.path.join(installed(*version));
+            tracing::warn!("{} has no record in this cluster, and stays until you remove it", path.display());
+        }
+    }
+    // A higher number belongs to an upload that has begun after the read.
+    let is_garbage =
+        |it: &mut u64| *it <= revision && !recorded.contains_key(it) && !inherited.versions.contains(it);
+    present.extract_if(.., is_garbage).try_for_each(|version| shelf.remove(version))?;
+    shelf.tidy(&recorded.values().map(|version| version.content).collect::<Vec<_>>())?;
+    if recorded.is_empty() {
+        shelf.remove_if_empty(INHERITED)?;
+    }
+    Ok(present)
+}

@@ -1,0 +1,151 @@
+//! The methods of a member for releases, with their rights.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use octopii_raft::releases::{Change, check_name};
+use octopii_rpc::{Code, Context, Status};
+use octopii_transport::Right;
+
+use super::Keeper;
+use crate::client::releases::READ_WAIT;
+use crate::service::builtins::Builtins;
+use crate::service::releases::{CHANGE, READ, Read, View, WORK, Work};
+use crate::service::{change_status, explain, query_status, require_administrator, status};
+use crate::versions::call::{Steps, done, respond};
+use crate::versions::desk::label;
+use crate::versions::shelf::installed;
+
+impl Keeper {
+    pub(crate) fn register(self: &Arc<Self>, router: &mut Builtins) {
+        router.add(READ, Right::Connect, self, async |keeper, context, read: Read| {
+            read.name.iter().try_for_each(|name| context.rights.check_release(name, false))?;
+            let mut view = keeper.view(read).await.map_err(|status| explain(&keeper.consensus, status))?;
+            view.records.retain(|record| context.rights.check_release(&record.name, false).is_ok());
+            Ok(view)
+        });
+        router.add(
+            CHANGE,
+            Right::Connect,
+            self,
+            async |keeper, context, (name, change): (String, Change)| {
+                let change = admit(&context, &name, change)?;
+                keeper.consensus.change_release(&name, change).await.map_err(change_status)
+            },
+        );
+        let keeper = Arc::clone(self);
+        router.require(WORK, Right::Connect).register_server_stream(
+            WORK,
+            move |context, (name, version, work)| {
+                Arc::clone(&keeper).work(context, name, version, work).boxed()
+            },
+        );
+    }
+
+    pub(crate) async fn view(&self, Read { name, known, has_followers }: Read) -> Result<View, Status> {
+        let (consensus, name) = (&self.consensus, name.as_deref());
+        name.map(check_name).transpose().map_err(|why| Status::new(Code::InvalidArgument, why))?;
+        let mut changes = consensus.release_changes();
+        let waiting = async {
+            while let Some(known) = known
+                && let Ok((_, records)) = consensus.stored_releases(name).await
+                // A member that lags behind waits too. The linearizable read follows in any case.
+                && records.first().map_or(known == 0, |record| record.changed <= known)
+                && changes.changed().await.is_ok()
+            {}
+        };
+        let mut is_closed = self.is_closed.subscribe();
+        tokio::select! {
+            biased;
+            _ = is_closed.wait_for(|is_closed| *is_closed) => {
+                return Err(Status::new(Code::Unavailable, "the member is shutting down"));
+            }
+            _ = self.endpoint.executor().timeout(READ_WAIT, waiting) => {}
+        }
+        consensus.current_revision().await.map_err(query_status)?;
+        let (_, records) = consensus.stored_releases(name).await.map_err(query_status)?;
+        let followers = match name.filter(|_| has_followers) {
+            Some(name) => consensus.stored_followers(name).await.map_err(query_status)?,
+            None => Vec::new(),
+        };
+        Ok(View {
+            formation: consensus.formation().id.unwrap_or(0),
+            members: status(consensus.node_id(), self.endpoint.local_addr(), Some(consensus)).members,
+            records,
+            followers: followers.into_iter().map(|follower| follower.report).collect(),
+        })
+    }
+
+    async fn work(
+        self: Arc<Self>,
+        context: Context,
+        name: String,
+        version: u64,
+        work: Work,
+    ) -> Result<Steps, Status> {
+        match work {
+            Work::Send { .. } => context.rights.check_release(&name, false)?,
+            Work::Upload | Work::Verify => require_publisher(&context, &name)?,
+        }
+        let (node, (_, mut record)) = (self.consensus.node_id(), self.read(&name).await?);
+        let gone = || Status::new(Code::NotFound, format!("version {version} of {name} no longer exists"));
+        let known = record.versions.remove(&version).ok_or_else(gone)?;
+        match work {
+            Work::Upload if known.is_committed || !known.holders.is_empty() => Ok(done()),
+            Work::Upload => {
+                let (shelf, from) =
+                    (self.shelf(&name).await?, (label(&name, version, true), context.peer.node_id));
+                // The publisher can have left between the end of an upload and its record.
+                if self.desk.on(&shelf, move |shelf| shelf.has(version)).await {
+                    self.desk.on(&shelf, move |shelf| shelf.install(&installed(version), version)).await?;
+                    return self.change(&name, Change::Hold { version, node }).await.map(|()| done());
+                }
+                let room = self.room(&shelf).await;
+                let received = self.desk.receive_upload(shelf, from, (version, known.content), room).await?;
+                let holding = async move {
+                    received.await?;
+                    self.change(&name, Change::Hold { version, node }).await
+                };
+                Ok(respond(holding.boxed(), Arc::default()))
+            }
+            _ if known.holders.iter().all(|(holder, _)| *holder != node) => Err(Status::new(
+                Code::Unavailable,
+                format!("node {node} does not hold version {version} of {name}"),
+            )),
+            Work::Verify => Ok(respond(
+                async move { self.inspect(&name, version, known.content).await }.boxed(),
+                Arc::default(),
+            )),
+            Work::Send { is_suspect } => Ok(self.send((name, version, is_suspect), known.content, &context)),
+        }
+    }
+}
+
+/// Returns the change that a caller can make.
+fn admit(context: &Context, name: &str, mut change: Change) -> Result<Change, Status> {
+    match &mut change {
+        Change::Report(report) => {
+            context.rights.check_release(name, true)?;
+            report.node = context.peer.node_id;
+        }
+        Change::Hold { .. } | Change::Lack { .. } => {
+            return Err(Status::new(Code::PermissionDenied, "only a member itself records what it holds"));
+        }
+        Change::Pin | Change::Waive(_) => require_administrator(context)?,
+        _ if name.is_empty() => require_administrator(context)?,
+        _ => require_publisher(context, name)?,
+    }
+    Ok(change)
+}
+
+/// Followers run what a release contains, so the right to write keys does not include this one.
+fn require_publisher(context: &Context, name: &str) -> Result<(), Status> {
+    if context.peer.role.may_administer() || context.rights.publishes(name) {
+        return Ok(());
+    }
+    let message = format!(
+        "this certificate cannot change the release {name}: use that of an operator, or one from \
+         `octopii cluster issue --role client --publish {name}`"
+    );
+    Err(Status::new(Code::PermissionDenied, message))
+}

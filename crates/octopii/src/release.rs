@@ -1,0 +1,35 @@
+//! Releases: versions of a directory that the cluster keeps and machines follow.
+//!
+//! [`Releases::put`] returns when a majority of the voters holds the new version. [`Releases::follow`] keeps the link
+//! `current` in a directory at one complete, verified version. `docs/guides/releases.md` is the guide.
+//!
+//! ```no_run
+//! # async fn example(client: octopii::Client) -> Result<(), octopii::Status> {
+//! let releases = client.releases();
+//! let version = releases.put("site", "build/").await?.version();
+//! releases.wait("site", version, std::time::Duration::from_secs(120)).await?;
+//!
+//! // On each web server:
+//! releases.follow("site", "/srv/site").exec(async |site| Ok(println!("serving {:?}", site.path()))).await?;
+//! # Ok(())
+//! # }
+//! ```
+
+mod copies;
+#[doc(hidden)]
+pub mod direct;
+mod follow;
+mod handle;
+mod hook;
+mod put;
+mod status;
+
+pub use self::copies::Finding;
+pub use self::follow::{Follow, FollowEvent};
+pub use self::handle::Releases;
+pub use self::hook::Installed;
+pub use self::put::{Published, Put};
+pub use self::status::{Follower, Release, Version};
+pub use crate::config::ReleaseSettings;
+#[doc(hidden)]
+pub use octopii_raft::releases::check_name;

@@ -1,0 +1,159 @@
+//! Copies of versions outside a follower: downloads, backups, and the check of the holders.
+
+use std::path::{Path, PathBuf};
+
+use futures_util::future::{BoxFuture, join_all};
+use octopii_raft::releases::{Change, Content};
+use octopii_rpc::{Code, Status};
+use octopii_transfer::display_path;
+use octopii_transport::{Address, NodeId};
+use octopii_vfs::create_dir_all_durable;
+use serde::Serialize;
+
+use super::handle::{Releases, find};
+use super::status::readable;
+use crate::client::releases::Wanted;
+use crate::service::releases::{Read, Work};
+use crate::versions::call::is_transient;
+use crate::versions::manifest::{Depth, failed};
+use crate::versions::shelf::{FILES, Shelf, installed};
+
+/// Number of attempts to copy a version, a second apart.
+const ATTEMPTS: u32 = 5;
+
+readable! {
+    /// The result of the check of one copy.
+    Finding {
+        /// Returns the number of the version.
+        version(): u64,
+        /// Returns the member.
+        node(): NodeId,
+        /// Returns the damage, or the reason why the member has no copy or has not answered.
+        error(&): Option<String>,
+    }
+}
+
+impl Releases {
+    /// Copies a version, by default the current one, into the new or empty directory `dir`, and returns its number. The
+    /// directory appears complete, verified and durable. Its files have no write bits.
+    pub async fn get(&self, name: &str, version: Option<u64>, dir: impl AsRef<Path>) -> Result<u64, Status> {
+        self.download(name, version, dir.as_ref().to_owned()).await
+    }
+
+    fn download<'a>(
+        &'a self,
+        name: &'a str,
+        version: Option<u64>,
+        dir: PathBuf,
+    ) -> BoxFuture<'a, Result<u64, Status>> {
+        Box::pin(async move {
+            let record = self.record(name).await?;
+            let (version, content) =
+                find(&record, version).map(|(version, known)| (version, known.content))?;
+            let refuse = |why| Status::new(Code::FailedPrecondition, format!("{} {why}", display_path(&dir)));
+            let own = dir.file_name().ok_or_else(|| refuse("has no name: name a new directory"))?.to_owned();
+            let (parent, taken) = (
+                Path::new(".").join(&dir).with_file_name(""),
+                refuse("exists: name a new or empty directory"),
+            );
+            // A later call continues in the same place. Another release has other numbers.
+            let hidden = PathBuf::from(format!(
+                ".octopii-get-{}",
+                own.to_string_lossy().chars().take(50).collect::<String>()
+            ));
+            let (at, below) = (dir.clone(), hidden.clone());
+            let open = move |vfs: &std::sync::Arc<dyn octopii_vfs::Vfs>| match vfs.metadata(&at) {
+                Ok(_) if !vfs.read_dir(&at).is_ok_and(|names| names.is_empty()) => Err(taken),
+                _ => Ok((Shelf::create(vfs, &parent.join(below))?, Shelf::open(vfs, &parent)?)),
+            };
+            let (shelf, parent) = self.desk.on(&self.desk.vfs, open).await?;
+            self.copy(&shelf, name, version, content).await?;
+            let publish =
+                move |parent: &Shelf| parent.extract(&hidden, &installed(version).join(FILES), own.as_ref());
+            self.desk.on(&parent, publish).await.map_err(failed(&dir)).map(|()| version)
+        })
+    }
+
+    /// Runs `backup` while the cluster removes no version, and then copies every version to `dir`, in the layout of a member.
+    /// Returns the number and the size of the versions, and those that have no holder.
+    #[doc(hidden)]
+    pub async fn mirror<T>(
+        &self,
+        dir: &Path,
+        backup: impl Future<Output = T>,
+    ) -> Result<(T, (u64, u64), Vec<(String, u64)>), Status> {
+        let root = dir.to_owned();
+        self.desk
+            .on(&self.desk.vfs, move |vfs| create_dir_all_durable(&**vfs, &root).map_err(failed(&root)))
+            .await?;
+        let mirroring = async {
+            let (outcome, mut total, mut lost) = (backup.await, (0, 0), Vec::new());
+            for record in self.client.read_releases(&Read::default()).await?.records {
+                octopii_raft::releases::check_name(&record.name)
+                    .map_err(|why| Status::new(Code::DataLoss, why))?;
+                let path = dir.join(&record.name);
+                let shelf = self.desk.on(&self.desk.vfs, move |vfs| Shelf::create(vfs, &path)).await?;
+                for (version, known) in record.versions.into_iter().filter(|(_, it)| it.is_committed) {
+                    if known.holders.is_empty() {
+                        lost.push((record.name.clone(), version));
+                        continue;
+                    }
+                    self.copy(&shelf, &record.name, version, known.content).await?;
+                    total = (total.0 + 1, total.1 + known.content.bytes);
+                }
+            }
+            Ok((outcome, total, lost))
+        };
+        self.pinned(("", self.client.change_release("", Change::Pin).await?), Box::pin(mirroring)).await
+    }
+
+    async fn copy(&self, shelf: &Shelf, name: &str, version: u64, content: Content) -> Result<(), Status> {
+        let (mut attempts, on_progress) = (1..ATTEMPTS, self.on_progress.as_ref());
+        loop {
+            let wanted =
+                Wanted { shelf, name, version, content, depth: Depth::Full, room: u64::MAX, on_progress };
+            match self.client.obtain(&self.desk, wanted).await {
+                Err(error) if is_transient(&error) && attempts.next().is_some() => {
+                    self.client.executor().sleep(std::time::Duration::from_secs(1)).await;
+                }
+                Err(error) if is_transient(&error) => {
+                    return Err(Status::new(Code::Unavailable, error.message).nested());
+                }
+                ended => return ended.map(drop),
+            }
+        }
+    }
+
+    /// Lets every member read its copy of a version, by default of all versions. Returns one finding for each version and
+    /// member. A member withdraws a damaged copy, and gets it again from another one.
+    pub async fn verify(&self, name: &str, version: Option<u64>) -> Result<Vec<Finding>, Status> {
+        let (record, view) = self.read(name, None, false).await?;
+        let committed = record.versions.iter().filter(|(_, it)| it.is_committed).map(|(version, _)| *version);
+        let versions: Vec<_> =
+            committed.filter(|own| version.is_none_or(|version| version == *own)).collect();
+        find(&record, version.or(versions.first().copied()))?;
+        let mut findings = Vec::new();
+        for version in versions {
+            let checks = view
+                .members
+                .iter()
+                .map(async |member| (member.id, self.check(&member.addr, name, version).await));
+            for (node, checked) in join_all(checks).await {
+                let trouble = record.versions[&version].troubles.get(&node);
+                let error = match checked {
+                    Err(error) if error.code == Code::PermissionDenied => return Err(error),
+                    checked => checked.err().map(|error| trouble.cloned().unwrap_or(error.message)),
+                };
+                findings.push(Finding { version, node, error });
+            }
+        }
+        Ok(findings)
+    }
+
+    async fn check(&self, member: &Address, name: &str, version: u64) -> Result<(), Status> {
+        match self.client.begin_work(self.client.reach(member).await?, (name, version, Work::Verify)).await? {
+            Some(call) => call.finish(None).await,
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! The same versions and the same switch without a cluster, for `octopii send --release`. Not a part of the API.
+//!
+//! The sender asks each host what it has, uploads to all, and lets them switch only when all have the version.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use octopii_raft::releases::Content;
+use octopii_rpc::{Code, Context, Router, Status};
+use octopii_transfer::TransferPlan;
+use octopii_transport::{Backoff, NodeId};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, OnceCell};
+
+use super::hook::{Hook, Installed, hook};
+use crate::OctopiiNode;
+use crate::versions::call::{Call, Steps, done, is_transient, respond};
+use crate::versions::desk::{Desk, label};
+use crate::versions::manifest::{Depth, summarize};
+use crate::versions::shelf::{Shelf, installed};
+use crate::versions::site::Site;
+use crate::versions::source::Selection;
+use crate::versions::upload::Upload;
+
+/// [`Content`] → [`Found`].
+const LOOK: &str = "release.look";
+/// A version, its content, and whether to switch to it instead of receiving it → steps.
+const WORK: &str = "release.work";
+
+/// The name of every release without a cluster. No release of a cluster can have it.
+const NAME: &str = "send --release";
+
+const LOOK_TIMEOUT: Duration = Duration::from_secs(600);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Found {
+    highest: u64,
+    /// An intact version with the content.
+    equal: Option<u64>,
+}
+
+struct Host {
+    node: Arc<OnceLock<OctopiiNode>>,
+    sender: NodeId,
+    dir: PathBuf,
+    /// Opened by the first call, because the side of an earlier login can still hold the lock.
+    site: OnceCell<Site>,
+    exec: Hook,
+    switching: Mutex<()>,
+}
+
+/// Returns the methods of a host for the node `sender`. The cell must get the node before the first call.
+pub fn serve<F>(
+    node: Arc<OnceLock<OctopiiNode>>,
+    (sender, dir): (NodeId, PathBuf),
+    exec: impl Fn(Installed) -> F + Send + Sync + 'static,
+) -> Router
+where
+    F: Future<Output = Result<(), String>> + Send + 'static,
+{
+    let host = Arc::new(Host {
+        node,
+        sender,
+        dir,
+        site: OnceCell::new(),
+        exec: hook(exec),
+        switching: Mutex::default(),
+    });
+    let (mut router, other) = (Router::new(), Arc::clone(&host));
+    router.register(LOOK, move |context, content| Arc::clone(&other).look(context, content).boxed());
+    router.register_server_stream(WORK, move |context, work| Arc::clone(&host).work(context, work).boxed());
+    router
+}
+
+impl Host {
+    async fn open(&self, context: &Context) -> Result<(&Desk, &Site), Status> {
+        let node = self.node.get().filter(|_| context.peer.node_id == self.sender);
+        let desk = &node
+            .ok_or_else(|| Status::new(Code::PermissionDenied, "only the command can ask this"))?
+            .parts
+            .desk;
+        let dir = self.dir.clone();
+        Ok((
+            desk,
+            self.site.get_or_try_init(|| desk.on(&desk.vfs, move |vfs| Site::open(vfs, &dir, NAME))).await?,
+        ))
+    }
+
+    async fn look(self: Arc<Self>, context: Context, content: Content) -> Result<Found, Status> {
+        let (desk, site) = self.open(&context).await?;
+        let look = move |site: &Site| {
+            let (shelf, versions) = (&site.shelf, site.shelf.versions()?);
+            let is_equal = |version: &u64| {
+                let listed = shelf.manifest(&installed(*version)).and_then(|manifest| summarize(&manifest));
+                listed.is_ok_and(|it| it == content)
+                    && shelf.verify(&installed(*version), &content, Depth::Quick).is_ok()
+            };
+            let equal = site.current().into_iter().chain(versions.iter().rev().copied()).find(is_equal);
+            Ok(Found { highest: versions.last().copied().unwrap_or(0), equal })
+        };
+        desk.on(site, look).await
+    }
+
+    async fn work(self: Arc<Self>, context: Context, work: (u64, Content, bool)) -> Result<Steps, Status> {
+        let ((version, content, switches), (desk, site)) = (work, self.open(&context).await?);
+        if !switches {
+            let from = (label(NAME, 0, true), self.sender);
+            let received =
+                desk.receive_upload(site.shelf.clone(), from, (version, content), u64::MAX).await?;
+            return Ok(respond(received, Arc::default()));
+        }
+        if site.state().announced == Some(version) && desk.on(site, Site::current).await == Some(version) {
+            return Ok(done());
+        }
+        let (desk, site) = (desk.clone(), site.clone());
+        let switching = async move {
+            let _alone = self.switching.lock().await;
+            let switch = move |site: &Site| {
+                let (shelf, place): (&Shelf, _) = (&site.shelf, installed(version));
+                shelf.verify(&place, &content, Depth::Quick).and_then(|()| shelf.install(&place, version))?;
+                site.switch(version, 0).and_then(|()| site.prune(&[]))
+            };
+            desk.on(&site, switch).await?;
+            (self.exec)(Installed::new(&site.shelf, version)).await.map_err(|why| {
+                Status::new(
+                    Code::FailedPrecondition,
+                    format!("has switched, but the command has failed: {why}"),
+                )
+            })?;
+            desk.on(&site, move |site| site.update(|state| state.announced = Some(version))).await
+        };
+        Ok(respond(switching.boxed(), Arc::default()))
+    }
+}
+
+/// A source on its way to hosts.
+pub struct Sender {
+    node: OctopiiNode,
+    upload: Upload,
+}
+
+impl Sender {
+    /// Reads the source. Of `plan`, the patterns, compression, rate limit, retries and progress count.
+    pub async fn new(node: &OctopiiNode, source: &Path, plan: TransferPlan) -> Result<Self, Status> {
+        let (desk, source, exclude) = (&node.parts.desk, source.to_owned(), plan.exclude().clone());
+        let (selection, content) =
+            desk.on(&desk.vfs, move |vfs| Selection::read(&**vfs, &source, exclude)).await?;
+        Ok(Self { node: node.clone(), upload: Upload { selection, content, plan } })
+    }
+
+    /// Returns the number of files and links, and their size.
+    pub fn size(&self) -> (u64, u64) {
+        (self.upload.content.files, self.upload.content.bytes)
+    }
+
+    /// Gives every host the version. Returns its number there, and the bytes that were sent.
+    pub async fn upload(&self, hosts: &[SocketAddr]) -> Vec<Result<(u64, u64), Status>> {
+        let mut failures = 0;
+        loop {
+            let results = Box::pin(self.attempt(hosts)).await;
+            let mut errors = results.iter().filter_map(|result| result.as_ref().err()).peekable();
+            failures += 1;
+            if errors.peek().is_none() || !errors.all(is_transient) || failures > self.upload.plan.retries() {
+                return results;
+            }
+            self.node.executor().sleep(RETRY.pause(failures)).await;
+        }
+    }
+
+    async fn attempt(&self, hosts: &[SocketAddr]) -> Vec<Result<(u64, u64), Status>> {
+        let content = self.upload.content;
+        let looks =
+            hosts.iter().map(|host| self.node.rpc().call::<_, Found>(*host, LOOK, &content, LOOK_TIMEOUT));
+        let found = join_all(looks).await;
+        let version = found.iter().flatten().map(|it| it.highest).max().unwrap_or(0).saturating_add(1);
+        let mut results: Vec<_> =
+            found.into_iter().map(|it| it.map(|it| (it.equal.unwrap_or(version), 0))).collect();
+        // No host can switch after the error of one, so an upload would be useless.
+        let is_useful = results.iter().all(Result::is_ok);
+        let (mut calls, mut waiting) = (Vec::new(), Vec::new());
+        for (host, result) in
+            hosts.iter().zip(&mut results).filter(|(_, it)| is_useful && **it == Ok((version, 0)))
+        {
+            match self.call(*host, version, false).await {
+                Ok(None) => {}
+                Ok(Some(call)) => _ = (calls.push((*host, call)), waiting.push(result)),
+                Err(error) => *result = Err(error),
+            }
+        }
+        let sent = self.upload.send(&self.node.parts.desk, label(NAME, 0, true), calls).await;
+        waiting.into_iter().zip(sent).for_each(|(result, sent)| *result = sent.map(|bytes| (version, bytes)));
+        results
+    }
+
+    /// Lets a host switch and run its command. Returns false if it has done both before.
+    pub async fn switch(&self, host: SocketAddr, version: u64) -> Result<bool, Status> {
+        let Some(call) = self.call(host, version, true).await? else { return Ok(false) };
+        call.finish(None).await.map(|()| true)
+    }
+
+    async fn call(&self, host: SocketAddr, version: u64, switches: bool) -> Result<Option<Call>, Status> {
+        Call::open(
+            (self.node.executor(), self.node.rpc()),
+            host,
+            WORK,
+            &(version, self.upload.content, switches),
+        )
+        .await
+    }
+}

@@ -1,0 +1,41 @@
+//! The application's part in a switch.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+
+use crate::versions::shelf::Shelf;
+
+/// A complete and verified version on this machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Installed {
+    version: u64,
+    path: PathBuf,
+}
+
+impl Installed {
+    pub(super) fn new(shelf: &Shelf, version: u64) -> Self {
+        Self { version, path: shelf.files(version) }
+    }
+
+    /// Returns the number of the version.
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Returns the real path of its files. Unlike `current`, it never leads to another version.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+pub(super) type Hook = Arc<dyn Fn(Installed) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
+pub(super) fn hook<F>(run: impl Fn(Installed) -> F + Send + Sync + 'static) -> Hook
+where
+    F: Future<Output = Result<(), String>> + Send + 'static,
+{
+    Arc::new(move |installed| run(installed).boxed())
+}

@@ -1,0 +1,224 @@
+//! Publishes a version: pin, upload, wait for a majority, commit.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use octopii_raft::releases::{Change, Content, MAX_KEEP, Record};
+use octopii_rpc::{Code, Status};
+use octopii_transfer::TransferPlan;
+use octopii_transport::Backoff;
+use serde::Serialize;
+
+use super::handle::{Order, Releases, check_current};
+use super::status::readable;
+use crate::certificates::now;
+use crate::service::releases::Work;
+use crate::versions::call::is_transient;
+use crate::versions::desk::label;
+use crate::versions::source::Selection;
+use crate::versions::upload::Upload;
+
+/// Pauses and number of the attempts to upload, and of consecutive reads that fail.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
+const ATTEMPTS: u32 = 7;
+
+/// The members get this time for their copies, and a further second for each of these bytes and files.
+const SPREAD: Duration = Duration::from_secs(60);
+const SLOWEST: (u64, u64) = (256 << 10, 100);
+
+/// A version to publish, from [`Releases::put`]. Set its options, then await it.
+#[derive(Debug)]
+#[must_use = "nothing is published until this is awaited"]
+pub struct Put {
+    releases: Releases,
+    name: String,
+    source: PathBuf,
+    order: Order,
+    plan: TransferPlan,
+}
+
+readable! {
+    /// Result of [`Releases::put`]. A majority of the voters holds the version, verified and durable.
+    Published {
+        /// Returns the number of the version.
+        version(): u64,
+        /// Returns whether this call has created it. Otherwise, a version with equal content has existed.
+        is_new(): bool,
+        /// Returns the number of its files and links.
+        files(): u64,
+        /// Returns the total size of its files.
+        bytes(): u64,
+        /// Returns the content bytes of the upload, as sent.
+        sent_bytes(): u64,
+    }
+}
+
+impl Releases {
+    /// Publishes a directory or a file as the current version of the release `name`. Only changes travel, and equal content
+    /// makes no new version.
+    ///
+    /// A version keeps files, directories, symbolic links and modes. Its files lose their write bits. The call fails, and changes
+    /// nothing, if the source is empty, has a device, a pipe or a socket, or changes meanwhile.
+    pub fn put(&self, name: impl Into<String>, source: impl Into<PathBuf>) -> Put {
+        let mut plan = TransferPlan::push();
+        plan.set_compress(Some(TransferPlan::COMPRESS_AUTO));
+        Put {
+            releases: self.clone(),
+            name: name.into(),
+            source: source.into(),
+            order: Order::default(),
+            plan,
+        }
+    }
+}
+
+impl Put {
+    /// Lets the followers fetch and check the version, without a switch. [`Releases::switch_to`] makes it the current one.
+    pub fn stage(mut self) -> Self {
+        self.order.is_staged = true;
+        self
+    }
+
+    /// Sets the number of the newest versions that stay, from 1 to 100, also for later calls. The current, the previous and
+    /// the staged version always stay. Default: 5.
+    pub fn keep(mut self, versions: u16) -> Self {
+        self.order.keep = Some(versions);
+        self
+    }
+
+    /// Fails with `Aborted` unless this version is the current one, or none is for 0. This guards against a rival.
+    pub fn if_current(mut self, version: u64) -> Self {
+        self.order.if_current = Some(version);
+        self
+    }
+
+    /// Takes `exclude`, `compress` and `rate_limit` for the upload from `plan`.
+    pub fn plan(mut self, plan: &TransferPlan) -> Self {
+        self.plan
+            .set_exclude(plan.exclude().clone())
+            .set_compress(plan.compress())
+            .set_rate_limit(plan.rate_limit());
+        self
+    }
+
+    async fn run(self) -> Result<Published, Status> {
+        let Self { releases, name, source, order, mut plan } = self;
+        if order.keep.is_some_and(|keep| !(1..=MAX_KEEP).contains(&keep)) {
+            return Err(Status::new(
+                Code::InvalidArgument,
+                format!("a release keeps 1 to {MAX_KEEP} versions"),
+            ));
+        }
+        // A wrong name or address must not wait for the digest of a large source.
+        releases.record(&name).await?;
+        let exclude = plan.exclude().clone();
+        let (selection, content) = releases
+            .desk
+            .on(&releases.desk.vfs, move |vfs| Selection::read(&**vfs, &source, exclude))
+            .await?;
+        let Content { files, bytes, .. } = content;
+        let (record, view) = releases.read(&name, None, false).await?;
+        let voters: BTreeSet<_> = view.members.iter().filter(|it| it.voter).map(|it| it.id).collect();
+        let equal = record.versions.iter().filter(|(_, it)| it.is_committed && it.content == content);
+        let equal = equal.filter(|(_, it)| it.has_majority(&voters)).map(|(version, _)| *version);
+        if let Some(version) = equal.max_by_key(|version| record.head == Some(*version)) {
+            releases.order(record, version, order).await?;
+            return Ok(Published { version, is_new: false, files, bytes, sent_bytes: 0 });
+        }
+        check_current(&record, order.if_current)?;
+        if let Some(report) = releases.on_progress.clone() {
+            plan.on_progress(Arc::new(move |progress| progress.tree.into_iter().for_each(&*report)));
+        }
+        let version =
+            releases.client.change_release(&name, Change::Begin { content, created: now() }).await?;
+        let publishing = async {
+            let sent_bytes = upload(&releases, &name, version, &Upload { selection, content, plan }).await?;
+            releases.order(spread(&releases, &name, version, content).await?, version, order).await?;
+            Ok(Published { version, is_new: true, files, bytes, sent_bytes })
+        };
+        releases.pinned((&name, version), Box::pin(publishing)).await
+    }
+}
+
+impl IntoFuture for Put {
+    type Output = Result<Published, Status>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+/// Gives the version its first holder. Returns the bytes of the last attempt.
+async fn upload(
+    Releases { client, desk, .. }: &Releases,
+    name: &str,
+    version: u64,
+    upload: &Upload,
+) -> Result<u64, Status> {
+    let is_passing = |error: &Status| is_transient(error) || error.code == Code::DataLoss;
+    let is_local = |error: &Status| {
+        is_transient(error) || matches!(error.code, Code::DataLoss | Code::ResourceExhausted)
+    };
+    let attempt = async |member| match client.begin_work(member, (name, version, Work::Upload)).await? {
+        Some(call) => upload.send(desk, label(name, version, true), vec![(member, call)]).await.remove(0),
+        None => Ok(0),
+    };
+    let mut failures = 0;
+    loop {
+        failures += 1;
+        match client.with_any_member(is_local, attempt).await {
+            Err(error) if is_passing(&error) && failures < ATTEMPTS => {
+                tracing::info!("the upload is tried again: {}", error.message);
+                client.executor().sleep(RETRY.jittered(failures)).await;
+            }
+            Err(error) if is_transient(&error) => {
+                return Err(not_published(Code::Unavailable, &error.message));
+            }
+            ended => return ended,
+        }
+    }
+}
+
+/// Waits until a majority of the voters holds the version, and returns its record.
+async fn spread(releases: &Releases, name: &str, version: u64, content: Content) -> Result<Record, Status> {
+    let limit = SPREAD + Duration::from_secs(content.bytes / SLOWEST.0 + content.files / SLOWEST.1);
+    let (executor, mut changed, mut failures) = (releases.client.executor(), None, 0);
+    let end = executor.deadline(limit);
+    loop {
+        let (record, view) = match releases.read(name, changed, false).await {
+            Err(error) if is_transient(&error) && failures < ATTEMPTS => {
+                failures += 1;
+                executor.sleep(RETRY.jittered(failures)).await;
+                continue;
+            }
+            read => read?,
+        };
+        let voters: BTreeSet<_> = view.members.iter().filter(|it| it.voter).map(|it| it.id).collect();
+        let known = record.versions.get(&version);
+        let known =
+            known.ok_or_else(|| not_published(Code::FailedPrecondition, "the version has lost its pin"))?;
+        if known.has_majority(&voters) {
+            return Ok(record);
+        }
+        let hopeful = voters.iter().filter(|node| !known.troubles.contains_key(node)).count();
+        if 2 * hopeful <= voters.len() || executor.now() >= end {
+            let lacking =
+                voters.iter().filter(|node| known.holders.iter().all(|(holder, _)| holder != *node));
+            let reason =
+                |node| known.troubles.get(node).map_or("it has not answered in time", String::as_str);
+            let reasons: Vec<_> = lacking.map(|node| format!("node {node}: {}", reason(node))).collect();
+            let why = format!("no majority of the voters holds the version ({})", reasons.join("; "));
+            return Err(not_published(Code::FailedPrecondition, &why));
+        }
+        (changed, failures) = (Some(record.changed), 0);
+    }
+}
+
+fn not_published(code: Code, why: &str) -> Status {
+    Status::new(code, format!("{why}; nothing was published, and the same command continues the upload"))
+        .nested()
+}

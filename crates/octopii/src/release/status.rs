@@ -1,0 +1,120 @@
+//! What the cluster knows about a release. The types serialize as the JSON of the command and of HTTP.
+
+use std::collections::BTreeMap;
+
+use octopii_raft::releases::{Record, Report};
+use octopii_transfer::Digest;
+use octopii_transport::NodeId;
+use serde::Serialize;
+
+/// Declares a struct with a getter for each field. `&` marks one that borrows.
+macro_rules! readable {
+    ($(#[$doc:meta])* $name:ident { $($(#[$about:meta])* $field:ident($($borrow:tt)?): $type:ty,)* }) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+        pub struct $name {
+            $(pub(super) $field: $type,)*
+        }
+
+        impl $name {
+            $($(#[$about])* pub fn $field(&self) -> $($borrow)? $type {
+                $($borrow)? self.$field
+            })*
+        }
+    };
+}
+pub(super) use readable;
+
+readable! {
+    /// A name with its versions.
+    Release {
+        /// Returns the name.
+        name(&): String,
+        /// Returns the version for the followers.
+        current(): Option<u64>,
+        /// Returns the version to which [`undo`](super::Releases::undo) leads.
+        previous(): Option<u64>,
+        /// Returns the version that followers fetch and check, without a switch.
+        staged(): Option<u64>,
+        /// Returns the number of the newest versions that stay.
+        keep(): u16,
+        /// Returns the versions, the oldest first.
+        versions(&): Vec<Version>,
+        /// Returns the followers that have reported within 30 s. [`list`](super::Releases::list) leaves them out.
+        followers(&): Vec<Follower>,
+    }
+}
+
+readable! {
+    /// One version of a release. Its content never changes.
+    Version {
+        /// Returns the number. Numbers grow, with gaps, and are never used twice.
+        version(): u64,
+        /// Returns whether it is published. Otherwise, its publisher is still at work.
+        committed(): bool,
+        /// Returns the SHA-256 of its paths, modes, link targets and file contents, in hexadecimal digits.
+        digest(&): String,
+        /// Returns the number of its files and links.
+        files(): u64,
+        /// Returns the total size of its files.
+        bytes(): u64,
+        /// Returns the time of its publisher, in seconds since 1970.
+        created(): u64,
+        /// Returns the members with a verified and durable copy.
+        holders(&): Vec<NodeId>,
+        /// Returns the members that cannot get a copy, with the reason.
+        errors(&): BTreeMap<NodeId, String>,
+    }
+}
+
+readable! {
+    /// A machine that follows a release.
+    Follower {
+        /// Returns its [label](super::Follow::label).
+        label(&): String,
+        /// Returns the node id in its certificate.
+        node(): NodeId,
+        /// Returns the version of its link.
+        current(): Option<u64>,
+        /// Returns whether the hook after its switch has succeeded.
+        ready(): bool,
+        /// Returns the staged version, if it has passed the check there.
+        staged(): Option<u64>,
+        /// Returns the reason why it has not reached a version.
+        error(&): Option<String>,
+    }
+}
+
+impl Release {
+    pub(crate) fn new(record: Record, followers: Vec<Report>) -> Self {
+        let Record { name, head: current, previous, staged, keep, versions, .. } = record;
+        let versions = versions.into_iter().map(|(version, known)| {
+            let mut holders: Vec<_> = known.holders.iter().map(|(node, _)| *node).collect();
+            holders.sort_unstable();
+            let (content, created, committed, errors) =
+                (known.content, known.created, known.is_committed, known.troubles);
+            let digest = Digest(content.digest).to_string();
+            Version {
+                version,
+                committed,
+                digest,
+                files: content.files,
+                bytes: content.bytes,
+                created,
+                holders,
+                errors,
+            }
+        });
+        let follower = |Report { label, node, current, is_announced: ready, staged, error, .. }| Follower {
+            label,
+            node,
+            current,
+            ready,
+            staged,
+            error,
+        };
+        let mut followers: Vec<_> = followers.into_iter().map(follower).collect();
+        followers.sort_by(|a, b| a.label.cmp(&b.label));
+        Self { name, current, previous, staged, keep, versions: versions.collect(), followers }
+    }
+}

@@ -1,0 +1,41 @@
+//! Methods and messages for releases. `keeper` serves them.
+
+use octopii_raft::releases::{Record, Report};
+use serde::{Deserialize, Serialize};
+
+use super::Member;
+
+/// [`Read`] → [`View`], linearizably.
+pub(crate) const READ: &str = "octopii.read_releases";
+/// The name of a release and a [`Change`](octopii_raft::releases::Change) → its revision.
+pub(crate) const CHANGE: &str = "octopii.change_release";
+/// The name of a release, a version and [`Work`] → a stream of [`Step`](crate::versions::call::Step)s.
+pub(crate) const WORK: &str = "octopii.release_content";
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Read {
+    /// `None` for all releases that the caller can read.
+    pub(crate) name: Option<String>,
+    /// If the record has last changed at this revision, the member waits up to 5 s for a change. 0 stands for no record.
+    pub(crate) known: Option<u64>,
+    pub(crate) has_followers: bool,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct View {
+    pub(crate) formation: u64,
+    pub(crate) members: Vec<Member>,
+    pub(crate) records: Vec<Record>,
+    pub(crate) followers: Vec<Report>,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum Work {
+    /// The member receives the version from the caller, and becomes its first holder.
+    Upload,
+    /// A holder sends the version to the caller. If the last copy was damaged, the holder checks its own first, and both
+    /// sides compare all files by their content.
+    Send { is_suspect: bool },
+    /// A holder checks its copy, and withdraws if it is damaged.
+    Verify,
+}

@@ -1,0 +1,204 @@
+//! Accepts the transfers of versions that this process has asked for, and no others.
+//!
+//! A relay chain has one offer for all its receivers, so the offer names only the release and the version.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use octopii_rpc::{Code, Status};
+use octopii_transfer::{
+    Existing, FailureCode, FailureReason, RELEASE, ReceivedTree, Refusal, Transfer, TransferError,
+    TransferId, TransferPlan, TreeDestination, TreeLimits, TreeOffer, TreePolicy, TreeReport, TreeTerms,
+};
+use octopii_transport::{NodeId, PeerRole, Rights};
+use octopii_vfs::Vfs;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::shelf::Shelf;
+
+/// Pause and number of the attempts to lock a directory. An interrupted transfer first makes its files durable.
+const LOCK_PAUSE: Duration = Duration::from_millis(20);
+const LOCK_ATTEMPTS: u32 = 1500;
+
+/// The transfer service of an endpoint, with the versions that it expects.
+#[derive(Debug, Clone)]
+pub(crate) struct Desk {
+    pub(crate) transfer: Transfer,
+    pub(crate) vfs: Arc<dyn Vfs>,
+    policy: Policy,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Policy(Arc<Mutex<BTreeMap<Bytes, Arc<Expected>>>>);
+
+/// Where a transfer can write.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    /// The sender. `None` stands for any member.
+    pub(crate) from: Option<NodeId>,
+    pub(crate) root: PathBuf,
+    pub(crate) link_dest: Vec<PathBuf>,
+    /// Maximum size of the new files.
+    pub(crate) room: u64,
+}
+
+#[derive(Debug)]
+struct Expected {
+    permit: Permit,
+    /// The latest accepted transfer. An earlier one can still be ending.
+    accepted: Mutex<Option<TransferId>>,
+    outcome: watch::Sender<Option<Result<(), Status>>>,
+}
+
+/// Dropping it ends the permit.
+pub(crate) struct Expectation(Policy, Bytes, Arc<Expected>);
+
+/// Returns the name of a transfer in its offer.
+pub(crate) fn label(name: &str, version: u64, is_upload: bool) -> Bytes {
+    [&[u8::from(is_upload)][..], &version.to_le_bytes(), name.as_bytes()].concat().into()
+}
+
+/// Returns `plan` with the options that make the copy equal to a version.
+pub(crate) fn plan_for(label: Bytes, mut plan: TransferPlan) -> TransferPlan {
+    plan.set_purpose(RELEASE.to_owned()).set_meta(label).set_name(Some("version".to_owned()));
+    plan.set_links(true).set_delete(true).set_only_directory(true).set_source_id(Some(RELEASE.to_owned()));
+    plan
+}
+
+/// Converts the end of a transfer. `DataLoss` means that entries have failed for another reason than a full disk.
+pub(crate) fn outcome(ended: Result<Option<&TreeReport>, &TransferError>) -> Result<(), Status> {
+    let full = |why: &dyn std::fmt::Display| {
+        Status::new(Code::ResourceExhausted, format!("the version does not fit on the disk: {why}"))
+    };
+    match ended.map(|report| report.and_then(|report| report.errors().next())) {
+        Ok(None) => Ok(()),
+        Ok(Some(entry))
+            if matches!(entry.error.reason, FailureReason::StorageFull | FailureReason::Limit) =>
+        {
+            Err(full(entry))
+        }
+        Ok(Some(entry)) => Err(Status::new(Code::DataLoss, entry.to_string())),
+        Err(error @ TransferError::Source(_)) => Err(Status::new(Code::DataLoss, error.to_string())),
+        Err(TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. })
+            if refusal.code == FailureCode::StorageFull =>
+        {
+            Err(full(refusal))
+        }
+        Err(error) => Err(Status::new(Code::Unavailable, error.to_string())),
+    }
+}
+
+impl Desk {
+    pub(crate) fn install(transfer: &Transfer, vfs: &Arc<dyn Vfs>) -> Self {
+        let policy = Policy::default();
+        transfer.receive_trees(RELEASE, policy.clone());
+        Self { transfer: transfer.clone(), vfs: Arc::clone(vfs), policy }
+    }
+
+    pub(crate) fn expect(&self, label: Bytes, permit: Permit) -> Result<Expectation, Status> {
+        let mut all = self.policy.0.lock();
+        if all.contains_key(&label) {
+            return Err(Status::new(
+                Code::Unavailable,
+                "this process is receiving the version already: try again",
+            ));
+        }
+        let expected =
+            Arc::new(Expected { permit, accepted: Mutex::new(None), outcome: watch::Sender::new(None) });
+        all.insert(label.clone(), Arc::clone(&expected));
+        Ok(Expectation(self.policy.clone(), label, expected))
+    }
+
+    /// Runs work on a shelf, on a blocking thread.
+    pub(crate) async fn on<S: Clone + Send + 'static, T: Send + 'static>(
+        &self,
+        shelf: &S,
+        work: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> T {
+        let shelf = shelf.clone();
+        self.transfer.executor().blocking(move || work(&shelf)).await
+    }
+
+    /// Like [`on`](Self::on), when no transfer can write to `root` any more. End the expectation first.
+    pub(crate) async fn on_locked(
+        &self,
+        (shelf, root): (&Shelf, &Path),
+        work: impl FnOnce(&Shelf) -> Result<(), Status> + Send + 'static,
+    ) -> Result<(), Status> {
+        let mut attempts = 0..LOCK_ATTEMPTS;
+        loop {
+            let root = root.to_owned();
+            match self.on(shelf, move |shelf| (shelf.lock(&root), shelf.dir.attributes(&root).is_ok())).await
+            {
+                (Err(busy), true) if busy.code == Code::Unavailable && attempts.next().is_some() => {
+                    self.transfer.executor().sleep(LOCK_PAUSE).await;
+                }
+                (lock, _) => return self.on(shelf, move |shelf| lock.and_then(|_held| work(shelf))).await,
+            }
+        }
+    }
+}
+
+impl Expectation {
+    /// Waits for the end of the transfer. Cancel-safe.
+    pub(crate) async fn ended(&self) -> Result<(), Status> {
+        let mut outcome = self.2.outcome.subscribe();
+        let ended = outcome.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
+        ended.expect("the expectation owns the sender")
+    }
+}
+
+impl Drop for Expectation {
+    fn drop(&mut self) {
+        self.0.0.lock().remove(&self.1);
+    }
+}
+
+impl Policy {
+    fn find(&self, offer: &TreeOffer) -> Option<Arc<Expected>> {
+        let is_sender = |from: Option<NodeId>| {
+            from.map_or(offer.peer.role == PeerRole::Member, |node| node == offer.peer.node_id)
+        };
+        self.0.lock().get(&offer.meta).filter(|it| is_sender(it.permit.from) && !offer.dry_run).cloned()
+    }
+
+    fn end(&self, offer: &TreeOffer, outcome: Result<(), Status>) {
+        if let Some(expected) = self.find(offer).filter(|it| *it.accepted.lock() == Some(offer.id)) {
+            expected.outcome.send_replace(Some(outcome));
+        }
+    }
+}
+
+impl TreePolicy for Policy {
+    fn admits_limited(&self, offer: &TreeOffer, _: &Rights) -> bool {
+        self.find(offer).is_some()
+    }
+
+    fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
+        let expected = self.find(offer).ok_or_else(|| Refusal::rejected("this version was not requested"))?;
+        *expected.accepted.lock() = Some(offer.id);
+        let Permit { root, room, .. } = &expected.permit;
+        let to = TreeDestination::new(root.with_file_name(""), root.file_name().unwrap_or_default());
+        let limits = TreeLimits { bytes: *room, ..TreeLimits::default() };
+        Ok(TreeDestination { existing: Existing::Replace, links: true, delete: true, limits, ..to })
+    }
+
+    fn terms(&self, offer: &TreeOffer) -> TreeTerms {
+        let (mut terms, expected) = (TreeTerms::default(), self.find(offer));
+        (terms.is_release, terms.refuses_archive) = (true, true);
+        terms.link_dest = expected.map(|it| it.permit.link_dest.clone()).unwrap_or_default();
+        terms
+    }
+
+    fn received(&self, received: ReceivedTree) {
+        self.end(&received.offer, outcome(Ok(Some(&received.report))));
+    }
+
+    fn failed(&self, offer: &TreeOffer, error: &TransferError) {
+        self.end(offer, outcome(Err(error)));
+    }
+}

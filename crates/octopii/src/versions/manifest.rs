@@ -1,0 +1,248 @@
+//! The list of the entries of a version. `docs/formats/releases.md` describes the file. All functions block.
+
+use std::ffi::OsStr;
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use octopii_raft::releases::Content;
+use octopii_rpc::{Bincode, Code, Codec, Status};
+use octopii_transfer::display_path;
+use octopii_vfs::{Attributes, DirHandle, EntryKind, FileHandle, OpenMode};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+const MAGIC: &[u8; 8] = b"OCTOREL1";
+
+/// A path and the target of a link have about 4 KiB each.
+const MAX_ENTRY: u32 = 16 << 10;
+
+/// Start of the names that no transfer sends.
+const OWN_NAMES: &[u8] = b".octopii-";
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    #[serde(with = "serde_bytes")]
+    path: Vec<u8>,
+    pub(crate) kind: Kind,
+    /// Seconds and nanoseconds. The time is no part of the content. It only spares the hashing of an untouched file.
+    pub(crate) modified: (i64, u32),
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Kind {
+    Directory { mode: u32 },
+    File { mode: u32, size: u64, digest: [u8; 32] },
+    Link(#[serde(with = "serde_bytes")] Vec<u8>),
+}
+
+/// How much of a version a check reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Depth {
+    /// Trusts a file with its listed size and time, and ignores entries that a program has added.
+    Quick,
+    Full,
+}
+
+impl Entry {
+    pub(crate) fn path(&self) -> &Path {
+        OsStr::from_bytes(&self.path).as_ref()
+    }
+}
+
+/// Converts an error of the disk.
+pub(crate) fn failed(path: &Path) -> impl Fn(io::Error) -> Status {
+    move |error| {
+        let (code, advice) = match error.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                (Code::ResourceExhausted, "; free some space there")
+            }
+            _ => (Code::FailedPrecondition, ""),
+        };
+        Status::new(code, format!("{}: {error}{advice}", display_path(path)))
+    }
+}
+
+/// Reads the directory `root`, which has the path `at`, and passes each entry to `each`.
+pub(crate) fn scan(
+    root: &DirHandle,
+    at: &Path,
+    each: &mut dyn FnMut(Entry) -> Result<(), Status>,
+) -> Result<Content, Status> {
+    let list = |dir: PathBuf| Ok::<_, Status>((root.list(&dir).map_err(failed(&at.join(&dir)))?, dir));
+    let (mut open, mut summary) = (vec![list(PathBuf::new())?], Summary::default());
+    while let Some((names, dir)) = open.last_mut() {
+        let Some(path) =
+            names.find(|name| !name.as_bytes().starts_with(OWN_NAMES)).map(|name| dir.join(name))
+        else {
+            open.pop();
+            continue;
+        };
+        let described =
+            root.attributes(&path).and_then(|found| Ok((describe(root, &path, found, None)?, found)));
+        let (kind, Attributes { modified, .. }) = described.map_err(failed(&at.join(&path)))?;
+        if matches!(kind, Kind::Directory { .. }) {
+            open.push(list(path.clone())?);
+        }
+        let (path, modified) = (path.into_os_string().into_vec(), (modified.seconds, modified.nanoseconds));
+        let entry = Entry { path, kind, modified };
+        summary.add(&entry);
+        each(entry)?;
+    }
+    Ok(summary.finish())
+}
+
+/// Returns what an entry is in a release. The receiver gives it these modes too. A file is read unless its digest is `known`.
+fn describe(root: &DirHandle, path: &Path, found: Attributes, known: Option<[u8; 32]>) -> io::Result<Kind> {
+    Ok(match found.kind {
+        EntryKind::Directory => Kind::Directory { mode: (found.mode & 0o777) | 0o700 },
+        EntryKind::Link => Kind::Link(root.read_link(path)?.into_vec()),
+        EntryKind::File => {
+            let digest = known.map_or_else(|| hash(root.open(path, OpenMode::Read)?, found.len), Ok)?;
+            Kind::File { mode: (found.mode & 0o555) | 0o400, size: found.len, digest }
+        }
+        EntryKind::Special => {
+            return Err(io::Error::other("a release has no devices, pipes or sockets: remove or exclude it"));
+        }
+    })
+}
+
+fn hash(file: FileHandle, len: u64) -> io::Result<[u8; 32]> {
+    let (mut hasher, mut buffer) = (Sha256::new(), vec![0; len.min(256 << 10) as usize]);
+    let mut file = Cursor(file, 0).take(len);
+    while let len @ 1.. = file.read(&mut buffer)? {
+        hasher.update(&buffer[..len]);
+    }
+    Ok(hasher.finalize().into())
+}
+
+/// Checks that `manifest` describes `content`, and that `files` has its entries. Damage has the code `DataLoss`.
+pub(crate) fn check(
+    manifest: &FileHandle,
+    (files, at): (&DirHandle, &Path),
+    content: &Content,
+    depth: Depth,
+) -> Result<(), Status> {
+    let damaged = |path: &Path, why: &dyn std::fmt::Display| {
+        Status::new(
+            Code::DataLoss,
+            format!("{} is damaged: {why}", display_path(&at.join(path).components().as_path())),
+        )
+    };
+    let top = Path::new("");
+    if summarize(manifest).map_err(|e| damaged(top, &e))? != *content {
+        return Err(damaged(top, &"its manifest describes other content"));
+    }
+    let count = |dir: &Path| match depth {
+        Depth::Full => Ok(files.list(dir)?.filter(|name| !name.as_bytes().starts_with(OWN_NAMES)).count()),
+        Depth::Quick => Ok::<_, io::Error>(0),
+    };
+    let (mut present, mut listed) = (count(top).map_err(|e| damaged(top, &e))?, 0);
+    for entry in entries(manifest) {
+        let entry = entry.map_err(|e| damaged(top, &e))?;
+        let (path, unreadable) = (entry.path(), |e| damaged(entry.path(), &e));
+        let found = files.attributes(path).map_err(unreadable)?;
+        let is_untouched = (found.modified.seconds, found.modified.nanoseconds) == entry.modified;
+        let known = match entry.kind {
+            Kind::File { digest, .. } if depth == Depth::Quick && is_untouched => Some(digest),
+            _ => None,
+        };
+        if describe(files, path, found, known).map_err(unreadable)? != entry.kind {
+            return Err(damaged(path, &"it differs from the manifest"));
+        }
+        present += if found.kind == EntryKind::Directory { count(path).map_err(unreadable)? } else { 0 };
+        listed += 1;
+    }
+    if present > listed { Err(damaged(top, &"it has entries that the manifest lacks")) } else { Ok(()) }
+}
+
+/// Returns the content that a manifest describes.
+pub(crate) fn summarize(manifest: &FileHandle) -> io::Result<Content> {
+    let mut summary = Summary::default();
+    entries(manifest).try_for_each(|entry| entry.map(|entry| summary.add(&entry)))?;
+    Ok(summary.finish())
+}
+
+pub(crate) fn entries(manifest: &FileHandle) -> impl Iterator<Item = io::Result<Entry>> + use<> {
+    parse(BufReader::new(Cursor(manifest.clone(), 0)))
+}
+
+/// Stop at the first error.
+pub(crate) fn parse(mut input: impl BufRead) -> impl Iterator<Item = io::Result<Entry>> {
+    let mut has_begun = false;
+    let mut next = move || {
+        let (mut magic, mut len) = (*MAGIC, [0; 4]);
+        if !std::mem::replace(&mut has_begun, true) {
+            input.read_exact(&mut magic)?;
+        }
+        if magic == *MAGIC && input.fill_buf()?.is_empty() {
+            return Ok(None);
+        }
+        input.read_exact(&mut len)?;
+        if magic != *MAGIC || u32::from_le_bytes(len) > MAX_ENTRY {
+            return Err(io::Error::other("its manifest has an unknown format"));
+        }
+        let mut bytes = vec![0; u32::from_le_bytes(len) as usize];
+        input.read_exact(&mut bytes)?;
+        Bincode::decode(&bytes).map(Some).map_err(io::Error::other)
+    };
+    std::iter::from_fn(move || next().transpose())
+}
+
+pub(crate) struct Writer(BufWriter<Cursor>);
+
+impl Writer {
+    pub(crate) fn new(file: FileHandle) -> io::Result<Self> {
+        let mut out = BufWriter::new(Cursor(file, 0));
+        out.write_all(MAGIC).map(|()| Self(out))
+    }
+
+    pub(crate) fn add(&mut self, entry: &Entry) -> io::Result<()> {
+        let bytes = Bincode::encode(entry).map_err(io::Error::other)?;
+        self.0.write_all(&(bytes.len() as u32).to_le_bytes()).and_then(|()| self.0.write_all(&bytes))
+    }
+
+    /// Writes the rest, but does not sync it.
+    pub(crate) fn finish(mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+#[derive(Default)]
+struct Summary(Sha256, Content);
+
+impl Summary {
+    fn add(&mut self, entry: &Entry) {
+        let path = serde_bytes::Bytes::new(&entry.path);
+        self.0.update(Bincode::encode(&(path, &entry.kind)).expect("numbers and bytes always encode"));
+        if let Kind::File { size, .. } = entry.kind {
+            self.1.bytes = self.1.bytes.saturating_add(size);
+        }
+        self.1.files += u64::from(!matches!(entry.kind, Kind::Directory { .. }));
+    }
+
+    fn finish(self) -> Content {
+        Content { digest: self.0.finalize().into(), ..self.1 }
+    }
+}
+
+/// A file with a position.
+struct Cursor(FileHandle, u64);
+
+impl Read for Cursor {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read_at(buffer, self.1).inspect(|len| self.1 += *len as u64)
+    }
+}
+
+impl Write for Cursor {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write_all_at(bytes, self.1)?;
+        self.1 += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

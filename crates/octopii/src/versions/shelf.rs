@@ -1,0 +1,310 @@
+//! A directory with the versions of one release: `versions/41/manifest` and `versions/41/files`.
+//!
+//! A name in `versions` appears only for a verified and durable version. Everything unfinished is in `incoming`, under the
+//! digest of its content, so that a later attempt continues there. All methods block.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use octopii_raft::releases::Content;
+use octopii_rpc::{Bincode, Code, Codec, Status};
+use octopii_transfer::{Digest, display_path};
+use octopii_vfs::{
+    DirHandle, EntryKind, FileHandle, LockGuard, OpenMode, Timestamp, Vfs, create_dir_all_durable, read_file,
+    write_file_durable,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::manifest::{self, Depth, Kind, Writer, failed};
+use crate::certificates::now;
+
+const VERSIONS: &str = "versions";
+const INCOMING: &str = "incoming";
+pub(crate) const FILES: &str = "files";
+const MANIFEST: &str = "manifest";
+
+/// Start of the name of a directory that is being removed.
+const REMOVED: &str = "removed-";
+
+/// Seconds for which an unfinished version stays, and the number of those that nobody has announced.
+const PARTIAL_TTL: i64 = 24 * 3600;
+const MAX_PARTIAL: usize = 4;
+
+#[derive(Debug, Clone)]
+pub(crate) struct Shelf {
+    pub(super) vfs: Arc<dyn Vfs>,
+    /// Absolute, and without links.
+    pub(crate) path: PathBuf,
+    pub(super) dir: DirHandle,
+}
+
+/// Returns the place of a version, below its shelf.
+pub(crate) fn installed(version: u64) -> PathBuf {
+    Path::new(VERSIONS).join(version.to_string())
+}
+
+/// Returns the place of an unfinished version. An upload has no manifest yet, so it cannot share the place of a copy.
+pub(crate) fn unfinished(content: &Content, is_upload: bool) -> PathBuf {
+    let kind = if is_upload { "upload" } else { "copy" };
+    Path::new(INCOMING).join(format!("{kind}-{}", &Digest(content.digest).to_string()[..32]))
+}
+
+pub(super) fn unless(kind: io::ErrorKind, result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|e| if e.kind() == kind { Ok(()) } else { Err(e) })
+}
+
+impl Shelf {
+    /// Opens a shelf, and creates what is missing. Every user can read new directories.
+    pub(crate) fn create(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, Status> {
+        let shelf = Self::create_empty(vfs, path)?;
+        shelf.furnish().map(|()| shelf)
+    }
+
+    pub(super) fn create_empty(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, Status> {
+        let missing: Vec<_> =
+            path.ancestors().take_while(|dir| *dir != "" && vfs.metadata(dir).is_err()).collect();
+        let open_up = |dir: &&Path| vfs.open_dir(dir)?.set_attributes(Path::new(""), 0o755, None);
+        create_dir_all_durable(&**vfs, path)
+            .and_then(|()| missing.iter().try_for_each(open_up))
+            .map_err(failed(path))?;
+        Self::open(vfs, path)
+    }
+
+    pub(super) fn furnish(&self) -> Result<(), Status> {
+        let create = |name| unless(io::ErrorKind::AlreadyExists, self.dir.create_dir(Path::new(name)));
+        let created = create(VERSIONS).and_then(|()| create(INCOMING));
+        let opened = created.and_then(|()| self.dir.set_attributes(Path::new(VERSIONS), 0o755, None));
+        opened.and_then(|()| self.dir.sync_dir(Path::new(""))).map_err(failed(&self.path))
+    }
+
+    /// Opens an existing shelf.
+    pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, Status> {
+        let path = vfs.canonicalize(path).map_err(failed(path))?;
+        Ok(Self { vfs: Arc::clone(vfs), dir: vfs.open_dir(&path).map_err(failed(&path))?, path })
+    }
+
+    /// Returns the numbers of the versions, in their order.
+    pub(crate) fn versions(&self) -> Result<Vec<u64>, Status> {
+        let names = self.dir.list(Path::new(VERSIONS)).map_err(failed(&self.path.join(VERSIONS)))?;
+        let number = |name: &str| name.parse().ok().filter(|number: &u64| number.to_string() == name);
+        let mut versions: Vec<_> = names.filter_map(|name| number(name.to_str()?)).collect();
+        versions.sort_unstable();
+        Ok(versions)
+    }
+
+    pub(crate) fn has(&self, version: u64) -> bool {
+        self.dir.attributes(&installed(version)).is_ok()
+    }
+
+    /// Returns the real path of the files of a version.
+    pub(crate) fn files(&self, version: u64) -> PathBuf {
+        self.path.join(installed(version)).join(FILES)
+    }
+
+    pub(crate) fn manifest(&self, place: &Path) -> io::Result<FileHandle> {
+        self.dir.open(&place.join(MANIFEST), OpenMode::Read)
+    }
+
+    /// Checks the version at `place`. Everything that is missing or unreadable counts as damage.
+    pub(crate) fn verify(&self, place: &Path, content: &Content, depth: Depth) -> Result<(), Status> {
+        let at = self.path.join(place).join(FILES);
+        let (manifest, files) =
+            self.manifest(place).and_then(|it| Ok((it, self.vfs.open_dir(&at)?))).map_err(|e| {
+                Status::new(
+                    Code::DataLoss,
+                    format!("{} is damaged: {e}", display_path(&self.path.join(place))),
+                )
+            })?;
+        manifest::check(&manifest, (&files, &at), content, depth)
+    }
+
+    /// Creates the place for an upload, and postpones its expiry.
+    pub(super) fn prepare(&self, place: &Path) -> Result<(), Status> {
+        let time = Timestamp { seconds: now() as i64, nanoseconds: 0 };
+        let created = unless(io::ErrorKind::AlreadyExists, self.dir.create_dir(place));
+        created
+            .and_then(|()| self.dir.set_attributes(place, 0o755, Some(time)))
+            .map_err(failed(&self.path.join(place)))
+    }
+
+    /// Locks a directory against transfers. `Unavailable` means that one is running, or that a rival has taken the directory.
+    pub(super) fn lock(&self, place: &Path) -> Result<Option<Box<dyn LockGuard>>, Status> {
+        self.dir.lock_dir(place).map_err(|e| match e.kind() {
+            io::ErrorKind::WouldBlock | io::ErrorKind::NotFound => {
+                Status::new(Code::Unavailable, "another transfer has the same content: try again")
+            }
+            _ => failed(&self.path.join(place))(e),
+        })
+    }
+
+    /// Writes the manifest of an upload, and installs it if it has the announced content.
+    ///
+    /// A changed file gets a later time than in the version before. Transfers, HTTP caches and Python would otherwise take
+    /// it for unchanged.
+    pub(super) fn seal(&self, version: u64, content: &Content) -> Result<(), Status> {
+        let place = unfinished(content, true);
+        let (at, path) = (self.path.join(&place).join(FILES), place.join(MANIFEST));
+        let older = self.versions()?.pop().map(|older| installed(older).join(FILES));
+        let begin = || {
+            unless(io::ErrorKind::NotFound, self.dir.remove_file(&path))?;
+            let writer = Writer::new(self.dir.open(&path, OpenMode::CreateNew)?)?;
+            self.dir.set_attributes(&path, 0o444, None)?;
+            // The mode of the shelf decides who can read. A source from `mktemp -d` would be closed to every service.
+            self.dir.set_attributes(&place.join(FILES), 0o755, None)?;
+            Ok((writer, self.vfs.open_dir(&at)?))
+        };
+        let (mut writer, files) = begin().map_err(failed(&at))?;
+        let found = manifest::scan(&files, &at, &mut |mut entry| {
+            let before = older.as_ref().and_then(|older| self.dir.attributes(&older.join(entry.path())).ok());
+            if let (Kind::File { mode, .. }, Some(before)) = (&entry.kind, before)
+                && before.modified.seconds >= entry.modified.0
+                && files.status(entry.path()).map_err(failed(&at))?.links == 1
+            {
+                let later = Timestamp { seconds: before.modified.seconds.saturating_add(1), nanoseconds: 0 };
+                files.set_attributes(entry.path(), *mode, Some(later)).map_err(failed(&at))?;
+                entry.modified = (later.seconds, 0);
+            }
+            writer.add(&entry).map_err(failed(&at))
+        })?;
+        if found != *content {
+            return Err(Status::new(Code::DataLoss, "the upload differs from the announced content"));
+        }
+        writer.finish().map_err(failed(&at))?;
+        self.install(&place, version)
+    }
+
+    /// Makes the verified version at `place` durable under its number. It can have that name already.
+    pub(crate) fn install(&self, place: &Path, version: u64) -> Result<(), Status> {
+        let install = || {
+            self.sync(place)?;
+            if place != installed(version) {
+                self.dir.rename(place, &installed(version), false)?;
+            }
+            self.dir.sync_dir(Path::new(INCOMING)).and_then(|()| self.dir.sync_dir(Path::new(VERSIONS)))
+        };
+        install().map_err(failed(&self.path.join(installed(version))))
+    }
+
+    fn sync(&self, place: &Path) -> io::Result<()> {
+        if self.dir.is_file_system_sync_reliable() {
+            return self.dir.sync_file_system();
+        }
+        for entry in manifest::entries(&self.manifest(place)?) {
+            let entry = entry?;
+            if !matches!(entry.kind, Kind::Link(_)) {
+                self.dir.sync_entry(&place.join(FILES).join(entry.path()))?;
+            }
+        }
+        [FILES, MANIFEST, ""]
+            .iter()
+            .try_for_each(|name| self.dir.sync_entry(place.join(name).components().as_path()))
+    }
+
+    /// Removes a version. A crash leaves it whole, or without its name.
+    pub(crate) fn remove(&self, version: u64) -> Result<(), Status> {
+        let place = Path::new(INCOMING).join(format!("{REMOVED}{version}"));
+        let remove = || {
+            self.remove_tree(&place)?;
+            self.dir.rename(&installed(version), &place, false)?;
+            self.dir.sync_dir(Path::new(VERSIONS)).and_then(|()| self.remove_tree(&place))
+        };
+        remove().map_err(failed(&self.path.join(installed(version))))
+    }
+
+    /// Removes unfinished versions after a day. Those with `wanted` content or a running transfer stay under any clock.
+    pub(crate) fn tidy(&self, wanted: &[Content]) -> Result<(), Status> {
+        let tidy = || {
+            let is_wanted = |place: &PathBuf| {
+                wanted
+                    .iter()
+                    .any(|content| [true, false].map(|kind| unfinished(content, kind)).contains(place))
+            };
+            let names = self.dir.list(Path::new(INCOMING))?.filter_map(|name| name.into_string().ok());
+            let names =
+                names.filter(|name| ["upload-", "copy-", REMOVED].iter().any(|own| name.starts_with(own)));
+            let places = names.map(|name| Path::new(INCOMING).join(name));
+            let dated = |place: PathBuf| Some((self.dir.attributes(&place).ok()?.modified.seconds, place));
+            let mut places: Vec<_> = places.filter(|place| !is_wanted(place)).filter_map(dated).collect();
+            places.sort();
+            for (newer, (time, place)) in places.iter().rev().enumerate() {
+                let is_removed =
+                    place.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(REMOVED.as_bytes()));
+                let locks = [place.clone(), place.join(FILES)].map(|dir| self.dir.lock_dir(&dir));
+                let is_running =
+                    locks.iter().any(|it| matches!(it, Err(e) if e.kind() == io::ErrorKind::WouldBlock));
+                if !is_running && (is_removed || newer >= MAX_PARTIAL || *time < now() as i64 - PARTIAL_TTL) {
+                    self.remove_tree(place)?;
+                }
+            }
+            Ok(())
+        };
+        tidy().map_err(failed(&self.path.join(INCOMING)))
+    }
+
+    /// Removes the shelf with its file `state` if it has no versions, not even unfinished ones. Returns whether it has.
+    pub(crate) fn remove_if_empty(&self, state: &str) -> Result<bool, Status> {
+        let is_empty = |name| self.dir.list(Path::new(name)).is_ok_and(|mut names| names.next().is_none());
+        let (Some(parent), Some(name)) = (self.path.parent(), self.path.file_name()) else {
+            return Ok(false);
+        };
+        if !(is_empty(VERSIONS) && is_empty(INCOMING)) {
+            return Ok(false);
+        }
+        let remove = || {
+            [INCOMING, VERSIONS].iter().try_for_each(|name| self.dir.remove_dir(Path::new(name)))?;
+            unless(io::ErrorKind::NotFound, self.dir.remove_file(Path::new(state)))?;
+            unless(io::ErrorKind::DirectoryNotEmpty, self.vfs.open_dir(parent)?.remove_dir(Path::new(name)))
+        };
+        remove().map(|()| true).map_err(failed(&self.path))
+    }
+
+    /// Gives the directory `files` of the shelf `hidden` the name `to` beside that shelf, and removes the shelf.
+    pub(crate) fn extract(&self, hidden: &Path, files: &Path, to: &Path) -> io::Result<()> {
+        self.dir.rename(&hidden.join(files), to, true)?;
+        self.dir.sync_dir(Path::new("")).and_then(|()| self.remove_tree(hidden))
+    }
+
+    fn remove_tree(&self, top: &Path) -> io::Result<()> {
+        let (mut open, mut next) = (Vec::new(), Some(top.to_owned()));
+        loop {
+            match next.map(|path| (self.dir.attributes(&path), path)) {
+                Some((Ok(found), path)) if found.kind == EntryKind::Directory => {
+                    if found.mode & 0o700 != 0o700 {
+                        self.dir.set_attributes(&path, 0o700, None)?;
+                    }
+                    open.push((self.dir.list(&path)?, path));
+                }
+                Some((found, path)) => {
+                    unless(io::ErrorKind::NotFound, found.and_then(|_| self.dir.remove_file(&path)))?;
+                }
+                None => open.pop().map_or(Ok(()), |(_, dir)| self.dir.remove_dir(&dir))?,
+            }
+            let Some((names, dir)) = open.last_mut() else { return Ok(()) };
+            next = names.next().map(|name| dir.join(name));
+        }
+    }
+
+    /// Reads a small file of the shelf's owner.
+    pub(crate) fn load<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Status> {
+        let path = self.path.join(name);
+        let bytes = match read_file(&*self.vfs, &path, 1 << 20) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+            bytes => bytes.map_err(failed(&path))?,
+        };
+        let checked =
+            bytes.split_last_chunk().filter(|(rest, sum)| crc32c::crc32c(rest).to_le_bytes() == **sum);
+        let damaged = || {
+            Status::new(Code::FailedPrecondition, format!("{} is damaged: remove it", display_path(&path)))
+        };
+        checked.and_then(|(rest, _)| Bincode::decode(rest).ok()).ok_or_else(damaged).map(Some)
+    }
+
+    /// Replaces such a file durably.
+    pub(crate) fn store(&self, name: &str, value: &impl Serialize) -> Result<(), Status> {
+        let (path, mut bytes) = (self.path.join(name), Bincode::encode(value)?);
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        write_file_durable(&*self.vfs, &path, &bytes).map_err(failed(&path))
+    }
+}

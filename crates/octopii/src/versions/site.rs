@@ -1,0 +1,156 @@
+//! A shelf with the link `current`, for one process at a time. All methods block.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use octopii_raft::releases::Content;
+use octopii_rpc::{Code, Status};
+use octopii_transfer::display_path;
+use octopii_vfs::{LockGuard, Vfs, read_file, write_file_durable};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::manifest::failed;
+use super::shelf::{FILES, Shelf, installed, unless};
+use crate::certificates::now;
+
+/// Names the release. Octopii removes versions only from a directory with this file.
+const MARKER: &str = "octopii-release";
+pub(crate) const STATE: &str = "state";
+const CURRENT: &str = "current";
+const NEXT: &str = ".octopii-current";
+
+/// Number of the latest current versions that stay, and the seconds for which every one stays. Programs can still run in them.
+const KEPT: usize = 3;
+const GRACE: u64 = 600;
+
+#[derive(Debug, Clone)]
+pub(crate) struct Site {
+    pub(crate) shelf: Shelf,
+    state: Arc<Mutex<State>>,
+    _lock: Arc<Option<Box<dyn LockGuard>>>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct State {
+    /// Random.
+    pub(crate) id: u64,
+    /// Formation of the cluster of the versions, or 0.
+    pub(crate) formation: u64,
+    /// Revision of the latest head that this site has followed.
+    pub(crate) moved: u64,
+    /// The version for which the command after the switch has succeeded.
+    pub(crate) announced: Option<u64>,
+    /// The versions that have been current, the latest last, each with the time of the switch away from it.
+    history: Vec<(u64, u64)>,
+}
+
+impl Site {
+    /// Opens and locks the site of the release `name`. Refuses a directory with anything else.
+    pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: &Path, name: &str) -> Result<Self, Status> {
+        let shelf = Shelf::create_empty(vfs, path)?;
+        let refuse = |code, why: String| Err(Status::new(code, format!("{} {why}", display_path(path))));
+        let lock = match shelf.dir.lock_dir(Path::new("")) {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
+                return refuse(
+                    Code::Unavailable,
+                    "is in use by another follower or sender: wait for its end".into(),
+                );
+            }
+            lock => lock.map_err(failed(path))?,
+        };
+        let marker = shelf.path.join(MARKER);
+        match read_file(&**vfs, &marker, 1024)
+            .map(|text| String::from_utf8_lossy(&text).trim_end().to_owned())
+        {
+            Ok(own) if own == name => {}
+            Ok(own) => {
+                return refuse(
+                    Code::FailedPrecondition,
+                    format!("belongs to {own:?}: choose another directory"),
+                );
+            }
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+                let mut names = shelf.dir.list(Path::new("")).map_err(failed(path))?;
+                if let Some(other) = names.find(|it| it != "lost+found" && *it != *format!("{MARKER}.tmp")) {
+                    let other = display_path(other.as_ref());
+                    let why = format!("has other content, such as {other}: choose a new or empty directory");
+                    return refuse(Code::FailedPrecondition, why);
+                }
+                write_file_durable(&**vfs, &marker, format!("{name}\n").as_bytes())
+                    .map_err(failed(&marker))?;
+            }
+            Err(e) => return Err(failed(&marker)(e)),
+        }
+        shelf.furnish()?;
+        let site = Self {
+            state: Arc::new(Mutex::new(shelf.load(STATE)?.unwrap_or_default())),
+            shelf,
+            _lock: Arc::new(lock),
+        };
+        site.update(|state| state.id = if state.id == 0 { rand::random() } else { state.id }).map(|()| site)
+    }
+
+    /// Does not block, except beside a write of the state.
+    pub(crate) fn state(&self) -> State {
+        self.state.lock().clone()
+    }
+
+    /// Changes the state durably.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut State)) -> Result<(), Status> {
+        let mut state = self.state();
+        change(&mut state);
+        if state != self.state() {
+            self.shelf.store(STATE, &state)?;
+            *self.state.lock() = state;
+        }
+        Ok(())
+    }
+
+    /// Returns the version of the link.
+    pub(crate) fn current(&self) -> Option<u64> {
+        let target = self.shelf.dir.read_link(Path::new(CURRENT)).ok()?;
+        let version = Path::new(&target).parent()?.file_name()?.to_str()?.parse().ok()?;
+        (installed(version).join(FILES) == target).then_some(version)
+    }
+
+    /// Points the link at a verified version, in one step. Durable when this returns.
+    pub(crate) fn switch(&self, version: u64, moved: u64) -> Result<(), Status> {
+        let (dir, current) = (&self.shelf.dir, self.current());
+        // The state comes first, so that the command is due after any crash.
+        self.update(|state| {
+            state.moved = moved;
+            if current != Some(version) {
+                state.announced = None;
+                state.history.retain(|(earlier, _)| ![Some(version), current].contains(&Some(*earlier)));
+                state.history.extend(current.into_iter().chain([version]).map(|version| (version, now())));
+            }
+        })?;
+        let switch = || {
+            if current != Some(version) {
+                unless(io::ErrorKind::NotFound, dir.remove_file(Path::new(NEXT)))?;
+                dir.create_link(Path::new(NEXT), installed(version).join(FILES).as_os_str())?;
+                dir.rename(Path::new(NEXT), Path::new(CURRENT), true)?;
+            }
+            dir.sync_dir(Path::new(""))
+        };
+        switch().map_err(failed(&self.shelf.path.join(CURRENT)))
+    }
+
+    /// Removes the versions that are neither recent nor `wanted`.
+    pub(crate) fn prune(&self, wanted: &[(u64, Content)]) -> Result<(), Status> {
+        // A switch can have failed before its sync. A power cut would then bring back a link to a removed version.
+        self.shelf.dir.sync_dir(Path::new("")).map_err(failed(&self.shelf.path))?;
+        self.update(|State { history, .. }| {
+            let older = history.len().saturating_sub(KEPT);
+            history.extract_if(..older, |(_, left)| left.saturating_add(GRACE) < now()).for_each(drop);
+        })?;
+        let recent = self.state().history.into_iter().map(|(version, _)| version);
+        let kept: Vec<_> =
+            recent.chain(self.current()).chain(wanted.iter().map(|(version, _)| *version)).collect();
+        let mut others = self.shelf.versions()?.into_iter().filter(|version| !kept.contains(version));
+        others.try_for_each(|version| self.shelf.remove(version))?;
+        self.shelf.tidy(&wanted.iter().map(|(_, content)| *content).collect::<Vec<_>>())
+    }
+}

@@ -1,0 +1,90 @@
+//! What a publisher reads. All functions block.
+
+use std::borrow::Cow;
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use octopii_raft::releases::Content;
+use octopii_rpc::{Code, Status};
+use octopii_transfer::{Exclude, Source, display_path};
+use octopii_vfs::{DirHandle, DirLayer, EntryKind, FileKind, Names, Vfs, VfsDir};
+
+use super::manifest::{failed, scan};
+
+/// A directory without its excluded entries, or a file as the only entry of one. The digest and the upload both read this
+/// view, so they agree on the entries.
+#[derive(Debug, Clone)]
+pub(crate) struct Selection {
+    dir: DirHandle,
+    /// Real path of the directory. Empty for a file.
+    real: PathBuf,
+    typed: PathBuf,
+    exclude: Arc<Exclude>,
+    /// The name of a file in the release, and its real one.
+    file: Option<(OsString, PathBuf)>,
+}
+
+impl Selection {
+    /// Opens a source, and returns it with its content. Follows a link to the source itself.
+    pub(crate) fn read(vfs: &dyn Vfs, path: &Path, exclude: Exclude) -> Result<(Self, Content), Status> {
+        let invalid = |why: String| Status::new(Code::InvalidArgument, why);
+        exclude.check().map_err(|error| invalid(error.to_string()))?;
+        let open = || {
+            let (real, typed, exclude) = (vfs.canonicalize(path)?, path.to_owned(), Arc::new(exclude));
+            Ok(match (vfs.metadata(&real)?.kind, real.parent(), path.file_name().zip(real.file_name())) {
+                (FileKind::File | FileKind::Other, Some(parent), Some((name, own))) => {
+                    let (file, typed) = (Some((name.to_owned(), own.into())), typed.with_file_name(""));
+                    Self { dir: vfs.open_dir(parent)?, real: PathBuf::new(), typed, exclude, file }
+                }
+                _ => Self { dir: vfs.open_dir(&real)?, real, typed, exclude, file: None },
+            })
+        };
+        let selection = open().map_err(failed(path))?;
+        match selection.content()? {
+            // That is often a failed build or a missing mount, and every follower would lose its files.
+            Content { files: 0, .. } => Err(invalid(format!(
+                "{} has no files to publish: check the path and the build",
+                display_path(path)
+            ))),
+            content => Ok((selection, content)),
+        }
+    }
+
+    pub(crate) fn content(&self) -> Result<Content, Status> {
+        scan(&(Arc::new(self.clone()) as DirHandle), &self.typed, &mut |_| Ok(()))
+    }
+
+    pub(crate) fn source(&self) -> Source {
+        Source::view(Arc::new(self.clone()), self.real.clone())
+    }
+}
+
+impl DirLayer for Selection {
+    fn inner(&self) -> &dyn VfsDir {
+        &*self.dir
+    }
+
+    fn locate<'a>(&'a self, path: &'a Path) -> (&'a dyn VfsDir, Cow<'a, Path>) {
+        let real = self.file.as_ref().filter(|(name, _)| path == *name).map(|(_, real)| real.as_path());
+        (&*self.dir, real.unwrap_or(path).into())
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Names> {
+        if let Some((name, _)) = &self.file {
+            return Ok([name.clone()].into_iter().collect());
+        }
+        let is_excluded = |path: PathBuf| match [true, false].map(|kind| self.exclude.matches(&path, kind)) {
+            [as_directory, as_file] if as_directory == as_file => as_file,
+            _ => self
+                .exclude
+                .matches(&path, self.dir.attributes(&path).is_ok_and(|it| it.kind == EntryKind::Directory)),
+        };
+        Ok(self.dir.list(dir)?.filter(|name| !is_excluded(dir.join(name))).collect())
+    }
+
+    fn names(&self, dir: &Path) -> io::Result<Vec<OsString>> {
+        DirLayer::list(self, dir).map(Vec::from_iter)
+    }
+}

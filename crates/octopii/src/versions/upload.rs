@@ -1,0 +1,79 @@
+//! The upload of a new version, on both sides. The publisher announces the digest of its source, and the receiver computes
+//! it again from its copy. A source that changes meanwhile therefore gives no version.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
+use octopii_raft::releases::Content;
+use octopii_rpc::{Code, Status};
+use octopii_transfer::TransferPlan;
+use octopii_transport::NodeId;
+
+use super::call::Call;
+use super::desk::{Desk, Permit, outcome, plan_for};
+use super::shelf::{FILES, Shelf, unfinished};
+use super::source::Selection;
+
+/// A source with the content that it has had.
+pub(crate) struct Upload {
+    pub(crate) selection: Selection,
+    pub(crate) content: Content,
+    pub(crate) plan: TransferPlan,
+}
+
+impl Upload {
+    /// Sends the source to peers that have begun to [receive](Desk::receive_upload) it, and waits until each has installed it.
+    /// Returns the bytes that were sent to each.
+    pub(crate) async fn send(
+        &self,
+        desk: &Desk,
+        label: Bytes,
+        calls: Vec<(SocketAddr, Call)>,
+    ) -> Vec<Result<u64, Status>> {
+        let mut plan = plan_for(label, self.plan.clone());
+        // A fresh checkout has new times. The call ends with its connection, so the caller repeats both.
+        plan.set_checksum(true).set_retries(0).set_exclude(Default::default());
+        let peers = calls.iter().map(|(addr, _)| *addr).collect();
+        let sent = desk.transfer.execute(self.selection.source(), peers, plan).await;
+        let mut results = join_all(calls.into_iter().zip(sent).map(async |((_, call), sent)| {
+            outcome(sent.as_ref().map(|receipt| receipt.tree.as_deref()))?;
+            call.finish(None).await.map(|()| sent.map_or(0, |receipt| receipt.sent_bytes))
+        }))
+        .await;
+        let is_suspect =
+            |result: &Result<u64, Status>| result.as_ref().is_err_and(|it| it.code == Code::DataLoss);
+        if results.iter().any(is_suspect)
+            && desk.on(&self.selection, Selection::content).await != Ok(self.content)
+        {
+            let message = "the source has changed during the upload, so nothing was published: wait for the end of the \
+                           build, or exclude the files that change";
+            results.fill(Err(Status::new(Code::FailedPrecondition, message)));
+        }
+        results
+    }
+}
+
+impl Desk {
+    /// Permits the upload of a version by the node `from`. The result waits for it, and installs it.
+    pub(crate) async fn receive_upload(
+        &self,
+        shelf: Shelf,
+        (label, from): (Bytes, NodeId),
+        (version, content): (u64, Content),
+        room: u64,
+    ) -> Result<BoxFuture<'static, Result<(), Status>>, Status> {
+        let (place, root) = (unfinished(&content, true), unfinished(&content, true).join(FILES));
+        let mut versions =
+            self.on(&shelf, move |shelf| shelf.prepare(&place).and_then(|()| shelf.versions())).await?;
+        let link_dest = Vec::from_iter(versions.pop().map(|newest| shelf.files(newest)));
+        let expectation =
+            self.expect(label, Permit { from: Some(from), root: shelf.path.join(&root), link_dest, room })?;
+        let desk = self.clone();
+        Ok(Box::pin(async move {
+            expectation.ended().await?;
+            drop(expectation);
+            desk.on_locked((&shelf, &root), move |shelf| shelf.seal(version, &content)).await
+        }))
+    }
+}
