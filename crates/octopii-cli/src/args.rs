@@ -10,6 +10,7 @@ mod parse;
 mod patterns;
 #[cfg(test)]
 mod reference;
+mod release;
 mod ssh;
 mod transfer;
 mod usage;
@@ -29,6 +30,7 @@ pub(crate) use self::fetch::{Get, Ls, Share};
 pub(crate) use self::http::HttpTokenCommand;
 pub(crate) use self::node::{DEFAULT_PORT, Demo, Node, Sabotage, Up};
 pub(crate) use self::patterns::PatternArg;
+pub(crate) use self::release::{ReleaseCommand, ReleaseFollow, ReleasePut, WaitArgs};
 pub(crate) use self::ssh::{Remote, SshArgs, Transport};
 pub(crate) use self::transfer::{Ack, Recv, Send, TicketArgs, TransferArgs};
 pub(crate) use self::usage::{exit_with_usage_error, parse_or_exit};
@@ -73,6 +75,8 @@ pub(crate) enum Command {
     Share(Share),
     /// List files over ssh, or those that a peer shares
     Ls(Ls),
+    /// Publish and follow versions of a directory that the cluster keeps
+    Release(Targeted<ReleaseCommand>),
     /// Read and write the replicated key-value store
     Kv(Targeted<KvCommand>),
     /// Call a method of a peer in JSON, or list its methods
@@ -115,6 +119,7 @@ impl Command {
             Self::Share(share) => (share.tcp, None),
             Self::Call(call) => (false, call.dial.transport),
             Self::Kv(Targeted { target, .. })
+            | Self::Release(Targeted { target, .. })
             | Self::Cluster(Targeted { target, .. })
             | Self::Token(Targeted { target, .. })
             | Self::HttpToken(Targeted { target, .. }) => (false, target.dial.transport),

@@ -10,6 +10,7 @@ pub(crate) mod ls;
 pub(crate) mod manual;
 pub(crate) mod node;
 pub(crate) mod recv;
+pub(crate) mod release;
 pub(crate) mod send;
 pub(crate) mod share;
 pub(crate) mod token;

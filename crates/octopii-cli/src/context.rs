@@ -6,10 +6,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use octopii::identity::Identity;
+use octopii::release::Releases;
 use octopii::transfer::{
-    Destination, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, TreeDestination, TreeOffer,
-    TreePolicy, display_path,
+    Destination, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, TransferOptions,
+    TreeDestination, TreeOffer, TreePolicy, display_path,
 };
+use octopii::vfs::RealVfs;
 use octopii::{
     Address, Client, Config, HttpSettings, IdentitySource, NodeBuilder, NodeId, OctopiiNode, OctopiiRuntime,
     Settings,
@@ -125,11 +127,19 @@ impl Context {
 pub(crate) fn temporary_config(dir: &Path, bind: SocketAddr, own: Identity) -> Config {
     let mut config =
         Config { bind, identity: IdentitySource::Identity(own), consensus: false, ..Config::new(dir) };
-    // In the user's state directory, later processes can continue the transfers. Without one, they start again.
-    config.transfer.state_dir = octopii::identity::state_dir().ok().map(|dir| dir.join("transfers"));
-    // The node has no log that a full disk could stop.
-    config.transfer.min_free_space = 0;
+    config.transfer = transfer_options();
     config
+}
+
+pub(crate) fn releases(client: &Client) -> Releases {
+    client.releases_on(RealVfs::shared(), transfer_options())
+}
+
+fn transfer_options() -> TransferOptions {
+    // In the user's state directory, later processes can continue the transfers. Without one, they start again.
+    let state_dir = octopii::identity::state_dir().ok().map(|dir| dir.join("transfers"));
+    // A command has no log that a full disk could stop.
+    TransferOptions { state_dir, min_free_space: 0, ..TransferOptions::default() }
 }
 
 pub(crate) fn no_temporary_directory(error: std::io::Error) -> Failure {

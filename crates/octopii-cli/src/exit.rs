@@ -13,7 +13,7 @@ use octopii::{Code, Status, TransferError};
 /// Shown at the end of `--help`.
 pub(crate) const HELP_FOOTER: &str =
     "Exit codes: 0 success; 1 failure; 2 wrong usage; 3 unknown outcome (a change may have been \
-made); 4 no node could be reached; 5 the key does not exist; 6 a condition does not hold; 130 interrupted.
+made); 4 no node could be reached; 5 the key or the release does not exist; 6 a condition does not hold; 130 interrupted.
 
 Environment:
   OCTOPII_NODES      nodes to ask, for client commands (--node)

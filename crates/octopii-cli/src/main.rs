@@ -29,7 +29,7 @@ use octopii::OctopiiRuntime;
 
 use crate::args::{Args, Command, Get, Send};
 use crate::command::{
-    call, cluster, demo, get, http_token, kv, ls, manual, node, recv, send, share, token, up, wal,
+    call, cluster, demo, get, http_token, kv, ls, manual, node, recv, release, send, share, token, up, wal,
 };
 use crate::context::Context;
 use crate::exit::{Failure, Kind};
@@ -80,7 +80,7 @@ fn main() -> ExitCode {
         _ if is_quiet => log::QUIET_FILTER,
         // The demo reports elections and dead nodes itself, as its steps.
         Command::Demo(_) => log::QUIET_FILTER,
-        Command::Send(_) | Command::Get(_) | Command::Ls(_) => log::TRANSFER_FILTER,
+        Command::Send(_) | Command::Get(_) | Command::Ls(_) | Command::Release(_) => log::TRANSFER_FILTER,
         _ => log::DEFAULT_FILTER,
     });
     let output = Output::new(args.json).quiet(is_quiet).strict(is_strict);
@@ -129,6 +129,7 @@ fn dispatch(cx: &mut Context, command: Command) -> LocalBoxFuture<'_, Result<(),
         Command::Share(args) => Box::pin(share::run(cx, args)),
         Command::Ls(args) => Box::pin(ls::run(cx, args)),
         Command::Kv(args) => Box::pin(kv::run(cx, args)),
+        Command::Release(args) => Box::pin(release::run(cx, args)),
         Command::Call(args) => Box::pin(call::run(cx, args)),
         Command::Cluster(args) => Box::pin(cluster::run(cx, args)),
         Command::Token(args) => Box::pin(token::run(cx, args)),

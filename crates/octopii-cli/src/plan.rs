@@ -13,13 +13,13 @@ mod tests;
 use std::fmt::Display;
 use std::path::Path;
 
-use octopii::transfer::{PairingOptions, Ticket, TicketUse, TransferPlan};
+use octopii::transfer::{Exclude, PairingOptions, Ticket, TicketUse, TransferPlan};
 use octopii::{Address, NodeId};
 
 pub(crate) use self::patterns::{Entries, MAX_READ};
 pub(crate) use self::pull::{Pull, listing};
 pub(crate) use self::push::{Item, ItemKind, Push};
-use crate::args::{IdentityArgs, SshArgs, TicketArgs, TransferArgs, Transport};
+use crate::args::{IdentityArgs, PatternArg, SshArgs, TicketArgs, TransferArgs, Transport};
 use crate::delivery::Route;
 use crate::exit::{Failure, forbid};
 use crate::output::CommandLine;
@@ -51,6 +51,12 @@ impl<C> Plan<C> {
             lists_entries: args.verbose > 0 || args.dry_run,
         }
     }
+}
+
+/// Returns the patterns for the entries of a source. A file has none.
+pub(crate) fn excluded_inside(args: &[PatternArg], source: &Path) -> Result<Exclude, Failure> {
+    let patterns = patterns::Patterns::read(args)?;
+    if source.is_dir() { patterns.inside(source, true) } else { Ok(Exclude::default()) }
 }
 
 /// Applies the flags that `send` and `get` share to the defaults of one of them.

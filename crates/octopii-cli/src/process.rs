@@ -1,5 +1,6 @@
-//! Settings and signals of this process.
+//! Settings and signals of this process, and the commands of releases.
 
+pub(crate) mod hook;
 pub(crate) mod huge_pages;
 pub(crate) mod signals;
 

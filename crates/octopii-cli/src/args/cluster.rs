@@ -23,11 +23,21 @@ fn member(text: &str) -> Result<MemberName, String> {
     text.parse().map(MemberName::Id).or_else(|_| parse::peer(text).map(MemberName::At))
 }
 
+fn release(text: &str) -> Result<String, String> {
+    if text == "*" { Ok(()) } else { octopii::release::check_name(text) }.map(|()| text.to_owned())
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct RightsArgs {
     /// For --role client: allow only keys and locks with this prefix, and neither calls nor files; repeatable
     #[arg(long = "prefix", value_name = "PREFIX")]
     prefixes: Vec<OsString>,
+    /// For --role client: allow reading and following this release, or all for *, and nothing that is not named; repeatable
+    #[arg(long, value_name = "RELEASE", value_parser = release)]
+    follow: Vec<String>,
+    /// Like --follow, and also allow changes of the release. Other clients cannot change any
+    #[arg(long, value_name = "RELEASE", value_parser = release, conflicts_with = "read_only")]
+    publish: Vec<String>,
     /// For --role client: allow no writes, no calls and no sending of files
     #[arg(long)]
     read_only: bool,
@@ -61,6 +71,10 @@ impl RightsArgs {
             let locks = [b"locks/", &prefix[..]].concat();
             rights = rights.with_prefix(prefix).with_prefix(locks);
         }
+        rights = self
+            .publish
+            .into_iter()
+            .fold(self.follow.into_iter().fold(rights, Rights::with_follow), Rights::with_publish);
         rights = if self.read_only { rights.read_only() } else { rights };
         if (self.allow_calls || self.allow_files) && !rights.is_limited() {
             return Err("--allow-calls and --allow-files take nothing away: add --prefix or --read-only");
@@ -98,6 +112,9 @@ pub(crate) enum ClusterCommand {
         /// Id or address of the member
         #[arg(value_parser = member)]
         member: MemberName,
+        /// Continue although no majority of the remaining voters holds every release, and list the versions that are lost
+        #[arg(long)]
+        force: bool,
     },
     /// Give the vote of a member, such as a dead one, to a learner, and remove the member
     Replace {
@@ -106,6 +123,9 @@ pub(crate) enum ClusterCommand {
         old: MemberName,
         /// Id of the learner [default: the most advanced one that runs]
         new: Option<NodeId>,
+        /// Continue although no majority of the new voters holds every release, and list the versions that are lost
+        #[arg(long)]
+        force: bool,
     },
     /// Change the address of a member that already runs there, with its data
     Move {
@@ -117,6 +137,9 @@ pub(crate) enum ClusterCommand {
     Backup {
         /// New file for the backup (mode 0600); - for standard output
         file: PathBuf,
+        /// Also copy the versions of all releases into this directory. A later backup there copies only new ones
+        #[arg(long, value_name = "DIR")]
+        releases: Option<PathBuf>,
     },
     /// Prepare the first node of a new cluster from a backup
     Restore {

@@ -17,6 +17,7 @@ use crate::compat::ExistingNames;
 pub(super) const DIRECTORIES: &str = "Directories";
 pub(super) const METADATA: &str = "Links and metadata";
 const PEERS: &str = "Several peers and acknowledgements";
+const RELEASE: &str = "Switching a whole directory at once";
 const STREAMS: &str = "Pipes and commands";
 const SPEED: &str = "Speed and interruptions";
 const OUTPUT: &str = "Output";
@@ -67,6 +68,17 @@ pub(crate) struct Send {
     /// changing build machines [default: only this machine and path]
     #[arg(long, value_name = "NAME", help_heading = DIRECTORIES)]
     pub(crate) source_id: Option<String>,
+    /// Store the source as a new version in DIR on each host, and point DIR/current at it when all hosts have it
+    #[arg(long, help_heading = RELEASE, conflicts_with_all = [
+        "name", "to_all", "quorum", "stdin", "exec", "ack", "source_id", "watch", "delete", "link_dest", "dry_run", "archive", "timeout",
+    ])]
+    pub(crate) release: bool,
+    /// With --release: command to run on each host after its switch, in the directory of the version
+    #[arg(long, value_name = "COMMAND", requires = "release", help_heading = RELEASE)]
+    pub(crate) exec_after: Option<OsString>,
+    /// Time limit of that command
+    #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "5m", help_heading = RELEASE)]
+    pub(crate) hook_timeout: Duration,
     #[command(flatten)]
     pub(crate) transfer: TransferArgs,
     #[command(flatten)]

@@ -45,19 +45,26 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
         ClusterCommand::Issue { authority, id, role, out, rights } => {
             return issue(output, &authority, id, (role, rights.rights().map_err(Failure::failed)?), &out);
         }
-        ClusterCommand::Backup { file } => return backup::save(&client()?, output, &file).await,
+        ClusterCommand::Backup { file, releases } => {
+            return backup::save(&client()?, output, &file, releases.as_deref()).await;
+        }
         ClusterCommand::Restore { file, data_dir } => return backup::restore(output, &file, &data_dir),
         ClusterCommand::Recover { data_dir, yes } => return backup::recover(output, &data_dir, yes),
         ClusterCommand::Add { id, addr } => MembershipChange::Add { id, addr },
         ClusterCommand::Promote { id } => MembershipChange::Promote { id },
-        ClusterCommand::Remove { member } => {
-            let cluster = ClusterStatus::query(&client()?).await?;
-            MembershipChange::Remove { id: status::member_id(&cluster, member)? }
+        ClusterCommand::Remove { member, force } => {
+            let client = client()?;
+            let id = status::member_id(&ClusterStatus::query(&client).await?, member)?;
+            give_up_releases(&client, id, force).await?;
+            MembershipChange::Remove { id }
         }
-        ClusterCommand::Replace { old, new } => {
-            let cluster = ClusterStatus::query(&client()?).await?;
+        ClusterCommand::Replace { old, new, force } => {
+            let client = client()?;
+            let cluster = ClusterStatus::query(&client).await?;
             let old = status::member_id(&cluster, old)?;
-            MembershipChange::Replace { old, new: new.map_or_else(|| status::spare(&cluster, old), Ok)? }
+            let new = new.map_or_else(|| status::spare(&cluster, old), Ok)?;
+            give_up_releases(&client, old, force).await?;
+            MembershipChange::Replace { old, new }
         }
         ClusterCommand::Move { id, addr } => MembershipChange::Move { id, addr },
         ClusterCommand::TransferLeader { id } => MembershipChange::TransferLeader { to: id },
@@ -66,6 +73,14 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
     cx.close().await;
     args.target.client(cx)?.change_membership(&change).await?;
     output.result("ok", &json!({ "ok": true }));
+    Ok(())
+}
+
+async fn give_up_releases(client: &Client, node: NodeId, is_forced: bool) -> Result<(), Failure> {
+    let lost = if is_forced { client.releases().give_up(node).await? } else { Vec::new() };
+    for (name, version) in lost {
+        tracing::warn!(target: ADVICE, "version {version} of the release {name} is lost with node {node}, its only holder");
+    }
     Ok(())
 }
 

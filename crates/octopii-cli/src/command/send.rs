@@ -2,6 +2,7 @@
 
 mod item;
 mod paired;
+mod release;
 mod together;
 mod watch;
 
@@ -47,6 +48,12 @@ pub(crate) async fn run(cx: &mut Context, mut plan: Plan<Push>) -> Result<(), Fa
     let (all, reached) = (plan.route.peers(), delivery.peers.len());
     let missing = format!("{} of {all} hosts failed before the transfer", all - reached);
     let outcome = match (plan.is_watch, reached >= plan.options.quorum().unwrap_or(all)) {
+        (_, true) if plan.content.is_release => {
+            release::send(&mut delivery, &plan.content.items[0]).boxed_local().await
+        }
+        (_, false) if plan.content.is_release => {
+            Err(Failure::failed(format!("{missing}, so no host has switched")))
+        }
         (true, true) => watch::watch(&mut delivery, &plan).await,
         (true, false) => Err(Failure::failed(format!("{missing}, and --watch needs all of them to begin"))),
         (false, is_enough) => {

@@ -20,6 +20,7 @@ use crate::args::{Ack, Send};
 use crate::delivery::{Producer, Route};
 use crate::exit::{Failure, forbid};
 use crate::output::{CommandLine, Output, WithName};
+use crate::process::hook::Hook;
 use crate::ssh::{HostPath, Hosts, Task};
 use crate::ticket;
 
@@ -28,6 +29,8 @@ pub(crate) struct Push {
     pub(crate) items: Vec<Item>,
     /// Whether the peers of the route only name the destinations, which are the members of their cluster.
     pub(crate) is_to_all: bool,
+    /// Whether the only item becomes the current version on the hosts.
+    pub(crate) is_release: bool,
 }
 
 /// Something to send.
@@ -61,6 +64,10 @@ impl Plan<Push> {
         let has_ticket = std::env::var_os(ticket::VARIABLE).is_some();
         forbid(has_ticket && !uses_ticket, "use either a ticket or peers, not both")?;
         forbid(args.to_all && receivers > 0, "use either --to-all or the addresses of peers, not both")?;
+        forbid(
+            args.release && (hosts.is_empty() || paths.len() > 1),
+            "--release takes one source and hosts such as web1:/srv/site; for a cluster, use `octopii release put`",
+        )?;
         forbid(args.name.is_some() && paths.len() > 1, "--as works for one file or directory")?;
         let has_stray_peer = paths.iter().any(|path| address(path).is_some() && !path.exists());
         forbid(uses_ticket && has_stray_peer, "name all files first, and then the peers")?;
@@ -91,6 +98,10 @@ impl Plan<Push> {
             Route::Ticket(meeting(&args.issued, ticket, TicketUse::Receive, consenting_recv(&options))?)
         } else if hosts.is_empty() {
             to_peers(if args.to_all { args.nodes.concat() } else { peers }, &flags.identity, None)
+        } else if args.release {
+            let job =
+                serde_json::to_vec(&Hook(args.exec_after, args.hook_timeout)).map_err(Failure::failed)?;
+            Route::Hosts(Hosts { job, ..over_ssh(hosts, Task::Release, &flags.ssh, Some(&flags)) })
         } else {
             // Unlike `get`, only a host refuses to mirror an empty source. Other peers cause a warning.
             let (delete, archive, dry_run) = (flags.delete, flags.archive, flags.dry_run);
@@ -109,7 +120,12 @@ impl Plan<Push> {
             Route::Hosts(Hosts { file, ..over_ssh(hosts, task, &flags.ssh, Some(&flags)) })
         };
         check_transport(&route, &flags.ssh)?;
-        let plan = Self::new(Push { items, is_to_all: args.to_all }, route, options, &flags);
+        let plan = Self::new(
+            Push { items, is_to_all: args.to_all, is_release: args.release },
+            route,
+            options,
+            &flags,
+        );
         if !args.to_all {
             plan.check_quorum()?;
         }

@@ -76,7 +76,7 @@ pub(crate) enum Launch {
 
 /// Returns the command for the login shell.
 pub(super) fn command(launch: &Launch, task: Task, transport: Transport) -> String {
-    let protocol = if matches!(task, Task::Rsync) { RSYNC_PROTOCOL } else { PROTOCOL };
+    let protocol = if matches!(task, Task::Rsync | Task::Release) { RSYNC_PROTOCOL } else { PROTOCOL };
     match launch {
         Launch::Script => format!("exec {}", script(transport, protocol)),
         Launch::Behind(words) => {

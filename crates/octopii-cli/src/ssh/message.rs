@@ -11,7 +11,7 @@ use super::throttle::Sending;
 /// Version of everything that both sides must agree on. A host with another one gets an upload.
 pub(super) const PROTOCOL: u32 = 1;
 
-/// The same for [`Task::Rsync`], which a host with only [`PROTOCOL`] lacks.
+/// The same for [`Task::Rsync`] and [`Task::Release`], which a host with only [`PROTOCOL`] lacks.
 pub(super) const RSYNC_PROTOCOL: u32 = 2;
 
 /// Begins the lines that the host prints before the first frame.
@@ -50,7 +50,7 @@ pub(super) struct Request {
     /// Whether the remote side also listens on TCP, and relays over it. Version 0.1.1 ignores it.
     #[serde(default)]
     pub(super) tcp: bool,
-    /// What [`Task::Rsync`] has to do. It can exceed a message, so it has frames of its own.
+    /// What [`Task::Rsync`] or [`Task::Release`] has to do. It can exceed a message, so it has frames of its own.
     #[serde(skip)]
     pub(super) job: Vec<u8>,
 }
@@ -65,6 +65,8 @@ pub(crate) enum Task {
     Share { archive: bool },
     /// Is one end of `octopii rsync`.
     Rsync,
+    /// Stores versions in the path, and switches between them. The job is the command after a switch.
+    Release,
 }
 
 /// Answer to a [`Request`].

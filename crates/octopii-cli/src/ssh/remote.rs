@@ -12,6 +12,7 @@ use std::time::Duration;
 use octopii::identity::Identity;
 use octopii::network::Tunnels;
 use octopii::network::pipe::Pipe;
+use octopii::release::direct;
 use octopii::transfer::{
     Destination, Digest, Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree,
     Refusal, SharedPath, TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeTerms, display_path,
@@ -32,6 +33,7 @@ use crate::args::Remote;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::files::{WILDCARDS, create_dir_durable, measure};
+use crate::process::hook::Hook;
 use crate::process::signals::Stop;
 
 /// Time for an earlier remote side to free its port and its partial files, and interval of the checks.
@@ -135,7 +137,7 @@ async fn start(
     let (file, task) = file.map_or((None, task), |(name, task)| (Some(name), task));
     let identity = Identity::from_pem(&identity).map_err(Failure::failed)?;
     let (shares, mut shared) = match task {
-        Task::Receive { .. } | Task::Rsync => Default::default(),
+        Task::Receive { .. } | Task::Rsync | Task::Release => Default::default(),
         Task::Share { .. } => shares([&typed].into_iter().chain(&more))?,
     };
     let real: Arc<[_]> =
@@ -151,6 +153,12 @@ async fn start(
             let (builder, text) = serve(&job, builder, Arc::clone(&own));
             answer.get_or_init(|| text);
             Ok(builder)
+        }
+        Task::Release => {
+            let hook: Hook = serde_json::from_slice(&job).map_err(Failure::failed)?;
+            let site = (client, expand(&typed)?);
+            Ok(builder
+                .router(direct::serve(Arc::clone(&own), site, move |version| hook.clone().run(version))))
         }
         Task::Receive { delete, force, archive, dry_run } => {
             let (path, name) = split_file(&typed, file.as_deref())?;

@@ -3,27 +3,33 @@
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::path::Path;
 
-use octopii::Client;
 use octopii::raft::Recovery;
 use octopii::transfer::{Digest, display_path};
 use octopii::vfs::{RealVfs, Vfs};
+use octopii::{Client, Code};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
+use crate::context;
 use crate::exit::{Failure, Kind};
 use crate::output::log::{ADVICE, STDERR};
-use crate::output::{CommandLine, Output, bytes};
+use crate::output::{CommandLine, Output, bytes, counted};
 use crate::process::signals::Stop;
 
-pub(super) async fn save(client: &Client, output: Output, path: &Path) -> Result<(), Failure> {
+pub(super) async fn save(
+    client: &Client,
+    output: Output,
+    path: &Path,
+    releases: Option<&Path>,
+) -> Result<(), Failure> {
     let stop = Stop::listen()?;
     let saving = async {
         if path != "-" {
-            save_file(client, path).await.map(|(line, object)| output.result(line, &object))
+            save_file(client, path, releases).await.map(|(line, object)| output.result(line, &object))
         } else if io::stdout().is_terminal() {
             Err(Failure::failed("a backup is not text: name a file, or use a pipe"))
         } else {
-            copy(client, &mut io::stdout()).await.map(|(line, _)| STDERR.line(line))
+            with_releases(client, &mut io::stdout(), releases).await.map(|(line, _)| STDERR.line(line))
         }
     };
     tokio::select! {
@@ -34,14 +40,18 @@ pub(super) async fn save(client: &Client, output: Output, path: &Path) -> Result
 }
 
 /// Gives the file its name only when it is complete, verified and durable.
-async fn save_file(client: &Client, path: &Path) -> Result<(String, Value), Failure> {
+async fn save_file(
+    client: &Client,
+    path: &Path,
+    releases: Option<&Path>,
+) -> Result<(String, Value), Failure> {
     if path.exists() {
         return Err(Failure::failed(format!("{} exists: choose another name", path.display())));
     }
     let failed = |e: io::Error| Failure::failed(format!("cannot write {}: {}", path.display(), e.kind()));
     let dir = path.parent().filter(|dir| *dir != "").unwrap_or(Path::new("."));
     let mut file = tempfile::NamedTempFile::with_prefix_in(".octopii-backup-", dir).map_err(failed)?;
-    let summary = copy(client, file.as_file_mut()).await?;
+    let summary = with_releases(client, file.as_file_mut(), releases).await?;
     file.as_file().sync_data().map_err(failed)?;
     file.persist_noclobber(path).map_err(|e| failed(e.error))?;
     match RealVfs.sync_dir(dir) {
@@ -49,6 +59,45 @@ async fn save_file(client: &Client, path: &Path) -> Result<(String, Value), Fail
         Err(e) if e.kind() != io::ErrorKind::InvalidInput => Err(failed(e)),
         _ => Ok(summary),
     }
+}
+
+/// Like [`copy`], and also copies the versions of the releases to `dir`. Without it, warns of them.
+async fn with_releases(
+    client: &Client,
+    out: &mut impl Write,
+    dir: Option<&Path>,
+) -> Result<(String, Value), Failure> {
+    let Some(dir) = dir else {
+        let summary = copy(client, out).await?;
+        let names: Vec<_> = match client.releases().list().await {
+            // An earlier release, or another state machine.
+            Err(status) if matches!(status.code, Code::Unimplemented | Code::FailedPrecondition) => {
+                Vec::new()
+            }
+            Err(status) => vec![format!("unknown, because {}", status.message)],
+            Ok(releases) => releases.iter().map(|release| release.name().clone()).collect(),
+        };
+        if !names.is_empty() {
+            tracing::warn!(target: ADVICE, "the backup lacks the files of the releases ({}): add --releases DIR", names.join(", "));
+        }
+        return Ok(summary);
+    };
+    let (summary, (versions, size), lost) =
+        Box::pin(context::releases(client).mirror(dir, copy(client, out))).await?;
+    for (name, version) in &lost {
+        tracing::warn!(target: ADVICE, "no member holds version {version} of the release {name}, so the backup lacks it");
+    }
+    let (line, mut object) = summary?;
+    object["releases"] = json!({ "versions": versions, "bytes": size, "lost": lost });
+    Ok((
+        format!(
+            "{line}\n{} of releases in {}: {}, verified",
+            counted(versions, "version"),
+            display_path(dir),
+            bytes(size)
+        ),
+        object,
+    ))
 }
 
 /// Writes a backup, and returns its description as text and as JSON.

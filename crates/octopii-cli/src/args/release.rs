@@ -1,0 +1,141 @@
+//! Arguments of `octopii release`.
+
+use std::ffi::OsString;
+use std::num::NonZeroU64;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand, value_parser};
+
+use super::parse;
+use super::patterns::PatternArgs;
+
+const HOOKS_HELP: &str = "\
+Both commands run in sh, in the directory of the version, with these variables:
+  OCTOPII_RELEASE_VERSION  number of the version
+  OCTOPII_RELEASE_PATH     real path of its files
+
+Example: octopii release follow site /srv/site --check './test' --exec 'nginx -s reload'";
+
+fn name(text: &str) -> Result<String, String> {
+    octopii::release::check_name(text).map(|()| text.to_owned())
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ReleaseCommand {
+    /// Publish a directory or a file as the current version; returns when a majority holds it
+    Put(ReleasePut),
+    /// Keep DIR/current at the current version, until Ctrl-C
+    #[command(after_help = HOOKS_HELP)]
+    Follow(ReleaseFollow),
+    /// Make a kept or staged version the current one
+    Use {
+        #[arg(value_parser = name)]
+        name: String,
+        version: u64,
+        #[command(flatten)]
+        guard: GuardArgs,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Return to the previous version; a second undo leads back
+    Undo {
+        #[arg(value_parser = name)]
+        name: String,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Show the versions with their holders, and the version or the error of each follower
+    Status {
+        #[arg(value_parser = name)]
+        name: String,
+    },
+    /// List the releases with their current versions
+    List,
+    /// Copy a version into a new or empty directory
+    Get {
+        #[arg(value_parser = name)]
+        name: String,
+        dir: PathBuf,
+        /// Version to copy [default: the current one]
+        #[arg(long, value_name = "N")]
+        version: Option<u64>,
+    },
+    /// Remove a version, or a whole release
+    Rm {
+        #[arg(value_parser = name)]
+        name: String,
+        #[arg(required_unless_present = "all")]
+        version: Option<u64>,
+        /// Remove the release with all its versions. Followers keep their current one
+        #[arg(long, conflicts_with = "version")]
+        all: bool,
+    },
+    /// Let every member read its copies; a member replaces a damaged one
+    Verify {
+        #[arg(value_parser = name)]
+        name: String,
+        /// Version to check [default: all]
+        version: Option<u64>,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ReleasePut {
+    #[arg(value_parser = name)]
+    pub(crate) name: String,
+    /// Directory or file to publish
+    pub(crate) source: PathBuf,
+    /// Let the followers fetch and check the version, without a switch; `release use` switches
+    #[arg(long)]
+    pub(crate) stage: bool,
+    /// Number of the newest versions that stay, also after later commands [default: 5]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=100))]
+    pub(crate) keep: Option<u16>,
+    #[command(flatten)]
+    pub(crate) guard: GuardArgs,
+    #[command(flatten)]
+    pub(crate) wait: WaitArgs,
+    /// Maximum rate of the upload in bytes per second, such as 500k or 10MB
+    #[arg(long, value_name = "RATE", value_parser = parse::rate)]
+    pub(crate) limit_rate: Option<NonZeroU64>,
+    #[command(flatten)]
+    pub(crate) patterns: PatternArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ReleaseFollow {
+    #[arg(value_parser = name)]
+    pub(crate) name: String,
+    /// New or empty directory for the versions and the link current
+    pub(crate) dir: PathBuf,
+    /// Command that must succeed before a switch; it also checks a staged version
+    #[arg(long, value_name = "COMMAND")]
+    pub(crate) check: Option<OsString>,
+    /// Command to run after each switch: at least once, and up to five times if it fails
+    #[arg(long, value_name = "COMMAND")]
+    pub(crate) exec: Option<OsString>,
+    /// Time limit of each command
+    #[arg(long, value_name = "TIME", value_parser = parse::timeout, default_value = "5m")]
+    pub(crate) hook_timeout: Duration,
+    /// Name of this follower in `release status` [default: HOST:DIR]
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) label: Option<String>,
+    /// End when DIR has the current version, without appearing in `release status`
+    #[arg(long)]
+    pub(crate) once: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct GuardArgs {
+    /// Change nothing, and exit with 6, unless this version is the current one; 0 for none
+    #[arg(long, value_name = "N")]
+    pub(crate) if_current: Option<u64>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct WaitArgs {
+    /// Wait up to TIME until all followers have the version and have run their commands; fail and name the others
+    #[arg(long = "wait", value_name = "TIME", value_parser = parse::timeout)]
+    pub(crate) limit: Option<Duration>,
+}

@@ -1,0 +1,180 @@
+//! `octopii release`.
+
+mod status;
+
+use std::pin::pin;
+
+use octopii::release::{FollowEvent, Releases};
+use octopii::transfer::{TransferPlan, display_path};
+use octopii::{Code, Status};
+use serde_json::json;
+
+use crate::args::{ReleaseCommand, ReleaseFollow, ReleasePut, Targeted, WaitArgs};
+use crate::context::{self, Context};
+use crate::exit::{Failure, Kind};
+use crate::output::progress::Bars;
+use crate::output::{Output, WithName, bytes, counted};
+use crate::plan::excluded_inside;
+use crate::process::hook::Hook;
+use crate::process::signals::Stop;
+
+pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Result<(), Failure> {
+    let (client, mut stop, output) = (args.target.client(cx)?, Stop::listen()?, cx.output);
+    let releases = context::releases(&client);
+    let is_service = matches!(args.command, ReleaseCommand::Follow(ReleaseFollow { once: false, .. }));
+    let mut running = pin!(execute(releases, output, args.command));
+    let Ok(outcome) = stop.guard("", running.as_mut()).await else {
+        // Dropping a transfer first would cancel it, and the receiver would remove its partial files.
+        client.close().await;
+        let advice = "stopped: `octopii release status` shows the state, and a repeated transfer continues";
+        return if is_service { Ok(()) } else { Err(Failure::new(Kind::Stopped, advice)) };
+    };
+    outcome
+}
+
+async fn execute(releases: Releases, output: Output, command: ReleaseCommand) -> Result<(), Failure> {
+    match command {
+        ReleaseCommand::Put(args) => Box::pin(put(&releases, output, args)).await?,
+        ReleaseCommand::Follow(args) => Box::pin(follow(&releases, output, args)).await?,
+        ReleaseCommand::Use { name, version, guard, wait } => {
+            releases.switch_to(&name, version, guard.if_current).await.map_err(failure)?;
+            switched(&releases, output, (&name, version), wait).await?;
+        }
+        ReleaseCommand::Undo { name, wait } => {
+            let version = releases.undo(&name).await.map_err(|mut status| {
+                if status.code.is_outcome_unknown() {
+                    status.message +=
+                        "; a second undo would lead back, so first read `octopii release status`";
+                }
+                failure(status)
+            })?;
+            switched(&releases, output, (&name, version), wait).await?;
+        }
+        ReleaseCommand::Status { name } => {
+            status::show(output, &releases.status(&name).await.map_err(failure)?)
+        }
+        ReleaseCommand::List => {
+            releases.list().await.map_err(failure)?.iter().for_each(|it| status::list(output, it))
+        }
+        ReleaseCommand::Get { name, dir, version } => {
+            let version =
+                with_bar(&releases, output, &name, async |it| it.get(&name, version, &dir).await).await?;
+            let object = json!({ "name": name, "version": version }).with_name("path", &dir);
+            output.result(
+                format_args!("{name}: version {version} in {}, verified", display_path(&dir)),
+                &object,
+            );
+        }
+        ReleaseCommand::Rm { name, version, .. } => {
+            match version {
+                Some(version) => releases.remove_version(&name, version).await,
+                None => releases.remove(&name).await,
+            }
+            .map_err(failure)?;
+            output.result("ok", &json!({ "ok": true }));
+        }
+        ReleaseCommand::Verify { name, version } => {
+            status::findings(output, &name, &releases.verify(&name, version).await.map_err(failure)?)?;
+        }
+    }
+    Ok(())
+}
+
+async fn put(releases: &Releases, output: Output, args: ReleasePut) -> Result<(), Failure> {
+    let ReleasePut { name, source, stage, keep, guard, wait: limit, limit_rate, patterns } = args;
+    let mut plan = TransferPlan::push();
+    plan.set_compress(Some(TransferPlan::COMPRESS_AUTO)).set_rate_limit(limit_rate);
+    plan.set_exclude(excluded_inside(&patterns.0, &source)?);
+    let publish = async |releases: Releases| {
+        let put = releases.put(&name, &source).plan(&plan);
+        let put = guard.if_current.into_iter().fold(put, |put, version| put.if_current(version));
+        let put = keep.into_iter().fold(put, |put, versions| put.keep(versions));
+        if stage { put.stage() } else { put }.await
+    };
+    let published = with_bar(releases, output, &name, publish).await?;
+    let (version, staged) = (published.version(), if stage { " is staged" } else { "" });
+    let detail = match published.is_new() {
+        true => format!("{} uploaded", bytes(published.sent_bytes())),
+        false => "the cluster had this content".to_owned(),
+    };
+    let size = format!("{}, {}", counted(published.files(), "file"), bytes(published.bytes()));
+    let mut object = json!(published);
+    (object["name"], object["staged"]) = (json!(name), json!(stage));
+    output.result(format_args!("{name}: version {version}{staged} ({size}, {detail})"), &object);
+    wait(releases, output, (&name, version), limit).await
+}
+
+async fn switched(
+    releases: &Releases,
+    output: Output,
+    (name, version): (&str, u64),
+    limit: WaitArgs,
+) -> Result<(), Failure> {
+    output.result(format_args!("{name}: version {version}"), &json!({ "name": name, "version": version }));
+    wait(releases, output, (name, version), limit).await
+}
+
+async fn wait(
+    releases: &Releases,
+    output: Output,
+    (name, version): (&str, u64),
+    args: WaitArgs,
+) -> Result<(), Failure> {
+    let Some(limit) = args.limit else { return Ok(()) };
+    let count = releases.wait(name, version, limit).await.map_err(|status| match status.code {
+        // Exit code 6 says that nothing was changed.
+        Code::Aborted => Failure::failed(status.message),
+        _ => status.into(),
+    })?;
+    let object = json!({ "name": name, "version": version, "followers": count });
+    output.result(
+        format_args!("{name}: version {version} has reached {}", counted(count as u64, "follower")),
+        &object,
+    );
+    Ok(())
+}
+
+async fn follow(releases: &Releases, output: Output, args: ReleaseFollow) -> Result<(), Failure> {
+    let ReleaseFollow { name, dir, check, exec, hook_timeout, label, once } = args;
+    let (check, exec) = (Hook(check, hook_timeout), Hook(exec, hook_timeout));
+    let label = label.unwrap_or_else(|| {
+        let path = std::path::absolute(&dir).map_or_else(|_| dir.clone(), |path| path.components().collect());
+        format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), display_path(&path))
+    });
+    let follow = releases.follow(&name, dir).label(label).check(move |it| check.clone().run(it));
+    let follow = follow.exec(move |it| exec.clone().run(it)).on_event(move |event| {
+        let (kind, version, text) = match &event {
+            FollowEvent::Waiting => ("waiting", None, "has no current version, waiting for one".to_owned()),
+            FollowEvent::Current(it) => ("current", Some(it.version()), "is current".to_owned()),
+            FollowEvent::Staged(it) => ("staged", Some(it.version()), "is staged and checked".to_owned()),
+            FollowEvent::Failed(version, error) => ("failed", Some(*version), format!("failed: {error}")),
+            FollowEvent::Warning(warning) => ("warning", None, warning.clone()),
+            _ => return,
+        };
+        let which = version.map_or(String::new(), |version| format!("version {version} "));
+        let object = json!({ "event": kind, "name": name, "version": version, "message": text });
+        output.of_service().result(format_args!("{name}: {which}{text}"), &object);
+    });
+    if once { follow.once() } else { follow }.await.map(drop).map_err(failure)
+}
+
+async fn with_bar<T>(
+    releases: &Releases,
+    output: Output,
+    name: &str,
+    transfer: impl AsyncFnOnce(Releases) -> Result<T, Status>,
+) -> Result<T, Failure> {
+    let bar = Bars::new(output).add(name);
+    let shown = bar.clone();
+    let outcome = transfer(releases.clone().on_progress(move |progress| shown.set_tree(&progress))).await;
+    bar.clear();
+    outcome.map_err(failure)
+}
+
+fn failure(status: Status) -> Failure {
+    match status.code {
+        Code::NotFound => Failure::new(Kind::NoSuchKey, status.message),
+        Code::Aborted => Failure::new(Kind::ConditionFailed, status.message),
+        _ => status.into(),
+    }
+}

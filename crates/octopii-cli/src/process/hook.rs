@@ -1,0 +1,93 @@
+//! Runs the user's command for a version of a release.
+
+use std::ffi::OsString;
+use std::io::{self, BufRead, BufReader, Read};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
+
+use octopii::release::Installed;
+use octopii::transfer::display_text;
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde::{Deserialize, Serialize};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::huge_pages;
+use crate::output::log::STDERR;
+
+/// Time for the last output of a command. A program that it has started can keep the pipe open.
+const LAST_OUTPUT: Duration = Duration::from_millis(200);
+
+const MAX_LINE: u64 = 4096;
+
+/// A line of the shell, or none, with its time limit.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Hook(pub(crate) Option<OsString>, pub(crate) Duration);
+
+/// Kills the programs of a command that has not ended.
+struct Running(Child);
+
+impl Hook {
+    /// Passes the output on to standard error. An error ends with its last line.
+    pub(crate) async fn run(self, version: Installed) -> Result<(), String> {
+        let Self(Some(script), limit) = self else { return Ok(()) };
+        let (last, mut line) = watch::channel(String::new());
+        let ended = timeout(limit, run(script, &version, last)).await;
+        let problem = match ended.map(|ended| ended.map_err(|e| format!("cannot run sh: {e}"))) {
+            Ok(Ok(status)) if status.success() => None,
+            Ok(Ok(status)) => Some(status.to_string()),
+            Ok(Err(error)) => Some(error),
+            Err(_) => Some(format!("killed after {limit:?} (--hook-timeout)")),
+        };
+        // This returns when the pipe is closed.
+        drop(timeout(LAST_OUTPUT, line.wait_for(|_| false)).await);
+        let line = line.borrow();
+        problem.map_or(Ok(()), |problem| {
+            Err(if line.is_empty() { problem } else { format!("{problem}: {}", *line) })
+        })
+    }
+}
+
+async fn run(script: OsString, version: &Installed, last: watch::Sender<String>) -> io::Result<ExitStatus> {
+    let ((output, input), mut ended) = (io::pipe()?, signal(SignalKind::child())?);
+    let mut command = Command::new("sh");
+    command.arg("-c").arg(script).current_dir(version.path()).process_group(0);
+    command
+        .env("OCTOPII_RELEASE_VERSION", version.version().to_string())
+        .env("OCTOPII_RELEASE_PATH", version.path());
+    // On a host of ssh, standard input and output carry the connection.
+    let mut child =
+        Running(huge_pages::spawn(command.stdin(Stdio::null()).stdout(input.try_clone()?).stderr(input))?);
+    drop(command);
+    std::thread::Builder::new().spawn(move || {
+        let (mut output, mut line) = (BufReader::new(output), Vec::new());
+        while output.by_ref().take(MAX_LINE).read_until(b'\n', &mut line).is_ok_and(|len| len > 0) {
+            let text = display_text(
+                String::from_utf8_lossy(std::mem::take(&mut line).trim_ascii_end()).replace('\t', " "),
+            );
+            STDERR.line(&text);
+            if !text.is_empty() {
+                last.send_replace(text);
+            }
+        }
+    })?;
+    loop {
+        match child.0.try_wait()? {
+            Some(status) => return Ok(status),
+            None => ended.recv().await,
+        };
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        if matches!(self.0.try_wait(), Ok(None)) {
+            let killed = kill_process_group(Pid::from_child(&self.0), Signal::KILL).map_err(io::Error::from);
+            if let Err(e) = killed.and_then(|()| self.0.wait()) {
+                tracing::warn!("cannot end the command: {e}");
+            }
+        }
+    }
+}
