@@ -8,6 +8,7 @@ mod faults;
 mod names;
 mod power;
 mod rng;
+mod stamp;
 mod state;
 mod unit;
 mod vfs;
@@ -37,7 +38,9 @@ use vfs::SimVfs;
 /// - Written bytes stay in memory until [`sync_data`](crate::VfsFile::sync_data). After a power cut, each
 ///   sector of 512 B and the length of a file have any of their versions since the last sync.
 /// - A created, renamed or removed name stays in memory until [`Vfs::sync_dir`] of its directory. A power cut
-///   keeps or loses each change, but never splits a rename.
+///   keeps or loses each change, but never splits a rename. That includes symbolic and hard links.
+/// - A mode or time that a call has set stays in memory until [`sync_all`](crate::VfsFile::sync_all), or the sync of
+///   the directory itself. It can survive without the content. Modes forbid nothing, as for root.
 /// - After a failed sync, the data can still be read. It may survive a power cut, but no later sync writes it.
 ///
 /// The seed determines every choice: the same calls on a disk with the same seed have the same result.
@@ -176,6 +179,11 @@ impl SimDisk {
         self.state.lock().ignores_syncs = true;
     }
 
+    /// Reports the sync of the whole file system as unreliable, so that callers sync each file and directory.
+    pub fn distrust_file_system_sync(&self) {
+        self.state.lock().has_unreliable_syncfs = true;
+    }
+
     /// Blocks all syncs of files while the gate is closed.
     pub fn set_gate_closed(&self, closed: bool) {
         self.state.lock().faults.is_gate_closed = closed;
@@ -269,16 +277,16 @@ impl SimDisk {
         let mut state = self.state.lock();
         let directory = state.create_dir_durable(path.parent().expect("a parent"));
         let ino = state.create_file(directory, path.file_name().expect("a name")).expect("a directory");
-        *state.file_mut(ino).expect("a file") = Content::durable(bytes);
+        state.file_mut(ino).expect("a file").replace(bytes);
         state.sync_directory(directory).expect("a directory");
     }
 
-    /// Changes the content of a file.
+    /// Changes the content of a file, but not its time.
     pub fn edit(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
         self.with_file(path, |content| {
             let mut bytes = content.to_vec();
             change(&mut bytes);
-            *content = Content::durable(&bytes);
+            content.replace(&bytes);
         });
     }
 
@@ -294,7 +302,7 @@ impl SimDisk {
 
     fn with_file(&self, path: &Path, change: impl FnOnce(&mut Content)) {
         let mut state = self.state.lock();
-        change(state.resolve(path).and_then(|ino| state.file_mut(ino)).expect("a file"));
+        change(state.resolve(path.into()).and_then(|ino| state.file_mut(ino)).expect("a file"));
         state.record(format_args!("edit {}", path.display()), &[]);
     }
 }

@@ -1,12 +1,15 @@
 //! Checks that the simulated file system and the real one return the same results.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use octopii_sim::SimDisk;
+use octopii_vfs::sim::Survivors;
 use octopii_vfs::{
-    OpenMode, RealVfs, Vfs, create_dir_all_durable, create_file_durable, read_file, write_file_durable,
+    OpenMode, RealVfs, Timestamp, Vfs, create_dir_all_durable, create_file_durable, read_file,
+    write_file_durable,
 };
 
 /// Runs `script` in an empty directory of each file system and compares the results line by line.
@@ -276,6 +279,68 @@ fn locks() {
         seen.push(listing(vfs, base));
         seen
     });
+}
+
+#[test]
+fn links_modes_and_times() {
+    compare(|vfs, base| {
+        let (dir, at) = (vfs.open_dir(base).unwrap(), Path::new);
+        dir.create_dir(at("dir")).unwrap();
+        put(vfs, &base.join("dir/file"), b"content");
+        let open = vfs.open_dir(&base.join("dir")).unwrap();
+        let describe = |path| {
+            let status = dir.status(at(path)).unwrap();
+            let found = status.attributes;
+            format!("{:?} {:o} {:?} {}", found.kind, found.mode, found.modified, status.links)
+        };
+        vec![
+            outcome("link", dir.create_link(at("link"), "dir".as_ref())),
+            outcome("link again", dir.create_link(at("link"), "dir".as_ref())),
+            format!("{:?}", dir.read_link(at("link")).unwrap()),
+            outcome("target of a directory", dir.read_link(at("dir"))),
+            get(vfs, &base.join("link/file")),
+            format!("{}", vfs.canonicalize(&base.join("link/file")).unwrap() == base.join("dir/file")),
+            format!("{:?}", vfs.metadata(&base.join("link")).unwrap()),
+            format!("{:?}", dir.attributes(at("link/file")).unwrap_err().kind()),
+            outcome("circle", dir.create_link(at("circle"), "circle".as_ref())),
+            outcome("follow it", vfs.open(&base.join("circle"), OpenMode::Read)),
+            outcome("hard link", dir.create_hard_link(at("second"), at("dir/file"))),
+            outcome("hard link to a directory", dir.create_hard_link(at("third"), at("dir"))),
+            outcome("set", dir.set_attributes(at("second"), 0o440, Some(Timestamp::from_nanos(7)))),
+            describe("dir/file"),
+            outcome("move an open directory", dir.rename(at("dir"), at("moved"), false)),
+            outcome("remove through it", open.remove_file(at("file"))),
+            describe("second"),
+            outcome("remove an open directory", dir.remove_dir(at("moved"))),
+            outcome("list it", open.names(at(""))),
+        ]
+    });
+}
+
+#[test]
+fn power_cut_loses_unsynced_links_and_modes() {
+    let (disk, at) = (SimDisk::new(1), Path::new);
+    disk.add(at("/from/dir/file"), b"content");
+    let dir = disk.vfs().open_dir(at("/")).unwrap();
+    dir.create_link(at("link"), "from".as_ref()).unwrap();
+    dir.create_hard_link(at("second"), at("from/dir/file")).unwrap();
+    dir.set_attributes(at("second"), 0o444, None).unwrap();
+    dir.rename(at("from/dir"), at("to"), false).unwrap();
+    let outcomes = || {
+        let outcome = |seed| {
+            let dir = disk.after_crash(Survivors::Random(seed)).vfs().open_dir(at("/")).unwrap();
+            let files = ["from/dir/file", "to/file"].map(|path| dir.status(at(path)).ok());
+            let ([Some(file), None] | [None, Some(file)]) = files else { panic!("a directory has one name") };
+            (dir.read_link(at("link")).is_ok(), file.links, file.attributes.mode)
+        };
+        (0..200).map(outcome).collect::<BTreeSet<_>>()
+    };
+    assert_eq!(outcomes().len(), 8);
+    let file = dir.open(at("second"), OpenMode::Read).unwrap();
+    dir.sync_dir(at("")).and_then(|()| file.sync_data()).unwrap();
+    assert_eq!(outcomes(), [(true, 2, 0o444), (true, 2, 0o600)].into());
+    file.sync_all().unwrap();
+    assert_eq!(outcomes(), [(true, 2, 0o444)].into());
 }
 
 #[test]

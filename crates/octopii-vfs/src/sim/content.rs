@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::stamp::Stamp;
 use super::unit::Unit;
 
 /// Sector size in bytes. The disk writes a sector completely or not at all.
@@ -49,13 +50,16 @@ pub(super) struct Content {
     /// Number of changes at the start of `unsynced` that a failed sync has covered. No later sync writes them.
     failed: usize,
     allocated: u64,
+    pub(super) stamp: Stamp,
 }
 
 impl Content {
-    pub(super) fn durable(bytes: &[u8]) -> Self {
+    /// Replaces the bytes durably, and keeps the mode and the times.
+    pub(super) fn replace(&mut self, bytes: &[u8]) {
         let mut content = Self::default();
         content.write(bytes, 0);
-        Self { durable: content.live.clone(), live: content.live, ..Self::default() }
+        *self =
+            Self { durable: content.live.clone(), live: content.live, stamp: self.stamp, ..Self::default() };
     }
 
     pub(super) fn to_vec(&self) -> Vec<u8> {
@@ -403,7 +407,8 @@ mod tests {
     #[test]
     fn data_of_a_failed_sync_never_replaces_synced_data() {
         for seed in 0..200 {
-            let mut content = Content::durable(&[1; 2048]);
+            let mut content = Content::default();
+            content.replace(&[1; 2048]);
             content.write(&[2; 1024], 0);
             content.punch_hole(1024, 512);
             content.set_len(1600);

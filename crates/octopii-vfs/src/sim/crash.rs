@@ -1,4 +1,4 @@
-//! The possible states of the disk after a power cut. Each unsynced sector, length and name survives or is
+//! The possible states of the disk after a power cut. Each unsynced sector, length, name and mode survives or is
 //! lost independently.
 
 use std::collections::BTreeMap;
@@ -51,10 +51,12 @@ impl Units {
         }
     }
 
-    /// Draws a separate [`random`](Self::random) selection for each directory, and for the data and the length
-    /// of each file. A file system writes them separately, so even a large file often loses all its data.
+    /// Draws a separate [`random`](Self::random) selection for each directory, and for the data, the length and the
+    /// attributes of each file. A file system writes them separately, so even a large file often loses all its data.
     pub(super) fn random_per_file(&self, rng: &mut Rng) -> Picks {
-        let group = |((ino, unit), _): &((Ino, Unit), usize)| (*ino, *unit == Unit::Length);
+        let group = |((ino, unit), _): &((Ino, Unit), usize)| {
+            (*ino, *unit == Unit::Length, *unit == Unit::Attributes)
+        };
         let groups = self.units.chunk_by(|a, b| group(a) == group(b));
         groups.flat_map(|units| Self { units: units.to_vec() }.random(rng)).collect()
     }

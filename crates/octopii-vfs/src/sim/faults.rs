@@ -7,7 +7,7 @@ use std::io;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Operation {
-    /// Creating a file.
+    /// Creating a file or a link.
     Create,
     /// Any call that changes no data, such as opening, reading, listing or locking.
     Read,

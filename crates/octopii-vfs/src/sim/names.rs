@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 
+use super::stamp::Stamp;
 use super::unit::Unit;
 
 /// Inode number: identifies a file or directory.
@@ -19,6 +20,8 @@ struct NameChange {
     /// Number of a rename between two directories. The rename is one change in each of them, both with this
     /// number.
     rename_id: Option<u64>,
+    /// Whether this is the departure of a directory. It survives with its arrival, because a directory has only one name.
+    follows_arrival: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -26,6 +29,7 @@ pub(super) struct Directory {
     live: BTreeMap<OsString, Ino>,
     durable: BTreeMap<OsString, Ino>,
     unsynced: Vec<NameChange>,
+    pub(super) stamp: Stamp,
 }
 
 impl Directory {
@@ -38,11 +42,16 @@ impl Directory {
     }
 
     pub(super) fn add(&mut self, name: &OsStr, ino: Ino, rename_id: Option<u64>) {
-        self.change(NameChange { removes: None, adds: Some((name.to_owned(), ino)), rename_id });
+        self.change(NameChange {
+            removes: None,
+            adds: Some((name.to_owned(), ino)),
+            rename_id,
+            follows_arrival: false,
+        });
     }
 
-    pub(super) fn remove(&mut self, name: &OsStr, rename_id: Option<u64>) {
-        self.change(NameChange { removes: Some(name.to_owned()), adds: None, rename_id });
+    pub(super) fn remove(&mut self, name: &OsStr, rename_id: Option<u64>, follows_arrival: bool) {
+        self.change(NameChange { removes: Some(name.to_owned()), adds: None, rename_id, follows_arrival });
     }
 
     pub(super) fn rename(&mut self, from: &OsStr, to: &OsStr, ino: Ino) {
@@ -50,12 +59,14 @@ impl Directory {
             removes: Some(from.to_owned()),
             adds: Some((to.to_owned(), ino)),
             rename_id: None,
+            follows_arrival: false,
         });
     }
 
     /// Makes every change durable. Returns the numbers of the renames that moved a file out of this
     /// directory: the caller must make their changes in the target directories durable too.
     pub(super) fn sync(&mut self) -> Vec<u64> {
+        self.stamp.sync();
         let changes = std::mem::take(&mut self.unsynced);
         for change in &changes {
             apply(&mut self.durable, change);
@@ -90,7 +101,7 @@ impl Directory {
         let mut units = self.units();
         let mut lost = Vec::new();
         self.unsynced.retain(|change| {
-            let keeps = units.next().is_some_and(&mut survives);
+            let keeps = units.next().is_some_and(&mut survives) || change.follows_arrival;
             if !keeps && change.adds.is_some() {
                 lost.extend(change.rename_id);
             }

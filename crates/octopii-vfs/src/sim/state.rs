@@ -14,13 +14,55 @@ use super::faults::{Fault, Faults, Operation};
 use super::names::{Directory, Ino, ROOT};
 use super::power::Power;
 use super::rng::Rng;
+use super::stamp::{self, Stamp};
+use crate::Timestamp;
 
 const DEFAULT_CAPACITY: u64 = 1 << 40;
+
+/// Maximum depth of symbolic links in a path.
+const MAX_LINKS: u32 = 40;
 
 #[derive(Debug, Clone)]
 pub(super) enum Node {
     File(Content),
     Directory(Directory),
+    /// A symbolic link with its target, which is as durable as its name.
+    Link(OsString),
+}
+
+impl Node {
+    pub(super) fn stamp(&self) -> Option<&Stamp> {
+        match self {
+            Self::File(Content { stamp, .. }) | Self::Directory(Directory { stamp, .. }) => Some(stamp),
+            Self::Link(_) => None,
+        }
+    }
+
+    fn stamp_mut(&mut self) -> Option<&mut Stamp> {
+        match self {
+            Self::File(Content { stamp, .. }) | Self::Directory(Directory { stamp, .. }) => Some(stamp),
+            Self::Link(_) => None,
+        }
+    }
+}
+
+/// A path for a lookup. Below an open directory, the lookup follows no symbolic link.
+#[derive(Clone, Copy)]
+pub(super) struct At<'a> {
+    pub(super) dir: Option<(Ino, &'a Path)>,
+    pub(super) path: &'a Path,
+}
+
+impl<'a> From<&'a Path> for At<'a> {
+    fn from(path: &'a Path) -> Self {
+        Self { dir: None, path }
+    }
+}
+
+impl fmt::Display for At<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.dir.map_or(Path::new(""), |(_, dir)| dir).join(self.path).display().fmt(f)
+    }
 }
 
 type Observer = Box<dyn Fn(fmt::Arguments<'_>, &[u8]) + Send>;
@@ -28,13 +70,15 @@ type Observer = Box<dyn Fn(fmt::Arguments<'_>, &[u8]) + Send>;
 pub(super) struct State {
     nodes: BTreeMap<Ino, Node>,
     next_ino: Ino,
-    next_rename_id: u64,
+    /// Number of changes. It gives them their times, and renames their numbers.
+    clock: u64,
     /// Number of open handles per file. A removed file keeps its content while a handle is open.
     handles: BTreeMap<Ino, u64>,
     locks: BTreeSet<Ino>,
     pub(super) capacity: u64,
     pub(super) faults: Faults,
     pub(super) ignores_syncs: bool,
+    pub(super) has_unreliable_syncfs: bool,
     power: Power,
     rng: Rng,
     pub(super) observer: Option<Observer>,
@@ -49,7 +93,7 @@ pub(super) struct State {
 pub struct Moment {
     nodes: BTreeMap<Ino, Node>,
     next_ino: Ino,
-    next_rename_id: u64,
+    clock: u64,
     /// Value of the last [`SimDisk::note`](super::SimDisk::note).
     pub note: (usize, usize),
     /// The call that was about to run.
@@ -64,23 +108,32 @@ impl Moment {
             match node {
                 Node::File(content) => changes.extend(content.units().map(|unit| (*ino, unit))),
                 Node::Directory(directory) => changes.extend(directory.units().map(|unit| (*ino, unit))),
+                Node::Link(_) => {}
             }
+            changes.extend(node.stamp().and_then(Stamp::unit).map(|unit| (*ino, unit)));
         }
         Units::of_changes(changes.into_iter())
     }
 }
 
+fn only_root() -> BTreeMap<Ino, Node> {
+    let mut root = Directory::default();
+    root.stamp = Stamp::new(0o700, stamp::time(0));
+    BTreeMap::from([(ROOT, Node::Directory(root))])
+}
+
 impl State {
     pub(super) fn new(seed: u64) -> Self {
         Self {
-            nodes: BTreeMap::from([(ROOT, Node::Directory(Directory::default()))]),
+            nodes: only_root(),
             next_ino: ROOT + 1,
-            next_rename_id: 0,
+            clock: 0,
             handles: BTreeMap::new(),
             locks: BTreeSet::new(),
             capacity: DEFAULT_CAPACITY,
             faults: Faults::default(),
             ignores_syncs: false,
+            has_unreliable_syncfs: false,
             power: Power::on(),
             rng: Rng::labelled(seed, "disk"),
             observer: None,
@@ -91,13 +144,13 @@ impl State {
 
     /// Creates a disk with the content of `moment`, without its faults, limits and handles.
     pub(super) fn at(moment: &Moment) -> Self {
-        let Moment { nodes, next_ino, next_rename_id, .. } = moment.clone();
-        Self { nodes, next_ino, next_rename_id, ..Self::new(0) }
+        let Moment { nodes, next_ino, clock, .. } = moment.clone();
+        Self { nodes, next_ino, clock, ..Self::new(0) }
     }
 
     pub(super) fn moment(&self, call: Option<Operation>) -> Moment {
-        let Self { next_ino, next_rename_id, note, .. } = *self;
-        Moment { nodes: self.nodes.clone(), next_ino, next_rename_id, note, call }
+        let Self { next_ino, clock, note, .. } = *self;
+        Moment { nodes: self.nodes.clone(), next_ino, clock, note, call }
     }
 
     pub(super) fn power(&self) -> &Power {
@@ -130,24 +183,22 @@ impl State {
 
     // --- Names ---
 
-    pub(super) fn resolve(&self, path: &Path) -> io::Result<Ino> {
-        self.walk(path).map(|at| at.last().map_or(ROOT, |(ino, _)| *ino))
+    pub(super) fn resolve(&self, at: At<'_>) -> io::Result<Ino> {
+        self.walk(at).map(|way| way.last().map_or(ROOT, |(ino, _)| *ino))
     }
 
     pub(super) fn canonicalize(&self, path: &Path) -> io::Result<PathBuf> {
-        let names = self.walk(path)?;
+        let names = self.walk(path.into())?;
         Ok(std::iter::once(OsStr::new("/")).chain(names.iter().map(|(_, name)| name.as_os_str())).collect())
     }
 
     /// Returns the directory of `path` and the last name of `path`. The name need not exist.
-    pub(super) fn locate(&self, path: &Path) -> io::Result<(Ino, OsString)> {
+    pub(super) fn locate(&self, At { dir, path }: At<'_>) -> io::Result<(Ino, OsString)> {
         let Some(name) = path.file_name() else {
             return Err(if path.as_os_str().is_empty() { Errno::NOENT.into() } else { Errno::BUSY.into() });
         };
-        let parent = match path.parent() {
-            Some(parent) if !parent.as_os_str().is_empty() => self.resolve(parent)?,
-            _ => ROOT,
-        };
+        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+        let parent = self.resolve(At { dir, path: parent.unwrap_or(Path::new(".")) })?;
         self.directory(parent)?;
         Ok((parent, name.to_owned()))
     }
@@ -158,39 +209,52 @@ impl State {
 
     pub(super) fn create_file(&mut self, directory: Ino, name: &OsStr) -> io::Result<Ino> {
         let ino = self.add_node(Node::File(Content::default()));
-        self.directory_mut(directory)?.add(name, ino, None);
-        Ok(ino)
+        self.add_name(directory, name, ino).map(|()| ino)
     }
 
     pub(super) fn create_directory(&mut self, directory: Ino, name: &OsStr) -> io::Result<Ino> {
         let ino = self.add_node(Node::Directory(Directory::default()));
-        self.directory_mut(directory)?.add(name, ino, None);
-        Ok(ino)
+        self.add_name(directory, name, ino).map(|()| ino)
     }
 
-    pub(super) fn remove(&mut self, path: &Path) -> io::Result<()> {
+    pub(super) fn add_name(&mut self, directory: Ino, name: &OsStr, ino: Ino) -> io::Result<()> {
+        self.touch(ino);
+        self.directory_mut(directory).map(|directory| directory.add(name, ino, None))
+    }
+
+    /// Returns the number of names of an inode.
+    pub(super) fn links(&self, ino: Ino) -> u64 {
+        let names_in = |node: &Node| match node {
+            Node::Directory(directory) => directory.names().values().filter(|named| **named == ino).count(),
+            _ => 0,
+        };
+        self.nodes.values().map(names_in).sum::<usize>() as u64 + u64::from(ino == ROOT)
+    }
+
+    pub(super) fn remove(&mut self, path: At<'_>) -> io::Result<()> {
         let (directory, name) = self.locate(path)?;
         let ino = self.lookup(directory, &name)?.ok_or(Errno::NOENT)?;
         if matches!(self.node(ino)?, Node::Directory(_)) {
             return Err(Errno::ISDIR.into());
         }
-        self.directory_mut(directory)?.remove(&name, None);
+        self.touch(ino);
+        self.directory_mut(directory)?.remove(&name, None, false);
         self.remove_unreferenced();
         Ok(())
     }
 
-    pub(super) fn remove_directory(&mut self, path: &Path) -> io::Result<()> {
+    pub(super) fn remove_directory(&mut self, path: At<'_>) -> io::Result<()> {
         let (directory, name) = self.locate(path)?;
         let ino = self.lookup(directory, &name)?.ok_or(Errno::NOENT)?;
         if !self.directory(ino)?.names().is_empty() {
             return Err(Errno::NOTEMPTY.into());
         }
-        self.directory_mut(directory)?.remove(&name, None);
+        self.directory_mut(directory)?.remove(&name, None, false);
         self.remove_unreferenced();
         Ok(())
     }
 
-    pub(super) fn rename(&mut self, from: &Path, to: &Path, replace: bool) -> io::Result<()> {
+    pub(super) fn rename(&mut self, from: At<'_>, to: At<'_>, replace: bool) -> io::Result<()> {
         let (from_dir, from_name) = self.locate(from)?;
         let (to_dir, to_name) = self.locate(to)?;
         let ino = self.lookup(from_dir, &from_name)?.ok_or(Errno::NOENT)?;
@@ -208,7 +272,7 @@ impl State {
         if let Some(target) = target {
             match self.node(target)? {
                 Node::Directory(_) if !moves_directory => return Err(Errno::ISDIR.into()),
-                Node::File(_) if moves_directory => return Err(Errno::NOTDIR.into()),
+                Node::File(_) | Node::Link(_) if moves_directory => return Err(Errno::NOTDIR.into()),
                 Node::Directory(directory) if !directory.names().is_empty() => {
                     return Err(Errno::NOTEMPTY.into());
                 }
@@ -218,18 +282,22 @@ impl State {
         if from_dir == to_dir {
             self.directory_mut(from_dir)?.rename(&from_name, &to_name, ino);
         } else {
-            let rename_id = self.next_rename_id;
-            self.next_rename_id += 1;
+            self.clock += 1;
+            let rename_id = self.clock;
             self.directory_mut(to_dir)?.add(&to_name, ino, Some(rename_id));
-            self.directory_mut(from_dir)?.remove(&from_name, Some(rename_id));
+            self.directory_mut(from_dir)?.remove(&from_name, Some(rename_id), moves_directory);
         }
         self.remove_unreferenced();
         Ok(())
     }
 
-    pub(super) fn sync_file(&mut self, ino: Ino) -> io::Result<()> {
+    pub(super) fn sync_file(&mut self, ino: Ino, with_attributes: bool) -> io::Result<()> {
         if !self.ignores_syncs {
-            self.file_mut(ino)?.sync();
+            let content = self.file_mut(ino)?;
+            content.sync();
+            if with_attributes {
+                content.stamp.sync();
+            }
         }
         Ok(())
     }
@@ -253,10 +321,10 @@ impl State {
         let inodes: Vec<Ino> = self.nodes.keys().copied().collect();
         for ino in inodes {
             match self.nodes.get(&ino) {
-                Some(Node::File(_)) => self.sync_file(ino)?,
+                Some(Node::File(_)) => self.sync_file(ino, true)?,
                 Some(Node::Directory(_)) => self.sync_directory(ino)?,
-                // An earlier iteration removed the last reference to it.
-                None => {}
+                // An earlier iteration can have removed the last reference to it.
+                Some(Node::Link(_)) | None => {}
             }
         }
         Ok(())
@@ -280,7 +348,7 @@ impl State {
     pub(super) fn directory(&self, ino: Ino) -> io::Result<&Directory> {
         match self.node(ino)? {
             Node::Directory(directory) => Ok(directory),
-            Node::File(_) => Err(Errno::NOTDIR.into()),
+            _ => Err(Errno::NOTDIR.into()),
         }
     }
 
@@ -288,6 +356,7 @@ impl State {
         match self.node(ino)? {
             Node::File(content) => Ok(content),
             Node::Directory(_) => Err(Errno::ISDIR.into()),
+            Node::Link(_) => Err(Errno::LOOP.into()),
         }
     }
 
@@ -295,8 +364,36 @@ impl State {
         match self.nodes.get_mut(&ino) {
             Some(Node::File(content)) => Ok(content),
             Some(Node::Directory(_)) => Err(Errno::ISDIR.into()),
-            None => Err(Errno::BADF.into()),
+            _ => Err(Errno::BADF.into()),
         }
+    }
+
+    /// Returns a file for a change of its content, and sets its time.
+    pub(super) fn modify(&mut self, ino: Ino) -> io::Result<&mut Content> {
+        self.touch(ino);
+        let content = self.file_mut(ino)?;
+        content.stamp.modified = content.stamp.changed;
+        Ok(content)
+    }
+
+    /// Counts as no call: a power cut before it is like one after it that loses the change.
+    pub(super) fn set_attributes(
+        &mut self,
+        ino: Ino,
+        mode: u32,
+        modified: Option<Timestamp>,
+    ) -> io::Result<()> {
+        self.touch(ino).ok_or(Errno::LOOP)?.set(mode, modified);
+        self.record(format_args!("set mode of {ino} to {mode:o}"), &[]);
+        Ok(())
+    }
+
+    /// Notes the time of a change of an inode.
+    fn touch(&mut self, ino: Ino) -> Option<&mut Stamp> {
+        self.clock += 1;
+        let stamp = self.nodes.get_mut(&ino)?.stamp_mut()?;
+        stamp.changed = stamp::time(self.clock);
+        Some(stamp)
     }
 
     pub(super) fn sync_failed(&mut self, ino: Ino) {
@@ -366,10 +463,14 @@ impl State {
     pub(super) fn lose_unsynced(&mut self, units: &Units, picks: &[usize]) {
         let (mut survives, mut lost_arrivals) = (units.filter(picks), BTreeSet::new());
         for (ino, node) in &mut self.nodes {
-            let survives = |unit| survives(*ino, unit);
+            let mut survives = |unit| survives(*ino, unit);
+            if let Some(stamp) = node.stamp_mut() {
+                stamp.crash(&mut survives);
+            }
             match node {
                 Node::File(content) => content.crash(survives),
                 Node::Directory(directory) => lost_arrivals.extend(directory.choose_survivors(survives)),
+                Node::Link(_) => {}
             }
         }
         for node in self.nodes.values_mut() {
@@ -383,7 +484,7 @@ impl State {
 
     pub(super) fn erase(&mut self) {
         self.end_boot();
-        self.nodes = BTreeMap::from([(ROOT, Node::Directory(Directory::default()))]);
+        self.nodes = only_root();
         self.record(format_args!("erased"), &[]);
     }
 
@@ -403,8 +504,9 @@ impl State {
     // --- Direct access for tests ---
 
     pub(super) fn create_dir_durable(&mut self, path: &Path) -> Ino {
-        let (Err(_), Some(parent), Some(name)) = (self.resolve(path), path.parent(), path.file_name()) else {
-            return self.resolve(path).expect("an absolute path");
+        let (Err(_), Some(parent), Some(name)) = (self.resolve(path.into()), path.parent(), path.file_name())
+        else {
+            return self.resolve(path.into()).expect("an absolute path");
         };
         let parent = self.create_dir_durable(parent);
         let ino = self.create_directory(parent, name).expect("a directory");
@@ -414,7 +516,9 @@ impl State {
 
     /// Returns the paths and contents of all files at or below `path`.
     pub(super) fn contents(&self, path: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-        match self.resolve(path).and_then(|ino| self.node(ino)).expect("the path exists") {
+        let at = At { dir: Some((ROOT, Path::new("/"))), path };
+        match self.resolve(at).and_then(|ino| self.node(ino)).expect("the path exists") {
+            Node::Link(_) => Vec::new(),
             Node::File(content) => vec![(path.to_owned(), content.to_vec())],
             Node::Directory(dir) => {
                 dir.names().keys().flat_map(|name| self.contents(&path.join(name))).collect()
@@ -424,27 +528,43 @@ impl State {
 
     // --- Helpers ---
 
-    /// Returns every directory on the way from the root to `path`, and `path` itself, with their names.
-    fn walk(&self, path: &Path) -> io::Result<Vec<(Ino, OsString)>> {
-        if path.as_os_str().is_empty() {
+    /// Returns every directory on the way to `path`, and `path` itself, with their names.
+    fn walk(&self, At { dir, path }: At<'_>) -> io::Result<Vec<(Ino, OsString)>> {
+        if dir.map_or(path.as_os_str().is_empty(), |(ino, _)| ino != ROOT && self.links(ino) == 0) {
             return Err(Errno::NOENT.into());
         }
-        let mut at: Vec<(Ino, OsString)> = Vec::new();
-        for component in path.components() {
-            let here = self.directory(at.last().map_or(ROOT, |(ino, _)| *ino))?;
-            match component {
-                Component::Normal(name) => at.push((here.get(name).ok_or(Errno::NOENT)?, name.to_owned())),
-                Component::ParentDir => {
-                    at.pop();
-                }
-                Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
-            }
-        }
-        Ok(at)
+        let mut way = Vec::from_iter(dir.map(|(ino, _)| (ino, OsString::new())));
+        self.descend(&mut way, path, dir.is_none().then_some(MAX_LINKS)).map(|()| way)
     }
 
-    fn add_node(&mut self, node: Node) -> Ino {
-        let ino = self.next_ino;
+    /// Follows symbolic links up to the depth `links`.
+    fn descend(&self, way: &mut Vec<(Ino, OsString)>, path: &Path, links: Option<u32>) -> io::Result<()> {
+        for component in path.components() {
+            let here = self.directory(way.last().map_or(ROOT, |(ino, _)| *ino))?;
+            match component {
+                Component::Normal(name) => {
+                    let ino = here.get(name).ok_or(Errno::NOENT)?;
+                    match (self.node(ino)?, links) {
+                        (Node::Link(_), Some(0)) => return Err(Errno::LOOP.into()),
+                        (Node::Link(target), Some(links)) => {
+                            self.descend(way, target.as_ref(), Some(links - 1))?
+                        }
+                        _ => way.push((ino, name.to_owned())),
+                    }
+                }
+                Component::ParentDir => _ = way.pop(),
+                Component::RootDir => way.clear(),
+                Component::CurDir | Component::Prefix(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_node(&mut self, mut node: Node) -> Ino {
+        let (ino, mode) = (self.next_ino, if matches!(node, Node::File(_)) { 0o600 } else { 0o700 });
+        if let Some(stamp) = node.stamp_mut() {
+            *stamp = Stamp::new(mode, stamp::time(self.clock));
+        }
         self.next_ino += 1;
         self.nodes.insert(ino, node);
         ino
@@ -453,7 +573,7 @@ impl State {
     fn directory_mut(&mut self, ino: Ino) -> io::Result<&mut Directory> {
         match self.nodes.get_mut(&ino) {
             Some(Node::Directory(directory)) => Ok(directory),
-            Some(Node::File(_)) => Err(Errno::NOTDIR.into()),
+            Some(_) => Err(Errno::NOTDIR.into()),
             None => Err(Errno::BADF.into()),
         }
     }

@@ -8,4 +8,6 @@ pub(super) enum Unit {
     /// The hole or change of names at this position among the unsynced changes. It has one version.
     Change(usize),
     Length,
+    /// The mode and the time. They have one version.
+    Attributes,
 }

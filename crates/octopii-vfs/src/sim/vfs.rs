@@ -15,8 +15,11 @@ use super::SimDisk;
 use super::faults::Operation;
 use super::names::{Ino, ROOT};
 use super::power::Power;
-use super::state::{Node, State};
-use crate::{DirEntry, DirHandle, FileHandle, FileKind, LockGuard, Metadata, OpenMode, Vfs, VfsFile};
+use super::state::{At, Node, State};
+use crate::{
+    DirEntry, DirHandle, FileHandle, FileKind, FileVersion, LockGuard, Metadata, OpenMode, Timestamp, Vfs,
+    VfsFile,
+};
 use dir::SimDir;
 
 #[derive(Debug, Clone)]
@@ -61,17 +64,7 @@ impl SimVfs {
         Arc::new(SimFile { vfs: self.clone(), ino, writable })
     }
 
-    fn rename_with(&self, from: &Path, to: &Path, replace: bool) -> io::Result<()> {
-        let mut state = self.state()?;
-        let outcome = state.call(Operation::Rename)?;
-        state.rename(from, to, replace)?;
-        state.record(format_args!("rename {} to {}", from.display(), to.display()), &[]);
-        outcome
-    }
-}
-
-impl Vfs for SimVfs {
-    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
+    fn open_at(&self, path: At<'_>, mode: OpenMode) -> io::Result<FileHandle> {
         let mut state = self.state()?;
         if mode == OpenMode::CreateNew {
             let outcome = state.call(Operation::Create)?;
@@ -80,32 +73,61 @@ impl Vfs for SimVfs {
                 return Err(Errno::EXIST.into());
             }
             let ino = state.create_file(directory, &name)?;
-            state.record(format_args!("create {} as {ino}", path.display()), &[]);
+            state.record(format_args!("create {path} as {ino}"), &[]);
             return outcome.map(|()| self.handle(&mut state, ino, true));
         }
         state.call(Operation::Read)??;
         let ino = state.resolve(path)?;
         let writable = mode == OpenMode::ReadWrite;
-        if writable && matches!(state.node(ino)?, Node::Directory(_)) {
-            return Err(Errno::ISDIR.into());
+        if writable || path.dir.is_some() {
+            state.file(ino)?;
         }
         Ok(self.handle(&mut state, ino, writable))
     }
 
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.rename_with(from, to, true)
-    }
-
-    fn rename_no_replace(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.rename_with(from, to, false)
-    }
-
-    fn remove_file(&self, path: &Path) -> io::Result<()> {
+    fn remove_at(&self, path: At<'_>) -> io::Result<()> {
         let mut state = self.state()?;
         let outcome = state.call(Operation::Remove)?;
         state.remove(path)?;
-        state.record(format_args!("remove {}", path.display()), &[]);
+        state.record(format_args!("remove {path}"), &[]);
         outcome
+    }
+
+    fn sync_dir_at(&self, path: At<'_>) -> io::Result<()> {
+        let mut state = self.state()?;
+        let ino = state.resolve(path)?;
+        state.directory(ino)?;
+        // A failed sync of a directory leaves its changes unsynced.
+        let outcome = state.call(Operation::SyncDir)?;
+        state.sync_directory(ino)?;
+        state.record(format_args!("sync directory {path}"), &[]);
+        outcome
+    }
+
+    fn rename_at(&self, from: At<'_>, to: At<'_>, replace: bool) -> io::Result<()> {
+        let mut state = self.state()?;
+        let outcome = state.call(Operation::Rename)?;
+        state.rename(from, to, replace)?;
+        state.record(format_args!("rename {from} to {to}"), &[]);
+        outcome
+    }
+}
+
+impl Vfs for SimVfs {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<FileHandle> {
+        self.open_at(path.into(), mode)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.rename_at(from.into(), to.into(), true)
+    }
+
+    fn rename_no_replace(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.rename_at(from.into(), to.into(), false)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.remove_at(path.into())
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
@@ -116,11 +138,11 @@ impl Vfs for SimVfs {
         for component in path.components() {
             at.push(component);
             let Component::Normal(name) = component else {
-                here = state.resolve(&at)?;
+                here = state.resolve(at.as_path().into())?;
                 continue;
             };
             here = match state.lookup(here, name)? {
-                Some(ino) => ino,
+                Some(_) => state.resolve(at.as_path().into())?,
                 None => {
                     let ino = state.create_directory(here, name)?;
                     state.record(format_args!("create directory {}", at.display()), &[]);
@@ -130,24 +152,17 @@ impl Vfs for SimVfs {
         }
         match state.node(here)? {
             Node::Directory(_) => outcome,
-            Node::File(_) => Err(Errno::EXIST.into()),
+            _ => Err(Errno::EXIST.into()),
         }
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state()?;
-        let ino = state.resolve(path)?;
-        state.directory(ino)?;
-        // A failed sync of a directory leaves its changes unsynced.
-        let outcome = state.call(Operation::SyncDir)?;
-        state.sync_directory(ino)?;
-        state.record(format_args!("sync directory {}", path.display()), &[]);
-        outcome
+        self.sync_dir_at(path.into())
     }
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
         let state = self.read()?;
-        let directory = state.directory(state.resolve(path)?)?;
+        let directory = state.directory(state.resolve(path.into())?)?;
         let entry = |(name, ino): (&std::ffi::OsString, &Ino)| {
             Ok(DirEntry { name: name.clone(), metadata: metadata_of(state.node(*ino)?) })
         };
@@ -156,12 +171,16 @@ impl Vfs for SimVfs {
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
         let state = self.read()?;
-        Ok(metadata_of(state.node(state.resolve(path)?)?))
+        let ino = match state.locate(path.into()) {
+            Ok((directory, name)) => state.lookup(directory, &name)?.ok_or(Errno::NOENT)?,
+            Err(_) => state.resolve(path.into())?,
+        };
+        Ok(metadata_of(state.node(ino)?))
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn LockGuard>> {
         let mut state = self.read()?;
-        let (directory, name) = state.locate(path)?;
+        let (directory, name) = state.locate(path.into())?;
         let ino = match state.lookup(directory, &name)? {
             Some(ino) => ino,
             None => {
@@ -178,7 +197,7 @@ impl Vfs for SimVfs {
 
     fn free_space(&self, path: &Path) -> io::Result<u64> {
         let state = self.read()?;
-        state.resolve(path)?;
+        state.resolve(path.into())?;
         Ok(state.free_space())
     }
 
@@ -199,6 +218,21 @@ impl SimFile {
     fn check_writable(&self, otherwise: Errno) -> io::Result<()> {
         if self.writable { Ok(()) } else { Err(otherwise.into()) }
     }
+
+    fn sync(&self, with_attributes: bool) -> io::Result<()> {
+        self.vfs.disk.pass_gate();
+        let mut state = self.vfs.state()?;
+        let outcome = state.call(Operation::SyncData).inspect_err(|_| {
+            // If the boot ended at this call, the end of the boot has already decided which changes remain.
+            if self.vfs.is_on() {
+                state.sync_failed(self.ino);
+                state.record(format_args!("sync of {} failed", self.ino), &[]);
+            }
+        })?;
+        state.sync_file(self.ino, with_attributes)?;
+        state.record(format_args!("sync {}", self.ino), &[]);
+        outcome
+    }
 }
 
 impl VfsFile for SimFile {
@@ -217,7 +251,7 @@ impl VfsFile for SimFile {
         let data = if outcome.is_ok() { data } else { &data[..data.len() / 2] };
         let wanted = state.file(self.ino)?.used_after_write(data.len(), offset);
         state.check_space(self.ino, wanted)?;
-        state.file_mut(self.ino)?.write(data, offset);
+        state.modify(self.ino)?.write(data, offset);
         state.record(format_args!("write {} at {offset}", self.ino), data);
         outcome
     }
@@ -230,7 +264,7 @@ impl VfsFile for SimFile {
         let mut state = self.vfs.state()?;
         self.check_writable(Errno::INVAL)?;
         let outcome = state.call(Operation::SetLen)?;
-        state.file_mut(self.ino)?.set_len(len);
+        state.modify(self.ino)?.set_len(len);
         state.record(format_args!("set length of {} to {len}", self.ino), &[]);
         outcome
     }
@@ -260,24 +294,33 @@ impl VfsFile for SimFile {
         let mut state = self.vfs.state()?;
         self.check_writable(Errno::BADF)?;
         let outcome = state.call(Operation::PunchHole)?;
-        state.file_mut(self.ino)?.punch_hole(offset, len);
+        state.modify(self.ino)?.punch_hole(offset, len);
         state.record(format_args!("punch a hole of {len} into {} at {offset}", self.ino), &[]);
         outcome
     }
 
+    fn set_attributes(&self, mode: u32, modified: Option<Timestamp>) -> io::Result<()> {
+        self.vfs.state()?.set_attributes(self.ino, mode, modified)
+    }
+
+    fn mode(&self) -> io::Result<Option<u32>> {
+        Ok(self.vfs.state()?.node(self.ino)?.stamp().map(|stamp| stamp.mode))
+    }
+
+    fn version(&self) -> io::Result<FileVersion> {
+        let state = self.vfs.read()?;
+        let content = state.file(self.ino)?;
+        let nanos = |time: Timestamp| i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanoseconds);
+        let (modified_ns, changed_ns) = (nanos(content.stamp.modified), nanos(content.stamp.changed));
+        Ok(FileVersion { device: 0, inode: self.ino, len: content.len(), modified_ns, changed_ns })
+    }
+
     fn sync_data(&self) -> io::Result<()> {
-        self.vfs.disk.pass_gate();
-        let mut state = self.vfs.state()?;
-        let outcome = state.call(Operation::SyncData).inspect_err(|_| {
-            // If the boot ended at this call, the end of the boot has already decided which changes remain.
-            if self.vfs.is_on() {
-                state.sync_failed(self.ino);
-                state.record(format_args!("sync of {} failed", self.ino), &[]);
-            }
-        })?;
-        state.sync_file(self.ino)?;
-        state.record(format_args!("sync {}", self.ino), &[]);
-        outcome
+        self.sync(false)
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        self.sync(true)
     }
 }
 
@@ -304,5 +347,6 @@ fn metadata_of(node: &Node) -> Metadata {
     match node {
         Node::File(content) => Metadata { kind: FileKind::File, len: content.len() },
         Node::Directory(_) => Metadata { kind: FileKind::Directory, len: 0 },
+        Node::Link(_) => Metadata { kind: FileKind::Other, len: 0 },
     }
 }
