@@ -88,6 +88,10 @@ simulate seeds="0..200":
 random-transfers seeds="0..5000":
     OCTOPII_SEEDS={{seeds}} cargo test -p octopii-sim --test it random_transfers_lose_nothing
 
+# Measure what the members upload for a release to 200 simulated followers
+fleet:
+    cargo test -p octopii-sim --test it -- --ignored --nocapture releases::fleet
+
 # Repeat the tests to find flaky ones
 repeat times="10":
     for i in $(seq {{times}}); do cargo test -q || exit 1; done

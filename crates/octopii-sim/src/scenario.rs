@@ -28,6 +28,8 @@ pub struct Options {
     pub packet_faults: PacketFaults,
     /// Number of events that the trace keeps as text. Default 2,000. The digest covers all events.
     pub kept_events: usize,
+    /// Length of a step. Datagrams leave only between steps. Default 1 ms; longer ones make idle time cheaper.
+    pub step: Duration,
 }
 
 impl Default for Options {
@@ -37,6 +39,7 @@ impl Default for Options {
             max_latency: Duration::from_millis(10),
             packet_faults: PacketFaults::default(),
             kept_events: 2000,
+            step: Duration::from_millis(1),
         }
     }
 }
@@ -47,7 +50,7 @@ const MAX_SIMULATED_TIME: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of datagrams that wait at a socket. Further datagrams are lost.
 const SOCKET_QUEUE: usize = 4096;
 
-/// A running simulation: machines that execute production code, in steps of one millisecond.
+/// A running simulation: machines that execute production code, in [steps](Options::step).
 pub struct Scenario {
     sim: Sim<'static>,
     seed: u64,
@@ -119,7 +122,7 @@ impl Scenario {
             .rng_seed(Rng::labelled(seed, "turmoil").next())
             .epoch(std::time::UNIX_EPOCH + world::EPOCH)
             .simulation_duration(MAX_SIMULATED_TIME)
-            .tick_duration(Duration::from_millis(1))
+            .tick_duration(options.step)
             .min_message_latency(options.min_latency)
             .max_message_latency(options.max_latency)
             .udp_capacity(SOCKET_QUEUE)
@@ -276,7 +279,7 @@ impl Scenario {
         self.sim.elapsed()
     }
 
-    /// Advances all machines by one millisecond.
+    /// Advances all machines by one step.
     ///
     /// # Panics
     ///

@@ -5,6 +5,7 @@ mod cluster;
 mod echo;
 mod late_copy;
 mod leases;
+mod releases;
 mod transfers;
 mod watches;
 
@@ -17,6 +18,7 @@ pub(crate) fn run(name: &str, seed: u64) -> Trace {
         "cluster" => cluster::run(seed),
         "echo" => echo::run(seed),
         "leases" => leases::run(seed),
+        "releases" => releases::run(seed),
         "transfers" => transfers::run(seed),
         "watches" => watches::run(seed),
         _ => panic!("there is no scenario {name}"),

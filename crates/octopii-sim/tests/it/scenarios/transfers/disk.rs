@@ -1,4 +1,4 @@
-//! Adds to a [`SimDisk`] what transfers need: modes, owners, times, symbolic links and hard links.
+//! A layer on a [`SimDisk`] that shows every call to an observer. It keeps its own metadata and links, which include owners.
 //!
 //! Metadata survives a power cut for sure only after a full sync. Each name of a file with hard links has its own copy
 //! of the content. That is exact as long as nobody writes to such a file, and a receiver never does.
