@@ -8,7 +8,7 @@ for host in web1 web2; do
 done
 #> end
 ssh web2 'test -f /srv/www/uploads/cat.jpg && test ! -e /srv/www/sale.html'
-ssh web1 cat /srv/current/index.html | cmp - build/index.html
+ssh web1 cat /srv/www/index.html | cmp - build/index.html
 mkdir empty
 if octopii send empty web1:/srv --as www --delete; then exit 1; fi
 ssh web1 test -f /srv/www/index.html
