@@ -2,6 +2,7 @@
 #~ ^\d+(?= +(current|previous|kept|staged) )|(?<=/srv/site) +\d+
 #~ (just now|\d+ \w+ ago)
 #~ , [\d.]+ \w+ uploaded
+#~ web[12](?=:/srv/site \()
 #= \d+(?= is staged \()
 #? release status
 eval "$(form-cluster)"
