@@ -24,6 +24,7 @@ mod members;
 mod printing;
 mod pulling;
 mod released;
+mod releases;
 mod rsync_receiving;
 mod selecting;
 mod sending;
