@@ -24,6 +24,7 @@ fn demo_succeeds_with_a_given_file() {
         "is the new leader; the first new put was acknowledged",
         "both surviving nodes have all",
         "restarted from its log",
+        "is back after an undo; a follower has switched to it",
         "octopii up",
     ] {
         assert!(shown.contains(claim), "{claim:?} is not in:\n{shown}");

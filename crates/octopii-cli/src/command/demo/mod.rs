@@ -2,6 +2,7 @@
 
 mod failover;
 mod keys;
+mod release;
 mod transfer;
 
 use std::path::{Path, PathBuf};
@@ -52,6 +53,7 @@ async fn run_steps(demo: &mut DemoCluster, args: &Demo) -> Result<(), Failure> {
     transfer::show(demo, args.file.as_deref(), args.sabotage).await?;
     let acknowledged = keys::show(demo, args.sabotage).await?;
     failover::show(demo, acknowledged, args.sabotage).await?;
+    Box::pin(release::show(demo)).await?;
     demo.print_commands();
     Ok(())
 }
