@@ -113,6 +113,11 @@ shuttle schedules="2000":
 kills times="20" mib="1024":
     OCTOPII_KILLS={{times}} OCTOPII_KILL_MIB={{mib}} cargo test --release -p octopii-cli --test it -- --nocapture --test-threads 1 interrupted::after
 
+# Publish releases while processes are killed, frozen, cut off, damaged and replaced, as root: `just release-rounds 50 --seed 1`
+release-rounds *args: (_needs "python3" "python3") (_needs "ip" "iproute2")
+    cargo build --release -p octopii-cli
+    .ci/release-rounds "${CARGO_TARGET_DIR:-target}/release/octopii" {{args}}
+
 # Check by system calls that a receiver syncs files before it acknowledges them
 transfer-syscalls: (_needs "strace" "strace")
     cargo test -p octopii-cli --test it -- --ignored --nocapture --test-threads 1 syscalls::
@@ -152,6 +157,11 @@ bench *args:
 # Install the programs that the benchmarks compare with, as root
 bench-tools: (_needs "rsync" "rsync") (_needs "sshd" "openssh-server") (_needs "ip" "iproute2") (_needs "nft" "nftables") (_needs "vde_switch" "vde-switch") (_needs "wirefilter" "vde-wirefilter") (_needs "sqlite3" "sqlite3")
     command -v syq >/dev/null || cargo install --locked syq --version 0.7.1
+
+# Compare releases with Garage, rclone and etcd, as root. Installs Garage below the target directory (needs micromamba)
+bench-releases *args: (_needs "rclone" "rclone") (_needs "etcd" "etcd-server") (_needs "etcdctl" "etcd-client") (_needs "ip" "iproute2") (_needs "rsync" "rsync") (_needs "sqlite3" "sqlite3")
+    [ -x target/garage/bin/garage ] || micromamba create -y -q -p "$PWD/target/garage" -c conda-forge garage=2.2.0
+    PATH="$PATH:$PWD/target/garage/bin" just bench releases {{args}}
 
 # Compare the log with other logs. This crate has its own workspace and settings
 bench-peers *args:

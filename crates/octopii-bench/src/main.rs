@@ -19,7 +19,8 @@ use octopii_bench::Outcome;
 
 use crate::workload::file_tools::{busy_link, network};
 use crate::workload::{
-    beside, distribute, file_tools, fleet, large, limited, propose, rpc, store, transfer, trees, wal,
+    beside, distribute, file_tools, fleet, large, limited, propose, releases, rpc, store, transfer, trees,
+    wal,
 };
 
 /// Compare Octopii's layers with raw references.
@@ -79,9 +80,18 @@ struct Args {
     /// Tools of `file-tools` in place of the usual ones; the ratios compare the first with each
     #[arg(long, value_enum, value_delimiter = ',')]
     tools: Vec<network::Tool>,
-    /// Directory with real files for `file-tools`; it uses the first 18,000
+    /// Directory with real files for `file-tools` and `releases`; it uses the first 18,000
     #[arg(long, default_value = "/usr/share")]
     tree: PathBuf,
+    /// Jobs of `releases`
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "file,checkout,database,large,many")]
+    release_jobs: Vec<releases::Job>,
+    /// Leave out the peer of `releases`
+    #[arg(long)]
+    alone: bool,
+    /// Put keys into this store until the standard input ends, for `releases`
+    #[arg(long, hide = true)]
+    write_to: Option<String>,
     /// Directory for all files
     #[arg(long, default_value = "target")]
     dir: PathBuf,
@@ -125,6 +135,8 @@ enum Layer {
     Distribute,
     /// A file of `--mib` with 1 % changed for `--receivers`, compared with rsync; needs root; not measured by default
     Fleet,
+    /// The `--release-jobs` for `--receivers`, compared with Garage, rclone and etcd; needs root; not measured by default
+    Releases,
     /// Writes and reads of three processes, compared with etcd, which it installs; not measured by default
     Etcd,
     /// Puts through the JSON gateway, compared with etcd, and the memory for an upload of `--mib`; not measured by default
@@ -153,6 +165,9 @@ fn main() -> Outcome<()> {
     let args = Args::parse();
     if let Some(dir) = args.memory_of {
         return wal::print_memory_use(&dir);
+    }
+    if let Some(target) = args.write_to {
+        return store::writer::run(&target);
     }
     if args.role.run()? {
         return Ok(());
@@ -195,6 +210,12 @@ fn main() -> Outcome<()> {
             Layer::Distant => file_tools::distant(dir, args.mib, args.mbit)?,
             Layer::BusyLink => busy_link::measure(dir, args.mbit, &args.queues, &args.first)?,
             Layer::Fleet => fleet::measure(dir, args.mib, args.receivers, args.mbit)?,
+            Layer::Releases => {
+                let Args { mib, gib, receivers: followers, mbit, alone, .. } = args;
+                let options =
+                    releases::Options { rounds, mib, gib, followers, mbit, alone, tree: &args.tree };
+                releases::measure(dir, &args.release_jobs, &options)?;
+            }
             Layer::Distribute => distribute::measure(dir, rounds, args.mib, args.receivers, args.mbit)?,
         }
     }

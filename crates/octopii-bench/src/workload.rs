@@ -8,6 +8,7 @@ pub(crate) mod large;
 pub(crate) mod limited;
 pub(crate) mod metrics;
 pub(crate) mod propose;
+pub(crate) mod releases;
 pub(crate) mod rpc;
 pub(crate) mod store;
 pub(crate) mod transfer;

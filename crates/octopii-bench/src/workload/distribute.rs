@@ -16,22 +16,32 @@ use crate::process::{Receiving, Sent};
 /// Network namespaces that a bridge connects.
 pub(super) struct LimitedNetwork {
     pub(super) nodes: Vec<Host>,
-    _hub: Host,
+    hub: Host,
 }
 
 impl LimitedNetwork {
     pub(super) fn make(nodes: usize, mbit: u32) -> Outcome<Self> {
+        let network = Self::without_limits(nodes)?;
+        network.limit(mbit).map(|()| network)
+    }
+
+    pub(super) fn without_limits(nodes: usize) -> Outcome<Self> {
         let hub = Host::new("hub")?;
         hub.run("ip link add bridge up type bridge")?;
         let connect = |i: usize| -> Outcome<Host> {
             let (node, port) = (Host::new(&i.to_string())?, format!("port{i}"));
             node.connect(&hub, &port, &Self::ip(i))?;
             hub.run(&format!("ip link set {port} master bridge"))?;
-            hub.limit(&port, mbit)?;
-            node.limit("eth0", mbit)?;
             Ok(node)
         };
-        Ok(Self { nodes: (0..nodes).map(connect).collect::<Outcome<_>>()?, _hub: hub })
+        Ok(Self { nodes: (0..nodes).map(connect).collect::<Outcome<_>>()?, hub })
+    }
+
+    pub(super) fn limit(&self, mbit: u32) -> Outcome<()> {
+        self.nodes.iter().enumerate().try_for_each(|(i, node)| {
+            self.hub.limit(&format!("port{i}"), mbit)?;
+            node.limit("eth0", mbit)
+        })
     }
 
     pub(super) fn ip(i: usize) -> String {

@@ -8,6 +8,7 @@ mod load;
 mod nodes;
 pub(crate) mod watches;
 pub(crate) mod without_udp;
+pub(crate) mod writer;
 
 use std::path::Path;
 use std::pin::pin;

@@ -17,12 +17,12 @@ use crate::hosts::{Link, output};
 const SLOW: u32 = 200;
 
 /// Copies the first 18,000 regular files of the directory `$0` to `tree`.
-const COPY_TREE: &str =
+pub(crate) const COPY_TREE: &str =
     r#"(cd "$0" && find . -type f -print0) | sort -z | head -zn 18000 | rsync -t0 --files-from=- "$0" tree"#;
 
-const CREATE_ROWS: &str = "create table rows(id integer primary key, value blob);
+pub(crate) const CREATE_ROWS: &str = "create table rows(id integer primary key, value blob);
     insert into rows select value, randomblob(200) from generate_series(1, 1000000)";
-const CHANGE_ROWS: &str = "update rows set value = randomblob(200) where id in
+pub(crate) const CHANGE_ROWS: &str = "update rows set value = randomblob(200) where id in
     (select id from rows order by random() limit 1000)";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_bench::Outcome;
-use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::load::Store;
 use crate::hosts::{Daemon, output};
@@ -59,17 +60,27 @@ pub(super) async fn start(dir: &Path) -> Outcome<(Etcd, Vec<Daemon>)> {
 
     let plain = free[6 + free.iter().take_while(|addr| **addr != leader).count()];
 
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(own.cert.der().clone())?;
-    let key = PrivateKeyDer::try_from(own.signing_key.serialize_der())?;
-    let mut tls = rustls::ClientConfig::builder()
-        .with_root_certificates(roots)
-        .with_client_auth_cert(vec![own.cert.der().clone()], key)?;
-    tls.alpn_protocols = vec![b"h2".to_vec()];
-    Ok((connect(leader, plain, Arc::new(tls)).await?, processes))
+    Ok((connect(leader, plain, client_config(dir)?).await?, processes))
 }
 
-async fn connect(leader: SocketAddr, plain: SocketAddr, tls: Arc<rustls::ClientConfig>) -> Outcome<Etcd> {
+/// Reads the files `cert` and `key`, which the members use too.
+pub(super) fn client_config(dir: &Path) -> Outcome<Arc<rustls::ClientConfig>> {
+    let (cert, mut roots) =
+        (CertificateDer::from_pem_file(dir.join("cert"))?, rustls::RootCertStore::empty());
+    roots.add(cert.clone())?;
+    let key = PrivateKeyDer::from_pem_file(dir.join("key"))?;
+    let mut tls = rustls::ClientConfig::builder()
+        .with_root_certificates(roots)
+        .with_client_auth_cert(vec![cert], key)?;
+    tls.alpn_protocols = vec![b"h2".to_vec()];
+    Ok(Arc::new(tls))
+}
+
+pub(super) async fn connect(
+    leader: SocketAddr,
+    plain: SocketAddr,
+    tls: Arc<rustls::ClientConfig>,
+) -> Outcome<Etcd> {
     let stream = tokio::net::TcpStream::connect(leader).await?;
     stream.set_nodelay(true)?;
     let stream =
