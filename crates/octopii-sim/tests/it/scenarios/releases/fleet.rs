@@ -9,17 +9,22 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use octopii_raft::RaftConfig;
-use octopii_sim::{Machine, Options, Outcome, PacketFaults, Scenario, Uplink};
+use octopii_sim::{Machine, Options, Outcome, PacketFaults, Scenario, SimDisk, Uplink};
 use octopii_transport::{ClusterAuthority, DatagramSocket, Identity, PeerRole, Rights};
 use tokio::time::sleep;
 
-use super::machines::{connect, start_node};
+use super::machines::{connect, connect_from, start_node};
 use super::model::{NAME, SITE};
 use super::tree::{self, Tree};
 use crate::member::{NODES, PORT};
 
 const FOLLOWERS: usize = 200;
+
+/// Followers on one machine, each with its own disk and uplink. A step takes a time that is cubic in the number of machines.
+const NEIGHBOURS: usize = 10;
+
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// Counts every byte that a member sends: content, consensus, calls and the overhead of QUIC.
@@ -44,6 +49,8 @@ impl DatagramSocket for Counted {
 #[derive(Default)]
 struct World {
     source: Tree,
+    /// Each follower has its own certificate, because receivers with one node id do not relay to each other.
+    followers: Vec<(SimDisk, Identity)>,
     sent: Arc<AtomicUsize>,
     switched: Arc<AtomicUsize>,
     has_begun: Cell<bool>,
@@ -55,14 +62,20 @@ async fn software(machine: Machine, identity: Identity, world: Rc<World>) -> Out
         let _node = start_node(&machine, identity, socket, RaftConfig::default()).await?;
         return std::future::pending().await;
     }
-    let (releases, switched) = (connect(&machine, &identity).await?, Arc::clone(&world.switched));
-    if machine.name() != "builder" {
-        let count = move |_| {
-            switched.fetch_add(1, Ordering::Relaxed);
-            std::future::ready(Ok(()))
+    if let Some(number) = machine.name().strip_prefix("web") {
+        let own = world.followers.chunks(NEIGHBOURS).nth(number.parse()?).unwrap();
+        let follow = async |((disk, identity), port): (&(SimDisk, Identity), u16)| -> Outcome {
+            let (releases, switched) =
+                (connect_from(&machine, identity, port, disk.vfs()).await?, Arc::clone(&world.switched));
+            let count = move |_| {
+                switched.fetch_add(1, Ordering::Relaxed);
+                std::future::ready(Ok(()))
+            };
+            Err(format!("{:?}", releases.follow(NAME, SITE).exec(count).await).into())
         };
-        return Err(format!("{:?}", releases.follow(NAME, SITE).exec(count).await).into());
+        return try_join_all(own.iter().zip(PORT..).map(follow)).await.map(drop);
     }
+    let releases = connect(&machine, &identity).await?;
     while !releases.status(NAME).await.is_ok_and(|release| release.followers().len() == FOLLOWERS) {
         sleep(Duration::from_millis(500)).await;
     }
@@ -74,7 +87,7 @@ async fn software(machine: Machine, identity: Identity, world: Rc<World>) -> Out
 }
 
 #[test]
-#[ignore = "takes minutes: `just fleet`"]
+#[ignore = "is slow: `just fleet`"]
 fn members_upload_one_copy_for_16_followers() {
     for seed in crate::replay::seeds(0..1) {
         let uplink = Some(Uplink { rate: 12_500_000, queue: 1 << 20, rival: None });
@@ -93,13 +106,14 @@ fn spread(scenario: &mut Scenario) {
         .zip(0..)
         .map(|(len, name)| (name.to_string().into(), tree::random_file(&mut rng, len)))
         .collect();
-    let world = Rc::new(World { source, ..World::default() });
     let client = |id, rights| authority.issue_with(id, PeerRole::Client, &rights).unwrap();
-    let follows = client(10, Rights::default().with_follow(NAME));
-    let followers: Vec<_> = (0..FOLLOWERS).map(|number| format!("web{number}")).collect();
+    let follower = |id| (SimDisk::new(id), client(id, Rights::default().with_follow(NAME)));
+    let followers = (100..).take(FOLLOWERS).map(follower).collect();
+    let world = Rc::new(World { source, followers, ..World::default() });
+    let builder = client(11, Rights::default().with_publish(NAME));
+    let webs: Vec<_> = (0..FOLLOWERS / NEIGHBOURS).map(|number| format!("web{number}")).collect();
     let hosts = (NODES.into_iter().zip(1..).map(|(name, id)| (name, authority.issue(id).unwrap())))
-        .chain(followers.iter().map(|name| (name.as_str(), follows.clone())))
-        .chain([("builder", client(11, Rights::default().with_publish(NAME)))]);
+        .chain(webs.iter().map(String::as_str).chain(["builder"]).map(|name| (name, builder.clone())));
     for (name, identity) in hosts {
         let world = Rc::clone(&world);
         scenario.host(name, move |machine| software(machine, identity.clone(), Rc::clone(&world)));
@@ -112,9 +126,9 @@ fn spread(scenario: &mut Scenario) {
     let (copies, time) =
         (world.sent.load(Ordering::Relaxed) as f64 / size as f64, scenario.elapsed() - began);
     println!("the members have sent {copies:.2} copies of {size} B for {FOLLOWERS} followers in {time:?}");
-    for name in &followers {
-        let found = tree::read(&*scenario.disk(name).vfs(), format!("{SITE}/current").as_ref()).unwrap();
-        assert!(found == world.source, "{name} has another tree");
+    for (disk, _) in &world.followers {
+        let found = tree::read(&*disk.vfs(), format!("{SITE}/current").as_ref()).unwrap();
+        assert!(found == world.source, "a follower has another tree");
     }
     assert!(copies <= FOLLOWERS as f64 / 16.0);
 }

@@ -10,6 +10,7 @@ use octopii_raft::RaftConfig;
 use octopii_sim::{Machine, Outcome};
 use octopii_transfer::TransferOptions;
 use octopii_transport::{Address, DatagramSocket, Endpoint, EndpointOptions, Identity};
+use octopii_vfs::Vfs;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -48,15 +49,24 @@ pub(super) async fn start_node(
 
 /// Starts a client. Like a real one, it has another port after each start.
 pub(super) async fn connect(machine: &Machine, identity: &Identity) -> Result<Releases, Box<dyn Error>> {
+    connect_from(machine, identity, PORT + machine.boot() as u16, machine.vfs()).await
+}
+
+pub(super) async fn connect_from(
+    machine: &Machine,
+    identity: &Identity,
+    port: u16,
+    vfs: Arc<dyn Vfs>,
+) -> Result<Releases, Box<dyn Error>> {
     let options = EndpointOptions {
-        socket: Some(machine.bind(PORT + machine.boot() as u16).await?),
-        rng_seed: Some(machine.rng_seed("quic")),
+        socket: Some(machine.bind(port).await?),
+        rng_seed: Some(machine.rng_seed(&format!("quic {port}"))),
         ..EndpointOptions::default()
     };
     let endpoint = Endpoint::bind(&machine.executor(), identity, options)?;
     let client =
         Client::on_endpoint(endpoint, addresses(machine), Duration::from_secs(5), &Settings::default());
-    Ok(client.releases_on(machine.vfs(), TransferOptions::default()))
+    Ok(client.releases_on(vfs, TransferOptions::default()))
 }
 
 /// Follows the release. The hook takes a while, so that faults interrupt it, and sometimes fails once.
