@@ -131,6 +131,9 @@ pub use octopii_transport::{Address, NodeId};
 pub use octopii_wal::WriteAheadLog;
 pub use replicated::{Replica, Replicated};
 pub use runtime::{OctopiiRuntime, RuntimeOptions};
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub use versions::manifest::parse_manifest;
 
 /// Calls and messages: handlers, streams, deadlines, metadata, retries and reflection.
 ///

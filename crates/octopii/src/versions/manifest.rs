@@ -189,6 +189,13 @@ pub(crate) fn parse(mut input: impl BufRead) -> impl Iterator<Item = io::Result<
     std::iter::from_fn(move || next().transpose())
 }
 
+/// Entry point for fuzzing. Returns the number of the entries, or `None` for a damaged manifest.
+#[cfg(feature = "fuzzing")]
+pub fn parse_manifest(bytes: &[u8]) -> Option<usize> {
+    let mut summary = Summary::default();
+    parse(bytes).try_fold(0, |count, entry| entry.map(|entry| summary.add(&entry)).map(|()| count + 1)).ok()
+}
+
 pub(crate) struct Writer(BufWriter<Cursor>);
 
 impl Writer {

@@ -33,6 +33,7 @@ mod pull;
 mod pull_by_hand;
 mod random_operations;
 mod released;
+mod releases;
 mod renewals;
 mod replicated;
 mod replicated_values;

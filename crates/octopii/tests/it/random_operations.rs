@@ -249,12 +249,15 @@ impl World {
             18 => drop(node.wait_for_leader(LIMIT).await),
             19 => drop(node.metrics().await),
             20 => drop(node.transfer_leader(to as u64 + 1).await),
+            21 => drop(timeout(LIMIT * 2, node.releases().put("site", self.path("shared/small"))).await),
+            22 => drop(timeout(LIMIT, node.releases().follow("site", self.path(&name))).await),
+            23 => drop(timeout(LIMIT, node.releases().get("site", None, self.path(&name))).await),
             OPERATIONS.. => unreachable!(),
         }
     }
 }
 
-const OPERATIONS: u32 = 21;
+const OPERATIONS: u32 = 24;
 
 /// Polls `future` at most `polls` times, and drops it.
 async fn drop_after(mut polls: usize, mut future: LocalBoxFuture<'_, ()>) {

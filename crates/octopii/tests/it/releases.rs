@@ -1,0 +1,472 @@
+//! Releases through the library: what a `put` promises, and the traps of similar tools.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::num::NonZeroU64;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
+
+use octopii::identity::{PeerRole, Rights, local_authority};
+use octopii::kv::KeyRange;
+use octopii::release::{Follow, Release, Releases, direct};
+use octopii::testing::{self, Configs};
+use octopii::transfer::TransferPlan;
+use octopii::vfs::RealVfs;
+use octopii::{Client, Code, IdentitySource, OctopiiNode, OctopiiRuntime};
+use rand::RngCore;
+use tempfile::TempDir;
+use tokio::sync::Notify;
+
+use crate::{SOON, plain_node, soon, until};
+
+struct World {
+    runtime: OctopiiRuntime,
+    nodes: Vec<OctopiiNode>,
+    configs: Configs,
+    home: TempDir,
+    /// Those of an operator.
+    releases: Releases,
+}
+
+fn run(members: usize, test: impl AsyncFnOnce(&World)) {
+    let (runtime, configs) = (OctopiiRuntime::new(2), testing::configs(members));
+    runtime.block_on(Box::pin(async {
+        let mut nodes = Vec::new();
+        for config in configs.iter() {
+            nodes.push(OctopiiNode::start(config.clone(), &runtime).await.unwrap());
+        }
+        nodes[0].wait_for_leader(SOON).await.unwrap();
+        let releases = client(&runtime, &configs, PeerRole::Operator, &Rights::default()).releases();
+        let home = tempfile::tempdir().unwrap();
+        let world = World { runtime: runtime.clone(), nodes, configs, home, releases };
+        tokio::time::timeout(4 * SOON, Box::pin(test(&world))).await.unwrap();
+        for node in &world.nodes {
+            node.shutdown().await;
+        }
+    }));
+}
+
+fn client(runtime: &OctopiiRuntime, configs: &Configs, role: PeerRole, rights: &Rights) -> Client {
+    let IdentitySource::LocalAuthority(dir) = &configs[0].identity else { unreachable!() };
+    let identity = local_authority(&RealVfs, dir).unwrap().issue_with(100, role, rights).unwrap();
+    Client::new(runtime, &identity, configs.iter().map(|config| config.bind), SOON).unwrap()
+}
+
+impl World {
+    fn path(&self, name: &str) -> PathBuf {
+        self.home.path().join(name)
+    }
+
+    fn write(&self, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
+        fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
+        fs::write(self.path(name), content).unwrap();
+        self.path(name)
+    }
+
+    fn text(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap()
+    }
+
+    fn with(&self, rights: &Rights) -> Releases {
+        client(&self.runtime, &self.configs, PeerRole::Client, rights).releases()
+    }
+
+    /// Publishes `build`, with `text` in two files.
+    async fn put(&self, text: &str) -> u64 {
+        self.write("build/a", text);
+        self.write("build/sub/b", text);
+        self.releases.put("site", self.path("build")).keep(1).await.unwrap().version()
+    }
+
+    /// Returns a follower of `site` in `srv`, with its own client.
+    fn follow(&self) -> Follow {
+        self.with(&Rights::default().with_follow("site")).follow("site", self.path("srv"))
+    }
+
+    /// Runs `work` beside a follower.
+    async fn beside<T>(&self, follow: Follow, work: impl Future<Output = T>) -> T {
+        tokio::select! {
+            ended = follow.into_future() => panic!("the follower has ended: {ended:?}"),
+            outcome = Box::pin(work) => outcome,
+        }
+    }
+
+    async fn until(&self, what: &str, condition: impl Fn(&Release) -> bool) -> Release {
+        let waiting = async {
+            loop {
+                match self.releases.status("site").await {
+                    Ok(release) if condition(&release) => return release,
+                    _ => tokio::time::sleep(Duration::from_millis(20)).await,
+                }
+            }
+        };
+        soon(what, Box::pin(waiting)).await
+    }
+
+    async fn until_all_hold(&self) {
+        let is_everywhere =
+            |it: &Release| it.versions().iter().all(|it| it.holders().len() == self.nodes.len());
+        self.until("all holders", is_everywhere).await;
+    }
+
+    fn copy(&self, member: usize, version: u64) -> PathBuf {
+        self.configs[member].data_dir.join(format!("releases/site/versions/{version}/files"))
+    }
+}
+
+/// Returns the content of each file and the target of each link.
+fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut found = BTreeMap::new();
+    for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
+        let (name, kind) = (PathBuf::from(entry.file_name()), entry.file_type().unwrap());
+        if kind.is_dir() {
+            found.extend(tree(&entry.path()).into_iter().map(|(path, content)| (name.join(path), content)));
+            found.insert(name, b"directory".to_vec());
+        } else if kind.is_symlink() {
+            found.insert(name, format!("link to {}", fs::read_link(entry.path()).unwrap().display()).into());
+        } else {
+            found.insert(name, fs::read(entry.path()).unwrap_or_default());
+        }
+    }
+    found
+}
+
+/// Changes a file in its place, and keeps its mode and time.
+fn overwrite(path: &Path, content: &str) {
+    let before = fs::metadata(path).unwrap();
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
+    fs::write(path, content).unwrap();
+    fs::File::open(path).unwrap().set_modified(before.modified().unwrap()).unwrap();
+    fs::set_permissions(path, before.permissions()).unwrap();
+}
+
+fn noise(len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    rand::rng().fill_bytes(&mut bytes);
+    bytes
+}
+
+fn slowly(bytes_per_second: u64) -> TransferPlan {
+    let mut plan = TransferPlan::push();
+    plan.set_rate_limit(NonZeroU64::new(bytes_per_second));
+    plan
+}
+
+#[test]
+fn acknowledged_version_outlives_a_member_and_stays_out_of_the_log() {
+    run(3, async |world| {
+        let (model, build) = (noise(1_500_000), world.path("build"));
+        world.write("build/model", &model);
+        world.write("build/empty file", "");
+        fs::create_dir(build.join("empty directory")).unwrap();
+        fs::set_permissions(world.write("build/bin/run", "#!/bin/sh"), fs::Permissions::from_mode(0o4755))
+            .unwrap();
+        symlink("/usr/bin/python3", build.join("bin/python")).unwrap();
+        symlink("../../missing", build.join("bin/lost")).unwrap();
+        let published = world.nodes[1].releases().put("site", &build).await.unwrap();
+        assert_eq!((published.is_new(), published.files(), published.bytes()), (true, 5, 1_500_009));
+        let holders = (0..3).filter(|at| world.copy(*at, published.version()).exists());
+        assert!(holders.count() >= 2);
+
+        world.nodes[1].shutdown().await;
+        assert_eq!(world.releases.get("site", None, world.path("copy")).await, Ok(published.version()));
+        assert!(tree(&world.path("copy")) == tree(&build));
+        assert_eq!(fs::metadata(world.path("copy/bin/run")).unwrap().mode() & 0o7777, 0o555);
+        let outside =
+            tree(&world.configs[1].data_dir).into_iter().filter(|(path, _)| !path.starts_with("releases"));
+        for (path, content) in outside {
+            assert!(
+                content.len() < model.len() || !content.windows(16).any(|it| *it == model[..16]),
+                "{path:?}"
+            );
+        }
+    });
+}
+
+#[test]
+fn head_moves_only_when_a_majority_holds_the_version() {
+    run(3, async |world| {
+        let first = world.put("1").await;
+        world.until_all_hold().await;
+        for config in &world.configs[1..] {
+            fs::remove_dir(config.data_dir.join("releases/site/incoming")).unwrap();
+            fs::write(config.data_dir.join("releases/site/incoming"), "").unwrap();
+        }
+        world.write("build/a", "2");
+        let error = world.nodes[0].releases().put("site", world.path("build")).await.unwrap_err();
+        assert!(error.message.contains("no majority") && error.message.contains("node 3"), "{error}");
+        let release = world.releases.status("site").await.unwrap();
+        assert_eq!((release.current(), release.versions().len()), (Some(first), 1));
+    });
+}
+
+#[test]
+fn content_decides_and_not_size_and_time() {
+    run(1, async |world| {
+        let model = noise(300_000);
+        let (path, source) = (world.write("build/model", &model), world.path("build"));
+        let first = world.put("1").await;
+        world.follow().once().await.unwrap();
+
+        // A fresh checkout.
+        fs::File::open(path).unwrap().set_modified(SystemTime::now() + Duration::from_secs(99)).unwrap();
+        let again = world.releases.put("site", &source).await.unwrap();
+        assert_eq!((again.version(), again.is_new()), (first, false));
+
+        overwrite(&world.path("build/a"), "2");
+        let second = world.releases.put("site", &source).await.unwrap();
+        assert!(second.is_new() && second.sent_bytes() < 1000, "{second:?}");
+        assert_eq!(world.follow().once().await.unwrap().version(), second.version());
+        assert!(tree(&world.path("srv/current")) == tree(&source));
+        let older = |name| fs::metadata(world.path(&format!("srv/versions/{first}/files/{name}"))).unwrap();
+        let newer = |name| fs::metadata(world.path("srv/current").join(name)).unwrap();
+        assert_eq!(older("model").ino(), newer("model").ino());
+        assert!(older("a").mtime() < newer("a").mtime());
+    });
+}
+
+#[test]
+fn collection_spares_an_upload_in_progress() {
+    run(1, async |world| {
+        let first = world.put("0").await;
+        world.write("slow/model", noise(600_000));
+        let slow = world.releases.put("site", world.path("slow")).plan(&slowly(100_000));
+        let rivals = async {
+            world.until("the pin", |it| it.versions().len() == 2).await;
+            for text in ["1", "2", "3"] {
+                world.put(text).await;
+            }
+            until("the removal", || !world.copy(0, first).exists()).await;
+        };
+        let (published, ()) = tokio::join!(slow.into_future(), rivals);
+        world.releases.get("site", Some(published.unwrap().version()), world.path("copy")).await.unwrap();
+        assert!(tree(&world.path("copy")) == tree(&world.path("slow")));
+    });
+}
+
+#[test]
+fn bad_input_changes_nothing() {
+    run(1, async |world| {
+        let (first, releases) = (world.put("1").await, &world.releases);
+        fs::create_dir_all(world.path("empty/sub")).unwrap();
+        assert_eq!(releases.put("site", world.path("empty")).await.unwrap_err().code, Code::InvalidArgument);
+        assert_eq!(releases.put("../up", world.path("build")).await.unwrap_err().code, Code::InvalidArgument);
+        assert_eq!(releases.switch_to("site", first + 1, None).await.unwrap_err().code, Code::NotFound);
+        assert_eq!(releases.undo("site").await.unwrap_err().code, Code::NotFound);
+        assert_eq!(releases.remove_version("site", first).await.unwrap_err().code, Code::FailedPrecondition);
+        world.write("build/a", "2");
+        let rival = releases.put("site", world.path("build")).if_current(0);
+        assert_eq!(rival.await.unwrap_err().code, Code::Aborted);
+
+        world.write("srv/index.html", "mine");
+        assert!(world.follow().await.unwrap_err().message.contains("has other content"));
+        assert_eq!(
+            releases.get("site", None, world.path("srv")).await.unwrap_err().code,
+            Code::FailedPrecondition
+        );
+        assert_eq!(tree(&world.path("srv")), [("index.html".into(), b"mine".to_vec())].into());
+        let release = releases.status("site").await.unwrap();
+        assert_eq!((release.current(), release.versions().len()), (Some(first), 1));
+    });
+}
+
+#[test]
+fn readers_see_whole_versions_and_keep_an_old_one() {
+    run(1, async |world| {
+        let first = world.put("0").await;
+        let running = world.follow().once().await.unwrap();
+        let (current, is_over) = (world.path("srv/current"), Arc::new(AtomicBool::new(false)));
+        let stop = Arc::clone(&is_over);
+        let reader = std::thread::spawn(move || {
+            while !stop.load(Ordering::Relaxed) && current.parent().unwrap().exists() {
+                let version = current.with_file_name("").join(fs::read_link(&current).unwrap());
+                assert_eq!(fs::read(version.join("a")).unwrap(), fs::read(version.join("sub/b")).unwrap());
+                std::thread::yield_now();
+            }
+        });
+        let publishing = async {
+            for text in ["1", "2", "3", "4"] {
+                let version = world.put(text).await;
+                assert_eq!(world.releases.wait("site", version, SOON).await, Ok(1));
+                assert_eq!(world.text("srv/current/a"), text);
+            }
+            let previous = world.releases.undo("site").await.unwrap();
+            world.releases.wait("site", previous, SOON).await.unwrap();
+        };
+        world.beside(world.follow(), publishing).await;
+        is_over.store(true, Ordering::Relaxed);
+        reader.join().unwrap();
+        assert_eq!(world.text("srv/current/a"), "3");
+        assert_eq!(world.releases.switch_to("site", first, None).await.unwrap_err().code, Code::NotFound);
+        assert_eq!(fs::read(running.path().join("a")).unwrap(), b"0");
+    });
+}
+
+#[test]
+fn failed_check_leaves_the_old_version() {
+    run(1, async |world| {
+        let first = world.put("good").await;
+        let follow = world.follow().label("web1").check(async |version| {
+            let is_good = fs::read(version.path().join("a")).unwrap().starts_with(b"good");
+            if is_good { Ok(()) } else { Err("it is bad".to_owned()) }
+        });
+        let publishing = async {
+            world.releases.wait("site", first, SOON).await.unwrap();
+            let error = world.releases.wait("site", world.put("bad").await, SOON).await.unwrap_err();
+            assert!(error.message.contains("web1") && error.message.contains("it is bad"), "{error}");
+            assert_eq!(world.text("srv/current/a"), "good");
+
+            world.write("build/a", "good too");
+            let staged = world.releases.put("site", world.path("build")).stage().await.unwrap().version();
+            world.releases.wait("site", staged, SOON).await.unwrap();
+            assert_eq!(world.text("srv/current/a"), "good");
+            world.releases.switch_to("site", staged, None).await.unwrap();
+            world.releases.wait("site", staged, SOON).await.unwrap();
+            assert_eq!(world.text("srv/current/a"), "good too");
+        };
+        world.beside(follow, publishing).await;
+    });
+}
+
+#[test]
+fn hook_is_repeated_after_a_crash_but_not_for_ever() {
+    run(1, async |world| {
+        let (version, has_begun) = (world.put("1").await, Arc::new(Notify::new()));
+        let signal = Arc::clone(&has_begun);
+        let hanging = world.follow().once().exec(move |_| {
+            signal.notify_one();
+            std::future::pending()
+        });
+        world.beside(hanging, has_begun.notified()).await;
+
+        let runs = Arc::new(AtomicU32::new(0));
+        let counting = |successful| {
+            let runs = Arc::clone(&runs);
+            world.follow().exec(move |_| {
+                let is_successful = runs.fetch_add(1, Ordering::Relaxed) + 1 == successful;
+                std::future::ready(if is_successful { Ok(()) } else { Err("no".to_owned()) })
+            })
+        };
+        let error =
+            world.beside(counting(0), world.releases.wait("site", version, 3 * SOON)).await.unwrap_err();
+        assert!(error.message.contains("the command after the switch has failed"), "{error}");
+        assert_eq!(runs.load(Ordering::Relaxed), 5);
+        for _ in 0..2 {
+            counting(7).once().await.unwrap();
+            assert_eq!(runs.load(Ordering::Relaxed), 7);
+        }
+    });
+}
+
+#[test]
+fn write_through_a_hard_link_reaches_no_new_version() {
+    run(1, async |world| {
+        world.write("build/shared", "original");
+        world.put("1").await;
+        world.follow().once().await.unwrap();
+        assert_eq!(fs::metadata(world.path("srv/current/shared")).unwrap().mode() & 0o222, 0);
+        overwrite(&world.path("srv/current/shared"), "tampered");
+        world.put("2").await;
+        world.follow().once().await.unwrap();
+        assert_eq!(tree(&world.path("srv/current")), tree(&world.path("build")));
+
+        // The way back must not lead to the changed file.
+        world.releases.undo("site").await.unwrap();
+        world.follow().once().await.unwrap();
+        assert_eq!([world.text("srv/current/a"), world.text("srv/current/shared")], ["1", "original"]);
+    });
+}
+
+#[test]
+fn damaged_copy_is_never_passed_on_and_is_replaced() {
+    run(3, async |world| {
+        let version = world.put("right").await;
+        world.until_all_hold().await;
+        for member in 0..2 {
+            overwrite(&world.copy(member, version).join("a"), "wrong");
+        }
+        world.follow().once().await.unwrap();
+        assert_eq!(world.text("srv/current/a"), "right");
+        world.releases.verify("site", None).await.unwrap();
+        world.until_all_hold().await;
+
+        fs::remove_file(world.copy(2, version).join("sub/b")).unwrap();
+        let findings = world.releases.verify("site", None).await.unwrap();
+        assert_eq!(findings.iter().map(|it| it.error().is_some()).collect::<Vec<_>>(), [false, false, true]);
+        world.until_all_hold().await;
+        for member in 0..3 {
+            assert_eq!(tree(&world.copy(member, version)), tree(&world.path("build")));
+        }
+    });
+}
+
+#[test]
+fn publishing_and_following_are_rights_of_their_own() {
+    run(1, async |world| {
+        let (version, build) = (world.put("1").await, world.path("build"));
+        world.releases.put("secret", &build).await.unwrap();
+        let follower = world.with(&Rights::default().with_follow("site"));
+        let publisher = world.with(&Rights::default().with_publish("other"));
+        for denied in [&follower, &publisher, &world.with(&Rights::default())] {
+            assert_eq!(
+                denied.put("site", world.path("build/a")).await.unwrap_err().code,
+                Code::PermissionDenied
+            );
+            assert_eq!(
+                denied.switch_to("site", version, None).await.unwrap_err().code,
+                Code::PermissionDenied
+            );
+            assert_eq!(denied.remove("site").await.unwrap_err().code, Code::PermissionDenied);
+        }
+        let names: Vec<_> = follower.list().await.unwrap().iter().map(|it| it.name().to_owned()).collect();
+        assert_eq!(names, ["site"]);
+        assert_eq!(
+            follower.get("secret", None, world.path("copy")).await.unwrap_err().code,
+            Code::PermissionDenied
+        );
+        publisher.put("other", world.path("build/a")).await.unwrap();
+        publisher.get("other", None, world.path("copy")).await.unwrap();
+        assert_eq!(tree(&world.path("copy")), [("a".into(), b"1".to_vec())].into());
+
+        // No key leads to a record.
+        world.nodes[0].kv().delete_range(KeyRange::prefix("")).await.unwrap();
+        assert_eq!(world.releases.list().await.unwrap().len(), 3);
+    });
+}
+
+#[test]
+fn holder_stays_while_a_version_needs_it() {
+    run(3, async |world| {
+        fs::write(world.configs[2].data_dir.join("releases"), "").unwrap();
+        world.write("build/a", "1");
+        let version = world.nodes[0].releases().put("site", world.path("build")).await.unwrap().version();
+        let error = world.nodes[0].remove_member(2).await.unwrap_err().to_string();
+        assert!(error.contains(&format!("holds version {version} of the release site")), "{error}");
+        fs::remove_file(world.configs[2].data_dir.join("releases")).unwrap();
+        world.until_all_hold().await;
+        world.nodes[0].remove_member(2).await.unwrap();
+    });
+}
+
+#[test]
+fn source_that_changes_after_its_digest_gives_no_version() {
+    let (runtime, home) = (OctopiiRuntime::new(2), tempfile::tempdir().unwrap());
+    let (source, site, cell) =
+        (home.path().join("page"), home.path().join("site"), Arc::new(OnceLock::new()));
+    runtime.block_on(Box::pin(async {
+        let own = plain_node(home.path(), "own").start(&runtime).await.unwrap();
+        let router = direct::serve(Arc::clone(&cell), (own.node_id(), site.clone()), async |_| Ok(()));
+        let host = plain_node(home.path(), "host").router(router).start(&runtime).await.unwrap();
+        cell.get_or_init(|| host.clone());
+        fs::write(&source, "old").unwrap();
+        let sender = direct::Sender::new(&own, &source, TransferPlan::push()).await.unwrap();
+        overwrite(&source, "new");
+        let error = sender.upload(&[host.local_addr()]).await.remove(0).unwrap_err();
+        assert!(error.message.contains("the source has changed"), "{error}");
+        assert_eq!(fs::read_dir(site.join("versions")).unwrap().count(), 0);
+        host.shutdown().await;
+    }));
+}
