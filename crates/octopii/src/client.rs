@@ -120,6 +120,8 @@ pub struct Client {
     is_closed: watch::Sender<bool>,
     feed: Arc<Feed>,
     desk: Arc<OnceLock<Desk>>,
+    /// Time for which a node holds back its answer on purpose. The next node is asked that much later.
+    hold: Duration,
     /// `None` in the simulator. Dropped last, because the other fields use it.
     _runtime: Option<OctopiiRuntime>,
 }
@@ -179,6 +181,7 @@ impl Client {
             is_closed: watch::Sender::new(false),
             feed: Arc::new(Feed::new(settings.watches.buffer)),
             desk: Arc::default(),
+            hold: Duration::ZERO,
             _runtime: None,
         }
     }

@@ -5,7 +5,7 @@ mod spread;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -14,6 +14,7 @@ use octopii_raft::Consensus;
 use octopii_raft::releases::{Change, Content, MAX_TEXT, Record, Version, check_name};
 use octopii_rpc::{Code, Status};
 use octopii_transport::{Backoff, Endpoint};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
@@ -25,7 +26,7 @@ use crate::service::{change_status, query_status};
 use crate::versions::call::is_transient;
 use crate::versions::desk::Desk;
 use crate::versions::manifest::Depth;
-use crate::versions::shelf::{Shelf, installed};
+use crate::versions::shelf::{Shelf, device, installed};
 use crate::{Client, Settings};
 
 /// Interval in which a member compares its directories with records that have not changed.
@@ -45,6 +46,9 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Space that releases leave beyond the reserve of the store, so that the member does not become short of space.
 const STORE_MARGIN: u64 = 128 << 20;
 
+/// Space that a file can take beyond its size.
+const BLOCK: u64 = 4096;
+
 /// File of a shelf with its [`Inheritance`].
 const INHERITED: &str = "inherited";
 
@@ -57,6 +61,8 @@ pub(crate) struct Keeper {
     data_dir: PathBuf,
     places: Semaphore,
     callers: Callers,
+    /// The room that each running transfer can take.
+    claims: Mutex<Vec<Weak<u64>>>,
     is_closed: watch::Sender<bool>,
 }
 
@@ -80,8 +86,8 @@ impl Keeper {
         root: Option<PathBuf>,
     ) -> Arc<Self> {
         let (root, places) = (root.unwrap_or_else(|| data_dir.join("releases")), Semaphore::new(AT_ONCE));
-        let (callers, is_closed) = Default::default();
-        Arc::new(Self { consensus, endpoint, desk, root, data_dir, places, callers, is_closed })
+        let (callers, claims, is_closed) = Default::default();
+        Arc::new(Self { consensus, endpoint, desk, root, data_dir, places, callers, claims, is_closed })
     }
 
     /// Ends the `task` of [`run`](Self::run), and the calls that only wait.
@@ -169,9 +175,25 @@ impl Keeper {
         let (node, Record { versions, .. }) = (self.consensus.node_id(), record);
         let no_member = || Status::new(Code::Unavailable, "this node is not a member");
         let incarnation = *self.consensus.incarnations().get(&node).ok_or_else(no_member)?;
-        let (shelf, recorded) = (self.shelf(name).await?, versions.clone());
-        let present =
-            self.desk.on(&shelf, move |shelf| collect(shelf, incarnation, revision, &recorded)).await?;
+        let recorded = versions.clone();
+        let opened = async {
+            let open =
+                move |shelf: &Shelf| Ok((shelf.clone(), collect(shelf, incarnation, revision, &recorded)?));
+            self.desk.on(&self.shelf(name).await?, open).await
+        };
+        let (shelf, present) = match opened.await {
+            Ok(opened) => opened,
+            Err(error) => {
+                let is_silent = |it: &Version| {
+                    !it.troubles.contains_key(&node) && it.holders.iter().all(|it| it.0 != node)
+                };
+                if let Some((&version, _)) = versions.iter().rfind(|(_, it)| is_silent(it)) {
+                    self.change(name, Change::Lack { version, node, trouble: shortened(&error.message) })
+                        .await?;
+                }
+                return Err(error);
+            }
+        };
         let mut outcome = Ok(());
         for (&version, known) in versions.iter().rev() {
             let (is_holder, is_present) =
@@ -196,33 +218,25 @@ impl Keeper {
     }
 
     async fn copy(&self, shelf: &Shelf, name: &str, version: u64, known: &Version) -> Result<(), Status> {
-        let content = known.content;
+        let (content, depth) = (known.content, Depth::Full);
         if known.holders.is_empty() {
-            self.verify(shelf, version, content).await?;
-        } else {
-            let members = self.consensus.status().members;
-            let address =
-                |node| members.iter().find(|member| member.id == node).map(|member| member.addr.clone());
-            let holders = known.holders.iter().filter_map(|(node, _)| address(*node)).collect();
-            let client =
-                Client::on_endpoint(self.endpoint.clone(), holders, DIAL_TIMEOUT, &Settings::default());
-            let (depth, room) = (Depth::Full, self.room(shelf).await);
-            let wanted = Wanted { shelf, name, version, content, depth, room, on_progress: None };
-            if client.obtain(&self.desk, wanted).await? {
-                return Ok(());
-            }
+            return self.desk.on(shelf, move |shelf| shelf.adopt(version, &content, depth)).await;
         }
-        // A killed process or an operator can have left the copy without a sync.
-        self.desk.on(shelf, move |shelf| shelf.install(&installed(version), version)).await
-    }
-
-    async fn verify(&self, shelf: &Shelf, version: u64, content: Content) -> Result<(), Status> {
-        self.desk.on(shelf, move |shelf| shelf.verify(&installed(version), &content, Depth::Full)).await
+        let members = self.consensus.status().members;
+        let address =
+            |node| members.iter().find(|member| member.id == node).map(|member| member.addr.clone());
+        let holders = known.holders.iter().filter_map(|(node, _)| address(*node)).collect();
+        let client = Client::on_endpoint(self.endpoint.clone(), holders, DIAL_TIMEOUT, &Settings::default());
+        let (room, _claim) = self.claim_room(shelf, &content).await;
+        client
+            .obtain(&self.desk, Wanted { shelf, name, version, content, depth, room, on_progress: None })
+            .await
     }
 
     /// Checks the copy of this holder. A damaged one is withdrawn, and the next job repairs it.
     async fn inspect(&self, name: &str, version: u64, content: Content) -> Result<(), Status> {
-        let Err(damage) = self.verify(&self.shelf(name).await?, version, content).await else {
+        let verify = move |shelf: &Shelf| shelf.verify(&installed(version), &content, Depth::Full);
+        let Err(damage) = self.desk.on(&self.shelf(name).await?, verify).await else {
             return Ok(());
         };
         self.withdraw(name, version, &damage.message).await.and(Err(damage))
@@ -259,23 +273,29 @@ impl Keeper {
         self.endpoint.executor().blocking(open).await
     }
 
-    /// Returns the bytes that a new version can take from the disk of the store. Another disk has no such limit.
-    async fn room(&self, shelf: &Shelf) -> u64 {
+    /// Returns the bytes that new files can take from the disk of the store. Another disk has no such limit. Versions that
+    /// arrive at the same time share the room, so keep the claim until the end of the transfer.
+    async fn claim_room(&self, shelf: &Shelf, content: &Content) -> (u64, Arc<u64>) {
         let (vfs, data_dir) = (Arc::clone(&self.desk.vfs), self.data_dir.clone());
-        let is_apart = self.desk.on(shelf, move |shelf| {
-            let device = |path| Some(vfs.open_dir(path).ok()?.attributes("".as_ref()).ok()?.id.0);
-            device(&shelf.path) != device(&data_dir)
-        });
+        let is_apart =
+            self.desk.on(shelf, move |shelf| device(&*vfs, &shelf.path) != device(&*vfs, &data_dir));
         let room = if is_apart.await { None } else { self.consensus.stats().store_room };
-        room.map_or(u64::MAX, |room| room.saturating_sub(STORE_MARGIN))
+        let (blocks, mut claims) = (content.files.saturating_mul(BLOCK), self.claims.lock());
+        claims.retain(|claim| claim.strong_count() > 0);
+        let taken =
+            claims.iter().filter_map(Weak::upgrade).fold(blocks, |sum, claim| sum.saturating_add(*claim));
+        let room = room.map_or(u64::MAX, |room| room.saturating_sub(taken).saturating_sub(STORE_MARGIN));
+        let claim = Arc::new(content.bytes.min(room).saturating_add(blocks));
+        claims.push(Arc::downgrade(&claim));
+        (room, claim)
     }
 
-    /// Waits until this member holds every committed version that it can get, at most for `limit`.
-    pub(crate) async fn catch_up(&self, limit: Duration) {
+    /// Waits until this member holds every version that it can get, at most until `end`.
+    pub(crate) async fn catch_up(&self, end: Instant) {
         let (mut changes, node) = (self.consensus.release_changes(), self.consensus.node_id());
         let is_awaited = |it: &Version| {
             let is_held = it.holders.iter().any(|(holder, _)| *holder == node);
-            it.is_committed && !is_held && !it.holders.is_empty() && !it.troubles.contains_key(&node)
+            !is_held && !it.holders.is_empty() && !it.troubles.contains_key(&node)
         };
         let waiting = async {
             while let Ok((_, records)) = self.consensus.stored_releases(None).await
@@ -283,7 +303,10 @@ impl Keeper {
                 && changes.changed().await.is_ok()
             {}
         };
-        self.endpoint.executor().timeout(limit, waiting).await;
+        self.endpoint
+            .executor()
+            .timeout(end.saturating_duration_since(self.endpoint.executor().now()), waiting)
+            .await;
     }
 }
 
@@ -310,8 +333,10 @@ fn collect(
     // A higher number belongs to an upload that has begun after the read.
     let is_garbage =
         |it: &mut u64| *it <= revision && !recorded.contains_key(it) && !inherited.versions.contains(it);
-    present.extract_if(.., is_garbage).try_for_each(|version| shelf.remove(version))?;
-    shelf.tidy(&recorded.values().map(|version| version.content).collect::<Vec<_>>())?;
+    let wanted: Vec<_> = recorded.values().map(|version| version.content).collect();
+    if let Err(error) = shelf.clear(present.extract_if(.., is_garbage), &wanted) {
+        tracing::warn!("cannot remove an old version: {}", error.message);
+    }
     if recorded.is_empty() {
         shelf.remove_if_empty(INHERITED)?;
     }

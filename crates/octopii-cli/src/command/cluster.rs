@@ -25,6 +25,7 @@ use crate::output::{CommandLine, Output, WithName, confirm, relative_time, unix_
 pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Result<(), Failure> {
     let output = cx.output;
     let mut client = || args.target.client(cx);
+    let mut lost = Vec::new();
     let change = match args.command {
         ClusterCommand::Status => return status::show(&client()?, output).await,
         ClusterCommand::Init { authority, operator } => return init(output, &authority, &operator),
@@ -55,7 +56,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
         ClusterCommand::Remove { member, force } => {
             let client = client()?;
             let id = status::member_id(&ClusterStatus::query(&client).await?, member)?;
-            give_up_releases(&client, id, force).await?;
+            lost = if force { client.releases().give_up(id).await? } else { lost };
             MembershipChange::Remove { id }
         }
         ClusterCommand::Replace { old, new, force } => {
@@ -63,7 +64,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
             let cluster = ClusterStatus::query(&client).await?;
             let old = status::member_id(&cluster, old)?;
             let new = new.map_or_else(|| status::spare(&cluster, old), Ok)?;
-            give_up_releases(&client, old, force).await?;
+            lost = if force { client.releases().give_up(old).await? } else { lost };
             MembershipChange::Replace { old, new }
         }
         ClusterCommand::Move { id, addr } => MembershipChange::Move { id, addr },
@@ -72,15 +73,10 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
     // Two clients would have the same node id.
     cx.close().await;
     args.target.client(cx)?.change_membership(&change).await?;
-    output.result("ok", &json!({ "ok": true }));
-    Ok(())
-}
-
-async fn give_up_releases(client: &Client, node: NodeId, is_forced: bool) -> Result<(), Failure> {
-    let lost = if is_forced { client.releases().give_up(node).await? } else { Vec::new() };
     for (name, version) in lost {
-        tracing::warn!(target: ADVICE, "version {version} of the release {name} is lost with node {node}, its only holder");
+        tracing::warn!(target: ADVICE, "version {version} of the release {name} is lost with its only holder");
     }
+    output.result("ok", &json!({ "ok": true }));
     Ok(())
 }
 

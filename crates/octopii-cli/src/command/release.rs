@@ -92,14 +92,14 @@ async fn put(releases: &Releases, output: Output, args: ReleasePut) -> Result<()
         if stage { put.stage() } else { put }.await
     };
     let published = with_bar(releases, output, &name, publish).await?;
-    let (version, staged) = (published.version(), if stage { " is staged" } else { "" });
+    let (version, staged) = (published.version(), if published.staged() { " is staged" } else { "" });
     let detail = match published.is_new() {
         true => format!("{} uploaded", bytes(published.sent_bytes())),
         false => "the cluster had this content".to_owned(),
     };
     let size = format!("{}, {}", counted(published.files(), "file"), bytes(published.bytes()));
     let mut object = json!(published);
-    (object["name"], object["staged"]) = (json!(name), json!(stage));
+    object["name"] = json!(name);
     output.result(format_args!("{name}: version {version}{staged} ({size}, {detail})"), &object);
     wait(releases, output, (&name, version), limit).await
 }

@@ -208,7 +208,10 @@ fn apply(state: &mut StateWriter<'_>, command: StoreCommand<'_>) -> Result<Bytes
         KvCommand::Transaction(transaction) => commit(state, transaction)?,
         KvCommand::GrantLease(ttl) => Lease::grant(state, ttl).map(|()| KvResponse::Done)?,
         KvCommand::RenewLease(id) => Lease::require(state, id)?.renew(state).map(|()| KvResponse::Done)?,
-        KvCommand::RevokeLease(id) => end_lease(Lease::find(state, id)?, state)?,
+        KvCommand::RevokeLease(id) => {
+            releases::refuse_revocation(state, id)?;
+            end_lease(Lease::find(state, id)?, state)?
+        }
         KvCommand::ExpireLease { lease, renewed } => {
             end_lease(Lease::find(state, lease)?.filter(|lease| lease.renewed == renewed), state)?
         }

@@ -6,7 +6,7 @@
 //! | `hf`, name, `/`, node id, follower id | a [`Follower`] |
 //! | `hl`, lease | what ends with the lease |
 //! | `hb`, lease | nothing: a backup keeps all versions |
-//! | `hw`, node id | the revision at which an operator has given up the content of this member |
+//! | `hg`, node id | the revision at which an operator has given up the content of this member; ends with a lease |
 //!
 //! The log and the store contain these types, so their variants and fields keep their order.
 
@@ -21,7 +21,7 @@ use octopii_transport::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::apply::{apply, end_lease};
+pub(super) use self::apply::{apply, end_lease, refuse_revocation};
 use crate::kv::message::KeyRange;
 use crate::protocol::wire;
 use crate::store::state::StateView;
@@ -154,7 +154,7 @@ pub enum Change {
     End(u64),
     /// Keeps all versions of all releases until its lease ends. The name is empty.
     Pin,
-    /// Lets this member leave, even if that loses versions that exist now. The name is empty.
+    /// Lets this member leave during one lease, even if that loses versions that exist now. The name is empty.
     Waive(NodeId),
 }
 
@@ -218,7 +218,7 @@ pub(super) fn check_voters(
     members: &BTreeMap<NodeId, u64>,
     (voters, removed): (&BTreeSet<NodeId>, Option<NodeId>),
 ) -> io::Result<Option<String>> {
-    let waived = removed.map(|node| get::<u64>(state, &numbered(b"hw", node))).transpose()?.flatten();
+    let waived = removed.map(|node| get::<u64>(state, &numbered(b"hg", node))).transpose()?.flatten();
     for Record { name, versions, .. } in records(state, None)?.into_iter().map(|it| it.among(members)) {
         let mut held = versions.range(waived.unwrap_or(0)..).filter(|(_, it)| !it.holders.is_empty());
         if let Some((number, _)) = held.find(|(_, version)| !version.has_majority(voters)) {

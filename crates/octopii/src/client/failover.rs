@@ -160,7 +160,7 @@ impl Client {
         let sleep = |time| self.endpoint.executor().sleep(time);
         let timer = async || {
             if rule != RetryRule::Numbered {
-                return sleep(ASK_NEXT).await;
+                return sleep(ASK_NEXT + self.hold).await;
             }
             // Each copy of a command adds an entry to the log, so the client waits as long as the node can
             // commit it.

@@ -44,16 +44,17 @@ impl Client {
     }
 
     pub(crate) async fn read_releases(&self, read: &Read) -> Result<View, Status> {
-        let wait = if read.known.is_some() { READ_WAIT } else { Duration::ZERO };
-        let end = self.executor().deadline(self.timeout.saturating_add(wait));
-        let body = self.ask_until(end, READ, Bincode::encode(read)?.into(), RetryRule::ReadOnly).await;
+        let hold = if read.known.is_some() { READ_WAIT } else { Duration::ZERO };
+        let end = self.executor().deadline(self.timeout.saturating_add(2 * hold));
+        let patient = Self { hold, ..self.clone() };
+        let body = patient.ask_until(end, READ, Bincode::encode(read)?.into(), RetryRule::ReadOnly).await;
         Bincode::decode(&body.map_err(explain)?).map_err(|e| Status::new(Code::DataLoss, e.to_string()))
     }
 
     /// Returns the revision of the change.
     pub(crate) async fn change_release(&self, name: &str, change: Change) -> Result<u64, Status> {
-        // A late copy of any other change is rejected, or has an effect that ends by itself.
-        let is_final = matches!(change, Change::Remove(_) | Change::Waive(_));
+        // A late copy of any other change is rejected, or is harmless.
+        let is_final = matches!(change, Change::Begin { .. } | Change::Remove(_) | Change::Pin);
         let rule = if is_final { RetryRule::OnlyIfNotExecuted } else { RetryRule::Numbered };
         self.ask_typed(CHANGE, &(name, change), rule).await.map_err(explain)
     }
@@ -92,20 +93,18 @@ impl Client {
         Call::open((self.executor(), &self.rpc), member, WORK, &work).await.map_err(explain)
     }
 
-    /// Makes sure that a shelf has a version, verified and durable. Returns whether that has needed a transfer.
+    /// Makes sure that a shelf has a version, verified and durable.
     ///
     /// A damaged copy is repaired in its place, because a link can lead there.
-    pub(crate) async fn obtain(&self, desk: &Desk, wanted: Wanted<'_>) -> Result<bool, Status> {
+    pub(crate) async fn obtain(&self, desk: &Desk, wanted: Wanted<'_>) -> Result<(), Status> {
         let Wanted { shelf, name, version, content, depth, room, on_progress } = wanted;
-        let check = move |shelf: &Shelf| {
-            shelf.has(version).then(|| shelf.verify(&installed(version), &content, depth))
-        };
+        let check = move |shelf: &Shelf| shelf.has(version).then(|| shelf.adopt(version, &content, depth));
         let (place, mut is_suspect) = match desk.on(shelf, check).await {
-            Some(Ok(())) => return Ok(false),
-            Some(Err(damage)) => {
+            Some(Err(damage)) if damage.code == Code::DataLoss => {
                 tracing::warn!("version {version} of {name} is fetched again: {}", damage.message);
                 (installed(version), true)
             }
+            Some(adopted) => return adopted,
             None => (unfinished(&content, false), false),
         };
         let mut others = desk.on(shelf, Shelf::versions).await?;
@@ -133,7 +132,17 @@ impl Client {
             let install = move |shelf: &Shelf| {
                 shelf.verify(&at, &content, Depth::Full).and_then(|()| shelf.install(&at, version))
             };
-            let received = Box::pin(self.with_any_member(is_transient, receive)).await;
+            let mut received = Box::pin(self.with_any_member(is_transient, &receive)).await;
+            if received.as_ref().is_err_and(is_transient) {
+                for holder in self.other_holders(name, version).await {
+                    if let Ok(holder) = self.reach(&holder).await {
+                        received = Box::pin(receive(holder)).await;
+                    }
+                    if !received.as_ref().is_err_and(is_transient) {
+                        break;
+                    }
+                }
+            }
             match async {
                 received?;
                 desk.on_locked((shelf, &place), install).await
@@ -144,9 +153,19 @@ impl Client {
                     tracing::warn!("version {version} of {name} is compared by content: {}", damage.message);
                     is_suspect = true;
                 }
-                ended => return ended.map(|()| true),
+                ended => return ended,
             }
         }
+    }
+
+    /// Returns the holders that are not among the nodes of this client. Without an answer, it knows none.
+    async fn other_holders(&self, name: &str, version: u64) -> Vec<Address> {
+        let read = Read { name: Some(name.to_owned()), ..Read::default() };
+        let View { members, records, .. } = self.read_releases(&read).await.unwrap_or_default();
+        let holders =
+            records.iter().filter_map(|record| record.versions.get(&version)).flat_map(|it| &it.holders);
+        let members = holders.filter_map(|(node, _)| members.iter().find(|member| member.id == *node));
+        members.map(|member| member.addr.clone()).filter(|addr| !self.nodes.contains(addr)).collect()
     }
 }
 

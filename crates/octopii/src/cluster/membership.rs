@@ -40,10 +40,12 @@ impl OctopiiNode {
             }
             self.pause().await;
         }
-        if let Some((keeper, _)) = &self.parts.keeper {
-            keeper.catch_up(self.parts.config.raft.snapshot_timeout).await;
-        }
+        let end = self.executor().deadline(self.parts.config.raft.snapshot_timeout);
         let promote = || async {
+            // A version that has begun meanwhile can have prevented the last attempt.
+            if let Some((keeper, _)) = &self.parts.keeper {
+                keeper.catch_up(end).await;
+            }
             match replaces {
                 Some(old) => consensus.replace(old, id).await,
                 None => consensus.promote_if_needed(id).await,

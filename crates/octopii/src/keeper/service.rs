@@ -14,7 +14,8 @@ use crate::service::releases::{CHANGE, READ, Read, View, WORK, Work};
 use crate::service::{change_status, explain, query_status, require_administrator, status};
 use crate::versions::call::{Steps, done, respond};
 use crate::versions::desk::label;
-use crate::versions::shelf::installed;
+use crate::versions::manifest::Depth;
+use crate::versions::shelf::Shelf;
 
 impl Keeper {
     pub(crate) fn register(self: &Arc<Self>, router: &mut Builtins) {
@@ -96,14 +97,19 @@ impl Keeper {
                 let (shelf, from) =
                     (self.shelf(&name).await?, (label(&name, version, true), context.peer.node_id));
                 // The publisher can have left between the end of an upload and its record.
-                if self.desk.on(&shelf, move |shelf| shelf.has(version)).await {
-                    self.desk.on(&shelf, move |shelf| shelf.install(&installed(version), version)).await?;
+                let is_adopted = move |shelf: &Shelf| match shelf.has(version) {
+                    true if shelf.adopt(version, &known.content, Depth::Full).is_ok() => Ok(true),
+                    true => shelf.remove(version).map(|()| false),
+                    false => Ok(false),
+                };
+                if self.desk.on(&shelf, is_adopted).await? {
                     return self.change(&name, Change::Hold { version, node }).await.map(|()| done());
                 }
-                let room = self.room(&shelf).await;
+                let (room, claim) = self.claim_room(&shelf, &known.content).await;
                 let received = self.desk.receive_upload(shelf, from, (version, known.content), room).await?;
                 let holding = async move {
                     received.await?;
+                    drop(claim);
                     self.change(&name, Change::Hold { version, node }).await
                 };
                 Ok(respond(holding.boxed(), Arc::default()))

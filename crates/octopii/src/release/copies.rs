@@ -16,7 +16,7 @@ use crate::client::releases::Wanted;
 use crate::service::releases::{Read, Work};
 use crate::versions::call::is_transient;
 use crate::versions::manifest::{Depth, failed};
-use crate::versions::shelf::{FILES, Shelf, installed};
+use crate::versions::shelf::{FILES, Shelf, device, installed};
 
 /// Number of attempts to copy a version, a second apart.
 const ATTEMPTS: u32 = 5;
@@ -29,7 +29,7 @@ readable! {
         /// Returns the member.
         node(): NodeId,
         /// Returns the damage, or the reason why the member has no copy or has not answered.
-        error(&): Option<String>,
+        error(as_deref -> Option<&str>): Option<String>,
     }
 }
 
@@ -50,7 +50,10 @@ impl Releases {
             let record = self.record(name).await?;
             let (version, content) =
                 find(&record, version).map(|(version, known)| (version, known.content))?;
+            // The new directory replaces an empty one, and must not replace a link to it.
+            let dir = self.desk.on(&self.desk.vfs, move |vfs| vfs.canonicalize(&dir).unwrap_or(dir)).await;
             let refuse = |why| Status::new(Code::FailedPrecondition, format!("{} {why}", display_path(&dir)));
+            let mounted = refuse("is a mount point: name a new directory inside it");
             let own = dir.file_name().ok_or_else(|| refuse("has no name: name a new directory"))?.to_owned();
             let (parent, taken) = (
                 Path::new(".").join(&dir).with_file_name(""),
@@ -64,6 +67,7 @@ impl Releases {
             let (at, below) = (dir.clone(), hidden.clone());
             let open = move |vfs: &std::sync::Arc<dyn octopii_vfs::Vfs>| match vfs.metadata(&at) {
                 Ok(_) if !vfs.read_dir(&at).is_ok_and(|names| names.is_empty()) => Err(taken),
+                Ok(_) if device(&**vfs, &at) != device(&**vfs, &parent) => Err(mounted),
                 _ => Ok((Shelf::create(vfs, &parent.join(below))?, Shelf::open(vfs, &parent)?)),
             };
             let (shelf, parent) = self.desk.on(&self.desk.vfs, open).await?;
@@ -119,7 +123,7 @@ impl Releases {
                 Err(error) if is_transient(&error) => {
                     return Err(Status::new(Code::Unavailable, error.message).nested());
                 }
-                ended => return ended.map(drop),
+                ended => return ended,
             }
         }
     }

@@ -21,7 +21,7 @@ use crate::OctopiiNode;
 use crate::versions::call::{Call, Steps, done, is_transient, respond};
 use crate::versions::desk::{Desk, label};
 use crate::versions::manifest::{Depth, summarize};
-use crate::versions::shelf::{Shelf, installed};
+use crate::versions::shelf::installed;
 use crate::versions::site::Site;
 use crate::versions::source::Selection;
 use crate::versions::upload::Upload;
@@ -121,9 +121,7 @@ impl Host {
         let switching = async move {
             let _alone = self.switching.lock().await;
             let switch = move |site: &Site| {
-                let (shelf, place): (&Shelf, _) = (&site.shelf, installed(version));
-                shelf.verify(&place, &content, Depth::Quick).and_then(|()| shelf.install(&place, version))?;
-                site.switch(version, 0).and_then(|()| site.prune(&[]))
+                site.shelf.adopt(version, &content, Depth::Quick).and_then(|()| site.switch(version, 0))
             };
             desk.on(&site, switch).await?;
             (self.exec)(Installed::new(&site.shelf, version)).await.map_err(|why| {
@@ -132,7 +130,11 @@ impl Host {
                     format!("has switched, but the command has failed: {why}"),
                 )
             })?;
-            desk.on(&site, move |site| site.update(|state| state.announced = Some(version))).await
+            desk.on(&site, move |site| site.update(|state| state.announced = Some(version))).await?;
+            if let Err(error) = desk.on(&site, |site| site.prune(&[])).await {
+                tracing::warn!("cannot remove an old version: {}", error.message);
+            }
+            Ok(())
         };
         Ok(respond(switching.boxed(), Arc::default()))
     }

@@ -17,11 +17,12 @@ use tokio::time::Instant;
 
 use super::handle::{RENEWAL, Releases, find};
 use super::hook::{Hook, Installed, hook};
+use crate::client::deny_if_revoked;
 use crate::client::releases::Wanted;
 use crate::keeper::shortened;
 use crate::versions::call::is_transient;
 use crate::versions::manifest::Depth;
-use crate::versions::site::{STATE, Site};
+use crate::versions::site::Site;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
@@ -126,7 +127,7 @@ impl IntoFuture for Follow {
 
 impl Follow {
     /// Sets the check before a switch, and for a staged version. After an error, the old version stays until the next order.
-    /// The check must limit its own time.
+    /// The check must limit its own time. It is dropped when another version becomes the current one.
     pub fn check<F>(self, check: impl Fn(Installed) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<(), String>> + Send + 'static,
@@ -197,28 +198,28 @@ impl Follow {
         let (Releases { desk, client, .. }, mut failures) = (&self.releases, 0);
         loop {
             let known = records.borrow().as_ref().map(|record| record.changed);
-            let (record, formation) = match self.releases.read(&self.name, known, false).await {
-                Ok((record, view)) => (record, view.formation),
-                Err(error) if is_fatal(&error) || (self.ends && known.is_none()) => return error,
-                Err(error) => {
-                    failures += 1;
-                    if failures == 2 {
-                        (self.on_event)(FollowEvent::Warning(format!(
-                            "the cluster does not answer: {}",
-                            error.message
-                        )));
+            let (record, formation) =
+                match self.releases.read(&self.name, known, false).await.map_err(deny_if_revoked) {
+                    Ok((record, view)) => (record, view.formation),
+                    Err(error) if is_fatal(&error) || (self.ends && known.is_none()) => return error,
+                    Err(error) => {
+                        failures += 1;
+                        if failures == 2 {
+                            (self.on_event)(FollowEvent::Warning(format!(
+                                "the cluster does not answer: {}",
+                                error.message
+                            )));
+                        }
+                        client.executor().sleep(RETRY.jittered(failures)).await;
+                        continue;
                     }
-                    client.executor().sleep(RETRY.jittered(failures)).await;
-                    continue;
-                }
-            };
+                };
             failures = 0;
             // Another cluster has the same numbers for other versions.
             if !record.versions.is_empty() && site.state().formation != formation {
                 if site.state().formation != 0 {
-                    let (dir, state) = (display_path(&self.dir), display_path(&self.dir.join(STATE)));
-                    let message =
-                        format!("{dir} has followed another cluster: remove {state} to follow this one");
+                    let dir = display_path(&self.dir);
+                    let message = format!("{dir} has followed another cluster: choose a new directory");
                     return Status::new(Code::FailedPrecondition, message);
                 }
                 if let Err(error) =
@@ -357,12 +358,17 @@ impl Run<'_> {
             self.has_spoken = true;
             return Ok(true);
         }
-        if !self.obtain(version, record).await.map_err(endless)? {
+        let Some(obtained) = self.unless_overtaken(version, record, self.obtain(version, record)).await
+        else {
             return Ok(false);
-        }
+        };
+        obtained.map_err(endless)?;
         let needs_check = step != Step::Prefetch && self.current != Some(version);
         if needs_check && !self.passed.contains(&version) {
-            check(installed.clone()).await.map_err(|why| (failed("check", why), 1))?;
+            let Some(checked) = self.unless_overtaken(version, record, check(installed.clone())).await else {
+                return Ok(false);
+            };
+            checked.map_err(|why| (failed("check", why), 1))?;
             self.passed.insert(version);
         }
         match step {
@@ -388,21 +394,30 @@ impl Run<'_> {
         Ok(true)
     }
 
-    /// Gets a version. Returns false if it has ended, or if a new order has put another one first.
-    async fn obtain(&self, version: u64, record: &Record) -> Result<bool, Status> {
+    async fn obtain(&self, version: u64, record: &Record) -> Result<(), Status> {
         let Releases { client, desk, on_progress, .. } = &self.follow.releases;
         let (shelf, name, content) = (&self.site.shelf, &record.name, record.versions[&version].content);
         let on_progress = on_progress.as_ref();
         let wanted =
             Wanted { shelf, name, version, content, depth: Depth::Quick, room: u64::MAX, on_progress };
+        Box::pin(client.obtain(desk, wanted)).await
+    }
+
+    /// Drops `work` for a version when that has ended, or when a new order has put another one first.
+    async fn unless_overtaken<T>(
+        &self,
+        version: u64,
+        record: &Record,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
         let is_overtaken = |now: &Record| {
             !now.versions.contains_key(&version) || (now.moved != record.moved && now.head != Some(version))
         };
         let mut records = self.records.clone();
         tokio::select! {
             biased;
-            _ = records.wait_for(|now| now.as_ref().is_some_and(is_overtaken)) => Ok(false),
-            obtained = client.obtain(desk, wanted) => obtained.map(|_| true),
+            _ = records.wait_for(|now| now.as_ref().is_some_and(is_overtaken)) => None,
+            outcome = work => Some(outcome),
         }
     }
 

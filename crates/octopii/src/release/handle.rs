@@ -86,7 +86,7 @@ impl OctopiiNode {
 }
 
 impl Client {
-    /// Returns a handle to the releases of the cluster. Give the client all members, because content comes only from its nodes.
+    /// Returns a handle to the releases of the cluster.
     pub fn releases(&self) -> Releases {
         self.releases_on(RealVfs::shared(), TransferOptions::default())
     }
@@ -322,7 +322,8 @@ fn judge(record: &Record, version: u64, followers: &[Report]) -> Result<(), (Sta
         true => it.current == Some(version) && it.is_announced,
         false => it.staged == Some(version),
     };
-    let others: Vec<_> = followers.iter().filter(|it| !has_reached(it)).collect();
+    let mut others: Vec<_> = followers.iter().filter(|it| !has_reached(it)).collect();
+    others.sort_by_key(|it| &it.label);
     let is_final = others.iter().all(|it| it.ordered >= record.ordered && it.refused.contains(&version));
     let describe = |Report { label, current, error, .. }: &Report| match (error, current) {
         (Some(error), _) => format!("{label} ({error})"),

@@ -47,6 +47,8 @@ readable! {
         version(): u64,
         /// Returns whether this call has created it. Otherwise, a version with equal content has existed.
         is_new(): bool,
+        /// Returns whether it is staged. The current version never is.
+        staged(): bool,
         /// Returns the number of its files and links.
         files(): u64,
         /// Returns the total size of its files.
@@ -125,19 +127,24 @@ impl Put {
         let equal = record.versions.iter().filter(|(_, it)| it.is_committed && it.content == content);
         let equal = equal.filter(|(_, it)| it.has_majority(&voters)).map(|(version, _)| *version);
         if let Some(version) = equal.max_by_key(|version| record.head == Some(*version)) {
+            let staged = order.is_staged && record.head != Some(version);
             releases.order(record, version, order).await?;
-            return Ok(Published { version, is_new: false, files, bytes, sent_bytes: 0 });
+            return Ok(Published { version, is_new: false, staged, files, bytes, sent_bytes: 0 });
         }
         check_current(&record, order.if_current)?;
         if let Some(report) = releases.on_progress.clone() {
             plan.on_progress(Arc::new(move |progress| progress.tree.into_iter().for_each(&*report)));
         }
-        let version =
-            releases.client.change_release(&name, Change::Begin { content, created: now() }).await?;
+        let begin = || releases.client.change_release(&name, Change::Begin { content, created: now() });
+        let version = match begin().await {
+            // A version that the first attempt may have begun ends with its lease. The read finds a member that works.
+            Err(error) if is_transient(&error) => releases.record(&name).await.map(|_| begin())?.await,
+            begun => begun,
+        }?;
         let publishing = async {
             let sent_bytes = upload(&releases, &name, version, &Upload { selection, content, plan }).await?;
             releases.order(spread(&releases, &name, version, content).await?, version, order).await?;
-            Ok(Published { version, is_new: true, files, bytes, sent_bytes })
+            Ok(Published { version, is_new: true, staged: order.is_staged, files, bytes, sent_bytes })
         };
         releases.pinned((&name, version), Box::pin(publishing)).await
     }
@@ -161,7 +168,8 @@ async fn upload(
 ) -> Result<u64, Status> {
     let is_passing = |error: &Status| is_transient(error) || error.code == Code::DataLoss;
     let is_local = |error: &Status| {
-        is_transient(error) || matches!(error.code, Code::DataLoss | Code::ResourceExhausted)
+        is_transient(error)
+            || matches!(error.code, Code::DataLoss | Code::ResourceExhausted | Code::FailedPrecondition)
     };
     let attempt = async |member| match client.begin_work(member, (name, version, Work::Upload)).await? {
         Some(call) => upload.send(desk, label(name, version, true), vec![(member, call)]).await.remove(0),

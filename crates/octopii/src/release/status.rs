@@ -1,5 +1,6 @@
 //! What the cluster knows about a release. The types serialize as the JSON of the command and of HTTP.
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 
 use octopii_raft::releases::{Record, Report};
@@ -7,9 +8,10 @@ use octopii_transfer::Digest;
 use octopii_transport::NodeId;
 use serde::Serialize;
 
-/// Declares a struct with a getter for each field. `&` marks one that borrows.
+/// Declares a struct with a getter for each field. One that borrows names its conversion and its result.
 macro_rules! readable {
-    ($(#[$doc:meta])* $name:ident { $($(#[$about:meta])* $field:ident($($borrow:tt)?): $type:ty,)* }) => {
+    (@first $first:ty $(, $rest:ty)?) => { $first };
+    ($(#[$doc:meta])* $name:ident { $($(#[$about:meta])* $field:ident($($borrow:ident -> $out:ty)?): $type:ty,)* }) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
         pub struct $name {
@@ -17,8 +19,8 @@ macro_rules! readable {
         }
 
         impl $name {
-            $($(#[$about])* pub fn $field(&self) -> $($borrow)? $type {
-                $($borrow)? self.$field
+            $($(#[$about])* pub fn $field(&self) -> readable!(@first $($out,)? $type) {
+                self.$field $(.$borrow())?
             })*
         }
     };
@@ -29,7 +31,7 @@ readable! {
     /// A name with its versions.
     Release {
         /// Returns the name.
-        name(&): String,
+        name(as_str -> &str): String,
         /// Returns the version for the followers.
         current(): Option<u64>,
         /// Returns the version to which [`undo`](super::Releases::undo) leads.
@@ -39,9 +41,9 @@ readable! {
         /// Returns the number of the newest versions that stay.
         keep(): u16,
         /// Returns the versions, the oldest first.
-        versions(&): Vec<Version>,
+        versions(as_slice -> &[Version]): Vec<Version>,
         /// Returns the followers that have reported within 30 s. [`list`](super::Releases::list) leaves them out.
-        followers(&): Vec<Follower>,
+        followers(as_slice -> &[Follower]): Vec<Follower>,
     }
 }
 
@@ -53,7 +55,7 @@ readable! {
         /// Returns whether it is published. Otherwise, its publisher is still at work.
         committed(): bool,
         /// Returns the SHA-256 of its paths, modes, link targets and file contents, in hexadecimal digits.
-        digest(&): String,
+        digest(as_str -> &str): String,
         /// Returns the number of its files and links.
         files(): u64,
         /// Returns the total size of its files.
@@ -61,9 +63,9 @@ readable! {
         /// Returns the time of its publisher, in seconds since 1970.
         created(): u64,
         /// Returns the members with a verified and durable copy.
-        holders(&): Vec<NodeId>,
+        holders(as_slice -> &[NodeId]): Vec<NodeId>,
         /// Returns the members that cannot get a copy, with the reason.
-        errors(&): BTreeMap<NodeId, String>,
+        errors(borrow -> &BTreeMap<NodeId, String>): BTreeMap<NodeId, String>,
     }
 }
 
@@ -71,7 +73,7 @@ readable! {
     /// A machine that follows a release.
     Follower {
         /// Returns its [label](super::Follow::label).
-        label(&): String,
+        label(as_str -> &str): String,
         /// Returns the node id in its certificate.
         node(): NodeId,
         /// Returns the version of its link.
@@ -81,7 +83,7 @@ readable! {
         /// Returns the staged version, if it has passed the check there.
         staged(): Option<u64>,
         /// Returns the reason why it has not reached a version.
-        error(&): Option<String>,
+        error(as_deref -> Option<&str>): Option<String>,
     }
 }
 

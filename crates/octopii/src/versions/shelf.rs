@@ -3,6 +3,7 @@
 //! A name in `versions` appears only for a verified and durable version. Everything unfinished is in `incoming`, under the
 //! digest of its content, so that a later attempt continues there. All methods block.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use octopii_vfs::{
     DirHandle, EntryKind, FileHandle, LockGuard, OpenMode, Timestamp, Vfs, create_dir_all_durable, read_file,
     write_file_durable,
 };
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -38,6 +40,8 @@ pub(crate) struct Shelf {
     /// Absolute, and without links.
     pub(crate) path: PathBuf,
     pub(super) dir: DirHandle,
+    /// The versions that this process has synced. A killed one, or an operator, can have left others without a sync.
+    durable: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 /// Returns the place of a version, below its shelf.
@@ -49,6 +53,11 @@ pub(crate) fn installed(version: u64) -> PathBuf {
 pub(crate) fn unfinished(content: &Content, is_upload: bool) -> PathBuf {
     let kind = if is_upload { "upload" } else { "copy" };
     Path::new(INCOMING).join(format!("{kind}-{}", &Digest(content.digest).to_string()[..32]))
+}
+
+/// Returns the file system of a directory.
+pub(crate) fn device(vfs: &dyn Vfs, dir: &Path) -> Option<u64> {
+    Some(vfs.open_dir(dir).ok()?.attributes(Path::new("")).ok()?.id.0)
 }
 
 pub(super) fn unless(kind: io::ErrorKind, result: io::Result<()>) -> io::Result<()> {
@@ -82,7 +91,8 @@ impl Shelf {
     /// Opens an existing shelf.
     pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, Status> {
         let path = vfs.canonicalize(path).map_err(failed(path))?;
-        Ok(Self { vfs: Arc::clone(vfs), dir: vfs.open_dir(&path).map_err(failed(&path))?, path })
+        let dir = vfs.open_dir(&path).map_err(failed(&path))?;
+        Ok(Self { vfs: Arc::clone(vfs), dir, path, durable: Arc::default() })
     }
 
     /// Returns the numbers of the versions, in their order.
@@ -118,6 +128,25 @@ impl Shelf {
                 )
             })?;
         manifest::check(&manifest, (&files, &at), content, depth)
+    }
+
+    /// Checks a version that has its name already, and makes it durable. Only `DataLoss` calls for a repair.
+    pub(crate) fn adopt(&self, version: u64, content: &Content, depth: Depth) -> Result<(), Status> {
+        let place = installed(version);
+        let Err(damage) = self.verify(&place, content, depth) else {
+            let is_durable = self.durable.lock().contains(&version);
+            return if is_durable { Ok(()) } else { self.install(&place, version) };
+        };
+        self.durable.lock().remove(&version);
+        // A repair would overwrite an intact version, perhaps under a running program.
+        let own = self.manifest(&place).and_then(|manifest| manifest::summarize(&manifest));
+        if own.is_ok_and(|own| own != *content && self.verify(&place, &own, Depth::Full).is_ok()) {
+            let path = display_path(&self.path.join(place));
+            let message =
+                format!("{path} is a version of another cluster: remove it, or choose a new directory");
+            return Err(Status::new(Code::FailedPrecondition, message));
+        }
+        Err(damage)
     }
 
     /// Creates the place for an upload, and postpones its expiry.
@@ -184,7 +213,9 @@ impl Shelf {
             }
             self.dir.sync_dir(Path::new(INCOMING)).and_then(|()| self.dir.sync_dir(Path::new(VERSIONS)))
         };
-        install().map_err(failed(&self.path.join(installed(version))))
+        install().map_err(failed(&self.path.join(installed(version))))?;
+        self.durable.lock().insert(version);
+        Ok(())
     }
 
     fn sync(&self, place: &Path) -> io::Result<()> {
@@ -202,9 +233,20 @@ impl Shelf {
             .try_for_each(|name| self.dir.sync_entry(place.join(name).components().as_path()))
     }
 
+    /// Removes `versions`, and old unfinished ones without `wanted` content. An error does not stop the rest.
+    pub(crate) fn clear(
+        &self,
+        versions: impl Iterator<Item = u64>,
+        wanted: &[Content],
+    ) -> Result<(), Status> {
+        let errors: Vec<_> = versions.filter_map(|version| self.remove(version).err()).collect();
+        errors.into_iter().next().map_or(Ok(()), Err).and(self.tidy(wanted))
+    }
+
     /// Removes a version. A crash leaves it whole, or without its name.
     pub(crate) fn remove(&self, version: u64) -> Result<(), Status> {
         let place = Path::new(INCOMING).join(format!("{REMOVED}{version}"));
+        self.durable.lock().remove(&version);
         let remove = || {
             self.remove_tree(&place)?;
             self.dir.rename(&installed(version), &place, false)?;
@@ -214,7 +256,7 @@ impl Shelf {
     }
 
     /// Removes unfinished versions after a day. Those with `wanted` content or a running transfer stay under any clock.
-    pub(crate) fn tidy(&self, wanted: &[Content]) -> Result<(), Status> {
+    fn tidy(&self, wanted: &[Content]) -> Result<(), Status> {
         let tidy = || {
             let is_wanted = |place: &PathBuf| {
                 wanted
@@ -228,6 +270,7 @@ impl Shelf {
             let dated = |place: PathBuf| Some((self.dir.attributes(&place).ok()?.modified.seconds, place));
             let mut places: Vec<_> = places.filter(|place| !is_wanted(place)).filter_map(dated).collect();
             places.sort();
+            let mut outcome = Ok(());
             for (newer, (time, place)) in places.iter().rev().enumerate() {
                 let is_removed =
                     place.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(REMOVED.as_bytes()));
@@ -235,10 +278,10 @@ impl Shelf {
                 let is_running =
                     locks.iter().any(|it| matches!(it, Err(e) if e.kind() == io::ErrorKind::WouldBlock));
                 if !is_running && (is_removed || newer >= MAX_PARTIAL || *time < now() as i64 - PARTIAL_TTL) {
-                    self.remove_tree(place)?;
+                    outcome = outcome.and(self.remove_tree(place));
                 }
             }
-            Ok(())
+            outcome
         };
         tidy().map_err(failed(&self.path.join(INCOMING)))
     }

@@ -17,7 +17,7 @@ use crate::certificates::now;
 
 /// Names the release. Octopii removes versions only from a directory with this file.
 const MARKER: &str = "octopii-release";
-pub(crate) const STATE: &str = "state";
+const STATE: &str = "state";
 const CURRENT: &str = "current";
 const NEXT: &str = ".octopii-current";
 
@@ -149,8 +149,7 @@ impl Site {
         let recent = self.state().history.into_iter().map(|(version, _)| version);
         let kept: Vec<_> =
             recent.chain(self.current()).chain(wanted.iter().map(|(version, _)| *version)).collect();
-        let mut others = self.shelf.versions()?.into_iter().filter(|version| !kept.contains(version));
-        others.try_for_each(|version| self.shelf.remove(version))?;
-        self.shelf.tidy(&wanted.iter().map(|(_, content)| *content).collect::<Vec<_>>())
+        let others = self.shelf.versions()?.into_iter().filter(|version| !kept.contains(version));
+        self.shelf.clear(others, &wanted.iter().map(|(_, content)| *content).collect::<Vec<_>>())
     }
 }

@@ -48,7 +48,7 @@ impl Upload {
         {
             let message = "the source has changed during the upload, so nothing was published: wait for the end of the \
                            build, or exclude the files that change";
-            results.fill(Err(Status::new(Code::FailedPrecondition, message)));
+            results.fill(Err(Status::new(Code::InvalidArgument, message)));
         }
         results
     }

@@ -75,7 +75,7 @@ async fn with_releases(
                 Vec::new()
             }
             Err(status) => vec![format!("unknown, because {}", status.message)],
-            Ok(releases) => releases.iter().map(|release| release.name().clone()).collect(),
+            Ok(releases) => releases.iter().map(|release| release.name().to_owned()).collect(),
         };
         if !names.is_empty() {
             tracing::warn!(target: ADVICE, "the backup lacks the files of the releases ({}): add --releases DIR", names.join(", "));

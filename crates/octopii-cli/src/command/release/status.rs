@@ -44,7 +44,7 @@ pub(super) fn list(output: Output, release: &Release) {
 /// Fails if a member lacks an intact copy.
 pub(super) fn findings(output: Output, name: &str, findings: &[Finding]) -> Result<(), Failure> {
     for it in findings {
-        let verdict = it.error().as_ref().map_or("intact".to_owned(), one_line);
+        let verdict = it.error().map_or("intact".to_owned(), one_line);
         output.result(format_args!("version {} on node {}: {verdict}", it.version(), it.node()), &json!(it));
     }
     match findings.iter().filter(|it| it.error().is_some()).count() {

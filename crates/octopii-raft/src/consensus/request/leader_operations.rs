@@ -321,6 +321,9 @@ impl LeaderOperations {
         deadline: Instant,
     ) -> Attempt<()> {
         if !voters.contains(&old) {
+            if let Err(reason) = self.check_releases(&voters, Some(old)).await {
+                return Attempt::Refused(reason);
+            }
             return self.commit_change(ChangeMembers::RemoveNodes([old].into()), true).await;
         }
         // Without a quorum, the change would stay in the log and take effect at some later time.
@@ -360,6 +363,10 @@ impl LeaderOperations {
             )
         })?;
         // This check is the last one, so that no version can be uploaded and committed before the change.
+        self.check_releases(voters, removed).await
+    }
+
+    async fn check_releases(&self, voters: &BTreeSet<NodeId>, removed: Option<NodeId>) -> Result<(), String> {
         let Some(machine) = self.network.machine.disk_machine.clone() else { return Ok(()) };
         let members = self.local.membership().nodes().map(|(id, member)| (*id, member.incarnation)).collect();
         let voters = voters.clone();

@@ -31,8 +31,8 @@ const MAX_FOLLOWERS: usize = 4096;
 enum Leased {
     /// The unfinished version of this release that has the number of the lease. With an empty name, a pin.
     Version(String),
-    /// The follower with this key.
-    Follower(Vec<u8>),
+    /// The follower or the waiver with this key.
+    Key(Vec<u8>),
 }
 
 type Applied = Result<(), MachineError>;
@@ -44,7 +44,10 @@ fn require(holds: bool, reason: impl FnOnce() -> String) -> Result<(), Rejected>
 pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Change) -> Applied {
     let (revision, membership) = (state.revision(), state.membership.cloned().unwrap_or_default());
     match change {
-        Change::Waive(node) => Ok(state.put(&numbered(b"hw", node), wire::encode(&revision))?),
+        Change::Waive(node) => {
+            state.put(&numbered(b"hg", node), wire::encode(&revision))?;
+            grant(state, &Leased::Key(numbered(b"hg", node)))
+        }
         Change::Pin => {
             state.put(&numbered(b"hb", revision), Vec::new())?;
             grant(state, &Leased::Version(String::new()))
@@ -125,12 +128,18 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
     }
 }
 
+/// Fails for a lease of releases, because the right to write keys must not end a pin.
+pub(in crate::kv) fn refuse_revocation(state: &StateView, lease: u64) -> Applied {
+    let is_free = state.get(&numbered(b"hl", lease))?.is_none();
+    Ok(require(is_free, || format!("the lease {lease} belongs to a release, and ends with its command"))?)
+}
+
 /// Removes what ends with this lease.
 pub(in crate::kv) fn end_lease(state: &mut StateWriter<'_>, lease: u64) -> Applied {
     let Some(leased) = get(state, &numbered(b"hl", lease))? else { return Ok(()) };
     state.delete(&numbered(b"hl", lease));
     match leased {
-        Leased::Follower(key) => state.delete(&key),
+        Leased::Key(key) => state.delete(&key),
         Leased::Version(name) if name.is_empty() => state.delete(&numbered(b"hb", lease)),
         Leased::Version(name) => edit(state, &name, |_, record| {
             record.versions.retain(|number, version| *number != lease || version.is_committed);
@@ -198,7 +207,7 @@ fn store_report(state: &mut StateWriter<'_>, name: &str, report: Report) -> Appl
             require(count(state, &followers_key(name)) < MAX_FOLLOWERS, || {
                 format!("a release has at most {MAX_FOLLOWERS} followers: publish it under a second name")
             })?;
-            grant(state, &Leased::Follower(key.clone())).map(|()| state.revision())?
+            grant(state, &Leased::Key(key.clone())).map(|()| state.revision())?
         }
     };
     Ok(state.put(&key, wire::encode(&Follower { lease, report }))?)

@@ -120,7 +120,7 @@ fn only_unfinished_versions_and_followers_end_with_their_leases() {
     store.change("site", Change::Report(Report { current: Some(head), ..Report::default() })).unwrap();
     assert_eq!(followers(&store.state, "site").unwrap()[0].lease, follower);
     for lease in [head, unfinished, follower] {
-        store.run(&KvCommand::RevokeLease(lease).encode()).unwrap();
+        store.run(&KvCommand::ExpireLease { lease: lease, renewed: lease }.encode()).unwrap();
     }
     assert_eq!((store.numbers(), followers(&store.state, "site").unwrap()), (vec![head], vec![]));
     store.order(unfinished, false).unwrap_err();
@@ -138,6 +138,10 @@ fn new_voters_must_hold_the_versions_unless_they_are_given_up() {
     };
     assert!(is_allowed(&store, &[1, 2, 4], Some(3)));
     assert!(!is_allowed(&store, &[1, 3], Some(2)) && !is_allowed(&store, &[1, 2, 3, 4], None));
+    let lease = store.change("", Change::Waive(2)).unwrap();
+    store.run(&KvCommand::RevokeLease(lease).encode()).unwrap_err();
+    store.run(&KvCommand::ExpireLease { lease, renewed: lease }.encode()).unwrap();
+    assert!(!is_allowed(&store, &[1, 3], Some(2)));
     store.change("", Change::Waive(2)).unwrap();
     assert!(is_allowed(&store, &[1, 3], Some(2)) && !is_allowed(&store, &[2, 3], Some(1)));
     for node in [1, 2] {
