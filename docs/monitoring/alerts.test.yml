@@ -58,6 +58,11 @@ tests:
       - { series: 'octopii_transfers_total{instance="healthy",result="completed"}', values: 0+100x40 }
       - { series: 'octopii_limit_hits_total{instance="sick"}', values: 0+1x40 }
       - { series: 'octopii_limit_hits_total{instance="healthy"}', values: 9x40 }
+      - { series: 'octopii_release_versions_without_majority{job="octopii-sick"}', values: 1x40 }
+      - { series: 'octopii_release_versions_without_majority{job="octopii-healthy"}', values: 0x40 }
+      - { series: 'octopii_release_followers{job="octopii-sick",state="failing"}', values: 1x40 }
+      - { series: 'octopii_release_followers{job="octopii-healthy",state="failing"}', values: 0x40 }
+      - { series: 'octopii_release_followers{job="octopii-healthy",state="ok"}', values: 9x40 }
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 40m
@@ -74,3 +79,5 @@ tests:
           - { labels: '{alertname="OctopiiSlowDisk",instance="sick"}', value: 1 }
           - { labels: '{alertname="OctopiiTransfersFail",instance="sick"}', value: 1 }
           - { labels: '{alertname="OctopiiLimitReached",instance="sick"}', value: 1 }
+          - { labels: '{alertname="OctopiiReleaseLacksCopies"}', value: 1 }
+          - { labels: '{alertname="OctopiiFollowersFail"}', value: 1 }

@@ -118,3 +118,19 @@ groups:
         annotations:
           summary: "The node {{ $labels.instance }} keeps reaching its limit {{ $labels.limit }}."
           description: "docs/reference/metrics.md names the setting for each limit."
+
+      - alert: OctopiiReleaseLacksCopies
+        expr: max by (job) (octopii_release_versions_without_majority) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "No majority of the voters of {{ $labels.job }} holds a version of a release."
+          description: "The status page names the release, and `octopii release status` the errors of the members."
+
+      - alert: OctopiiFollowersFail
+        expr: max by (job) (octopii_release_followers{state="failing"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Followers of a release of {{ $labels.job }} report errors."
+          description: "The status page names the release, and `octopii release status` the errors of the followers."

@@ -9,6 +9,7 @@ pub mod fuzzing;
 mod json;
 mod keys;
 mod leases;
+mod releases;
 mod response;
 mod transaction;
 mod url;
@@ -44,6 +45,10 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/v1/ls", get(files::ls))
         .route("/v1/files/{*path}", get(files::download))
         .route("/v1/sha256/{*path}", get(files::sha256))
+        .route("/v1/releases", get(releases::list_releases))
+        .route("/v1/releases/{name}", get(releases::release_status))
+        .route("/v1/releases/{name}/{version}", get(releases::list_version))
+        .route("/v1/releases/{name}/{version}/{*path}", get(releases::download_from_version))
         .route("/v1/token", get(token))
         .route("/v1/openapi.json", get(openapi))
 }
@@ -54,7 +59,8 @@ pub(crate) fn routes() -> Router<Arc<App>> {
     paths(
         keys::get, keys::put, keys::delete, keys::list, keys::delete_prefix, transaction::commit, watch::watch,
         leases::grant, leases::renew, leases::revoke, leases::lock, leases::unlock, calls::methods, calls::call,
-        files::upload, files::ls, files::download, files::sha256, token
+        files::upload, files::ls, files::download, files::sha256, releases::list_releases,
+        releases::release_status, releases::list_version, releases::download_from_version, token
     ),
     components(schemas(ApiError, json::Id, watch::Change)),
     security(("token" = []))
@@ -90,8 +96,10 @@ struct Token {
     /// Seconds since 1970. Null for the token of a file.
     expires: Option<u64>,
     read_only: bool,
-    /// Without any, the token can use all keys.
+    /// Without any, the token can use all keys, unless it names releases.
     prefixes: Vec<Data>,
+    /// The releases that a limited token can read. `*` stands for all.
+    releases: Vec<String>,
 }
 
 /// Describes the token of the request
@@ -104,6 +112,7 @@ async fn token(caller: Caller) -> Json<Token> {
         role: if token.is_operator { "operator" } else { "client" },
         expires: Some(token.expires).filter(|expires| *expires < u64::MAX),
         read_only: token.is_read_only,
-        prefixes: token.prefixes.iter().cloned().map(Data).collect(),
+        prefixes: token.key_prefixes().map(|prefix| Data(prefix.to_vec())).collect(),
+        releases: token.releases().map(str::to_owned).collect(),
     })
 }

@@ -9,6 +9,8 @@ use axum::http::request::Parts;
 use axum::http::{Method, header};
 use octopii::identity::{HttpToken, Right, Rights};
 use octopii::kv::KeyRange;
+use octopii::release::Release;
+use octopii::release::held::Held;
 use octopii::{Code, Guest, Kv};
 
 use crate::access::Remote;
@@ -23,7 +25,7 @@ const CONDITIONAL: [&str; 4] = ["/v1/kv/", "/v1/inbox/", "/v1/files/", "/v1/sha2
 
 /// The holder of a valid token. As an argument of a handler, it refuses all other requests.
 ///
-/// Handlers reach the store, the methods and the files only through its methods, which check the limits of the token.
+/// Handlers reach the store, the methods, the files and the releases only through its methods, which check the limits of the token.
 pub(crate) struct Caller {
     pub(crate) app: Arc<App>,
     pub(crate) token: Arc<HttpToken>,
@@ -52,7 +54,8 @@ impl FromRequestParts<Arc<App>> for Caller {
         remote.trust(&app.connections)?;
         let is_conditional = parts.headers.contains_key(header::IF_MATCH)
             || (parts.headers.contains_key(header::IF_NONE_MATCH) && !parts.method.is_safe());
-        if is_conditional && !CONDITIONAL.iter().any(|route| path.starts_with(route)) {
+        let is_in_version = path.starts_with("/v1/releases/") && path.matches('/').count() > 3;
+        if is_conditional && !is_in_version && !CONDITIONAL.iter().any(|route| path.starts_with(route)) {
             return Err(ApiError::condition_failed(
                 "only keys and files have an ETag: remove If-Match and If-None-Match",
             ));
@@ -121,11 +124,42 @@ impl Caller {
         self.reading_guest()
     }
 
+    /// Returns whether the token can read a release. A limited token must name it, so that no earlier one gains this right.
+    pub(crate) fn can_read_release(&self, name: &str) -> bool {
+        let is_unlimited = !self.rights.is_limited() && !self.app.tokens.is_of_file(&self.token);
+        is_unlimited || (self.rights.names_releases() && self.rights.check_release(name, false).is_ok())
+    }
+
+    /// Returns the releases that the token can read.
+    pub(crate) async fn releases(&self) -> Result<Vec<Release>, ApiError> {
+        self.check_release(self.token.releases().next().unwrap_or_default())?;
+        let mut releases = Box::pin(self.app.node.releases().list()).await?;
+        releases.retain(|release| self.can_read_release(release.name()));
+        Ok(releases)
+    }
+
+    pub(crate) async fn release(&self, name: &str) -> Result<Release, ApiError> {
+        self.check_release(name)?;
+        Ok(Box::pin(self.app.node.releases().status(name)).await?)
+    }
+
+    pub(crate) async fn open_version(&self, name: &str, version: Option<u64>) -> Result<Held, ApiError> {
+        self.check_release(name)?;
+        let guest = self.app.node.guest(self.token.id(), self.token.is_operator, self.addr);
+        Ok(Box::pin(guest.open_version(name, version)).await?)
+    }
+
+    fn check_release(&self, name: &str) -> Result<(), ApiError> {
+        let message = "a limited token reads only the releases that it names: create one with \
+                       `octopii http-token create --release NAME`";
+        if self.can_read_release(name) { Ok(()) } else { Err(ApiError::denied(message)) }
+    }
+
     fn require(&self, right: Right) -> Result<(), ApiError> {
         self.rights.check(right).map_err(|_| match self.token.is_read_only && right != Right::FetchFiles {
             true => ApiError::denied("this token can only read"),
             false => ApiError::denied(
-                "this token is limited to key prefixes, so it can use neither methods nor files",
+                "this token is limited to key prefixes or releases, so it can use neither methods nor files",
             ),
         })
     }

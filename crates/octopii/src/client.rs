@@ -286,7 +286,7 @@ impl Client {
     /// Creates a token for the HTTP gateway, and returns it with its secret. The cluster receives only the hash of the
     /// secret. Requires the role `operator`.
     pub async fn create_http_token(&self, request: &HttpTokenRequest) -> Result<(String, HttpToken), Status> {
-        let (secret, token) = request.generate();
+        let (secret, token) = request.generate()?;
         let () = self.ask_typed(http_tokens::CREATE, &token, RetryRule::Idempotent).await?;
         Ok((secret, token))
     }

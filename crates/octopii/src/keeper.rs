@@ -57,7 +57,7 @@ pub(crate) struct Keeper {
     endpoint: Endpoint,
     pub(crate) desk: Desk,
     /// Has one shelf for each release.
-    root: PathBuf,
+    pub(crate) root: PathBuf,
     data_dir: PathBuf,
     places: Semaphore,
     callers: Callers,
@@ -177,8 +177,9 @@ impl Keeper {
         let incarnation = *self.consensus.incarnations().get(&node).ok_or_else(no_member)?;
         let recorded = versions.clone();
         let opened = async {
-            let open =
-                move |shelf: &Shelf| Ok((shelf.clone(), collect(shelf, incarnation, revision, &recorded)?));
+            let open = move |shelf: &Shelf| {
+                Ok::<_, Status>((shelf.clone(), collect(shelf, incarnation, revision, &recorded)?))
+            };
             self.desk.on(&self.shelf(name).await?, open).await
         };
         let (shelf, present) = match opened.await {

@@ -12,12 +12,14 @@
 //! # }
 //! ```
 
+mod releases;
 mod verdict;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+pub use self::releases::ReleaseMetrics;
 pub use octopii_raft::{RequestStats, Stats as ConsensusStats};
 pub use octopii_rpc::ServerStats;
 pub use octopii_transfer::{RunningTransfer, TransferStats, TransferTotals};
@@ -25,6 +27,7 @@ pub use octopii_transport::{Event, EventKind, Histogram, Monitor};
 #[doc(hidden)]
 pub use {self::verdict::Verdict, crate::service::health::Report};
 
+use futures_util::future::join;
 use octopii_raft::{PeerProgress, Role, Status as ConsensusStatus};
 use octopii_transport::{Address, ClusterId, NodeId, PeerStats};
 use octopii_wal::Stats as LogStats;
@@ -75,6 +78,8 @@ pub struct ConsensusMetrics {
     pub stats: ConsensusStats,
     /// Watches of keys that this node serves.
     pub watches: WatchStats,
+    /// The releases, as this member knows them. `None` if the disk has not answered, or if there is no store to read.
+    pub releases: Option<Vec<ReleaseMetrics>>,
 }
 
 /// Figures that need the disk.
@@ -125,12 +130,19 @@ impl OctopiiNode {
     pub async fn metrics(&self) -> Metrics {
         let (parts, disk) = (&self.parts, self.disk_metrics().await);
         let report =
-            Report::new(&parts.endpoint, self.consensus().ok(), disk.and_then(|disk| disk.data_free)).await;
+            Report::new(&parts.endpoint, self.consensus().ok(), disk.and_then(|disk| disk.data_free));
+        let releases = async {
+            // Each read from a disk that hangs would occupy a thread.
+            let consensus = self.consensus().ok().filter(|_| disk.is_some())?;
+            self.executor().timeout(DISK_TIMEOUT, releases::read(consensus)).await?.ok()
+        };
+        let (report, releases) = Box::pin(join(report, releases)).await;
         let consensus = self.consensus().ok().map(|consensus| ConsensusMetrics {
             status: consensus.status(),
             progress: consensus.peer_progress(),
             stats: consensus.stats(),
             watches: self.watch_stats(),
+            releases,
         });
         let mut limit_hits = self.monitor().limit_hits();
         if let Some(ConsensusMetrics { watches, .. }) = &consensus {

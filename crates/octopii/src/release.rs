@@ -20,6 +20,8 @@ mod copies;
 pub mod direct;
 mod follow;
 mod handle;
+#[doc(hidden)]
+pub mod held;
 mod hook;
 mod put;
 mod status;

@@ -23,7 +23,7 @@ fn member(text: &str) -> Result<MemberName, String> {
     text.parse().map(MemberName::Id).or_else(|_| parse::peer(text).map(MemberName::At))
 }
 
-fn release(text: &str) -> Result<String, String> {
+pub(super) fn release(text: &str) -> Result<String, String> {
     if text == "*" { Ok(()) } else { octopii::release::check_name(text) }.map(|()| text.to_owned())
 }
 

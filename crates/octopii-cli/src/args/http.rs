@@ -59,6 +59,9 @@ pub(crate) enum HttpTokenCommand {
         /// Allow only keys with this prefix, and neither calls nor files; repeatable. A lock is the key locks/NAME
         #[arg(long = "prefix", value_name = "PREFIX")]
         prefixes: Vec<OsString>,
+        /// Allow reading this release, or all for *, and nothing that is not named; repeatable
+        #[arg(long = "release", value_name = "RELEASE", value_parser = super::cluster::release)]
+        releases: Vec<String>,
     },
     /// List the tokens
     List,

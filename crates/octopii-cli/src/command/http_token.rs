@@ -13,7 +13,7 @@ use crate::output::{CommandLine, display_name, relative_time};
 pub(crate) async fn run(cx: &mut Context, args: Targeted<HttpTokenCommand>) -> Result<(), Failure> {
     let (client, output) = (args.target.client(cx)?, cx.output);
     match args.command {
-        HttpTokenCommand::Create { name, role, ttl, read_only, prefixes } => {
+        HttpTokenCommand::Create { name, role, ttl, read_only, prefixes, releases } => {
             if role == PeerRole::Member {
                 return Err(Failure::failed(
                     "a token cannot have the rights of a node: use --role client or operator",
@@ -23,6 +23,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<HttpTokenCommand>) -> R
             (request.name, request.ttl, request.is_read_only) = (name, ttl, read_only);
             request.is_operator = role == PeerRole::Operator;
             request.prefixes = prefixes.into_iter().map(OsStringExt::into_vec).collect();
+            request.releases = releases;
             let (secret, token) = client.create_http_token(&request).await?;
             let mut object = describe(&token);
             object["token"] = secret.clone().into();
@@ -32,7 +33,12 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<HttpTokenCommand>) -> R
             let tokens = client.http_tokens().await?;
             output.line(format_args!("{:<16} {:<16} {:<8} {:<14} ACCESS", "ID", "NAME", "ROLE", "EXPIRES"));
             for token in tokens {
-                let prefixes: Vec<_> = token.prefixes.iter().map(display_name).collect();
+                let keys = token.key_prefixes().map(|prefix| match prefix {
+                    [] => "all keys".to_owned(),
+                    _ => display_name(prefix),
+                });
+                let releases = token.releases().map(|name| format!("release {}", display_name(name)));
+                let access: Vec<_> = keys.chain(releases).collect();
                 let line = format!(
                     "{:016x} {:<16} {:<8} {:<14} {} {}",
                     token.id(),
@@ -40,11 +46,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<HttpTokenCommand>) -> R
                     role(&token),
                     relative_time(token.expires),
                     if token.is_read_only { "read" } else { "write" },
-                    match prefixes.iter().any(String::is_empty) {
-                        true => "all keys".to_owned(),
-                        false if prefixes.is_empty() => "everything".to_owned(),
-                        false => prefixes.join(" "),
-                    },
+                    if access.is_empty() { "everything".to_owned() } else { access.join(" ") },
                 );
                 output.result(line, &describe(&token));
             }
@@ -74,6 +76,7 @@ fn describe(token: &HttpToken) -> Value {
         "role": role(token),
         "expires": token.expires,
         "read_only": token.is_read_only,
-        "prefixes": token.prefixes.iter().map(|prefix| String::from_utf8_lossy(prefix)).collect::<Vec<_>>(),
+        "prefixes": token.key_prefixes().map(String::from_utf8_lossy).collect::<Vec<_>>(),
+        "releases": token.releases().collect::<Vec<_>>(),
     })
 }

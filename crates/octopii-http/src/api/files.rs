@@ -10,12 +10,13 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use bytes::Bytes;
 use data_encoding::HEXLOWER_PERMISSIVE;
+use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use octopii::Code;
 use octopii::identity::Right;
 use octopii::transfer::{
     Digest, Download, FailureCode, Location, Refusal, SharedFile, SharedKind, decode_name, encode_name,
 };
+use octopii::{Code, Status};
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use utoipa::ToSchema;
@@ -146,13 +147,22 @@ impl From<SharedFile> for File {
 pub(super) async fn ls(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
     let [path] = query(&uri, ["path"])?;
     let pages = caller.reading_guest()?.list_shared(to_path(&path.bytes.unwrap_or_default())?).await?;
+    Ok(entries("", pages, File::from))
+}
+
+/// Streams an object with the array `entries` behind other `fields`, each of which ends with a comma.
+pub(super) fn entries<T: 'static, U: Serialize + 'static>(
+    fields: &str,
+    pages: BoxStream<'static, Result<Vec<T>, Status>>,
+    convert: fn(T) -> U,
+) -> Response {
     let mut separator = &b""[..];
     let pages = pages.err_into().map_ok(move |page| {
-        let entry = |file| [std::mem::replace(&mut separator, b","), &encode(&File::from(file))].concat();
+        let entry = |it| [std::mem::replace(&mut separator, b","), &encode(&convert(it))].concat();
         page.into_iter().flat_map(entry).collect::<Bytes>()
     });
-    let text = |text: &'static str| stream::iter([Ok(Bytes::from(text))]);
-    Ok(streamed(JSON, text(r#"{"entries":["#).chain(pages).chain(text("]}"))))
+    let text = |text: String| stream::iter([Ok(Bytes::from(text))]);
+    streamed(JSON, text(format!(r#"{{{fields}"entries":["#)).chain(pages).chain(text("]}".to_owned())))
 }
 
 async fn open(caller: &Caller, uri: &Uri) -> Result<Download, ApiError> {
@@ -183,15 +193,14 @@ pub(super) async fn download(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let file = open(&caller, &uri).await?;
-    read_if(&headers, (&file.version(), Some(file.modified())), async {
-        Ok(content(file, &method, &headers))
-    })
-    .await
+    let tag = file.version();
+    read_if(&headers, (&tag, Some(file.modified())), async { Ok(content(file, &tag, &method, &headers)) })
+        .await
 }
 
-fn content(file: Download, method: &Method, headers: &HeaderMap) -> Response {
+pub(super) fn content(file: Download, tag: &str, method: &Method, headers: &HeaderMap) -> Response {
     // A date in If-Range never matches, because a file can change twice within its second.
-    let etag = format!("\"{}\"", file.version());
+    let etag = format!("\"{tag}\"");
     let (size, is_same) = (file.size(), headers.get(header::IF_RANGE).is_none_or(|known| *known == etag));
     let part = headers
         .get(header::RANGE)

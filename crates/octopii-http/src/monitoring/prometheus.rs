@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::UNIX_EPOCH;
 
-use octopii::metrics::{ConsensusMetrics, Histogram, Metrics, Verdict};
+use octopii::metrics::{ConsensusMetrics, Histogram, Metrics, ReleaseMetrics, Verdict};
 use octopii::raft::Role;
 
 /// Formats the figures of a node like the route `/metrics`, for a program with its own HTTP server.
@@ -19,6 +19,9 @@ pub fn prometheus_text(metrics: &Metrics) -> String {
         text.members(metrics, consensus);
         text.verdict(metrics);
         text.store(consensus);
+        if let Some(releases) = &consensus.releases {
+            text.releases(releases);
+        }
     }
     text.out
 }
@@ -172,6 +175,21 @@ impl Text {
         let (Some(bytes), Some(room)) = (stats.store_bytes, stats.store_room) else { return };
         self.gauge("store_bytes", "Disk space of the store, without the write-ahead log.").value(bytes);
         self.gauge("store_room_bytes", "Free space beyond the reserve. At 0, this node is full.").value(room);
+    }
+
+    /// Reports only sums, because a scrape needs no token and must not reveal names.
+    fn releases(&mut self, all: &[ReleaseMetrics]) {
+        let sum = |count: fn(&ReleaseMetrics) -> usize| all.iter().map(count).sum::<usize>();
+        self.gauge("release_versions_without_majority", "Versions that no majority of the voters holds.")
+            .value(sum(|it| it.without_majority));
+        self.gauge("release_versions_missing", "Versions that this member does not hold.")
+            .value(sum(|it| it.missing));
+        let followers = [
+            ("ok", sum(|it| it.followers_ok)),
+            ("behind", sum(|it| it.followers_behind)),
+            ("failing", sum(|it| it.followers_failing)),
+        ];
+        self.gauge("release_followers", "Followers that have reported within 30 s.").by("state", followers);
     }
 
     fn gauge(&mut self, name: &'static str, help: &str) -> &mut Self {

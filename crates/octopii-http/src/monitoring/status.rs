@@ -6,7 +6,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use axum::Json;
 use axum::extract::State;
 use futures_util::future::{join, join_all};
-use octopii::metrics::{ConsensusMetrics, Event, Histogram, Report, RunningTransfer, Verdict};
+use octopii::metrics::{
+    ConsensusMetrics, Event, Histogram, ReleaseMetrics, Report, RunningTransfer, Verdict,
+};
 use octopii::raft::NodeStatus;
 use octopii::{Address, NodeId, OctopiiNode};
 use serde::de::DeserializeOwned;
@@ -44,6 +46,7 @@ pub(super) async fn status(caller: Caller, app: State<Arc<App>>) -> Result<Json<
     let reports = answers.iter().flat_map(|(_, report)| report).chain([report]);
     let reports: Vec<_> = reports.map(|report| report.clone().for_reader(caller.token.is_operator)).collect();
     let transfers = &metrics.transfers;
+    let releases = metrics.consensus.iter().flat_map(|consensus| &consensus.releases).flatten();
     Ok(Json(json!({
         "node": metrics.node_id.to_string(),
         "addr": node.local_addr(),
@@ -61,6 +64,7 @@ pub(super) async fn status(caller: Caller, app: State<Arc<App>>) -> Result<Json<
         "running": transfers.running.len(),
         "transfers": transfers.running.iter().take(MAX_TRANSFERS).map(transfer).collect::<Value>(),
         "cluster": metrics.consensus.as_ref().map(|consensus| cluster(consensus, own, &statuses, &reports)),
+        "releases": releases.map(|it| release(it, caller.can_read_release(&it.name))).collect::<Value>(),
         "events": node.monitor().events().iter().map(event).collect::<Value>(),
     })))
 }
@@ -124,6 +128,19 @@ fn cluster(
         "warnings": verdict.warnings,
         "write_latency": histogram(&stats.proposals.latency),
         "sync_latency": histogram(&stats.syncs),
+    })
+}
+
+/// The errors of followers can quote the content, so they need the right to read the release.
+fn release(release: &ReleaseMetrics, can_read: bool) -> Value {
+    json!({
+        "name": release.name,
+        "current": release.current.map(|version| version.to_string()),
+        "versions": release.versions,
+        "without_majority": release.without_majority,
+        "missing": release.missing,
+        "followers": [release.followers_ok, release.followers_behind, release.followers_failing],
+        "errors": if can_read { &release.errors[..] } else { &[] },
     })
 }
 

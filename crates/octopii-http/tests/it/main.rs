@@ -13,6 +13,7 @@ mod hostile;
 mod locks;
 mod monitoring;
 mod reference;
+mod releases;
 mod retries;
 mod rights;
 mod store;

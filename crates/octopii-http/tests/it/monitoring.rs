@@ -158,7 +158,7 @@ fn alerts_agree_with_the_metrics() {
     let runtime = OctopiiRuntime::new(1);
     let cluster = runtime.block_on(testing::cluster(1, &runtime)).unwrap();
     let port = Port::open(&runtime, &cluster[0]);
-    let text = until(|| port.get("/metrics").1, |text| text.contains("\noctopii_disk_answers 1"));
+    let text = until(|| port.get("/metrics").1, |text| text.contains("TYPE octopii_release_followers"));
     let after = |text: &str, start: &str| -> BTreeSet<String> {
         let is_end = |c: char| !c.is_ascii_alphanumeric() && c != '_';
         text.split(start).skip(1).map(|rest| rest.split(is_end).next().unwrap().to_owned()).collect()

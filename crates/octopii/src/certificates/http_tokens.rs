@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
+use octopii_raft::releases::check_name;
 use octopii_raft::{Consensus, HttpToken};
 use octopii_rpc::{Code, Context, Status};
 use octopii_transfer::Digest;
@@ -34,18 +35,22 @@ pub struct HttpTokenRequest {
     /// Prefixes of the keys that the token can use. With any, it can use neither methods nor files. Default: none.
     /// An empty prefix permits all keys, and logs a warning.
     pub prefixes: Vec<Vec<u8>>,
+    /// Releases that the token can read, or `*` for all. Like a prefix, a release denies all that is not named.
+    /// Default: none. A token without any limit can read all releases, and another token only these.
+    pub releases: Vec<String>,
 }
 
 impl Default for HttpTokenRequest {
     fn default() -> Self {
         let ttl = Duration::from_secs(30 * 24 * 3600);
-        Self { name: String::new(), is_operator: false, ttl, is_read_only: false, prefixes: Vec::new() }
+        let (name, prefixes, releases) = Default::default();
+        Self { name, is_operator: false, ttl, is_read_only: false, prefixes, releases }
     }
 }
 
 impl HttpTokenRequest {
     /// Returns a random secret and its token. The secret never reaches the cluster.
-    pub(crate) fn generate(&self) -> (String, HttpToken) {
+    pub(crate) fn generate(&self) -> Result<(String, HttpToken), Status> {
         if self.prefixes.iter().any(Vec::is_empty) {
             tracing::warn!(target: "octopii::advice", "a prefix is empty, so the token {:?} can use all keys", self.name);
         }
@@ -55,8 +60,21 @@ impl HttpTokenRequest {
         token.name.clone_from(&self.name);
         token.prefixes.clone_from(&self.prefixes);
         (token.is_operator, token.is_read_only) = (self.is_operator, self.is_read_only);
+        // A program may build a prefix from the input of others, which must not become a right to read releases.
+        if token.releases().next().is_some() {
+            let message = "a prefix that begins with \\0octopii.release= is reserved: use `releases` instead";
+            return Err(Status::new(Code::InvalidArgument, message));
+        }
+        for name in &self.releases {
+            if name != "*" {
+                check_name(name).map_err(|why| Status::new(Code::InvalidArgument, why))?;
+            }
+            token.add_release(name);
+        }
+        // An earlier node takes a release for a prefix, and would permit writes there.
+        token.is_read_only |= self.prefixes.is_empty() && !self.releases.is_empty();
         token.expires = now().saturating_add(self.ttl.as_secs());
-        (secret, token)
+        Ok((secret, token))
     }
 }
 

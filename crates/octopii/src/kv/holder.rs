@@ -23,7 +23,7 @@ impl OctopiiNode {
     /// Creates a token for the HTTP gateway, and returns it with its secret. The cluster stores only the hash of the secret.
     /// If the future is dropped, the token may exist, but nobody has its secret.
     pub async fn create_http_token(&self, request: &HttpTokenRequest) -> Result<(String, HttpToken), Status> {
-        let (secret, token) = request.generate();
+        let (secret, token) = request.generate()?;
         self.consensus()?.create_http_token(token.clone(), now()).await?;
         Ok((secret, token))
     }

@@ -21,8 +21,8 @@ const RESERVED: &str = "octopii.";
 /// shares treat it like a peer. It never has the rights of the node.
 #[derive(Debug, Clone)]
 pub struct Guest {
-    node: OctopiiNode,
-    peer: PeerIdentity,
+    pub(crate) node: OctopiiNode,
+    pub(crate) peer: PeerIdentity,
     addr: SocketAddr,
 }
 

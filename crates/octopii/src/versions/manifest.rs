@@ -18,7 +18,7 @@ const MAGIC: &[u8; 8] = b"OCTOREL1";
 const MAX_ENTRY: u32 = 16 << 10;
 
 /// Start of the names that no transfer sends.
-const OWN_NAMES: &[u8] = b".octopii-";
+pub(crate) const OWN_NAMES: &[u8] = b".octopii-";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Entry {

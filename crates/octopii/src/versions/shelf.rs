@@ -25,7 +25,7 @@ use crate::certificates::now;
 const VERSIONS: &str = "versions";
 const INCOMING: &str = "incoming";
 pub(crate) const FILES: &str = "files";
-const MANIFEST: &str = "manifest";
+pub(crate) const MANIFEST: &str = "manifest";
 
 /// Start of the name of a directory that is being removed.
 const REMOVED: &str = "removed-";

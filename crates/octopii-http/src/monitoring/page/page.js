@@ -69,7 +69,7 @@ function signOut(reason) {
   polling.abort();
   storage((items) => items.removeItem("token"));
   [token, samples] = [null, []];
-  for (const id of ["node", "warnings", "facts", "members", "transfers", "plots", "events"]) $(id).replaceChildren();
+  for (const id of ["node", "warnings", "facts", "members", "transfers", "releases", "plots", "events"]) $(id).replaceChildren();
   document.title = "Octopii";
   setState("", "");
   showSignIn(true);
@@ -128,6 +128,8 @@ function show(status) {
   fill("facts", facts(status));
   fill("members", cluster?.members.map((member) => memberRow(member, status)) ?? []);
   fill("transfers", transfers(status));
+  $("published").hidden = status.releases.length === 0;
+  fill("releases", status.releases.map(releaseItem));
   fill("plots", PLOTS.filter((plot) => cluster || !plot.needsCluster).map(figure));
   const events = status.events.slice(-SHOWN_EVENTS).reverse().map(eventItem);
   fill("events", events.length ? events : [element("li", { class: "muted" }, "None since the start")]);
@@ -208,6 +210,21 @@ function transfers(status) {
   const more = status.running - items.length;
   if (more > 0) items.push(element("li", { class: "muted" }, `and ${more} more`));
   return items.length ? items : [element("li", { class: "muted" }, "None in progress")];
+}
+
+function releaseItem({ name, current, versions, without_majority, missing, followers: [ok, behind, failing], errors }) {
+  const facts = [
+    [true, current === null ? "no current version" : `version ${current}`, ""],
+    [true, `${versions} kept`, "muted"],
+    [without_majority, `${without_majority} without a majority of holders`, "bad"],
+    [missing, `${missing} missing on this node`, "bad"],
+    [ok + behind + failing, `${ok} of ${ok + behind + failing} followers up to date`, behind + failing ? "" : "good"],
+    [failing, `${failing} failing`, "bad"],
+  ];
+  return element("li", {},
+    element("span", { class: "name" }, name),
+    ...facts.filter(([isShown]) => isShown).flatMap(([, text, kind]) => [" · ", element("span", { class: kind }, text)]),
+    ...errors.map(([label, error]) => element("p", { class: "muted" }, element("bdi", {}, label), ": ", element("bdi", {}, error))));
 }
 
 function eventItem(event) {

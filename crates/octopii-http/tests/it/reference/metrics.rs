@@ -36,6 +36,12 @@ const DETAILS: &[(&str, &str)] = &[
         "network_bytes_total",
         "This includes consensus and encryption, but not the headers of IP, UDP and TCP.",
     ),
+    (
+        "release_followers",
+        "A follower is behind until its command has succeeded, and failing while it reports an error.",
+    ),
+    ("release_versions_missing", "It is above 0 while a new version spreads."),
+    ("release_versions_without_majority", "A member that is down still counts as a holder."),
     ("revision", "It rises with each write."),
     ("spare_voters", "Silent, revoked and full voters count as failed. Only the leader reports it."),
     ("store_bytes", "Recent writes are only in the log until the next checkpoint."),
@@ -85,7 +91,14 @@ fn reference_page_is_current() {
         metrics.disk.iter_mut().for_each(|disk| disk.log = None);
         (prometheus_text(&metrics), member)
     };
-    let late = ["disk_free_bytes{", "member_lag_entries{", "spare_voters ", "store_bytes ", "wal_segments "];
+    let late = [
+        "disk_free_bytes{",
+        "release_followers{",
+        "member_lag_entries{",
+        "spare_voters ",
+        "store_bytes ",
+        "wal_segments ",
+    ];
     let (plain, member) =
         until(scrape, |(_, text)| late.iter().all(|name| text.contains(&format!("\noctopii_{name}"))));
 

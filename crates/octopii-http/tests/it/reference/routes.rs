@@ -17,10 +17,11 @@ serves its OpenAPI document at `/v1/openapi.json`.
 
 ";
 
-const SECTIONS: [(&str, &str); 5] = [
+const SECTIONS: [(&str, &str); 6] = [
     ("keys", "Keys"),
     ("leases", "Leases and locks"),
     ("files", "Downloads and uploads"),
+    ("releases", "Releases"),
     ("calls", "Calls"),
     ("access", "Access"),
 ];
@@ -140,6 +141,10 @@ fn kind(schema: &Value) -> String {
         Value::Null => "any JSON".to_owned(),
         Value::Array(names) => Vec::from_iter(names.iter().map(text)).join(" or "),
         name if name == "array" => format!("array of {}", kind(&schema["items"])),
+        _ if schema["additionalProperties"].is_object() => {
+            format!("object of {}", kind(&schema["additionalProperties"]))
+        }
+        _ if schema["enum"].is_array() => format!("`{}`", schema["enum"][0]),
         name if name == "object" => {
             let inner = fields(&schema["properties"]).into_iter().map(|(field, value)| {
                 format!(

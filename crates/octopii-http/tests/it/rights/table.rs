@@ -18,7 +18,7 @@ use super::raw::Raw;
 use crate::support::{PATIENCE, User, settings, text};
 
 /// The columns behind those of a member and an operator. All have the role `client`.
-const CLIENTS: [&str; 8] = [
+const CLIENTS: [&str; 12] = [
     "",
     "expires=4000000000",
     "read-only",
@@ -27,19 +27,30 @@ const CLIENTS: [&str; 8] = [
     "prefix=in/,calls",
     "prefix=in/,files",
     "prefix=in/,read-only,calls,files",
+    "follow=site",
+    "publish=site",
+    "follow=%2A,read-only",
+    "prefix=in/,publish=other",
 ];
 
-const ALL: &str = "++ ++++++++";
-const WRITERS: &str = "++ ++-+-++-";
-const ALL_KEYS: &str = "++ +++-----";
-const WRITERS_OF_ALL_KEYS: &str = "++ ++------";
-const CALLERS: &str = "++ ++---+-+";
-const SENDERS: &str = "++ ++----+-";
-const FETCHERS: &str = "++ +++---++";
-const UNLIMITED: &str = "++ +-------";
-const ADMINISTRATORS: &str = "++ --------";
-const MEMBERS: &str = "+- --------";
-const OPERATORS: &str = "-+ --------";
+const ALL: &str = "++ ++++++++ ++++";
+const READERS: &str = "++ ++++++++ ---+";
+const WRITERS: &str = "++ ++-+-++- ---+";
+const ALL_KEYS: &str = "++ +++----- ----";
+const WRITERS_OF_ALL_KEYS: &str = "++ ++------ ----";
+const CALLERS: &str = "++ ++---+-+ ----";
+const SENDERS: &str = "++ ++----+- ----";
+const FETCHERS: &str = "++ +++---++ ----";
+/// A relay also needs the key from the sender's offer.
+const RELAYED: &str = "++ +++---++ ++++";
+const READERS_OF_SITE: &str = "++ +++----- +++-";
+const FOLLOWERS_OF_SITE: &str = "++ ++------ +++-";
+const PUBLISHERS_OF_SITE: &str = "++ -------- -+--";
+const UNLIMITED: &str = "++ +------- ----";
+const ADMINISTRATORS: &str = "++ -------- ----";
+const MEMBERS: &str = "+- -------- ----";
+const OPERATORS: &str = "-+ -------- ----";
+const NOBODY: &str = "-- -------- ----";
 
 fn identities(fixture: &Fixture) -> Vec<Identity> {
     let roles = [(8, PeerRole::Member), (9, PeerRole::Operator)];
@@ -111,7 +122,7 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
         ("octopii.watch_shared", Failing(json!({ "path": "missing", "exclude": "" }), "missing"), FETCHERS),
     ];
     for (session, key, readers, writers) in
-        [(1, "in/a", ALL, WRITERS), (3, "out", ALL_KEYS, WRITERS_OF_ALL_KEYS)]
+        [(1, "in/a", READERS, WRITERS), (3, "out", ALL_KEYS, WRITERS_OF_ALL_KEYS)]
     {
         let (keys, put) =
             (KeyRange::prefix(key), KvCommand::Put { key: key.into(), value: Vec::new() }.encode());
@@ -128,6 +139,43 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
             ("octopii.watch_feed", Json(subscription), readers),
         ]);
     }
+    let read = |name: Value| Json(json!({ "name": name, "known": null, "has_followers": true }));
+    let report = json!({
+        "node": 0, "id": 0, "label": "", "current": null, "is_announced": false, "staged": null, "ordered": 0,
+        "refused": [], "error": null,
+    });
+    let content = json!({ "digest": vec![0; 32], "files": 0, "bytes": 0 });
+    let order = json!({ "version": 1, "ordered": 0, "is_staged": false, "keep": null });
+    let (change, work) = (|change: Value| json!(["site", change]), |work: Value| json!(["site", 1, work]));
+    let changes = [
+        (Json(change(json!({ "Report": report }))), FOLLOWERS_OF_SITE),
+        (Failing(change(json!({ "Use": order })), "no longer exists"), PUBLISHERS_OF_SITE),
+        (Json(change(json!({ "Begin": { "content": content, "created": 0 } }))), PUBLISHERS_OF_SITE),
+        (Json(change(json!({ "Remove": null }))), PUBLISHERS_OF_SITE),
+        (Failing(change(json!({ "Renew": 1 })), "has ended"), PUBLISHERS_OF_SITE),
+        (Failing(change(json!({ "End": 1 })), "has ended"), PUBLISHERS_OF_SITE),
+        (Failing(json!(["", { "End": 1 }]), "has ended"), ADMINISTRATORS),
+        (Json(change(json!({ "Hold": { "version": 1, "node": 1 } }))), NOBODY),
+        (Json(change(json!({ "Lack": { "version": 1, "node": 1, "trouble": "" } }))), NOBODY),
+        (Json(change(json!({ "Waive": 99 }))), ADMINISTRATORS),
+        (Json(change(json!("Pin"))), ADMINISTRATORS),
+    ];
+    rows.extend(changes.map(|(request, expected)| ("octopii.change_release", request, expected)));
+    let works = [
+        (json!({ "Send": { "is_suspect": false } }), READERS_OF_SITE),
+        (json!("Upload"), PUBLISHERS_OF_SITE),
+        (json!("Verify"), PUBLISHERS_OF_SITE),
+    ];
+    rows.extend(
+        works.map(|(it, expected)| {
+            ("octopii.release_content", Failing(work(it), "no longer exists"), expected)
+        }),
+    );
+    rows.extend([
+        ("octopii.read_releases", read(json!("site")), READERS_OF_SITE),
+        // The answer has only the releases that the caller can read.
+        ("octopii.read_releases", read(Value::Null), ALL),
+    ]);
     rows
 }
 
@@ -166,7 +214,7 @@ async fn every_method_beside_every_certificate() {
         rows.iter().map(|(name, ..)| *name).collect(),
         "each method needs a row"
     );
-    for (name, request, expected) in &rows {
+    for (at, (name, request, expected)) in rows.iter().enumerate() {
         let (method, mut permitted) =
             (methods.iter().find(|method| method.name == *name).unwrap(), Vec::new());
         for client in &clients {
@@ -179,7 +227,7 @@ async fn every_method_beside_every_certificate() {
                 }
             });
         }
-        table.compare(name, expected, &permitted);
+        table.compare(&format!("{name} in row {at}"), expected, &permitted);
     }
     assert!(table.0.is_empty(), "{:#?}", table.0);
 }
@@ -223,7 +271,7 @@ async fn every_kind_of_stream_beside_every_certificate() {
         (StreamKind::Transfer, "file", SENDERS),
         (StreamKind::Tree, "directory", SENDERS),
         (StreamKind::Rpc, "fetch", FETCHERS),
-        (StreamKind::Transfer, "fetch from a relay", FETCHERS),
+        (StreamKind::Transfer, "fetch from a relay", RELAYED),
         (StreamKind::Raft, "consensus", MEMBERS),
     ];
     assert_eq!(BTreeSet::from(rows.map(|row| row.0)), StreamKind::ALL.into(), "each kind needs a row");
@@ -234,45 +282,51 @@ async fn every_kind_of_stream_beside_every_certificate() {
 }
 
 /// The columns: no token, that of a file, an operator, a client, read-only, the prefix `in/` with its locks, and both limits.
-const ROUTES: [(&str, &str, &str, &str); 38] = [
-    ("/v1/kv/{key}", "PUT /v1/kv/in/a", "", "-- ++-+-"),
-    ("/v1/kv/{key}", "PUT /v1/kv/out", "", "-- ++---"),
-    ("/v1/kv/{key}", "GET /v1/kv/in/a", "", "-- +++++"),
-    ("/v1/kv/{key}", "GET /v1/kv/out", "", "-- +++--"),
-    ("/v1/kv/{key}", "DELETE /v1/kv/in/a", "", "-- ++-+-"),
-    ("/v1/kv/{key}", "DELETE /v1/kv/out", "", "-- ++---"),
-    ("/v1/kv", "GET /v1/kv?prefix=in/", "", "-- +++++"),
-    ("/v1/kv", "GET /v1/kv?prefix=in", "", "-- +++--"),
-    ("/v1/kv", "DELETE /v1/kv?prefix=in/", "", "-- ++-+-"),
-    ("/v1/kv", "DELETE /v1/kv?prefix=in", "", "-- ++---"),
-    ("/v1/txn", "POST /v1/txn", r#"{"then": [{"get": {"key": "in/a"}}]}"#, "-- ++-+-"),
-    ("/v1/txn", "POST /v1/txn", r#"{"then": [{"get": {"key": "out"}}]}"#, "-- ++---"),
-    ("/v1/watch", "GET /v1/watch?prefix=in/", "", "-- +++++"),
-    ("/v1/watch", "GET /v1/watch", "", "-- +++--"),
-    ("/v1/leases", "POST /v1/leases", r#"{"ttl_ms": 1000}"#, "-- ++-+-"),
-    ("/v1/leases/{id}/renew", "POST /v1/leases/LEASE/renew", "", "-- ++-+-"),
-    ("/v1/locks/{name}", "POST /v1/locks/in/LEASE", r#"{"lease": "LEASE"}"#, "-- ++-+-"),
-    ("/v1/locks/{name}", "POST /v1/locks/LEASE", r#"{"lease": "LEASE"}"#, "-- ++---"),
-    ("/v1/locks/{name}", "DELETE /v1/locks/in/a?lease=LEASE&token=1", "", "-- ++-+-"),
-    ("/v1/locks/{name}", "DELETE /v1/locks/out?lease=LEASE&token=1", "", "-- ++---"),
-    ("/v1/leases/{id}", "DELETE /v1/leases/LEASE", "", "-- ++-+-"),
-    ("/v1/methods", "GET /v1/methods", "", "-+ +++--"),
-    ("/v1/call/{method}", "POST /v1/call/app", "", "-+ ++---"),
-    ("/v1/call/{method}", "POST /v1/call/open", "", "-+ ++---"),
-    ("/v1/call/{method}", "POST /v1/call/octopii.status", "", "-- -----"),
-    ("/v1/inbox/{name}", "PUT /v1/inbox/a", "", "-+ ++---"),
-    ("/v1/ls", "GET /v1/ls", "", "-+ +++--"),
-    ("/v1/files/{path}", "GET /v1/files/shared/file", "", "-+ +++--"),
-    ("/v1/sha256/{path}", "GET /v1/sha256/shared/file", "", "-+ +++--"),
-    ("/v1/token", "GET /v1/token", "", "-+ +++++"),
-    ("/v1/openapi.json", "GET /v1/openapi.json", "", "-+ +++++"),
-    ("/status.json", "GET /status.json", "", "-+ +++--"),
-    ("/metrics", "GET /metrics", "", "++ +++++"),
-    ("/live", "GET /live", "", "++ +++++"),
-    ("/ready", "GET /ready", "", "++ +++++"),
-    ("/", "GET /", "", "++ +++++"),
-    ("/page.css", "GET /page.css", "", "++ +++++"),
-    ("/page.js", "GET /page.js", "", "++ +++++"),
+/// Then the release `site`, all releases, and the prefix with another release.
+const ROUTES: [(&str, &str, &str, &str); 43] = [
+    ("/v1/kv/{key}", "PUT /v1/kv/in/a", "", "-- ++-+- --+"),
+    ("/v1/kv/{key}", "PUT /v1/kv/out", "", "-- ++--- ---"),
+    ("/v1/kv/{key}", "GET /v1/kv/in/a", "", "-- +++++ --+"),
+    ("/v1/kv/{key}", "GET /v1/kv/out", "", "-- +++-- ---"),
+    ("/v1/kv/{key}", "DELETE /v1/kv/in/a", "", "-- ++-+- --+"),
+    ("/v1/kv/{key}", "DELETE /v1/kv/out", "", "-- ++--- ---"),
+    ("/v1/kv", "GET /v1/kv?prefix=in/", "", "-- +++++ --+"),
+    ("/v1/kv", "GET /v1/kv?prefix=in", "", "-- +++-- ---"),
+    ("/v1/kv", "DELETE /v1/kv?prefix=in/", "", "-- ++-+- --+"),
+    ("/v1/kv", "DELETE /v1/kv?prefix=in", "", "-- ++--- ---"),
+    ("/v1/txn", "POST /v1/txn", r#"{"then": [{"get": {"key": "in/a"}}]}"#, "-- ++-+- --+"),
+    ("/v1/txn", "POST /v1/txn", r#"{"then": [{"get": {"key": "out"}}]}"#, "-- ++--- ---"),
+    ("/v1/watch", "GET /v1/watch?prefix=in/", "", "-- +++++ --+"),
+    ("/v1/watch", "GET /v1/watch", "", "-- +++-- ---"),
+    ("/v1/leases", "POST /v1/leases", r#"{"ttl_ms": 1000}"#, "-- ++-+- --+"),
+    ("/v1/leases/{id}/renew", "POST /v1/leases/LEASE/renew", "", "-- ++-+- --+"),
+    ("/v1/locks/{name}", "POST /v1/locks/in/LEASE", r#"{"lease": "LEASE"}"#, "-- ++-+- --+"),
+    ("/v1/locks/{name}", "POST /v1/locks/LEASE", r#"{"lease": "LEASE"}"#, "-- ++--- ---"),
+    ("/v1/locks/{name}", "DELETE /v1/locks/in/a?lease=LEASE&token=1", "", "-- ++-+- --+"),
+    ("/v1/locks/{name}", "DELETE /v1/locks/out?lease=LEASE&token=1", "", "-- ++--- ---"),
+    ("/v1/leases/{id}", "DELETE /v1/leases/LEASE", "", "-- ++-+- --+"),
+    ("/v1/methods", "GET /v1/methods", "", "-+ +++-- ---"),
+    ("/v1/call/{method}", "POST /v1/call/app", "", "-+ ++--- ---"),
+    ("/v1/call/{method}", "POST /v1/call/open", "", "-+ ++--- ---"),
+    ("/v1/call/{method}", "POST /v1/call/octopii.status", "", "-- ----- ---"),
+    ("/v1/inbox/{name}", "PUT /v1/inbox/a", "", "-+ ++--- ---"),
+    ("/v1/ls", "GET /v1/ls", "", "-+ +++-- ---"),
+    ("/v1/files/{path}", "GET /v1/files/shared/file", "", "-+ +++-- ---"),
+    ("/v1/sha256/{path}", "GET /v1/sha256/shared/file", "", "-+ +++-- ---"),
+    ("/v1/releases", "GET /v1/releases", "", "-- ++--- +++"),
+    ("/v1/releases/{name}", "GET /v1/releases/site", "", "-- ++--- ++-"),
+    ("/v1/releases/{name}/{version}", "GET /v1/releases/site/current", "", "-- ++--- ++-"),
+    ("/v1/releases/{name}/{version}/{path}", "GET /v1/releases/site/current/file", "", "-- ++--- ++-"),
+    ("/v1/releases/{name}/{version}/{path}", "HEAD /v1/releases/site/current/file", "", "-- ++--- ++-"),
+    ("/v1/token", "GET /v1/token", "", "-+ +++++ +++"),
+    ("/v1/openapi.json", "GET /v1/openapi.json", "", "-+ +++++ +++"),
+    ("/status.json", "GET /status.json", "", "-+ +++-- ---"),
+    ("/metrics", "GET /metrics", "", "++ +++++ +++"),
+    ("/live", "GET /live", "", "++ +++++ +++"),
+    ("/ready", "GET /ready", "", "++ +++++ +++"),
+    ("/", "GET /", "", "++ +++++ +++"),
+    ("/page.css", "GET /page.css", "", "++ +++++ +++"),
+    ("/page.js", "GET /page.js", "", "++ +++++ +++"),
 ];
 
 #[tokio::test]
@@ -285,9 +339,13 @@ async fn every_route_beside_every_token() {
     let user =
         |secret| (User { addr: server.local_addr(), secret, token: HttpToken::default() }, "1".to_owned());
     let mut users = vec![user(String::new()), user(of_file)];
-    for column in ["operator", "", "read-only", "prefix", "prefix read-only"] {
+    let shared = fixture.dir.path().join("shared");
+    fixture.node().releases().put("site", shared).await.unwrap();
+    for column in ["operator", "", "read-only", "prefix", "prefix read-only", "=site", "=*", "prefix =other"]
+    {
         let limit = |token: &mut HttpTokenRequest| {
             (token.is_operator, token.is_read_only) = (column == "operator", column.contains("read-only"));
+            token.releases.extend(column.split_once('=').map(|(_, name)| name.to_owned()));
             token.prefixes.extend(
                 ["in/", "locks/in/"].map(Vec::from).into_iter().filter(|_| column.contains("prefix")),
             );

@@ -8,6 +8,10 @@ use serde::{Deserialize, Serialize};
 use crate::kv::releases::Change;
 use crate::protocol::wire;
 
+/// Start of a prefix that names a release. The stored form of a token thus stays the same, and an earlier node sees a token
+/// that is limited to keys which nobody uses.
+const RELEASE: &[u8] = b"\0octopii.release=";
+
 /// A bearer token of the HTTP gateway, without its secret.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -22,7 +26,8 @@ pub struct HttpToken {
     pub expires: u64,
     /// Whether the token can only read.
     pub is_read_only: bool,
-    /// Prefixes of the keys that the token can use. Without any, it can use all keys.
+    /// Prefixes of the keys that the token can use. Without any, it can use all keys. Each of its
+    /// [releases](Self::releases) also has an entry here.
     pub prefixes: Vec<Vec<u8>>,
 }
 
@@ -34,9 +39,29 @@ impl HttpToken {
 
     /// Returns its limits, without the expiry.
     pub fn rights(&self) -> Rights {
-        let rights = self.prefixes.iter().cloned().fold(Rights::default(), Rights::with_prefix);
+        let rights = self.key_prefixes().fold(Rights::default(), Rights::with_prefix);
+        let rights = self.releases().fold(rights, Rights::with_follow);
         if self.is_read_only { rights.read_only() } else { rights }
     }
+
+    /// Returns the [`prefixes`](Self::prefixes) without the entries for releases.
+    pub fn key_prefixes(&self) -> impl Iterator<Item = &[u8]> {
+        self.prefixes.iter().map(Vec::as_slice).filter(|prefix| release_of(prefix).is_none())
+    }
+
+    /// Returns the releases that a limited token can read. `*` stands for all.
+    pub fn releases(&self) -> impl Iterator<Item = &str> {
+        self.prefixes.iter().filter_map(|prefix| release_of(prefix))
+    }
+
+    #[doc(hidden)]
+    pub fn add_release(&mut self, name: &str) {
+        self.prefixes.push([RELEASE, name.as_bytes()].concat());
+    }
+}
+
+fn release_of(prefix: &[u8]) -> Option<&str> {
+    str::from_utf8(prefix.strip_prefix(RELEASE)?).ok()
 }
 
 pub(crate) fn id_of(hash: &[u8; 32]) -> u64 {

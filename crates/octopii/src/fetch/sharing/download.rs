@@ -21,11 +21,11 @@ const PIECE: u64 = 256 << 10;
 /// An open shared file, from [`Guest::open_shared`](crate::Guest::open_shared).
 #[derive(Debug)]
 pub struct Download {
-    pub(super) file: FileHandle,
-    pub(super) version: FileVersion,
-    pub(super) path: String,
-    pub(super) executor: Executor,
-    pub(super) _slot: Slot,
+    pub(crate) file: FileHandle,
+    pub(crate) version: FileVersion,
+    pub(crate) path: String,
+    pub(crate) executor: Executor,
+    pub(crate) _slot: Slot,
 }
 
 impl Download {

@@ -55,7 +55,7 @@ pub(crate) struct ShareServer {
     vfs: Arc<dyn Vfs>,
     shares: Shares,
     digests: Digests,
-    fetches: Slots,
+    pub(crate) fetches: Slots,
     /// A list holds all names of its directory in memory.
     lists: Slots,
     watches: Slots,

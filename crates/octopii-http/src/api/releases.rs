@@ -1,0 +1,182 @@
+//! Releases, their status, and the files of their versions.
+
+use std::collections::BTreeMap;
+
+use axum::http::{HeaderMap, Method, Uri};
+use axum::response::Response;
+use octopii::release::held::{Held, Listed};
+use percent_encoding::percent_decode_str;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::conditions::read_if;
+use super::files::{content, entries};
+use super::json::{Data, parse_number};
+use super::response::{JSON, encode, whole};
+use super::url::query;
+use crate::caller::Caller;
+use crate::error::ApiError;
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct ReleaseList {
+    #[schema(value_type = Vec<Release>)]
+    releases: Vec<octopii::release::Release>,
+}
+
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "describes the JSON of the library's type")]
+pub(super) struct Release {
+    name: String,
+    current: Option<u64>,
+    previous: Option<u64>,
+    staged: Option<u64>,
+    keep: u16,
+    /// The oldest first.
+    versions: Vec<Version>,
+    /// Empty in a list of releases.
+    followers: Vec<Follower>,
+}
+
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "describes the JSON of the library's type")]
+pub(super) struct Version {
+    version: u64,
+    /// Only a committed version can be read.
+    committed: bool,
+    digest: String,
+    files: u64,
+    bytes: u64,
+    /// Seconds since 1970.
+    created: u64,
+    holders: Vec<u64>,
+    /// Why a member has no copy, by its node id.
+    errors: BTreeMap<String, String>,
+}
+
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "describes the JSON of the library's type")]
+pub(super) struct Follower {
+    label: String,
+    node: u64,
+    current: Option<u64>,
+    /// Whether its command has succeeded after the switch.
+    ready: bool,
+    staged: Option<u64>,
+    error: Option<String>,
+}
+
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "describes the JSON that `list_version` writes piece by piece")]
+pub(super) struct Manifest {
+    version: u64,
+    digest: String,
+    /// A directory precedes its entries.
+    entries: Vec<ManifestEntry>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(tag = "kind", rename_all = "lowercase")]
+pub(super) enum ManifestEntry {
+    Directory { path: Data, mode: u32 },
+    File { path: Data, mode: u32, size: u64, sha256: String },
+    Link { path: Data, target: Data },
+}
+
+fn describe(entry: Listed) -> ManifestEntry {
+    match entry {
+        Listed::Directory { path, mode } => ManifestEntry::Directory { path: Data(path), mode },
+        Listed::File { path, mode, size, digest } => {
+            ManifestEntry::File { path: Data(path), mode, size, sha256: digest.to_string() }
+        }
+        Listed::Link { path, target } => ManifestEntry::Link { path: Data(path), target: Data(target) },
+    }
+}
+
+/// Returns the name, the version and the path behind `/v1/releases/`. Missing ones are empty.
+fn parts(uri: &Uri) -> Result<(String, Vec<u8>, Vec<u8>), ApiError> {
+    let ([], mut parts) = (query(uri, [])?, uri.path().splitn(6, '/').skip(3));
+    let mut next = || percent_decode_str(parts.next().unwrap_or_default()).collect::<Vec<_>>();
+    Ok((String::from_utf8_lossy(&next()).into_owned(), next(), next()))
+}
+
+async fn open(caller: &Caller, uri: &Uri) -> Result<(Held, Vec<u8>), ApiError> {
+    let (name, version, path) = parts(uri)?;
+    let invalid = || ApiError::invalid("a version is a number, or `current`");
+    let version = (version != b"current").then(|| parse_number(&version).ok_or_else(invalid)).transpose()?;
+    Ok((caller.open_version(&name, version).await?, path))
+}
+
+/// Lists the releases that the token can read
+#[utoipa::path(
+    get, path = "/v1/releases", tag = "releases",
+    responses((status = 200, description = "The releases, without their followers", body = ReleaseList))
+)]
+pub(super) async fn list_releases(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
+    let [] = query(&uri, [])?;
+    whole(&caller.app, JSON, encode(&ReleaseList { releases: caller.releases().await? }))
+}
+
+/// Describes a release, with its versions and followers
+#[utoipa::path(
+    get, path = "/v1/releases/{name}", tag = "releases", params(("name" = String, Path, min_length = 1)),
+    responses((status = 200, description = "The release", body = Release))
+)]
+pub(super) async fn release_status(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
+    whole(&caller.app, JSON, encode(&caller.release(&parts(&uri)?.0).await?))
+}
+
+/// Lists the entries of a version
+///
+/// The version is a number, or `current`.
+#[utoipa::path(
+    get, path = "/v1/releases/{name}/{version}", tag = "releases",
+    params(
+        ("name" = String, Path, min_length = 1),
+        ("version" = String, Path, pattern = "^(current|[0-9]+)$"),
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Send nothing for these ETags"),
+    ),
+    responses(
+        (status = 200, description = "The entries", body = Manifest),
+        (status = 304, description = "The client has this version"),
+    )
+)]
+pub(super) async fn list_version(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
+    let (held, _) = open(&caller, &uri).await?;
+    let fields = format!(r#""version":{},"digest":"{}","#, held.version(), held.digest());
+    read_if(&headers, (&tag(&held), None), async { Ok(entries(&fields, held.list().await?, describe)) }).await
+}
+
+/// Downloads a file of a version
+#[utoipa::path(
+    get, path = "/v1/releases/{name}/{version}/{path}", tag = "releases",
+    params(
+        ("name" = String, Path, min_length = 1),
+        ("version" = String, Path, pattern = "^(current|[0-9]+)$"),
+        ("path" = String, Path, min_length = 1),
+        ("Range" = Option<String>, Header, nullable = false, description = "One range, such as bytes=100-"),
+        ("If-Range" = Option<String>, Header, nullable = false, description = "Ignore Range unless the version has this ETag"),
+        ("If-Match" = Option<String>, Header, nullable = false, description = "Require one of these ETags"),
+        ("If-None-Match" = Option<String>, Header, nullable = false, description = "Send nothing for these ETags"),
+    ),
+    responses(
+        (status = 200, description = "The file", content(("application/octet-stream"))),
+        (status = 206, description = "The range", content(("application/octet-stream"))),
+        (status = 304, description = "The client has this version"),
+    )
+)]
+pub(super) async fn download_from_version(
+    caller: Caller,
+    method: Method,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let (held, path) = open(&caller, &uri).await?;
+    let (tag, file) = (tag(&held), held.file(path).await?);
+    read_if(&headers, (&tag, None), async { Ok(content(file, &tag, &method, &headers)) }).await
+}
+
+/// Returns the `ETag` of a version and of all its files, which is the same on every member. There is no `Last-Modified`,
+/// because `current` can go back to older files.
+fn tag(held: &Held) -> String {
+    format!("{}-{}", held.version(), held.digest())
+}

@@ -1,0 +1,156 @@
+//! Reads the copy that this member holds of a version, for the HTTP gateway.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use futures_util::stream::{BoxStream, try_unfold};
+use octopii_raft::releases::Content;
+use octopii_rpc::{Code, Status};
+use octopii_transfer::{Digest, display_path};
+use octopii_transport::Executor;
+use octopii_vfs::{DirHandle, EntryKind, FileHandle, OpenMode};
+
+use super::handle::find;
+use crate::Guest;
+use crate::fetch::sharing::download::Download;
+use crate::service::slots::Slot;
+use crate::versions::manifest::{self, Entry, Kind, OWN_NAMES};
+use crate::versions::shelf::{FILES, MANIFEST, installed};
+
+/// Maximum number of entries in one page of a list.
+const PAGE: usize = 64;
+
+/// An open, committed version. It counts as a fetch of its reader.
+#[derive(Debug)]
+pub struct Held {
+    version: u64,
+    content: Content,
+    manifest: FileHandle,
+    files: DirHandle,
+    executor: Executor,
+    slot: Slot,
+}
+
+/// An entry of a version, with its path.
+#[derive(Debug)]
+pub enum Listed {
+    Directory { path: Vec<u8>, mode: u32 },
+    File { path: Vec<u8>, mode: u32, size: u64, digest: Digest },
+    Link { path: Vec<u8>, target: Vec<u8> },
+}
+
+impl Guest {
+    /// Opens a version, by default the current one, after a linearizable read of its record. `Unavailable` means that another
+    /// member can have it. The caller checks the right to read it. Cancel-safe.
+    #[doc(hidden)]
+    pub async fn open_version(&self, name: &str, version: Option<u64>) -> Result<Held, Status> {
+        let (parts, own) = (&self.node.parts, self.node.node_id());
+        let alone = || Status::new(Code::FailedPrecondition, "only the members of a cluster have releases");
+        let (keeper, _) = parts.keeper.as_ref().ok_or_else(alone)?;
+        let (_, mut record) = keeper.read(name).await?;
+        name.clone_into(&mut record.name);
+        let (version, known) = find(&record, version)?;
+        if known.holders.iter().all(|(holder, _)| *holder != own) {
+            let message = format!(
+                "node {own} does not hold version {version} of {name}: try again, or use a holder from its status"
+            );
+            return Err(Status::new(Code::Unavailable, message));
+        }
+        let slot = parts.shares.fetches.acquire(self.peer.node_id).await?;
+        let (vfs, shelf, executor) =
+            (Arc::clone(&parts.vfs), keeper.root.join(name), self.node.executor().clone());
+        let open = move || {
+            let place = shelf.join(installed(version));
+            let manifest = vfs.open_dir(&place)?.open(Path::new(MANIFEST), OpenMode::Read)?;
+            Ok((manifest, vfs.open_dir(&place.join(FILES))?))
+        };
+        let (manifest, files) = executor.blocking(open).await.map_err(unreadable)?;
+        Ok(Held { version, content: known.content, manifest, files, executor, slot })
+    }
+}
+
+impl Held {
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    pub fn digest(&self) -> Digest {
+        Digest(self.content.digest)
+    }
+
+    /// Checks the manifest against the record, and returns its entries page by page. A directory precedes its entries.
+    pub async fn list(self) -> Result<BoxStream<'static, Result<Vec<Listed>, Status>>, Status> {
+        let (manifest, executor) = (self.manifest.clone(), self.executor.clone());
+        if executor.blocking(move || manifest::summarize(&manifest)).await.map_err(unreadable)?
+            != self.content
+        {
+            return Err(unreadable(io::ErrorKind::InvalidData.into()));
+        }
+        let pages = try_unfold((manifest::entries(&self.manifest), self), move |(mut entries, held)| {
+            let executor = executor.clone();
+            let read = move || {
+                let page = entries.by_ref().take(PAGE).map(|entry| entry.map(Listed::new));
+                let page = page.collect::<io::Result<Vec<_>>>().map_err(unreadable)?;
+                Ok((!page.is_empty()).then_some((page, (entries, held))))
+            };
+            async move { executor.blocking(read).await }
+        });
+        Ok(pages.boxed())
+    }
+
+    /// Opens a regular file. Follows no links, not even on the way.
+    pub async fn file(self, path: Vec<u8>) -> Result<Download, Status> {
+        let Self { version, manifest, files, executor, slot: _slot, .. } = self;
+        let open = move |executor| {
+            let is_plain = |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.starts_with(OWN_NAMES);
+            let (at, is_valid) =
+                (Path::new(OsStr::from_bytes(&path)), path.split(|it| *it == b'/').all(is_plain));
+            let shown = display_path(at).to_string();
+            if is_valid && files.attributes(at).is_ok_and(|found| found.kind == EntryKind::File) {
+                let file = files.open(at, OpenMode::Read).map_err(unreadable)?;
+                let version = file.version().map_err(unreadable)?;
+                return Ok(Download { file, version, path: shown, executor, _slot });
+            }
+            // Only the manifest can tell a wrong path from a damaged copy.
+            let is_named = |entry: &Entry| entry.path().as_os_str() == at.as_os_str();
+            let found = manifest::entries(&manifest).find(|entry| entry.as_ref().map_or(true, is_named));
+            Err(match found.transpose().map_err(unreadable)?.map(|entry| entry.kind) {
+                Some(Kind::File { .. }) => unreadable(io::ErrorKind::NotFound.into()),
+                Some(_) => Status::new(
+                    Code::FailedPrecondition,
+                    format!("{shown} is a directory or a link: the list of the version describes it"),
+                ),
+                None => Status::new(
+                    Code::NotFound,
+                    format!("version {version} has no {shown}: its list shows the paths"),
+                ),
+            })
+        };
+        let own = executor.clone();
+        executor.blocking(move || open(own)).await
+    }
+}
+
+impl Listed {
+    fn new(entry: Entry) -> Self {
+        let path = entry.path().as_os_str().as_bytes().to_vec();
+        match entry.kind {
+            Kind::Directory { mode } => Self::Directory { path, mode },
+            Kind::File { mode, size, digest } => Self::File { path, mode, size, digest: Digest(digest) },
+            Kind::Link(target) => Self::Link { path, target },
+        }
+    }
+}
+
+/// Converts an error without the paths of this node. The version can also have been removed a moment ago.
+fn unreadable(error: io::Error) -> Status {
+    let message = format!(
+        "this node cannot read its copy of the version ({}): use another node, and run `octopii release verify`",
+        error.kind()
+    );
+    Status::new(Code::Unavailable, message)
+}
