@@ -1,4 +1,4 @@
-"""Use an Octopii cluster from Python: the store, calls and files.
+"""Use an Octopii cluster from Python: the store, calls, files and releases.
 
 `Client` talks to the HTTP port of the nodes. `send` and `get` run the command `octopii`.
 """
@@ -16,6 +16,7 @@ from ._errors import (
 )
 from ._lease import Lease
 from ._lock import Lock
+from ._releases import Release, Releases
 from ._store import Listing, Store
 from ._transaction import Committed, Transaction
 from ._transfer import Progress, Receipt, TransferError, get, send
@@ -41,6 +42,8 @@ __all__ = [
     "OutcomeUnknown",
     "Progress",
     "Receipt",
+    "Release",
+    "Releases",
     "Store",
     "Transaction",
     "TransferError",

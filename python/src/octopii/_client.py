@@ -14,6 +14,7 @@ import httpx
 from ._connections import Connections
 from ._errors import Error, OutcomeUnknown, error_of
 from ._nodes import MALFORMED, MAX_TIMEOUT, Nodes, Repeat, events, is_stream
+from ._releases import Releases
 from ._store import Store
 from ._values import milliseconds, segment
 
@@ -79,6 +80,8 @@ class Client:
         self._nodes = Nodes(urls, self._connections, timeout, resolves=transport is None)
         self.kv = Store(self._nodes)
         """The key-value store."""
+        self.releases = Releases(self._nodes)
+        """The releases."""
 
     def methods(self) -> list[Method]:
         """Lists the methods of the application."""

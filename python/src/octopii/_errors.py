@@ -24,7 +24,7 @@ class OutcomeUnknown(Error):
 
 
 class NotFound(Error):
-    """There is no such lease or method."""
+    """There is no such lease, method, release or version."""
 
     code = "not_found"
 

@@ -38,7 +38,8 @@ _REVISION = "Octopii-Revision"
 """Header with the highest revision so far. The cluster from before a restore refuses it."""
 
 _NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
-_REFUSED_FOR_NOW = ("unavailable", "resource_exhausted", "timeout")
+_REFUSED_FOR_NOW = ("unavailable", "resource_exhausted", "timeout", "invalid_range")
+"""Codes that another node need not share. A range is invalid where a copy has been cut short."""
 
 
 class Repeat(Enum):
@@ -85,6 +86,7 @@ class Nodes:
         read: Callable[[httpx.Response], T],
         *,
         query: Mapping[str, bytes | int | None] | None = None,
+        headers: Mapping[str, str] | None = None,
         body: bytes | Callable[[], bytes] = b"",
         timeout: float | None = None,
         wait: float = 0,
@@ -106,7 +108,9 @@ class Nodes:
             path += "?" + urlencode(given)
         if len(path) > _MAX_PATH:
             raise ValueError("the key or prefix is too long for a URL: use a transaction")
-        headers = {"Idempotency-Key": uuid.uuid4().hex} if repeat is Repeat.WITH_KEY else {}
+        headers = dict(headers or {})
+        if repeat is Repeat.WITH_KEY:
+            headers["Idempotency-Key"] = uuid.uuid4().hex
         may_have_run = False
         failures: dict[str, Error | httpx.RequestError] = {}
         attempts: dict[str, futures.Future[httpx.Response]] = {}

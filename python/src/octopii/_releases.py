@@ -1,0 +1,153 @@
+"""Releases, and verified copies of their versions."""
+
+import errno
+import functools
+import hashlib
+import os
+import tempfile
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import httpx
+
+from ._errors import Error
+from ._nodes import Nodes, Repeat
+from ._values import decode, segment
+
+_PIECE = 8 << 20
+"""Bytes of a file in one request. This bounds the memory, and what a failed node costs."""
+
+_ATTEMPTS = 3
+"""Number of downloads of a file that has the wrong digest."""
+
+
+@dataclass(frozen=True)
+class Release:
+    """A release, with the numbers of its current, previous and staged version."""
+
+    name: str
+    current: int | None
+    previous: int | None
+    staged: int | None
+    details: dict[str, Any] = field(repr=False)
+    """All fields of `octopii release status --json`, such as `versions` and `followers`."""
+
+
+class _Entry(NamedTuple):
+    kind: str
+    path: bytes
+    mode: int = 0
+    size: int = 0
+    sha256: str = ""
+    target: bytes = b""
+
+
+class Releases:
+    """The releases that the token can read."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes = nodes
+
+    def list(self) -> list[Release]:
+        """Lists the releases, without their followers."""
+        return self._nodes.ask(
+            "GET", "releases", Repeat.FREELY, lambda found: [*map(_release_of, found["releases"])]
+        )
+
+    def status(self, name: str) -> Release:
+        """Describes a release, with its versions and followers."""
+        return self._nodes.ask("GET", f"releases/{segment(name)}", Repeat.FREELY, _release_of)
+
+    def get(
+        self, name: str, destination: str | os.PathLike[str], *, version: int | None = None
+    ) -> int:
+        """Copies a version, by default the current one, to a new directory. Returns its number.
+
+        The directory appears verified and durable, or not at all. A local failure raises
+        `OSError`, and a file that stays damaged an `Error` with the code `data_loss`.
+        """
+        final, release = Path(destination).absolute(), f"releases/{segment(name)}"
+        if os.path.lexists(final):
+            raise FileExistsError(errno.EEXIST, "a copy needs a new directory", str(final))
+        listing = f"{release}/{'current' if version is None else int(version)}"
+        number, entries = self._nodes.ask("GET", listing, Repeat.FREELY, _manifest_of)
+        # Only the owner can enter `private`, so nobody can swap a directory in it for a link.
+        with tempfile.TemporaryDirectory(prefix=".octopii-", dir=final.parent) as private:
+            root = Path(private, "files")
+            for entry in entries:
+                path = root / os.fsdecode(entry.path)
+                if entry.kind == "directory":
+                    path.mkdir()
+                    path.chmod(entry.mode)
+                elif entry.kind == "link":
+                    path.symlink_to(os.fsdecode(entry.target))
+                else:
+                    # The number, unlike `current`, means the same files after a switch.
+                    self._download(f"{release}/{number}/{segment(entry.path)}", entry, path)
+            for entry in entries:
+                if entry.kind == "directory":
+                    _sync(root / os.fsdecode(entry.path))
+            root.rename(final)
+        _sync(final.parent)
+        return number
+
+    def _download(self, url: str, entry: _Entry, path: Path) -> None:
+        with path.open("xb") as file:
+            for _ in range(_ATTEMPTS):
+                file.seek(0)
+                digest, piece = hashlib.sha256(), None
+                for start in range(0, entry.size, _PIECE):
+                    size = min(_PIECE, entry.size - start)
+                    read = functools.partial(_checked_piece, size)
+                    span = {"Range": f"bytes={start}-{start + size - 1}"}
+                    piece = self._nodes.request("GET", url, Repeat.FREELY, read, headers=span)
+                    digest.update(piece.content)
+                    file.write(piece.content)
+                if digest.hexdigest() == entry.sha256:
+                    file.flush()
+                    path.chmod(entry.mode)
+                    os.fsync(file.fileno())
+                    return
+                if piece:
+                    self._nodes.leave(piece)
+        message = f"{os.fsdecode(entry.path)!r} has the wrong SHA-256: run `octopii release verify`"
+        raise Error(message, "data_loss")
+
+
+def _release_of(found: Any) -> Release:
+    return Release(found["name"], found["current"], found["previous"], found["staged"], found)
+
+
+def _manifest_of(found: Any) -> tuple[int, list[_Entry]]:
+    """Returns the version and its entries, beginning with the top directory."""
+    entries = {b"": _Entry("directory", b"", 0o755)}
+    for listed in found["entries"]:
+        kind, path = listed["kind"], decode(listed["path"])
+        parent, name = os.path.split(path)
+        # A parent that is a link, or that the version lacks, could lead out of the copy.
+        is_inside = parent in entries and entries[parent].kind == "directory"
+        if not is_inside or name in (b"", b".", b"..") or b"\0" in name or path in entries:
+            raise ValueError(f"the version cannot have an entry {path!r}")
+        if kind == "directory":
+            entries[path] = _Entry(kind, path, listed["mode"] & 0o777 | 0o700)
+        elif kind == "link":
+            entries[path] = _Entry(kind, path, target=decode(listed["target"]))
+        else:
+            mode, size = listed["mode"] & 0o777, int(listed["size"])
+            entries[path] = _Entry(kind, path, mode, size, listed["sha256"])
+    return int(found["version"]), [*entries.values()]
+
+
+def _checked_piece(size: int, response: httpx.Response) -> httpx.Response:
+    if len(response.read()) != size:
+        raise ValueError(f"it has {len(response.content)} bytes instead of a range of {size}")
+    return response
+
+
+def _sync(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
