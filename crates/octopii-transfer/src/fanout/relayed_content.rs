@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use octopii_transport::NodeId;
+use octopii_transport::{Connection, NodeId};
 use tokio::sync::watch;
 
 use crate::fanout::block_digests::Hashed;
@@ -89,6 +89,10 @@ impl RelayedContent {
 impl Content for RelayedContent {
     fn is_relayed(&self) -> bool {
         true
+    }
+
+    fn reached(&mut self, connection: &Connection) {
+        self.context.plan().reached(self.i, connection.instance().ok_or(connection.remote_addr()));
     }
 
     fn describe(&mut self, receiver: NodeId, offer: &mut OfferBody) {

@@ -11,6 +11,7 @@
 
 mod versions;
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use octopii_transport::NodeId;
@@ -67,6 +68,8 @@ struct Receiver {
     phase: ReceiverPhase,
     /// Known after the first connection.
     node: Option<NodeId>,
+    /// Its instance. A receiver that has dialled the sender tells none, so its source address stands for it.
+    process: Option<Result<u64, SocketAddr>>,
     shares: bool,
     decompresses: bool,
     /// Present if it gets a difference from this version.
@@ -107,10 +110,21 @@ impl SupplierPlan {
         Self { receivers, block_size: block_size.into(), tail: None }
     }
 
-    /// Records the node of a receiver. Returns whether no other receiver is the same node.
+    /// Records the process of a receiver. A whole fleet can share one node id.
+    pub(crate) fn reached(&mut self, i: usize, process: Result<u64, SocketAddr>) {
+        self.receivers[i].process = Some(process);
+    }
+
+    /// Returns whether two receivers can be one process under two addresses.
+    fn can_be_same(&self, a: usize, b: usize) -> bool {
+        let (a, b) = (&self.receivers[a], &self.receivers[b]);
+        a.node == b.node && a.process.zip(b.process).is_none_or(|(a, b)| a == b || a.is_ok() != b.is_ok())
+    }
+
+    /// Records the node of a receiver. Returns whether no other receiver can be the same process.
     pub(crate) fn connected(&mut self, i: usize, node: NodeId) -> bool {
         self.receivers[i].node = Some(node);
-        self.receivers.iter().filter(|receiver| receiver.node == Some(node)).count() == 1
+        (0..self.receivers.len()).all(|other| other == i || !self.can_be_same(i, other))
     }
 
     /// Returns the node of a receiver, if it was connected.
@@ -323,7 +337,7 @@ impl SupplierPlan {
             && candidate.failed_fetches < STRIKES
             && !self.is_silent(from, now)
             && candidate.verified >= needed
-            && candidate.node != self.receivers[to].node
+            && !self.can_be_same(from, to)
             && !self.depends_on(from, to)
     }
 

@@ -25,6 +25,9 @@ pub(crate) trait Content: Send {
         false
     }
 
+    /// Notes the connection to the receiver, before each offer.
+    fn reached(&mut self, _connection: &octopii_transport::Connection) {}
+
     /// Adds a description of the content to an offer for this receiver.
     fn describe(&mut self, receiver: NodeId, offer: &mut OfferBody);
 

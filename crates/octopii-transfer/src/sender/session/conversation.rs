@@ -51,6 +51,7 @@ impl SendSession {
         let mut recv = MessageReader::new(recv);
         let talk = async {
             let mut offer = self.offer();
+            content.reached(connection);
             content.describe(connection.peer().node_id, &mut offer);
             if self.is_released.load(Ordering::Relaxed) {
                 offer.inode = None;

@@ -49,7 +49,7 @@ impl DatagramSocket for Counted {
 #[derive(Default)]
 struct World {
     source: Tree,
-    /// Each follower has its own certificate, because receivers with one node id do not relay to each other.
+    /// They share one node id, and must still relay to each other.
     followers: Vec<(SimDisk, Identity)>,
     sent: Arc<AtomicUsize>,
     switched: Arc<AtomicUsize>,
@@ -107,7 +107,7 @@ fn spread(scenario: &mut Scenario) {
         .map(|(len, name)| (name.to_string().into(), tree::random_file(&mut rng, len)))
         .collect();
     let client = |id, rights| authority.issue_with(id, PeerRole::Client, &rights).unwrap();
-    let follower = |id| (SimDisk::new(id), client(id, Rights::default().with_follow(NAME)));
+    let follower = |id| (SimDisk::new(id), client(10, Rights::default().with_follow(NAME)));
     let followers = (100..).take(FOLLOWERS).map(follower).collect();
     let world = Rc::new(World { source, followers, ..World::default() });
     let builder = client(11, Rights::default().with_publish(NAME));
