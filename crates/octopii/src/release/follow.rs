@@ -266,9 +266,11 @@ impl Run<'_> {
         let (mut ordered, executor) = (None, client.executor());
         loop {
             let latest = self.records.borrow_and_update().clone();
-            if let Some(record) = latest.as_ref().filter(|it| ordered.replace(it.ordered) != Some(it.ordered))
-            {
-                (self.done, self.troubles) = Default::default();
+            if let Some(record) = latest.as_ref().filter(|it| ordered != Some(it.ordered)) {
+                // The hook can have run before the first contact, and those attempts count.
+                if ordered.replace(record.ordered).is_some() {
+                    (self.done, self.troubles) = Default::default();
+                }
                 self.begin_order(record)?;
             }
             let record = latest.unwrap_or_default();

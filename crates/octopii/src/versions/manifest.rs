@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use octopii_raft::releases::Content;
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transfer::display_path;
-use octopii_vfs::{Attributes, DirHandle, EntryKind, FileHandle, OpenMode};
+use octopii_vfs::{Attributes, DirHandle, EntryKind, FileHandle, OpenMode, Timestamp};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -148,6 +148,11 @@ pub(crate) fn check(
             _ => None,
         };
         if describe(files, path, found, known).map_err(unreadable)? != entry.kind {
+            // Other versions can share the file. With another time, their quick checks notice the damage too.
+            if is_untouched && found.kind == EntryKind::File {
+                let time = Timestamp { seconds: entry.modified.0.saturating_sub(2), nanoseconds: 0 };
+                files.set_attributes(path, found.mode, Some(time)).map_err(unreadable)?;
+            }
             return Err(damaged(path, &"it differs from the manifest"));
         }
         present += if found.kind == EntryKind::Directory { count(path).map_err(unreadable)? } else { 0 };

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
-use octopii::identity::{PeerRole, Rights, local_authority};
+use octopii::identity::{PeerRole, RevocationSubject, Rights, local_authority};
 use octopii::kv::KeyRange;
 use octopii::release::{Follow, Release, Releases, direct};
 use octopii::testing::{self, Configs};
@@ -469,4 +469,88 @@ fn source_that_changes_after_its_digest_gives_no_version() {
         assert_eq!(fs::read_dir(site.join("versions")).unwrap().count(), 0);
         host.shutdown().await;
     }));
+}
+
+#[test]
+fn undo_does_not_wait_for_a_check() {
+    run(1, async |world| {
+        let (first, has_begun) = (world.put("1").await, Arc::new(Notify::new()));
+        world.follow().once().await.unwrap();
+        world.put("2").await;
+        world.follow().once().await.unwrap();
+        let signal = Arc::clone(&has_begun);
+        let follow = world.follow().check(move |version| {
+            let signal = Arc::clone(&signal);
+            async move {
+                if version.version() != first {
+                    signal.notify_one();
+                    std::future::pending::<()>().await;
+                }
+                Ok(())
+            }
+        });
+        let publishing = async {
+            world.write("build/a", "3");
+            world.releases.put("site", world.path("build")).stage().await.unwrap();
+            has_begun.notified().await;
+            assert_eq!(world.releases.undo("site").await, Ok(first));
+            world.releases.wait("site", first, SOON).await.unwrap();
+        };
+        world.beside(follow, publishing).await;
+    });
+}
+
+#[test]
+fn member_with_a_broken_disk_stops_nobody() {
+    run(3, async |world| {
+        fs::write(world.configs[0].data_dir.join("releases"), "").unwrap();
+        let version = world.put("1").await;
+        assert_eq!(world.nodes[0].releases().get("site", None, world.path("copy")).await, Ok(version));
+        world.until("the reason", |it| it.versions()[0].errors().contains_key(&1)).await;
+    });
+}
+
+/// A new cluster has the same numbers for other versions.
+#[test]
+fn version_of_another_cluster_is_neither_taken_nor_overwritten() {
+    let earlier = tempfile::tempdir().unwrap();
+    run(1, async |world| {
+        world.put("old").await;
+        world.releases.follow("site", earlier.path()).once().await.unwrap();
+    });
+    run(1, async |world| {
+        let version = world.put("new").await;
+        let follow = || world.releases.follow("site", earlier.path()).once();
+        assert!(follow().await.unwrap_err().message.contains("has followed another cluster"));
+        let old = fs::canonicalize(earlier.path().join("current/..")).unwrap();
+        let place = old.with_file_name(version.to_string());
+        fs::rename(old, &place).unwrap();
+        fs::remove_file(earlier.path().join("state")).unwrap();
+        assert!(follow().await.unwrap_err().message.contains("is a version of another cluster"));
+        assert_eq!(fs::read(place.join("files/a")).unwrap(), b"old");
+
+        // Such directories lie in the way of the next upload.
+        for number in version + 1..version + 20 {
+            fs::create_dir_all(world.copy(0, number)).unwrap();
+        }
+        let next = world.put("newer").await;
+        assert!(next < version + 20);
+        assert_eq!(tree(&world.copy(0, next)), tree(&world.path("build")));
+    });
+}
+
+#[test]
+fn revoked_follower_ends() {
+    run(1, async |world| {
+        let version = world.put("1").await;
+        let IdentitySource::LocalAuthority(dir) = &world.configs[0].identity else { unreachable!() };
+        let revocation =
+            local_authority(&RealVfs, dir).unwrap().revoke(RevocationSubject::Node(100), 1).unwrap();
+        let revoking = async {
+            world.releases.wait("site", version, SOON).await.unwrap();
+            world.nodes[0].revoke(&revocation).await.unwrap();
+        };
+        let (ended, ()) = tokio::join!(world.follow().into_future(), revoking);
+        assert_eq!(ended.unwrap_err().code, Code::PermissionDenied);
+    });
 }
