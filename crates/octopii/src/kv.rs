@@ -67,7 +67,7 @@ pub struct Kv {
 #[derive(Debug, Clone)]
 enum Store {
     Node(OctopiiNode),
-    Remote(Client),
+    Remote(std::sync::Arc<Client>),
 }
 
 impl Kv {
@@ -201,7 +201,7 @@ impl Client {
     /// Returns a handle to the replicated key-value store. If the cluster replicates another state machine, its
     /// methods fail, and that machine does not get their requests.
     pub fn kv(&self) -> Kv {
-        Kv { store: Store::Remote(self.clone()), holder: None }
+        Kv { store: Store::Remote(self.clone().into()), holder: None }
     }
 
     /// Sets a key and returns its previous value.

@@ -51,10 +51,10 @@ async fn execute(releases: Releases, output: Output, command: ReleaseCommand) ->
             switched(&releases, output, (&name, version), wait).await?;
         }
         ReleaseCommand::Status { name } => {
-            status::show(output, &releases.status(&name).await.map_err(failure)?)
+            status::show(output, &releases.status(&name).await.map_err(failure)?);
         }
         ReleaseCommand::List => {
-            releases.list().await.map_err(failure)?.iter().for_each(|it| status::list(output, it))
+            releases.list().await.map_err(failure)?.iter().for_each(|it| status::list(output, it));
         }
         ReleaseCommand::Get { name, dir, version } => {
             let version =

@@ -547,7 +547,7 @@ impl State {
                     match (self.node(ino)?, links) {
                         (Node::Link(_), Some(0)) => return Err(Errno::LOOP.into()),
                         (Node::Link(target), Some(links)) => {
-                            self.descend(way, target.as_ref(), Some(links - 1))?
+                            self.descend(way, target.as_ref(), Some(links - 1))?;
                         }
                         _ => way.push((ino, name.to_owned())),
                     }

@@ -70,7 +70,7 @@ impl Client {
         while let Some((_, member)) = members.next().await {
             match attempt(member.remote_addr()).await {
                 Err(error) if is_local(&error) => {
-                    first = first.filter(|it| !is_transient(it)).or(Some(error))
+                    first = first.filter(|it| !is_transient(it)).or(Some(error));
                 }
                 ended => return ended,
             }

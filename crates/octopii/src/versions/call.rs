@@ -72,7 +72,7 @@ impl Call {
     pub(crate) async fn finish(mut self, on_progress: Option<&OnProgress>) -> Result<(), Status> {
         while let Step::Working([found, found_bytes, settled, settled_bytes], complete) = self.next().await? {
             on_progress.inspect(|report| {
-                report(TreeProgress { found, found_bytes, settled, settled_bytes, complete })
+                report(TreeProgress { found, found_bytes, settled, settled_bytes, complete });
             });
         }
         Ok(())

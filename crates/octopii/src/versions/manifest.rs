@@ -126,7 +126,7 @@ pub(crate) fn check(
     let damaged = |path: &Path, why: &dyn std::fmt::Display| {
         Status::new(
             Code::DataLoss,
-            format!("{} is damaged: {why}", display_path(&at.join(path).components().as_path())),
+            format!("{} is damaged: {why}", display_path(at.join(path).components().as_path())),
         )
     };
     let top = Path::new("");

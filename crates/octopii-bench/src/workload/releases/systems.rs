@@ -88,7 +88,7 @@ impl Machines {
         loop {
             match self.run(line) {
                 Err(_) if begun.elapsed() < Duration::from_secs(60) => {
-                    std::thread::sleep(Duration::from_millis(200))
+                    std::thread::sleep(Duration::from_millis(200));
                 }
                 ended => return ended,
             }

@@ -10,7 +10,6 @@ use super::watch;
 use crate::exit::{Failure, Kind};
 
 /// A key with a lease. The claim is lost when the lease ends or the key changes.
-#[expect(clippy::large_enum_variant, reason = "a command has one claim")]
 pub(super) enum Claim {
     Lock(Lock),
     Key { lease: Lease, key: Vec<u8>, revision: u64 },

@@ -120,7 +120,7 @@ fn only_unfinished_versions_and_followers_end_with_their_leases() {
     store.change("site", Change::Report(Report { current: Some(head), ..Report::default() })).unwrap();
     assert_eq!(followers(&store.state, "site").unwrap()[0].lease, follower);
     for lease in [head, unfinished, follower] {
-        store.run(&KvCommand::ExpireLease { lease: lease, renewed: lease }.encode()).unwrap();
+        store.run(&KvCommand::ExpireLease { lease, renewed: lease }.encode()).unwrap();
     }
     assert_eq!((store.numbers(), followers(&store.state, "site").unwrap()), (vec![head], vec![]));
     store.order(unfinished, false).unwrap_err();

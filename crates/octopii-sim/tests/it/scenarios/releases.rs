@@ -186,7 +186,7 @@ impl<'a> Run<'a> {
         match self.rng.below(8) {
             0 if self.replaced.is_none() => self.replace_member(),
             1 if self.hosts.contains(&self.unlucky) => {
-                self.world.model.lock().damage(self.unlucky, &mut self.rng)
+                self.world.model.lock().damage(self.unlucky, &mut self.rng);
             }
             2 => self.world.model.lock().damage(self.rng.pick(&FOLLOWERS), &mut self.rng),
             _ => {}

@@ -48,7 +48,7 @@ pub(super) fn build(number: u8, mut tree: Tree, rng: &mut Rng) -> Tree {
             0 => tree.extend([("any".into(), Entry::Link(rng.pick(&["a", "dir", "/outside"]).into()))]),
             1 => tree.extend([("any".into(), random_file(rng, 100))]),
             2 => {
-                tree.extend([("any".into(), Entry::Directory(0o750)), ("any/d".into(), random_file(rng, 9))])
+                tree.extend([("any".into(), Entry::Directory(0o750)), ("any/d".into(), random_file(rng, 9))]);
             }
             _ => {}
         }
