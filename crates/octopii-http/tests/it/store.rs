@@ -140,5 +140,5 @@ async fn every_documented_operation_exists_and_needs_a_token() {
             count += 1;
         }
     }
-    assert_eq!(count, 19);
+    assert_eq!(count, 23);
 }

@@ -192,8 +192,7 @@ fn head_moves_only_when_a_majority_holds_the_version() {
         let first = world.put("1").await;
         world.until_all_hold().await;
         for config in &world.configs[1..] {
-            fs::remove_dir(config.data_dir.join("releases/site/incoming")).unwrap();
-            fs::write(config.data_dir.join("releases/site/incoming"), "").unwrap();
+            fs::write(config.data_dir.join("releases/site/inherited"), "damaged").unwrap();
         }
         world.write("build/a", "2");
         let error = world.nodes[0].releases().put("site", world.path("build")).await.unwrap_err();

@@ -117,10 +117,11 @@ fn only_unfinished_versions_and_followers_end_with_their_leases() {
     let mut store = Store::new();
     let (head, unfinished) = (store.put(), store.begin(&[1, 2]));
     let follower = store.change("site", Change::Report(Report::default())).unwrap();
-    store.change("site", Change::Report(Report { current: Some(head), ..Report::default() })).unwrap();
+    let renewed =
+        store.change("site", Change::Report(Report { current: Some(head), ..Report::default() })).unwrap();
     assert_eq!(followers(&store.state, "site").unwrap()[0].lease, follower);
-    for lease in [head, unfinished, follower] {
-        store.run(&KvCommand::ExpireLease { lease, renewed: lease }.encode()).unwrap();
+    for (lease, renewed) in [(head, head), (unfinished, unfinished), (follower, renewed)] {
+        store.run(&KvCommand::ExpireLease { lease, renewed }.encode()).unwrap();
     }
     assert_eq!((store.numbers(), followers(&store.state, "site").unwrap()), (vec![head], vec![]));
     store.order(unfinished, false).unwrap_err();
