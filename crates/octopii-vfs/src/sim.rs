@@ -6,6 +6,7 @@ mod content;
 mod crash;
 mod faults;
 mod names;
+mod paths;
 mod power;
 mod rng;
 mod stamp;

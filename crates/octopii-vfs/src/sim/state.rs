@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::io;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 
@@ -12,15 +12,13 @@ use super::content::Content;
 use super::crash::Units;
 use super::faults::{Fault, Faults, Operation};
 use super::names::{Directory, Ino, ROOT};
+use super::paths::At;
 use super::power::Power;
 use super::rng::Rng;
 use super::stamp::{self, Stamp};
 use crate::Timestamp;
 
 const DEFAULT_CAPACITY: u64 = 1 << 40;
-
-/// Maximum depth of symbolic links in a path.
-const MAX_LINKS: u32 = 40;
 
 #[derive(Debug, Clone)]
 pub(super) enum Node {
@@ -43,25 +41,6 @@ impl Node {
             Self::File(Content { stamp, .. }) | Self::Directory(Directory { stamp, .. }) => Some(stamp),
             Self::Link(_) => None,
         }
-    }
-}
-
-/// A path for a lookup. Below an open directory, the lookup follows no symbolic link.
-#[derive(Clone, Copy)]
-pub(super) struct At<'a> {
-    pub(super) dir: Option<(Ino, &'a Path)>,
-    pub(super) path: &'a Path,
-}
-
-impl<'a> From<&'a Path> for At<'a> {
-    fn from(path: &'a Path) -> Self {
-        Self { dir: None, path }
-    }
-}
-
-impl fmt::Display for At<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.dir.map_or(Path::new(""), |(_, dir)| dir).join(self.path).display().fmt(f)
     }
 }
 
@@ -182,26 +161,6 @@ impl State {
     }
 
     // --- Names ---
-
-    pub(super) fn resolve(&self, at: At<'_>) -> io::Result<Ino> {
-        self.walk(at).map(|way| way.last().map_or(ROOT, |(ino, _)| *ino))
-    }
-
-    pub(super) fn canonicalize(&self, path: &Path) -> io::Result<PathBuf> {
-        let names = self.walk(path.into())?;
-        Ok(std::iter::once(OsStr::new("/")).chain(names.iter().map(|(_, name)| name.as_os_str())).collect())
-    }
-
-    /// Returns the directory of `path` and the last name of `path`. The name need not exist.
-    pub(super) fn locate(&self, At { dir, path }: At<'_>) -> io::Result<(Ino, OsString)> {
-        let Some(name) = path.file_name() else {
-            return Err(if path.as_os_str().is_empty() { Errno::NOENT.into() } else { Errno::BUSY.into() });
-        };
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let parent = self.resolve(At { dir, path: parent.unwrap_or(Path::new(".")) })?;
-        self.directory(parent)?;
-        Ok((parent, name.to_owned()))
-    }
 
     pub(super) fn lookup(&self, directory: Ino, name: &OsStr) -> io::Result<Option<Ino>> {
         Ok(self.directory(directory)?.get(name))
@@ -527,38 +486,6 @@ impl State {
     }
 
     // --- Helpers ---
-
-    /// Returns every directory on the way to `path`, and `path` itself, with their names.
-    fn walk(&self, At { dir, path }: At<'_>) -> io::Result<Vec<(Ino, OsString)>> {
-        if dir.map_or(path.as_os_str().is_empty(), |(ino, _)| ino != ROOT && self.links(ino) == 0) {
-            return Err(Errno::NOENT.into());
-        }
-        let mut way = Vec::from_iter(dir.map(|(ino, _)| (ino, OsString::new())));
-        self.descend(&mut way, path, dir.is_none().then_some(MAX_LINKS)).map(|()| way)
-    }
-
-    /// Follows symbolic links up to the depth `links`.
-    fn descend(&self, way: &mut Vec<(Ino, OsString)>, path: &Path, links: Option<u32>) -> io::Result<()> {
-        for component in path.components() {
-            let here = self.directory(way.last().map_or(ROOT, |(ino, _)| *ino))?;
-            match component {
-                Component::Normal(name) => {
-                    let ino = here.get(name).ok_or(Errno::NOENT)?;
-                    match (self.node(ino)?, links) {
-                        (Node::Link(_), Some(0)) => return Err(Errno::LOOP.into()),
-                        (Node::Link(target), Some(links)) => {
-                            self.descend(way, target.as_ref(), Some(links - 1))?;
-                        }
-                        _ => way.push((ino, name.to_owned())),
-                    }
-                }
-                Component::ParentDir => _ = way.pop(),
-                Component::RootDir => way.clear(),
-                Component::CurDir | Component::Prefix(_) => {}
-            }
-        }
-        Ok(())
-    }
 
     pub(super) fn add_node(&mut self, mut node: Node) -> Ino {
         let (ino, mode) = (self.next_ino, if matches!(node, Node::File(_)) { 0o600 } else { 0o700 });

@@ -14,8 +14,9 @@ use rustix::io::Errno;
 use super::SimDisk;
 use super::faults::Operation;
 use super::names::{Ino, ROOT};
+use super::paths::At;
 use super::power::Power;
-use super::state::{At, Node, State};
+use super::state::{Node, State};
 use crate::{
     DirEntry, DirHandle, FileHandle, FileKind, FileVersion, LockGuard, Metadata, OpenMode, Timestamp, Vfs,
     VfsFile,
