@@ -1,12 +1,13 @@
 //! Applies the changes of releases.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::{
     Change, Follower, MAX_KEEP, MAX_TEXT, Record, Report, Version, check_name, follower, follower_key,
-    followers_key, get, numbered, record_key,
+    followers, followers_key, get, numbered, record_key,
 };
 use crate::kv::leases::Lease;
 use crate::kv::message::KeyRange;
@@ -24,6 +25,7 @@ const DEFAULT_KEEP: u16 = 5;
 // With these limits, all records fit into one response, and so do the followers of a release.
 const MAX_RELEASES: usize = 512;
 const MAX_UNFINISHED: usize = 8;
+const MAX_SERVED: usize = 8;
 const MAX_FOLLOWERS: usize = 4096;
 
 /// What ends with a lease.
@@ -105,7 +107,8 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
             (record.ordered, record.keep) = (revision, keep.unwrap_or(record.keep));
             require((1..=MAX_KEEP).contains(&record.keep), || format!("--keep must be 1 to {MAX_KEEP}"))?;
             if count(state, b"hb") == 0 {
-                collect(record);
+                let served = followers(state, name)?.into_iter().filter_map(|it| it.report.current);
+                collect(record, &served.collect());
             }
             Ok(())
         }),
@@ -188,9 +191,11 @@ fn commit(record: &mut Record, number: u64, membership: &StoredMembership) -> Re
     }
 }
 
-fn collect(record: &mut Record) {
+/// A version that followers still serve can be the last good one, because the later ones fail their checks.
+fn collect(record: &mut Record, served: &BTreeSet<u64>) {
     let committed = record.versions.iter().rev().filter(|(_, version)| version.is_committed);
-    let older: Vec<u64> = committed.skip(record.keep.into()).map(|(number, _)| *number).collect();
+    let mut older: Vec<u64> = committed.skip(record.keep.into()).map(|(number, _)| *number).collect();
+    older.extract_if(.., |number| served.contains(number)).take(MAX_SERVED).for_each(drop);
     let is_needed = |number: &u64| [record.head, record.previous, record.staged].contains(&Some(*number));
     record.versions.retain(|number, _| !older.contains(number) || is_needed(number));
 }

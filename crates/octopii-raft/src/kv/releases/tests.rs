@@ -163,3 +163,15 @@ fn an_earlier_cluster_version_and_wrong_names_are_rejected() {
     store.version = version::THIRD;
     assert!(store.change("site", begin).unwrap_err().contains("cluster version"));
 }
+
+#[test]
+fn versions_that_followers_serve_stay_up_to_a_limit() {
+    let (mut store, mut all) = (Store::new(), Vec::new());
+    for id in 0..20 {
+        all.push(store.put());
+        store
+            .change("site", Change::Report(Report { id, current: all.last().copied(), ..Report::default() }))
+            .unwrap();
+    }
+    assert_eq!(store.numbers(), all[20 - usize::from(store.record().keep) - 8..]);
+}
