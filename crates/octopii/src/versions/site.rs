@@ -61,10 +61,14 @@ impl Site {
             lock => lock.map_err(failed(path))?,
         };
         let marker = shelf.path.join(MARKER);
+        let mark =
+            || write_file_durable(&**vfs, &marker, format!("{name}\n").as_bytes()).map_err(failed(&marker));
         match read_file(&**vfs, &marker, 1024)
             .map(|text| String::from_utf8_lossy(&text).trim_end().to_owned())
         {
             Ok(own) if own == name => {}
+            // A mistyped name has left nothing to protect.
+            Ok(_) if shelf.versions().is_ok_and(|versions| versions.is_empty()) => mark()?,
             Ok(own) => {
                 return refuse(
                     Code::FailedPrecondition,
@@ -78,8 +82,7 @@ impl Site {
                     let why = format!("has other content, such as {other}: choose a new or empty directory");
                     return refuse(Code::FailedPrecondition, why);
                 }
-                write_file_durable(&**vfs, &marker, format!("{name}\n").as_bytes())
-                    .map_err(failed(&marker))?;
+                mark()?;
             }
             Err(e) => return Err(failed(&marker)(e)),
         }

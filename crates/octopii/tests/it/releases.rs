@@ -260,6 +260,11 @@ fn bad_input_changes_nothing() {
         let rival = releases.put("site", world.path("build")).if_current(0);
         assert_eq!(rival.await.unwrap_err().code, Code::Aborted);
 
+        let follow = |name| releases.follow(name, world.path("other")).once();
+        assert_eq!(follow("typo").await.unwrap_err().code, Code::NotFound);
+        follow("site").await.unwrap();
+        assert!(follow("typo").await.unwrap_err().message.contains("belongs to"));
+
         world.write("srv/index.html", "mine");
         assert!(world.follow().await.unwrap_err().message.contains("has other content"));
         assert_eq!(
