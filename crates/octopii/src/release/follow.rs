@@ -449,13 +449,16 @@ impl Run<'_> {
             troubles.clone().filter(|(_, it)| it.retry.is_none()).map(|((_, version), _)| *version).collect();
         let error =
             troubles.next().map(|((_, version), it)| format!("version {version}: {}", it.error.message));
+        let is_announced = self.current.is_some() && self.site.state().announced == self.current;
+        let staged = record.staged.filter(|staged| self.done.contains(&(Step::Stage, *staged)));
+        // Only a result needs the order. Each further report would be an entry of the log.
+        let has_result = (is_announced && self.current == record.head) || staged.is_some() || error.is_some();
         self.reports.send_if_modified(|report| {
             let now = Report {
                 current: self.current,
-                is_announced: self.current.is_some() && self.site.state().announced == self.current,
-                staged: record.staged.filter(|staged| self.done.contains(&(Step::Stage, *staged))),
-                // Only a refusal needs the order. Each further report would be an entry of the log.
-                ordered: if self.troubles.is_empty() { report.ordered } else { record.ordered },
+                is_announced,
+                staged,
+                ordered: if has_result { record.ordered } else { report.ordered },
                 refused,
                 error: error.map(|text| shortened(&text)),
                 ..report.clone()

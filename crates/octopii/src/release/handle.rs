@@ -319,14 +319,19 @@ fn judge(record: &Record, version: u64, followers: &[Report]) -> Result<(), (Sta
         return Err((Status::new(Code::Aborted, message), true));
     }
     let has_reached = |it: &&Report| match is_head {
+        // An earlier report can come from a restored backup, or precede a switch to another version.
+        _ if it.ordered < record.ordered => false,
         true => it.current == Some(version) && it.is_announced,
         false => it.staged == Some(version),
     };
     let mut others: Vec<_> = followers.iter().filter(|it| !has_reached(it)).collect();
     others.sort_by_key(|it| &it.label);
     let is_final = others.iter().all(|it| it.ordered >= record.ordered && it.refused.contains(&version));
-    let describe = |Report { label, current, error, .. }: &Report| match (error, current) {
+    let describe = |Report { label, current, error, ordered, .. }: &Report| match (error, current) {
         (Some(error), _) => format!("{label} ({error})"),
+        (None, _) if *ordered < record.ordered && *current == Some(version) => {
+            format!("{label} (has not answered)")
+        }
         (None, Some(current)) if *current == version => format!("{label} (runs its command)"),
         (None, Some(current)) => format!("{label} (at version {current})"),
         (None, None) => format!("{label} (has no version)"),
@@ -340,4 +345,18 @@ fn judge(record: &Record, version: u64, followers: &[Report]) -> Result<(), (Sta
     };
     let message = format!("version {version} of {name} is {state}, but {problem}");
     Err((Status::new(Code::FailedPrecondition, message), is_final && !others.is_empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_from_before_the_order_proves_no_switch() {
+        let record = Record { head: Some(9), ordered: 50, ..Record::default() };
+        let report = |ordered| Report { current: Some(9), is_announced: true, ordered, ..Report::default() };
+        let (error, is_final) = judge(&record, 9, &[report(12)]).unwrap_err();
+        assert!(error.message.contains("has not answered") && !is_final, "{error}");
+        judge(&record, 9, &[report(50)]).unwrap();
+    }
 }
