@@ -6,7 +6,6 @@ mod content;
 mod crash;
 mod faults;
 mod names;
-mod paths;
 mod power;
 mod rng;
 mod stamp;

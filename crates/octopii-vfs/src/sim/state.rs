@@ -1,5 +1,7 @@
 //! State of a simulated disk: files, directories, locks and space.
 
+mod paths;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fmt;
@@ -8,11 +10,11 @@ use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 
+pub(super) use self::paths::At;
 use super::content::Content;
 use super::crash::Units;
 use super::faults::{Fault, Faults, Operation};
 use super::names::{Directory, Ino, ROOT};
-use super::paths::At;
 use super::power::Power;
 use super::rng::Rng;
 use super::stamp::{self, Stamp};

@@ -14,9 +14,8 @@ use rustix::io::Errno;
 use super::SimDisk;
 use super::faults::Operation;
 use super::names::{Ino, ROOT};
-use super::paths::At;
 use super::power::Power;
-use super::state::{Node, State};
+use super::state::{At, Node, State};
 use crate::{
     DirEntry, DirHandle, FileHandle, FileKind, FileVersion, LockGuard, Metadata, OpenMode, Timestamp, Vfs,
     VfsFile,

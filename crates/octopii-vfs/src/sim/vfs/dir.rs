@@ -9,8 +9,7 @@ use rustix::io::Errno;
 use super::{SimFile, SimLock, SimVfs};
 use crate::sim::faults::Operation;
 use crate::sim::names::{Directory, Ino};
-use crate::sim::paths::At;
-use crate::sim::state::{Node, State};
+use crate::sim::state::{At, Node, State};
 use crate::{Attributes, EntryKind, FileHandle, LockGuard, OpenMode, Status, Timestamp, VfsDir};
 
 #[derive(Debug)]

@@ -7,17 +7,17 @@ use std::path::{Component, Path, PathBuf};
 
 use rustix::io::Errno;
 
-use super::names::{Ino, ROOT};
-use super::state::{Node, State};
+use super::{Node, State};
+use crate::sim::names::{Ino, ROOT};
 
 /// Maximum depth of symbolic links in a path.
 const MAX_LINKS: u32 = 40;
 
 /// A path for a lookup. Below an open directory, the lookup follows no symbolic link.
 #[derive(Clone, Copy)]
-pub(super) struct At<'a> {
-    pub(super) dir: Option<(Ino, &'a Path)>,
-    pub(super) path: &'a Path,
+pub(in crate::sim) struct At<'a> {
+    pub(in crate::sim) dir: Option<(Ino, &'a Path)>,
+    pub(in crate::sim) path: &'a Path,
 }
 
 impl<'a> From<&'a Path> for At<'a> {
@@ -33,17 +33,17 @@ impl fmt::Display for At<'_> {
 }
 
 impl State {
-    pub(super) fn resolve(&self, at: At<'_>) -> io::Result<Ino> {
+    pub(in crate::sim) fn resolve(&self, at: At<'_>) -> io::Result<Ino> {
         self.walk(at).map(|way| way.last().map_or(ROOT, |(ino, _)| *ino))
     }
 
-    pub(super) fn canonicalize(&self, path: &Path) -> io::Result<PathBuf> {
+    pub(in crate::sim) fn canonicalize(&self, path: &Path) -> io::Result<PathBuf> {
         let names = self.walk(path.into())?;
         Ok(std::iter::once(OsStr::new("/")).chain(names.iter().map(|(_, name)| name.as_os_str())).collect())
     }
 
     /// Returns the directory of `path` and the last name of `path`. The name need not exist.
-    pub(super) fn locate(&self, At { dir, path }: At<'_>) -> io::Result<(Ino, OsString)> {
+    pub(in crate::sim) fn locate(&self, At { dir, path }: At<'_>) -> io::Result<(Ino, OsString)> {
         let Some(name) = path.file_name() else {
             return Err(if path.as_os_str().is_empty() { Errno::NOENT.into() } else { Errno::BUSY.into() });
         };
