@@ -112,7 +112,7 @@ impl Issuer {
         let mut store = self.store.lock();
         let is_taken = |id| self.taken_ids.contains(&id) || is_taken_elsewhere(id);
         let node_id = match request.node_id {
-            Some(id) if is_taken(id) || (store.is_assigned(id) && !is_renewal) => {
+            Some(id) if is_taken(id) || (store.is_assigned(id, now) && !is_renewal) => {
                 return Err(TokenStoreError::IdTaken(id));
             }
             Some(id) => id,

@@ -146,8 +146,9 @@ impl TokenStore {
         Ok(Self { file, content })
     }
 
-    pub(super) fn is_assigned(&self, id: NodeId) -> bool {
-        self.content.ids.contains(&id) || self.content.token.iter().any(|t| t.node_id == id)
+    pub(super) fn is_assigned(&self, id: NodeId, now: SystemTime) -> bool {
+        self.content.ids.contains(&id)
+            || self.content.token.iter().any(|t| t.node_id == id && !t.has_lapsed(seconds(now)))
     }
 
     pub(super) fn add(
@@ -159,6 +160,8 @@ impl TokenStore {
         let mut next = self.content.clone();
         let now = seconds(now);
         next.token.retain(|t| t.expires.saturating_add(LISTED_AFTER_EXPIRY.as_secs()) > now);
+        // A clock that is set back must not revive a second token for this id.
+        next.token.retain(|t| t.node_id != new.node_id || !t.has_lapsed(now));
         next.token.push(TokenRecord {
             verifier: new.verifier.to_string(),
             role: new.role.to_string(),
@@ -264,7 +267,7 @@ impl TokenStore {
 
     /// Returns a random id that is neither in this store nor taken according to `is_taken`.
     pub(super) fn free_id(&self, is_taken: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        let free = |id: &NodeId| !is_taken(*id) && !self.is_assigned(*id);
+        let free = |id: &NodeId| !is_taken(*id) && !self.is_assigned(*id, SystemTime::UNIX_EPOCH);
         (0..1_000).map(|_| rand::random_range(IDS)).find(free)
     }
 
@@ -277,6 +280,12 @@ impl TokenStore {
         self.file.write(text.as_bytes())?;
         self.content = next;
         Ok(())
+    }
+}
+
+impl TokenRecord {
+    fn has_lapsed(&self, now: u64) -> bool {
+        self.used_by.is_none() && self.expires <= now
     }
 }
 
@@ -379,7 +388,21 @@ mod tests {
         let mut store = open(&dir);
         assert_eq!(redeem(&mut store, &withdrawn, 1, now(), &authority), Err(JoinRefusal::Unknown));
         assert_eq!(redeem(&mut store, &late, 1, now(), &authority), Ok((5, PeerRole::Member)));
-        assert!(store.is_assigned(5));
+        assert!(store.is_assigned(5, now() + HOUR));
+    }
+
+    #[test]
+    fn unused_token_frees_its_id_when_it_expires() {
+        let (dir, authority) = (tempfile::tempdir().unwrap(), ClusterAuthority::generate().unwrap());
+        let mut store = open(&dir);
+        let (lapsed, verifier) = (
+            made(&mut store, PeerRole::Member, Some(5)),
+            made(&mut open(&tempfile::tempdir().unwrap()), PeerRole::Member, None).verifier(),
+        );
+        assert!(store.is_assigned(5, now()) && !store.is_assigned(5, now() + HOUR));
+        let new = NewToken { verifier, role: PeerRole::Member, rights: Rights::default(), node_id: 5 };
+        store.add(new, now() + HOUR, now() + 2 * HOUR).unwrap();
+        assert_eq!(redeem(&mut store, &lapsed, 1, now(), &authority), Err(JoinRefusal::Unknown));
     }
 
     #[test]
