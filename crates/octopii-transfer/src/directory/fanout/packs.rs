@@ -119,8 +119,10 @@ pub(super) async fn relay(
 /// Packs files into a chunk. Blocks.
 fn pack_all(root: &DirHandle, requested: Vec<SharedFile>, level: Option<i32>) -> Chunk {
     let (mut compressor, buffers) = (level.and_then(Compressor::new), Arc::default());
+    // A buffer that grows would hold the chunk twice for a moment.
+    let most: u64 = requested.iter().map(|shared| shared.file.size + RECORD_COST).sum();
     let (mut bytes, mut parts, mut files, mut changed) =
-        (BytesMut::new(), Vec::new(), Vec::new(), Vec::new());
+        (BytesMut::with_capacity(most as usize), Vec::new(), Vec::new(), Vec::new());
     let mut rest = requested.into_iter();
     while !rest.as_slice().is_empty() {
         let (mut together, mut size) = (Vec::new(), 0);

@@ -13,8 +13,8 @@ use crate::directory::sender::pack::{FileRequest, RECORD_COST};
 /// Maximum total size of the files in a chunk, in bytes. The last file can exceed it. Several chunks are in memory
 /// at the same time.
 const MAX_CHUNK: u64 = 16 << 20;
-/// Maximum number of files in a chunk.
-const MAX_FILES: usize = 16 << 10;
+/// Maximum number of files in a chunk. So many empty files are just worth a chunk.
+const MAX_FILES: usize = 8 << 10;
 /// Size of a chunk that does not wait for further requests, in bytes.
 const FULL: u64 = 4 << 20;
 /// Minimum size of a chunk in bytes. Less is not worth the round trips of relaying.
