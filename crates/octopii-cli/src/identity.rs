@@ -23,11 +23,15 @@ pub(crate) fn load(file: Option<&Path>, id: Option<NodeId>) -> Result<Identity, 
     if let Some((_, identity)) = READ.get().filter(|(read, _)| read == path) {
         return Ok(identity.clone());
     }
-    let identity = octopii::identity::read_identity(&RealVfs, path)
-        .map_err(Failure::failed)?
-        .ok_or_else(|| Failure::failed(format!("{}: no such file", path.display())))?;
+    let identity = read(path)?;
     READ.get_or_init(|| (path.to_owned(), identity.clone()));
     Ok(identity)
+}
+
+pub(crate) fn read(path: &Path) -> Result<Identity, Failure> {
+    octopii::identity::read_identity(&RealVfs, path)
+        .map_err(Failure::failed)?
+        .ok_or_else(|| Failure::failed(format!("{}: no such file", path.display())))
 }
 
 pub(crate) fn issue_temporary(authority_dir: Option<&Path>, id: Option<NodeId>) -> Result<Identity, Failure> {

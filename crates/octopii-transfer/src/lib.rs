@@ -51,6 +51,8 @@ pub use digest::Digest;
 #[cfg(feature = "fuzzing")]
 pub use directory::decode_tree_message;
 #[doc(hidden)]
+pub use directory::hash::hash_file;
+#[doc(hidden)]
 pub use directory::judge;
 #[doc(hidden)]
 pub use directory::sender::view_error::ViewError;

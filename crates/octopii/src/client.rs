@@ -364,6 +364,12 @@ impl Client {
         &self.rpc
     }
 
+    /// Uses another certificate of the same node id for new connections.
+    #[doc(hidden)]
+    pub fn set_identity(&self, identity: &Identity) -> Result<(), IdentityError> {
+        identity.check_as_client().and_then(|()| self.endpoint.set_identity(identity))
+    }
+
     /// Returns the rights in the certificate of this client.
     #[doc(hidden)]
     pub fn rights(&self) -> Rights {

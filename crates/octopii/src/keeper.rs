@@ -202,6 +202,16 @@ impl Keeper {
             if is_holder && !is_present {
                 return self.withdraw(name, version, "its copy is missing").await;
             }
+            // Without this record, a lost version would look like one that a recovered member has yet to check.
+            if known.holders.is_empty()
+                && known.is_committed
+                && !is_present
+                && !known.troubles.contains_key(&node)
+            {
+                return self
+                    .change(name, Change::Lack { version, node, trouble: "it has no copy".into() })
+                    .await;
+            }
             if is_holder || (known.holders.is_empty() && !(is_present && known.is_committed)) {
                 continue;
             }

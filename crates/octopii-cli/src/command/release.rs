@@ -2,27 +2,37 @@
 
 mod status;
 
+use std::path::Path;
 use std::pin::pin;
 
 use octopii::release::{FollowEvent, Releases};
 use octopii::transfer::{TransferPlan, display_path};
-use octopii::{Code, Status};
+use octopii::{Client, Code, Status};
 use serde_json::json;
+use tokio::signal::unix::SignalKind;
 
 use crate::args::{ReleaseCommand, ReleaseFollow, ReleasePut, Targeted, WaitArgs};
 use crate::context::{self, Context};
 use crate::exit::{Failure, Kind};
+use crate::identity;
+use crate::output::log::ADVICE;
 use crate::output::progress::Bars;
 use crate::output::{Output, WithName, bytes, counted};
 use crate::plan::excluded_inside;
 use crate::process::hook::Hook;
-use crate::process::signals::Stop;
+use crate::process::signals::{Stop, listen};
 
 pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Result<(), Failure> {
     let (client, mut stop, output) = (args.target.client(cx)?, Stop::listen()?, cx.output);
     let releases = context::releases(&client);
     let is_service = matches!(args.command, ReleaseCommand::Follow(ReleaseFollow { once: false, .. }));
-    let mut running = pin!(execute(releases, output, args.command));
+    let mut running = pin!(async {
+        tokio::select! {
+            biased;
+            ended = reload(&client, args.target.identity.as_deref()), if is_service => ended,
+            ended = execute(releases, output, args.command) => ended,
+        }
+    });
     let Ok(outcome) = stop.guard("", running.as_mut()).await else {
         // Dropping a transfer first would cancel it, and the receiver would remove its partial files.
         client.close().await;
@@ -30,6 +40,19 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Res
         return if is_service { Ok(()) } else { Err(Failure::new(Kind::Stopped, advice)) };
     };
     outcome
+}
+
+/// Reads the identity again after each SIGHUP, as a node does.
+async fn reload(client: &Client, file: Option<&Path>) -> Result<(), Failure> {
+    let mut hangup = listen(SignalKind::hangup())?;
+    while hangup.recv().await.is_some() {
+        let Some(file) = file else { continue };
+        match identity::read(file).and_then(|it| client.set_identity(&it).map_err(Failure::failed)) {
+            Ok(()) => tracing::info!(target: ADVICE, "the identity in {} is in use", display_path(file)),
+            Err(e) => tracing::error!("cannot reload the identity, so the current one stays in use: {e}"),
+        }
+    }
+    std::future::pending().await
 }
 
 async fn execute(releases: Releases, output: Output, command: ReleaseCommand) -> Result<(), Failure> {

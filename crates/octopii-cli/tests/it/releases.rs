@@ -47,6 +47,7 @@ fn a_follower_switches_only_to_checked_versions() {
     let mut follower = Running::spawn(command("release follow site live --label web").args(hooks));
     assert_eq!(follower.line()["version"], one);
 
+    assert!(home.program("kill", &["-HUP", &follower.child.id().to_string()]).status().unwrap().success());
     let two = put("two", " --stage --wait 60s");
     assert_eq!(page(&home, "live/current"), "one");
     failed(&run(&format!("release use site {two} --if-current 0")), 6, "nothing was changed");

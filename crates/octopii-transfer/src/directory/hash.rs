@@ -4,29 +4,25 @@ use std::io;
 use std::path::Path;
 
 use octopii_vfs::{DirHandle, OpenMode};
+use ring::digest::{Context, SHA256};
 
 use crate::Digest;
-use crate::digest::PrefixHasher;
 
 /// Buffer size in bytes.
 const STEP: usize = 1 << 20;
 
 /// Returns the digest of the first `len` bytes of a file. Calls `advance` for each block, and fails if it returns
 /// false.
-pub(crate) fn hash_file(
-    root: &DirHandle,
-    path: &Path,
-    len: u64,
-    advance: &dyn Fn() -> bool,
-) -> io::Result<Digest> {
+pub fn hash_file(root: &DirHandle, path: &Path, len: u64, advance: &dyn Fn() -> bool) -> io::Result<Digest> {
     let file = root.open(path, OpenMode::Read)?;
-    let mut hasher = PrefixHasher::default();
+    // Without instructions for SHA-256, `ring` is faster than `sha2`. It cannot export its state for a journal.
+    let mut hasher = Context::new(&SHA256);
     let mut buffer = vec![0; STEP.min(len as usize)];
     let mut at = 0;
     loop {
         let wanted = (len - at).min(STEP as u64) as usize;
         match file.read_at(&mut buffer[..wanted], at)? {
-            0 => return Ok(hasher.prefix()),
+            0 => return hasher.finish().as_ref().try_into().map(Digest).map_err(io::Error::other),
             n => {
                 hasher.update(&buffer[..n]);
                 at += n as u64;

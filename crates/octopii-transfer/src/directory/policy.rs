@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use octopii_transport::{PeerIdentity, Rights};
+use octopii_vfs::Attributes;
 
 use super::judge::Judge;
 use super::path::MAX_DEPTH;
-use crate::{EntryOutcome, Exclude, Existing, Refusal, TransferError, TransferId, TreeReport};
+use crate::{Digest, EntryOutcome, Exclude, Existing, Refusal, TransferError, TransferId, TreeReport};
 
 /// A directory that a peer offers to send. Only `peer` and `remote_addr` are verified. The sender chooses all
 /// other fields.
@@ -183,6 +184,10 @@ pub trait TreePolicy: Send + Sync + 'static {
     fn corrected(&self, offer: &TreeOffer, path: &Path) {
         let (_, _) = (offer, path);
     }
+
+    /// Called for a large file that the receiver has hashed itself, with the attributes that it is about to get.
+    #[doc(hidden)]
+    fn hashed(&self, _offer: &TreeOffer, _file: Attributes, _digest: Digest) {}
 
     /// Called when all entries have an outcome, before the sender gets its acknowledgement.
     ///

@@ -59,24 +59,36 @@ impl Client {
         self.ask_typed(CHANGE, &(name, change), rule).await.map_err(explain)
     }
 
-    /// Runs `attempt` with one member after the other, as long as it fails with an error that `is_local` to a member.
+    /// Runs `attempt` with one member after the other, as long as it fails with an error that `is_local` to a member. The
+    /// nodes of this client come first, then the other members, or only those that hold the version `held` of `name`.
     pub(crate) async fn with_any_member<T, F: Future<Output = Result<T, Status>>>(
         &self,
+        (name, held): (&str, Option<u64>),
         is_local: fn(&Status) -> bool,
         attempt: impl Fn(SocketAddr) -> F,
     ) -> Result<T, Status> {
-        let (mut members, mut first) =
-            (MemberConnections::new(self, self.executor().deadline(self.timeout)), None);
-        while let Some((_, member)) = members.next().await {
-            match attempt(member.remote_addr()).await {
+        let (mut own, mut others, mut first) =
+            (MemberConnections::new(self, self.executor().deadline(self.timeout)), None, None);
+        loop {
+            let member = match others.as_mut().map(Vec::pop) {
+                Some(Some(other)) => self.reach(&other).await.ok(),
+                Some(None) => return Err(first.unwrap_or_else(|| own.into_error())),
+                None => own.next().await.map(|(_, member)| member.remote_addr()),
+            };
+            let Some(member) = member else {
+                if others.is_none() {
+                    others = Some(self.other_members(name, held).await);
+                }
+                continue;
+            };
+            match attempt(member).await {
                 Err(error) if is_local(&error) => {
                     first = first.filter(|it| !is_transient(it)).or(Some(error));
                 }
                 ended => return ended,
             }
-            members.end = self.executor().deadline(self.timeout);
+            own.end = self.executor().deadline(self.timeout);
         }
-        Err(first.unwrap_or_else(|| members.into_error()))
     }
 
     /// Connects to one member, and returns the address for calls.
@@ -117,38 +129,28 @@ impl Client {
                 let permit =
                     Permit { from: None, root: shelf.path.join(&place), link_dest: link_dest.clone(), room };
                 let expectation = desk.expect(label(name, version, false), permit)?;
-                let Some(call) = self.begin_work(member, (name, version, Work::Send { is_suspect })).await?
-                else {
-                    return Ok(());
-                };
-                // The call ends only with the slowest receiver of its chain.
-                tokio::select! {
-                    biased;
-                    ended = expectation.ended() => ended,
-                    ended = call.finish(on_progress) => ended,
+                if let Some(call) =
+                    self.begin_work(member, (name, version, Work::Send { is_suspect })).await?
+                {
+                    // The call ends only with the slowest receiver of its chain.
+                    tokio::select! {
+                        biased;
+                        ended = expectation.ended() => ended?,
+                        ended = call.finish(on_progress) => ended?,
+                    }
                 }
+                Ok(shelf.knowing(expectation.close()))
             };
             let at = place.clone();
             let install = move |shelf: &Shelf| {
                 shelf.verify(&at, &content, Depth::Full).and_then(|()| shelf.install(&at, version))
             };
-            let mut received = Box::pin(self.with_any_member(is_transient, &receive)).await;
-            if received.as_ref().is_err_and(is_transient) {
-                for holder in self.other_holders(name, version).await {
-                    if let Ok(holder) = self.reach(&holder).await {
-                        received = Box::pin(receive(holder)).await;
-                    }
-                    if !received.as_ref().is_err_and(is_transient) {
-                        break;
-                    }
-                }
-            }
-            match async {
-                received?;
-                desk.on_locked((shelf, &place), install).await
-            }
-            .await
-            {
+            let installed =
+                match Box::pin(self.with_any_member((name, Some(version)), is_transient, receive)).await {
+                    Ok(shelf) => desk.on_locked((&shelf, &place), install).await,
+                    Err(error) => Err(error),
+                };
+            match installed {
                 Err(damage) if damage.code == Code::DataLoss && !is_suspect => {
                     tracing::warn!("version {version} of {name} is compared by content: {}", damage.message);
                     is_suspect = true;
@@ -158,13 +160,16 @@ impl Client {
         }
     }
 
-    /// Returns the holders that are not among the nodes of this client. Without an answer, it knows none.
-    async fn other_holders(&self, name: &str, version: u64) -> Vec<Address> {
+    /// Returns the members that are not among the nodes of this client, the last choice first. Without an answer, it knows none.
+    async fn other_members(&self, name: &str, held: Option<u64>) -> Vec<Address> {
         let read = Read { name: Some(name.to_owned()), ..Read::default() };
         let View { members, records, .. } = self.read_releases(&read).await.unwrap_or_default();
-        let holders =
-            records.iter().filter_map(|record| record.versions.get(&version)).flat_map(|it| &it.holders);
-        let members = holders.filter_map(|(node, _)| members.iter().find(|member| member.id == *node));
+        let known = records.first().zip(held).and_then(|(record, held)| record.versions.get(&held));
+        let nodes: Vec<_> = match held {
+            Some(_) => known.iter().flat_map(|it| &it.holders).map(|(node, _)| *node).collect(),
+            None => members.iter().map(|member| member.id).collect(),
+        };
+        let members = nodes.iter().rev().filter_map(|node| members.iter().find(|member| member.id == *node));
         members.map(|member| member.addr.clone()).filter(|addr| !self.nodes.contains(addr)).collect()
     }
 }

@@ -57,7 +57,7 @@ pub enum FollowEvent {
     Staged(Installed),
     /// A step for the version with this number has failed. The link has stayed, unless the error is that of the hook.
     Failed(u64, String),
-    /// The cluster cannot be reached, or old versions cannot be removed. The follower keeps its version, and tries again.
+    /// The cluster cannot be reached, old versions cannot be removed, or the directory is gone. The follower tries again.
     Warning(String),
 }
 
@@ -160,6 +160,22 @@ impl Follow {
     }
 
     async fn run(&self) -> Result<Installed, Status> {
+        let (mut id, mut losses) = (None, 0_u32);
+        loop {
+            if let Some(installed) = self.run_on_site(&mut id).await? {
+                return Ok(installed);
+            }
+            let dir = display_path(&self.dir);
+            (self.on_event)(FollowEvent::Warning(format!(
+                "{dir} or a part of it was removed, so it is set up again"
+            )));
+            losses = losses.saturating_add(1);
+            self.releases.client.executor().sleep(RETRY.jittered(losses.saturating_add(2))).await;
+        }
+    }
+
+    /// Returns `None` if the directory is gone. The follower keeps its `id` in the status.
+    async fn run_on_site(&self, id: &mut Option<u64>) -> Result<Option<Installed>, Status> {
         let Self { releases: Releases { desk, client, .. }, name, .. } = self;
         octopii_raft::releases::check_name(name).map_err(|why| Status::new(Code::InvalidArgument, why))?;
         client.rights().check_release(name, !self.ends)?;
@@ -167,11 +183,12 @@ impl Follow {
         let site = desk.on(&desk.vfs, move |vfs| Site::open(vfs, &dir, &own)).await?;
         let label = shortened(&self.label.clone().unwrap_or_else(|| display_path(&site.shelf.path)));
         // Machines from one image have the same state, but other labels.
-        let id = Digest::of(label.as_bytes()).0.first_chunk().map_or(0, |it| u64::from_le_bytes(*it))
-            ^ site.state().id;
+        let mark = Digest::of(label.as_bytes()).0.first_chunk().map_or(0, |it| u64::from_le_bytes(*it));
+        let id = *id.get_or_insert(mark ^ site.state().id);
         let (records, reports) =
             (watch::Sender::new(None), watch::Sender::new(Report { id, label, ..Report::default() }));
-        let (current, (passed, done, troubles)) = (desk.on(&site, Site::current).await, Default::default());
+        let present = |site: &Site| site.current().filter(|version| site.shelf.has(*version));
+        let (current, (passed, done, troubles)) = (desk.on(&site, present).await, Default::default());
         let (reporting, watching) = (self.report(reports.subscribe()), self.watch(&site, &records));
         let records = records.subscribe();
         let run = Run {
@@ -261,10 +278,14 @@ fn is_fatal(error: &Status) -> bool {
 }
 
 impl Run<'_> {
-    async fn run(mut self) -> Result<Installed, Status> {
+    async fn run(mut self) -> Result<Option<Installed>, Status> {
         let Follow { releases: Releases { desk, client, .. }, on_event, ends, .. } = self.follow;
         let (mut ordered, executor) = (None, client.executor());
         loop {
+            let current = self.current;
+            if !ends && desk.on(&self.site, move |site| site.is_gone(current)).await {
+                return Ok(None);
+            }
             let latest = self.records.borrow_and_update().clone();
             if let Some(record) = latest.as_ref().filter(|it| ordered != Some(it.ordered)) {
                 // The hook can have run before the first contact, and those attempts count.
@@ -305,7 +326,7 @@ impl Run<'_> {
                 }
             }
             if let Some(version) = self.current.filter(|_| *ends && ordered.is_some() && steps.is_empty()) {
-                return Ok(Installed::new(&self.site.shelf, version));
+                return Ok(Some(Installed::new(&self.site.shelf, version)));
             }
             executor.timeout(pause.min(LONG_PAUSE), self.records.changed()).await;
         }

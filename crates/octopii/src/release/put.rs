@@ -171,14 +171,22 @@ async fn upload(
         is_transient(error)
             || matches!(error.code, Code::DataLoss | Code::ResourceExhausted | Code::FailedPrecondition)
     };
-    let attempt = async |member| match client.begin_work(member, (name, version, Work::Upload)).await? {
+    let send = async |member| match client.begin_work(member, (name, version, Work::Upload)).await? {
         Some(call) => upload.send(desk, label(name, version, true), vec![(member, call)]).await.remove(0),
         None => Ok(0),
+    };
+    let attempt = async |member| {
+        send(member).await.map_err(|mut error| {
+            if is_local(&error) && !is_passing(&error) {
+                error.message = format!("the member at {member} cannot store it: {}", error.message);
+            }
+            error
+        })
     };
     let mut failures = 0;
     loop {
         failures += 1;
-        match client.with_any_member(is_local, attempt).await {
+        match client.with_any_member((name, None), is_local, attempt).await {
             Err(error) if is_passing(&error) && failures < ATTEMPTS => {
                 tracing::info!("the upload is tried again: {}", error.message);
                 client.executor().sleep(RETRY.jittered(failures)).await;

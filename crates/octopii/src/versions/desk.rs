@@ -10,14 +10,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{
-    Existing, FailureCode, FailureReason, RELEASE, ReceivedTree, Refusal, Transfer, TransferError,
+    Digest, Existing, FailureCode, FailureReason, RELEASE, ReceivedTree, Refusal, Transfer, TransferError,
     TransferId, TransferPlan, TreeDestination, TreeLimits, TreeOffer, TreePolicy, TreeReport, TreeTerms,
 };
 use octopii_transport::{NodeId, PeerRole, Rights};
-use octopii_vfs::Vfs;
+use octopii_vfs::{Attributes, Vfs};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::manifest::Hashed;
 use super::shelf::Shelf;
 
 /// Pause and number of the attempts to lock a directory. An interrupted transfer first makes its files durable.
@@ -51,6 +52,7 @@ struct Expected {
     permit: Permit,
     /// The latest accepted transfer. An earlier one can still be ending.
     accepted: Mutex<Option<TransferId>>,
+    hashed: Mutex<Hashed>,
     outcome: watch::Sender<Option<Result<(), Status>>>,
 }
 
@@ -107,8 +109,8 @@ impl Desk {
                 "this process is receiving the version already: try again",
             ));
         }
-        let expected =
-            Arc::new(Expected { permit, accepted: Mutex::new(None), outcome: watch::Sender::new(None) });
+        let (accepted, hashed, outcome) = Default::default();
+        let expected = Arc::new(Expected { permit, accepted, hashed, outcome });
         all.insert(label.clone(), Arc::clone(&expected));
         Ok(Expectation(self.policy.clone(), label, expected))
     }
@@ -149,6 +151,11 @@ impl Expectation {
         let mut outcome = self.2.outcome.subscribe();
         let ended = outcome.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
         ended.expect("the expectation owns the sender")
+    }
+
+    /// Ends the permit, and returns what the transfer has hashed.
+    pub(crate) fn close(self) -> Hashed {
+        std::mem::take(&mut self.2.hashed.lock())
     }
 }
 
@@ -192,6 +199,10 @@ impl TreePolicy for Policy {
         (terms.is_release, terms.refuses_archive) = (true, true);
         terms.link_dest = expected.map(|it| it.permit.link_dest.clone()).unwrap_or_default();
         terms
+    }
+
+    fn hashed(&self, offer: &TreeOffer, file: Attributes, digest: Digest) {
+        self.find(offer).inspect(|expected| expected.hashed.lock().add(file, digest.0));
     }
 
     fn received(&self, received: ReceivedTree) {

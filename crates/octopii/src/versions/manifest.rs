@@ -1,5 +1,6 @@
 //! The list of the entries of a version. `docs/formats/releases.md` describes the file. All functions block.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -7,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use octopii_raft::releases::Content;
 use octopii_rpc::{Bincode, Code, Codec, Status};
-use octopii_transfer::display_path;
-use octopii_vfs::{Attributes, DirHandle, EntryKind, FileHandle, OpenMode, Timestamp};
+use octopii_transfer::{display_path, hash_file};
+use octopii_vfs::{Attributes, DirHandle, EntryKind, FileHandle, Timestamp};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -16,6 +17,9 @@ const MAGIC: &[u8; 8] = b"OCTOREL1";
 
 /// A path and the target of a link have about 4 KiB each.
 const MAX_ENTRY: u32 = 16 << 10;
+
+/// Number of files in [`Hashed`]. Further ones are read again.
+const MAX_HASHED: usize = 1 << 16;
 
 /// Start of the names that no transfer sends.
 pub(crate) const OWN_NAMES: &[u8] = b".octopii-";
@@ -44,6 +48,23 @@ pub(crate) enum Depth {
     Full,
 }
 
+/// The digests of large files that this process has just computed from their bytes. A file that has replaced one of them
+/// has another inode.
+#[derive(Debug, Default)]
+pub(crate) struct Hashed(BTreeMap<(u64, u64), (Attributes, [u8; 32])>);
+
+impl Hashed {
+    pub(super) fn add(&mut self, file: Attributes, digest: [u8; 32]) {
+        if self.0.len() < MAX_HASHED {
+            self.0.insert(file.id, (file, digest));
+        }
+    }
+
+    fn of(&self, found: &Attributes) -> Option<[u8; 32]> {
+        self.0.get(&found.id).filter(|(file, _)| file == found).map(|(_, digest)| *digest)
+    }
+}
+
 impl Entry {
     pub(crate) fn path(&self) -> &Path {
         OsStr::from_bytes(&self.path).as_ref()
@@ -67,6 +88,7 @@ pub(crate) fn failed(path: &Path) -> impl Fn(io::Error) -> Status {
 pub(crate) fn scan(
     root: &DirHandle,
     at: &Path,
+    hashed: &Hashed,
     each: &mut dyn FnMut(Entry) -> Result<(), Status>,
 ) -> Result<Content, Status> {
     let list = |dir: PathBuf| Ok::<_, Status>((root.list(&dir).map_err(failed(&at.join(&dir)))?, dir));
@@ -78,8 +100,9 @@ pub(crate) fn scan(
             open.pop();
             continue;
         };
-        let described =
-            root.attributes(&path).and_then(|found| Ok((describe(root, &path, found, None)?, found)));
+        let described = root
+            .attributes(&path)
+            .and_then(|found| Ok((describe(root, &path, found, hashed.of(&found))?, found)));
         let (kind, Attributes { modified, .. }) = described.map_err(failed(&at.join(&path)))?;
         if matches!(kind, Kind::Directory { .. }) {
             open.push(list(path.clone())?);
@@ -98,7 +121,8 @@ fn describe(root: &DirHandle, path: &Path, found: Attributes, known: Option<[u8;
         EntryKind::Directory => Kind::Directory { mode: (found.mode & 0o777) | 0o700 },
         EntryKind::Link => Kind::Link(root.read_link(path)?.into_vec()),
         EntryKind::File => {
-            let digest = known.map_or_else(|| hash(root.open(path, OpenMode::Read)?, found.len), Ok)?;
+            let digest =
+                known.map_or_else(|| hash_file(root, path, found.len, &|| true).map(|it| it.0), Ok)?;
             Kind::File { mode: (found.mode & 0o555) | 0o400, size: found.len, digest }
         }
         EntryKind::Special => {
@@ -107,21 +131,12 @@ fn describe(root: &DirHandle, path: &Path, found: Attributes, known: Option<[u8;
     })
 }
 
-fn hash(file: FileHandle, len: u64) -> io::Result<[u8; 32]> {
-    let (mut hasher, mut buffer) = (Sha256::new(), vec![0; len.min(256 << 10) as usize]);
-    let mut file = Cursor(file, 0).take(len);
-    while let len @ 1.. = file.read(&mut buffer)? {
-        hasher.update(&buffer[..len]);
-    }
-    Ok(hasher.finalize().into())
-}
-
 /// Checks that `manifest` describes `content`, and that `files` has its entries. Damage has the code `DataLoss`.
 pub(crate) fn check(
     manifest: &FileHandle,
     (files, at): (&DirHandle, &Path),
     content: &Content,
-    depth: Depth,
+    (depth, hashed): (Depth, &Hashed),
 ) -> Result<(), Status> {
     let damaged = |path: &Path, why: &dyn std::fmt::Display| {
         Status::new(
@@ -145,7 +160,7 @@ pub(crate) fn check(
         let is_untouched = (found.modified.seconds, found.modified.nanoseconds) == entry.modified;
         let known = match entry.kind {
             Kind::File { digest, .. } if depth == Depth::Quick && is_untouched => Some(digest),
-            _ => None,
+            _ => hashed.of(&found),
         };
         if describe(files, path, found, known).map_err(unreadable)? != entry.kind {
             // Other versions can share the file. With another time, their quick checks notice the damage too.

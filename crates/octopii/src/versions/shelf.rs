@@ -19,11 +19,11 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::manifest::{self, Depth, Kind, Writer, failed};
+use super::manifest::{self, Depth, Hashed, Kind, Writer, failed};
 use crate::certificates::now;
 
-const VERSIONS: &str = "versions";
-const INCOMING: &str = "incoming";
+pub(super) const VERSIONS: &str = "versions";
+pub(super) const INCOMING: &str = "incoming";
 pub(crate) const FILES: &str = "files";
 pub(crate) const MANIFEST: &str = "manifest";
 
@@ -42,6 +42,7 @@ pub(crate) struct Shelf {
     pub(super) dir: DirHandle,
     /// The versions that this process has synced. A killed one, or an operator, can have left others without a sync.
     durable: Arc<Mutex<BTreeSet<u64>>>,
+    hashed: Arc<Hashed>,
 }
 
 /// Returns the place of a version, below its shelf.
@@ -92,7 +93,12 @@ impl Shelf {
     pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: &Path) -> Result<Self, Status> {
         let path = vfs.canonicalize(path).map_err(failed(path))?;
         let dir = vfs.open_dir(&path).map_err(failed(&path))?;
-        Ok(Self { vfs: Arc::clone(vfs), dir, path, durable: Arc::default() })
+        Ok(Self { vfs: Arc::clone(vfs), dir, path, durable: Arc::default(), hashed: Arc::default() })
+    }
+
+    /// Returns a handle for the check of one transfer, which need not read the `hashed` files again.
+    pub(crate) fn knowing(&self, hashed: Hashed) -> Self {
+        Self { hashed: Arc::new(hashed), ..self.clone() }
     }
 
     /// Returns the numbers of the versions, in their order.
@@ -127,7 +133,7 @@ impl Shelf {
                     format!("{} is damaged: {e}", display_path(&self.path.join(place))),
                 )
             })?;
-        manifest::check(&manifest, (&files, &at), content, depth)
+        manifest::check(&manifest, (&files, &at), content, (depth, &self.hashed))
     }
 
     /// Checks a version that has its name already, and makes it durable. Only `DataLoss` calls for a repair.
@@ -185,7 +191,7 @@ impl Shelf {
             Ok((writer, self.vfs.open_dir(&at)?))
         };
         let (mut writer, files) = begin().map_err(failed(&at))?;
-        let found = manifest::scan(&files, &at, &mut |mut entry| {
+        let found = manifest::scan(&files, &at, &self.hashed, &mut |mut entry| {
             let before = older.as_ref().and_then(|older| self.dir.attributes(&older.join(entry.path())).ok());
             if let (Kind::File { mode, .. }, Some(before)) = (&entry.kind, before)
                 && before.modified.seconds >= entry.modified.0

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use octopii_raft::releases::Content;
 use octopii_rpc::{Code, Status};
 use octopii_transfer::display_path;
-use octopii_vfs::{LockGuard, Vfs, read_file, write_file_durable};
+use octopii_vfs::{EntryKind, LockGuard, Vfs, read_file, write_file_durable};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::manifest::failed;
-use super::shelf::{FILES, Shelf, installed, unless};
+use super::shelf::{FILES, INCOMING, Shelf, VERSIONS, installed, unless};
 use crate::certificates::now;
 
 /// Names the release. Octopii removes versions only from a directory with this file.
@@ -118,9 +118,28 @@ impl Site {
         (installed(version).join(FILES) == target).then_some(version)
     }
 
+    /// Returns whether somebody has removed or moved the directory, or a part that the version `current` or the next one needs.
+    pub(crate) fn is_gone(&self, current: Option<u64>) -> bool {
+        let Shelf { vfs, path, dir, .. } = &self.shelf;
+        let parts = current.into_iter().flat_map(|current| [CURRENT.into(), installed(current)]);
+        let mut parts = parts.chain([VERSIONS.into(), INCOMING.into()]);
+        let is_replaced = vfs.open_dir(path).and_then(|now| {
+            parts.try_for_each(|part| now.attributes(&part).map(drop))?;
+            Ok(now.attributes(Path::new(MARKER))?.id != dir.attributes(Path::new(MARKER))?.id)
+        });
+        is_replaced.unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound)
+    }
+
     /// Points the link at a verified version, in one step. Durable when this returns.
     pub(crate) fn switch(&self, version: u64, moved: u64) -> Result<(), Status> {
         let (dir, current) = (&self.shelf.dir, self.current());
+        if dir.attributes(Path::new(CURRENT)).is_ok_and(|it| it.kind == EntryKind::Directory) {
+            let path = display_path(&self.shelf.path.join(CURRENT));
+            return Err(Status::new(
+                Code::FailedPrecondition,
+                format!("{path} is a directory, not a link: move it away"),
+            ));
+        }
         // The state comes first, so that the command is due after any crash.
         self.update(|state| {
             state.moved = moved;

@@ -11,7 +11,7 @@ use octopii_rpc::{Code, Status};
 use octopii_transfer::{Exclude, Source, display_path};
 use octopii_vfs::{DirHandle, DirLayer, EntryKind, FileKind, Names, Vfs, VfsDir};
 
-use super::manifest::{failed, scan};
+use super::manifest::{Hashed, failed, scan};
 
 /// A directory without its excluded entries, or a file as the only entry of one. The digest and the upload both read this
 /// view, so they agree on the entries.
@@ -53,7 +53,7 @@ impl Selection {
     }
 
     pub(crate) fn content(&self) -> Result<Content, Status> {
-        scan(&(Arc::new(self.clone()) as DirHandle), &self.typed, &mut |_| Ok(()))
+        scan(&(Arc::new(self.clone()) as DirHandle), &self.typed, &Hashed::default(), &mut |_| Ok(()))
     }
 
     pub(crate) fn source(&self) -> Source {

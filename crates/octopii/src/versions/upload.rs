@@ -72,7 +72,7 @@ impl Desk {
         let desk = self.clone();
         Ok(Box::pin(async move {
             expectation.ended().await?;
-            drop(expectation);
+            let shelf = shelf.knowing(expectation.close());
             desk.on_locked((&shelf, &root), move |shelf| shelf.seal(version, &content)).await
         }))
     }

@@ -508,8 +508,10 @@ fn undo_does_not_wait_for_a_check() {
 fn member_with_a_broken_disk_stops_nobody() {
     run(3, async |world| {
         fs::write(world.configs[0].data_dir.join("releases"), "").unwrap();
-        let version = world.put("1").await;
-        assert_eq!(world.nodes[0].releases().get("site", None, world.path("copy")).await, Ok(version));
+        // This handle knows only the broken member.
+        let (releases, source) = (world.nodes[0].releases(), world.write("build/a", "1"));
+        let version = releases.put("site", source).await.unwrap().version();
+        assert_eq!(releases.get("site", None, world.path("copy")).await, Ok(version));
         world.until("the reason", |it| it.versions()[0].errors().contains_key(&1)).await;
     });
 }
@@ -540,6 +542,70 @@ fn version_of_another_cluster_is_neither_taken_nor_overwritten() {
         let next = world.put("newer").await;
         assert!(next < version + 20);
         assert_eq!(tree(&world.copy(0, next)), tree(&world.path("build")));
+    });
+}
+
+#[test]
+fn follower_sets_up_a_removed_directory_again() {
+    run(1, async |world| {
+        let publishing = async {
+            for (text, removed) in
+                [("1", "srv"), ("2", "srv/versions"), ("3", "srv/current"), ("4", "srv/incoming")]
+            {
+                let version = world.put(text).await;
+                assert_eq!(world.releases.wait("site", version, SOON).await, Ok(1));
+                assert_eq!(world.text("srv/current/a"), text);
+                fs::rename(world.path(removed), world.path(text)).unwrap();
+            }
+            assert_eq!(world.releases.wait("site", world.put("5").await, SOON).await, Ok(1));
+        };
+        world.beside(world.follow(), publishing).await;
+        fs::remove_file(world.path("srv/current")).unwrap();
+        world.write("srv/current/mine", "");
+        assert!(world.follow().once().await.unwrap_err().message.contains("move it away"));
+    });
+}
+
+#[test]
+fn one_client_follows_into_two_directories() {
+    run(1, async |world| {
+        let follow = |dir| world.releases.follow("site", world.path(dir));
+        let publishing = async {
+            world.until("two followers", |it| it.followers().len() == 2).await;
+            assert_eq!(world.releases.wait("site", world.put("1").await, SOON).await, Ok(2));
+        };
+        world.beside(follow("one"), world.beside(follow("two"), publishing)).await;
+        assert_eq!([world.text("one/current/a"), world.text("two/current/a")], ["1", "1"]);
+    });
+}
+
+/// The transfer verifies such a file only against the digest of its sender.
+#[test]
+fn large_file_of_a_damaged_holder_is_refused() {
+    run(1, async |world| {
+        let path = world.write("build/model", "right".repeat(400_000));
+        let version = world.releases.put("site", path).await.unwrap().version();
+        world.releases.get("site", None, world.path("good")).await.unwrap();
+        overwrite(&world.copy(0, version).join("model"), &"wrong".repeat(400_000));
+        world.releases.get("site", None, world.path("bad")).await.unwrap_err();
+        assert!(!world.path("bad").exists());
+    });
+}
+
+#[test]
+fn forced_removal_names_the_versions_that_it_loses() {
+    run(3, async |world| {
+        let version = world.put("1").await;
+        world.until_all_hold().await;
+        for member in 0..2 {
+            fs::write(world.configs[member].data_dir.join("releases/site/inherited"), "damaged").unwrap();
+            fs::remove_file(world.copy(member, version).join("a")).unwrap();
+        }
+        world.releases.verify("site", None).await.unwrap();
+        world.nodes[0].remove_member(3).await.unwrap_err();
+        assert_eq!(world.releases.give_up(3).await.unwrap(), [("site".to_owned(), version)]);
+        world.nodes[0].remove_member(3).await.unwrap();
+        world.until("the loss", |it| it.versions()[0].holders().is_empty()).await;
     });
 }
 

@@ -64,7 +64,10 @@ fn summary(release: &Release) -> String {
     parts.extend(release.staged().map(|staged| format!("{staged} is staged")));
     parts.push(format!("{} kept", counted(committed().count() as u64, "version")));
     let lost = committed().filter(|it| it.holders().is_empty());
-    parts.extend(lost.map(|it| format!("no member holds {}", it.version())));
+    parts.extend(lost.map(|it| match it.errors().is_empty() {
+        true => format!("the members are looking for {}", it.version()),
+        false => format!("no member holds {}", it.version()),
+    }));
     parts.join(", ")
 }
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use octopii_vfs::{OpenMode, Vfs};
+use octopii_vfs::{Attributes, OpenMode, Vfs};
 
 use crate::directory::overlap::Overlap;
 use crate::directory::policy::{TreeOffer, TreePolicy};
@@ -251,6 +251,11 @@ impl ReceiverDisk {
             let _ = self.root.base.remove_file(&at);
             let why = EntryError::new(FailureReason::Changed, "does not match its announcement");
             return Some(Settled::failed(entry, path, why));
+        }
+        if let Some(policy) = &self.policy
+            && let Ok(file) = self.root.base.attributes(&at)
+        {
+            notify(|| policy.hashed(&self.offer, Attributes { mode, modified, ..file }, digest));
         }
         self.staged_bytes += size;
         self.staged.push(Staged {
