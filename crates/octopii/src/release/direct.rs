@@ -87,7 +87,9 @@ impl Host {
         let dir = self.dir.clone();
         Ok((
             desk,
-            self.site.get_or_try_init(|| desk.on(&desk.vfs, move |vfs| Site::open(vfs, &dir, NAME))).await?,
+            self.site
+                .get_or_try_init(|| desk.on(&desk.vfs, move |vfs| Site::open(vfs, &dir, NAME, false)))
+                .await?,
         ))
     }
 

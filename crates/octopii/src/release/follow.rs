@@ -179,16 +179,16 @@ impl Follow {
         let Self { releases: Releases { desk, client, .. }, name, .. } = self;
         octopii_raft::releases::check_name(name).map_err(|why| Status::new(Code::InvalidArgument, why))?;
         client.rights().check_release(name, !self.ends)?;
-        let (own, dir) = (name.clone(), self.dir.clone());
-        let site = desk.on(&desk.vfs, move |vfs| Site::open(vfs, &dir, &own)).await?;
+        let (own, dir, was_own) = (name.clone(), self.dir.clone(), id.is_some());
+        let site = desk.on(&desk.vfs, move |vfs| Site::open(vfs, &dir, &own, was_own)).await?;
         let label = shortened(&self.label.clone().unwrap_or_else(|| display_path(&site.shelf.path)));
         // Machines from one image have the same state, but other labels.
         let mark = Digest::of(label.as_bytes()).0.first_chunk().map_or(0, |it| u64::from_le_bytes(*it));
         let id = *id.get_or_insert(mark ^ site.state().id);
-        let (records, reports) =
-            (watch::Sender::new(None), watch::Sender::new(Report { id, label, ..Report::default() }));
-        let present = |site: &Site| site.current().filter(|version| site.shelf.has(*version));
-        let (current, (passed, done, troubles)) = (desk.on(&site, present).await, Default::default());
+        // A first report without the version would let the cluster remove it.
+        let current = desk.on(&site, move |site| site.resume(was_own)).await?;
+        let reports = watch::Sender::new(Report { id, label, current, ..Report::default() });
+        let (records, passed, done, troubles) = <(watch::Sender<_>, _, _, _)>::default();
         let (reporting, watching) = (self.report(reports.subscribe()), self.watch(&site, &records));
         let records = records.subscribe();
         let run = Run {

@@ -48,7 +48,7 @@ pub(crate) enum Depth {
     Full,
 }
 
-/// The digests of large files that this process has just computed from their bytes. A file that has replaced one of them
+/// The digests of large files that a transfer of this process has just verified. A file that has replaced one of them
 /// has another inode.
 #[derive(Debug, Default)]
 pub(crate) struct Hashed(BTreeMap<(u64, u64), (Attributes, [u8; 32])>);

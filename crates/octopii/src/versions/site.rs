@@ -11,7 +11,7 @@ use octopii_vfs::{EntryKind, LockGuard, Vfs, read_file, write_file_durable};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::manifest::failed;
+use super::manifest::{Depth, failed, summarize};
 use super::shelf::{FILES, INCOMING, Shelf, VERSIONS, installed, unless};
 use crate::certificates::now;
 
@@ -47,8 +47,9 @@ pub(crate) struct State {
 }
 
 impl Site {
-    /// Opens and locks the site of the release `name`. Refuses a directory with anything else.
-    pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: &Path, name: &str) -> Result<Self, Status> {
+    /// Opens and locks the site of the release `name`. Refuses a directory with anything else. If it `was_own`, it can have
+    /// the remains of a site without their marker, because a step can write while somebody removes the directory.
+    pub(crate) fn open(vfs: &Arc<dyn Vfs>, path: &Path, name: &str, was_own: bool) -> Result<Self, Status> {
         let shelf = Shelf::create_empty(vfs, path)?;
         let refuse = |code, why: String| Err(Status::new(code, format!("{} {why}", display_path(path))));
         let lock = match shelf.dir.lock_dir(Path::new("")) {
@@ -77,7 +78,11 @@ impl Site {
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 let mut names = shelf.dir.list(Path::new("")).map_err(failed(path))?;
-                if let Some(other) = names.find(|it| it != "lost+found" && *it != *format!("{MARKER}.tmp")) {
+                let is_own = |name: &str| match name.trim_end_matches(".tmp") {
+                    VERSIONS | INCOMING | STATE | CURRENT | NEXT => was_own,
+                    own => own == MARKER || name == "lost+found",
+                };
+                if let Some(other) = names.find(|it| !it.to_str().is_some_and(is_own)) {
                     let other = display_path(other.as_ref());
                     let why = format!("has other content, such as {other}: choose a new or empty directory");
                     return refuse(Code::FailedPrecondition, why);
@@ -118,10 +123,30 @@ impl Site {
         (installed(version).join(FILES) == target).then_some(version)
     }
 
+    /// Returns the version of the link, unless its files are missing. The command after the switch is then due again. If the
+    /// site `was_own` and has lost its link, that comes back, because the head can be a version that fails its check.
+    pub(crate) fn resume(&self, was_own: bool) -> Result<Option<u64>, Status> {
+        let (shelf, State { history, moved, .. }) = (&self.shelf, self.state());
+        let is_intact = |version: &u64| {
+            let content = shelf.manifest(&installed(*version)).and_then(|manifest| summarize(&manifest));
+            content.is_ok_and(|content| shelf.adopt(*version, &content, Depth::Quick).is_ok())
+        };
+        let is_missing =
+            |path: &Path| shelf.dir.attributes(path).is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
+        let last = history.last().map(|(last, _)| *last).filter(|_| was_own && is_missing(CURRENT.as_ref()));
+        last.filter(is_intact).map(|last| self.switch(last, moved)).transpose()?;
+        match self.current() {
+            Some(lost) if is_missing(&installed(lost).join(FILES)) => {
+                self.update(|it| it.announced = None).map(|()| None)
+            }
+            current => Ok(current),
+        }
+    }
+
     /// Returns whether somebody has removed or moved the directory, or a part that the version `current` or the next one needs.
     pub(crate) fn is_gone(&self, current: Option<u64>) -> bool {
         let Shelf { vfs, path, dir, .. } = &self.shelf;
-        let parts = current.into_iter().flat_map(|current| [CURRENT.into(), installed(current)]);
+        let parts = current.into_iter().flat_map(|current| [CURRENT.into(), installed(current).join(FILES)]);
         let mut parts = parts.chain([VERSIONS.into(), INCOMING.into()]);
         let is_replaced = vfs.open_dir(path).and_then(|now| {
             parts.try_for_each(|part| now.attributes(&part).map(drop))?;

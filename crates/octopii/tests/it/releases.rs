@@ -567,6 +567,36 @@ fn follower_sets_up_a_removed_directory_again() {
 }
 
 #[test]
+fn follower_restores_its_version_and_runs_the_hook_again() {
+    run(1, async |world| {
+        let (first, runs, home) = (world.put("good").await, Arc::new(AtomicU32::new(0)), world.path("srv"));
+        let counted = Arc::clone(&runs);
+        let follow = world.follow().exec(move |_| {
+            // The follower then writes its state into an empty directory.
+            if counted.fetch_add(1, Ordering::Relaxed) == 0 {
+                fs::remove_dir_all(&home).and_then(|()| fs::create_dir(&home)).unwrap();
+            }
+            std::future::ready(Ok(()))
+        });
+        let follow = follow.check(move |it| {
+            std::future::ready((it.version() == first).then_some(()).ok_or_else(|| "no".to_owned()))
+        });
+        let has_run = async |times| until("the hook", || runs.load(Ordering::Relaxed) == times).await;
+        let removing = async {
+            has_run(2).await;
+            fs::remove_dir_all(world.path(&format!("srv/versions/{first}/files"))).unwrap();
+            world.releases.switch_to("site", first, None).await.unwrap();
+            has_run(3).await;
+            fs::remove_file(world.path("srv/current")).unwrap();
+            world.put("bad").await;
+            has_run(4).await;
+        };
+        world.beside(follow, removing).await;
+        assert_eq!(world.text("srv/current/a"), "good");
+    });
+}
+
+#[test]
 fn one_client_follows_into_two_directories() {
     run(1, async |world| {
         let follow = |dir| world.releases.follow("site", world.path(dir));

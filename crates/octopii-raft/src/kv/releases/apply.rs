@@ -79,7 +79,12 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
         Change::Hold { version, node } => edit(state, name, |_, record| {
             let (version, member) = (find(record, version)?, membership.get_node(&node));
             let member = member.ok_or_else(|| Rejected::new(format_args!("node {node} is not a member")))?;
-            version.holders.retain(|(other, _)| *other != node && membership.get_node(other).is_some());
+            let is_valid = |other, own| membership.get_node(&other).is_some_and(|it| it.incarnation == own);
+            version.holders.retain(|&(other, own)| other != node && is_valid(other, own));
+            if version.is_committed && version.holders.is_empty() {
+                // The others have only lacked a holder.
+                version.troubles.clear();
+            }
             version.holders.push((node, member.incarnation));
             version.troubles.remove(&node);
             Ok(())

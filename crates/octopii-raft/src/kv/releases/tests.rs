@@ -175,3 +175,13 @@ fn versions_that_followers_serve_stay_up_to_a_limit() {
     }
     assert_eq!(store.numbers(), all[20 - usize::from(store.record().keep) - 8..]);
 }
+
+#[test]
+fn first_holder_after_a_recovery_clears_the_errors() {
+    let mut store = Store::new();
+    let version = store.put();
+    store.members.extend([(1, 98), (2, 99)]);
+    store.change("site", Change::Lack { version, node: 3, trouble: "it has no copy".into() }).unwrap();
+    store.change("site", Change::Hold { version, node: 1 }).unwrap();
+    assert!(store.record().versions[&version].troubles.is_empty());
+}
