@@ -333,7 +333,9 @@ fn directory_line(peer: &str, path: &Path, verb: &str, report: &TreeReport, dry_
             report.removed
         );
     }
-    let size = match report.sent_bytes + report.resumed_bytes < report.stored_bytes && report.sent_bytes > 0 {
+    // A peer of an earlier release does not tell a fetcher what it has sent.
+    let is_known = verb == "sent" || report.sent_bytes > 0;
+    let size = match is_known && report.sent_bytes + report.resumed_bytes < report.stored_bytes {
         true => format!("{size}, {} uploaded", bytes(report.sent_bytes)),
         false => size,
     };
