@@ -48,8 +48,14 @@ impl Releases {
     ) -> BoxFuture<'a, Result<u64, Status>> {
         Box::pin(async move {
             let record = self.record(name).await?;
-            let (version, content) =
-                find(&record, version).map(|(version, known)| (version, known.content))?;
+            let (version, known) = find(&record, version)?;
+            if known.holders.is_empty() && !known.troubles.is_empty() {
+                let why = format!(
+                    "no member holds version {version}: publish it again, or restore it from a backup"
+                );
+                return Err(Status::new(Code::FailedPrecondition, why));
+            }
+            let content = known.content;
             // The new directory replaces an empty one, and must not replace a link to it.
             let dir = self.desk.on(&self.desk.vfs, move |vfs| vfs.canonicalize(&dir).unwrap_or(dir)).await;
             let refuse = |why| Status::new(Code::FailedPrecondition, format!("{} {why}", display_path(&dir)));

@@ -470,10 +470,14 @@ impl Run<'_> {
             troubles.clone().filter(|(_, it)| it.retry.is_none()).map(|((_, version), _)| *version).collect();
         let error =
             troubles.next().map(|((_, version), it)| format!("version {version}: {}", it.error.message));
-        let is_announced = self.current.is_some() && self.site.state().announced == self.current;
+        // An order for the version of the link checks its files again.
+        let switch = self.current.map(|current| (Step::Switch, current));
+        let is_checked = self.current == record.head && switch.is_some_and(|step| self.done.contains(&step));
+        let is_announced = switch.is_some_and(|step| !self.troubles.contains_key(&step))
+            && self.site.state().announced == self.current;
         let staged = record.staged.filter(|staged| self.done.contains(&(Step::Stage, *staged)));
         // Only a result needs the order. Each further report would be an entry of the log.
-        let has_result = (is_announced && self.current == record.head) || staged.is_some() || error.is_some();
+        let has_result = (is_announced && is_checked) || staged.is_some() || error.is_some();
         self.reports.send_if_modified(|report| {
             let now = Report {
                 current: self.current,

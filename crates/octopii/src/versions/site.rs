@@ -7,7 +7,7 @@ use std::sync::Arc;
 use octopii_raft::releases::Content;
 use octopii_rpc::{Code, Status};
 use octopii_transfer::display_path;
-use octopii_vfs::{EntryKind, LockGuard, Vfs, read_file, write_file_durable};
+use octopii_vfs::{DirHandle, EntryKind, LockGuard, Vfs, read_file, write_file_durable};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -44,6 +44,12 @@ pub(crate) struct State {
     pub(crate) announced: Option<u64>,
     /// The versions that have been current, the latest last, each with the time of the switch away from it.
     history: Vec<(u64, u64)>,
+}
+
+/// Returns whether all files of a version are missing. No version is empty.
+fn has_lost(site: &DirHandle, version: u64) -> bool {
+    let names = site.list(&installed(version).join(FILES));
+    names.map_or_else(|e| e.kind() == io::ErrorKind::NotFound, |mut names| names.next().is_none())
 }
 
 impl Site {
@@ -136,9 +142,7 @@ impl Site {
         let last = history.last().map(|(last, _)| *last).filter(|_| was_own && is_missing(CURRENT.as_ref()));
         last.filter(is_intact).map(|last| self.switch(last, moved)).transpose()?;
         match self.current() {
-            Some(lost) if is_missing(&installed(lost).join(FILES)) => {
-                self.update(|it| it.announced = None).map(|()| None)
-            }
+            Some(lost) if has_lost(&shelf.dir, lost) => self.update(|it| it.announced = None).map(|()| None),
             current => Ok(current),
         }
     }
@@ -146,11 +150,11 @@ impl Site {
     /// Returns whether somebody has removed or moved the directory, or a part that the version `current` or the next one needs.
     pub(crate) fn is_gone(&self, current: Option<u64>) -> bool {
         let Shelf { vfs, path, dir, .. } = &self.shelf;
-        let parts = current.into_iter().flat_map(|current| [CURRENT.into(), installed(current).join(FILES)]);
-        let mut parts = parts.chain([VERSIONS.into(), INCOMING.into()]);
+        let mut parts = [VERSIONS, INCOMING].into_iter().chain(current.map(|_| CURRENT));
         let is_replaced = vfs.open_dir(path).and_then(|now| {
-            parts.try_for_each(|part| now.attributes(&part).map(drop))?;
-            Ok(now.attributes(Path::new(MARKER))?.id != dir.attributes(Path::new(MARKER))?.id)
+            parts.try_for_each(|part| now.attributes(Path::new(part)).map(drop))?;
+            Ok(current.is_some_and(|current| has_lost(&now, current))
+                || now.attributes(Path::new(MARKER))?.id != dir.attributes(Path::new(MARKER))?.id)
         });
         is_replaced.unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound)
     }

@@ -584,7 +584,13 @@ fn follower_restores_its_version_and_runs_the_hook_again() {
         let has_run = async |times| until("the hook", || runs.load(Ordering::Relaxed) == times).await;
         let removing = async {
             has_run(2).await;
-            fs::remove_dir_all(world.path(&format!("srv/versions/{first}/files"))).unwrap();
+            fs::remove_dir_all(world.path("srv/current/sub")).unwrap();
+            world.releases.switch_to("site", first, None).await.unwrap();
+            world.releases.wait("site", first, SOON).await.unwrap();
+            assert_eq!(world.text("srv/current/sub/b"), "good");
+
+            fs::remove_dir_all(world.path("srv/current/sub")).unwrap();
+            fs::remove_file(world.path("srv/current/a")).unwrap();
             world.releases.switch_to("site", first, None).await.unwrap();
             has_run(3).await;
             fs::remove_file(world.path("srv/current")).unwrap();
@@ -619,6 +625,8 @@ fn large_file_of_a_damaged_holder_is_refused() {
         overwrite(&world.copy(0, version).join("model"), &"wrong".repeat(400_000));
         world.releases.get("site", None, world.path("bad")).await.unwrap_err();
         assert!(!world.path("bad").exists());
+        let error = world.releases.get("site", None, world.path("bad")).await.unwrap_err();
+        assert!(error.message.contains("no member holds"), "{error}");
     });
 }
 

@@ -34,7 +34,9 @@ pub(crate) enum TokenStoreError {
     Full,
     #[error("the lifetime of a token must be between a second and a year")]
     Lifetime,
-    #[error("node id {0} is in use or revoked: choose another id, or omit it")]
+    #[error(
+        "node id {0} is in use or revoked, or a token waits for it (`octopii token list`): choose another id, or omit it"
+    )]
     IdTaken(NodeId),
     #[error("this node found no free id: choose one (--id)")]
     NoId,
