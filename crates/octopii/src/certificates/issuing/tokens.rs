@@ -446,7 +446,7 @@ mod tests {
         let used = store.content.token.iter().filter(|t| t.used_by.is_some());
         assert_eq!(used.map(|t| t.created).collect::<Vec<_>>(), [seconds(now())]);
         // Expired tokens make room.
-        store.add(new(), now() + HOUR + HOUR, now() + HOUR * 3).unwrap();
+        store.add(NewToken { node_id: 2, ..new() }, now() + HOUR + HOUR, now() + HOUR * 3).unwrap();
         assert_eq!(store.content.token.len(), 1);
     }
 
