@@ -3,14 +3,14 @@
 //! A renamed file keeps its size and time. They only suggest a file: the receiver asks the sender for the digest, and
 //! verifies its copy. It makes no hard link, because a limit or an interruption can still keep the old name.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{EntryKind, Names, OpenMode, Timestamp, clone_content, copy_content};
+use octopii_vfs::{Attributes, EntryKind, Names, OpenMode, Timestamp, clone_content, copy_content};
 
 use super::commit::{Staged, discard};
 use super::compare::{Checker, PageResult};
@@ -20,6 +20,7 @@ use crate::Digest;
 use crate::directory::hash::hash_file;
 use crate::directory::path::is_own_name;
 use crate::directory::protocol::Verdict;
+use crate::directory::protocol::chunk::is_small;
 
 /// A file up to this size costs no more than its digest, in bytes.
 const TINY: u64 = 32;
@@ -28,6 +29,8 @@ const TINY: u64 = 32;
 const FIRST_LOOKS: u64 = 1024;
 const LOOKS_PER_FILE: u64 = 64;
 const BYTES_PER_LOOK: u64 = 512;
+/// Maximum number of open files that wait for their copy.
+const MAX_HELD: usize = 32;
 /// Maximum memory for the paths of files, and as much again for those of directories, in bytes.
 const MAX_BYTES: usize = 32 << 20;
 /// Estimated memory for a path beyond its bytes.
@@ -40,17 +43,19 @@ fn key(size: u64, modified: Timestamp, path: &Path) -> Key {
     (size, modified, path.as_os_str().as_bytes().iter().rev().copied().collect())
 }
 
-/// The files of the destination, as far as the search has come. It begins with the first missing file.
+/// The files of the destination, as far as the search has come. It begins with the first file that is worth it.
 #[derive(Debug, Default)]
 pub(crate) struct Search {
     files: BTreeSet<Key>,
     file_bytes: usize,
-    /// The first missing file. The directories above it come first.
+    /// That file. The directories above it come first.
     start: Option<PathBuf>,
+    is_for_missing: bool,
     dirs: VecDeque<PathBuf>,
     dir_bytes: usize,
     /// The directory in progress, with its remaining names.
     current: Option<(PathBuf, Names)>,
+    held: Arc<()>,
 }
 
 impl Search {
@@ -62,33 +67,60 @@ impl Search {
         let wanted = (page.first..).zip(&mut page.verdicts).filter(|(_, it)| **it == Verdict::Wanted);
         let wanted =
             wanted.filter_map(|(entry, verdict)| Some((entry, verdict, checker.awaited.get(entry)?)));
-        let wanted: Vec<_> = wanted.filter(|(_, _, file)| file.size > TINY).collect();
-        let is_missing = |file: &RequestedFile| root.base.attributes(&file.path).is_err();
-        let mut looks = 0_u64;
-        if !root.fresh && (self.start.is_none() || self.current.is_some() || !self.dirs.is_empty()) {
-            for (_, _, file) in wanted.iter().filter(|(_, _, file)| is_missing(file)) {
-                if self.start.is_none() {
-                    (self.start, looks) = (Some(file.path.clone()), FIRST_LOOKS);
-                    let above = file.path.ancestors().skip(1).filter(|dir| dir.starts_with(&root.path));
-                    above
-                        .filter(|dir| is_searched(root, checker, dir, true))
-                        .for_each(|dir| self.queue(dir.to_owned()));
-                }
+        let wanted = wanted.filter(|(_, _, file)| file.size > TINY).map(|(entry, verdict, file)| {
+            let old = (!root.fresh).then(|| root.base.attributes(&file.path).ok()).flatten();
+            (entry, verdict, file, old)
+        });
+        let wanted: Vec<_> = wanted.collect();
+        // After a swap or a rotation of names, the content is in another file that this page replaces.
+        let (mut replaced, mut alike, mut looks) = (BTreeSet::new(), BTreeMap::<_, u32>::new(), 0_u64);
+        for (_, _, file, old) in wanted.iter().filter(|_| !root.fresh) {
+            let old_file = old.filter(|old| old.kind == EntryKind::File);
+            replaced.extend(old_file.map(|old| key(old.len, old.modified, &file.path)));
+            *alike.entry((file.size, file.modified)).or_default() += 1;
+            // Most files that exist have only changed, so they get one short search, which a missing file replaces.
+            let is_first = if old.is_none() {
+                !self.is_for_missing
+            } else {
+                self.start.is_none() && !is_small(file.size)
+            };
+            if is_first {
+                let (start, held) = (Some(file.path.clone()), Arc::clone(&self.held));
+                (*self, looks) =
+                    (Self { start, is_for_missing: old.is_none(), held, ..Self::default() }, FIRST_LOOKS);
+                let above = file.path.ancestors().skip(1).filter(|dir| dir.starts_with(&root.path));
+                above
+                    .filter(|dir| is_searched(root, checker, dir, true))
+                    .for_each(|dir| self.queue(dir.to_owned()));
+            }
+            if old.is_none() {
                 looks = looks.saturating_add(LOOKS_PER_FILE + file.size / BYTES_PER_LOOK);
             }
         }
         while looks > 0 && checker.pulse.work() && self.step(root, checker).is_some() {
             looks -= 1;
         }
-        for (entry, verdict, file) in wanted {
+        for (entry, verdict, file, old) in wanted {
+            let fits = |it: Attributes| (it.len, it.modified) == (file.size, file.modified);
             if file.basis.as_ref().is_some_and(|basis| basis.may_be_equal) {
                 *verdict = Verdict::Similar;
-            } else if let Some(path) = self.find(&file).filter(|_| is_missing(&file)) {
-                *verdict = Verdict::Similar;
-                checker
-                    .awaited
-                    .set_basis(entry, Some(Basis { dir: Arc::clone(&root.base), path, may_be_equal: true }));
+                continue;
             }
+            // Size and time say nothing if other content has them too, and a wrong guess delays the difference.
+            if old.is_some_and(|old| {
+                old.kind != EntryKind::File || fits(old) || alike[&(file.size, file.modified)] > 1
+            }) {
+                continue;
+            }
+            let near = find(&replaced, &file).filter(|path| is_searched(root, checker, path, false));
+            let is_held = near.is_some() && !is_small(file.size) && Arc::strong_count(&self.held) <= MAX_HELD;
+            // An earlier page can have replaced what the search has seen.
+            let far = || find(&self.files, &file).filter(|path| root.base.attributes(path).is_ok_and(fits));
+            let Some(path) = near.or_else(far) else { continue };
+            let open = is_held.then(|| root.base.open(&path, OpenMode::Read).ok()).flatten();
+            let (dir, held) = (Arc::clone(&root.base), open.map(|open| (open, Arc::clone(&self.held))));
+            *verdict = Verdict::Similar;
+            checker.awaited.set_basis(entry, Some(Basis { dir, path, may_be_equal: true, held }));
         }
     }
 
@@ -130,15 +162,15 @@ impl Search {
         }
         Some(())
     }
+}
 
-    /// Returns a file with this size and time. Of several, it has the longest common end with the wanted path.
-    fn find(&self, file: &RequestedFile) -> Option<PathBuf> {
-        let wanted = key(file.size, file.modified, &file.path);
-        let neighbours = [self.files.range(..&wanted).next_back(), self.files.range(&wanted..).next()];
-        let similar = neighbours.into_iter().flatten().filter(|it| (it.0, it.1) == (wanted.0, wanted.1));
-        let best = similar.max_by_key(|it| it.2.iter().zip(&wanted.2).take_while(|(a, b)| a == b).count())?;
-        Some(OsString::from_vec(best.2.iter().rev().copied().collect()).into())
-    }
+/// Returns one of `files` with this size and time. Of several, it has the longest common end with the wanted path.
+fn find(files: &BTreeSet<Key>, file: &RequestedFile) -> Option<PathBuf> {
+    let wanted = key(file.size, file.modified, &file.path);
+    let neighbours = [files.range(..&wanted).next_back(), files.range(&wanted..).next()];
+    let similar = neighbours.into_iter().flatten().filter(|it| (it.0, it.1) == (wanted.0, wanted.1));
+    let best = similar.max_by_key(|it| it.2.iter().zip(&wanted.2).take_while(|(a, b)| a == b).count())?;
+    Some(OsString::from_vec(best.2.iter().rev().copied().collect()).into())
 }
 
 fn is_searched(root: &Root, checker: &Checker, path: &Path, is_directory: bool) -> bool {
@@ -159,14 +191,15 @@ pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -
     let wanted = checker.awaited.get(entry)?;
     let basis = wanted.basis.as_ref().filter(|basis| basis.may_be_equal)?;
     // A sender gets one copy for each file.
-    checker.awaited.set_basis(entry, Some(Basis { may_be_equal: false, ..basis.clone() }));
+    checker.awaited.set_basis(entry, Some(Basis { may_be_equal: false, held: None, ..basis.clone() }));
     // The ordinary way can wait for space, and names the cause if there is none.
     let room =
         checker.room(root, root.staging.mount_of(&wanted.path).as_deref()).ok().filter(|room| *room > 0)?;
     let (at, advance) = (root.staging.beside(&wanted.path), || checker.pulse.work());
     let copied = || -> io::Result<bool> {
-        let (from, to) =
-            (basis.dir.open(&basis.path, OpenMode::Read)?, root.base.open(&at, OpenMode::CreateNew)?);
+        let held = basis.held.as_ref().map(|(held, _)| Ok(Arc::clone(held)));
+        let from = held.unwrap_or_else(|| basis.dir.open(&basis.path, OpenMode::Read))?;
+        let to = root.base.open(&at, OpenMode::CreateNew)?;
         match clone_content(&*from, &*to) {
             // The digest covers only this length, and the basis can have grown.
             true => to.set_len(wanted.size)?,

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use octopii_vfs::{DirHandle, Timestamp};
+use octopii_vfs::{DirHandle, FileHandle, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -37,6 +37,8 @@ pub(crate) struct Basis {
     pub(crate) path: PathBuf,
     /// Whether it is worth a comparison of the digests.
     pub(crate) may_be_equal: bool,
+    /// The open file, if this transfer can replace it before its copy, and a token that counts such files.
+    pub(crate) held: Option<(FileHandle, Arc<()>)>,
 }
 
 impl RequestedFile {

@@ -78,3 +78,30 @@ async fn search_reads_no_excluded_entry() {
     exclude.add("private/\n*.key");
     assert_eq!(a.send_plan(&b, |plan| plan.set_exclude(exclude)).await.unwrap().sent_bytes, 700);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn swapped_rotated_and_overwritten_names_do_not_travel() {
+    let (a, b) = (Node::new(1), Node::new(2));
+    b.open_trees(|inbox| inbox.delete(true));
+    let files = [("x", 100), ("y", 100), ("log", 2 * BLOCK), ("log.1", 2 * BLOCK), ("sub/new", 2 * BLOCK)];
+    for (n, (name, size)) in (1..).zip(files) {
+        put(&a.tree(), name, &content(size, n));
+        set_time(&a.tree().join(name), n.into());
+    }
+    a.send_tree(&b).await.unwrap();
+    let changes: [&[_]; 4] = [
+        &[("x", "t"), ("y", "x"), ("t", "y")],
+        &[("log", "t"), ("log.1", "log"), ("t", "log.1")],
+        &[("log.1", "log.2"), ("log", "log.1"), ("x", "log")],
+        &[("sub/new", "log.2")],
+    ];
+    for renames in changes {
+        for (from, to) in renames {
+            fs::rename(a.tree().join(from), a.tree().join(to)).unwrap();
+        }
+        let sent = a.send_plan(&b, |plan| plan.set_delete(true)).await.unwrap().sent_bytes;
+        assert_eq!(sent, 0, "{renames:?}");
+        assert!(read_tree(&b.inbox().join("tree")) == read_tree(&a.tree()));
+    }
+    assert_eq!(b.hidden(true), [""; 0]);
+}
