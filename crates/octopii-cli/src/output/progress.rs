@@ -153,8 +153,8 @@ impl TransferBars {
                 tallies.lock().entry(progress.peer).or_insert_with(first).update(&progress);
             }
             let Some(bar) = bars.get(&progress.peer) else { return };
-            if let Some(tree) = &progress.tree {
-                return bar.set_tree(tree);
+            if let Some(tree) = progress.shown_tree() {
+                return bar.set_tree(&tree);
             }
             if is_first {
                 bar.start_at(progress.resumed);

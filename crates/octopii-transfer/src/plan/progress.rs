@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 /// Progress of the transfer to one peer.
 ///
-/// For a directory, `sent` and `verified` count the files with an outcome. `total` is known when the sender
-/// has read the whole directory.
+/// For a directory, `sent` and `verified` count the files with an outcome, and the verified parts of large ones. `total` is
+/// known when the sender has read the whole directory.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Progress {
     /// Address of the receiver.
@@ -32,6 +32,14 @@ pub struct Progress {
     pub bytes_per_second: f64,
     /// Number and size of the files of a directory. `None` for a file or memory.
     pub tree: Option<TreeProgress>,
+}
+
+impl Progress {
+    /// Returns [`tree`](Self::tree) for a display: its `settled_bytes` include the verified parts of large files.
+    #[doc(hidden)]
+    pub fn shown_tree(&self) -> Option<TreeProgress> {
+        self.tree.map(|tree| TreeProgress { settled_bytes: self.verified, ..tree })
+    }
 }
 
 /// Files of a directory in transfer.

@@ -105,8 +105,11 @@ impl Keeper {
                 batch.iter().map(|caller| (caller.addr, Arc::clone(&caller.progress))).collect();
             let mut plan = plan_for(label(name, *version, false), TransferPlan::push());
             plan.set_checksum(*is_suspect).set_compress(Some(TransferPlan::COMPRESS_AUTO));
-            plan.on_progress(Arc::new(move |Progress { peer, tree, .. }| {
-                bars.get(&peer).zip(tree).into_iter().for_each(|(bar, tree)| *bar.lock() = tree);
+            plan.on_progress(Arc::new(move |now: Progress| {
+                bars.get(&now.peer)
+                    .zip(now.shown_tree())
+                    .into_iter()
+                    .for_each(|(bar, tree)| *bar.lock() = tree);
             }));
             Ok(self
                 .desk

@@ -99,7 +99,8 @@ impl Client {
 }
 
 impl Releases {
-    /// Returns a handle that reports the progress of its transfers. The callback must return quickly.
+    /// Returns a handle that reports the progress of its transfers. `settled_bytes` includes the verified parts of large files.
+    /// The callback must return quickly.
     #[must_use]
     pub fn on_progress(self, callback: impl Fn(TreeProgress) + Send + Sync + 'static) -> Self {
         Self { on_progress: Some(Arc::new(callback)), ..self }

@@ -133,7 +133,7 @@ impl Put {
         }
         check_current(&record, order.if_current)?;
         if let Some(report) = releases.on_progress.clone() {
-            plan.on_progress(Arc::new(move |progress| progress.tree.into_iter().for_each(&*report)));
+            plan.on_progress(Arc::new(move |progress| progress.shown_tree().into_iter().for_each(&*report)));
         }
         let begin = || releases.client.change_release(&name, Change::Begin { content, created: now() });
         let version = match begin().await {

@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -164,11 +163,10 @@ async fn relay_large(shared: Arc<Shared>, tree: TransferId, file: SharedFile, pe
     let Some(first) = peers.first() else { return };
     tracing::debug!(path = %file.path.display(), peers = peers.len(), "a large file is relayed");
     let source = SendSource::DirFile(file.source(&first.source.root, &first.source.path));
-    let watching: Vec<_> = peers.iter().map(|peer| (peer.addr, Arc::clone(&peer.verified))).collect();
+    let watching: Vec<_> = peers.iter().map(|peer| (peer.addr, Arc::clone(&peer.large))).collect();
+    let entry = file.entry;
     let progress = move |now: Progress| {
-        for (_, verified) in watching.iter().filter(|(addr, _)| *addr == now.peer) {
-            verified.fetch_max(now.verified.saturating_sub(now.resumed), Ordering::Relaxed);
-        }
+        watching.iter().filter(|(addr, _)| *addr == now.peer).for_each(|(_, large)| large.note(entry, &now));
     };
     // After a failure, each peer gets the file directly, with its own retries.
     let plans: Vec<_> = peers.iter().map(|peer| &*peer.plan).collect();

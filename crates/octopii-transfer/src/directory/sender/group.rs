@@ -4,11 +4,11 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use super::large_progress::LargeProgress;
 use super::pack::{FileRequest, SentFile};
 use super::source_dir::SourceDir;
 use crate::TransferPlan;
@@ -38,8 +38,7 @@ pub(crate) struct GroupAttempt {
     pub(crate) plan: Arc<TransferPlan>,
     /// Compression level, if the peer accepts compressed packs.
     pub(crate) compress: Option<i32>,
-    /// Bytes of large files that the peer has verified.
-    pub(crate) verified: Arc<AtomicU64>,
+    pub(crate) large: Arc<LargeProgress>,
     /// The window of the transfer limits this channel, because each file is delivered once.
     pub(crate) deliveries: mpsc::UnboundedSender<Delivery>,
 }

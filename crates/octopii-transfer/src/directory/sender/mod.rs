@@ -1,6 +1,7 @@
 //! Sending a directory to one peer, with retries.
 
 pub(crate) mod group;
+pub(crate) mod large_progress;
 mod lookup;
 pub(crate) mod pack;
 mod session;
@@ -14,13 +15,14 @@ pub(crate) mod walk;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use self::group::GroupLink;
+use self::large_progress::LargeProgress;
 use self::session::pending::SenderState;
 use self::source_dir::SourceDir;
 use self::source_id::SourceId;
@@ -57,8 +59,7 @@ struct TreeSender {
     // Each attempt begins with new values in the remaining fields.
     state: Mutex<SenderState>,
     pulse: Arc<TransferActivity>,
-    /// Bytes of large files that the receiver has verified.
-    verified: Arc<AtomicU64>,
+    large: Arc<LargeProgress>,
     meter: Meter,
 }
 
@@ -96,7 +97,7 @@ pub(crate) async fn send(
         changed: Notify::new(),
         state: Mutex::new(SenderState::new(plan.dry_run)),
         pulse: Arc::default(),
-        verified: Arc::default(),
+        large: Arc::default(),
         meter: Meter::default(),
     };
     if plan.dry_run {
@@ -124,8 +125,7 @@ impl TreeSender {
                 }
                 Err(error) => error,
             };
-            let has_changed =
-                ledger.tally.stored + ledger.tally.removed + self.verified.load(Ordering::Relaxed) > 0;
+            let has_changed = ledger.tally.stored + ledger.tally.removed > 0 || self.large.has_advanced();
             retry.record(*self.connected.get_mut(), has_changed && !dry_run);
             let Some(pause) = retry.pause_after(&error) else { return Err(error) };
             tracing::info!(peer = %self.addr, "sending the directory again: {error}");
@@ -136,7 +136,7 @@ impl TreeSender {
                     self.max_delete = self.max_delete.map(|most| most.saturating_sub(ledger.tally.removed));
                 }
             }
-            (self.pulse, self.verified, self.meter) = Default::default();
+            (self.pulse, self.large, self.meter) = Default::default();
             sleep(pause).await;
         }
     }

@@ -63,6 +63,7 @@ impl TreeSender {
             biased;
             result = self.run_stream(&connection, stream, walk) => result,
             error = self.pulse.receiver_stalled(idle, under_way) => Err(error),
+            never = self.large.on_each_change(|| self.report_progress()) => match never {},
         }
     }
 
@@ -391,10 +392,13 @@ impl TreeSender {
     }
 
     pub(super) fn report_progress(&self) {
-        let (now, stored) = {
+        let (now, stored, partial) = {
             let state = self.state.lock();
-            (state.progress, state.ledger.tally.stored_bytes)
+            let partial = self.large.sum(|entry| state.unsettled.contains_key(entry));
+            (state.progress, state.ledger.tally.stored_bytes, partial)
         };
+        // A file can have grown since its entry.
+        let verified = now.settled_bytes.saturating_add(partial).min(now.found_bytes.max(now.settled_bytes));
         self.tracked.advance(stored, 0);
         self.tracked
             .set_total(now.complete.then(|| now.found_bytes.saturating_sub(now.settled_bytes) + stored));
@@ -402,11 +406,11 @@ impl TreeSender {
         self.plan.report_progress(|| Progress {
             peer: self.addr,
             phase: if now.complete && now.settled == now.found { Phase::Finishing } else { Phase::Sending },
-            sent: now.settled_bytes,
-            verified: now.settled_bytes,
+            sent: verified,
+            verified,
             resumed: 0,
             total: now.complete.then_some(now.found_bytes),
-            bytes_per_second: self.meter.rate(now.settled_bytes),
+            bytes_per_second: self.meter.rate(verified),
             tree: Some(now),
         });
     }

@@ -282,3 +282,25 @@ async fn a_limited_rate_is_kept() {
     // This is a lower bound, so load on the machine does not affect it.
     assert!(report.duration > Duration::from_millis(850), "{:?}", report.duration);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn progress_moves_within_a_large_file() {
+    let (a, b, c) = (Node::new(1), Node::new(2), Node::new(3));
+    let _open = [&b, &c].map(|peer| peer.open_trees(|inbox| inbox));
+    put(&a.tree(), "model", &content(4 << 20));
+    for (name, peers) in [("alone", vec![b.addr()]), ("relayed", vec![b.addr(), c.addr()])] {
+        let (mut plan, seen) = (octopii_transfer::TransferPlan::push(), Arc::new(Mutex::new(Vec::new())));
+        let told = Arc::clone(&seen);
+        plan.set_purpose("tree".into()).set_name(Some(name.into())).set_rate_limit(2_000_000.try_into().ok());
+        plan.on_progress(Arc::new(move |now| told.lock().unwrap().push(now)));
+        for sent in a.transfer.execute(a.tree().into(), peers.clone(), plan).await {
+            sent.unwrap();
+        }
+        for peer in peers {
+            let seen = seen.lock().unwrap();
+            let bytes: Vec<_> = seen.iter().filter(|it| it.peer == peer).map(|it| it.verified).collect();
+            assert!(bytes.is_sorted() && bytes.last() == Some(&(4 << 20)), "{name}: {bytes:?}");
+            assert!(bytes.iter().any(|it| (1..4 << 20).contains(it)), "{name}: {bytes:?}");
+        }
+    }
+}

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use octopii_transport::Connection;
@@ -75,7 +74,7 @@ impl<'a> FileSender<'a> {
                 source: Arc::clone(&sending.source),
                 compress,
                 plan: Arc::clone(&sending.plan),
-                verified: Arc::clone(&sending.verified),
+                large: Arc::clone(&sending.large),
                 deliveries: tx,
             };
             // An error means that the group has ended, and this transfer with it.
@@ -313,10 +312,8 @@ impl<'a> FileSender<'a> {
         let TransferPlan { node_id, compress, resume, retries, .. } = *sending.plan;
         let plan = chunk_plan(LARGE, chunk_meta(sending.id, file.entry), &[&sending.plan]);
         let mut plan = TransferPlan { node_id, compress, resume, retries, ..plan };
-        let verified = Arc::clone(&sending.verified);
-        plan.on_progress(Arc::new(move |now| {
-            verified.fetch_max(now.verified.saturating_sub(now.resumed), Ordering::Relaxed);
-        }));
+        let (large, entry) = (Arc::clone(&sending.large), file.entry);
+        plan.on_progress(Arc::new(move |now| large.note(entry, &now)));
         let mut source = file.source(&sending.source.root, &sending.source.path);
         source.opened = self.opened.remove(&file.entry);
         let sent = send_large(Arc::clone(&sending.shared), sending.addr, source, plan);
