@@ -36,7 +36,8 @@ impl Upload {
         plan.set_checksum(true).set_retries(0).set_exclude(Default::default());
         let peers = calls.iter().map(|(addr, _)| *addr).collect();
         let sent = desk.transfer.execute(self.selection.source(), peers, plan).await;
-        let mut results = join_all(calls.into_iter().zip(sent).map(async |((_, call), sent)| {
+        // An async closure here makes incremental builds of rustc 1.95 panic.
+        let mut results = join_all(calls.into_iter().zip(sent).map(|((_, call), sent)| async move {
             outcome(sent.as_ref().map(|receipt| receipt.tree.as_deref()))?;
             call.finish(None).await.map(|()| sent.map_or(0, |receipt| receipt.sent_bytes))
         }))
