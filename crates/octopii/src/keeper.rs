@@ -208,6 +208,7 @@ impl Keeper {
                 && !is_present
                 && !known.troubles.contains_key(&node)
             {
+                tracing::warn!("no member is known to hold version {version} of the release {name}");
                 return self
                     .change(name, Change::Lack { version, node, trouble: "it has no copy".into() })
                     .await;

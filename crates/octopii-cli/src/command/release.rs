@@ -26,19 +26,24 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Res
     let (client, mut stop, output) = (args.target.client(cx)?, Stop::listen()?, cx.output);
     let releases = context::releases(&client);
     let is_service = matches!(args.command, ReleaseCommand::Follow(ReleaseFollow { once: false, .. }));
+    // A signal is the regular end of a follower.
+    let end = if is_service { std::mem::replace(&mut stop, Stop::never()) } else { Stop::never() };
     let mut running = pin!(async {
         tokio::select! {
             biased;
             ended = reload(&client, args.target.identity.as_deref()), if is_service => ended,
-            ended = execute(releases, output, args.command) => ended,
+            ended = execute(releases, output, args.command, end) => ended,
         }
     });
     let Ok(outcome) = stop.guard("", running.as_mut()).await else {
         // Dropping a transfer first would cancel it, and the receiver would remove its partial files.
         client.close().await;
         let advice = "stopped: `octopii release status` shows the state, and a repeated transfer continues";
-        return if is_service { Ok(()) } else { Err(Failure::new(Kind::Stopped, advice)) };
+        return Err(Failure::new(Kind::Stopped, advice));
     };
+    if is_service {
+        client.close().await;
+    }
     outcome
 }
 
@@ -55,10 +60,15 @@ async fn reload(client: &Client, file: Option<&Path>) -> Result<(), Failure> {
     std::future::pending().await
 }
 
-async fn execute(releases: Releases, output: Output, command: ReleaseCommand) -> Result<(), Failure> {
+async fn execute(
+    releases: Releases,
+    output: Output,
+    command: ReleaseCommand,
+    end: Stop,
+) -> Result<(), Failure> {
     match command {
         ReleaseCommand::Put(args) => Box::pin(put(&releases, output, args)).await?,
-        ReleaseCommand::Follow(args) => Box::pin(follow(&releases, output, args)).await?,
+        ReleaseCommand::Follow(args) => Box::pin(follow(&releases, output, args, end)).await?,
         ReleaseCommand::Use { name, version, guard, wait } => {
             releases.switch_to(&name, version, guard.if_current).await.map_err(failure)?;
             switched(&releases, output, (&name, version), wait).await?;
@@ -157,7 +167,7 @@ async fn wait(
     Ok(())
 }
 
-async fn follow(releases: &Releases, output: Output, args: ReleaseFollow) -> Result<(), Failure> {
+async fn follow(releases: &Releases, output: Output, args: ReleaseFollow, end: Stop) -> Result<(), Failure> {
     let ReleaseFollow { name, dir, check, exec, hook_timeout, label, once } = args;
     let (check, exec) = (Hook(check, hook_timeout), Hook(exec, hook_timeout));
     let label = label.unwrap_or_else(|| {
@@ -178,7 +188,7 @@ async fn follow(releases: &Releases, output: Output, args: ReleaseFollow) -> Res
         let object = json!({ "event": kind, "name": name, "version": version, "message": text });
         output.of_service().result(format_args!("{name}: {which}{text}"), &object);
     });
-    if once { follow.once() } else { follow }.await.map(drop).map_err(failure)
+    if once { follow.once() } else { follow }.until(end.0).await.map_err(failure)
 }
 
 async fn with_bar<T>(

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::process::Output;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
@@ -47,7 +48,6 @@ fn a_follower_switches_only_to_checked_versions() {
     let mut follower = Running::spawn(command("release follow site live --label web").args(hooks));
     assert_eq!(follower.line()["version"], one);
 
-    assert!(home.program("kill", &["-HUP", &follower.child.id().to_string()]).status().unwrap().success());
     let two = put("two", " --stage --wait 60s");
     assert_eq!(page(&home, "live/current"), "one");
     failed(&run(&format!("release use site {two} --if-current 0")), 6, "nothing was changed");
@@ -75,6 +75,55 @@ fn a_follower_switches_only_to_checked_versions() {
     assert_eq!(first(&run("release list --json"))["current"], broken);
     succeeded(&run("release rm site --all"));
     assert_eq!(succeeded(&run("release list")), "");
+}
+
+#[test]
+fn a_follower_leaves_at_sigterm_and_takes_a_new_certificate_at_sighup() {
+    let (home, addr) = (Home::new(), free_addresses(1)[0].to_string());
+    let command = |line: &str| {
+        let mut command = home.command(&line.split(' ').collect::<Vec<_>>());
+        command.env("OCTOPII_NODES", &addr);
+        command
+    };
+    let run = |line: &str| command(line).output().unwrap();
+    let member = format!("1={addr}");
+    let start = || {
+        let mut node =
+            home.start(&["node", "--data-dir", "n", "--id", "1", "--bind", &addr, "--member", &member]);
+        assert_eq!(node.line()["event"], "ready");
+        node
+    };
+    let mut node = start();
+    build(&home, "one");
+    let issue = "cluster issue --authority state/local-authority.pem --role client --id 100";
+    for name in ["site", "other"] {
+        succeeded(&run(&format!("{issue} --follow {name} --out {name}.pem")));
+    }
+    let follow = || {
+        let follower = Running::spawn(&mut command("release follow site live --identity site.pem"));
+        succeeded(&run("release put site build --wait 60s"));
+        follower
+    };
+    let signal = |name, follower: &Running| {
+        assert!(home.program("kill", &[name, &follower.child.id().to_string()]).status().unwrap().success());
+    };
+    let mut follower = follow();
+    signal("-TERM", &follower);
+    assert!(follower.child.wait().unwrap().success());
+    assert_eq!(first(&run("release status site --json"))["followers"], serde_json::json!([]));
+
+    // Only the new certificate lacks the right, and only a new connection uses it.
+    let mut follower = follow();
+    fs::rename(home.path().join("other.pem"), home.path().join("site.pem")).unwrap();
+    signal("-HUP", &follower);
+    succeeded(&run("release status site"));
+    node.kill();
+    let _node = start();
+    let end = Instant::now() + Duration::from_secs(60);
+    while follower.child.try_wait().unwrap().is_none() && Instant::now() < end {
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    assert_eq!(follower.child.try_wait().unwrap().map(|it| it.code()), Some(Some(1)));
 }
 
 #[test]

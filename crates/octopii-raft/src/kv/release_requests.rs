@@ -47,10 +47,11 @@ impl Consensus {
         Ok((revision, records.into_iter().map(|record| record.among(&members)).collect()))
     }
 
-    /// Returns the followers of `name` from the state of this node, which can be outdated.
+    /// Returns the running followers of `name` from the state of this node, which can be outdated.
     pub async fn stored_followers(&self, name: &str) -> Result<Vec<Follower>, ConsensusError> {
         let name = name.to_owned();
-        self.read_releases(move |state| releases::followers(state, &name)).await
+        let all = self.read_releases(move |state| releases::followers(state, &name)).await?;
+        Ok(all.into_iter().filter(|it| !it.report.has_stopped).collect())
     }
 
     /// Returns a channel that changes after each record. Followers are no part of a record.

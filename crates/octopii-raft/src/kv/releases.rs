@@ -120,6 +120,8 @@ pub struct Report {
     pub refused: Vec<u64>,
     /// Why it has not reached a version.
     pub error: Option<String>,
+    /// Whether it has stopped. Until its lease ends, it only keeps its version, as it must during a restart.
+    pub has_stopped: bool,
 }
 
 /// A running follower.
@@ -221,7 +223,15 @@ pub(super) fn check_voters(
     let waived = removed.map(|node| get::<u64>(state, &numbered(b"hg", node))).transpose()?.flatten();
     for Record { name, versions, .. } in records(state, None)?.into_iter().map(|it| it.among(members)) {
         let mut held = versions.range(waived.unwrap_or(0)..).filter(|(_, it)| !it.holders.is_empty());
-        if let Some((number, _)) = held.find(|(_, version)| !version.has_majority(voters)) {
+        if let Some((number, version)) = held.find(|(_, version)| !version.has_majority(voters)) {
+            if let [(only, _)] = version.holders[..]
+                && removed == Some(only)
+            {
+                return Ok(Some(format!(
+                    "only node {only} holds version {number} of the release {name}: let it run until `octopii release \
+                     status {name}` shows other holders. If it is gone for good, --force gives that version up"
+                )));
+            }
             let force = if removed.is_some() { ", or use --force" } else { "" };
             return Ok(Some(format!(
                 "no majority of the new voters holds version {number} of the release {name}: wait until \

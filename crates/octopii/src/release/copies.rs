@@ -47,9 +47,10 @@ impl Releases {
         dir: PathBuf,
     ) -> BoxFuture<'a, Result<u64, Status>> {
         Box::pin(async move {
-            let record = self.record(name).await?;
+            let (record, view) = self.read(name, None, false).await?;
             let (version, known) = find(&record, version)?;
-            if known.holders.is_empty() && !known.troubles.is_empty() {
+            // After a recovery, a member can still be reading its copy.
+            if known.holders.is_empty() && view.members.iter().all(|it| known.troubles.contains_key(&it.id)) {
                 let why = format!(
                     "no member holds version {version}: publish it again, or restore it from a backup"
                 );

@@ -29,6 +29,9 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_s
 /// Pause after an error that needs an operator, such as a full disk. Also the interval of the removal of old versions.
 const LONG_PAUSE: Duration = Duration::from_secs(60);
 
+/// Time limit for the last message of a follower.
+const LEAVING: Duration = Duration::from_secs(5);
+
 /// Number of attempts of the hook after a switch, and of every other step of a follower that ends.
 const ATTEMPTS: u32 = 5;
 
@@ -65,6 +68,8 @@ pub enum FollowEvent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     Switch,
+    /// Fetches the lost version of the link, while the follower cannot switch.
+    Restore,
     Announce,
     Stage,
     /// Joins the chain of a version before its commit.
@@ -86,6 +91,8 @@ struct Run<'a> {
     records: watch::Receiver<Option<Record>>,
     reports: watch::Sender<Report>,
     current: Option<u64>,
+    /// The version of the link at the start, even if its files are missing.
+    linked: Option<u64>,
     has_spoken: bool,
     /// Versions that have passed the check in this process.
     passed: BTreeSet<u64>,
@@ -121,7 +128,7 @@ impl IntoFuture for Follow {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.run().await })
+        Box::pin(async move { self.run(&mut None).await })
     }
 }
 
@@ -159,10 +166,29 @@ impl Follow {
         Self { ends: true, ..self }
     }
 
-    async fn run(&self) -> Result<Installed, Status> {
-        let (mut id, mut losses) = (None, 0_u32);
+    /// Runs the follower until `stop` completes, and then removes it from the status, so that [`Releases::wait`] does not
+    /// wait for it. A follower that is only dropped, or that gets no answer within 5 s, stays there for up to 30 s.
+    pub async fn until(self, stop: impl Future<Output = ()>) -> Result<(), Status> {
+        let (client, mut last) = (&self.releases.client, None);
+        tokio::select! {
+            biased;
+            () = stop => {}
+            ended = Box::pin(self.run(&mut last)) => return ended.map(drop),
+        }
+        if let Some(last) = last.filter(|_| !self.ends) {
+            let report = Report { has_stopped: true, ..last.borrow().clone() };
+            let leaving = Box::pin(client.change_release(&self.name, Change::Report(report)));
+            if let Some(Err(error)) = client.executor().timeout(LEAVING, leaving).await {
+                tracing::debug!("the follower leaves the status with its lease: {error}");
+            }
+        }
+        Ok(())
+    }
+
+    async fn run(&self, last: &mut Option<watch::Receiver<Report>>) -> Result<Installed, Status> {
+        let mut losses = 0_u32;
         loop {
-            if let Some(installed) = self.run_on_site(&mut id).await? {
+            if let Some(installed) = self.run_on_site(last).await? {
                 return Ok(installed);
             }
             let dir = display_path(&self.dir);
@@ -174,20 +200,25 @@ impl Follow {
         }
     }
 
-    /// Returns `None` if the directory is gone. The follower keeps its `id` in the status.
-    async fn run_on_site(&self, id: &mut Option<u64>) -> Result<Option<Installed>, Status> {
+    /// Returns `None` if the directory is gone. The follower keeps the id of its `last` report.
+    async fn run_on_site(
+        &self,
+        last: &mut Option<watch::Receiver<Report>>,
+    ) -> Result<Option<Installed>, Status> {
         let Self { releases: Releases { desk, client, .. }, name, .. } = self;
         octopii_raft::releases::check_name(name).map_err(|why| Status::new(Code::InvalidArgument, why))?;
         client.rights().check_release(name, !self.ends)?;
-        let (own, dir, was_own) = (name.clone(), self.dir.clone(), id.is_some());
+        let (own, dir, was_own) = (name.clone(), self.dir.clone(), last.is_some());
         let site = desk.on(&desk.vfs, move |vfs| Site::open(vfs, &dir, &own, was_own)).await?;
         let label = shortened(&self.label.clone().unwrap_or_else(|| display_path(&site.shelf.path)));
         // Machines from one image have the same state, but other labels.
         let mark = Digest::of(label.as_bytes()).0.first_chunk().map_or(0, |it| u64::from_le_bytes(*it));
-        let id = *id.get_or_insert(mark ^ site.state().id);
+        let id = last.as_ref().map_or(mark ^ site.state().id, |last| last.borrow().id);
         // A first report without the version would let the cluster remove it.
-        let current = desk.on(&site, move |site| site.resume(was_own)).await?;
+        let (current, linked) =
+            desk.on(&site, move |site| site.resume(was_own).map(|it| (it, site.current()))).await?;
         let reports = watch::Sender::new(Report { id, label, current, ..Report::default() });
+        *last = Some(reports.subscribe());
         let (records, passed, done, troubles) = <(watch::Sender<_>, _, _, _)>::default();
         let (reporting, watching) = (self.report(reports.subscribe()), self.watch(&site, &records));
         let records = records.subscribe();
@@ -197,6 +228,7 @@ impl Follow {
             records,
             reports,
             current,
+            linked,
             has_spoken: false,
             passed,
             done,
@@ -352,6 +384,9 @@ impl Run<'_> {
     /// Returns the steps that are still to take, the most urgent first.
     fn steps(&self, record: &Record) -> Vec<(Step, u64)> {
         let mut steps = Vec::from_iter(record.head.map(|head| (Step::Switch, head)));
+        let is_lost =
+            |it: &u64| self.current.is_none() && record.head != Some(*it) && record.versions.contains_key(it);
+        steps.extend(self.linked.filter(is_lost).map(|lost| (Step::Restore, lost)));
         steps.extend(self.current.map(|current| (Step::Announce, current)));
         if !self.follow.ends {
             steps.extend(record.staged.map(|staged| (Step::Stage, staged)));
@@ -386,7 +421,7 @@ impl Run<'_> {
             return Ok(false);
         };
         obtained.map_err(endless)?;
-        let needs_check = step != Step::Prefetch && self.current != Some(version);
+        let needs_check = matches!(step, Step::Switch | Step::Stage) && self.current != Some(version);
         if needs_check && !self.passed.contains(&version) {
             let Some(checked) = self.unless_overtaken(version, record, check(installed.clone())).await else {
                 return Ok(false);
@@ -411,6 +446,7 @@ impl Run<'_> {
                 }
                 self.has_spoken = true;
             }
+            Step::Restore => self.current = Some(version),
             Step::Stage => on_event(FollowEvent::Staged(installed)),
             Step::Announce | Step::Prefetch => {}
         }

@@ -273,3 +273,21 @@ impl Write for Cursor {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn digest_from_a_transfer_ends_with_any_change_of_its_file() {
+        let (dir, mut hashed) = (tempfile::tempdir().unwrap(), Hashed::default());
+        let dir = octopii_vfs::Vfs::open_dir(&octopii_vfs::RealVfs, dir.path()).unwrap();
+        let file = dir.attributes(Path::new("")).unwrap();
+        hashed.add(file, [7; 32]);
+        assert_eq!(hashed.of(&file), Some([7; 32]));
+        let (mut grown, mut written) = (file, file);
+        grown.len += 1;
+        written.modified.seconds += 1;
+        assert_eq!([hashed.of(&grown), hashed.of(&written)], [None, None]);
+    }
+}

@@ -1,16 +1,18 @@
 //! Releases through the library: what a `put` promises, and the traps of similar tools.
 
+mod followers;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::num::NonZeroU64;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
-use octopii::identity::{PeerRole, RevocationSubject, Rights, local_authority};
+use octopii::identity::{PeerRole, Rights, local_authority};
 use octopii::kv::KeyRange;
+use octopii::raft::Recovery;
 use octopii::release::{Follow, Release, Releases, direct};
 use octopii::testing::{self, Configs};
 use octopii::transfer::TransferPlan;
@@ -18,7 +20,6 @@ use octopii::vfs::RealVfs;
 use octopii::{Client, Code, IdentitySource, OctopiiNode, OctopiiRuntime};
 use rand::RngCore;
 use tempfile::TempDir;
-use tokio::sync::Notify;
 
 use crate::{SOON, plain_node, soon, until};
 
@@ -278,113 +279,6 @@ fn bad_input_changes_nothing() {
 }
 
 #[test]
-fn readers_see_whole_versions_and_keep_an_old_one() {
-    run(1, async |world| {
-        let first = world.put("0").await;
-        let running = world.follow().once().await.unwrap();
-        let (current, is_over) = (world.path("srv/current"), Arc::new(AtomicBool::new(false)));
-        let stop = Arc::clone(&is_over);
-        let reader = std::thread::spawn(move || {
-            while !stop.load(Ordering::Relaxed) && current.parent().unwrap().exists() {
-                let version = current.with_file_name("").join(fs::read_link(&current).unwrap());
-                assert_eq!(fs::read(version.join("a")).unwrap(), fs::read(version.join("sub/b")).unwrap());
-                std::thread::yield_now();
-            }
-        });
-        let publishing = async {
-            for text in ["1", "2", "3", "4"] {
-                let version = world.put(text).await;
-                assert_eq!(world.releases.wait("site", version, SOON).await, Ok(1));
-                assert_eq!(world.text("srv/current/a"), text);
-            }
-            let previous = world.releases.undo("site").await.unwrap();
-            world.releases.wait("site", previous, SOON).await.unwrap();
-        };
-        world.beside(world.follow(), publishing).await;
-        is_over.store(true, Ordering::Relaxed);
-        reader.join().unwrap();
-        assert_eq!(world.text("srv/current/a"), "3");
-        assert_eq!(world.releases.switch_to("site", first, None).await.unwrap_err().code, Code::NotFound);
-        assert_eq!(fs::read(running.path().join("a")).unwrap(), b"0");
-    });
-}
-
-#[test]
-fn failed_check_leaves_the_old_version() {
-    run(1, async |world| {
-        let first = world.put("good").await;
-        let follow = world.follow().label("web1").check(async |version| {
-            let is_good = fs::read(version.path().join("a")).unwrap().starts_with(b"good");
-            if is_good { Ok(()) } else { Err("it is bad".to_owned()) }
-        });
-        let publishing = async {
-            world.releases.wait("site", first, SOON).await.unwrap();
-            let error = world.releases.wait("site", world.put("bad").await, SOON).await.unwrap_err();
-            assert!(error.message.contains("web1") && error.message.contains("it is bad"), "{error}");
-            assert_eq!(world.text("srv/current/a"), "good");
-
-            world.write("build/a", "good too");
-            let staged = world.releases.put("site", world.path("build")).stage().await.unwrap().version();
-            world.releases.wait("site", staged, SOON).await.unwrap();
-            assert_eq!(world.text("srv/current/a"), "good");
-            world.releases.switch_to("site", staged, None).await.unwrap();
-            world.releases.wait("site", staged, SOON).await.unwrap();
-            assert_eq!(world.text("srv/current/a"), "good too");
-        };
-        world.beside(follow, publishing).await;
-    });
-}
-
-#[test]
-fn hook_is_repeated_after_a_crash_but_not_for_ever() {
-    run(1, async |world| {
-        let (version, has_begun) = (world.put("1").await, Arc::new(Notify::new()));
-        let signal = Arc::clone(&has_begun);
-        let hanging = world.follow().once().exec(move |_| {
-            signal.notify_one();
-            std::future::pending()
-        });
-        world.beside(hanging, has_begun.notified()).await;
-
-        let runs = Arc::new(AtomicU32::new(0));
-        let counting = |successful| {
-            let runs = Arc::clone(&runs);
-            world.follow().exec(move |_| {
-                let is_successful = runs.fetch_add(1, Ordering::Relaxed) + 1 == successful;
-                std::future::ready(if is_successful { Ok(()) } else { Err("no".to_owned()) })
-            })
-        };
-        let error =
-            world.beside(counting(0), world.releases.wait("site", version, 3 * SOON)).await.unwrap_err();
-        assert!(error.message.contains("the command after the switch has failed"), "{error}");
-        assert_eq!(runs.load(Ordering::Relaxed), 5);
-        for _ in 0..2 {
-            counting(7).once().await.unwrap();
-            assert_eq!(runs.load(Ordering::Relaxed), 7);
-        }
-    });
-}
-
-#[test]
-fn write_through_a_hard_link_reaches_no_new_version() {
-    run(1, async |world| {
-        world.write("build/shared", "original");
-        world.put("1").await;
-        world.follow().once().await.unwrap();
-        assert_eq!(fs::metadata(world.path("srv/current/shared")).unwrap().mode() & 0o222, 0);
-        overwrite(&world.path("srv/current/shared"), "tampered");
-        world.put("2").await;
-        world.follow().once().await.unwrap();
-        assert_eq!(tree(&world.path("srv/current")), tree(&world.path("build")));
-
-        // The way back must not lead to the changed file.
-        world.releases.undo("site").await.unwrap();
-        world.follow().once().await.unwrap();
-        assert_eq!([world.text("srv/current/a"), world.text("srv/current/shared")], ["1", "original"]);
-    });
-}
-
-#[test]
 fn damaged_copy_is_never_passed_on_and_is_replaced() {
     run(3, async |world| {
         let version = world.put("right").await;
@@ -476,35 +370,6 @@ fn source_that_changes_after_its_digest_gives_no_version() {
 }
 
 #[test]
-fn undo_does_not_wait_for_a_check() {
-    run(1, async |world| {
-        let (first, has_begun) = (world.put("1").await, Arc::new(Notify::new()));
-        world.follow().once().await.unwrap();
-        world.put("2").await;
-        world.follow().once().await.unwrap();
-        let signal = Arc::clone(&has_begun);
-        let follow = world.follow().check(move |version| {
-            let signal = Arc::clone(&signal);
-            async move {
-                if version.version() != first {
-                    signal.notify_one();
-                    std::future::pending::<()>().await;
-                }
-                Ok(())
-            }
-        });
-        let publishing = async {
-            world.write("build/a", "3");
-            world.releases.put("site", world.path("build")).stage().await.unwrap();
-            has_begun.notified().await;
-            assert_eq!(world.releases.undo("site").await, Ok(first));
-            world.releases.wait("site", first, SOON).await.unwrap();
-        };
-        world.beside(follow, publishing).await;
-    });
-}
-
-#[test]
 fn member_with_a_broken_disk_stops_nobody() {
     run(3, async |world| {
         fs::write(world.configs[0].data_dir.join("releases"), "").unwrap();
@@ -513,105 +378,6 @@ fn member_with_a_broken_disk_stops_nobody() {
         let version = releases.put("site", source).await.unwrap().version();
         assert_eq!(releases.get("site", None, world.path("copy")).await, Ok(version));
         world.until("the reason", |it| it.versions()[0].errors().contains_key(&1)).await;
-    });
-}
-
-/// A new cluster has the same numbers for other versions.
-#[test]
-fn version_of_another_cluster_is_neither_taken_nor_overwritten() {
-    let earlier = tempfile::tempdir().unwrap();
-    run(1, async |world| {
-        world.put("old").await;
-        world.releases.follow("site", earlier.path()).once().await.unwrap();
-    });
-    run(1, async |world| {
-        let version = world.put("new").await;
-        let follow = || world.releases.follow("site", earlier.path()).once();
-        assert!(follow().await.unwrap_err().message.contains("has followed another cluster"));
-        let old = fs::canonicalize(earlier.path().join("current/..")).unwrap();
-        let place = old.with_file_name(version.to_string());
-        fs::rename(old, &place).unwrap();
-        fs::remove_file(earlier.path().join("state")).unwrap();
-        assert!(follow().await.unwrap_err().message.contains("is a version of another cluster"));
-        assert_eq!(fs::read(place.join("files/a")).unwrap(), b"old");
-
-        // Such directories lie in the way of the next upload.
-        for number in version + 1..version + 20 {
-            fs::create_dir_all(world.copy(0, number)).unwrap();
-        }
-        let next = world.put("newer").await;
-        assert!(next < version + 20);
-        assert_eq!(tree(&world.copy(0, next)), tree(&world.path("build")));
-    });
-}
-
-#[test]
-fn follower_sets_up_a_removed_directory_again() {
-    run(1, async |world| {
-        let publishing = async {
-            for (text, removed) in
-                [("1", "srv"), ("2", "srv/versions"), ("3", "srv/current"), ("4", "srv/incoming")]
-            {
-                let version = world.put(text).await;
-                assert_eq!(world.releases.wait("site", version, SOON).await, Ok(1));
-                assert_eq!(world.text("srv/current/a"), text);
-                fs::rename(world.path(removed), world.path(text)).unwrap();
-            }
-            assert_eq!(world.releases.wait("site", world.put("5").await, SOON).await, Ok(1));
-        };
-        world.beside(world.follow(), publishing).await;
-        fs::remove_file(world.path("srv/current")).unwrap();
-        world.write("srv/current/mine", "");
-        assert!(world.follow().once().await.unwrap_err().message.contains("move it away"));
-    });
-}
-
-#[test]
-fn follower_restores_its_version_and_runs_the_hook_again() {
-    run(1, async |world| {
-        let (first, runs, home) = (world.put("good").await, Arc::new(AtomicU32::new(0)), world.path("srv"));
-        let counted = Arc::clone(&runs);
-        let follow = world.follow().exec(move |_| {
-            // The follower then writes its state into an empty directory.
-            if counted.fetch_add(1, Ordering::Relaxed) == 0 {
-                fs::remove_dir_all(&home).and_then(|()| fs::create_dir(&home)).unwrap();
-            }
-            std::future::ready(Ok(()))
-        });
-        let follow = follow.check(move |it| {
-            std::future::ready((it.version() == first).then_some(()).ok_or_else(|| "no".to_owned()))
-        });
-        let has_run = async |times| until("the hook", || runs.load(Ordering::Relaxed) == times).await;
-        let removing = async {
-            has_run(2).await;
-            fs::remove_dir_all(world.path("srv/current/sub")).unwrap();
-            world.releases.switch_to("site", first, None).await.unwrap();
-            world.releases.wait("site", first, SOON).await.unwrap();
-            assert_eq!(world.text("srv/current/sub/b"), "good");
-
-            fs::remove_dir_all(world.path("srv/current/sub")).unwrap();
-            fs::remove_file(world.path("srv/current/a")).unwrap();
-            world.releases.switch_to("site", first, None).await.unwrap();
-            has_run(3).await;
-            fs::remove_file(world.path("srv/current")).unwrap();
-            world.put("bad").await;
-            has_run(4).await;
-        };
-        world.beside(follow, removing).await;
-        assert_eq!(world.text("srv/current/a"), "good");
-    });
-}
-
-#[test]
-fn one_client_follows_into_two_directories() {
-    run(1, async |world| {
-        let follow = |dir| world.releases.follow("site", world.path(dir));
-        let publishing = async {
-            world.until("two followers", |it| it.followers().len() == 2).await;
-            assert_eq!(world.releases.wait("site", world.put("1").await, SOON).await, Ok(2));
-        };
-        world.beside(follow("one"), world.beside(follow("two"), publishing)).await;
-        assert_eq!([world.text("one/current/a"), world.text("two/current/a")], ["1", "1"]);
     });
 }
 
@@ -640,7 +406,8 @@ fn forced_removal_names_the_versions_that_it_loses() {
             fs::remove_file(world.copy(member, version).join("a")).unwrap();
         }
         world.releases.verify("site", None).await.unwrap();
-        world.nodes[0].remove_member(3).await.unwrap_err();
+        let error = world.nodes[0].remove_member(3).await.unwrap_err().to_string();
+        assert!(error.contains(&format!("only node 3 holds version {version}")), "{error}");
         assert_eq!(world.releases.give_up(3).await.unwrap(), [("site".to_owned(), version)]);
         world.nodes[0].remove_member(3).await.unwrap();
         world.until("the loss", |it| it.versions()[0].holders().is_empty()).await;
@@ -648,17 +415,29 @@ fn forced_removal_names_the_versions_that_it_loses() {
 }
 
 #[test]
-fn revoked_follower_ends() {
-    run(1, async |world| {
-        let version = world.put("1").await;
-        let IdentitySource::LocalAuthority(dir) = &world.configs[0].identity else { unreachable!() };
-        let revocation =
-            local_authority(&RealVfs, dir).unwrap().revoke(RevocationSubject::Node(100), 1).unwrap();
-        let revoking = async {
-            world.releases.wait("site", version, SOON).await.unwrap();
-            world.nodes[0].revoke(&revocation).await.unwrap();
+fn recovery_keeps_the_copies_of_the_survivor_and_names_the_others() {
+    run(3, async |world| {
+        let (lost, kept) = (world.put("1").await, world.put("2").await);
+        world.until_all_hold().await;
+        // The log of the survivor must have the last record.
+        world.nodes[0].releases().status("site").await.unwrap();
+        for node in &world.nodes {
+            node.shutdown().await;
+        }
+        fs::remove_dir_all(world.copy(0, lost).parent().unwrap()).unwrap();
+        Recovery::open(&world.configs[0].data_dir).unwrap().commit().unwrap();
+        let survivor = OctopiiNode::start(world.configs[0].clone(), &world.runtime).await.unwrap();
+        let is_settled = |it: &Release| {
+            let [older, newer] = it.versions() else { return false };
+            older.holders().is_empty() && older.errors().contains_key(&1) && newer.holders() == [1]
         };
-        let (ended, ()) = tokio::join!(world.follow().into_future(), revoking);
-        assert_eq!(ended.unwrap_err().code, Code::PermissionDenied);
+        world.until("the check of both versions", is_settled).await;
+        let releases = survivor.releases();
+        assert_eq!(releases.get("site", None, world.path("copy")).await, Ok(kept));
+        assert_eq!(world.text("copy/a"), "2");
+        assert!(releases.undo("site").await.unwrap_err().message.contains("no member holds"));
+        world.write("build/a", "3");
+        assert!(releases.put("site", world.path("build")).await.unwrap().version() > kept);
+        survivor.shutdown().await;
     });
 }

@@ -174,7 +174,8 @@ pub(super) fn recover(output: Output, dir: &Path, is_confirmed: bool) -> Result<
     recovery.commit().map_err(Failure::failed)?;
     output.result(
         format_args!(
-            "start node {node} as before, then let new nodes join; never start the removed nodes again"
+            "start node {node} as before, then let new nodes join; never start the removed nodes again\n\
+             if you use releases, `octopii release list` then names the versions that were lost with them"
         ),
         &json!({ "node": node, "last_log": last, "removed": others.keys().collect::<Vec<_>>() }),
     );

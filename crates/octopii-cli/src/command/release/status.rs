@@ -63,11 +63,11 @@ fn summary(release: &Release) -> String {
         vec![release.current().map_or("no current version".to_owned(), |it| format!("version {it}"))];
     parts.extend(release.staged().map(|staged| format!("{staged} is staged")));
     parts.push(format!("{} kept", counted(committed().count() as u64, "version")));
-    let lost = committed().filter(|it| it.holders().is_empty());
-    parts.extend(lost.map(|it| match it.errors().is_empty() {
-        true => format!("the members are looking for {}", it.version()),
-        false => format!("no member holds {}", it.version()),
-    }));
+    for (is_open, words) in [(true, "the members are looking for"), (false, "no member holds")] {
+        let lost = committed().filter(|it| it.holders().is_empty() && it.errors().is_empty() == is_open);
+        let lost: Vec<_> = lost.map(|it| it.version().to_string()).collect();
+        parts.extend((!lost.is_empty()).then(|| format!("{words} {}", lost.join(" or "))));
+    }
     parts.join(", ")
 }
 
