@@ -206,6 +206,10 @@ impl Judge for Destination {
         self.keep.lock().behind_link(path)
     }
 
+    fn first_snapshot(&self) -> Option<DirHandle> {
+        self.older.get()?.first().map(|(_, dir)| dir.clone())
+    }
+
     fn is_searched(&self, path: &Path, is_directory: bool) -> bool {
         let is_sent = || {
             self.scope.admits(path, is_directory)

@@ -31,6 +31,11 @@ pub trait Judge: Send + Sync + fmt::Debug {
     /// Returns whether the search for moved files may look at an entry, and into a directory.
     fn is_searched(&self, path: &Path, is_directory: bool) -> bool;
 
+    /// Returns the older snapshot in which that search looks, in place of the destination.
+    fn first_snapshot(&self) -> Option<DirHandle> {
+        None
+    }
+
     /// Called when all entries are settled, before the removal of those that the source lacks.
     fn finish(&self) -> io::Result<()>;
 

@@ -69,6 +69,8 @@ pub(crate) struct Checker {
     pub(crate) pulse: Arc<TransferActivity>,
     /// The older snapshots, as paths from `top`.
     snapshots: Vec<PathBuf>,
+    /// The first of them, for the search for moved files.
+    pub(crate) first_snapshot: Option<DirHandle>,
     top: OnceCell<DirHandle>,
     /// Whether a requested file has had a basis in an older snapshot.
     pub(crate) has_bases: bool,
@@ -117,6 +119,7 @@ impl Checker {
             is_corrected: Cell::new(false),
             pulse: Arc::default(),
             snapshots: Vec::new(),
+            first_snapshot: None,
             top: OnceCell::new(),
             has_bases: false,
         })

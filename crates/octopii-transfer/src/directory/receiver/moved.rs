@@ -10,7 +10,9 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{Attributes, EntryKind, Names, OpenMode, Timestamp, clone_content, copy_content};
+use octopii_vfs::{
+    Attributes, DirHandle, EntryKind, Names, OpenMode, Timestamp, clone_content, copy_content,
+};
 
 use super::commit::{Staged, discard};
 use super::compare::{Checker, PageResult};
@@ -43,7 +45,28 @@ fn key(size: u64, modified: Timestamp, path: &Path) -> Key {
     (size, modified, path.as_os_str().as_bytes().iter().rev().copied().collect())
 }
 
-/// The files of the destination, as far as the search has come. It begins with the first file that is worth it.
+/// The directory to search. Its methods take the paths of the destination.
+struct Place<'a> {
+    root: &'a Root,
+    /// A copy that begins from an older snapshot has the old names only there.
+    snapshot: Option<DirHandle>,
+}
+
+impl Place<'_> {
+    fn dir(&self) -> &DirHandle {
+        self.snapshot.as_ref().unwrap_or(&self.root.base)
+    }
+
+    fn locate<'p>(&self, path: &'p Path) -> &'p Path {
+        if self.snapshot.is_some() { self.root.within(path) } else { path }
+    }
+
+    fn attributes(&self, path: &Path) -> Option<Attributes> {
+        self.dir().attributes(self.locate(path)).ok()
+    }
+}
+
+/// The files of a [`Place`], as far as the search has come. It begins with the first file that is worth it.
 #[derive(Debug, Default)]
 pub(crate) struct Search {
     files: BTreeSet<Key>,
@@ -61,20 +84,22 @@ pub(crate) struct Search {
 impl Search {
     /// Changes the verdict on each wanted file of a page for which the receiver may have the content. Blocks.
     pub(crate) fn suggest(&mut self, root: &Root, checker: &Checker, page: &mut PageResult) {
-        if root.fresh && !checker.has_bases {
+        let snapshot = checker.first_snapshot.clone().or_else(|| root.judge.as_ref()?.first_snapshot());
+        let (is_empty, place) = (root.fresh && snapshot.is_none(), Place { root, snapshot });
+        if is_empty && !checker.has_bases {
             return;
         }
         let wanted = (page.first..).zip(&mut page.verdicts).filter(|(_, it)| **it == Verdict::Wanted);
         let wanted =
             wanted.filter_map(|(entry, verdict)| Some((entry, verdict, checker.awaited.get(entry)?)));
         let wanted = wanted.filter(|(_, _, file)| file.size > TINY).map(|(entry, verdict, file)| {
-            let old = (!root.fresh).then(|| root.base.attributes(&file.path).ok()).flatten();
+            let old = if is_empty { None } else { place.attributes(&file.path) };
             (entry, verdict, file, old)
         });
         let wanted: Vec<_> = wanted.collect();
         // After a swap or a rotation of names, the content is in another file that this page replaces.
         let (mut replaced, mut alike, mut looks) = (BTreeSet::new(), BTreeMap::<_, u32>::new(), 0_u64);
-        for (_, _, file, old) in wanted.iter().filter(|_| !root.fresh) {
+        for (_, _, file, old) in wanted.iter().filter(|_| !is_empty) {
             let old_file = old.filter(|old| old.kind == EntryKind::File);
             replaced.extend(old_file.map(|old| key(old.len, old.modified, &file.path)));
             *alike.entry((file.size, file.modified)).or_default() += 1;
@@ -97,7 +122,7 @@ impl Search {
                 looks = looks.saturating_add(LOOKS_PER_FILE + file.size / BYTES_PER_LOOK);
             }
         }
-        while looks > 0 && checker.pulse.work() && self.step(root, checker).is_some() {
+        while looks > 0 && checker.pulse.work() && self.step(&place, checker).is_some() {
             looks -= 1;
         }
         for (entry, verdict, file, old) in wanted {
@@ -115,10 +140,11 @@ impl Search {
             let near = find(&replaced, &file).filter(|path| is_searched(root, checker, path, false));
             let is_held = near.is_some() && !is_small(file.size) && Arc::strong_count(&self.held) <= MAX_HELD;
             // An earlier page can have replaced what the search has seen.
-            let far = || find(&self.files, &file).filter(|path| root.base.attributes(path).is_ok_and(fits));
+            let far = || find(&self.files, &file).filter(|path| place.attributes(path).is_some_and(fits));
             let Some(path) = near.or_else(far) else { continue };
-            let open = is_held.then(|| root.base.open(&path, OpenMode::Read).ok()).flatten();
-            let (dir, held) = (Arc::clone(&root.base), open.map(|open| (open, Arc::clone(&self.held))));
+            let (dir, path) = (Arc::clone(place.dir()), place.locate(&path).to_owned());
+            let open = is_held.then(|| dir.open(&path, OpenMode::Read).ok()).flatten();
+            let held = open.map(|open| (open, Arc::clone(&self.held)));
             *verdict = Verdict::Similar;
             checker.awaited.set_basis(entry, Some(Basis { dir, path, may_be_equal: true, held }));
         }
@@ -132,20 +158,20 @@ impl Search {
     }
 
     /// Looks at one entry. Returns `None` at the end. What cannot be read is sent again, so errors do not matter.
-    fn step(&mut self, root: &Root, checker: &Checker) -> Option<()> {
+    fn step(&mut self, place: &Place<'_>, checker: &Checker) -> Option<()> {
         let Some((dir, names)) = &mut self.current else {
             let dir = self.dirs.pop_front()?;
             self.dir_bytes -= PATH_COST + dir.as_os_str().len();
-            self.current = root.base.list(&dir).ok().map(|names| (dir, names));
+            self.current = place.dir().list(place.locate(&dir)).ok().map(|names| (dir, names));
             return Some(());
         };
         let Some(path) = names.find(|name| !is_own_name(name.as_bytes())).map(|name| dir.join(name)) else {
             return self.current.take().map(drop);
         };
-        let Ok(found) = root.base.attributes(&path) else { return Some(()) };
+        let Some(found) = place.attributes(&path) else { return Some(()) };
         let is_allowed = || {
-            is_searched(root, checker, &path, found.kind == EntryKind::Directory)
-                && root.base.crosses_mount(&path).is_ok_and(|crosses| !crosses)
+            is_searched(place.root, checker, &path, found.kind == EntryKind::Directory)
+                && place.dir().crosses_mount(place.locate(&path)).is_ok_and(|crosses| !crosses)
         };
         let is_queued = self.start.as_ref().is_some_and(|start| start.starts_with(&path));
         match found.kind {

@@ -105,3 +105,27 @@ async fn swapped_rotated_and_overwritten_names_do_not_travel() {
     }
     assert_eq!(b.hidden(true), [""; 0]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_snapshot_takes_moved_files_from_the_older_one() {
+    let (a, b) = (Node::new(1), Node::new(2));
+    b.open_trees(|inbox| inbox);
+    for (n, name) in (1..).zip(["x", "y", "d/log", "private/key"]) {
+        put(&a.tree(), name, &content(if n == 3 { 2 * BLOCK } else { 100 }, n));
+        set_time(&a.tree().join(name), n.into());
+    }
+    a.send_plan(&b, |plan| plan.set_name(Some("1".into()))).await.unwrap();
+    let before = read_tree(&b.inbox().join("1"));
+    for (from, to) in [("x", "t"), ("y", "x"), ("t", "y"), ("d/log", "log.1"), ("private/key", "key")] {
+        fs::rename(a.tree().join(from), a.tree().join(to)).unwrap();
+    }
+    fs::remove_dir(a.tree().join("private")).unwrap();
+    let mut exclude = Exclude::default();
+    exclude.add("private/");
+    let sending = a.send_plan(&b, |plan| {
+        plan.set_name(Some("2".into())).set_link_dest(vec!["../1".into()]).set_exclude(exclude)
+    });
+    assert_eq!(sending.await.unwrap().sent_bytes, 100, "only the file from the excluded directory");
+    assert!(read_tree(&b.inbox().join("2")) == read_tree(&a.tree()));
+    assert!(read_tree(&b.inbox().join("1")) == before);
+}

@@ -24,7 +24,10 @@ impl Checker {
         let own = own.unwrap_or_else(|| root.staging.absolute(&root.path));
         for typed in &self.terms.link_dest {
             match open_snapshot(&*self.service.vfs, &own, typed) {
-                Ok((dir, _)) => self.snapshots.push(below_top(&dir)),
+                Ok((dir, open)) => {
+                    self.snapshots.push(below_top(&dir));
+                    self.first_snapshot.get_or_insert(open);
+                }
                 Err(_) => missing = missing.or(Some(typed.clone())),
             }
         }
