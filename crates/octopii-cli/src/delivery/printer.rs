@@ -334,9 +334,10 @@ fn directory_line(peer: &str, path: &Path, verb: &str, report: &TreeReport, dry_
         );
     }
     // A peer of an earlier release does not tell a fetcher what it has sent.
-    let is_known = verb == "sent" || report.sent_bytes > 0;
+    let (is_known, way) =
+        if verb == "sent" { (true, "uploaded") } else { (report.sent_bytes > 0, "downloaded") };
     let size = match is_known && report.sent_bytes + report.resumed_bytes < report.stored_bytes {
-        true => format!("{size}, {} uploaded", bytes(report.sent_bytes)),
+        true => format!("{size}, {} {way}", bytes(report.sent_bytes)),
         false => size,
     };
     let before = match report.retries {

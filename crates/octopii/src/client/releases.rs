@@ -145,11 +145,13 @@ impl Client {
             let install = move |shelf: &Shelf| {
                 shelf.verify(&at, &content, Depth::Full).and_then(|()| shelf.install(&at, version))
             };
-            let installed =
-                match Box::pin(self.with_any_member((name, Some(version)), is_transient, receive)).await {
-                    Ok(shelf) => desk.on_locked((&shelf, &place), install).await,
-                    Err(error) => Err(error),
-                };
+            let installed = match Box::pin(self.with_any_member((name, Some(version)), is_transient, receive))
+                .await
+            {
+                Ok(shelf) => desk.on_locked((&shelf, &place), install).await,
+                Err(error) if is_transient(&error) => Err(Box::pin(self.blame(name, version, error)).await),
+                Err(error) => Err(error),
+            };
             match installed {
                 Err(damage) if damage.code == Code::DataLoss && !is_suspect => {
                     tracing::warn!("version {version} of {name} is compared by content: {}", damage.message);
@@ -158,6 +160,25 @@ impl Client {
                 ended => return ended,
             }
         }
+    }
+
+    /// Explains the `error` of the first member that could not send a version, which need not be a holder.
+    async fn blame(&self, name: &str, version: u64, error: Status) -> Status {
+        let read = Read { name: Some(name.to_owned()), ..Read::default() };
+        let View { members, records, .. } = self.read_releases(&read).await.unwrap_or_default();
+        let Some(known) = records.first().and_then(|record| record.versions.get(&version)) else {
+            return error;
+        };
+        let holders: Vec<_> = known.holders.iter().map(|(node, _)| format!("node {node}")).collect();
+        // After a recovery, a member can still be reading its copy.
+        if holders.is_empty() && members.iter().all(|it| known.troubles.contains_key(&it.id)) {
+            let why =
+                format!("no member holds version {version}: publish it again, or restore it from a backup");
+            return Status::new(Code::FailedPrecondition, why);
+        }
+        let holders = if holders.is_empty() { "none yet".to_owned() } else { holders.join(", ") };
+        let why = format!("no holder of version {version} ({holders}) has sent it: {}", error.message);
+        Status { message: why, ..error }
     }
 
     /// Returns the members that are not among the nodes of this client, the last choice first. Without an answer, it knows none.
@@ -179,6 +200,11 @@ fn explain(status: Status) -> Status {
         Code::Unimplemented => {
             Status::new(status.code, "releases need a cluster with 0.1.2 on every member: upgrade them")
         }
+        // The store is no state machine of the user.
+        Code::FailedPrecondition => Status {
+            message: status.message.trim_start_matches("the state machine refused: ").to_owned(),
+            ..status
+        },
         _ => status,
     }
 }

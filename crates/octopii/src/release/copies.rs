@@ -47,15 +47,8 @@ impl Releases {
         dir: PathBuf,
     ) -> BoxFuture<'a, Result<u64, Status>> {
         Box::pin(async move {
-            let (record, view) = self.read(name, None, false).await?;
+            let record = self.record(name).await?;
             let (version, known) = find(&record, version)?;
-            // After a recovery, a member can still be reading its copy.
-            if known.holders.is_empty() && view.members.iter().all(|it| known.troubles.contains_key(&it.id)) {
-                let why = format!(
-                    "no member holds version {version}: publish it again, or restore it from a backup"
-                );
-                return Err(Status::new(Code::FailedPrecondition, why));
-            }
             let content = known.content;
             // The new directory replaces an empty one, and must not replace a link to it.
             let dir = self.desk.on(&self.desk.vfs, move |vfs| vfs.canonicalize(&dir).unwrap_or(dir)).await;

@@ -178,8 +178,10 @@ impl Follow {
         if let Some(last) = last.filter(|_| !self.ends) {
             let report = Report { has_stopped: true, ..last.borrow().clone() };
             let leaving = Box::pin(client.change_release(&self.name, Change::Report(report)));
-            if let Some(Err(error)) = client.executor().timeout(LEAVING, leaving).await {
-                tracing::debug!("the follower leaves the status with its lease: {error}");
+            if !matches!(client.executor().timeout(LEAVING, leaving).await, Some(Ok(_))) {
+                let warning =
+                    "the cluster has not confirmed the stop, so `--wait` can wait 30 s for this follower";
+                (self.on_event)(FollowEvent::Warning(warning.to_owned()));
             }
         }
         Ok(())
@@ -209,7 +211,11 @@ impl Follow {
         octopii_raft::releases::check_name(name).map_err(|why| Status::new(Code::InvalidArgument, why))?;
         client.rights().check_release(name, !self.ends)?;
         let (own, dir, was_own) = (name.clone(), self.dir.clone(), last.is_some());
-        let site = desk.on(&desk.vfs, move |vfs| Site::open(vfs, &dir, &own, was_own)).await?;
+        let site = desk.on(&desk.vfs, move |vfs| Site::open(vfs, &dir, &own, was_own)).await;
+        // `Unavailable` would point to the cluster, but a rival has the directory.
+        let site = site.map_err(|e| {
+            if is_transient(&e) { Status::new(Code::FailedPrecondition, e.message) } else { e }
+        })?;
         let label = shortened(&self.label.clone().unwrap_or_else(|| display_path(&site.shelf.path)));
         // Machines from one image have the same state, but other labels.
         let mark = Digest::of(label.as_bytes()).0.first_chunk().map_or(0, |it| u64::from_le_bytes(*it));

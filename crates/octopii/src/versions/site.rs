@@ -16,7 +16,7 @@ use super::shelf::{FILES, INCOMING, Shelf, VERSIONS, installed, unless};
 use crate::certificates::now;
 
 /// Names the release. Octopii removes versions only from a directory with this file.
-const MARKER: &str = "octopii-release";
+pub(super) const MARKER: &str = "octopii-release";
 const STATE: &str = "state";
 const CURRENT: &str = "current";
 const NEXT: &str = ".octopii-current";

@@ -12,6 +12,8 @@ use octopii_transfer::{Exclude, Source, display_path};
 use octopii_vfs::{DirHandle, DirLayer, EntryKind, FileKind, Names, Vfs, VfsDir};
 
 use super::manifest::{Hashed, failed, scan};
+use super::shelf::VERSIONS;
+use super::site::MARKER;
 
 /// A directory without its excluded entries, or a file as the only entry of one. The digest and the upload both read this
 /// view, so they agree on the entries.
@@ -31,6 +33,13 @@ impl Selection {
     pub(crate) fn read(vfs: &dyn Vfs, path: &Path, exclude: Exclude) -> Result<(Self, Content), Status> {
         let invalid = |why: String| Status::new(Code::InvalidArgument, why);
         exclude.check().map_err(|error| invalid(error.to_string()))?;
+        if vfs.metadata(&path.join(MARKER)).is_ok() && vfs.metadata(&path.join(VERSIONS)).is_ok() {
+            let (path, current) = (display_path(path), path.join("current"));
+            return Err(invalid(format!(
+                "{path} has the versions of a release: publish {}",
+                display_path(&current)
+            )));
+        }
         let open = || {
             let (real, typed, exclude) = (vfs.canonicalize(path)?, path.to_owned(), Arc::new(exclude));
             Ok(match (vfs.metadata(&real)?.kind, real.parent(), path.file_name().zip(real.file_name())) {

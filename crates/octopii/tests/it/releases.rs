@@ -225,6 +225,13 @@ fn content_decides_and_not_size_and_time() {
         let newer = |name| fs::metadata(world.path("srv/current").join(name)).unwrap();
         assert_eq!(older("model").ino(), newer("model").ino());
         assert!(older("a").mtime() < newer("a").mtime());
+
+        world.write("build/data", noise(300_000));
+        world.releases.put("site", &source).await.unwrap();
+        fs::rename(world.path("build/data"), world.path("build/sub/renamed")).unwrap();
+        assert_eq!(world.releases.put("site", &source).await.unwrap().sent_bytes(), 0);
+        world.follow().once().await.unwrap();
+        assert!(tree(&world.path("srv/current")) == tree(&source));
     });
 }
 
@@ -265,6 +272,9 @@ fn bad_input_changes_nothing() {
         assert_eq!(follow("typo").await.unwrap_err().code, Code::NotFound);
         follow("site").await.unwrap();
         assert!(follow("typo").await.unwrap_err().message.contains("belongs to"));
+        assert!(
+            releases.put("site", world.path("other")).await.unwrap_err().message.contains("other/current")
+        );
 
         world.write("srv/index.html", "mine");
         assert!(world.follow().await.unwrap_err().message.contains("has other content"));
@@ -393,6 +403,7 @@ fn large_file_of_a_damaged_holder_is_refused() {
         assert!(!world.path("bad").exists());
         let error = world.releases.get("site", None, world.path("bad")).await.unwrap_err();
         assert!(error.message.contains("no member holds"), "{error}");
+        assert_eq!(world.follow().once().await.unwrap_err(), error);
     });
 }
 
@@ -435,7 +446,7 @@ fn recovery_keeps_the_copies_of_the_survivor_and_names_the_others() {
         let releases = survivor.releases();
         assert_eq!(releases.get("site", None, world.path("copy")).await, Ok(kept));
         assert_eq!(world.text("copy/a"), "2");
-        assert!(releases.undo("site").await.unwrap_err().message.contains("no member holds"));
+        assert!(releases.undo("site").await.unwrap_err().message.starts_with("no member holds"));
         world.write("build/a", "3");
         assert!(releases.put("site", world.path("build")).await.unwrap().version() > kept);
         survivor.shutdown().await;

@@ -50,7 +50,7 @@ pub(super) fn findings(output: Output, name: &str, findings: &[Finding]) -> Resu
     match findings.iter().filter(|it| it.error().is_some()).count() {
         0 => Ok(()),
         bad => Err(Failure::failed(format!(
-            "{bad} of {} copies are not intact. Running members replace theirs from a holder: `octopii release status \
+            "{bad} of {} copies are not intact. Running members replace theirs if an intact one exists: `octopii release status \
              {name}` shows the result",
             findings.len()
         ))),

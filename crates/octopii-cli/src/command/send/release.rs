@@ -20,7 +20,9 @@ pub(super) async fn send(delivery: &mut Delivery, item: &Item) -> Result<(), Fai
     let (bars, mut plan, node) =
         (TransferBars::new(output, &hosts.found), item.options.clone(), delivery.node.clone());
     plan.on_progress(Arc::new(bars.callback()));
-    let sender = delivery.wait(NOT_SWITCHED, &bars, pin!(Sender::new(&node, &item.path, plan))).await??;
+    // The end of a wait removes its bars for good.
+    let none = TransferBars::new(output, &[]);
+    let sender = delivery.wait(NOT_SWITCHED, &none, pin!(Sender::new(&node, &item.path, plan))).await??;
     let addresses: Vec<_> = hosts.addresses().collect();
     let uploads = delivery.wait(NOT_SWITCHED, &bars, pin!(sender.upload(&addresses))).await?;
     let report = |label: &str, error: &str| {
