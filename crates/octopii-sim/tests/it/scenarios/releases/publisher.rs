@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use octopii::release::{Release, Releases};
+use octopii::release::{Finding, Release, Releases};
 use octopii::{Code, Status};
 use octopii_sim::{Machine, Outcome, Rng};
 use octopii_transport::Identity;
@@ -121,15 +121,14 @@ async fn conclude(releases: &Releases, world: &World) -> Outcome {
     while world.idle.get() < PUBLISHERS.len() {
         sleep(POLL).await;
     }
-    loop {
-        let findings = releases.verify(NAME, None).await;
-        if findings.as_ref().is_ok_and(|all| all.iter().all(|it| it.error().is_none())) {
-            break;
+    let verified = loop {
+        match releases.verify(NAME, None).await {
+            Ok(all) if all.iter().all(|it| it.error().is_none()) => break all,
+            findings => tracing::info!("the members are not complete: {findings:?}"),
         }
-        tracing::info!("the members are not complete: {findings:?}");
         sleep(10 * POLL).await;
-    }
-    world.model.lock().expect_repairs();
+    };
+    world.model.lock().expect_repairs(&verified.iter().map(Finding::version).collect());
     loop {
         // An order with an unknown outcome can still arrive.
         world.head.set(audit(releases, world).await?.and_then(|release| release.current()));
