@@ -288,7 +288,7 @@ fn stopped_follower_leaves_the_status_but_keeps_its_version() {
                 assert_eq!(world.releases.wait("site", world.put(text).await, SOON).await, Ok(1));
             }
         };
-        world.beside(other, publishing).await;
+        Box::pin(world.beside(other, publishing)).await;
         // It may only be restarting.
         assert_eq!(world.releases.status("site").await.unwrap().versions()[0].version(), version);
         assert_eq!(world.text("srv/current/a"), "1");
