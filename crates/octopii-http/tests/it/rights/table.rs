@@ -142,7 +142,7 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
     let read = |name: Value| Json(json!({ "name": name, "known": null, "has_followers": true }));
     let report = json!({
         "node": 0, "id": 0, "label": "", "current": null, "is_announced": false, "staged": null, "ordered": 0,
-        "refused": [], "error": null,
+        "refused": [], "error": null, "has_stopped": false,
     });
     let content = json!({ "digest": vec![0; 32], "files": 0, "bytes": 0 });
     let order = json!({ "version": 1, "ordered": 0, "is_staged": false, "keep": null });
