@@ -256,10 +256,8 @@ impl Model {
         self.damage.extend(shared.map(|(version, _)| (host.to_owned(), *version, path.to_owned())));
     }
 
-    /// Ends the excuses for the members, which have verified and repaired their copies. Only the unfinished version of a dead
-    /// publisher keeps its excuse: it waits for the end of its lease, and nobody reads it.
-    pub(super) fn expect_repairs(&mut self, verified: &BTreeSet<u64>) {
-        let is_unfinished = |version| !verified.contains(&version) && !self.acknowledged.contains(&version);
-        self.damage.retain(|(host, version, _)| !host.starts_with("node") || is_unfinished(*version));
+    /// Ends the excuses for the members, which have verified and repaired their copies.
+    pub(super) fn expect_repairs(&mut self) {
+        self.damage.retain(|(host, ..)| !host.starts_with("node"));
     }
 }

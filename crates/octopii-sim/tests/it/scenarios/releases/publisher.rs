@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use octopii::release::{Finding, Release, Releases};
+use octopii::release::{Release, Releases, Version};
 use octopii::{Code, Status};
 use octopii_sim::{Machine, Outcome, Rng};
 use octopii_transport::Identity;
@@ -121,14 +121,19 @@ async fn conclude(releases: &Releases, world: &World) -> Outcome {
     while world.idle.get() < PUBLISHERS.len() {
         sleep(POLL).await;
     }
-    let verified = loop {
-        match releases.verify(NAME, None).await {
-            Ok(all) if all.iter().all(|it| it.error().is_none()) => break all,
-            findings => tracing::info!("the members are not complete: {findings:?}"),
-        }
+    // `verify` reads only committed versions. That of a dead publisher must end with its lease.
+    while !releases.status(NAME).await.is_ok_and(|it| it.versions().iter().all(Version::committed)) {
         sleep(10 * POLL).await;
-    };
-    world.model.lock().expect_repairs(&verified.iter().map(Finding::version).collect());
+    }
+    loop {
+        let findings = releases.verify(NAME, None).await;
+        if findings.as_ref().is_ok_and(|all| all.iter().all(|it| it.error().is_none())) {
+            break;
+        }
+        tracing::info!("the members are not complete: {findings:?}");
+        sleep(10 * POLL).await;
+    }
+    world.model.lock().expect_repairs();
     loop {
         // An order with an unknown outcome can still arrive.
         world.head.set(audit(releases, world).await?.and_then(|release| release.current()));
