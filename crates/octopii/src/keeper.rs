@@ -350,7 +350,7 @@ fn collect(
         tracing::warn!("cannot remove an old version: {}", error.message);
     }
     if recorded.is_empty() {
-        shelf.remove_if_empty(INHERITED)?;
+        shelf.remove_if_empty(Some(INHERITED))?;
     }
     Ok(present)
 }

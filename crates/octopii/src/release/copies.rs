@@ -71,7 +71,13 @@ impl Releases {
                 _ => Ok((Shelf::create(vfs, &parent.join(below))?, Shelf::open(vfs, &parent)?)),
             };
             let (shelf, parent) = self.desk.on(&self.desk.vfs, open).await?;
-            self.copy(&shelf, name, version, content).await?;
+            if let Err(error) = self.copy(&shelf, name, version, content).await {
+                // Only arrived files are worth keeping for the next call.
+                if let Err(e) = self.desk.on(&shelf, |shelf| shelf.remove_if_empty(None)).await {
+                    tracing::debug!("cannot remove an empty directory: {e}");
+                }
+                return Err(error);
+            }
             let publish =
                 move |parent: &Shelf| parent.extract(&hidden, &installed(version).join(FILES), own.as_ref());
             self.desk.on(&parent, publish).await.map_err(failed(&dir)).map(|()| version)

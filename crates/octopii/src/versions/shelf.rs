@@ -293,7 +293,7 @@ impl Shelf {
     }
 
     /// Removes the shelf with its file `state` if it has no versions, not even unfinished ones. Returns whether it has.
-    pub(crate) fn remove_if_empty(&self, state: &str) -> Result<bool, Status> {
+    pub(crate) fn remove_if_empty(&self, state: Option<&str>) -> Result<bool, Status> {
         let is_empty = |name| self.dir.list(Path::new(name)).is_ok_and(|mut names| names.next().is_none());
         let (Some(parent), Some(name)) = (self.path.parent(), self.path.file_name()) else {
             return Ok(false);
@@ -303,7 +303,9 @@ impl Shelf {
         }
         let remove = || {
             [INCOMING, VERSIONS].iter().try_for_each(|name| self.dir.remove_dir(Path::new(name)))?;
-            unless(io::ErrorKind::NotFound, self.dir.remove_file(Path::new(state)))?;
+            state.map_or(Ok(()), |state| {
+                unless(io::ErrorKind::NotFound, self.dir.remove_file(Path::new(state)))
+            })?;
             unless(io::ErrorKind::DirectoryNotEmpty, self.vfs.open_dir(parent)?.remove_dir(Path::new(name)))
         };
         remove().map(|()| true).map_err(failed(&self.path))

@@ -404,6 +404,9 @@ fn large_file_of_a_damaged_holder_is_refused() {
         let error = world.releases.get("site", None, world.path("bad")).await.unwrap_err();
         assert!(error.message.contains("no member holds"), "{error}");
         assert_eq!(world.follow().once().await.unwrap_err(), error);
+        fs::create_dir(world.path("clean")).unwrap();
+        assert_eq!(world.releases.get("site", None, world.path("clean/copy")).await, Err(error));
+        assert_eq!(fs::read_dir(world.path("clean")).unwrap().count(), 0);
     });
 }
 
