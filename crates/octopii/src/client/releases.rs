@@ -200,11 +200,6 @@ fn explain(status: Status) -> Status {
         Code::Unimplemented => {
             Status::new(status.code, "releases need a cluster with 0.1.2 on every member: upgrade them")
         }
-        // The store is no state machine of the user.
-        Code::FailedPrecondition => Status {
-            message: status.message.trim_start_matches("the state machine refused: ").to_owned(),
-            ..status
-        },
         _ => status,
     }
 }

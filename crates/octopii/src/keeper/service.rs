@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt;
+use octopii_raft::ConsensusError;
 use octopii_raft::releases::{Change, check_name};
 use octopii_rpc::{Code, Context, Status};
 use octopii_transport::Right;
@@ -31,7 +32,11 @@ impl Keeper {
             self,
             async |keeper, context, (name, change): (String, Change)| {
                 let change = admit(&context, &name, change)?;
-                keeper.consensus.change_release(&name, change).await.map_err(change_status)
+                keeper.consensus.change_release(&name, change).await.map_err(|error| match error {
+                    // The usual message blames a state machine, which the user of releases does not know.
+                    ConsensusError::Rejected(why) => Status::new(Code::FailedPrecondition, why.reason()),
+                    error => change_status(error),
+                })
             },
         );
         let keeper = Arc::clone(self);
