@@ -189,7 +189,8 @@ impl Text {
             ("behind", sum(|it| it.followers_behind)),
             ("failing", sum(|it| it.followers_failing)),
         ];
-        self.gauge("release_followers", "Followers that have reported within 30 s.").by("state", followers);
+        self.gauge("release_followers", "Running followers that have reported within 30 s.")
+            .by("state", followers);
     }
 
     fn gauge(&mut self, name: &'static str, help: &str) -> &mut Self {

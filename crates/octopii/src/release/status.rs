@@ -42,7 +42,7 @@ readable! {
         keep(): u16,
         /// Returns the versions, the oldest first.
         versions(as_slice -> &[Version]): Vec<Version>,
-        /// Returns the followers that have reported within 30 s. [`list`](super::Releases::list) leaves them out.
+        /// Returns the running followers that have reported within 30 s. [`list`](super::Releases::list) leaves them out.
         followers(as_slice -> &[Follower]): Vec<Follower>,
     }
 }
