@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -30,6 +30,12 @@ use crate::Executor;
 /// Number of failed calls after which the error belongs to the datagram itself, and not to earlier ones.
 const SEND_RETRIES: usize = 3;
 
+/// Approximate number of bytes for one call that receives.
+///
+/// quinn copies all of them into new buffers before a connection reads the first one. A few buffers stay in the processor's
+/// cache, and the allocator reuses them. The 2 MiB that quinn asks for would cost a page fault for every 6 KiB.
+const RECEIVE_STEP: usize = 2 * MAX_RECEIVE_BYTES;
+
 pub(super) struct SystemSocket {
     io: Arc<UdpSocket>,
     state: UdpSocketState,
@@ -39,6 +45,8 @@ pub(super) struct SystemSocket {
     reading_errors: Mutex<Fuse<BoxFuture<'static, io::Result<()>>>>,
     /// Whether the send buffer had no room for the latest datagram.
     is_full: AtomicBool,
+    /// Number of buffers that the next call fills at most, from the lengths of the latest ones.
+    buffers: AtomicUsize,
     mtu: usize,
 }
 
@@ -73,6 +81,7 @@ impl SystemSocket {
             closed_ports,
             reading_errors,
             is_full,
+            buffers: AtomicUsize::new(usize::MAX),
             mtu: mtu.into(),
         })
     }
@@ -116,11 +125,17 @@ impl AsyncUdpSocket for SystemSocket {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
+        let count = self.buffers.load(Relaxed).min(bufs.len());
+        let bufs = &mut bufs[..count];
         while self.io.poll_recv_ready(cx)?.is_ready() {
             match self.io.try_io(Interest::READABLE, || self.state.recv((&self.io).into(), bufs, meta)) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error) => errors::read(&self.io, &self.closed_ports, Some(error)),
-                received => return Poll::Ready(received),
+                Ok(count) => {
+                    let longest = meta[..count].iter().fold(1, |longest, it| it.len.max(longest));
+                    self.buffers.store((RECEIVE_STEP / longest).max(1), Relaxed);
+                    return Poll::Ready(Ok(count));
+                }
             }
         }
         // The future ends only with the runtime.
@@ -258,6 +273,19 @@ mod tests {
         let (mut buf, mut meta) = ([0; 16], [RecvMeta::default()]);
         poll_fn(|cx| socket.poll_recv(cx, &mut [IoSliceMut::new(&mut buf)], &mut meta)).await.unwrap();
         buf[0]
+    }
+
+    #[tokio::test]
+    async fn large_datagrams_are_read_in_steps_and_small_ones_together() {
+        let (socket, peer) = (socket("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+        let (mut memory, mut meta) = (vec![0; 8 << 16], [RecvMeta::default(); 8]);
+        let mut bufs: Vec<_> = memory.chunks_mut(1 << 16).map(IoSliceMut::new).collect();
+        for (lengths, expected) in [(&[60_000][..], 1), (&[10; 8], 2), (&[], 6)] {
+            for len in lengths {
+                peer.send_to(&vec![0; *len], socket.local_addr().unwrap()).unwrap();
+            }
+            assert_eq!(poll_fn(|cx| socket.poll_recv(cx, &mut bufs, &mut meta)).await.unwrap(), expected);
+        }
     }
 
     #[tokio::test]
