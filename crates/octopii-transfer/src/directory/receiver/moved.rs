@@ -141,12 +141,16 @@ impl Search {
             let is_held = near.is_some() && !is_small(file.size) && Arc::strong_count(&self.held) <= MAX_HELD;
             // An earlier page can have replaced what the search has seen.
             let far = || find(&self.files, &file).filter(|path| place.attributes(path).is_some_and(fits));
-            let Some(path) = near.or_else(far) else { continue };
+            // The files of a release keep the times of earlier versions, and a fresh checkout has new ones.
+            let by_size =
+                || (checker.terms.is_release && old.is_none()).then(|| find_by_size(&self.files, &file))?;
+            let Some(path) = near.or_else(far).or_else(by_size) else { continue };
             let (dir, path) = (Arc::clone(place.dir()), place.locate(&path).to_owned());
             let open = is_held.then(|| dir.open(&path, OpenMode::Read).ok()).flatten();
             let held = open.map(|open| (open, Arc::clone(&self.held)));
             *verdict = Verdict::Similar;
-            checker.awaited.set_basis(entry, Some(Basis { dir, path, may_be_equal: true, held }));
+            let fallback = file.basis.map(Box::new);
+            checker.awaited.set_basis(entry, Some(Basis { dir, path, may_be_equal: true, held, fallback }));
         }
     }
 
@@ -195,6 +199,18 @@ fn find(files: &BTreeSet<Key>, file: &RequestedFile) -> Option<PathBuf> {
     let wanted = key(file.size, file.modified, &file.path);
     let neighbours = [files.range(..&wanted).next_back(), files.range(&wanted..).next()];
     let similar = neighbours.into_iter().flatten().filter(|it| (it.0, it.1) == (wanted.0, wanted.1));
+    closest(similar, &wanted)
+}
+
+/// Like [`find`], for any time. Small files often share a size by chance, so they must have kept their name.
+fn find_by_size(files: &BTreeSet<Key>, file: &RequestedFile) -> Option<PathBuf> {
+    let first = (file.size, Timestamp { seconds: i64::MIN, nanoseconds: 0 }, Vec::new());
+    let similar = files.range(first..).take(LOOKS_PER_FILE as usize).take_while(|it| it.0 == file.size);
+    closest(similar, &key(file.size, file.modified, &file.path))
+        .filter(|path| !is_small(file.size) || path.file_name() == file.path.file_name())
+}
+
+fn closest<'a>(similar: impl Iterator<Item = &'a Key>, wanted: &Key) -> Option<PathBuf> {
     let best = similar.max_by_key(|it| it.2.iter().zip(&wanted.2).take_while(|(a, b)| a == b).count())?;
     Some(OsString::from_vec(best.2.iter().rev().copied().collect()).into())
 }
@@ -217,7 +233,8 @@ pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -
     let wanted = checker.awaited.get(entry)?;
     let basis = wanted.basis.as_ref().filter(|basis| basis.may_be_equal)?;
     // A sender gets one copy for each file.
-    checker.awaited.set_basis(entry, Some(Basis { may_be_equal: false, held: None, ..basis.clone() }));
+    let Basis { dir, path, .. } = basis.fallback.as_deref().unwrap_or(basis).clone();
+    checker.awaited.set_basis(entry, Some(Basis::new(dir, path, false)));
     // The ordinary way can wait for space, and names the cause if there is none.
     let room =
         checker.room(root, root.staging.mount_of(&wanted.path).as_deref()).ok().filter(|room| *room > 0)?;

@@ -39,6 +39,14 @@ pub(crate) struct Basis {
     pub(crate) may_be_equal: bool,
     /// The open file, if this transfer can replace it before its copy, and a token that counts such files.
     pub(crate) held: Option<(FileHandle, Arc<()>)>,
+    /// The older version of the wanted file, if this basis is only a guess at a moved file.
+    pub(crate) fallback: Option<Box<Self>>,
+}
+
+impl Basis {
+    pub(crate) fn new(dir: DirHandle, path: PathBuf, may_be_equal: bool) -> Self {
+        Self { dir, path, may_be_equal, held: None, fallback: None }
+    }
 }
 
 impl RequestedFile {

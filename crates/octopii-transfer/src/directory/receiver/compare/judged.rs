@@ -88,7 +88,7 @@ impl Checker {
             judge.prepare(&path, is_directory);
             let (basis, linked) = (Cell::new(None), Cell::new(None));
             let suggest = &|dir: &DirHandle, at: &Path, may_be_equal| {
-                basis.set(Some(Basis { dir: dir.clone(), path: at.to_owned(), may_be_equal, held: None }));
+                basis.set(Some(Basis::new(dir.clone(), at.to_owned(), may_be_equal)));
             };
             let found = match (parent != DirState::Fresh).then(|| root.base.status(&path)) {
                 Some(Err(e)) if e.kind() != io::ErrorKind::NotFound => {

@@ -93,7 +93,7 @@ impl Checker {
                 }
             }
             if wanted.basis.as_ref().is_none_or(|earlier| is_equal && !earlier.may_be_equal) {
-                wanted.basis = Some(Basis { dir: Arc::clone(top), path, may_be_equal: is_equal, held: None });
+                wanted.basis = Some(Basis::new(Arc::clone(top), path, is_equal));
             }
         }
         false
