@@ -9,6 +9,7 @@ mod pull;
 mod push;
 #[cfg(test)]
 mod tests;
+pub(crate) mod together;
 
 use std::fmt::Display;
 use std::path::Path;

@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use octopii::TransferError;
 use octopii::transfer::{
-    FailureCode, Fetch, FetchError, FetchEvent, SharedKind, decode_name, display_path, encode_name,
+    FailureCode, Fetch, FetchError, FetchEvent, Fetched, SharedKind, decode_name, display_path, encode_name,
 };
 use serde_json::json;
 use tokio::io::stdout;
@@ -23,7 +24,7 @@ use crate::files::create_dir_durable;
 use crate::output::Output;
 use crate::output::log::ADVICE;
 use crate::output::progress::TransferBars;
-use crate::plan::{Plan, Pull};
+use crate::plan::{Plan, Pull, together};
 use crate::process::signals::Stop;
 use crate::ssh::Session;
 
@@ -88,17 +89,32 @@ impl Sources {
         found: Vec<Match>,
     ) -> Result<(), Failure> {
         self.has_several |= found.len() > 1;
-        for (path, kind) in found {
+        let (mut rest, mut ahead, before) = (VecDeque::from(found), VecDeque::new(), self.fetched);
+        loop {
+            // The first success has created the destination.
+            if ahead.is_empty() && self.fetched > before && rest.len() > 1 {
+                ahead = self.fetch_together(delivery, plan, &rest).await?;
+            }
+            let Some((path, kind)) = rest.pop_front() else { return Ok(()) };
             // A share follows no link below it, so a link must become a share of its own.
-            if let Some(link) = (kind == Some(SharedKind::Link)).then(|| plan.of_match(&path)).flatten() {
+            if let Some(link) =
+                matches!(kind, Some((SharedKind::Link, _))).then(|| plan.of_match(&path)).flatten()
+            {
                 self.todo.push_back(link);
                 continue;
             }
-            let name = last_name(&path);
+            let (name, fetched) = (last_name(&path), ahead.pop_front().flatten());
             // The refusal of a second source names it already.
             let subject = (!self.names.contains(&name)).then_some(name.as_path());
             // With `replace`, the second source would destroy the first.
             let outcome = match self.names.insert(name.clone()) {
+                true if let Some(fetched) = fetched => {
+                    if fetched.path.file_name() != name.file_name() {
+                        warn_of_number(&fetched.path);
+                    }
+                    printer::fetched(delivery.output, &delivery.peers[0].0, &fetched, false);
+                    check_entries(fetched.tree.as_deref().into_iter(), plan.options.strict())
+                }
                 true => fetch_creating(delivery, plan, path).await,
                 false => Err(Failure::failed(format!(
                     "{path:?} has the name of an earlier source: fetch it into another directory"
@@ -107,7 +123,37 @@ impl Sources {
             self.fetched += usize::from(outcome.is_ok());
             outcome.or_else(|failure| self.skip(delivery, subject, failure))?;
         }
-        Ok(())
+    }
+
+    /// Fetches the small files at the start of `matches` at the same time. A file without a result is fetched again
+    /// alone, which reports its error, and also suits a peer that serves fewer files at a time.
+    async fn fetch_together(
+        &self,
+        delivery: &mut Delivery,
+        plan: &Plan<Pull>,
+        matches: &VecDeque<Match>,
+    ) -> Result<VecDeque<Option<Fetched>>, Failure> {
+        let files = matches.iter().map(|(path, kind)| match kind {
+            Some((SharedKind::File, size)) if !self.names.contains(&last_name(path)) => {
+                Some((Path::new(path), *size))
+            }
+            _ => None,
+        });
+        let mut all = Vec::new();
+        for (path, _) in matches.iter().take(together::count(&plan.options, files)) {
+            let (mut options, peer) = (plan.options.clone(), &delivery.peers[0].1);
+            options.set_exclude(plan.content.exclude(path)?);
+            all.push(
+                delivery
+                    .node
+                    .fetch(peer, path.clone(), &plan.content.destination)
+                    .plan(options)
+                    .into_future(),
+            );
+        }
+        let bars = TransferBars::new(delivery.output, &[]);
+        let results = delivery.wait("stopped before the end", &bars, pin!(join_all(all))).await?;
+        Ok(results.into_iter().map(Result::ok).collect())
     }
 
     /// Reports the failure of a source. Returns it if the peer is gone, because each further match would wait in vain.
@@ -183,11 +229,7 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
     }
     let warn_if_numbered = |copy: &Path| {
         if !is_piped && !typed.contains(&copy.file_name().map(Into::into)) {
-            let (copy, advice) = (
-                display_path(copy),
-                "--existing replace updates the existing one, a directory with --as NAME",
-            );
-            tracing::warn!(target: ADVICE, "the name exists with other content, so the copy is {copy}; {advice}");
+            warn_of_number(copy);
         }
     };
     if plan.lists_entries {
@@ -244,6 +286,12 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
     warn_if_numbered(&fetched.path);
     printer::fetched(output, &peers.label(fetched.peer), &fetched, dry_run);
     check_entries(fetched.tree.as_deref().into_iter(), plan.options.strict())
+}
+
+fn warn_of_number(copy: &Path) {
+    let (copy, advice) =
+        (display_path(copy), "--existing replace updates the existing one, a directory with --as NAME");
+    tracing::warn!(target: ADVICE, "the name exists with other content, so the copy is {copy}; {advice}");
 }
 
 /// Fetches a directory and its changes. Prints a line for each fetch.

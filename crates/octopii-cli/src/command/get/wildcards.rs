@@ -16,8 +16,8 @@ const MAX_MATCHES: usize = 100_000;
 
 const STOPPED: &str = "stopped before the transfer began";
 
-/// A path at the peer, with its kind if a wildcard has matched it.
-pub(super) type Match = (String, Option<SharedKind>);
+/// A path at the peer, with its kind and size if a wildcard has matched it.
+pub(super) type Match = (String, Option<(SharedKind, u64)>);
 
 /// Returns what to fetch for a source that the peer has at `path`: that path, or the matches that `--exclude` leaves.
 /// Their destination becomes a directory. Fails without a match.
@@ -126,7 +126,7 @@ async fn matches(
                 && (part.starts_with('.') || !entry.name.starts_with('.'));
             if is_visible && (is_literal || is_match(&pattern)) && !exclude.is_some_and(is_match) {
                 let path = if dir.is_empty() { entry.name } else { format!("{dir}/{}", entry.name) };
-                found.push((path, Some(entry.kind)));
+                found.push((path, Some((entry.kind, entry.size))));
             }
             if found.len() > MAX_MATCHES {
                 return Err(Failure::failed(format!(

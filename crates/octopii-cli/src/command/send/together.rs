@@ -2,7 +2,6 @@
 //!
 //! Each file is still a transfer of its own, with its own name, policy, retries and result.
 
-use std::collections::BTreeSet;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
@@ -16,30 +15,20 @@ use crate::delivery::Delivery;
 use crate::delivery::printer::Printer;
 use crate::exit::Failure;
 use crate::output::progress::TransferBars;
+use crate::plan::together::{self, AT_ONCE};
 use crate::plan::{Item, ItemKind, Plan, Push};
-
-/// Maximum number of files at a time: half of what a receiver takes by default.
-const AT_ONCE: usize = 16;
-/// Maximum size of such a file, in bytes.
-const SMALL: u64 = 1 << 20;
 
 /// Returns the items from `start` on that can travel together.
 pub(super) fn select(plan: &Plan<Push>, start: usize) -> &[Item] {
-    let (items, options, mut names) = (&plan.content.items, &plan.options, BTreeSet::new());
-    let is_plain = !options.dry_run() && options.quorum().is_none() && options.rate_limit().is_none();
-    // A time limit is for one file with the whole link.
-    let is_plain = is_plain && options.timeout().is_none();
+    let items = &plan.content.items;
     // The first and the last item are alone, because they can mark the beginning and the end.
-    let rest = items.get(start..items.len() - 1).filter(|_| is_plain && start > 0 && items.len() > AT_ONCE);
-    let fits = |item: &&Item| {
-        let name = item.path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-        // The order decides which of two files gets a name such as `a (1)`.
-        item.kind == ItemKind::File
-            && item.path.metadata().is_ok_and(|found| found.len() <= SMALL)
-            && !name.contains(" (")
-            && names.insert(name)
-    };
-    rest.map_or(&[], |rest| &rest[..rest.iter().take(AT_ONCE).take_while(fits).count()])
+    let rest =
+        items.get(start..items.len() - 1).filter(|_| start > 0 && items.len() > AT_ONCE).unwrap_or_default();
+    let files = rest.iter().map(|item| {
+        let found = (item.kind == ItemKind::File).then(|| item.path.metadata())?.ok()?;
+        Some((item.path.as_path(), found.len()))
+    });
+    &rest[..together::count(&plan.options, files)]
 }
 
 /// Asks whether all peers take files at the same time. A receiver that counts its files must get them one by one.

@@ -172,6 +172,29 @@ fn get_takes_several_sources_and_wildcards() {
 }
 
 #[test]
+fn many_matches_keep_their_order_and_their_own_results() {
+    let scene = Scene::new(&["web1"]);
+    let names: Vec<_> = (10..50).map(|number| format!("f{number}")).collect();
+    for name in &names {
+        scene.put(format!("hosts/web1/many/{name}"), name);
+    }
+    scene.put("in/f20", "mine");
+    failed(
+        &scene.run(&["get", "--existing", "refuse", "web1:many/*", "in"]),
+        1,
+        "f20: the destination exists",
+    );
+    let output = scene.run(&["get", "--existing", "keep-both", "web1:many/*", "in"]);
+    let lines = succeeded(&output);
+    assert!(names.iter().map(|name| lines.find(&format!("in/{name}")).unwrap()).is_sorted(), "{lines}");
+    assert!(stderr(&output).contains("f20 (1)"), "{}", stderr(&output));
+    assert_eq!(
+        ["f20", "f20 (1)", "f49"].map(|name| scene.text(format!("in/{name}"))),
+        ["mine", "f20", "f49"]
+    );
+}
+
+#[test]
 fn a_source_of_get_neither_stops_nor_replaces_another() {
     let scene = Scene::new(&["web1"]);
     for name in ["one/a", "two/a", "two/b"] {
