@@ -204,7 +204,7 @@ pub(crate) fn changes(
     let back = if is_back { "connected again, " } else { "" };
     let (removed, failed) = (also(report.removed, "removed"), also(report.failed - report.omitted, "failed"));
     let state = if in_step { "in sync" } else { "more to send" };
-    let (stored, size, duration) = (report.stored, bytes(report.stored_bytes), report.duration);
+    let (stored, size, duration) = (report.stored, size_and_traffic(report, verb), report.duration);
     let mut value = directory_object(peer, report, false);
     value["event"] = json!(verb);
     value["in_step"] = json!(in_step);
@@ -333,13 +333,7 @@ fn directory_line(peer: &str, path: &Path, verb: &str, report: &TreeReport, dry_
             report.removed
         );
     }
-    // A peer of an earlier release does not tell a fetcher what it has sent.
-    let (is_known, way) =
-        if verb == "sent" { (true, "uploaded") } else { (report.sent_bytes > 0, "downloaded") };
-    let size = match is_known && report.sent_bytes + report.resumed_bytes < report.stored_bytes {
-        true => format!("{size}, {} {way}", bytes(report.sent_bytes)),
-        false => size,
-    };
+    let size = size_and_traffic(report, verb);
     let before = match report.retries {
         0 => String::new(),
         1 => format!(" ({} of them sent before an interruption)", report.stored_before),
@@ -353,6 +347,17 @@ fn directory_line(peer: &str, path: &Path, verb: &str, report: &TreeReport, dry_
         "{subject}: {stored} {verb} ({size}), {unchanged} unchanged{before}, {failed} failed, \
          {directories}{removed}, in {duration:.2?}, durable"
     )
+}
+
+/// Returns the size of the stored files, with the bytes that have travelled if those are fewer.
+fn size_and_traffic(report: &TreeReport, verb: &str) -> String {
+    // A peer of an earlier release does not tell a fetcher what it has sent.
+    let (is_known, way) =
+        if verb == "sent" { (true, "uploaded") } else { (report.sent_bytes > 0, "downloaded") };
+    match is_known && report.sent_bytes + report.resumed_bytes < report.stored_bytes {
+        true => format!("{}, {} {way}", bytes(report.stored_bytes), bytes(report.sent_bytes)),
+        false => bytes(report.stored_bytes),
+    }
 }
 
 fn directory_object(peer: &str, report: &TreeReport, dry_run: bool) -> Value {
