@@ -174,8 +174,8 @@ async fn follow(releases: &Releases, output: Output, args: ReleaseFollow, end: S
         let path = std::path::absolute(&dir).map_or_else(|_| dir.clone(), |path| path.components().collect());
         format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), display_path(&path))
     });
-    let follow = releases.follow(&name, dir).label(label).check(move |it| check.clone().run(it));
-    let follow = follow.exec(move |it| exec.clone().run(it)).on_event(move |event| {
+    let follow = releases.follow(&name, dir).label(label).check(move |it| check.clone().run(it, ""));
+    let follow = follow.exec(move |it| exec.clone().run(it, "")).on_event(move |event| {
         let (kind, version, text) = match &event {
             FollowEvent::Waiting => ("waiting", None, "has no current version, waiting for one".to_owned()),
             FollowEvent::Current(it) => ("current", Some(it.version()), "is current".to_owned()),

@@ -22,6 +22,13 @@ const LAST_OUTPUT: Duration = Duration::from_millis(200);
 
 const MAX_LINE: u64 = 4096;
 
+/// Passes the output on, and discards it after the end of this process. A server that the command has started would
+/// otherwise die of SIGPIPE at its next line.
+const RELAY: &str = "command -p cat || command -p cat >/dev/null";
+
+/// Start of a line of output on a host of ssh. The other side hides unmarked lines, such as banners.
+pub(crate) const REMOTE_OUTPUT: &str = "octopii: output: ";
+
 /// A line of the shell, or none, with its time limit.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Hook(pub(crate) Option<OsString>, pub(crate) Duration);
@@ -30,11 +37,11 @@ pub(crate) struct Hook(pub(crate) Option<OsString>, pub(crate) Duration);
 struct Running(Child);
 
 impl Hook {
-    /// Passes the output on to standard error. An error ends with its last line.
-    pub(crate) async fn run(self, version: Installed) -> Result<(), String> {
+    /// Passes the output on to standard error, with `mark` before each line. An error ends with its last line.
+    pub(crate) async fn run(self, version: Installed, mark: &'static str) -> Result<(), String> {
         let Self(Some(script), limit) = self else { return Ok(()) };
         let (last, mut line) = watch::channel(String::new());
-        let ended = timeout(limit, run(script, &version, last)).await;
+        let ended = timeout(limit, run(script, &version, mark, last)).await;
         let problem = match ended.map(|ended| ended.map_err(|e| format!("cannot run sh: {e}"))) {
             Ok(Ok(status)) if status.success() => None,
             Ok(Ok(status)) => Some(status.to_string()),
@@ -50,8 +57,13 @@ impl Hook {
     }
 }
 
-async fn run(script: OsString, version: &Installed, last: watch::Sender<String>) -> io::Result<ExitStatus> {
-    let ((output, input), mut ended) = (io::pipe()?, signal(SignalKind::child())?);
+async fn run(
+    script: OsString,
+    version: &Installed,
+    mark: &'static str,
+    last: watch::Sender<String>,
+) -> io::Result<ExitStatus> {
+    let (input, mut ended) = (print_output(mark, last)?, signal(SignalKind::child())?);
     let mut command = Command::new("sh");
     command.arg("-c").arg(script).current_dir(version.path()).process_group(0);
     command
@@ -61,24 +73,36 @@ async fn run(script: OsString, version: &Installed, last: watch::Sender<String>)
     let mut child =
         Running(huge_pages::spawn(command.stdin(Stdio::null()).stdout(input.try_clone()?).stderr(input))?);
     drop(command);
-    std::thread::Builder::new().spawn(move || {
-        let (mut output, mut line) = (BufReader::new(output), Vec::new());
-        while output.by_ref().take(MAX_LINE).read_until(b'\n', &mut line).is_ok_and(|len| len > 0) {
-            let text = display_text(
-                String::from_utf8_lossy(std::mem::take(&mut line).trim_ascii_end()).replace('\t', " "),
-            );
-            STDERR.line(&text);
-            if !text.is_empty() {
-                last.send_replace(text);
-            }
-        }
-    })?;
     loop {
         match child.0.try_wait()? {
             Some(status) => return Ok(status),
             None => ended.recv().await,
         };
     }
+}
+
+/// Returns the pipe for the output of a command.
+fn print_output(mark: &'static str, last: watch::Sender<String>) -> io::Result<io::PipeWriter> {
+    let ((written, input), (output, relayed), mut command) = (io::pipe()?, io::pipe()?, Command::new("sh"));
+    command.args(["-c", RELAY]).current_dir("/").process_group(0);
+    let mut relay = command.stdin(written).stdout(relayed).stderr(Stdio::null()).spawn()?;
+    std::thread::Builder::new().spawn(move || {
+        let (mut output, mut line) = (BufReader::new(output), Vec::new());
+        while output.by_ref().take(MAX_LINE).read_until(b'\n', &mut line).is_ok_and(|len| len > 0) {
+            let text = display_text(
+                String::from_utf8_lossy(std::mem::take(&mut line).trim_ascii_end()).replace('\t', " "),
+            );
+            STDERR.line(format_args!("{mark}{text}"));
+            if !text.is_empty() {
+                last.send_replace(text);
+            }
+        }
+        drop(output);
+        if let Err(e) = relay.wait() {
+            tracing::debug!("cannot wait for the end of the output: {e}");
+        }
+    })?;
+    Ok(input)
 }
 
 impl Drop for Running {

@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use super::channel;
 use crate::exit::one_line;
 use crate::output::log::{ADVICE, HAS_LOGIN, STDERR, WARNING};
+use crate::process::hook::REMOTE_OUTPUT;
 use crate::ticket;
 
 /// Turn off the settings for interactive logins, as scp does.
@@ -217,6 +218,10 @@ async fn read_messages(stderr: ChildStderr, login: String, messages: Arc<Mutex<M
         let line = one_line(String::from_utf8_lossy(&std::mem::take(&mut bytes)).trim());
         if let Some(warning) = line.strip_prefix(WARNING) {
             tracing::warn!(target: ADVICE, "{login}: {warning}");
+            continue;
+        }
+        if let Some(output) = line.strip_prefix(REMOTE_OUTPUT.trim_end()) {
+            STDERR.line(format_args!("{login}:{output}"));
             continue;
         }
         tracing::info!("ssh: {line}");

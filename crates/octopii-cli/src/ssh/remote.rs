@@ -33,7 +33,7 @@ use crate::args::Remote;
 use crate::context::Context;
 use crate::exit::Failure;
 use crate::files::{WILDCARDS, create_dir_durable, measure};
-use crate::process::hook::Hook;
+use crate::process::hook::{Hook, REMOTE_OUTPUT};
 use crate::process::signals::Stop;
 
 /// Time for an earlier remote side to free its port and its partial files, and interval of the checks.
@@ -157,8 +157,9 @@ async fn start(
         Task::Release => {
             let hook: Hook = serde_json::from_slice(&job).map_err(Failure::failed)?;
             let site = (client, expand(&typed)?);
-            Ok(builder
-                .router(direct::serve(Arc::clone(&own), site, move |version| hook.clone().run(version))))
+            Ok(builder.router(direct::serve(Arc::clone(&own), site, move |version| {
+                hook.clone().run(version, REMOTE_OUTPUT)
+            })))
         }
         Task::Receive { delete, force, archive, dry_run } => {
             let (path, name) = split_file(&typed, file.as_deref())?;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::ssh::add_hosts;
-use crate::{Home, Running, failed, free_addresses, stdout, succeeded};
+use crate::{Home, Running, failed, free_addresses, stderr, stdout, succeeded};
 
 fn build(home: &Home, page: &str) {
     fs::create_dir_all(home.path().join("build")).unwrap();
@@ -147,5 +147,23 @@ fn no_host_switches_unless_all_have_the_version() {
     for host in ["hosts/web1", "hosts/web2"] {
         assert_eq!(page(&home, &format!("{host}/site/current")), "two");
         assert_eq!(fs::read_to_string(home.path().join(host).join("reloads")).unwrap(), "onetwo");
+    }
+}
+
+#[test]
+fn a_hook_shows_its_output_and_its_server_outlives_the_command() {
+    let home = Home::new();
+    add_hosts(&home, &["web1"]);
+    build(&home, "one");
+    let hook = "echo started; cd; (for i in $(seq 600); do [ -e go ] || sleep 0.1; done
+                for line in 1 2 3; do echo $line || exit; sleep 0.1; done; touch alive) &";
+    let sent = home.run(&["send", "-e", "sh login", "build", "web1:site", "--release", "--exec-after", hook]);
+    succeeded(&sent);
+    fs::write(home.path().join("hosts/web1/go"), "").unwrap();
+    assert_eq!(stderr(&sent), "web1: started\n");
+    let end = Instant::now() + Duration::from_secs(30);
+    while !home.path().join("hosts/web1/alive").exists() {
+        assert!(Instant::now() < end, "the server has died");
+        std::thread::sleep(Duration::from_millis(20));
     }
 }
