@@ -1,12 +1,18 @@
 #~ (leader|follower|candidate|no quorum) .*
 #~ (?<=unreachable) .*
 #~ (?<=entry )\d+
+#~ (?<=lacks version )\d+
 #? cluster status
 eval "$(form-cluster)"
 octopii kv put limits/api 100
+# A file in the place of its directory keeps the release from node 3.
+ssh node3 touch /var/lib/octopii/releases
+echo hello >index.html
+octopii release put site index.html
 octopii kv get limits/api --node 10.0.0.3:4701
 power-off node1
 power-off node2
+ssh node3 rm /var/lib/octopii/releases
 ssh node3 'umask 077; cat >octopii-authority.pem' <octopii-authority.pem
 #> cluster recover
 # Without --yes, the command asks.

@@ -3,6 +3,7 @@
 pub(crate) mod adapter;
 mod exchange;
 pub(crate) mod growth;
+pub(crate) mod preview;
 pub(crate) mod replicated;
 pub(crate) mod room;
 mod snapshots;

@@ -5,7 +5,7 @@ pub(crate) mod formation;
 mod position;
 pub(crate) mod request;
 pub(crate) mod service;
-mod start;
+pub(crate) mod start;
 pub(crate) mod status;
 mod stored_types;
 mod upgrade;

@@ -7,7 +7,7 @@ mod leases;
 mod locks;
 pub(crate) mod machine;
 pub(crate) mod message;
-mod release_requests;
+pub(crate) mod release_requests;
 pub mod releases;
 mod renewals;
 pub(crate) mod rights;

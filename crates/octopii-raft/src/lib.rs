@@ -51,6 +51,8 @@ pub use kv::message::{
     KvTransaction, Operation,
 };
 #[doc(hidden)]
+pub use kv::release_requests::surviving_releases;
+#[doc(hidden)]
 pub use kv::releases;
 #[doc(hidden)]
 pub use kv::rights::StoreCaller;

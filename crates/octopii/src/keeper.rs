@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use octopii_raft::Consensus;
 use octopii_raft::releases::{Change, Content, MAX_TEXT, Record, Version, check_name};
 use octopii_rpc::{Code, Status};
@@ -185,9 +185,16 @@ impl Keeper {
         let (shelf, present) = match opened.await {
             Ok(opened) => opened,
             Err(error) => {
-                let is_silent = |it: &Version| {
-                    !it.troubles.contains_key(&node) && it.holders.iter().all(|it| it.0 != node)
-                };
+                // A disk that only refuses writes can still send its copies.
+                let readable =
+                    async { self.desk.on(&self.existing_shelf(name).await?, Shelf::versions).await };
+                let readable = readable.await.unwrap_or_default();
+                let is_lost =
+                    |(version, it): &(&u64, &Version)| it.is_held_by(node) && !readable.contains(version);
+                if let Some((&version, _)) = versions.iter().rfind(is_lost) {
+                    return self.withdraw(name, version, &error.message).await;
+                }
+                let is_silent = |it: &Version| !it.troubles.contains_key(&node) && !it.is_held_by(node);
                 if let Some((&version, _)) = versions.iter().rfind(|(_, it)| is_silent(it)) {
                     self.change(name, Change::Lack { version, node, trouble: shortened(&error.message) })
                         .await?;
@@ -197,8 +204,7 @@ impl Keeper {
         };
         let mut outcome = Ok(());
         for (&version, known) in versions.iter().rev() {
-            let (is_holder, is_present) =
-                (known.holders.iter().any(|it| it.0 == node), present.contains(&version));
+            let (is_holder, is_present) = (known.is_held_by(node), present.contains(&version));
             if is_holder && !is_present {
                 return self.withdraw(name, version, "its copy is missing").await;
             }
@@ -216,8 +222,12 @@ impl Keeper {
             if is_holder || (known.holders.is_empty() && !(is_present && known.is_committed)) {
                 continue;
             }
-            let error = match self.copy(&shelf, name, version, known).await {
-                Ok(()) => return self.change(name, Change::Hold { version, node }).await,
+            let (copying, has_ended) = watch::channel(());
+            let holding = self.hold(&shelf, name, version, known).inspect(|_| drop(copying));
+            let (held, ()) =
+                tokio::join!(biased; holding, self.hold_unfinished(&shelf, name, version, has_ended));
+            let error = match held {
+                Ok(recorded) => return recorded,
                 Err(error) => error,
             };
             if (failures >= PATIENCE || !is_transient(&error)) && !known.troubles.contains_key(&node) {
@@ -227,6 +237,51 @@ impl Keeper {
             outcome = if known.holders.is_empty() { outcome } else { outcome.and(Err(error)) };
         }
         outcome
+    }
+
+    /// Gets the versions that publishers wait for, until the copy of the version `beside` has ended. A small fix would
+    /// otherwise fail behind a large version. The next job records the errors.
+    async fn hold_unfinished(
+        &self,
+        shelf: &Shelf,
+        name: &str,
+        beside: u64,
+        mut has_ended: watch::Receiver<()>,
+    ) {
+        let (mut changes, node) = (self.consensus.release_changes(), self.consensus.node_id());
+        while has_ended.has_changed().is_ok() {
+            changes.mark_unchanged();
+            let Ok((_, mut records)) = self.consensus.stored_releases(Some(name)).await else { return };
+            let versions = records.pop().unwrap_or_default().versions;
+            // Equal content has one place on the shelf.
+            let busy = versions.get(&beside).map(|it| it.content);
+            let awaited = versions
+                .iter()
+                .filter(|(_, it)| !it.is_committed && it.is_available_to(node) && Some(it.content) != busy);
+            if let Some((&version, known)) = awaited.min_by_key(|(_, it)| it.content.bytes)
+                && let Err(error) = self.hold(shelf, name, version, known).await.flatten()
+            {
+                tracing::debug!("cannot get version {version} of the release {name}: {error}");
+            }
+            tokio::select! {
+                biased;
+                _ = has_ended.changed() => {}
+                Ok(()) = changes.changed() => {}
+                () = sleep(RETRY.pause(u32::MAX)) => {}
+            }
+        }
+    }
+
+    /// Gets a copy, and records it. The inner error is that of the record.
+    async fn hold(
+        &self,
+        shelf: &Shelf,
+        name: &str,
+        version: u64,
+        known: &Version,
+    ) -> Result<Result<(), Status>, Status> {
+        Box::pin(self.copy(shelf, name, version, known)).await?;
+        Ok(self.change(name, Change::Hold { version, node: self.consensus.node_id() }).await)
     }
 
     async fn copy(&self, shelf: &Shelf, name: &str, version: u64, known: &Version) -> Result<(), Status> {
@@ -243,12 +298,14 @@ impl Keeper {
         client
             .obtain(&self.desk, Wanted { shelf, name, version, content, depth, room, on_progress: None })
             .await
+            .map(drop)
     }
 
     /// Checks the copy of this holder. A damaged one is withdrawn, and the next job repairs it.
     async fn inspect(&self, name: &str, version: u64, content: Content) -> Result<(), Status> {
         let verify = move |shelf: &Shelf| shelf.verify(&installed(version), &content, Depth::Full);
-        let Err(damage) = self.desk.on(&self.shelf(name).await?, verify).await else {
+        let verifying = async { self.desk.on(&self.existing_shelf(name).await?, verify).await };
+        let Err(damage) = verifying.await else {
             return Ok(());
         };
         self.withdraw(name, version, &damage.message).await.and(Err(damage))
@@ -273,7 +330,13 @@ impl Keeper {
         Ok((revision, records.pop().unwrap_or_default()))
     }
 
-    /// Opens the shelf for a valid name.
+    /// Opens the shelf for a valid name, without a write.
+    pub(crate) async fn existing_shelf(&self, name: &str) -> Result<Shelf, Status> {
+        let path = self.root.join(name);
+        self.desk.on(&self.desk.vfs, move |vfs| Shelf::open(vfs, &path)).await
+    }
+
+    /// Opens or creates the shelf for a valid name.
     pub(crate) async fn shelf(&self, name: &str) -> Result<Shelf, Status> {
         let (vfs, root, path) = (Arc::clone(&self.desk.vfs), self.root.clone(), self.root.join(name));
         let open = move || {
@@ -305,10 +368,7 @@ impl Keeper {
     /// Waits until this member holds every version that it can get, at most until `end`.
     pub(crate) async fn catch_up(&self, end: Instant) {
         let (mut changes, node) = (self.consensus.release_changes(), self.consensus.node_id());
-        let is_awaited = |it: &Version| {
-            let is_held = it.holders.iter().any(|(holder, _)| *holder == node);
-            !is_held && !it.holders.is_empty() && !it.troubles.contains_key(&node)
-        };
+        let is_awaited = |it: &Version| it.is_available_to(node);
         let waiting = async {
             while let Ok((_, records)) = self.consensus.stored_releases(None).await
                 && records.iter().any(|record| record.versions.values().any(is_awaited))

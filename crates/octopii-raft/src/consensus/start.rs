@@ -2,7 +2,7 @@
 
 pub(crate) mod bootstrap;
 pub(crate) mod earlier_cluster;
-mod machine_record;
+pub(crate) mod machine_record;
 pub(crate) mod open;
 pub(crate) mod recovery;
 

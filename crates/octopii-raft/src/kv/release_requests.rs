@@ -1,16 +1,33 @@
 //! Methods of a member for the records of releases. The caller decides who can use them.
 
 use std::io;
+use std::path::Path;
+use std::sync::Arc;
 
+use octopii_vfs::RealVfs;
+use octopii_wal::WriteAheadLog;
 use tokio::sync::watch;
 
 use super::access::message::{ACCESS, AccessCommand};
+use super::machine::KvStore;
 use super::releases::{self, Change, Follower, Record, Report};
+use crate::apply::preview::preview;
 use crate::consensus::Consensus;
-use crate::error::ConsensusError;
+use crate::consensus::start::machine_record;
+use crate::error::{ConsensusError, StartError};
 use crate::protocol::version;
-use crate::state_machine::Rejected;
+use crate::state_machine::{Rejected, kind};
 use crate::store::state::StateView;
+
+/// Returns the records that a stopped member will have after a recovery. Blocks.
+pub fn surviving_releases(wal: &WriteAheadLog, state_dir: &Path) -> Result<Vec<Record>, StartError> {
+    // The data of 0.1.1 records no kind, and opening its store would update it.
+    if machine_record::read(&RealVfs, state_dir)? != Some(kind::STORE) {
+        return Ok(Vec::new());
+    }
+    preview(wal, state_dir, Arc::new(KvStore), |state| releases::records(state, None))
+        .map_err(|source| StartError::Store { path: state_dir.join("store"), source })
+}
 
 #[doc(hidden)]
 impl Consensus {

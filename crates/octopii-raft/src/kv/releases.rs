@@ -39,7 +39,7 @@ pub struct Record {
     pub name: String,
     /// The version for the followers.
     pub head: Option<u64>,
-    /// The head before that.
+    /// The head before that, unless the followers have refused it.
     pub previous: Option<u64>,
     /// The version that followers only check.
     pub staged: Option<u64>,
@@ -82,6 +82,16 @@ pub struct Version {
 }
 
 impl Version {
+    /// Returns whether `node` is a holder.
+    pub fn is_held_by(&self, node: NodeId) -> bool {
+        self.holders.iter().any(|(holder, _)| *holder == node)
+    }
+
+    /// Returns whether `node` lacks this version, and nothing is known to keep it from getting a copy.
+    pub fn is_available_to(&self, node: NodeId) -> bool {
+        !self.is_held_by(node) && !self.holders.is_empty() && !self.troubles.contains_key(&node)
+    }
+
     /// Returns whether the holders are a majority of `voters`.
     pub fn has_majority(&self, voters: &BTreeSet<NodeId>) -> bool {
         2 * self.holders.iter().filter(|(node, _)| voters.contains(node)).count() > voters.len()

@@ -74,16 +74,31 @@ pub(crate) fn earlier_member(wal: &WriteAheadLog) -> io::Result<Option<NodeId>> 
 
 /// Returns the last entry of the log, and its latest membership. Blocks.
 pub(crate) fn read_end(wal: &WriteAheadLog) -> io::Result<(Option<u64>, Option<Membership>)> {
+    let mut latest = None;
+    let last = read_from(wal, None, |entry| {
+        if let EntryPayload::Membership(membership) = entry.payload {
+            latest = Some(membership);
+        }
+        Ok(())
+    })?;
+    Ok((last, latest))
+}
+
+/// Visits the entries from `first` on, or all of them, and returns the index of the last one. Blocks.
+pub(crate) fn read_from(
+    wal: &WriteAheadLog,
+    first: Option<u64>,
+    mut visit: impl FnMut(Entry) -> io::Result<()>,
+) -> io::Result<Option<u64>> {
     let topic = wal.topic(TOPIC).map_err(io::Error::other)?;
-    let (mut unread, mut latest) = (topic.first_index()..topic.next_index(), None);
+    let mut unread = first.unwrap_or(topic.first_index())..topic.next_index();
+    if unread.start < topic.first_index() {
+        return Err(io::Error::other("the store ends before the log begins"));
+    }
     while !unread.is_empty() {
         let entries = topic.read_range(unread.clone(), 1 << 20).map_err(io::Error::other)?;
         unread.start = entries.last().map_or(unread.end, |(index, _)| index + 1);
-        for (_, bytes) in entries {
-            if let EntryPayload::Membership(membership) = entry::decode(bytes)?.payload {
-                latest = Some(membership);
-            }
-        }
+        entries.into_iter().try_for_each(|(_, bytes)| visit(entry::decode(bytes)?))?;
     }
-    Ok((unread.end.checked_sub(1), latest))
+    Ok(unread.end.checked_sub(1))
 }

@@ -13,7 +13,7 @@ use octopii_vfs::Vfs;
 use super::failover::{MemberConnections, RetryRule};
 use super::{Client, no_answer};
 use crate::service::connect_to_member;
-use crate::service::releases::{CHANGE, READ, Read, View, WORK, Work};
+use crate::service::releases::{CHANGE, READ, Read, Sending, View, WORK, Work};
 use crate::versions::call::{Call, OnProgress, is_transient};
 use crate::versions::desk::{Desk, Permit, label};
 use crate::versions::manifest::Depth;
@@ -67,12 +67,16 @@ impl Client {
         is_local: fn(&Status) -> bool,
         attempt: impl Fn(SocketAddr) -> F,
     ) -> Result<T, Status> {
-        let (mut own, mut others, mut first) =
+        let (mut own, mut others, mut cause) =
             (MemberConnections::new(self, self.executor().deadline(self.timeout)), None, None);
+        // The first lasting error explains most, and otherwise the latest one.
+        let note = |cause: &mut Option<Status>, error| {
+            *cause = cause.take().filter(|it| !is_transient(it)).or(Some(error))
+        };
         loop {
             let member = match others.as_mut().map(Vec::pop) {
-                Some(Some(other)) => self.reach(&other).await.ok(),
-                Some(None) => return Err(first.unwrap_or_else(|| own.into_error())),
+                Some(Some(other)) => self.reach(&other).await.map_err(|error| note(&mut cause, error)).ok(),
+                Some(None) => return Err(cause.unwrap_or_else(|| own.into_error())),
                 None => own.next().await.map(|(_, member)| member.remote_addr()),
             };
             let Some(member) = member else {
@@ -82,12 +86,19 @@ impl Client {
                 continue;
             };
             match attempt(member).await {
-                Err(error) if is_local(&error) => {
-                    first = first.filter(|it| !is_transient(it)).or(Some(error));
-                }
+                Err(error) if is_local(&error) => note(&mut cause, error),
                 ended => return ended,
             }
             own.end = self.executor().deadline(self.timeout);
+        }
+    }
+
+    /// Lets this clone ask the members of `view` too, after its own nodes.
+    pub(crate) fn add_members(&mut self, view: &View) {
+        for member in &view.members {
+            if !self.nodes.contains(&member.addr) {
+                self.nodes.push(member.addr.clone());
+            }
         }
     }
 
@@ -105,19 +116,20 @@ impl Client {
         Call::open((self.executor(), &self.rpc), member, WORK, &work).await.map_err(explain)
     }
 
-    /// Makes sure that a shelf has a version, verified and durable.
+    /// Makes sure that a shelf has a version, verified and durable. Returns whether that has needed a transfer.
     ///
-    /// A damaged copy is repaired in its place, because a link can lead there.
-    pub(crate) async fn obtain(&self, desk: &Desk, wanted: Wanted<'_>) -> Result<(), Status> {
+    /// A damaged copy is repaired in its place, because a link can lead there. What a program has added to a follower's
+    /// copy stays.
+    pub(crate) async fn obtain(&self, desk: &Desk, wanted: Wanted<'_>) -> Result<bool, Status> {
         let Wanted { shelf, name, version, content, depth, room, on_progress } = wanted;
         let check = move |shelf: &Shelf| shelf.has(version).then(|| shelf.adopt(version, &content, depth));
-        let (place, mut is_suspect) = match desk.on(shelf, check).await {
+        let (place, mut how) = match desk.on(shelf, check).await {
             Some(Err(damage)) if damage.code == Code::DataLoss => {
                 tracing::warn!("version {version} of {name} is fetched again: {}", damage.message);
-                (installed(version), true)
+                (installed(version), Sending { is_suspect: true, keeps_added: depth != Depth::Full })
             }
-            Some(adopted) => return adopted,
-            None => (unfinished(&content, false), false),
+            Some(adopted) => return adopted.map(|()| false),
+            None => (unfinished(&content, false), Sending::default()),
         };
         let mut others = desk.on(shelf, Shelf::versions).await?;
         others.retain(|other| *other != version);
@@ -129,9 +141,7 @@ impl Client {
                 let permit =
                     Permit { from: None, root: shelf.path.join(&place), link_dest: link_dest.clone(), room };
                 let expectation = desk.expect(label(name, version, false), permit)?;
-                if let Some(call) =
-                    self.begin_work(member, (name, version, Work::Send { is_suspect })).await?
-                {
+                if let Some(call) = self.begin_work(member, (name, version, Work::Send(how))).await? {
                     // The call ends only with the slowest receiver of its chain.
                     tokio::select! {
                         biased;
@@ -141,9 +151,9 @@ impl Client {
                 }
                 Ok(shelf.knowing(expectation.close()))
             };
-            let at = place.clone();
+            let (at, depth) = (place.clone(), if how.keeps_added { Depth::Listed } else { Depth::Full });
             let install = move |shelf: &Shelf| {
-                shelf.verify(&at, &content, Depth::Full).and_then(|()| shelf.install(&at, version))
+                shelf.verify(&at, &content, depth).and_then(|()| shelf.install(&at, version))
             };
             let installed = match Box::pin(self.with_any_member((name, Some(version)), is_transient, receive))
                 .await
@@ -153,16 +163,16 @@ impl Client {
                 Err(error) => Err(error),
             };
             match installed {
-                Err(damage) if damage.code == Code::DataLoss && !is_suspect => {
+                Err(damage) if damage.code == Code::DataLoss && !how.is_suspect => {
                     tracing::warn!("version {version} of {name} is compared by content: {}", damage.message);
-                    is_suspect = true;
+                    how.is_suspect = true;
                 }
-                ended => return ended,
+                ended => return ended.map(|()| true),
             }
         }
     }
 
-    /// Explains the `error` of the first member that could not send a version, which need not be a holder.
+    /// Explains the `error` of a member that could not send a version, which need not be a holder.
     async fn blame(&self, name: &str, version: u64, error: Status) -> Status {
         let read = Read { name: Some(name.to_owned()), ..Read::default() };
         let View { members, records, .. } = self.read_releases(&read).await.unwrap_or_default();
@@ -177,7 +187,10 @@ impl Client {
             return Status::new(Code::FailedPrecondition, why);
         }
         let holders = if holders.is_empty() { "none yet".to_owned() } else { holders.join(", ") };
-        let why = format!("no holder of version {version} ({holders}) has sent it: {}", error.message);
+        let why = format!(
+            "no holder of version {version} ({holders}) has sent it, so check that one runs: {}",
+            error.message
+        );
         Status { message: why, ..error }
     }
 

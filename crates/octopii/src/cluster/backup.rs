@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use octopii_raft::{BackupVerifier, HttpToken, SnapshotError, Survivor, stage_backup, staged_http_tokens};
+use octopii_raft::{
+    BackupVerifier, HttpToken, SnapshotError, Survivor, stage_backup, staged_http_tokens, surviving_releases,
+};
 use octopii_rpc::{Code, Status};
 use octopii_transport::NodeId;
 use octopii_vfs::{LockGuard, RealVfs, Vfs, create_dir_all_durable};
@@ -17,6 +19,7 @@ use crate::data_dir::{NodeRecord, lock_dir};
 use crate::error::io_error;
 use crate::service::nested_query_status;
 use crate::service::streams::{BACKUP, LongRead, convert, keep_alive};
+use crate::versions::shelf::installed;
 use crate::{Client, DataDirError, OctopiiNode};
 
 /// The replicated state at one revision, in parts. Write them to a file for [`restore`].
@@ -160,6 +163,27 @@ impl Recovery {
     /// Returns the end of its log, and the members of its cluster.
     pub fn survivor(&self) -> &Survivor {
         &self.survivor
+    }
+
+    /// Returns the published versions of releases that the survivor lacks, each with the name of its release.
+    ///
+    /// It reads no content, so the node can find damaged copies after its start. If `releases.dir` is outside the data
+    /// directory, the records of the holders decide.
+    pub fn missing_versions(&self) -> Result<Vec<(String, u64)>, RestoreError> {
+        let (root, mut missing) = (self.dir.join("releases"), Vec::new());
+        let exists = |path: &Path| RealVfs.metadata(path).is_ok();
+        for record in surviving_releases(&self.wal, &self.dir.join("state"))? {
+            for (number, version) in record.versions {
+                let is_held = match exists(&root) {
+                    true => exists(&root.join(&record.name).join(installed(number))),
+                    false => version.is_held_by(self.node_id()),
+                };
+                if version.is_committed && !is_held {
+                    missing.push((record.name.clone(), number));
+                }
+            }
+        }
+        Ok(missing)
     }
 
     /// Makes the node the only member at its next start. This cannot be undone.

@@ -90,7 +90,7 @@ impl Keeper {
         work: Work,
     ) -> Result<Steps, Status> {
         match work {
-            Work::Send { .. } => context.rights.check_release(&name, false)?,
+            Work::Send(_) => context.rights.check_release(&name, false)?,
             Work::Upload | Work::Verify => require_publisher(&context, &name)?,
         }
         let (node, (_, mut record)) = (self.consensus.node_id(), self.read(&name).await?);
@@ -119,7 +119,7 @@ impl Keeper {
                 };
                 Ok(respond(holding.boxed(), Arc::default()))
             }
-            _ if known.holders.iter().all(|(holder, _)| *holder != node) => Err(Status::new(
+            _ if !known.is_held_by(node) => Err(Status::new(
                 Code::Unavailable,
                 format!("node {node} does not hold version {version} of {name}"),
             )),
@@ -127,7 +127,7 @@ impl Keeper {
                 async move { self.inspect(&name, version, known.content).await }.boxed(),
                 Arc::default(),
             )),
-            Work::Send { is_suspect } => Ok(self.send((name, version, is_suspect), known.content, &context)),
+            Work::Send(how) => Ok(self.send((name, version, how), known.content, &context)),
         }
     }
 }

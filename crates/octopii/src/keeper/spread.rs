@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::Keeper;
+use crate::service::releases::Sending;
 use crate::versions::call::{Steps, respond};
 use crate::versions::desk::{label, outcome, plan_for};
 use crate::versions::shelf::installed;
@@ -32,8 +33,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 const BATCH: usize = 32;
 const MAX_BATCHES: usize = 2;
 
-/// Name and version, and whether a copy was damaged.
-type Request = (String, u64, bool);
+type Request = (String, u64, Sending);
 
 /// The callers that wait. A request has an entry as long as its task runs. The limits of the server bound their number.
 #[derive(Default)]
@@ -95,16 +95,18 @@ impl Keeper {
         }
     }
 
-    async fn send_batch(&self, (name, version, is_suspect): &Request, content: Content, batch: Vec<Caller>) {
+    async fn send_batch(&self, (name, version, how): &Request, content: Content, batch: Vec<Caller>) {
         let sending = async {
-            if *is_suspect {
+            if how.is_suspect {
                 self.inspect(name, *version, content).await?;
             }
-            let source = self.shelf(name).await?.path.join(installed(*version));
+            let source = self.existing_shelf(name).await?.path.join(installed(*version));
             let bars: BTreeMap<_, _> =
                 batch.iter().map(|caller| (caller.addr, Arc::clone(&caller.progress))).collect();
             let mut plan = plan_for(label(name, *version, false), TransferPlan::push());
-            plan.set_checksum(*is_suspect).set_compress(Some(TransferPlan::COMPRESS_AUTO));
+            plan.set_checksum(how.is_suspect)
+                .set_delete(!how.keeps_added)
+                .set_compress(Some(TransferPlan::COMPRESS_AUTO));
             plan.on_progress(Arc::new(move |now: Progress| {
                 bars.get(&now.peer)
                     .zip(now.shown_tree())

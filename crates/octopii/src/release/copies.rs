@@ -129,7 +129,7 @@ impl Releases {
                 Err(error) if is_transient(&error) => {
                     return Err(Status::new(Code::Unavailable, error.message).nested());
                 }
-                ended => return ended,
+                ended => return ended.map(drop),
             }
         }
     }

@@ -68,7 +68,7 @@ pub enum FollowEvent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     Switch,
-    /// Fetches the lost version of the link, while the follower cannot switch.
+    /// Repairs the version of the link, while the follower cannot switch.
     Restore,
     Announce,
     Stage,
@@ -390,9 +390,8 @@ impl Run<'_> {
     /// Returns the steps that are still to take, the most urgent first.
     fn steps(&self, record: &Record) -> Vec<(Step, u64)> {
         let mut steps = Vec::from_iter(record.head.map(|head| (Step::Switch, head)));
-        let is_lost =
-            |it: &u64| self.current.is_none() && record.head != Some(*it) && record.versions.contains_key(it);
-        steps.extend(self.linked.filter(is_lost).map(|lost| (Step::Restore, lost)));
+        let is_behind = |it: &u64| record.head != Some(*it) && record.versions.contains_key(it);
+        steps.extend(self.current.or(self.linked).filter(is_behind).map(|served| (Step::Restore, served)));
         steps.extend(self.current.map(|current| (Step::Announce, current)));
         if !self.follow.ends {
             steps.extend(record.staged.map(|staged| (Step::Stage, staged)));
@@ -426,7 +425,14 @@ impl Run<'_> {
         else {
             return Ok(false);
         };
-        obtained.map_err(endless)?;
+        // A repair has undone what the commands have changed, and a service can have read the damaged files.
+        if obtained.map_err(endless)? {
+            self.passed.remove(&version);
+            self.done.remove(&(Step::Announce, version));
+            let forget =
+                move |site: &Site| site.update(|it| it.announced = it.announced.filter(|it| *it != version));
+            desk.on(&self.site, forget).await.map_err(endless)?;
+        }
         let needs_check = matches!(step, Step::Switch | Step::Stage) && self.current != Some(version);
         if needs_check && !self.passed.contains(&version) {
             let Some(checked) = self.unless_overtaken(version, record, check(installed.clone())).await else {
@@ -459,7 +465,7 @@ impl Run<'_> {
         Ok(true)
     }
 
-    async fn obtain(&self, version: u64, record: &Record) -> Result<(), Status> {
+    async fn obtain(&self, version: u64, record: &Record) -> Result<bool, Status> {
         let Releases { client, desk, on_progress, .. } = &self.follow.releases;
         let (shelf, name, content) = (&self.site.shelf, &record.name, record.versions[&version].content);
         let on_progress = on_progress.as_ref();

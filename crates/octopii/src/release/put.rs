@@ -107,7 +107,7 @@ impl Put {
     }
 
     async fn run(self) -> Result<Published, Status> {
-        let Self { releases, name, source, order, mut plan } = self;
+        let Self { mut releases, name, source, order, mut plan } = self;
         if order.keep.is_some_and(|keep| !(1..=MAX_KEEP).contains(&keep)) {
             return Err(Status::new(
                 Code::InvalidArgument,
@@ -115,7 +115,9 @@ impl Put {
             ));
         }
         // A wrong name or address must not wait for the digest of a large source.
-        releases.record(&name).await?;
+        let (_, view) = releases.read(&name, None, false).await?;
+        // The only node of the client can die during a long upload.
+        releases.client.add_members(&view);
         let exclude = plan.exclude().clone();
         let (selection, content) = releases
             .desk
@@ -222,8 +224,7 @@ async fn spread(releases: &Releases, name: &str, version: u64, content: Content)
         }
         let hopeful = voters.iter().filter(|node| !known.troubles.contains_key(node)).count();
         if 2 * hopeful <= voters.len() || executor.now() >= end {
-            let lacking =
-                voters.iter().filter(|node| known.holders.iter().all(|(holder, _)| holder != *node));
+            let lacking = voters.iter().filter(|node| !known.is_held_by(**node));
             let reason =
                 |node| known.troubles.get(node).map_or("it has not answered in time", String::as_str);
             let reasons: Vec<_> = lacking.map(|node| format!("node {node}: {}", reason(node))).collect();

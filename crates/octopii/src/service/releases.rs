@@ -33,9 +33,16 @@ pub(crate) struct View {
 pub(crate) enum Work {
     /// The member receives the version from the caller, and becomes its first holder.
     Upload,
-    /// A holder sends the version to the caller. If the last copy was damaged, the holder checks its own first, and both
-    /// sides compare all files by their content.
-    Send { is_suspect: bool },
+    /// A holder sends the version to the caller.
+    Send(Sending),
     /// A holder checks its copy, and withdraws if it is damaged.
     Verify,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Sending {
+    /// The last copy was damaged. The holder checks its own first, and both sides compare all files by their content.
+    pub(crate) is_suspect: bool,
+    /// Entries that the version lacks stay.
+    pub(crate) keeps_added: bool,
 }

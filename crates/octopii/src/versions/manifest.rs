@@ -45,6 +45,8 @@ pub(crate) enum Kind {
 pub(crate) enum Depth {
     /// Trusts a file with its listed size and time, and ignores entries that a program has added.
     Quick,
+    /// Reads every file, and ignores added entries.
+    Listed,
     Full,
 }
 
@@ -150,7 +152,7 @@ pub(crate) fn check(
     }
     let count = |dir: &Path| match depth {
         Depth::Full => Ok(files.list(dir)?.filter(|name| !name.as_bytes().starts_with(OWN_NAMES)).count()),
-        Depth::Quick => Ok::<_, io::Error>(0),
+        Depth::Quick | Depth::Listed => Ok::<_, io::Error>(0),
     };
     let (mut present, mut listed) = (count(top).map_err(|e| damaged(top, &e))?, 0);
     for entry in entries(manifest) {
@@ -169,6 +171,10 @@ pub(crate) fn check(
                 files.set_attributes(path, found.mode, Some(time)).map_err(unreadable)?;
             }
             return Err(damaged(path, &"it differs from the manifest"));
+        }
+        // Only where programs run. A backup that has gained write bits on its way must still count as a copy.
+        if depth == Depth::Quick && matches!(entry.kind, Kind::File { mode, .. } if mode != found.mode) {
+            return Err(damaged(path, &"its mode has changed"));
         }
         present += if found.kind == EntryKind::Directory { count(path).map_err(unreadable)? } else { 0 };
         listed += 1;

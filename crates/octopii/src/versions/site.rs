@@ -193,14 +193,16 @@ impl Site {
     pub(crate) fn prune(&self, wanted: &[(u64, Content)]) -> Result<(), Status> {
         // A switch can have failed before its sync. A power cut would then bring back a link to a removed version.
         self.shelf.dir.sync_dir(Path::new("")).map_err(failed(&self.shelf.path))?;
-        self.update(|State { history, .. }| {
-            let older = history.len().saturating_sub(KEPT);
-            history.extract_if(..older, |(_, left)| left.saturating_add(GRACE) < now()).for_each(drop);
-        })?;
-        let recent = self.state().history.into_iter().map(|(version, _)| version);
+        let mut history = self.state().history;
+        let older = history.len().saturating_sub(KEPT);
+        history.extract_if(..older, |(_, left)| left.saturating_add(GRACE) < now()).for_each(drop);
+        let recent = history.iter().map(|(version, _)| *version);
         let kept: Vec<_> =
             recent.chain(self.current()).chain(wanted.iter().map(|(version, _)| *version)).collect();
         let others = self.shelf.versions()?.into_iter().filter(|version| !kept.contains(version));
-        self.shelf.clear(others, &wanted.iter().map(|(_, content)| *content).collect::<Vec<_>>())
+        let cleared =
+            self.shelf.clear(others, &wanted.iter().map(|(_, content)| *content).collect::<Vec<_>>());
+        // A full disk has room for the state only now.
+        cleared.and(self.update(|state| state.history = history))
     }
 }

@@ -236,6 +236,34 @@ fn content_decides_and_not_size_and_time() {
 }
 
 #[test]
+fn moved_and_changed_files_travel_little_with_any_times() {
+    run(1, async |world| {
+        let write = |name: &str, content: &[u8], seconds| {
+            let file = fs::File::open(world.write(&format!("build/{name}"), content)).unwrap();
+            file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)).unwrap();
+        };
+        let put = async || world.releases.put("site", world.path("build")).await.unwrap().sent_bytes();
+        // In a reproducible build, a changed shard looks like its moved neighbour.
+        let (mut shard, small, large) = (noise(2 << 20), noise(200_000), noise(1_200_000));
+        write("neighbour", &noise(shard.len()), 1);
+        write("old/small", &small, 1);
+        write("old/large", &large, 1);
+        for round in 0..3 {
+            shard[round] ^= 1;
+            write("shard", &shard, 1);
+            assert_eq!(put().await < 100_000, round > 0, "round {round}");
+        }
+        // A fresh checkout.
+        fs::remove_dir_all(world.path("build/old")).unwrap();
+        write("new/small", &small, 99);
+        write("renamed", &large, 99);
+        assert_eq!(put().await, 0);
+        world.follow().once().await.unwrap();
+        assert!(tree(&world.path("srv/current")) == tree(&world.path("build")));
+    });
+}
+
+#[test]
 fn collection_spares_an_upload_in_progress() {
     run(1, async |world| {
         let first = world.put("0").await;
@@ -411,6 +439,50 @@ fn large_file_of_a_damaged_holder_is_refused() {
 }
 
 #[test]
+fn put_outlives_the_only_node_of_its_client() {
+    run(3, async |world| {
+        let IdentitySource::LocalAuthority(dir) = &world.configs[0].identity else { unreachable!() };
+        let identity = local_authority(&RealVfs, dir)
+            .unwrap()
+            .issue_with(101, PeerRole::Operator, &Rights::default())
+            .unwrap();
+        let releases =
+            Client::new(&world.runtime, &identity, [world.configs[2].bind], SOON).unwrap().releases();
+        let put = releases.put("site", world.write("model", noise(400_000))).plan(&slowly(200_000));
+        let stopping = async {
+            world.until("the pin", |it| it.versions().len() == 1).await;
+            world.nodes[2].shutdown().await;
+        };
+        let (published, ()) = tokio::join!(put.into_future(), stopping);
+        assert_eq!(
+            world.releases.status("site").await.unwrap().current(),
+            Some(published.unwrap().version())
+        );
+    });
+}
+
+#[test]
+fn member_with_a_failed_disk_is_no_holder() {
+    run(3, async |world| {
+        let version = world.put("1").await;
+        world.until_all_hold().await;
+        let fail = |member: usize| {
+            let root = world.configs[member].data_dir.join("releases");
+            fs::rename(&root, root.with_extension("gone")).and_then(|()| fs::write(&root, "")).unwrap();
+        };
+        fail(1);
+        world.releases.verify("site", None).await.unwrap();
+        assert!(!world.releases.status("site").await.unwrap().versions()[0].holders().contains(&2));
+        // Any change of the record makes a member look.
+        fail(0);
+        world.releases.switch_to("site", version, None).await.unwrap();
+        world.until("the withdrawal", |it| it.versions()[0].holders() == [3]).await;
+        let error = world.nodes[0].remove_member(3).await.unwrap_err().to_string();
+        assert!(error.contains("only node 3 holds"), "{error}");
+    });
+}
+
+#[test]
 fn forced_removal_names_the_versions_that_it_loses() {
     run(3, async |world| {
         let version = world.put("1").await;
@@ -439,7 +511,9 @@ fn recovery_keeps_the_copies_of_the_survivor_and_names_the_others() {
             node.shutdown().await;
         }
         fs::remove_dir_all(world.copy(0, lost).parent().unwrap()).unwrap();
-        Recovery::open(&world.configs[0].data_dir).unwrap().commit().unwrap();
+        let recovery = Recovery::open(&world.configs[0].data_dir).unwrap();
+        assert_eq!(recovery.missing_versions().unwrap(), [("site".to_owned(), lost)]);
+        recovery.commit().unwrap();
         let survivor = OctopiiNode::start(world.configs[0].clone(), &world.runtime).await.unwrap();
         let is_settled = |it: &Release| {
             let [older, newer] = it.versions() else { return false };

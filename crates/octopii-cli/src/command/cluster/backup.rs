@@ -164,6 +164,17 @@ pub(super) fn recover(output: Output, dir: &Path, is_confirmed: bool) -> Result<
          Writes in its log take effect, even if they were never acknowledged.",
         removed.join(", ")
     ));
+    // The next start can rebuild a damaged store from the log, so an error must not prevent the recovery.
+    let missing = recovery.missing_versions().inspect_err(|error| {
+        STDERR.line(format_args!(
+            "Its releases cannot be read, so run `octopii release list` after its start: {error}"
+        ));
+    });
+    for (name, version) in missing.iter().flatten() {
+        STDERR.line(format_args!(
+            "It lacks version {version} of the release {name}: publish that again, or copy it from a backup."
+        ));
+    }
     if !is_confirmed {
         STDERR.push(b"Type yes to continue: ");
         let answer = io::stdin().lock().take(256).lines().next();
@@ -174,10 +185,14 @@ pub(super) fn recover(output: Output, dir: &Path, is_confirmed: bool) -> Result<
     recovery.commit().map_err(Failure::failed)?;
     output.result(
         format_args!(
-            "start node {node} as before, then let new nodes join; never start the removed nodes again\n\
-             if you use releases, `octopii release list` then names the versions that were lost with them"
+            "start node {node} as before, then let new nodes join; never start the removed nodes again"
         ),
-        &json!({ "node": node, "last_log": last, "removed": others.keys().collect::<Vec<_>>() }),
+        &json!({
+            "node": node,
+            "last_log": last,
+            "removed": others.keys().collect::<Vec<_>>(),
+            "missing_versions": missing.ok(),
+        }),
     );
     Ok(())
 }

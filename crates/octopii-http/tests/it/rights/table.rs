@@ -162,7 +162,7 @@ fn rows() -> Vec<(&'static str, Request, &'static str)> {
     ];
     rows.extend(changes.map(|(request, expected)| ("octopii.change_release", request, expected)));
     let works = [
-        (json!({ "Send": { "is_suspect": false } }), READERS_OF_SITE),
+        (json!({ "Send": { "is_suspect": false, "keeps_added": false } }), READERS_OF_SITE),
         (json!("Upload"), PUBLISHERS_OF_SITE),
         (json!("Verify"), PUBLISHERS_OF_SITE),
     ];

@@ -118,7 +118,7 @@ async fn stop(node: &LeaderOperations, other: MachineKind) {
 }
 
 /// Returns `None` if the record is missing or damaged.
-fn read(vfs: &dyn Vfs, dir: &Path) -> Result<Option<MachineKind>, StartError> {
+pub(crate) fn read(vfs: &dyn Vfs, dir: &Path) -> Result<Option<MachineKind>, StartError> {
     match read_file(vfs, &dir.join(FILE), 4096) {
         Ok(name) => Ok(kind::parse(&name)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -100,10 +100,9 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
                 format!("{name} has changed meanwhile: repeat the command")
             })?;
             commit(record, version, &membership)?;
+            let reports: Vec<_> = followers(state, name)?.into_iter().map(|it| it.report).collect();
             if !is_staged {
-                if record.head != Some(version) {
-                    record.previous = record.head.replace(version);
-                }
+                move_head(record, version, &reports);
                 record.moved = revision;
                 record.staged.take_if(|staged| *staged == version);
             } else if record.head != Some(version) {
@@ -112,8 +111,7 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
             (record.ordered, record.keep) = (revision, keep.unwrap_or(record.keep));
             require((1..=MAX_KEEP).contains(&record.keep), || format!("--keep must be 1 to {MAX_KEEP}"))?;
             if count(state, b"hb") == 0 {
-                let served = followers(state, name)?.into_iter().filter_map(|it| it.report.current);
-                collect(record, &served.collect());
+                collect(record, &reports.iter().filter_map(|it| it.current).collect());
             }
             Ok(())
         }),
@@ -194,6 +192,14 @@ fn commit(record: &mut Record, number: u64, membership: &StoredMembership) -> Re
             format!("no majority of the voters holds version {number} yet")
         }),
     }
+}
+
+/// A head that followers have refused, and none serves, is no way back. The version before it stays the previous one.
+fn move_head(record: &mut Record, version: u64, reports: &[Report]) {
+    let Some(old) = record.head.replace(version).filter(|old| *old != version) else { return };
+    let is_refused = reports.iter().any(|it| it.refused.contains(&old))
+        && reports.iter().all(|it| it.current != Some(old));
+    record.previous = record.previous.filter(|it| is_refused && *it != version).or(Some(old));
 }
 
 /// A version that followers still serve can be the last good one, because the later ones fail their checks.

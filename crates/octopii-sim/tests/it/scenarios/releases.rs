@@ -4,6 +4,7 @@
 //! `OCTOPII_LOG=debug` shows more of a failing seed.
 
 mod fleet;
+mod hotfix;
 mod machines;
 mod model;
 mod publisher;

@@ -1,7 +1,7 @@
 //! Followers: their switches, hooks and repairs.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -67,6 +67,10 @@ fn failed_check_leaves_the_old_version() {
             world.releases.switch_to("site", staged, None).await.unwrap();
             world.releases.wait("site", staged, SOON).await.unwrap();
             assert_eq!(world.text("srv/current/a"), "good too");
+
+            // With `keep(1)`, only its role keeps the last good version.
+            assert_eq!(world.releases.undo("site").await, Ok(first));
+            world.releases.wait("site", first, SOON).await.unwrap();
         };
         world.beside(follow, publishing).await;
     });
@@ -222,23 +226,50 @@ fn follower_restores_its_version_and_runs_the_hook_again() {
             world.releases.switch_to("site", first, None).await.unwrap();
             world.releases.wait("site", first, SOON).await.unwrap();
             assert_eq!(world.text("srv/current/sub/b"), "good");
+            has_run(3).await;
 
             fs::remove_dir_all(world.path("srv/current/sub")).unwrap();
             fs::remove_file(world.path("srv/current/a")).unwrap();
             world.releases.switch_to("site", first, None).await.unwrap();
-            has_run(3).await;
+            has_run(4).await;
             fs::remove_file(world.path("srv/current")).unwrap();
             world.put("bad").await;
-            has_run(4).await;
+            has_run(5).await;
 
             // The head fails its check, so no switch brings these files back.
             fs::remove_dir_all(world.path("srv/current/sub")).unwrap();
             fs::remove_file(world.path("srv/current/a")).unwrap();
             world.put("worse").await;
-            has_run(5).await;
+            has_run(6).await;
         };
         world.beside(follow, removing).await;
         assert_eq!(world.text("srv/current/a"), "good");
+    });
+}
+
+#[test]
+fn repair_of_the_served_version_keeps_added_files() {
+    run(1, async |world| {
+        let first = world.put("good").await;
+        world.follow().once().await.unwrap();
+        let (file, other) = (world.path("srv/current/a"), world.path("srv/current/sub/b"));
+        let mode = fs::metadata(&file).unwrap().mode();
+        world.write("srv/current/app.db", "mine");
+        fs::set_permissions(&file, fs::Permissions::from_mode(mode | 0o222)).unwrap();
+        assert_eq!(world.follow().once().await.unwrap().version(), first);
+        assert_eq!(fs::metadata(&file).unwrap().mode(), mode);
+        assert_eq!(world.text("srv/current/app.db"), "mine");
+
+        fs::remove_file(&other).and_then(|()| fs::create_dir(&other)).unwrap();
+        world.write("srv/current/sub/b/mine", "");
+        let error = world.follow().once().await.unwrap_err();
+        assert!(error.message.contains("sub/b"), "{error}");
+
+        fs::remove_dir_all(&other).unwrap();
+        world.put("bad").await;
+        let refusing = world.follow().check(async |_| Err("no".to_owned()));
+        world.beside(refusing, until("the repair", || other.exists())).await;
+        assert_eq!([world.text("srv/current/sub/b"), world.text("srv/current/app.db")], ["good", "mine"]);
     });
 }
 
