@@ -37,6 +37,8 @@ const MAX_HELD: usize = 32;
 const MAX_BYTES: usize = 32 << 20;
 /// Estimated memory for a path beyond its bytes.
 const PATH_COST: usize = 96;
+/// A file of a release has a second key with this time. It keeps the time of an earlier version, and a fresh checkout has new ones.
+const ANY_TIME: Timestamp = Timestamp { seconds: i64::MIN, nanoseconds: 0 };
 
 /// Size, time and the path from its end. Files with the longest common end of their paths are thus neighbours.
 type Key = (u64, Timestamp, Vec<u8>);
@@ -137,13 +139,19 @@ impl Search {
             }) {
                 continue;
             }
-            let near = find(&replaced, &file).filter(|path| is_searched(root, checker, path, false));
+            let near =
+                find(&replaced, &file, file.modified).filter(|path| is_searched(root, checker, path, false));
             let is_held = near.is_some() && !is_small(file.size) && Arc::strong_count(&self.held) <= MAX_HELD;
             // An earlier page can have replaced what the search has seen.
-            let far = || find(&self.files, &file).filter(|path| place.attributes(path).is_some_and(fits));
-            // The files of a release keep the times of earlier versions, and a fresh checkout has new ones.
-            let by_size =
-                || (checker.terms.is_release && old.is_none()).then(|| find_by_size(&self.files, &file))?;
+            let far = || {
+                find(&self.files, &file, file.modified)
+                    .filter(|path| place.attributes(path).is_some_and(fits))
+            };
+            // Small files often share a size by chance, so they must have kept their name.
+            let is_likely = |path: &PathBuf| {
+                old.is_none() && (!is_small(file.size) || path.file_name() == file.path.file_name())
+            };
+            let by_size = || find(&self.files, &file, ANY_TIME).filter(is_likely);
             let Some(path) = near.or_else(far).or_else(by_size) else { continue };
             let (dir, path) = (Arc::clone(place.dir()), place.locate(&path).to_owned());
             let open = is_held.then(|| dir.open(&path, OpenMode::Read).ok()).flatten();
@@ -181,8 +189,10 @@ impl Search {
         match found.kind {
             EntryKind::Directory if !is_queued && is_allowed() => self.queue(path),
             EntryKind::File if found.len > TINY && is_allowed() => {
-                self.file_bytes += PATH_COST + path.as_os_str().len();
-                self.files.insert(key(found.len, found.modified, &path));
+                for time in [found.modified].into_iter().chain(checker.terms.is_release.then_some(ANY_TIME)) {
+                    self.file_bytes += PATH_COST + path.as_os_str().len();
+                    self.files.insert(key(found.len, time, &path));
+                }
                 // The largest files save the most.
                 while self.file_bytes > MAX_BYTES {
                     self.file_bytes -= PATH_COST + self.files.pop_first()?.2.len();
@@ -195,22 +205,10 @@ impl Search {
 }
 
 /// Returns one of `files` with this size and time. Of several, it has the longest common end with the wanted path.
-fn find(files: &BTreeSet<Key>, file: &RequestedFile) -> Option<PathBuf> {
-    let wanted = key(file.size, file.modified, &file.path);
+fn find(files: &BTreeSet<Key>, file: &RequestedFile, modified: Timestamp) -> Option<PathBuf> {
+    let wanted = key(file.size, modified, &file.path);
     let neighbours = [files.range(..&wanted).next_back(), files.range(&wanted..).next()];
     let similar = neighbours.into_iter().flatten().filter(|it| (it.0, it.1) == (wanted.0, wanted.1));
-    closest(similar, &wanted)
-}
-
-/// Like [`find`], for any time. Small files often share a size by chance, so they must have kept their name.
-fn find_by_size(files: &BTreeSet<Key>, file: &RequestedFile) -> Option<PathBuf> {
-    let first = (file.size, Timestamp { seconds: i64::MIN, nanoseconds: 0 }, Vec::new());
-    let similar = files.range(first..).take(LOOKS_PER_FILE as usize).take_while(|it| it.0 == file.size);
-    closest(similar, &key(file.size, file.modified, &file.path))
-        .filter(|path| !is_small(file.size) || path.file_name() == file.path.file_name())
-}
-
-fn closest<'a>(similar: impl Iterator<Item = &'a Key>, wanted: &Key) -> Option<PathBuf> {
     let best = similar.max_by_key(|it| it.2.iter().zip(&wanted.2).take_while(|(a, b)| a == b).count())?;
     Some(OsString::from_vec(best.2.iter().rev().copied().collect()).into())
 }
