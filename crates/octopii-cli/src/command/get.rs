@@ -4,10 +4,10 @@ mod wildcards;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, maybe_done};
 use octopii::TransferError;
 use octopii::transfer::{
     FailureCode, Fetch, FetchError, FetchEvent, Fetched, SharedKind, decode_name, display_path, encode_name,
@@ -152,8 +152,13 @@ impl Sources {
             );
         }
         let bars = TransferBars::new(delivery.output, &[]);
-        let results = delivery.wait("stopped before the end", &bars, pin!(join_all(all))).await?;
-        Ok(results.into_iter().map(Result::ok).collect())
+        let mut all: Vec<_> = all.into_iter().map(maybe_done).collect();
+        let ended = delivery.wait("stopped before the end", &bars, pin!(join_all(&mut all))).await;
+        let results: VecDeque<_> = all.iter_mut().map(|done| Pin::new(done).take_output()?.ok()).collect();
+        for fetched in results.iter().flatten().filter(|_| ended.is_err()) {
+            printer::fetched(delivery.output, &delivery.peers[0].0, fetched, false);
+        }
+        ended.map(|_| results)
     }
 
     /// Reports the failure of a source. Returns it if the peer is gone, because each further match would wait in vain.
