@@ -154,6 +154,9 @@ pub(crate) enum ClusterCommand {
         /// Data directory of the survivor
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
+        /// Its setting releases.dir, if it has one, for the list of missing versions
+        #[arg(long, value_name = "DIR")]
+        releases_dir: Option<PathBuf>,
         /// Do not ask, although acknowledged writes can be lost
         #[arg(long)]
         yes: bool,

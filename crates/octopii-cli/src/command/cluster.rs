@@ -50,7 +50,9 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
             return backup::save(&client()?, output, &file, releases.as_deref()).await;
         }
         ClusterCommand::Restore { file, data_dir } => return backup::restore(output, &file, &data_dir),
-        ClusterCommand::Recover { data_dir, yes } => return backup::recover(output, &data_dir, yes),
+        ClusterCommand::Recover { data_dir, releases_dir, yes } => {
+            return backup::recover(output, &data_dir, releases_dir.as_deref(), yes);
+        }
         ClusterCommand::Add { id, addr } => MembershipChange::Add { id, addr },
         ClusterCommand::Promote { id } => MembershipChange::Promote { id },
         ClusterCommand::Remove { member, force } => {

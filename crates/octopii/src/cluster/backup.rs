@@ -167,17 +167,14 @@ impl Recovery {
 
     /// Returns the published versions of releases that the survivor lacks, each with the name of its release.
     ///
-    /// It reads no content, so the node can find damaged copies after its start. If `releases.dir` is outside the data
-    /// directory, the records of the holders decide.
-    pub fn missing_versions(&self) -> Result<Vec<(String, u64)>, RestoreError> {
-        let (root, mut missing) = (self.dir.join("releases"), Vec::new());
-        let exists = |path: &Path| RealVfs.metadata(path).is_ok();
+    /// `releases_dir` is the setting `releases.dir` of the node, if it has one. This reads no content, so the node can still
+    /// find damaged copies after its start.
+    pub fn missing_versions(&self, releases_dir: Option<&Path>) -> Result<Vec<(String, u64)>, RestoreError> {
+        let (root, mut missing) =
+            (releases_dir.map_or_else(|| self.dir.join("releases"), Path::to_owned), Vec::new());
         for record in surviving_releases(&self.wal, &self.dir.join("state"))? {
             for (number, version) in record.versions {
-                let is_held = match exists(&root) {
-                    true => exists(&root.join(&record.name).join(installed(number))),
-                    false => version.is_held_by(self.node_id()),
-                };
+                let is_held = RealVfs.metadata(&root.join(&record.name).join(installed(number))).is_ok();
                 if version.is_committed && !is_held {
                     missing.push((record.name.clone(), number));
                 }

@@ -426,14 +426,18 @@ impl Run<'_> {
             return Ok(false);
         };
         // A repair has undone what the commands have changed, and a service can have read the damaged files.
-        if obtained.map_err(endless)? {
+        let has_changed = obtained.map_err(endless)?;
+        if has_changed {
             self.passed.remove(&version);
             self.done.remove(&(Step::Announce, version));
             let forget =
                 move |site: &Site| site.update(|it| it.announced = it.announced.filter(|it| *it != version));
             desk.on(&self.site, forget).await.map_err(endless)?;
         }
-        let needs_check = matches!(step, Step::Switch | Step::Stage) && self.current != Some(version);
+        let needs_check = match self.current == Some(version) {
+            true => has_changed,
+            false => matches!(step, Step::Switch | Step::Stage),
+        };
         if needs_check && !self.passed.contains(&version) {
             let Some(checked) = self.unless_overtaken(version, record, check(installed.clone())).await else {
                 return Ok(false);

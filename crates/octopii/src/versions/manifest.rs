@@ -21,6 +21,9 @@ const MAX_ENTRY: u32 = 16 << 10;
 /// Number of files in [`Hashed`]. Further ones are read again.
 const MAX_HASHED: usize = 1 << 16;
 
+/// Set-id, and writable by everyone. A hook can add the other write bits without causing a repair.
+const UNSAFE_BITS: u32 = 0o6002;
+
 /// Start of the names that no transfer sends.
 pub(crate) const OWN_NAMES: &[u8] = b".octopii-";
 
@@ -173,7 +176,7 @@ pub(crate) fn check(
             return Err(damaged(path, &"it differs from the manifest"));
         }
         // Only where programs run. A backup that has gained write bits on its way must still count as a copy.
-        if depth == Depth::Quick && matches!(entry.kind, Kind::File { mode, .. } if mode != found.mode) {
+        if depth == Depth::Quick && found.kind == EntryKind::File && found.mode & UNSAFE_BITS != 0 {
             return Err(damaged(path, &"its mode has changed"));
         }
         present += if found.kind == EntryKind::Directory { count(path).map_err(unreadable)? } else { 0 };

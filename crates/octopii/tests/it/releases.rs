@@ -512,7 +512,8 @@ fn recovery_keeps_the_copies_of_the_survivor_and_names_the_others() {
         }
         fs::remove_dir_all(world.copy(0, lost).parent().unwrap()).unwrap();
         let recovery = Recovery::open(&world.configs[0].data_dir).unwrap();
-        assert_eq!(recovery.missing_versions().unwrap(), [("site".to_owned(), lost)]);
+        assert_eq!(recovery.missing_versions(None).unwrap(), [("site".to_owned(), lost)]);
+        assert_eq!(recovery.missing_versions(Some(&world.path("dead disk"))).unwrap().len(), 2);
         recovery.commit().unwrap();
         let survivor = OctopiiNode::start(world.configs[0].clone(), &world.runtime).await.unwrap();
         let is_settled = |it: &Release| {

@@ -147,7 +147,12 @@ pub(super) fn restore(output: Output, path: &Path, dir: &Path) -> Result<(), Fai
     Ok(())
 }
 
-pub(super) fn recover(output: Output, dir: &Path, is_confirmed: bool) -> Result<(), Failure> {
+pub(super) fn recover(
+    output: Output,
+    dir: &Path,
+    releases: Option<&Path>,
+    is_confirmed: bool,
+) -> Result<(), Failure> {
     let recovery = Recovery::open(dir).map_err(Failure::failed)?;
     let (node, mut others) = (recovery.node_id(), recovery.survivor().members.clone());
     let last = recovery.survivor().last_log.unwrap_or(0);
@@ -165,7 +170,7 @@ pub(super) fn recover(output: Output, dir: &Path, is_confirmed: bool) -> Result<
         removed.join(", ")
     ));
     // The next start can rebuild a damaged store from the log, so an error must not prevent the recovery.
-    let missing = recovery.missing_versions().inspect_err(|error| {
+    let missing = recovery.missing_versions(releases).inspect_err(|error| {
         STDERR.line(format_args!(
             "Its releases cannot be read, so run `octopii release list` after its start: {error}"
         ));

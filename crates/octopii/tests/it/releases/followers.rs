@@ -256,7 +256,15 @@ fn repair_of_the_served_version_keeps_added_files() {
         let mode = fs::metadata(&file).unwrap().mode();
         world.write("srv/current/app.db", "mine");
         fs::set_permissions(&file, fs::Permissions::from_mode(mode | 0o222)).unwrap();
-        assert_eq!(world.follow().once().await.unwrap().version(), first);
+        let preparing = world.follow().once().check(async |version| {
+            let own = fs::Permissions::from_mode(
+                fs::metadata(version.path().join("sub/b")).unwrap().mode() | 0o200,
+            );
+            fs::set_permissions(version.path().join("sub/b"), own).map_err(|e| e.to_string())
+        });
+        assert_eq!(preparing.await.unwrap().version(), first);
+        world.follow().once().await.unwrap();
+        assert_eq!(fs::metadata(&other).unwrap().mode(), mode | 0o200, "the work of the check must stay");
         assert_eq!(fs::metadata(&file).unwrap().mode(), mode);
         assert_eq!(world.text("srv/current/app.db"), "mine");
 
