@@ -71,7 +71,7 @@ impl Client {
             (MemberConnections::new(self, self.executor().deadline(self.timeout)), None, None);
         // The first lasting error explains most, and otherwise the latest one.
         let note = |cause: &mut Option<Status>, error| {
-            *cause = cause.take().filter(|it| !is_transient(it)).or(Some(error))
+            *cause = cause.take().filter(|it| !is_transient(it)).or(Some(error));
         };
         loop {
             let member = match others.as_mut().map(Vec::pop) {

@@ -179,11 +179,10 @@ fn many_matches_keep_their_order_and_their_own_results() {
         scene.put(format!("hosts/web1/many/{name}"), name);
     }
     scene.put("in/f20", "mine");
-    failed(
-        &scene.run(&["get", "--existing", "refuse", "web1:many/*", "in"]),
-        1,
-        "f20: the destination exists",
-    );
+    let refused = scene.run(&["get", "--existing", "refuse", "web1:many/*", "in"]);
+    let errors = stderr(&refused);
+    assert_eq!(refused.status.code(), Some(1));
+    assert!(errors.contains("f20: the destination exists") && errors.contains("1 of 40"), "{errors}");
     let output = scene.run(&["get", "--existing", "keep-both", "web1:many/*", "in"]);
     let lines = succeeded(&output);
     assert!(names.iter().map(|name| lines.find(&format!("in/{name}")).unwrap()).is_sorted(), "{lines}");
