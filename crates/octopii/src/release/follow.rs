@@ -21,6 +21,7 @@ use crate::client::deny_if_revoked;
 use crate::client::releases::Wanted;
 use crate::keeper::shortened;
 use crate::versions::call::is_transient;
+use crate::versions::desk::LOCK_PAUSE;
 use crate::versions::manifest::Depth;
 use crate::versions::site::Site;
 
@@ -31,6 +32,9 @@ const LONG_PAUSE: Duration = Duration::from_secs(60);
 
 /// Time limit for the last message of a follower.
 const LEAVING: Duration = Duration::from_secs(5);
+
+/// Time limit for the lock of the directory.
+const LOCK_WAIT: Duration = Duration::from_secs(3);
 
 /// Number of attempts of the hook after a switch, and of every other step of a follower that ends.
 const ATTEMPTS: u32 = 5;
@@ -210,12 +214,8 @@ impl Follow {
         let Self { releases: Releases { desk, client, .. }, name, .. } = self;
         octopii_raft::releases::check_name(name).map_err(|why| Status::new(Code::InvalidArgument, why))?;
         client.rights().check_release(name, !self.ends)?;
-        let (own, dir, was_own) = (name.clone(), self.dir.clone(), last.is_some());
-        let site = desk.on(&desk.vfs, move |vfs| Site::open(vfs, &dir, &own, was_own)).await;
-        // `Unavailable` would point to the cluster, but a rival has the directory.
-        let site = site.map_err(|e| {
-            if is_transient(&e) { Status::new(Code::FailedPrecondition, e.message) } else { e }
-        })?;
+        let was_own = last.is_some();
+        let site = self.open_site(was_own).await?;
         let label = shortened(&self.label.clone().unwrap_or_else(|| display_path(&site.shelf.path)));
         // Machines from one image have the same state, but other labels.
         let mark = Digest::of(label.as_bytes()).0.first_chunk().map_or(0, |it| u64::from_le_bytes(*it));
@@ -246,6 +246,23 @@ impl Follow {
             error = Box::pin(watching) => Err(error),
             error = Box::pin(reporting), if !self.ends => Err(error),
             () = client.closed() => Err(Status::new(Code::Unavailable, "the client is closed").nested()),
+        }
+    }
+
+    /// Waits a moment for the lock, because a follower that has just been dropped keeps it until its last write ends.
+    async fn open_site(&self, was_own: bool) -> Result<Site, Status> {
+        let (desk, executor) = (&self.releases.desk, self.releases.client.executor());
+        let end = executor.deadline(LOCK_WAIT);
+        loop {
+            let (name, dir) = (self.name.clone(), self.dir.clone());
+            match desk.on(&desk.vfs, move |vfs| Site::open(vfs, &dir, &name, was_own)).await {
+                Err(busy) if is_transient(&busy) && executor.now() < end => executor.sleep(LOCK_PAUSE).await,
+                // `Unavailable` would point to the cluster, but a rival has the directory.
+                Err(busy) if is_transient(&busy) => {
+                    return Err(Status::new(Code::FailedPrecondition, busy.message));
+                }
+                opened => return opened,
+            }
         }
     }
 

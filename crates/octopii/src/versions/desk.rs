@@ -22,7 +22,7 @@ use super::manifest::Hashed;
 use super::shelf::Shelf;
 
 /// Pause and number of the attempts to lock a directory. An interrupted transfer first makes its files durable.
-const LOCK_PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const LOCK_PAUSE: Duration = Duration::from_millis(20);
 const LOCK_ATTEMPTS: u32 = 1500;
 
 /// The transfer service of an endpoint, with the versions that it expects.

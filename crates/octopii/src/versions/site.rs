@@ -29,6 +29,8 @@ const GRACE: u64 = 600;
 pub(crate) struct Site {
     pub(crate) shelf: Shelf,
     state: Arc<Mutex<State>>,
+    /// Orders the updates. Readers of `state` do not wait for their syncs.
+    updating: Arc<Mutex<()>>,
     _lock: Arc<Option<Box<dyn LockGuard>>>,
 }
 
@@ -100,19 +102,21 @@ impl Site {
         shelf.furnish()?;
         let site = Self {
             state: Arc::new(Mutex::new(shelf.load(STATE)?.unwrap_or_default())),
+            updating: Arc::default(),
             shelf,
             _lock: Arc::new(lock),
         };
         site.update(|state| state.id = if state.id == 0 { rand::random() } else { state.id }).map(|()| site)
     }
 
-    /// Does not block, except beside a write of the state.
+    /// Does not block.
     pub(crate) fn state(&self) -> State {
         self.state.lock().clone()
     }
 
     /// Changes the state durably.
     pub(crate) fn update(&self, change: impl FnOnce(&mut State)) -> Result<(), Status> {
+        let _turn = self.updating.lock();
         let mut state = self.state();
         change(&mut state);
         if state != self.state() {
@@ -204,5 +208,24 @@ impl Site {
             self.shelf.clear(others, &wanted.iter().map(|(_, content)| *content).collect::<Vec<_>>());
         // A full disk has room for the state only now.
         cleared.and(self.update(|state| state.history = history))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A follower records its cluster while its command after the switch ends.
+    #[test]
+    fn updates_at_the_same_time_are_all_kept() {
+        let (dir, vfs) = (tempfile::tempdir().unwrap(), Arc::new(octopii_vfs::RealVfs) as Arc<dyn Vfs>);
+        let site = Site::open(&vfs, dir.path(), "site", false).unwrap();
+        std::thread::scope(|threads| {
+            for _ in 0..4 {
+                threads.spawn(|| (0..10).for_each(|_| site.update(|state| state.moved += 1).unwrap()));
+            }
+        });
+        drop(site);
+        assert_eq!(Site::open(&vfs, dir.path(), "site", false).unwrap().state().moved, 40);
     }
 }

@@ -170,7 +170,8 @@ fn version_of_another_cluster_is_neither_taken_nor_overwritten() {
         let place = old.with_file_name(version.to_string());
         fs::rename(old, &place).unwrap();
         fs::remove_file(earlier.path().join("state")).unwrap();
-        assert!(follow().await.unwrap_err().message.contains("is a version of another cluster"));
+        let error = follow().await.unwrap_err();
+        assert!(error.message.contains("is a version of another cluster"), "{error}");
         assert_eq!(fs::read(place.join("files/a")).unwrap(), b"old");
 
         // Such directories lie in the way of the next upload.
@@ -331,5 +332,25 @@ fn stopped_follower_leaves_the_status_but_keeps_its_version() {
         // It may only be restarting.
         assert_eq!(world.releases.status("site").await.unwrap().versions()[0].version(), version);
         assert_eq!(world.text("srv/current/a"), "1");
+    });
+}
+
+#[test]
+fn follower_waits_for_its_predecessor_but_not_for_a_rival() {
+    run(1, async |world| {
+        let version = world.put("1").await;
+        world.follow().once().await.unwrap();
+        let other = fs::File::open(world.path("srv")).unwrap();
+        other.lock().unwrap();
+        let error = world.follow().once().await.unwrap_err();
+        assert_eq!(error.code, Code::FailedPrecondition);
+        assert!(error.message.contains("is in use by another follower"), "{error}");
+
+        let ending = async {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+            other.unlock().unwrap();
+        };
+        let (installed, ()) = tokio::join!(world.follow().once().into_future(), ending);
+        assert_eq!(installed.unwrap().version(), version);
     });
 }
