@@ -134,25 +134,26 @@ impl Search {
                 continue;
             }
             // Size and time say nothing if other content has them too, and a wrong guess delays the difference.
-            if old.is_some_and(|old| {
-                old.kind != EntryKind::File || fits(old) || alike[&(file.size, file.modified)] > 1
-            }) {
+            if old.is_some_and(|old| old.kind != EntryKind::File || fits(old)) {
                 continue;
             }
-            let near =
-                find(&replaced, &file, file.modified).filter(|path| is_searched(root, checker, path, false));
-            let is_held = near.is_some() && !is_small(file.size) && Arc::strong_count(&self.held) <= MAX_HELD;
+            let has_its_name = |path: &PathBuf| path.file_name() == file.path.file_name();
+            let is_distinct = old.is_none() || alike[&(file.size, file.modified)] == 1;
+            let by_time =
+                |files| find(files, &file, file.modified).filter(|(_, it)| is_distinct || has_its_name(it));
+            let near = by_time(&replaced).filter(|(_, path)| is_searched(root, checker, path, false));
             // An earlier page can have replaced what the search has seen.
-            let far = || {
-                find(&self.files, &file, file.modified)
-                    .filter(|path| place.attributes(path).is_some_and(fits))
-            };
-            // Small files often share a size by chance, so they must have kept their name.
-            let is_likely = |path: &PathBuf| {
-                old.is_none() && (!is_small(file.size) || path.file_name() == file.path.file_name())
+            let far = by_time(&self.files).filter(|(end, path)| {
+                near.as_ref().is_none_or(|(near, _)| end > near) && place.attributes(path).is_some_and(fits)
+            });
+            let is_replaced = near.is_some() && far.is_none();
+            let is_held = is_replaced && !is_small(file.size) && Arc::strong_count(&self.held) <= MAX_HELD;
+            // Small files share a size by chance, and pieces of a large one by design.
+            let is_likely = |(_, path): &(_, PathBuf)| {
+                old.is_none() && (has_its_name(path) || (!is_small(file.size) && self.has_one_of(file.size)))
             };
             let by_size = || find(&self.files, &file, ANY_TIME).filter(is_likely);
-            let Some(path) = near.or_else(far).or_else(by_size) else { continue };
+            let Some((_, path)) = far.or(near).or_else(by_size) else { continue };
             let (dir, path) = (Arc::clone(place.dir()), place.locate(&path).to_owned());
             let open = is_held.then(|| dir.open(&path, OpenMode::Read).ok()).flatten();
             let held = open.map(|open| (open, Arc::clone(&self.held)));
@@ -160,6 +161,12 @@ impl Search {
             let fallback = file.basis.map(Box::new);
             checker.awaited.set_basis(entry, Some(Basis { dir, path, may_be_equal: true, held, fallback }));
         }
+    }
+
+    /// Returns whether exactly one file of a release has this size.
+    fn has_one_of(&self, size: u64) -> bool {
+        let files = self.files.range(key(size, ANY_TIME, Path::new(""))..);
+        files.take_while(|it| (it.0, it.1) == (size, ANY_TIME)).take(2).count() == 1
     }
 
     fn queue(&mut self, dir: PathBuf) {
@@ -204,13 +211,15 @@ impl Search {
     }
 }
 
-/// Returns one of `files` with this size and time. Of several, it has the longest common end with the wanted path.
-fn find(files: &BTreeSet<Key>, file: &RequestedFile, modified: Timestamp) -> Option<PathBuf> {
+/// Returns one of `files` with this size and time. Of several, it has the longest common end with the wanted path. The number
+/// is the length of that end.
+fn find(files: &BTreeSet<Key>, file: &RequestedFile, modified: Timestamp) -> Option<(usize, PathBuf)> {
     let wanted = key(file.size, modified, &file.path);
     let neighbours = [files.range(..&wanted).next_back(), files.range(&wanted..).next()];
     let similar = neighbours.into_iter().flatten().filter(|it| (it.0, it.1) == (wanted.0, wanted.1));
-    let best = similar.max_by_key(|it| it.2.iter().zip(&wanted.2).take_while(|(a, b)| a == b).count())?;
-    Some(OsString::from_vec(best.2.iter().rev().copied().collect()).into())
+    let ends = similar.map(|it| (it.2.iter().zip(&wanted.2).take_while(|(a, b)| a == b).count(), &it.2));
+    let (end, reversed) = ends.max()?;
+    Some((end, OsString::from_vec(reversed.iter().rev().copied().collect()).into()))
 }
 
 fn is_searched(root: &Root, checker: &Checker, path: &Path, is_directory: bool) -> bool {

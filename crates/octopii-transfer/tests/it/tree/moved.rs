@@ -129,3 +129,30 @@ async fn new_snapshot_takes_moved_files_from_the_older_one() {
     assert!(read_tree(&b.inbox().join("2")) == read_tree(&a.tree()));
     assert!(read_tree(&b.inbox().join("1")) == before);
 }
+
+/// `split`, tar and reproducible builds give many files one size and time.
+#[tokio::test(flavor = "multi_thread")]
+async fn shards_are_told_apart_by_their_names() {
+    let (a, b) = (Node::new(1), Node::new(2));
+    b.open_trees(|inbox| inbox.delete(true));
+    let shard = |name: &str, seed, time| {
+        put(&a.tree(), name, &content(100, seed));
+        set_time(&a.tree().join(name), time);
+    };
+    shard("a/edited", 100, 1);
+    for n in 0..5 {
+        shard(&format!("b/{n}"), n, 1);
+        shard(&format!("current/{n}"), 10 + n, 2);
+    }
+    a.send_tree(&b).await.unwrap();
+    let send = async || a.send_plan(&b, |plan| plan.set_delete(true)).await.unwrap().sent_bytes;
+
+    shard("a/edited", 101, 3);
+    fs::rename(a.tree().join("b"), a.tree().join("next")).unwrap();
+    assert_eq!(send().await, 100, "only the edited file");
+
+    fs::rename(a.tree().join("current"), a.tree().join("old")).unwrap();
+    fs::rename(a.tree().join("next"), a.tree().join("current")).unwrap();
+    assert_eq!(send().await, 0);
+    assert_eq!(read_tree(&b.inbox().join("tree")), read_tree(&a.tree()));
+}
