@@ -10,7 +10,8 @@ use std::time::Duration;
 use futures_util::future::{join_all, maybe_done};
 use octopii::TransferError;
 use octopii::transfer::{
-    FailureCode, Fetch, FetchError, FetchEvent, Fetched, SharedKind, decode_name, display_path, encode_name,
+    FailureCode, Fetch, FetchError, FetchEvent, Fetched, SharedKind, TransferPlan, decode_name, display_path,
+    encode_name,
 };
 use serde_json::json;
 use tokio::io::stdout;
@@ -30,6 +31,9 @@ use crate::ssh::Session;
 
 /// Time for a fetch to report its result after its node has shut down.
 const LAST_RESULT: Duration = Duration::from_millis(250);
+
+/// Maximum number of files at a time. A node serves no more to one caller.
+const AT_ONCE: usize = 8;
 
 /// Fetches the sources one after the other. A failure does not stop the others.
 pub(crate) async fn run(cx: &mut Context, plans: Vec<Plan<Pull>>) -> Result<(), Failure> {
@@ -92,7 +96,7 @@ impl Sources {
         let (mut rest, mut ahead, before) = (VecDeque::from(found), VecDeque::new(), self.fetched);
         loop {
             // The first success has created the destination.
-            if ahead.is_empty() && self.fetched > before && rest.len() > 1 {
+            if ahead.is_empty() && self.fetched > before && rest.len() > 2 {
                 ahead = self.fetch_together(delivery, plan, &rest).await?;
             }
             let Some((path, kind)) = rest.pop_front() else { return Ok(()) };
@@ -121,7 +125,8 @@ impl Sources {
                 ))),
             };
             self.fetched += usize::from(outcome.is_ok());
-            outcome.or_else(|failure| self.skip(delivery, subject, failure))?;
+            let outcome = outcome.or_else(|failure| self.skip(delivery, subject, failure));
+            outcome.inspect_err(|_| print_arrived(delivery, &ahead))?;
         }
     }
 
@@ -133,7 +138,8 @@ impl Sources {
         plan: &Plan<Pull>,
         matches: &VecDeque<Match>,
     ) -> Result<VecDeque<Option<Fetched>>, Failure> {
-        let files = matches.iter().map(|(path, kind)| match kind {
+        // The last match is alone, because it can mark the end.
+        let files = matches.iter().take(AT_ONCE.min(matches.len() - 1)).map(|(path, kind)| match kind {
             Some((SharedKind::File, size)) if !self.names.contains(&last_name(path)) => {
                 Some((Path::new(path), *size))
             }
@@ -141,24 +147,14 @@ impl Sources {
         });
         let mut all = Vec::new();
         for (path, _) in matches.iter().take(together::count(&plan.options, files)) {
-            let (mut options, peer) = (plan.options.clone(), &delivery.peers[0].1);
-            options.set_exclude(plan.content.exclude(path)?);
-            all.push(
-                delivery
-                    .node
-                    .fetch(peer, path.clone(), &plan.content.destination)
-                    .plan(options)
-                    .into_future(),
-            );
+            let fetch = delivery.node.fetch(&delivery.peers[0].1, path.clone(), &plan.content.destination);
+            all.push(fetch.plan(options_for(delivery, plan, path)?).into_future());
         }
         let bars = TransferBars::new(delivery.output, &[]);
         let mut all: Vec<_> = all.into_iter().map(maybe_done).collect();
         let ended = delivery.wait("stopped before the end", &bars, pin!(join_all(&mut all))).await;
         let results: VecDeque<_> = all.iter_mut().map(|done| Pin::new(done).take_output()?.ok()).collect();
-        for fetched in results.iter().flatten().filter(|_| ended.is_err()) {
-            printer::fetched(delivery.output, &delivery.peers[0].0, fetched, false);
-        }
-        ended.map(|_| results)
+        ended.inspect_err(|_| print_arrived(delivery, &results)).map(|_| results)
     }
 
     /// Reports the failure of a source. Returns it if the peer is gone, because each further match would wait in vain.
@@ -180,6 +176,22 @@ impl Sources {
         self.failed.push(failure.kind);
         Ok(())
     }
+}
+
+/// Prints the files that have arrived ahead of their turn, when the command ends early.
+fn print_arrived(delivery: &Delivery, results: &VecDeque<Option<Fetched>>) {
+    for fetched in results.iter().flatten() {
+        printer::fetched(delivery.output, &delivery.peers[0].0, fetched, false);
+    }
+}
+
+fn options_for(delivery: &Delivery, plan: &Plan<Pull>, path: &str) -> Result<TransferPlan, Failure> {
+    let (mut options, label) = (plan.options.clone(), delivery.peers[0].0.clone());
+    options.set_exclude(plan.content.exclude(path)?);
+    if plan.lists_entries {
+        printer::list_entries(delivery.output, &mut options, move |_| label.clone());
+    }
+    Ok(options)
 }
 
 /// Fetches into directories that the umask has formed. The receiver would close new ones to other users.
@@ -210,8 +222,7 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
     let mut destination = plan.content.destination.as_path();
     let (node, output, (label, address)) =
         (delivery.node.clone(), delivery.output, delivery.peers[0].clone());
-    let (mut options, dry_run) = (plan.options.clone(), plan.options.dry_run());
-    options.set_exclude(plan.content.exclude(&path)?);
+    let (mut options, dry_run) = (options_for(delivery, plan, &path)?, plan.options.dry_run());
     wildcards::warn_of_readings(delivery, &plan.content, &path).await?;
     let name = digest.map_or_else(|| last_name(&path), |digest| digest.to_string().into());
     let typed = [
@@ -237,10 +248,6 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
             warn_of_number(copy);
         }
     };
-    if plan.lists_entries {
-        let label = label.clone();
-        printer::list_entries(output, &mut options, move |_| label.clone());
-    }
     if plan.is_watch {
         let fetch = node.fetch(address, path, destination).plan(options);
         return delivery.stop.end(pin!(watch(output, &label, fetch, &warn_if_numbered))).await;

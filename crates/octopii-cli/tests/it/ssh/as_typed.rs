@@ -191,6 +191,13 @@ fn many_matches_keep_their_order_and_their_own_results() {
         ["f20", "f20 (1)", "f49"].map(|name| scene.text(format!("in/{name}"))),
         ["mine", "f20", "f49"]
     );
+
+    let update = ["get", "-av", "--existing", "replace", "web1:many/*", "copy/"];
+    succeeded(&scene.run(&update));
+    for name in &names {
+        scene.set_mode(&format!("hosts/web1/many/{name}"), 0o700);
+    }
+    assert_eq!(succeeded(&scene.run(&update)).matches("corrected f").count(), names.len());
 }
 
 #[test]
