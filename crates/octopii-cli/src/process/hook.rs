@@ -18,7 +18,7 @@ use super::huge_pages;
 use crate::output::log::STDERR;
 
 /// Time for the last output of a command. A program that it has started can keep the pipe open.
-const LAST_OUTPUT: Duration = Duration::from_millis(200);
+const LAST_OUTPUT: Duration = Duration::from_secs(1);
 
 const MAX_LINE: u64 = 4096;
 

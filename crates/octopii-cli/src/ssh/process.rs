@@ -215,7 +215,10 @@ async fn read_messages(stderr: ChildStderr, login: String, messages: Arc<Mutex<M
     HAS_LOGIN.store(true, std::sync::atomic::Ordering::Relaxed);
     let (mut stderr, mut bytes) = (BufReader::new(stderr), Vec::new());
     while let Ok(1..) = (&mut stderr).take(MAX_LINE).read_until(b'\n', &mut bytes).await {
-        let line = one_line(String::from_utf8_lossy(&std::mem::take(&mut bytes)).trim());
+        let line = one_line(String::from_utf8_lossy(&bytes).trim());
+        // The rest of a long line of output keeps its mark.
+        let is_cut = bytes.starts_with(REMOTE_OUTPUT.as_bytes()) && !bytes.ends_with(b"\n");
+        bytes.truncate(if is_cut { REMOTE_OUTPUT.len() } else { 0 });
         if let Some(warning) = line.strip_prefix(WARNING) {
             tracing::warn!(target: ADVICE, "{login}: {warning}");
             continue;

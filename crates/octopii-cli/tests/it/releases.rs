@@ -155,12 +155,13 @@ fn a_hook_shows_its_output_and_its_server_outlives_the_command() {
     let home = Home::new();
     add_hosts(&home, &["web1"]);
     build(&home, "one");
-    let hook = "echo started; cd; (for i in $(seq 600); do [ -e go ] || sleep 0.1; done
+    let hook = "echo started; printf %02000d 0 | tr 0 @; echo; sleep 1; cd; (for i in $(seq 600); do [ -e go ] || sleep 0.1; done
                 for line in 1 2 3; do echo $line || exit; sleep 0.1; done; touch alive) &";
     let sent = home.run(&["send", "-e", "sh login", "build", "web1:site", "--release", "--exec-after", hook]);
     succeeded(&sent);
     fs::write(home.path().join("hosts/web1/go"), "").unwrap();
-    assert_eq!(stderr(&sent), "web1: started\n");
+    let output = stderr(&sent);
+    assert!(output.starts_with("web1: started\nweb1: @") && output.matches('@').count() == 2000, "{output}");
     let end = Instant::now() + Duration::from_secs(30);
     while !home.path().join("hosts/web1/alive").exists() {
         assert!(Instant::now() < end, "the server has died");
