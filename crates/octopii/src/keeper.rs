@@ -4,12 +4,13 @@ mod service;
 mod spread;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
 use octopii_raft::Consensus;
 use octopii_raft::releases::{Change, Content, MAX_TEXT, Record, Version, check_name};
 use octopii_rpc::{Code, Status};
@@ -196,8 +197,7 @@ impl Keeper {
                 }
                 let is_silent = |it: &Version| !it.troubles.contains_key(&node) && !it.is_held_by(node);
                 if let Some((&version, _)) = versions.iter().rfind(|(_, it)| is_silent(it)) {
-                    self.change(name, Change::Lack { version, node, trouble: shortened(&error.message) })
-                        .await?;
+                    self.lack(name, version, &error.message).await?;
                 }
                 return Err(error);
             }
@@ -215,23 +215,22 @@ impl Keeper {
                 && !known.troubles.contains_key(&node)
             {
                 tracing::warn!("no member is known to hold version {version} of the release {name}");
-                return self
-                    .change(name, Change::Lack { version, node, trouble: "it has no copy".into() })
-                    .await;
+                return self.lack(name, version, "it has no copy").await;
             }
             if is_holder || (known.holders.is_empty() && !(is_present && known.is_committed)) {
                 continue;
             }
-            let (copying, has_ended) = watch::channel(());
-            let holding = self.hold(&shelf, name, version, known).inspect(|_| drop(copying));
-            let (held, ()) =
-                tokio::join!(biased; holding, self.hold_unfinished(&shelf, name, version, has_ended));
+            let held = tokio::select! {
+                biased;
+                held = self.hold(&shelf, name, version, known) => held,
+                never = self.hold_unfinished(&shelf, name, known.content) => match never {},
+            };
             let error = match held {
                 Ok(recorded) => return recorded,
                 Err(error) => error,
             };
             if (failures >= PATIENCE || !is_transient(&error)) && !known.troubles.contains_key(&node) {
-                self.change(name, Change::Lack { version, node, trouble: shortened(&error.message) }).await?;
+                self.lack(name, version, &error.message).await?;
             }
             // Without a holder, only an operator can help. The next inspection finds the result.
             outcome = if known.holders.is_empty() { outcome } else { outcome.and(Err(error)) };
@@ -239,33 +238,29 @@ impl Keeper {
         outcome
     }
 
-    /// Gets the versions that publishers wait for, until the copy of the version `beside` has ended. A small fix would
-    /// otherwise fail behind a large version. The next job records the errors.
-    async fn hold_unfinished(
-        &self,
-        shelf: &Shelf,
-        name: &str,
-        beside: u64,
-        mut has_ended: watch::Receiver<()>,
-    ) {
+    /// Gets the versions that publishers wait for, during the copy of the version `beside`. A small fix would otherwise fail
+    /// behind a large version. The next job continues a copy that is dropped.
+    async fn hold_unfinished(&self, shelf: &Shelf, name: &str, beside: Content) -> Infallible {
         let (mut changes, node) = (self.consensus.release_changes(), self.consensus.node_id());
-        while has_ended.has_changed().is_ok() {
+        loop {
             changes.mark_unchanged();
-            let Ok((_, mut records)) = self.consensus.stored_releases(Some(name)).await else { return };
+            let (_, mut records) = self.consensus.stored_releases(Some(name)).await.unwrap_or_default();
             let versions = records.pop().unwrap_or_default().versions;
             // Equal content has one place on the shelf.
-            let busy = versions.get(&beside).map(|it| it.content);
             let awaited = versions
                 .iter()
-                .filter(|(_, it)| !it.is_committed && it.is_available_to(node) && Some(it.content) != busy);
-            if let Some((&version, known)) = awaited.min_by_key(|(_, it)| it.content.bytes)
-                && let Err(error) = self.hold(shelf, name, version, known).await.flatten()
-            {
-                tracing::debug!("cannot get version {version} of the release {name}: {error}");
+                .filter(|(_, it)| !it.is_committed && it.is_available_to(node) && it.content != beside);
+            if let Some((&version, known)) = awaited.min_by_key(|(_, it)| it.content.bytes) {
+                let recorded = match self.hold(shelf, name, version, known).await {
+                    Err(error) if !is_transient(&error) => self.lack(name, version, &error.message).await,
+                    ended => ended.flatten(),
+                };
+                if let Err(error) = recorded {
+                    tracing::debug!("cannot get version {version} of the release {name}: {error}");
+                }
             }
             tokio::select! {
                 biased;
-                _ = has_ended.changed() => {}
                 Ok(()) = changes.changed() => {}
                 () = sleep(RETRY.pause(u32::MAX)) => {}
             }
@@ -313,6 +308,11 @@ impl Keeper {
 
     async fn withdraw(&self, name: &str, version: u64, why: &str) -> Result<(), Status> {
         tracing::warn!("this member no longer holds version {version} of the release {name}: {why}");
+        self.lack(name, version, why).await
+    }
+
+    /// Records why this member has no copy.
+    async fn lack(&self, name: &str, version: u64, why: &str) -> Result<(), Status> {
         self.change(name, Change::Lack { version, node: self.consensus.node_id(), trouble: shortened(why) })
             .await
     }

@@ -22,7 +22,7 @@ use crate::store::state::StateView;
 /// Returns the records that a stopped member will have after a recovery. Blocks.
 pub fn surviving_releases(wal: &WriteAheadLog, state_dir: &Path) -> Result<Vec<Record>, StartError> {
     // The data of 0.1.1 records no kind, and opening its store would update it.
-    if machine_record::read(&RealVfs, state_dir)? != Some(kind::STORE) {
+    if machine_record::read_intact(&RealVfs, state_dir)? != Some(kind::STORE) {
         return Ok(Vec::new());
     }
     preview(wal, state_dir, Arc::new(KvStore), |state| releases::records(state, None))

@@ -144,6 +144,15 @@ fn overwrite(path: &Path, content: &str) {
     fs::set_permissions(path, before.permissions()).unwrap();
 }
 
+/// A member can create the directory again between the two steps.
+fn replace_with_a_file(dir: &Path) {
+    let is_replaced = |attempt| {
+        fs::rename(dir, dir.with_extension(format!("gone{attempt}"))).unwrap();
+        fs::write(dir, "").is_ok()
+    };
+    assert!((0..100).any(is_replaced));
+}
+
 fn noise(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     rand::rng().fill_bytes(&mut bytes);
@@ -193,7 +202,7 @@ fn head_moves_only_when_a_majority_holds_the_version() {
         let first = world.put("1").await;
         world.until_all_hold().await;
         for config in &world.configs[1..] {
-            fs::write(config.data_dir.join("releases/site/inherited"), "damaged").unwrap();
+            replace_with_a_file(&config.data_dir.join("releases"));
         }
         world.write("build/a", "2");
         let error = world.nodes[0].releases().put("site", world.path("build")).await.unwrap_err();
@@ -268,7 +277,7 @@ fn collection_spares_an_upload_in_progress() {
     run(1, async |world| {
         let first = world.put("0").await;
         world.write("slow/model", noise(600_000));
-        let slow = world.releases.put("site", world.path("slow")).plan(&slowly(100_000));
+        let slow = world.releases.put("site", world.path("slow")).stage().plan(&slowly(100_000));
         let rivals = async {
             world.until("the pin", |it| it.versions().len() == 2).await;
             for text in ["1", "2", "3"] {
@@ -466,10 +475,7 @@ fn member_with_a_failed_disk_is_no_holder() {
     run(3, async |world| {
         let version = world.put("1").await;
         world.until_all_hold().await;
-        let fail = |member: usize| {
-            let root = world.configs[member].data_dir.join("releases");
-            fs::rename(&root, root.with_extension("gone")).and_then(|()| fs::write(&root, "")).unwrap();
-        };
+        let fail = |member: usize| replace_with_a_file(&world.configs[member].data_dir.join("releases"));
         fail(1);
         world.releases.verify("site", None).await.unwrap();
         assert!(!world.releases.status("site").await.unwrap().versions()[0].holders().contains(&2));
@@ -514,6 +520,11 @@ fn recovery_keeps_the_copies_of_the_survivor_and_names_the_others() {
         let recovery = Recovery::open(&world.configs[0].data_dir).unwrap();
         assert_eq!(recovery.missing_versions(None).unwrap(), [("site".to_owned(), lost)]);
         assert_eq!(recovery.missing_versions(Some(&world.path("dead disk"))).unwrap().len(), 2);
+        let record = world.configs[0].data_dir.join("state/machine");
+        let intact = fs::read(&record).unwrap();
+        fs::write(&record, "damaged").unwrap();
+        recovery.missing_versions(None).unwrap_err();
+        fs::write(&record, intact).unwrap();
         recovery.commit().unwrap();
         let survivor = OctopiiNode::start(world.configs[0].clone(), &world.runtime).await.unwrap();
         let is_settled = |it: &Release| {

@@ -117,8 +117,18 @@ async fn stop(node: &LeaderOperations, other: MachineKind) {
     crate::core::shutdown(&node.local.raft).await;
 }
 
+/// Returns `None` if the record is missing, and fails if it is damaged.
+pub(crate) fn read_intact(vfs: &dyn Vfs, dir: &Path) -> Result<Option<MachineKind>, StartError> {
+    match (read(vfs, dir)?, dir.join(FILE)) {
+        (None, path) if vfs.metadata(&path).is_ok() => {
+            Err(StartError::Store { path, source: io::ErrorKind::InvalidData.into() })
+        }
+        (kind, _) => Ok(kind),
+    }
+}
+
 /// Returns `None` if the record is missing or damaged.
-pub(crate) fn read(vfs: &dyn Vfs, dir: &Path) -> Result<Option<MachineKind>, StartError> {
+fn read(vfs: &dyn Vfs, dir: &Path) -> Result<Option<MachineKind>, StartError> {
     match read_file(vfs, &dir.join(FILE), 4096) {
         Ok(name) => Ok(kind::parse(&name)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -185,3 +185,16 @@ fn first_holder_after_a_recovery_clears_the_errors() {
     store.change("site", Change::Hold { version, node: 1 }).unwrap();
     assert!(store.record().versions[&version].troubles.is_empty());
 }
+
+#[test]
+fn head_of_a_restored_backup_is_no_refused_version() {
+    for is_restored in [false, true] {
+        let mut store = Store::new();
+        let (first, head) = (store.put(), store.put());
+        let current = Some(if is_restored { 999 } else { first });
+        let report = Report { current, refused: [head].into(), ..Report::default() };
+        store.change("site", Change::Report(report)).unwrap();
+        store.put();
+        assert_eq!(store.record().previous, Some(if is_restored { head } else { first }));
+    }
+}

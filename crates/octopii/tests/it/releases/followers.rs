@@ -1,6 +1,7 @@
 //! Followers: their switches, hooks and repairs.
 
 use std::fs;
+use std::future::ready;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -92,7 +93,7 @@ fn hook_is_repeated_after_a_crash_but_not_for_ever() {
             let runs = Arc::clone(&runs);
             world.follow().exec(move |_| {
                 let is_successful = runs.fetch_add(1, Ordering::Relaxed) + 1 == successful;
-                std::future::ready(if is_successful { Ok(()) } else { Err("no".to_owned()) })
+                ready(if is_successful { Ok(()) } else { Err("no".to_owned()) })
             })
         };
         let error =
@@ -215,11 +216,10 @@ fn follower_restores_its_version_and_runs_the_hook_again() {
             if counted.fetch_add(1, Ordering::Relaxed) == 0 {
                 fs::remove_dir_all(&home).and_then(|()| fs::create_dir(&home)).unwrap();
             }
-            std::future::ready(Ok(()))
+            ready(Ok(()))
         });
-        let follow = follow.check(move |it| {
-            std::future::ready((it.version() == first).then_some(()).ok_or_else(|| "no".to_owned()))
-        });
+        let follow = follow
+            .check(move |it| ready((it.version() == first).then_some(()).ok_or_else(|| "no".to_owned())));
         let has_run = async |times| until("the hook", || runs.load(Ordering::Relaxed) == times).await;
         let removing = async {
             has_run(2).await;
@@ -352,5 +352,49 @@ fn follower_waits_for_its_predecessor_but_not_for_a_rival() {
         };
         let (installed, ()) = tokio::join!(world.follow().once().into_future(), ending);
         assert_eq!(installed.unwrap().version(), version);
+    });
+}
+
+#[test]
+fn repaired_version_gets_no_hook_before_it_passes_the_check() {
+    run(1, async |world| {
+        let (version, runs) = (world.put("1").await, Arc::new(AtomicU32::new(0)));
+        let follow = |passes: bool| {
+            let runs = Arc::clone(&runs);
+            let follow = world.follow().check(move |_| ready(passes.then_some(()).ok_or("no".to_owned())));
+            follow.exec(move |_| ready(Ok(_ = runs.fetch_add(1, Ordering::Relaxed))))
+        };
+        follow(true).once().await.unwrap();
+        fs::remove_file(world.path("srv/current/a")).unwrap();
+        let waiting = world.releases.wait("site", version, SOON);
+        let error = world.beside(follow(false), waiting).await.unwrap_err();
+        assert!(error.message.contains("the check has failed"), "{error}");
+        // The files are intact now, but a restart must not forget the check.
+        follow(false).once().await.unwrap_err();
+        assert_eq!(runs.load(Ordering::Relaxed), 1);
+        follow(true).once().await.unwrap();
+        assert_eq!(runs.load(Ordering::Relaxed), 2);
+    });
+}
+
+#[test]
+fn refusal_stands_while_the_head_is_checked_again() {
+    run(1, async |world| {
+        let (good, checks) = (world.put("good").await, Arc::new(AtomicU32::new(0)));
+        world.follow().once().await.unwrap();
+        let (bad, counted) = (world.put("bad").await, Arc::clone(&checks));
+        let follow = world.follow().check(move |_| {
+            let is_first = counted.fetch_add(1, Ordering::Relaxed) == 0;
+            async move { if is_first { Err("no".to_owned()) } else { std::future::pending().await } }
+        });
+        let publishing = async {
+            world.releases.wait("site", bad, SOON).await.unwrap_err();
+            world.write("build/a", "fix");
+            let fix = world.releases.put("site", world.path("build")).stage().await.unwrap().version();
+            world.until("the next report", |it| it.followers()[0].error().is_none()).await;
+            world.releases.switch_to("site", fix, None).await.unwrap();
+            assert_eq!(world.releases.undo("site").await, Ok(good));
+        };
+        world.beside(follow, publishing).await;
     });
 }
