@@ -31,7 +31,7 @@ const TINY: u64 = 32;
 const FIRST_LOOKS: u64 = 1024;
 const LOOKS_PER_FILE: u64 = 64;
 const BYTES_PER_LOOK: u64 = 512;
-/// Maximum number of open files that wait for their copy.
+/// Maximum number of open files that wait for their copy. Small ones can take half.
 const MAX_HELD: usize = 32;
 /// Maximum memory for the paths of files, and as much again for those of directories, in bytes.
 const MAX_BYTES: usize = 32 << 20;
@@ -94,7 +94,7 @@ impl Search {
         let wanted = (page.first..).zip(&mut page.verdicts).filter(|(_, it)| **it == Verdict::Wanted);
         let wanted =
             wanted.filter_map(|(entry, verdict)| Some((entry, verdict, checker.awaited.get(entry)?)));
-        let wanted = wanted.filter(|(_, _, file)| file.size > TINY).map(|(entry, verdict, file)| {
+        let wanted = wanted.map(|(entry, verdict, file)| {
             let old = if is_empty { None } else { place.attributes(&file.path) };
             (entry, verdict, file, old)
         });
@@ -104,6 +104,10 @@ impl Search {
         for (_, _, file, old) in wanted.iter().filter(|_| !is_empty) {
             let old_file = old.filter(|old| old.kind == EntryKind::File);
             replaced.extend(old_file.map(|old| key(old.len, old.modified, &file.path)));
+            // A rotation leaves an empty file in the place of the content.
+            if file.size <= TINY {
+                continue;
+            }
             *alike.entry((file.size, file.modified)).or_default() += 1;
             // Most files that exist have only changed, so they get one short search, which a missing file replaces.
             let is_first = if old.is_none() {
@@ -127,7 +131,7 @@ impl Search {
         while looks > 0 && checker.pulse.work() && self.step(&place, checker).is_some() {
             looks -= 1;
         }
-        for (entry, verdict, file, old) in wanted {
+        for (entry, verdict, file, old) in wanted.into_iter().filter(|it| it.2.size > TINY) {
             let fits = |it: Attributes| (it.len, it.modified) == (file.size, file.modified);
             if file.basis.as_ref().is_some_and(|basis| basis.may_be_equal) {
                 *verdict = Verdict::Similar;
@@ -146,8 +150,8 @@ impl Search {
             let far = by_time(&self.files).filter(|(end, path)| {
                 near.as_ref().is_none_or(|(near, _)| end > near) && place.attributes(path).is_some_and(fits)
             });
-            let is_replaced = near.is_some() && far.is_none();
-            let is_held = is_replaced && !is_small(file.size) && Arc::strong_count(&self.held) <= MAX_HELD;
+            let most = if is_small(file.size) { MAX_HELD / 2 } else { MAX_HELD };
+            let is_held = near.is_some() && far.is_none() && Arc::strong_count(&self.held) <= most;
             // Small files share a size by chance, and pieces of a large one by design.
             let is_likely = |(_, path): &(_, PathBuf)| {
                 old.is_none() && (has_its_name(path) || (!is_small(file.size) && self.has_one_of(file.size)))

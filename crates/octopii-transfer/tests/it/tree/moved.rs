@@ -103,6 +103,11 @@ async fn swapped_rotated_and_overwritten_names_do_not_travel() {
         assert_eq!(sent, 0, "{renames:?}");
         assert!(read_tree(&b.inbox().join("tree")) == read_tree(&a.tree()));
     }
+    // A rotation with full retention has no new name, and leaves an empty log.
+    fs::rename(a.tree().join("log"), a.tree().join("y")).unwrap();
+    put(&a.tree(), "log", b"");
+    assert_eq!(a.send_tree(&b).await.unwrap().sent_bytes, 0);
+    assert!(read_tree(&b.inbox().join("tree")) == read_tree(&a.tree()));
     assert_eq!(b.hidden(true), [""; 0]);
 }
 
