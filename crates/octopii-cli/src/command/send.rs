@@ -141,6 +141,6 @@ fn print_summary(output: Output, plan: &Plan<Push>, results: &[ItemResult], peer
     }
     output.result(
         lines.join("\n"),
-        &json!({ "event": "summary", "sent": good, "peers": peers, "items": items }),
+        &json!({ "event": "summary", "sent": good, "paths": all, "peers": peers, "items": items }),
     );
 }

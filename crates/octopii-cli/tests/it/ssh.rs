@@ -343,6 +343,21 @@ fn a_file_resumes_after_a_lost_login() {
 }
 
 #[test]
+fn many_files_arrive_despite_a_lost_login() {
+    let (scene, names) = (Scene::new(&["web1"]), Vec::from_iter((100..200).map(|it| it.to_string())));
+    names.iter().for_each(|name| scene.put(name, name));
+    let args =
+        Vec::from_iter(["send"].into_iter().chain(names.iter().map(String::as_str)).chain(["web1:in/"]));
+    let mut sending = Running::spawn(&mut scene.command(&args));
+    until("a file of the middle arrives", || scene.path("hosts/web1/in/105").exists());
+    // On a busy machine, the command can have ended.
+    Command::new("kill").arg(&scene.logins("web1")[0]).output().unwrap();
+    let summary = std::iter::repeat_with(|| sending.line()).find(|line| line["event"] == "summary").unwrap();
+    assert!(summary["sent"] == 100 && summary["paths"] == 100, "{summary}");
+    assert!(names.iter().all(|name| scene.text(format!("hosts/web1/in/{name}")) == *name));
+}
+
+#[test]
 fn streams_arrive_only_if_they_are_complete() {
     let scene = Scene::new(&["vault"]);
     let mut command = scene.command(&["send", "--stdin", "at:noon.sql", "vault:dumps"]);

@@ -1,8 +1,10 @@
 //! Transfer of one file, stream or directory of `octopii send` to all peers.
 
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
+use octopii::TransferError;
 use octopii::transfer::{Digest, Receipt, Source, SourceError};
 use tokio::time::Instant;
 
@@ -86,7 +88,9 @@ pub(super) async fn send(
             ..result
         });
     }
-    let results = peers.with(delivery.wait(advice, &bars, pin!(transfer.into_future())).await?);
+    let mut sent = delivery.wait(advice, &bars, pin!(transfer.into_future())).await?;
+    repeat_unknown(delivery, item, &bars, &mut sent).await?;
+    let results = peers.with(sent);
     if is_directory {
         let not_a_directory = || SourceError::NotADirectory(path.clone()).into();
         let reports = results
@@ -103,6 +107,28 @@ pub(super) async fn send(
         return Ok(ItemResult { failure: result.failure.or(entries.err()), ..result });
     }
     Ok(print_file(&printer, &peers, &bars, &results, quorum))
+}
+
+/// Sends a file once more to each host of ssh that may lack it after a lost login. Such a host replaces files, so a second
+/// copy does no harm.
+pub(super) async fn repeat_unknown(
+    delivery: &mut Delivery,
+    Item { path, kind, options }: &Item,
+    bars: &TransferBars,
+    sent: &mut [(SocketAddr, Result<Receipt, TransferError>)],
+) -> Result<(), Failure> {
+    let is_repeatable = options.retries() > 0 && options.quorum().is_none() && options.timeout().is_none();
+    for (addr, result) in sent.iter_mut().filter(|_| is_repeatable && *kind == ItemKind::File) {
+        let has_login = delivery.session.as_ref().is_some_and(|session| !session.is_lost());
+        if has_login && matches!(result, Err(TransferError::OutcomeUnknown { .. })) {
+            let again = delivery.node.transfer_to_all(path, [*addr]).plan(options.clone()).into_future();
+            // After another error, the first attempt can still have stored the file.
+            if let Some((_, Ok(receipt))) = delivery.wait(STOPPED, bars, pin!(again)).await?.pop() {
+                *result = Ok(receipt);
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Prints the result of each peer for a file.

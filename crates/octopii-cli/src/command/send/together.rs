@@ -10,7 +10,7 @@ use octopii::TransferError;
 use octopii::transfer::FailureCode;
 use tokio::time::Instant;
 
-use super::item::{ItemResult, STOPPED, print_file};
+use super::item::{ItemResult, STOPPED, print_file, repeat_unknown};
 use crate::delivery::Delivery;
 use crate::delivery::printer::Printer;
 use crate::exit::Failure;
@@ -67,6 +67,9 @@ pub(super) async fn send(
                 *result =
                     delivery.wait(STOPPED, &bars[at], pin!(transfer(at, vec![*addr]))).await?.remove(0).1;
             }
+        }
+        if stop.is_none() {
+            repeat_unknown(delivery, &items[at], &bars[at], &mut sent).await?;
         }
         let printer = Printer { output, path: &items[at].path, has_several: true, has_one_peer, started };
         results.push(print_file(&printer, &peers, &bars[at], &peers.with(sent), None));
