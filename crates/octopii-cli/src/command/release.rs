@@ -180,13 +180,14 @@ async fn follow(releases: &Releases, output: Output, args: ReleaseFollow, end: S
             FollowEvent::Waiting => ("waiting", None, "has no current version, waiting for one".to_owned()),
             FollowEvent::Current(it) => ("current", Some(it.version()), "is current".to_owned()),
             FollowEvent::Staged(it) => ("staged", Some(it.version()), "is staged and checked".to_owned()),
-            FollowEvent::Failed(version, error) => ("failed", Some(*version), format!("failed: {error}")),
+            FollowEvent::Failed(version, error) => ("failed", Some(*version), error.clone()),
             FollowEvent::Warning(warning) => ("warning", None, warning.clone()),
             _ => return,
         };
         let which = version.map_or(String::new(), |version| format!("version {version} "));
+        let failed = if matches!(event, FollowEvent::Failed(..)) { "failed: " } else { "" };
         let object = json!({ "event": kind, "name": name, "version": version, "message": text });
-        output.of_service().result(format_args!("{name}: {which}{text}"), &object);
+        output.of_service().result(format_args!("{name}: {which}{failed}{text}"), &object);
     });
     if once { follow.once() } else { follow }.until(end.0).await.map_err(failure)
 }

@@ -97,7 +97,9 @@ impl Client {
                         _ if status.code == Code::Unavailable => last = Some(status),
                         _ if status.code == Code::Unimplemented && connections.is_for_issuer => outdated = Some(status),
                         RetryRule::ReadOnly if status.code.is_outcome_unknown() => {
-                            last = Some(Status::new(Code::Unavailable, status.message).nested());
+                            let is_late = status.code == Code::DeadlineExceeded;
+                            let cause = if is_late { ": the node is busy, or the cluster has no quorum" } else { "" };
+                            last = Some(Status::new(Code::Unavailable, status.message + cause).nested());
                         }
                         RetryRule::Idempotent | RetryRule::Numbered if status.code.is_outcome_unknown() => {
                             unknown.get_or_insert(status);

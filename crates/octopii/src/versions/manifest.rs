@@ -65,7 +65,7 @@ impl Hashed {
         }
     }
 
-    fn of(&self, found: &Attributes) -> Option<[u8; 32]> {
+    pub(super) fn of(&self, found: &Attributes) -> Option<[u8; 32]> {
         self.0.get(&found.id).filter(|(file, _)| file == found).map(|(_, digest)| *digest)
     }
 }
@@ -89,11 +89,12 @@ pub(crate) fn failed(path: &Path) -> impl Fn(io::Error) -> Status {
     }
 }
 
-/// Reads the directory `root`, which has the path `at`, and passes each entry to `each`.
+/// Reads the directory `root`, which has the path `at`, and passes each entry to `each`. A file with a `known` digest is
+/// not read.
 pub(crate) fn scan(
     root: &DirHandle,
     at: &Path,
-    hashed: &Hashed,
+    known: &dyn Fn(&Attributes) -> Option<[u8; 32]>,
     each: &mut dyn FnMut(Entry) -> Result<(), Status>,
 ) -> Result<Content, Status> {
     let list = |dir: PathBuf| Ok::<_, Status>((root.list(&dir).map_err(failed(&at.join(&dir)))?, dir));
@@ -107,7 +108,7 @@ pub(crate) fn scan(
         };
         let described = root
             .attributes(&path)
-            .and_then(|found| Ok((describe(root, &path, found, hashed.of(&found))?, found)));
+            .and_then(|found| Ok((describe(root, &path, found, known(&found))?, found)));
         let (kind, Attributes { modified, .. }) = described.map_err(failed(&at.join(&path)))?;
         if matches!(kind, Kind::Directory { .. }) {
             open.push(list(path.clone())?);

@@ -191,7 +191,7 @@ impl Shelf {
             Ok((writer, self.vfs.open_dir(&at)?))
         };
         let (mut writer, files) = begin().map_err(failed(&at))?;
-        let found = manifest::scan(&files, &at, &self.hashed, &mut |mut entry| {
+        let found = manifest::scan(&files, &at, &|found| self.hashed.of(found), &mut |mut entry| {
             let before = older.as_ref().and_then(|older| self.dir.attributes(&older.join(entry.path())).ok());
             if let (Kind::File { mode, .. }, Some(before)) = (&entry.kind, before)
                 && before.modified.seconds >= entry.modified.0

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::ffi::OsString;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use octopii_rpc::{Code, Status};
 use octopii_transfer::{Exclude, Source, display_path};
 use octopii_vfs::{DirHandle, DirLayer, EntryKind, FileKind, Names, Vfs, VfsDir};
 
-use super::manifest::{Hashed, failed, scan};
+use super::manifest::{Kind, failed, scan};
 use super::shelf::VERSIONS;
 use super::site::MARKER;
 
@@ -26,6 +27,8 @@ pub(crate) struct Selection {
     exclude: Arc<Exclude>,
     /// The name of a file in the release, and its real one.
     file: Option<(OsString, PathBuf)>,
+    /// Hash of the metadata at the first reading.
+    stamp: u64,
 }
 
 impl Selection {
@@ -45,24 +48,41 @@ impl Selection {
             Ok(match (vfs.metadata(&real)?.kind, real.parent(), path.file_name().zip(real.file_name())) {
                 (FileKind::File | FileKind::Other, Some(parent), Some((name, own))) => {
                     let (file, typed) = (Some((name.to_owned(), own.into())), typed.with_file_name(""));
-                    Self { dir: vfs.open_dir(parent)?, real: PathBuf::new(), typed, exclude, file }
+                    Self { dir: vfs.open_dir(parent)?, real: PathBuf::new(), typed, exclude, file, stamp: 0 }
                 }
-                _ => Self { dir: vfs.open_dir(&real)?, real, typed, exclude, file: None },
+                _ => Self { dir: vfs.open_dir(&real)?, real, typed, exclude, file: None, stamp: 0 },
             })
         };
         let selection = open().map_err(failed(path))?;
-        match selection.content()? {
+        match selection.scan(true)? {
             // That is often a failed build or a missing mount, and every follower would lose its files.
-            Content { files: 0, .. } => Err(invalid(format!(
+            (Content { files: 0, .. }, _) => Err(invalid(format!(
                 "{} has no files to publish: check the path and the build",
                 display_path(path)
             ))),
-            content => Ok((selection, content)),
+            (content, stamp) => Ok((Self { stamp, ..selection }, content)),
         }
     }
 
-    pub(crate) fn content(&self) -> Result<Content, Status> {
-        scan(&(Arc::new(self.clone()) as DirHandle), &self.typed, &Hashed::default(), &mut |_| Ok(()))
+    /// Returns whether the source still has its `content`. Unless it `is_suspect`, equal names, sizes and times suffice.
+    pub(crate) fn is_unchanged(&self, content: &Content, is_suspect: bool) -> bool {
+        (!is_suspect && self.scan(false).is_ok_and(|(_, stamp)| stamp == self.stamp))
+            || self.scan(true).is_ok_and(|(now, _)| now == *content)
+    }
+
+    /// Returns the stamp, with the content if it `reads_files`.
+    fn scan(&self, reads_files: bool) -> Result<(Content, u64), Status> {
+        let (dir, mut stamp) = (Arc::new(self.clone()) as DirHandle, DefaultHasher::new());
+        let content = scan(&dir, &self.typed, &|_| (!reads_files).then_some([0; 32]), &mut |entry| {
+            match &entry.kind {
+                Kind::File { mode, size, .. } => (entry.path(), mode, size, entry.modified).hash(&mut stamp),
+                Kind::Link(target) => (entry.path(), target).hash(&mut stamp),
+                // An excluded entry changes the time of its directory.
+                Kind::Directory { mode } => (entry.path(), mode).hash(&mut stamp),
+            }
+            Ok(())
+        })?;
+        Ok((content, stamp.finish()))
     }
 
     pub(crate) fn source(&self) -> Source {

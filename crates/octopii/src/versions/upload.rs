@@ -1,5 +1,5 @@
 //! The upload of a new version, on both sides. The publisher announces the digest of its source, and the receiver computes
-//! it again from its copy. A source that changes meanwhile therefore gives no version.
+//! it again from its copy. The publisher then looks at the source once more, so one that changes meanwhile gives no version.
 
 use std::net::SocketAddr;
 
@@ -43,9 +43,11 @@ impl Upload {
         }))
         .await;
         let is_suspect =
-            |result: &Result<u64, Status>| result.as_ref().is_err_and(|it| it.code == Code::DataLoss);
-        if results.iter().any(is_suspect)
-            && desk.on(&self.selection, Selection::content).await != Ok(self.content)
+            results.iter().any(|result| result.as_ref().is_err_and(|it| it.code == Code::DataLoss));
+        // A build that is still running can also change what the transfer has already passed.
+        let content = self.content;
+        if (is_suspect || results.iter().any(Result::is_ok))
+            && !desk.on(&self.selection, move |source| source.is_unchanged(&content, is_suspect)).await
         {
             let message = "the source has changed during the upload, so nothing was published: wait for the end of the \
                            build, or exclude the files that change";

@@ -417,6 +417,25 @@ fn source_that_changes_after_its_digest_gives_no_version() {
 }
 
 #[test]
+fn source_that_changes_behind_the_upload_gives_no_version() {
+    run(1, async |world| {
+        for (changed, text, is_published) in [("a", "new", false), ("added", "", false), ("a", "old", true)] {
+            world.write("build/a", "old");
+            world.write("build/model", noise(200_000));
+            let (path, once) = (world.path("build").join(changed), std::sync::Once::new());
+            let releases = world.releases.clone().on_progress(move |progress| {
+                if progress.complete && progress.settled == progress.found {
+                    once.call_once(|| fs::write(&path, text).unwrap());
+                }
+            });
+            let outcome = releases.put("site", world.path("build")).await;
+            assert_eq!(outcome.is_ok(), is_published, "{changed}: {outcome:?}");
+            assert!(outcome.err().is_none_or(|error| error.message.contains("the source has changed")));
+        }
+    });
+}
+
+#[test]
 fn member_with_a_broken_disk_stops_nobody() {
     run(3, async |world| {
         fs::write(world.configs[0].data_dir.join("releases"), "").unwrap();
