@@ -4,20 +4,19 @@ mod service;
 mod spread;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use octopii_raft::Consensus;
 use octopii_raft::releases::{Change, Content, MAX_TEXT, Record, Version, check_name};
 use octopii_rpc::{Code, Status};
 use octopii_transport::{Backoff, Endpoint};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{RwLock, Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -64,6 +63,8 @@ pub(crate) struct Keeper {
     callers: Callers,
     /// The room that each running transfer can take.
     claims: Mutex<Vec<Weak<u64>>>,
+    /// An upload shares this lock until its shelf has an entry, because an empty shelf is removed.
+    shelves: RwLock<()>,
     is_closed: watch::Sender<bool>,
 }
 
@@ -87,8 +88,19 @@ impl Keeper {
         root: Option<PathBuf>,
     ) -> Arc<Self> {
         let (root, places) = (root.unwrap_or_else(|| data_dir.join("releases")), Semaphore::new(AT_ONCE));
-        let (callers, claims, is_closed) = Default::default();
-        Arc::new(Self { consensus, endpoint, desk, root, data_dir, places, callers, claims, is_closed })
+        let (callers, claims, shelves, is_closed) = Default::default();
+        Arc::new(Self {
+            consensus,
+            endpoint,
+            desk,
+            root,
+            data_dir,
+            places,
+            callers,
+            claims,
+            shelves,
+            is_closed,
+        })
     }
 
     /// Ends the `task` of [`run`](Self::run), and the calls that only wait.
@@ -202,6 +214,11 @@ impl Keeper {
                 return Err(error);
             }
         };
+        if versions.is_empty()
+            && let Ok(_alone) = self.shelves.try_write()
+        {
+            self.desk.on(&shelf, |shelf| shelf.remove_if_empty(Some(INHERITED))).await?;
+        }
         let mut outcome = Ok(());
         for (&version, known) in versions.iter().rev() {
             let (is_holder, is_present) = (known.is_held_by(node), present.contains(&version));
@@ -220,11 +237,10 @@ impl Keeper {
             if is_holder || (known.holders.is_empty() && !(is_present && known.is_committed)) {
                 continue;
             }
-            let held = tokio::select! {
-                biased;
-                held = self.hold(&shelf, name, version, known) => held,
-                never = self.hold_unfinished(&shelf, name, known.content) => match never {},
-            };
+            let (copying, has_ended) = watch::channel(());
+            let holding = self.hold(&shelf, name, version, known).inspect(|_| drop(copying));
+            let (held, ()) =
+                tokio::join!(biased; holding, self.hold_unfinished(&shelf, name, known.content, has_ended));
             let error = match held {
                 Ok(recorded) => return recorded,
                 Err(error) => error,
@@ -238,32 +254,42 @@ impl Keeper {
         outcome
     }
 
-    /// Gets the versions that publishers wait for, during the copy of the version `beside`. A small fix would otherwise fail
-    /// behind a large version. The next job continues a copy that is dropped.
-    async fn hold_unfinished(&self, shelf: &Shelf, name: &str, beside: Content) -> Infallible {
+    /// Gets the versions that publishers wait for, as long as a copy runs. A small fix would otherwise fail behind a large
+    /// version. No copy is dropped, because its transfer would go on and lock its place. The next job records the errors.
+    async fn hold_unfinished(
+        &self,
+        shelf: &Shelf,
+        name: &str,
+        beside: Content,
+        mut has_ended: watch::Receiver<()>,
+    ) {
         let (mut changes, node) = (self.consensus.release_changes(), self.consensus.node_id());
-        loop {
+        // Equal content has one place on the shelf.
+        let (mut copies, mut busy) = (FuturesUnordered::new(), BTreeSet::from([beside.digest]));
+        while has_ended.has_changed().is_ok() || !copies.is_empty() {
             changes.mark_unchanged();
             let (_, mut records) = self.consensus.stored_releases(Some(name)).await.unwrap_or_default();
-            let versions = records.pop().unwrap_or_default().versions;
-            // Equal content has one place on the shelf.
-            let awaited = versions
-                .iter()
-                .filter(|(_, it)| !it.is_committed && it.is_available_to(node) && it.content != beside);
-            if let Some((&version, known)) = awaited.min_by_key(|(_, it)| it.content.bytes) {
-                let recorded = match self.hold(shelf, name, version, known).await {
-                    Err(error) if !is_transient(&error) => self.lack(name, version, &error.message).await,
-                    ended => ended.flatten(),
-                };
-                if let Err(error) = recorded {
-                    tracing::debug!("cannot get version {version} of the release {name}: {error}");
+            for (version, known) in records.pop().unwrap_or_default().versions {
+                if !known.is_committed && known.is_available_to(node) && busy.insert(known.content.digest) {
+                    copies.push(async move {
+                        if let Err(error) = self.hold(shelf, name, version, &known).await.flatten() {
+                            tracing::debug!("cannot get version {version} of the release {name}: {error}");
+                            sleep(RETRY.pause(PATIENCE)).await;
+                        }
+                        known.content.digest
+                    });
                 }
             }
+            let is_idle = copies.is_empty();
             tokio::select! {
-                biased;
-                Ok(()) = changes.changed() => {}
-                () = sleep(RETRY.pause(u32::MAX)) => {}
+                           biased;
+                           Some(digest) = copies.next() => {
+            busy.remove(&digest);
             }
+                           _ = has_ended.changed(), if is_idle => {}
+                           Ok(()) = changes.changed() => {}
+                           () = sleep(RETRY.pause(u32::MAX)) => {}
+                       }
         }
     }
 
@@ -408,9 +434,6 @@ fn collect(
     let wanted: Vec<_> = recorded.values().map(|version| version.content).collect();
     if let Err(error) = shelf.clear(present.extract_if(.., is_garbage), &wanted) {
         tracing::warn!("cannot remove an old version: {}", error.message);
-    }
-    if recorded.is_empty() {
-        shelf.remove_if_empty(Some(INHERITED))?;
     }
     Ok(present)
 }

@@ -224,7 +224,7 @@ impl Host<'_> {
             }
             tokio::time::sleep(PAUSE).await;
             *failures += 1;
-            if *failures > self.retries || !self.session.is_restored().await {
+            if *failures > self.retries || !self.session.is_restored(self.session.addr()).await {
                 return Err(lost(&status.message));
             }
         }

@@ -126,9 +126,12 @@ impl Session {
         self.hosts[0].2.borrow().loss.is_some()
     }
 
-    /// Waits until the first host has an ssh connection. Returns `false` if the command has given it up.
-    pub(crate) async fn is_restored(&self) -> bool {
-        self.hosts[0].2.clone().wait_for(|state| state.loss.is_none()).await.is_ok()
+    /// Waits until the host at `addr` has an ssh connection. Returns `false` if the command has given it up.
+    pub(crate) async fn is_restored(&self, addr: SocketAddr) -> bool {
+        let Some((.., state)) = self.hosts.iter().find(|(_, reached, _)| reached.addr == addr) else {
+            return false;
+        };
+        state.clone().wait_for(|state| state.loss.is_none()).await.is_ok()
     }
 
     /// Closes the session, and returns the result of the command in terms of its hosts.

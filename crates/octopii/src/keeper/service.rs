@@ -99,6 +99,7 @@ impl Keeper {
         match work {
             Work::Upload if known.is_committed || !known.holders.is_empty() => Ok(done()),
             Work::Upload => {
+                let opening = self.shelves.read().await;
                 let (shelf, from) =
                     (self.shelf(&name).await?, (label(&name, version, true), context.peer.node_id));
                 // The publisher can have left between the end of an upload and its record.
@@ -112,6 +113,7 @@ impl Keeper {
                 }
                 let (room, claim) = self.claim_room(&shelf, &known.content).await;
                 let received = self.desk.receive_upload(shelf, from, (version, known.content), room).await?;
+                drop(opening);
                 let holding = async move {
                     received.await?;
                     drop(claim);

@@ -44,8 +44,8 @@ pub(crate) struct State {
     pub(crate) moved: u64,
     /// The version for which the command after the switch has succeeded.
     pub(crate) announced: Option<u64>,
-    /// Whether the version of the link has been repaired, and has not passed the check since.
-    pub(crate) is_unchecked: bool,
+    /// A version that was repaired while the link led to it, and has not passed the check since.
+    pub(crate) unchecked: Option<u64>,
     /// The versions that have been current, the latest last, each with the time of the switch away from it.
     history: Vec<(u64, u64)>,
 }
@@ -179,7 +179,7 @@ impl Site {
         self.update(|state| {
             state.moved = moved;
             if current != Some(version) {
-                (state.announced, state.is_unchecked) = (None, false);
+                state.announced = None;
                 state.history.retain(|(earlier, _)| ![Some(version), current].contains(&Some(*earlier)));
                 state.history.extend(current.into_iter().chain([version]).map(|version| (version, now())));
             }

@@ -119,8 +119,9 @@ pub(super) async fn repeat_unknown(
 ) -> Result<(), Failure> {
     let is_repeatable = options.retries() > 0 && options.quorum().is_none() && options.timeout().is_none();
     for (addr, result) in sent.iter_mut().filter(|_| is_repeatable && *kind == ItemKind::File) {
-        let has_login = delivery.session.as_ref().is_some_and(|session| !session.is_lost());
-        if has_login && matches!(result, Err(TransferError::OutcomeUnknown { .. })) {
+        if let (Err(TransferError::OutcomeUnknown { .. }), Some(session)) = (&*result, &delivery.session)
+            && delivery.stop.guard(STOPPED, pin!(session.is_restored(*addr))).await?
+        {
             let again = delivery.node.transfer_to_all(path, [*addr]).plan(options.clone()).into_future();
             // After another error, the first attempt can still have stored the file.
             if let Some((_, Ok(receipt))) = delivery.wait(STOPPED, bars, pin!(again)).await?.pop() {

@@ -197,8 +197,9 @@ fn commit(record: &mut Record, number: u64, membership: &StoredMembership) -> Re
 /// A head that followers have refused, and none serves, is no way back. The version before it stays the previous one.
 fn move_head(record: &mut Record, version: u64, reports: &[Report]) {
     let Some(old) = record.head.replace(version).filter(|old| *old != version) else { return };
-    // After a restore, a follower with a version that the backup lacks refuses a good head too.
-    let is_informed = |it: &&Report| it.current.is_none_or(|current| record.versions.contains_key(&current));
+    // After a restore, a follower with a later version that the backup lacks refuses a good head too.
+    let is_informed =
+        |it: &&Report| it.current.is_none_or(|own| own < old || record.versions.contains_key(&own));
     let is_refused = reports.iter().filter(is_informed).any(|it| it.refused.contains(&old))
         && reports.iter().all(|it| it.current != Some(old));
     record.previous = record.previous.filter(|it| is_refused && *it != version).or(Some(old));

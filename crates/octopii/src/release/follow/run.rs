@@ -150,8 +150,8 @@ impl<'a> Run<'a> {
         let mut steps = Vec::from_iter(record.head.map(|head| (Step::Switch, head)));
         let is_behind = |it: &u64| record.head != Some(*it) && record.versions.contains_key(it);
         steps.extend(self.current.or(self.linked).filter(is_behind).map(|served| (Step::Restore, served)));
-        let State { announced, is_unchecked, .. } = self.site.state();
-        let is_due = |current: &u64| !is_unchecked && announced != Some(*current);
+        let State { announced, unchecked, .. } = self.site.state();
+        let is_due = |current: &u64| ![announced, unchecked].contains(&Some(*current));
         steps.extend(self.current.filter(is_due).map(|current| (Step::Announce, current)));
         if !self.follow.ends {
             steps.extend(record.staged.map(|staged| (Step::Stage, staged)));
@@ -191,11 +191,11 @@ impl<'a> Run<'a> {
             self.done.remove(&(Step::Announce, version));
             let forget = move |state: &mut State| {
                 state.announced.take_if(|announced| *announced == version);
-                state.is_unchecked |= is_linked;
+                state.unchecked = is_linked.then_some(version).or(state.unchecked);
             };
             desk.on(&self.site, move |site| site.update(forget)).await.map_err(endless)?;
         }
-        let is_repaired = is_linked && self.site.state().is_unchecked;
+        let is_repaired = self.site.state().unchecked == Some(version);
         let needs_check =
             is_repaired || (self.current != Some(version) && matches!(step, Step::Switch | Step::Stage));
         if needs_check && !self.passed.contains(&version) {
@@ -206,7 +206,7 @@ impl<'a> Run<'a> {
             self.passed.insert(version);
         }
         if is_repaired {
-            desk.on(&self.site, |site| site.update(|it| it.is_unchecked = false)).await.map_err(endless)?;
+            desk.on(&self.site, |site| site.update(|it| it.unchecked = None)).await.map_err(endless)?;
         }
         match step {
             Step::Switch if self.records.borrow().as_ref().is_some_and(|now| now.head != Some(version)) => {
