@@ -4,6 +4,7 @@
 //! digest of its content, so that a later attempt continues there. All methods block.
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::manifest::{self, Depth, Hashed, Kind, Writer, failed};
+use super::manifest::{self, Depth, Hashed, Kind, OWN_NAMES, Writer, failed};
 use crate::certificates::now;
 
 pub(super) const VERSIONS: &str = "versions";
@@ -140,8 +141,13 @@ impl Shelf {
     pub(crate) fn adopt(&self, version: u64, content: &Content, depth: Depth) -> Result<(), Status> {
         let place = installed(version);
         let Err(damage) = self.verify(&place, content, depth) else {
-            let is_durable = self.durable.lock().contains(&version);
-            return if is_durable { Ok(()) } else { self.install(&place, version) };
+            if self.durable.lock().contains(&version) {
+                return Ok(());
+            }
+            if let Err(error) = self.sweep(&place).map_err(failed(&self.path.join(&place))) {
+                tracing::warn!("cannot clean up after an interrupted repair: {}", error.message);
+            }
+            return self.install(&place, version);
         };
         self.durable.lock().remove(&version);
         // A repair would overwrite an intact version, perhaps under a running program.
@@ -153,6 +159,26 @@ impl Shelf {
             return Err(Status::new(Code::FailedPrecondition, message));
         }
         Err(damage)
+    }
+
+    /// Removes the hidden files of a repair that a crash has interrupted after its last file. No transfer would follow.
+    fn sweep(&self, place: &Path) -> io::Result<()> {
+        let is_hidden = |name: &OsString| name.as_encoded_bytes().starts_with(OWN_NAMES);
+        let clear = |dir: &Path| {
+            self.dir.list(dir)?.filter(is_hidden).try_for_each(|it| self.remove_tree(&dir.join(it)))
+        };
+        // A transfer marks its top directory, so that mark goes last.
+        if !self.dir.list(place)?.any(|name| is_hidden(&name)) {
+            return Ok(());
+        }
+        let _lock = self.dir.lock_dir(place)?;
+        for entry in manifest::entries(&self.manifest(place)?) {
+            let entry = entry?;
+            if matches!(entry.kind, Kind::Directory { .. }) {
+                clear(&place.join(FILES).join(entry.path()))?;
+            }
+        }
+        clear(&place.join(FILES)).and_then(|()| self.sync(place)).and_then(|()| clear(place))
     }
 
     /// Creates the place for an upload, and postpones its expiry.

@@ -398,3 +398,18 @@ fn refusal_stands_while_the_head_is_checked_again() {
         world.beside(follow, publishing).await;
     });
 }
+
+#[test]
+fn hidden_files_of_an_interrupted_repair_are_removed() {
+    run(1, async |world| {
+        let version = world.put("1").await;
+        world.follow().once().await.unwrap();
+        let place = world.path(&format!("srv/versions/{version}"));
+        let before = tree(&place);
+        for name in [".octopii-partial/lock", "files/.octopii-1-1.new", "files/sub/.octopii-1-2.new"] {
+            world.write(&format!("srv/versions/{version}/{name}"), "");
+        }
+        world.follow().once().await.unwrap();
+        assert_eq!(tree(&place), before);
+    });
+}
