@@ -120,7 +120,7 @@ fn name_in_transfer(error: &TransferError, host: &str) -> String {
             format!("{host} could not complete the transfer: {refusal}")
         }
         TransferError::OutcomeUnknown { error, .. } => format!(
-            "everything was sent, but whether {host} has stored it is unknown: {}",
+            "everything was sent, but whether {host} has stored it is unknown: {}; ask its status later",
             name_in_transfer(error, host)
         ),
         _ => error.to_string(),
