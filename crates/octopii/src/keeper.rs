@@ -282,14 +282,14 @@ impl Keeper {
             }
             let is_idle = copies.is_empty();
             tokio::select! {
-                           biased;
-                           Some(digest) = copies.next() => {
-            busy.remove(&digest);
+                biased;
+                Some(digest) = copies.next() => {
+                    busy.remove(&digest);
+                }
+                _ = has_ended.changed(), if is_idle => {}
+                Ok(()) = changes.changed() => {}
+                () = sleep(RETRY.pause(u32::MAX)) => {}
             }
-                           _ = has_ended.changed(), if is_idle => {}
-                           Ok(()) = changes.changed() => {}
-                           () = sleep(RETRY.pause(u32::MAX)) => {}
-                       }
         }
     }
 
