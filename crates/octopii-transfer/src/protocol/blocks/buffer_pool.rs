@@ -1,6 +1,7 @@
 //! Pool of block buffers. A new buffer for every block would cost new page faults each time.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -12,15 +13,19 @@ pub(crate) const ALIGNMENT: usize = 4096;
 #[derive(Debug, Default)]
 pub(crate) struct Buffers {
     free: Mutex<Vec<Vec<u8>>>,
+    in_use: AtomicUsize,
 }
 
-/// Maximum number of free buffers. The pool frees the memory of others.
+/// Maximum number of free buffers in an idle pool. It keeps one more for each buffer in use, because a search for
+/// differences returns dozens at once, and then takes as many.
 const KEPT: usize = 16;
 
 /// A buffer that returns to its pool when it is dropped, also after [`freeze`](Self::freeze).
 #[derive(Debug)]
 pub(crate) struct Buffer {
     bytes: Vec<u8>,
+    /// Number of bytes before the content, for its alignment.
+    start: usize,
     home: Arc<Buffers>,
 }
 
@@ -33,18 +38,27 @@ impl Buffers {
             bytes = vec![0; len];
         }
         bytes.resize(len, 0);
-        Buffer { bytes, home: Arc::clone(self) }
+        self.in_use.fetch_add(1, Relaxed);
+        Buffer { bytes, start: 0, home: Arc::clone(self) }
+    }
+
+    /// Returns such a buffer for a received block, which the disk can then take without a copy.
+    pub(crate) fn take_aligned(self: &Arc<Self>, len: usize) -> Buffer {
+        let mut buffer = self.take(len + ALIGNMENT);
+        buffer.start = buffer.bytes.as_ptr().align_offset(ALIGNMENT).min(ALIGNMENT);
+        buffer.bytes.truncate(buffer.start + len);
+        buffer
     }
 }
 
 impl Buffer {
-    /// Returns the bytes, for a caller that appends to them.
+    /// Returns the bytes of a buffer from [`Buffers::take`], for a caller that appends to them.
     pub(crate) fn as_mut_vec(&mut self) -> &mut Vec<u8> {
         &mut self.bytes
     }
 
     pub(crate) fn as_mut_slice(&mut self) -> &mut [u8] {
-        &mut self.bytes
+        &mut self.bytes[self.start..]
     }
 
     /// Converts the buffer to [`Bytes`]. It returns to the pool when the last clone is dropped.
@@ -55,13 +69,13 @@ impl Buffer {
 
 impl AsRef<[u8]> for Buffer {
     fn as_ref(&self) -> &[u8] {
-        &self.bytes
+        &self.bytes[self.start..]
     }
 }
 
 impl AsMut<[u8]> for Buffer {
     fn as_mut(&mut self) -> &mut [u8] {
-        &mut self.bytes
+        self.as_mut_slice()
     }
 }
 
@@ -69,9 +83,8 @@ impl Drop for Buffer {
     fn drop(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
         let mut free = self.home.free.lock();
-        if free.len() < KEPT {
-            free.push(bytes);
-        }
+        free.push(bytes);
+        free.truncate(KEPT + self.home.in_use.fetch_sub(1, Relaxed) - 1);
     }
 }
 
@@ -93,7 +106,21 @@ mod tests {
         drop(part);
         // The pool returns the latest free buffer first.
         assert_eq!(buffers.take(5).as_ref().as_ptr(), at);
-        drop((0..2 * KEPT).map(|_| buffers.take(1)).collect::<Vec<_>>());
+        let mut taken: Vec<_> = (0..3 * KEPT).map(|_| buffers.take(1)).collect();
+        taken.truncate(KEPT);
+        assert_eq!(buffers.free.lock().len(), 2 * KEPT);
+        drop(taken);
         assert_eq!(buffers.free.lock().len(), KEPT);
+    }
+
+    #[test]
+    fn aligned_buffers_keep_their_length_and_content() {
+        let buffers = Arc::new(Buffers::default());
+        for len in [1, 5_000, 3, 1 << 20, ALIGNMENT] {
+            let mut buffer = buffers.take_aligned(len);
+            buffer.as_mut_slice().fill(len as u8 | 1);
+            let bytes = buffer.freeze();
+            assert!(bytes.as_ptr().addr().is_multiple_of(ALIGNMENT) && bytes == vec![len as u8 | 1; len]);
+        }
     }
 }

@@ -112,7 +112,7 @@ impl Decompressor {
         if !is_one_frame || told != Some(len as u64) {
             return None;
         }
-        let mut buffer = self.buffers.take(len);
+        let mut buffer = self.buffers.take_aligned(len);
         let written = self.context.decompress(buffer.as_mut_slice(), frame);
         (written == Ok(len)).then(|| buffer.freeze())
     }

@@ -63,7 +63,7 @@ impl Piece {
     }
 }
 
-/// Cuts a stream of bytes into pieces. Holds less than one piece and the latest bytes.
+/// Cuts a stream of bytes into pieces. Holds at most twice the longest piece.
 #[derive(Debug)]
 pub(crate) struct PieceCutter {
     size: PieceSize,
@@ -89,29 +89,45 @@ impl PieceCutter {
     }
 
     /// Calls `found` with offset and content of each piece that these bytes complete.
-    pub(crate) fn push(&mut self, bytes: &[u8], found: impl FnMut(u64, &[u8])) {
-        self.rest.extend_from_slice(bytes);
-        self.cut(self.size.longest() as usize, found);
+    pub(crate) fn push(&mut self, mut bytes: &[u8], mut found: impl FnMut(u64, &[u8])) {
+        let (longest, mut rest) = (self.size.longest() as usize, std::mem::take(&mut self.rest));
+        // Only the pieces that begin in earlier bytes need a copy.
+        let earlier = rest.len();
+        if earlier > 0 {
+            rest.extend_from_slice(&bytes[..bytes.len().min(longest)]);
+            let end = self.cut(&rest, longest, &mut found);
+            if end < earlier {
+                rest.drain(..end);
+                bytes = &[];
+            } else {
+                rest.clear();
+                bytes = &bytes[end - earlier..];
+            }
+        }
+        rest.extend_from_slice(&bytes[self.cut(bytes, longest, found)..]);
+        self.rest = rest;
     }
 
     /// Calls `found` for the last pieces, at the end of the stream.
     pub(crate) fn finish(&mut self, found: impl FnMut(u64, &[u8])) {
-        self.cut(1, found);
+        let rest = std::mem::take(&mut self.rest);
+        self.cut(&rest, 1, found);
     }
 
-    /// Cuts as long as `needed` bytes are left. With fewer bytes than the longest piece, the end is not final.
-    fn cut(&mut self, needed: usize, mut found: impl FnMut(u64, &[u8])) {
+    /// Cuts as long as `needed` bytes are left, and returns the length of the pieces. With fewer bytes than the longest
+    /// piece, the end is not final.
+    fn cut(&mut self, bytes: &[u8], needed: usize, mut found: impl FnMut(u64, &[u8])) -> usize {
         let [shortest, average, longest] =
             [self.size.shortest(), self.size.average(), self.size.longest()].map(|len| len as usize);
-        let (mut ends, mut end) = (FastCDC::new(&self.rest, shortest, average, longest), 0);
-        while self.rest.len() - end >= needed
+        let (mut ends, mut end) = (FastCDC::new(bytes, shortest, average, longest), 0);
+        while bytes.len() - end >= needed
             && let Some(piece) = ends.next()
         {
             end = piece.offset + piece.length;
-            found(self.at + piece.offset as u64, &self.rest[piece.offset..end]);
+            found(self.at + piece.offset as u64, &bytes[piece.offset..end]);
         }
         self.at += end as u64;
-        self.rest.drain(..end);
+        end
     }
 }
 
@@ -257,7 +273,7 @@ mod tests {
         let content: Vec<u8> = (0..2_000_000).map(|_| next()).collect();
         for size in [PieceSize::FINE, PieceSize::MEDIUM, PieceSize::COARSE] {
             let pieces = cut(&content, size, 1 << 20);
-            for step in [100_000, 262_144, content.len()] {
+            for step in [333, 1_024, 1_025, 16_383, 100_000, 262_144, content.len()] {
                 assert_eq!(cut(&content, size, step), pieces, "{step}");
             }
             let shifted = cut(&[&[7; 1000], &content[..]].concat(), size, 1 << 20);

@@ -80,7 +80,7 @@ impl OlderVersion {
     pub(crate) fn compose(&self, difference: &Difference) -> Option<Bytes> {
         let len = difference.len();
         self.omitted.fetch_add((len - difference.literal_len()) as u64, Ordering::Relaxed);
-        let mut block = self.buffers.take(len);
+        let mut block = self.buffers.take_aligned(len);
         difference.compose(block.as_mut_slice(), |out, offset| self.file.read_exact_at(out, offset).ok())?;
         Some(block.freeze())
     }
@@ -128,9 +128,9 @@ impl OlderVersion {
         activity: &TransferActivity,
         mut found: impl FnMut(u64, &[u8]),
     ) -> io::Result<()> {
-        let mut buffer = vec![0; (range.end - range.start).min(MAX_BLOCK.into()) as usize];
+        let mut buffer = self.buffers.take_aligned(MAX_BLOCK as usize);
         for at in range.clone().step_by(MAX_BLOCK as usize) {
-            let bytes = &mut buffer[..(range.end - at).min(MAX_BLOCK.into()) as usize];
+            let bytes = &mut buffer.as_mut_slice()[..(range.end - at).min(MAX_BLOCK.into()) as usize];
             self.file.read_exact_at(bytes, at)?;
             cutter.push(bytes, &mut found);
             activity.work();
