@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use octopii_transport::{RecvStream, SendStream, StreamError};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -60,13 +60,12 @@ async fn read_recording_activity(
     let Header { tag, len } = Header::decode(header)?;
     let mut buffer = buffers.take(0);
     let body = buffer.as_mut_vec();
-    body.reserve(len.min(BODY_STEP));
-    while body.len() < len {
-        let part = recv.read_chunk(len - body.len()).await?.ok_or(StreamError::UnexpectedEnd)?;
+    while let missing @ 1.. = len - body.len() {
+        body.reserve(missing.min(BODY_STEP));
+        recv.read_into(&mut body.limit(missing)).await?;
         if tag != Tag::Alive {
             pulse.advance();
         }
-        body.extend_from_slice(&part);
     }
     match tag {
         Tag::Alive => pulse.alive(protocol::decode_alive(body)?),

@@ -129,7 +129,7 @@ impl OpenPipe {
 
     /// Stores a block in memory.
     pub(crate) fn hold(&mut self, offset: u64, parts: &[Bytes]) -> Result<(), TransferError> {
-        // One large write costs less than one for each packet.
+        // One large write costs less than one for each part.
         let block = Bytes::from(parts.concat());
         self.held_bytes += block.len();
         self.held_bytes -= self.held.insert(offset, block).map_or(0, |damaged| damaged.len());

@@ -8,10 +8,12 @@
 //!   less than a quarter of the peer's window.
 //! - Beyond their floors, the streams share a *pool* of half the window. A stream takes at most as much as it
 //!   leaves free. The last quarter of the pool is for transfers, which carry the snapshots of consensus.
+//! - A stream with a *short backlog* takes only what a short path needs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -24,6 +26,13 @@ const NEVER: u64 = u64::MAX;
 
 /// Reports that can wait for the peer to read earlier ones, in addition to those of open streams.
 const MAX_REPORTS: usize = 1 << 16;
+
+/// Unread bytes that a stream with a short backlog can always have. They last from one report to the next at 1 GB/s,
+/// and are fewer than the 2,048 packets from which quinn copies them again.
+const MIN_BACKLOG: u64 = 2 << 20;
+
+/// Longest round trip with a short backlog. On a longer path, a lost packet holds up several windows.
+const SHORT_PATH: Duration = Duration::from_millis(2);
 
 /// Accounts of the bulk streams of one connection, in both directions.
 #[derive(Debug)]
@@ -71,13 +80,14 @@ impl Offsets {
 }
 
 impl Unread {
-    fn room(&self, id: u64, is_transfer: bool) -> u64 {
+    fn room(&self, id: u64, is_transfer: bool, backlog: u64) -> u64 {
         // The peer has dropped this stream, and discards its data.
         let Some(stream) = self.streams.get(&id) else { return u64::MAX };
         let own = self.floor.saturating_sub(stream.unread());
         let pool = if is_transfer { self.pool } else { self.pool - self.pool / 4 };
         let free = pool.saturating_sub(self.pooled);
-        own.saturating_add(free.saturating_sub(stream.beyond(self.floor)) / 2)
+        let share = free.saturating_sub(stream.beyond(self.floor)) / 2;
+        own.saturating_add(share.min(backlog.saturating_sub(stream.beyond(self.floor))))
     }
 
     fn update(&mut self, id: u64, change: impl FnOnce(&mut Offsets)) {
@@ -162,6 +172,12 @@ impl Credit {
         }
     }
 
+    /// Returns the unread bytes that keep the path busy: one congestion window in flight, and one that waits.
+    fn short_backlog(&self) -> u64 {
+        let path = self.quic.stats().path;
+        if path.min_rtt <= SHORT_PATH { MIN_BACKLOG.max(path.cwnd.saturating_mul(2)) } else { u64::MAX }
+    }
+
     fn report(&self, id: u64, offset: u64) {
         let mut reports = self.reports.lock();
         reports.insert(id, offset);
@@ -184,6 +200,8 @@ pub(crate) struct SendAccount {
     written: u64,
     is_bulk: bool,
     is_transfer: bool,
+    /// Whether [`Credit::short_backlog`] applies.
+    pub(crate) has_short_backlog: bool,
     /// Whether this is the stream for the welcome and the reports, the only one with a single direction.
     is_reporting: bool,
     /// Whether the stream can use all of the send window. Unary calls leave an eighth.
@@ -198,6 +216,7 @@ impl SendAccount {
             written: 0,
             is_bulk: false,
             is_transfer: false,
+            has_short_backlog: false,
             is_reporting: id.dir() == quinn::Dir::Uni,
             is_urgent: false,
         }
@@ -222,7 +241,8 @@ impl SendAccount {
 
     /// Returns the number of bytes that a bulk stream can write now, and `None` for other streams.
     pub(crate) fn room(&self) -> Option<u64> {
-        self.is_bulk.then(|| self.credit.unread.lock().room(self.id, self.is_transfer))
+        let backlog = if self.has_short_backlog { self.credit.short_backlog() } else { u64::MAX };
+        self.is_bulk.then(|| self.credit.unread.lock().room(self.id, self.is_transfer, backlog))
     }
 
     /// Waits until the stream can write. Cancel-safe.

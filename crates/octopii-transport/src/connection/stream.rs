@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use tokio::io::AsyncReadExt;
 
 use crate::connection::activity::InUse;
 use crate::connection::credit::{RecvAccount, SendAccount};
@@ -124,7 +125,7 @@ const HEADER: usize = 4;
 /// KiB of datagrams in memory.
 const COPIED: usize = 16 << 10;
 
-/// Maximum number of bytes per read from quinn.
+/// Maximum number of bytes per read from quinn, which locks the connection meanwhile.
 const READ_STEP: usize = 64 << 10;
 
 impl SendStream {
@@ -145,6 +146,15 @@ impl SendStream {
     pub fn set_bulk(&mut self) {
         if let Some(account) = &mut self.account {
             account.set_bulk();
+        }
+    }
+
+    /// Makes the writes of a bulk stream wait while the peer has more unread bytes than a short path needs.
+    /// For a slow reader, they would only take memory on both sides.
+    #[doc(hidden)]
+    pub fn limit_backlog(&mut self) {
+        if let Some(account) = &mut self.account {
+            account.has_short_backlog = true;
         }
     }
 
@@ -373,14 +383,32 @@ impl RecvStream {
 
     /// Fills `out`. Fails with [`StreamError::UnexpectedEnd`] if the stream ends before that. Not
     /// cancel-safe.
-    pub async fn read_exact(&mut self, out: &mut [u8]) -> Result<(), StreamError> {
-        let mut done = 0;
-        while done < out.len() {
-            let chunk = self.read_chunk(out.len() - done).await?.ok_or(StreamError::UnexpectedEnd)?;
-            out[done..done + chunk.len()].copy_from_slice(&chunk);
-            done += chunk.len();
+    pub async fn read_exact(&mut self, mut out: &mut [u8]) -> Result<(), StreamError> {
+        while !out.is_empty() {
+            self.read_into(&mut out).await?;
         }
         Ok(())
+    }
+
+    /// Copies the bytes that have arrived to `out`, which must have room for at least one. Fails at the end of the stream.
+    /// Cancel-safe.
+    #[doc(hidden)]
+    pub async fn read_into(&mut self, out: &mut (dyn BufMut + Send)) -> Result<(), StreamError> {
+        if self.received().is_empty() {
+            let read = self.inner.read_buf(&mut out.limit(READ_STEP)).await;
+            return self.count_copied(read);
+        }
+        let earlier = self.read_chunk(out.remaining_mut()).await?.ok_or(StreamError::UnexpectedEnd)?;
+        out.put_slice(&earlier);
+        Ok(())
+    }
+
+    /// Takes the result of a read that copies many packets under one lock of the connection.
+    fn count_copied(&mut self, read: std::io::Result<usize>) -> Result<(), StreamError> {
+        let other = |e: std::io::Error| StreamError::ConnectionLost(e.to_string());
+        let len = read.map_err(|e| e.downcast().map_or_else(other, read_error))?;
+        self.count(len);
+        if len == 0 { Err(StreamError::UnexpectedEnd) } else { Ok(()) }
     }
 
     /// Returns the length of the next frame in bytes, without reading the frame. Returns `None` at the end of
@@ -408,11 +436,18 @@ impl RecvStream {
     /// with the bytes that have arrived.
     ///
     /// If the frame is longer than `limit` bytes, fails with [`StreamError::FrameTooLarge`] before reading
-    /// its content. Memory grows with the received bytes, not with the announced length.
+    /// its content. Memory grows with the received bytes, and the announced length alone takes at most 64 KiB.
     pub async fn read_frame(&mut self, limit: usize) -> Result<Option<Bytes>, StreamError> {
         let Some(len) = self.frame_len(limit).await? else { return Ok(None) };
-        while self.received().len() < HEADER + len {
-            if !self.fill().await? {
+        while let missing @ 1.. = (HEADER + len).saturating_sub(self.received().len()) {
+            if len > COPIED {
+                let step = missing.min(READ_STEP);
+                // Room for a whole step saves the copies of a buffer that grows with each packet.
+                self.partial.reserve(self.ready.len() + step);
+                self.partial.extend_from_slice(&std::mem::take(&mut self.ready));
+                let read = self.inner.read_buf(&mut (&mut self.partial).limit(step)).await;
+                self.count_copied(read)?;
+            } else if !self.fill().await? {
                 return Err(StreamError::UnexpectedEnd);
             }
         }

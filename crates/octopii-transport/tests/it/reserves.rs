@@ -97,6 +97,36 @@ async fn unread_messages_leave_window_for_transfers_and_streams_for_calls() {
     timeout(SOON, send.write_all(&sixteenth)).await.expect("the transfer has only its floor").unwrap();
 }
 
+#[tokio::test]
+async fn short_backlog_waits_for_the_reader_before_the_window_is_full() {
+    let (a, b, connection) = connected(Limits::default()).await;
+    let mut acceptor = a.acceptor(StreamKind::Tree).unwrap();
+    let measuring = async {
+        // On a busy machine, the first round trips make the path look long.
+        for round in 0.. {
+            pass(&connection, StreamKind::Tree, &mut acceptor, 100_000).await;
+            if round > 2 && b.connections()[0].min_rtt < Duration::from_millis(2) {
+                break;
+            }
+        }
+    };
+    timeout(SOON, measuring).await.unwrap();
+    let content = Bytes::from_iter((0..12 << 20).map(|at: u32| (at % 251) as u8));
+    for is_limited in [true, false] {
+        let (mut send, _recv) = connection.open(StreamKind::Tree).await.unwrap();
+        let mut incoming = acceptor.accept().await.unwrap();
+        if is_limited {
+            send.limit_backlog();
+        }
+        let mut writing = Box::pin(send.write_chunk(content.clone())).shared();
+        assert_eq!(timeout(Duration::from_millis(200), &mut writing.clone()).await.is_err(), is_limited);
+        let mut read = vec![0; content.len()];
+        let both = async { tokio::try_join!(&mut writing, incoming.recv.read_exact(&mut read)) };
+        timeout(SOON, both).await.unwrap().unwrap();
+        assert!(read == content);
+    }
+}
+
 /// Each way in which a stream can end returns its part of the window.
 #[tokio::test]
 async fn ended_streams_return_their_window() {

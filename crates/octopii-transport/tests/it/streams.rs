@@ -1,7 +1,10 @@
 //! Streams reach the acceptor of their kind, complete and in order.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use octopii_transport::{ClusterAuthority, StreamError, StreamKind};
+use tokio::time::timeout;
 
 use crate::endpoint;
 
@@ -63,6 +66,32 @@ async fn an_abandoned_frame_is_an_error() {
     send.finish().unwrap();
     let mut incoming = acceptor.accept().await.unwrap();
     assert_eq!(incoming.recv.read_frame(100).await, Err(StreamError::UnexpectedEnd));
+}
+
+#[tokio::test]
+async fn large_frame_survives_cancelled_reads_and_reports_how_its_stream_ends() {
+    let authority = ClusterAuthority::generate().unwrap();
+    let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
+    let mut acceptor = b.acceptor(StreamKind::Message).unwrap();
+    let connection = a.connect(b.local_addr()).await.unwrap();
+    let content: Vec<u8> = (0..200_000_u32).map(|at| (at % 251) as u8).collect();
+    let frame = [&200_000_u32.to_le_bytes()[..], &content].concat();
+    for end in [StreamError::UnexpectedEnd, StreamError::Reset(7)] {
+        let (mut send, _recv) = connection.open(StreamKind::Message).await.unwrap();
+        let mut recv = acceptor.accept().await.unwrap().recv;
+        for part in frame[..150_000].chunks(30_001) {
+            send.write_all(part).await.unwrap();
+            timeout(Duration::from_millis(10), recv.read_frame(1 << 20)).await.unwrap_err();
+        }
+        send.write_all(&[&frame[150_000..], &frame[..50_000]].concat()).await.unwrap();
+        assert!(recv.read_frame(1 << 20).await.unwrap().unwrap() == content);
+        assert_eq!(recv.frame_len(1 << 20).await, Ok(Some(content.len())));
+        match end {
+            StreamError::Reset(code) => send.reset(code),
+            _ => send.finish().unwrap(),
+        }
+        assert_eq!(recv.read_frame(1 << 20).await, Err(end));
+    }
 }
 
 #[tokio::test]

@@ -142,6 +142,7 @@ impl TreeSender {
         (walk.is_judged, self.state.lock().is_judged) = (is_judged, is_judged);
         let name = PathBuf::from(OsString::from_vec(name));
         let compress = self.plan.compress.filter(|_| decompresses);
+        send.limit_backlog();
         let (out, queued) = mpsc::channel(QUEUE);
         let mut writing = AbortOnDropHandle::new(self.shared.executor.spawn(write_messages(
             send,

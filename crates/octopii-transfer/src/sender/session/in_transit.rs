@@ -11,6 +11,9 @@ use tokio::sync::watch;
 /// Content that a receiver can hold while it verifies and writes.
 const AT_RECEIVER: u64 = 8 << 20;
 
+/// [`AT_RECEIVER`] covers reports at this distance. More content would not fit the receiver's queue, and wait inside quinn.
+const USUAL_STEP: u64 = 2 << 20;
+
 /// Blocks that were sent, but that the receiver has not reported as verified.
 #[derive(Debug)]
 pub(crate) struct InTransit {
@@ -54,7 +57,7 @@ impl InTransit {
     }
 
     fn limit(&self, congestion_window: u64) -> u64 {
-        AT_RECEIVER + 2 * congestion_window + 2 * self.step
+        AT_RECEIVER + 2 * congestion_window + 2 * self.step.saturating_sub(USUAL_STEP)
     }
 
     fn remove_verified(&mut self) {
@@ -85,9 +88,12 @@ mod tests {
         assert_eq!((transit.bytes, transit.limit(MIB)), (50 * MIB, AT_RECEIVER + 2 * MIB));
         verified.send_replace(40 * MIB + 1);
         transit.remove_verified();
-        assert_eq!((transit.bytes, transit.limit(MIB)), (30 * MIB, AT_RECEIVER + 42 * MIB));
+        assert_eq!((transit.bytes, transit.limit(MIB)), (30 * MIB, AT_RECEIVER + 38 * MIB));
         // A report without progress changes nothing.
         transit.remove_verified();
         assert_eq!(transit.step, 20 * MIB);
+        verified.send_replace(44 * MIB);
+        transit.remove_verified();
+        assert_eq!(transit.limit(MIB), AT_RECEIVER + 2 * MIB);
     }
 }
