@@ -116,10 +116,12 @@ impl ControllerFactory for Factory {
         // The initial window must be larger than one MTU probe. Otherwise, nothing else can be sent until the
         // probe is acknowledged, not even the close of the connection.
         let window = INITIAL_WINDOW_DATAGRAMS * u64::from(self.mtu);
+        let path = Path::new(now);
         Box::new(PathController {
+            limit: path.limit(),
             inner: build(self.algorithm, window, now, mtu),
             mtu: mtu.into(),
-            path: Path::new(now),
+            path,
             losses: LossAllowance::new(mtu.into()),
             probe: Probe::new(now),
             meter: LoadMeter::default(),
@@ -138,6 +140,8 @@ struct PathController {
     inner: Box<dyn Controller>,
     factory: Arc<Factory>,
     mtu: u64,
+    /// The [`limit`](Self::limit) after the latest acknowledgements. quinn asks for it several times for each packet.
+    limit: u64,
     path: Path,
     losses: LossAllowance,
     probe: Probe,
@@ -187,7 +191,7 @@ impl Controller for PathController {
         self.path.acknowledged(now, sent, bytes, app_limited || self.rivals.step().is_some());
         self.losses.delivered(bytes, self.inner.window(), self.mtu);
         // A window that is not used must not grow. It would have no effect when congestion reduces it.
-        let is_limited = app_limited || self.inner.window() > self.limit();
+        let is_limited = app_limited || self.inner.window() > self.limit;
         self.inner.on_ack(now, sent, bytes, is_limited, rtt);
     }
 
@@ -195,6 +199,7 @@ impl Controller for PathController {
         if now >= self.counted_since + BUSY_PERIOD {
             (self.counted_since, self.was_busy) = (now, self.other_writes.swap(0, Relaxed) >= BUSY_WRITES);
         }
+        self.limit = self.limit();
         self.probe.set_in_flight(in_flight);
         self.inner.on_end_acks(now, in_flight, app_limited, largest_acked);
     }
@@ -203,6 +208,7 @@ impl Controller for PathController {
         self.probe.lost(lost_bytes);
         if is_persistent || !self.losses.covers(lost_bytes) {
             self.path.congested();
+            self.limit = self.limit();
             self.inner.on_congestion_event(now, sent, is_persistent, lost_bytes);
         }
     }
@@ -213,7 +219,7 @@ impl Controller for PathController {
     }
 
     fn window(&self) -> u64 {
-        let window = self.inner.window().min(self.limit()).min(self.factory.max_window);
+        let window = self.inner.window().min(self.limit).min(self.factory.max_window);
         let window = self.acks.extend(window, self.probe.in_flight(), self.mtu);
         self.probe.extend(window, self.mtu, || tokio::time::Instant::now().into_std())
     }
