@@ -38,6 +38,9 @@ use crate::{Digest, TransferError};
 const COMMIT_FILES: usize = 4096;
 const COMMIT_BYTES: u64 = 64 << 20;
 
+/// A commit begins with one part in this number of those limits. The next files then have room until it ends.
+const EARLY_COMMIT: usize = 2;
+
 /// If nothing arrives for this time, the receiver makes the written files durable.
 const COMMIT_IDLE: Duration = Duration::from_millis(100);
 
@@ -200,19 +203,21 @@ impl TreeReceiver<'_> {
                 return Ok(manifest);
             }
             let lacks_space = !self.work.lock().postponed.is_empty();
-            let (full, has_work, nothing_awaited) = {
+            let (full, has_work, is_due) = {
                 let work = self.work.lock();
-                let full =
-                    lacks_space || work.staged.len() >= COMMIT_FILES || work.staged_bytes >= COMMIT_BYTES;
+                let has_part = |n: usize| {
+                    work.staged.len() >= COMMIT_FILES / n || work.staged_bytes >= COMMIT_BYTES / n as u64
+                };
+                let full = lacks_space || has_part(1);
                 let earliest = self.open.first().copied().unwrap_or(u64::MAX);
                 let closable = work.closing.front().is_some_and(|first| first.entry() < earliest);
                 (
                     full,
                     closable || !work.staged.is_empty(),
-                    self.ended.is_some() && work.checker.awaited.is_empty(),
+                    has_part(EARLY_COMMIT) || (self.ended.is_some() && work.checker.awaited.is_empty()),
                 )
             };
-            if self.committing.is_none() && has_work && (full || nothing_awaited) {
+            if self.committing.is_none() && has_work && (full || is_due) {
                 self.start_commit().await?;
             }
             let idle = has_work && self.committing.is_none();
