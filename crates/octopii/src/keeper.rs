@@ -268,7 +268,10 @@ impl Keeper {
         let (mut copies, mut busy) = (FuturesUnordered::new(), BTreeSet::from([beside.digest]));
         while has_ended.has_changed().is_ok() || !copies.is_empty() {
             changes.mark_unchanged();
-            let (_, mut records) = self.consensus.stored_releases(Some(name)).await.unwrap_or_default();
+            let stored = self.consensus.stored_releases(Some(name)).await;
+            let log =
+                |error: &_| tracing::debug!("cannot read the release {name}, and will try again: {error}");
+            let (_, mut records) = stored.inspect_err(log).unwrap_or_default();
             for (version, known) in records.pop().unwrap_or_default().versions {
                 if !known.is_committed && known.is_available_to(node) && busy.insert(known.content.digest) {
                     copies.push(async move {
