@@ -79,7 +79,8 @@ pub struct TreeReport {
     pub stored_bytes: u64,
     /// Part of `stored_bytes` that an interrupted transfer had already sent. Only known to the sender.
     pub resumed_bytes: u64,
-    /// Content bytes that this node has sent in all attempts, possibly compressed. Only known to the sender.
+    /// Content bytes that this node has sent in all attempts, possibly compressed. A receiver reports 0.
+    /// A fetch reports the count of the sender, or `stored_bytes` if it gets none.
     ///
     /// For small files that several peers receive together, it includes about 45 bytes per file.
     pub sent_bytes: u64,

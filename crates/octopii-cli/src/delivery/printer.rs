@@ -351,10 +351,8 @@ fn directory_line(peer: &str, path: &Path, verb: &str, report: &TreeReport, dry_
 
 /// Returns the size of the stored files, with the bytes that have travelled if those are fewer.
 fn size_and_traffic(report: &TreeReport, verb: &str) -> String {
-    // A peer of an earlier release does not tell a fetcher what it has sent.
-    let (is_known, way) =
-        if verb == "sent" { (true, "uploaded") } else { (report.sent_bytes > 0, "downloaded") };
-    match is_known && report.sent_bytes + report.resumed_bytes < report.stored_bytes {
+    let way = if verb == "sent" { "uploaded" } else { "downloaded" };
+    match report.sent_bytes + report.resumed_bytes < report.stored_bytes {
         true => format!("{}, {} {way}", bytes(report.stored_bytes), bytes(report.sent_bytes)),
         false => bytes(report.stored_bytes),
     }

@@ -119,6 +119,7 @@ fn send_get_and_rsync_take_files_from_snapshots_and_old_names() {
         mv s/old s/new; mv $h/1/old $h/1/new
         octopii rsync -a --delete --stats s/ 5/ | grep '^Total bytes sent: 0'; diff -r s 5
         octopii get web1:./1 . --as 4 --delete --json | grep '"sent_bytes":0[,}]'; diff -r s 4
+        octopii get web1:./1 . --as 3 --delete | grep ', 0 B downloaded)'; diff -r s 3
         mv 5/new/large 5/large~; octopii rsync -ab --no-compress --stats s/ 5/ | grep '^Total bytes sent: 100'"#,
     );
 }

@@ -204,9 +204,11 @@ impl Summary {
         Self { sent_bytes, resumed_bytes, failed, omitted, failures: failures.collect() }
     }
 
-    /// Completes the report of the receiver. Without a summary, it has only the entries of the manifest.
+    /// Completes the report of the receiver. Without a summary, it has only the entries of the manifest,
+    /// and all stored bytes count as sent.
     pub(crate) fn complete(summary: Option<Self>, report: &mut TreeReport) {
         let Some(summary) = summary else {
+            report.sent_bytes = report.stored_bytes;
             report.omitted = report.failures.iter().filter(|entry| is_omitted(entry)).count() as u64;
             return;
         };
