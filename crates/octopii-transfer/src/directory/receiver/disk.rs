@@ -48,6 +48,8 @@ pub(super) struct ReceiverDisk {
     pub(super) closing: VecDeque<Deferred>,
     /// `None` if the sender cannot send digests in place of files.
     pub(super) search: Option<Search>,
+    /// Whether a file was copied from another name. A commit can then replace the content of further such files.
+    pub(super) has_copies: bool,
     /// Number of threads that write small files.
     pub(super) threads: usize,
 }
@@ -73,6 +75,7 @@ impl ReceiverDisk {
             postponed: Vec::new(),
             closing: VecDeque::new(),
             search: None,
+            has_copies: false,
             threads: 1,
         }
     }
@@ -174,6 +177,7 @@ impl ReceiverDisk {
             let Some(copy) = moved::copy(&self.root, &self.checker, *entry, *digest) else { return true };
             self.staged_bytes += copy.bytes;
             self.staged.push(copy);
+            self.has_copies = true;
             false
         });
         digests

@@ -31,6 +31,10 @@ const TINY: u64 = 32;
 const FIRST_LOOKS: u64 = 1024;
 const LOOKS_PER_FILE: u64 = 64;
 const BYTES_PER_LOOK: u64 = 512;
+/// This number of replaced files in a page suggests that a directory has taken the name of another one. Each of them then
+/// pays for `LOOKS_PER_CHANGE` entries.
+const MANY_CHANGES: usize = 32;
+const LOOKS_PER_CHANGE: u64 = 16;
 /// Maximum number of open files that wait for their copy. Small ones can take half.
 const MAX_HELD: usize = 32;
 /// Maximum memory for the paths of files, and as much again for those of directories, in bytes.
@@ -99,6 +103,7 @@ impl Search {
             (entry, verdict, file, old)
         });
         let wanted: Vec<_> = wanted.collect();
+        let has_many_changes = wanted.iter().filter(|(.., old)| old.is_some()).count() >= MANY_CHANGES;
         // After a swap or a rotation of names, the content is in another file that this page replaces.
         let (mut replaced, mut alike, mut looks) = (BTreeSet::new(), BTreeMap::<_, u32>::new(), 0_u64);
         for (_, _, file, old) in wanted.iter().filter(|_| !is_empty) {
@@ -109,11 +114,11 @@ impl Search {
                 continue;
             }
             *alike.entry((file.size, file.modified)).or_default() += 1;
-            // Most files that exist have only changed, so they get one short search, which a missing file replaces.
+            // Most files that exist have only changed, so they get a shorter search, which a missing file replaces.
             let is_first = if old.is_none() {
                 !self.is_for_missing
             } else {
-                self.start.is_none() && !is_small(file.size)
+                self.start.is_none() && (has_many_changes || !is_small(file.size))
             };
             if is_first {
                 let (start, held) = (Some(file.path.clone()), Arc::clone(&self.held));
@@ -126,6 +131,8 @@ impl Search {
             }
             if old.is_none() {
                 looks = looks.saturating_add(LOOKS_PER_FILE + file.size / BYTES_PER_LOOK);
+            } else if has_many_changes {
+                looks = looks.saturating_add(LOOKS_PER_CHANGE);
             }
         }
         while looks > 0 && checker.pulse.work() && self.step(&place, checker).is_some() {

@@ -214,7 +214,8 @@ impl TreeReceiver<'_> {
                 (
                     full,
                     closable || !work.staged.is_empty(),
-                    has_part(EARLY_COMMIT) || (self.ended.is_some() && work.checker.awaited.is_empty()),
+                    (has_part(EARLY_COMMIT) && !work.has_copies)
+                        || (self.ended.is_some() && work.checker.awaited.is_empty()),
                 )
             };
             if self.committing.is_none() && has_work && (full || is_due) {

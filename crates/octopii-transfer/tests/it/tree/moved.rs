@@ -112,6 +112,24 @@ async fn swapped_rotated_and_overwritten_names_do_not_travel() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn directory_that_takes_the_name_of_another_one_does_not_travel() {
+    let (a, b) = (Node::new(1), Node::new(2));
+    b.open_trees(|inbox| inbox.delete(true));
+    // The first looks of the search do not reach beyond `live`.
+    for (seed, dir) in [(1, "live"), (2, "next")] {
+        for n in 0..1100 {
+            put(&a.tree(), &format!("{dir}/{n}"), &content(100 + n, seed));
+            set_time(&a.tree().join(format!("{dir}/{n}")), seed.into());
+        }
+    }
+    a.send_tree(&b).await.unwrap();
+    fs::remove_dir_all(a.tree().join("live")).unwrap();
+    fs::rename(a.tree().join("next"), a.tree().join("live")).unwrap();
+    assert_eq!(a.send_plan(&b, |plan| plan.set_delete(true)).await.unwrap().sent_bytes, 0);
+    assert!(read_tree(&b.inbox().join("tree")) == read_tree(&a.tree()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn new_snapshot_takes_moved_files_from_the_older_one() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
