@@ -27,6 +27,9 @@ use crate::store::{Entries, damaged};
 /// Number of keys that a command changes in about a millisecond.
 const FEW_KEYS: usize = 128;
 
+/// Start of the most frequent command: a transaction without conditions whose only step is a put.
+const ONE_PUT: [u8; 4] = [3, 0, 1, 0];
+
 /// A sorted key-value store on disk. It applies [`KvCommand`]s, answers [`KvQuery`]s and returns [`KvReply`]s.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KvStore;
@@ -78,6 +81,9 @@ impl DiskStateMachine for KvStore {
     }
 
     fn is_slow(&self, state: &StateView, command: &[u8]) -> bool {
+        if command.starts_with(&ONE_PUT) {
+            return false;
+        }
         match public_command(command) {
             Some(KvCommand::Transaction(KvTransaction { conditions, then, otherwise })) => {
                 conditions.len() + then.len() + otherwise.len() > FEW_KEYS
@@ -307,6 +313,7 @@ mod tests {
             commands.map(|command| KvStore.is_slow(&state, &command.encode())),
             [true, false, true, false]
         );
+        assert!(puts(1, None).encode().starts_with(&ONE_PUT));
     }
 
     /// Reads a key and a range, and turns their errors into an answer or a rejection.

@@ -39,13 +39,14 @@ impl Heads {
         if MAX_RATIO * self.value_bytes <= tables.iter().map(|table| table.metadata.file_size).sum() {
             return Ok(tables);
         }
-        let (mut heads, mut copies) = (self.numbers.into_iter(), Vec::new());
+        let (mut heads, mut copies, mut pointer) = (self.numbers.into_iter(), Vec::new(), Vec::new());
         for table in tables {
             let entries = table.scan().map_err(convert)?.map(|entry| {
                 let mut entry = entry?;
                 if entry.key.value_type == ValueType::Indirection && is_wanted(&entry) {
-                    entry.value =
-                        with_head(&entry.value, heads.next().ok_or(lsm_tree::Error::Unrecoverable)?).into();
+                    entry.value[..].clone_into(&mut pointer);
+                    append_head(&mut pointer, heads.next().ok_or(lsm_tree::Error::Unrecoverable)?);
+                    entry.value = pointer[..].into();
                 }
                 Ok(entry)
             });
@@ -65,8 +66,7 @@ fn is_wanted(entry: &InternalValue) -> bool {
     entry.key.user_key[0] == Space::Application as u8
 }
 
-fn with_head(pointer: &[u8], numbers: [u64; 3]) -> Vec<u8> {
-    let mut pointer = pointer.to_vec();
+fn append_head(pointer: &mut Vec<u8>, numbers: [u64; 3]) {
     for mut number in numbers {
         while number >= 0x80 {
             pointer.push(number as u8 | 0x80);
@@ -74,7 +74,6 @@ fn with_head(pointer: &[u8], numbers: [u64; 3]) -> Vec<u8> {
         }
         pointer.push(number as u8);
     }
-    pointer
 }
 
 /// Returns the head of the value that the entry of a table contains, or points to.

@@ -36,7 +36,9 @@ pub(crate) enum Space {
 
 impl Space {
     pub(crate) fn key(self, rest: &[u8]) -> Key {
-        [&[self as u8], rest].concat().into()
+        // A short key needs no allocation this way.
+        Key::from_reader(&mut io::Read::chain(&[self as u8][..], rest), 1 + rest.len())
+            .expect("the length is right")
     }
 
     pub(super) fn end(self) -> Key {
