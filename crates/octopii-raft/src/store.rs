@@ -10,6 +10,7 @@ pub(crate) mod history;
 pub(crate) mod lsm;
 pub(crate) mod simulated;
 pub(crate) mod state;
+mod uncached;
 mod verify;
 mod views;
 
@@ -113,6 +114,11 @@ pub(crate) trait StoreView: Send + Sync {
 
     /// Returns the entries in `start..end`, which is not empty.
     fn range(&self, start: Key, end: Key) -> Entries<'static>;
+
+    /// Like [`range`](Self::range), for a pass over much of the store. Its long values do not displace others from the cache.
+    fn range_once(&self, start: Key, end: Key) -> Entries<'static> {
+        self.range(start, end)
+    }
 
     /// Like [`range`](Self::range), but the values can be empty.
     fn keys(&self, start: Key, end: Key) -> Entries<'static> {

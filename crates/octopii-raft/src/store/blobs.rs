@@ -12,16 +12,13 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::fs::File;
 use std::io::{self, BufReader, Read, Write};
-use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use bytes::Buf;
 use fjall::{CompressionType, KvSeparationOptions};
 use lsm_tree::blob_tree::FragmentationMap;
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::coding::Encode;
-use lsm_tree::file::BLOBS_FOLDER;
 use lsm_tree::{AbstractTree, AnyTree, BlobFile, InternalValue, SeqNo, Slice, ValueType};
 
 use super::Key;
@@ -50,7 +47,7 @@ const MAX_EMPTIED_FILES: usize = 128;
 const READ_BUFFER: usize = 64 << 10;
 
 /// Length of a record without its key and value.
-const RECORD_HEADER: usize = 38;
+pub(super) const RECORD_HEADER: usize = 38;
 
 /// A key and its value.
 type Record = (Key, Slice);
@@ -210,8 +207,8 @@ fn current_file(tree: &AnyTree, key: &[u8]) -> io::Result<Option<u64>> {
 
 /// Location of a value in a blob file.
 pub(super) struct Pointer {
-    offset: u64,
-    file: u64,
+    pub(super) offset: u64,
+    pub(super) file: u64,
     pub(super) len: u64,
 }
 
@@ -238,32 +235,12 @@ pub(super) fn read_records(file: &BlobFile) -> io::Result<impl Iterator<Item = i
     Ok((0..file.len()).map(move |_| read_record(&mut reader, size, || file.path().to_owned())))
 }
 
-/// Returns the value of `key` for the view at `seqno`, and keeps a long one out of the cache.
-#[expect(clippy::disallowed_methods, reason = "the files of fjall are always on the real file system")]
-pub(super) fn get_uncached(tree: &AnyTree, key: &[u8], seqno: SeqNo) -> io::Result<Option<Slice>> {
-    let Some(entry) = tree.get_internal_entry(key, seqno).map_err(convert)? else { return Ok(None) };
-    let Some(pointer) = decode_pointer(&entry) else { return Ok(Some(entry.value)) };
-    let (config, id) = (tree.tree_config(), (tree.id(), pointer.file).into());
-    let path = || config.path.join(BLOBS_FOLDER).join(pointer.file.to_string());
-    let file = match config.descriptor_table.as_ref().and_then(|files| files.access_for_blob_file(&id)) {
-        Some(file) => file,
-        None => {
-            let file = Arc::new(File::open(path()).map_err(convert)?);
-            config
-                .descriptor_table
-                .iter()
-                .for_each(|files| files.insert_for_blob_file(id, Arc::clone(&file)));
-            file
-        }
-    };
-    let mut record = vec![0; RECORD_HEADER + key.len() + pointer.len as usize];
-    file.read_exact_at(&mut record, pointer.offset).map_err(convert)?;
-    let (found, value) = read_record(&mut &record[..], pointer.len, path)?;
-    if found == key { Ok(Some(value)) } else { Err(mismatch(&path())) }
-}
-
 /// Reads and verifies a record with a value of at most `max_len` bytes.
-fn read_record(reader: &mut impl Read, max_len: u64, path: impl Fn() -> PathBuf) -> io::Result<Record> {
+pub(super) fn read_record(
+    reader: &mut impl Read,
+    max_len: u64,
+    path: impl Fn() -> PathBuf,
+) -> io::Result<Record> {
     let header: [u8; RECORD_HEADER] = read_array(reader).map_err(convert)?;
     let (magic, mut rest) = header.split_at(4);
     let (checksum, _seqno, key_len) = (rest.get_u128_le(), rest.get_u64_le(), rest.get_u16_le());

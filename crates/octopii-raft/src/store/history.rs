@@ -116,7 +116,7 @@ impl StateView {
         let bounds = (Bytes::from_owner(Space::HistoryBounds.key(&[])), bounds.into());
         let timers = self.scan(Space::HistoryBounds.end(), Space::Timers.end(), Values::Included);
         Box::new(
-            self.scan(Space::Header.end(), Space::Application.end(), Values::Included)
+            self.scan(Space::Header.end(), Space::Application.end(), Values::Once)
                 .chain([Ok(bounds)])
                 .chain(timers),
         )

@@ -25,7 +25,7 @@ use super::error::convert;
 use super::heads::{self, Heads};
 use super::verify::{Verifier, explain_failed_open, lacks_blob_folder, verify_files, verify_manifests};
 use super::views::Views;
-use super::{Changes, Entries, HEADER_KEY, Head, Key, Size, Store, StoreView, damaged};
+use super::{Changes, Entries, HEADER_KEY, Head, Key, Size, Store, StoreView, damaged, uncached};
 
 /// Free disk space that the garbage collection leaves to the log, to checkpoints and to compactions.
 const RESERVED: u64 = 256 << 20;
@@ -321,7 +321,7 @@ impl StoreView for LsmView {
     }
 
     fn get_once(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
-        let value = blobs::get_uncached(&self.keyspace.tree, key, self.snapshot.seqno());
+        let value = uncached::get(&self.keyspace.tree, key, self.snapshot.seqno());
         Ok(value.inspect_err(|_| self.verifier.record_failure())?.map(Bytes::from_owner))
     }
 
@@ -340,17 +340,27 @@ impl StoreView for LsmView {
         let entries = self.keyspace.tree.range(start..end, self.snapshot.seqno(), None);
         let explain = self.verifier.for_long_read();
         Box::new(entries.map(move |entry| {
-            let (key, value) = entry.into_inner().map_err(&explain)?;
+            let (key, value) = entry.into_inner().map_err(convert).map_err(&explain)?;
             Ok((Bytes::from_owner(key), Bytes::from_owner(value)))
         }))
+    }
+
+    fn range_once(&self, start: Key, end: Key) -> Entries<'static> {
+        let explain = self.verifier.for_long_read();
+        Box::new(uncached::scan(self.keyspace.tree.clone(), &(start..end), self.snapshot.seqno()).map(
+            move |entry| {
+                let (key, value) = entry.map_err(&explain)?;
+                Ok((Bytes::from_owner(key), Bytes::from_owner(value)))
+            },
+        ))
     }
 
     fn keys(&self, start: Key, end: Key) -> Entries<'static> {
         let entries = self.keyspace.tree.range(start..end, self.snapshot.seqno(), None);
         let explain = self.verifier.for_long_read();
-        Box::new(
-            entries.map(move |entry| Ok((Bytes::from_owner(entry.key().map_err(&explain)?), Bytes::new()))),
-        )
+        Box::new(entries.map(move |entry| {
+            Ok((Bytes::from_owner(entry.key().map_err(convert).map_err(&explain)?), Bytes::new()))
+        }))
     }
 }
 

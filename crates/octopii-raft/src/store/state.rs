@@ -203,7 +203,7 @@ impl StateView {
 
     /// Returns the entries of all spaces except the header.
     pub(crate) fn content(&self) -> Entries<'static> {
-        self.scan(Space::Header.end(), Space::Timers.end(), Values::Included)
+        self.scan(Space::Header.end(), Space::Timers.end(), Values::Once)
     }
 
     /// Returns the timers that were set at the revision `from` or later.

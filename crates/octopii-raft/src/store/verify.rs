@@ -48,12 +48,12 @@ impl Verifier {
     }
 
     /// Returns a function that converts the errors of a read that can outlive the content, or the store.
-    pub(super) fn for_long_read(self: &Arc<Self>) -> impl Fn(lsm_tree::Error) -> io::Error + use<> {
+    pub(super) fn for_long_read(self: &Arc<Self>) -> impl Fn(io::Error) -> io::Error + use<> {
         let (verifier, is_replaced) = (Arc::downgrade(self), Arc::clone(&self.is_replaced));
         move |error| match verifier.upgrade() {
             Some(verifier) => {
                 verifier.record_failure();
-                convert(error)
+                error
             }
             None if is_replaced.load(Ordering::SeqCst) => {
                 io::Error::new(REPLACED, "a snapshot has replaced the state during the read: try again")

@@ -8,6 +8,7 @@ use std::num::NonZero;
 use fjall::config::{PartitioningPolicy, PinningPolicy};
 
 use super::*;
+use crate::store::state::StateView;
 
 /// Fits many small blocks, but neither the filter nor the index of [`KEYS`] in one block.
 const SHARD: u64 = 48 << 10;
@@ -31,12 +32,16 @@ fn entries() -> impl Iterator<Item = (Key, Bytes)> + Send {
     (0..KEYS).map(|n| (key(2 * n), Bytes::from_static(b"value")))
 }
 
-#[expect(clippy::disallowed_methods, reason = "the file has no length")]
 pub(super) fn bytes_read_by(work: impl FnOnce()) -> u64 {
+    count_io("rchar: ", work)
+}
+
+#[expect(clippy::disallowed_methods, reason = "the file has no length")]
+fn count_io(field: &str, work: impl FnOnce()) -> u64 {
     let count = || {
         let mut text = String::new();
         std::fs::File::open("/proc/thread-self/io").unwrap().read_to_string(&mut text).unwrap();
-        text.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()
+        text.lines().find_map(|line| line.strip_prefix(field)).unwrap().parse::<u64>().unwrap()
     };
     let before = count();
     work();
@@ -133,6 +138,25 @@ fn scan_of_keys_reads_no_long_values() {
     let view = store.view();
     let read = bytes_read_by(|| assert_eq!(view.keys(key(0), key(20)).filter(Result::is_ok).count(), 20));
     assert!(read < 3 * BLOCK, "{read} bytes");
+}
+
+#[test]
+fn snapshot_reads_many_values_at_once_and_leaves_them_out_of_the_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = LsmStore::open(dir.path(), 64 << 20).unwrap();
+    let entry = |n: u16| {
+        let len = if n % 499 == 1 { 20_000 } else { 200 + n % 700 };
+        (Bytes::from([&[1], &n.to_be_bytes()[..]].concat()), Bytes::from(vec![n as u8; len.into()]))
+    };
+    // Each file has keys from the whole range.
+    for part in 0..8 {
+        let entries = (0..1000).map(|n| entry(8 * n + part));
+        store.apply(&entries.map(|(key, value)| (Key::new(&key), Some(value))).collect()).unwrap();
+    }
+    let content = StateView::new(store.view(), 1).content();
+    let reads = count_io("syscr: ", || assert!(content.map(Result::unwrap).eq((0..8000).map(entry))));
+    let cached = store.database.cache_size();
+    assert!(reads < 1500 && cached < 1 << 20, "{reads} reads, and {cached} bytes in the cache");
 }
 
 #[test]

@@ -17,7 +17,16 @@ fn open(dir: &Path) -> LsmStore {
 }
 
 fn content(store: &LsmStore) -> BTreeMap<Bytes, Bytes> {
-    store.view().range([1].into(), [255].into()).map(Result::unwrap).collect()
+    let [cached, once] = readers(store).map(|reader| reader.map(Result::unwrap).collect());
+    assert!(cached == once);
+    once
+}
+
+const SCANS: [fn(&dyn StoreView) -> Entries<'static>; 2] =
+    [|view| view.range([1].into(), [255].into()), |view| view.range_once([1].into(), [255].into())];
+
+fn readers(store: &LsmStore) -> [Entries<'static>; 2] {
+    SCANS.map(|scan| scan(&*store.view()))
 }
 
 fn one_entry(key: &'static str) -> Entries<'static> {
@@ -110,15 +119,17 @@ fn replacement_under_a_reader_is_no_damage() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     store.apply(&Changes::unit([7].into(), Some(vec![7; 300].into()))).unwrap();
-    let (mut reader, old) = (store.view().range([1].into(), [9].into()), store.keyspace.path().to_owned());
+    let (readers, old) = (readers(&store), store.keyspace.path().to_owned());
     store.commit_staged("header".into()).unwrap();
     // The thread of fjall can hold the old content for a moment.
     assert!((0..2000).any(|_| {
         std::thread::park_timeout(Duration::from_millis(10));
         !old.exists()
     }));
-    let error = reader.next().unwrap().unwrap_err();
-    assert!(error.kind() == REPLACED && error.to_string().contains("snapshot"), "{error}");
+    for mut reader in readers {
+        let error = reader.next().unwrap().unwrap_err();
+        assert!(error.kind() == REPLACED && error.to_string().contains("snapshot"), "{error}");
+    }
     assert!(!dir.path().join("needs-verification").exists());
 }
 
@@ -127,10 +138,12 @@ fn failed_read_after_a_shutdown_names_the_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     store.apply(&Changes::unit([7].into(), Some(vec![7; 300].into()))).unwrap();
-    let mut reader = store.view().range([1].into(), [9].into());
+    let readers = readers(&store);
     drop((store, dir));
-    let error = reader.next().unwrap().unwrap_err();
-    assert!(error.kind() == REPLACED && error.to_string().contains("shut down"), "{error}");
+    for mut reader in readers {
+        let error = reader.next().unwrap().unwrap_err();
+        assert!(error.kind() == REPLACED && error.to_string().contains("shut down"), "{error}");
+    }
 }
 
 #[test]
@@ -196,6 +209,32 @@ fn damaged_value_is_neither_moved_nor_returned() {
 }
 
 #[test]
+fn scan_reports_a_damaged_misplaced_or_missing_value() {
+    const RECORD: usize = blobs::RECORD_HEADER + 1 + 300;
+    let damages: [fn(&mut Vec<u8>); 3] = [
+        |file| file[RECORD + 100] ^= 1,
+        |file| file.copy_within(..RECORD, RECORD),
+        |file| file.truncate(RECORD + 100),
+    ];
+    for damage in damages {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = open(dir.path());
+        store.apply(&(1..100).map(|n| (Key::from([n]), Some(Bytes::from(vec![n; 300])))).collect()).unwrap();
+        let file =
+            File::options().read(true).write(true).open(store.keyspace.path().join("blobs/0")).unwrap();
+        let mut bytes = vec![0; 99 * RECORD];
+        file.read_exact_at(&mut bytes, 0).unwrap();
+        damage(&mut bytes);
+        file.set_len(0).unwrap();
+        file.write_all_at(&bytes, 0).unwrap();
+        let mut reader = store.view().range_once([1].into(), [255].into());
+        assert_eq!(reader.next().unwrap().unwrap().1, vec![1; 300]);
+        assert_eq!(reader.next().unwrap().unwrap_err().kind(), io::ErrorKind::InvalidData);
+        assert!(dir.path().join("needs-verification").exists());
+    }
+}
+
+#[test]
 fn small_blob_files_are_merged() {
     let files = churn(0, 10, 300).len();
     assert!(files < 80, "{files} files");
@@ -203,20 +242,21 @@ fn small_blob_files_are_merged() {
 
 #[test]
 fn reader_keeps_the_blob_files_that_it_needs() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut store, value) = (open(dir.path()), |n| Bytes::from(vec![n; 300]));
-    let changes = |n| Changes::unit([7].into(), Some(value(n)));
-    store.apply(&changes(0)).unwrap();
-    let (mut reader, first) =
-        (store.view().range([1].into(), [9].into()), store.keyspace.path().join("blobs/0"));
-    for n in 1..60 {
-        store.apply(&changes(n)).unwrap();
-        store.compactor.join().unwrap();
+    for scan in SCANS {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut store, value) = (open(dir.path()), |n| Bytes::from(vec![n; 300]));
+        let changes = |n| Changes::unit([7].into(), Some(value(n)));
+        store.apply(&changes(0)).unwrap();
+        let (mut reader, first) = (scan(&*store.view()), store.keyspace.path().join("blobs/0"));
+        for n in 1..60 {
+            store.apply(&changes(n)).unwrap();
+            store.compactor.join().unwrap();
+        }
+        assert!(first.exists());
+        assert_eq!(reader.next().unwrap().unwrap().1, value(0));
+        drop(reader);
+        assert!(!first.exists());
     }
-    assert!(first.exists());
-    assert_eq!(reader.next().unwrap().unwrap().1, value(0));
-    drop(reader);
-    assert!(!first.exists());
 }
 
 #[test]

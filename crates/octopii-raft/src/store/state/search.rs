@@ -15,6 +15,8 @@ const MAX_PIECES: usize = 1024;
 #[derive(Clone, Copy)]
 pub(in crate::store) enum Values {
     Included,
+    /// Included, but kept out of the cache.
+    Once,
     Omitted,
 }
 
@@ -22,6 +24,7 @@ impl Values {
     fn scan(self, stored: &dyn StoreView, start: Key, end: Key) -> Entries<'static> {
         match self {
             Self::Included => stored.range(start, end),
+            Self::Once => stored.range_once(start, end),
             Self::Omitted => stored.keys(start, end),
         }
     }
@@ -31,6 +34,7 @@ impl Values {
         let value = match self {
             _ if end != key_after(&start) => return self.scan(stored, start, end),
             Self::Included => stored.get(&start),
+            Self::Once => stored.get_once(&start),
             Self::Omitted => stored.head(&start).map(|head| head.map(|_| Bytes::new())),
         };
         Box::new(value.map(|value| Some((Bytes::from_owner(start), value?))).transpose().into_iter())
