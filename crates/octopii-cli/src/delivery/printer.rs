@@ -352,7 +352,7 @@ fn directory_line(peer: &str, path: &Path, verb: &str, report: &TreeReport, dry_
 /// Returns the size of the stored files, with the bytes that have travelled if those are fewer.
 fn size_and_traffic(report: &TreeReport, verb: &str) -> String {
     let way = if verb == "sent" { "uploaded" } else { "downloaded" };
-    match report.sent_bytes + report.resumed_bytes < report.stored_bytes {
+    match report.sent_bytes < report.stored_bytes {
         true => format!("{}, {} {way}", bytes(report.stored_bytes), bytes(report.sent_bytes)),
         false => bytes(report.stored_bytes),
     }

@@ -86,3 +86,23 @@ fn repeated_get_continues_after_both_commands_were_killed() {
     assert!(fetched["resumed"].as_u64().unwrap() >= 16 << 20, "{}", stdout(&output));
     assert!(fs::read(home.path().join("big")).unwrap() == data);
 }
+
+#[test]
+fn continued_directory_shows_how_much_has_travelled() {
+    let home = Home::new();
+    fs::create_dir(home.path().join("files")).unwrap();
+    fs::write(home.path().join("files/big"), content(64 << 20)).unwrap();
+    let peer = free_addresses(1)[0].to_string();
+    let _sharing = home.start(&["share", "files", "--bind", &peer]);
+    let get = ["get", &format!("{peer}:files"), "copy", "--no-compress"];
+    let mut getting = home.command(&[&get[..], &["--limit-rate", "10M"]].concat()).spawn().unwrap();
+    let find = [".", "-name", "*.journal", "-size", "+399c"];
+    while home.program("find", &find).output().unwrap().stdout.is_empty() {
+        assert!(getting.try_wait().unwrap().is_none(), "the command has ended");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    getting.kill().unwrap();
+    getting.wait().unwrap();
+    let summary = succeeded(&home.run(&get));
+    assert!(summary.contains("MiB downloaded)"), "{summary}");
+}
