@@ -122,8 +122,8 @@ impl Search {
             };
             if is_first {
                 let (start, held) = (Some(file.path.clone()), Arc::clone(&self.held));
-                (*self, looks) =
-                    (Self { start, is_for_missing: old.is_none(), held, ..Self::default() }, FIRST_LOOKS);
+                *self = Self { start, is_for_missing: old.is_none(), held, ..Self::default() };
+                looks = looks.saturating_add(FIRST_LOOKS);
                 let above = file.path.ancestors().skip(1).filter(|dir| dir.starts_with(&root.path));
                 above
                     .filter(|dir| is_searched(root, checker, dir, true))

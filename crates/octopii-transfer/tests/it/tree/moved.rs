@@ -113,8 +113,15 @@ async fn swapped_rotated_and_overwritten_names_do_not_travel() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn directory_that_takes_the_name_of_another_one_does_not_travel() {
+    replace_directory(None).await;
+    // A new name near the end of a page begins a new search.
+    replace_directory(Some("next/909-new")).await;
+}
+
+async fn replace_directory(further_file: Option<&str>) {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox.delete(true));
+    further_file.inspect(|name| put(&a.tree(), name, &content(50, 3)));
     // The first looks of the search do not reach beyond `live`.
     for (seed, dir) in [(1, "live"), (2, "next")] {
         for n in 0..1100 {
