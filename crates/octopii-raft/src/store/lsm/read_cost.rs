@@ -171,7 +171,10 @@ fn collector_reads_each_file_once() {
     store.keyspace.tree.major_compact(64 << 20, SeqNo::MAX).unwrap();
     let files = [TABLES_FOLDER, BLOBS_FOLDER].map(|name| RealVfs.read_dir(&store.keyspace.path().join(name)));
     let size: u64 = files.into_iter().flat_map(Result::unwrap).map(|file| file.metadata.len).sum();
+    let tables = table_bytes(&store.keyspace.tree);
     let read = bytes_read_by(|| store.collect_garbage(u64::MAX, 0, 0).unwrap());
-    assert!(size / 2 < read && read < size + size / 4, "{read} bytes for a store of {size}");
+    // The new table is read too, for its heads.
+    let size = size + table_bytes(&store.keyspace.tree) - tables;
+    assert!(size / 2 < read && read < size + size / 20, "{read} bytes for a store of {size}");
     assert!(store.view().range(key(0), key(8000)).map(|entry| entry.unwrap().1).eq(vec![value; 8000]));
 }
