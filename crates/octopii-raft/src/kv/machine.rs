@@ -27,7 +27,7 @@ use crate::store::{Entries, damaged};
 /// Number of keys that a command changes in about a millisecond.
 const FEW_KEYS: usize = 128;
 
-/// Start of the most frequent command: a transaction without conditions whose only step is a put.
+/// Start of the most frequent command: a transaction that has no conditions and runs one put.
 const ONE_PUT: [u8; 4] = [3, 0, 1, 0];
 
 /// A sorted key-value store on disk. It applies [`KvCommand`]s, answers [`KvQuery`]s and returns [`KvReply`]s.

@@ -9,15 +9,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use lsm_tree::file::BLOBS_FOLDER;
-use lsm_tree::{AbstractTree, AnyTree, InternalValue, SeqNo, Slice, Tree};
+use lsm_tree::{AbstractTree, AnyTree, InternalValue, SeqNo, Slice, Tree, ValueType};
 
-use super::Key;
 use super::blobs::{Pointer, RECORD_HEADER, decode_pointer, read_record};
 use super::error::{convert, mismatch};
+use super::{Key, damaged};
 
 /// Bytes that a scan reads at once. Each blob file is sorted, so the following records are the next ones that it needs there.
 const WINDOW: usize = 8 << 10;
-const MAX_WINDOWS: usize = 1024;
+/// Memory for the windows of all files, in bytes. A store with very many files gets shorter ones.
+const ALL_WINDOWS: usize = 16 << 20;
 
 /// Returns the value of `key` for the view at `seqno`.
 pub(super) fn get(tree: &AnyTree, key: &[u8], seqno: SeqNo) -> io::Result<Option<Slice>> {
@@ -26,13 +27,16 @@ pub(super) fn get(tree: &AnyTree, key: &[u8], seqno: SeqNo) -> io::Result<Option
 }
 
 /// Returns the entries in `keys` for the view at `seqno`. The result keeps their files on disk.
+///
+/// Its start briefly blocks all other reads, so it does not suit frequent searches.
 pub(super) fn scan(
     tree: AnyTree,
     keys: &Range<Key>,
     seqno: SeqNo,
 ) -> impl Iterator<Item = io::Result<(Key, Slice)>> + use<> {
     let version = tree.get_version_history_lock().get_version_for_snapshot(seqno);
-    let mut reader = Reader { window: WINDOW, ..Reader::default() };
+    let window = WINDOW.min(ALL_WINDOWS / tree.blob_file_count().max(1));
+    let mut reader = Reader { window, ..Reader::default() };
     Tree::create_internal_range(version, keys, seqno, None).map(move |entry| {
         let entry = entry.map_err(convert)?;
         reader.value(&tree, &entry).map(|value| (entry.key.user_key, value))
@@ -41,7 +45,7 @@ pub(super) fn scan(
 
 #[derive(Default)]
 struct Reader {
-    /// Minimum length of a read.
+    /// Length of a read for short records.
     window: usize,
     /// The offset and the bytes of the latest read, by the id of its file.
     windows: BTreeMap<u64, (u64, Vec<u8>)>,
@@ -50,9 +54,11 @@ struct Reader {
 impl Reader {
     /// Returns the value that the entry of a table contains, or points to.
     fn value(&mut self, tree: &AnyTree, entry: &InternalValue) -> io::Result<Slice> {
-        let Some(Pointer { offset, file, len }) = decode_pointer(entry) else {
+        if entry.key.value_type != ValueType::Indirection {
             return Ok(entry.value.clone());
-        };
+        }
+        let Pointer { offset, file, len } =
+            decode_pointer(entry).ok_or_else(|| damaged("a pointer is too short"))?;
         let needed = RECORD_HEADER + entry.key.user_key.len() + len as usize;
         let verify = |mut record: &[u8]| {
             let (key, value) = read_record(&mut record, len, || path(tree, file))?;
@@ -64,7 +70,8 @@ impl Reader {
         {
             return verify(record);
         }
-        let (opened, mut bytes) = (open(tree, file).map_err(convert)?, vec![0; needed.max(self.window)]);
+        let opened = open(tree, file).map_err(convert)?;
+        let mut bytes = vec![0; if 2 * needed <= self.window { self.window } else { needed }];
         match opened.read_exact_at(&mut bytes, offset) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 bytes.truncate(needed);
@@ -75,9 +82,6 @@ impl Reader {
         .map_err(convert)?;
         let value = verify(&bytes)?;
         if needed < bytes.len() {
-            if self.windows.len() >= MAX_WINDOWS {
-                self.windows.clear();
-            }
             self.windows.insert(file, (offset, bytes));
         }
         Ok(value)

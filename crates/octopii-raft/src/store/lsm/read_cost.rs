@@ -160,6 +160,16 @@ fn snapshot_reads_many_values_at_once_and_leaves_them_out_of_the_cache() {
 }
 
 #[test]
+fn snapshot_reads_longer_values_only_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut store, value) = (open(dir.path()), Some(Bytes::from(vec![7; 4096])));
+    store.apply(&(0..100).map(|n| (key(n), value.clone())).collect()).unwrap();
+    let content = StateView::new(store.view(), 1).content();
+    let read = bytes_read_by(|| assert_eq!(content.filter(Result::is_ok).count(), 100));
+    assert!(read < 100 * 5000, "{read} bytes");
+}
+
+#[test]
 fn collector_reads_each_file_once() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, value) = (open(dir.path()), Bytes::from(vec![7; 300]));

@@ -33,8 +33,7 @@ impl Values {
     fn read(self, stored: &dyn StoreView, start: Key, end: Key) -> Entries<'static> {
         let value = match self {
             _ if end != key_after(&start) => return self.scan(stored, start, end),
-            Self::Included => stored.get(&start),
-            Self::Once => stored.get_once(&start),
+            Self::Included | Self::Once => stored.get(&start),
             Self::Omitted => stored.head(&start).map(|head| head.map(|_| Bytes::new())),
         };
         Box::new(value.map(|value| Some((Bytes::from_owner(start), value?))).transpose().into_iter())
