@@ -23,6 +23,7 @@ use crate::snapshot::received::SNAPSHOT_PURPOSE;
 use crate::snapshot::segment::Segment;
 use crate::snapshot::store::SnapshotData;
 use crate::snapshot::stream::{Parts, to_stream};
+use crate::store::REPLACED;
 
 /// A segment takes one second at `snapshot_rate`, but ends after this many bytes.
 const MAX_SEGMENT: u64 = 64 << 20;
@@ -91,6 +92,7 @@ impl Network {
             while let Some(part) = parts.next().await {
                 let part = part.inspect_err(|error| {
                     tracing::error!("cannot read the snapshot for node {to}: {error}");
+                    self.has_unreadable_snapshot.store(error.kind() != REPLACED, Ordering::Relaxed);
                 })?;
                 // The transfer has ended, and returns the reason.
                 if writer.write_all(&part).await.is_err() {

@@ -12,7 +12,7 @@ use octopii_vfs::{OpenMode, Vfs};
 use crate::protocol::wire::read_bytes;
 use crate::snapshot::file::{TRAILER, trailer};
 use crate::snapshot::header::Header;
-use crate::store::Entries;
+use crate::store::{Entries, HOW_TO_REPAIR};
 
 /// Maximum size of a part in bytes.
 const PART: usize = 256 << 10;
@@ -25,6 +25,9 @@ pub(crate) fn to_stream(executor: Executor, parts: Parts) -> BoxStream<'static, 
     let next = |state: Option<(Executor, Parts)>| async move {
         let (executor, mut parts) = state?;
         let (part, parts) = executor.blocking(move || Some((parts.next()?, parts))).await?;
+        if let Some(error) = part.as_ref().err().filter(|error| error.kind() == io::ErrorKind::InvalidData) {
+            tracing::error!("the store is damaged: {error}. {HOW_TO_REPAIR}");
+        }
         let rest = part.is_ok().then_some((executor, parts));
         Some((part, rest))
     };

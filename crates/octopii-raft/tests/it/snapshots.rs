@@ -46,7 +46,7 @@ pub(crate) fn flip_a_byte(path: &Path) {
 
 /// Starts three nodes, and stops one until it lags so far that it needs a snapshot. Returns the running nodes
 /// and the id of the stopped one.
-async fn stop_until_snapshot_needed(cluster: &mut Cluster) -> (Vec<Node>, u64) {
+pub(crate) async fn stop_until_snapshot_needed(cluster: &mut Cluster) -> (Vec<Node>, u64) {
     let mut nodes = Vec::new();
     for id in 1..=3 {
         nodes.push(cluster.start(id).await);

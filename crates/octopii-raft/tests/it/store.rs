@@ -11,7 +11,7 @@ use octopii_raft::{KvReply, KvResponse, RaftConfig, SnapshotError, StartError};
 use octopii_vfs::{RealVfs, Vfs, VfsLayer, read_file};
 
 use crate::cluster::{Cluster, Node, eventually, form, leader, put};
-use crate::snapshots::{check, compacting, fill, flip_a_byte};
+use crate::snapshots::{check, compacting, fill, flip_a_byte, stop_until_snapshot_needed};
 
 /// Returns the file of the first checkpoint. Table 0 was its draft without heads.
 fn table(store: &Path) -> PathBuf {
@@ -38,6 +38,19 @@ async fn damaged_store_is_replaced_by_another_member() {
         nodes.push(cluster.start(id).await);
         check(&nodes[2], 0..100).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_that_cannot_read_its_snapshot_hands_over() {
+    let mut cluster = Cluster::new(compacting());
+    let (nodes, behind) = stop_until_snapshot_needed(&mut cluster).await;
+    let damaged = &nodes[leader(&nodes).await];
+    let blobs = cluster.dir_of(damaged.id).join("state/store/keyspaces/1/blobs/0");
+    std::fs::File::options().write(true).open(blobs).unwrap().write_all_at(b"damage", 20_000).unwrap();
+    let back = cluster.start(behind).await;
+    eventually("a snapshot", || back.consensus.status().snapshot > Some(100)).await;
+    check(&back, 0..250).await;
+    assert_ne!(nodes[leader(&nodes).await].id, damaged.id);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

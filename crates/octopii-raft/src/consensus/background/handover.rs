@@ -1,8 +1,9 @@
-//! Hands the leadership to another voter if the state machine of the leader is stuck, or if the leader stops.
+//! Hands the leadership to another voter if the leader stops, cannot read a snapshot, or has a stuck state machine.
 //!
 //! A stuck leader still sends heartbeats and commits entries, but it answers no proposal.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_ok};
@@ -19,6 +20,9 @@ use crate::protocol::wire::WireVote;
 
 /// Longest delay of a shutdown, however long the election timeout is.
 const STOP_DELAY: Duration = Duration::from_secs(2);
+
+/// Time between two handovers for an unreadable snapshot. The other voters can be damaged too.
+const DAMAGE_PAUSE: Duration = Duration::from_secs(30);
 
 /// Hands over if this node leads, so that the others need not find out that it has stopped.
 pub(crate) async fn before_stop(operations: &LeaderOperations) {
@@ -63,7 +67,7 @@ async fn hand_over(LeaderOperations { local, network, config, .. }: &LeaderOpera
 pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
     // The next leader can still answer the requests that have waited that long.
     let limit = (operations.config.request_timeout / 2).max(2 * operations.config.election_timeout_max);
-    let (mut waiting, mut since) = (None, Instant::now());
+    let (mut waiting, mut since, mut paused_until) = (None, Instant::now(), Instant::now());
     loop {
         heartbeat.notified().await;
         let applied = operations.network.machine.applied().borrow().index;
@@ -71,17 +75,25 @@ pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
         let now_waiting = (applied < committed).then_some(applied);
         if now_waiting.is_none() || now_waiting != waiting {
             (waiting, since) = (now_waiting, Instant::now());
-        } else if since.elapsed() > limit {
-            if let Some(to) = successor(operations, applied).await {
-                let stuck = format!("the state machine has applied nothing for {limit:?}");
-                match operations.transfer(to, Instant::now() + limit).await {
-                    Attempt::Stopped(_) => return,
-                    Attempt::Refused(reason) => tracing::warn!("{stuck}, but {reason}"),
-                    _ => tracing::warn!("{stuck}, so node {to} takes over as the leader"),
-                }
-            }
-            since = Instant::now();
         }
+        let (fault, beyond) = if since.elapsed() > limit {
+            (format!("the state machine has applied nothing for {limit:?}"), applied)
+        } else if Instant::now() >= paused_until
+            && operations.network.has_unreadable_snapshot.swap(false, Ordering::Relaxed)
+        {
+            paused_until = Instant::now() + DAMAGE_PAUSE;
+            ("this node cannot send its state".to_owned(), None)
+        } else {
+            continue;
+        };
+        if let Some(to) = successor(operations, beyond).await {
+            match operations.transfer(to, Instant::now() + limit).await {
+                Attempt::Stopped(_) => return,
+                Attempt::Refused(reason) => tracing::warn!("{fault}, but {reason}"),
+                _ => tracing::warn!("{fault}, so node {to} takes over as the leader"),
+            }
+        }
+        since = Instant::now();
     }
 }
 
