@@ -35,7 +35,7 @@ use crate::certificates::issuing::{
 use crate::certificates::revocation::{LIST_REVOKED, REVOKE, RevokeRequest, RevokedSummary};
 use crate::certificates::rotation::ROTATE;
 use crate::service::renewals::{RENEW, Renewals};
-use crate::service::streams::{LongRead, Part, WATCH, keep_alive};
+use crate::service::streams::{LongRead, Part, WATCH};
 use crate::service::{CHECK_STORE, MEMBER, MembershipChange, NodeStatus, QUERY, STATUS, connect_to_member};
 use crate::versions::desk::Desk;
 use crate::{OctopiiRuntime, Settings};
@@ -437,11 +437,14 @@ impl Client {
                 let Some(Part::Revision(revision)) = parts.next().await.transpose()? else {
                     return Err(malformed());
                 };
-                let content = move |part| match part? {
-                    Part::Content(content) => Ok(Bytes::from(content)),
-                    Part::Revision(_) => Err(malformed()),
-                };
-                Ok(keep_alive(Box::new(self.clone()), (revision, parts.map(content).boxed())))
+                // The read owns a client, which keeps its connection open.
+                let (client, node) = (self.clone(), node.clone());
+                let content =
+                    move |part: Result<_, _>| match part.map_err(|status| client.leave(&node, status))? {
+                        Part::Content(content) => Ok(Bytes::from(content)),
+                        Part::Revision(_) => Err(malformed()),
+                    };
+                Ok((revision, parts.map(content).boxed()))
             };
             match self
                 .executor()
@@ -456,6 +459,16 @@ impl Client {
             connections.end = self.executor().deadline(self.timeout);
         }
         Err(first_error.unwrap_or_else(|| connections.into_error()))
+    }
+
+    /// Lets the next request begin behind a node that has broken off a long read. Returns the error of that read.
+    fn leave(&self, node: &Address, status: Status) -> Status {
+        if status.code != Code::Unavailable && !status.code.is_outcome_unknown() {
+            return status;
+        }
+        *self.answered.lock() = self.nodes.iter().skip_while(|other| *other != node).nth(1).cloned();
+        // A read changes nothing, so its outcome is known.
+        Status::new(Code::Unavailable, format!("{node}: {}", status.message)).nested()
     }
 
     async fn ask_typed<Req, Resp>(&self, method: &str, request: &Req, rule: RetryRule) -> Result<Resp, Status>

@@ -106,7 +106,7 @@ pub(crate) fn convert(read: Result<LongRead<io::Error>, ConsensusError>) -> Resu
     Ok((revision, parts.map_err(unreadable).boxed()))
 }
 
-/// Lets a read own the client or the runtime that it needs.
+/// Lets a read own the runtime that it needs.
 pub(crate) fn keep_alive(needed: Box<dyn Send>, (revision, parts): LongRead) -> LongRead {
     (
         revision,

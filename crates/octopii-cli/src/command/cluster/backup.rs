@@ -1,6 +1,6 @@
 //! `octopii cluster backup`, `restore` and `recover`.
 
-use std::io::{self, BufRead, IsTerminal, Read, Write};
+use std::io::{self, BufRead, IsTerminal, Read, Seek, Write};
 use std::path::Path;
 
 use octopii::raft::Recovery;
@@ -22,7 +22,7 @@ pub(super) async fn save(
     path: &Path,
     releases: Option<&Path>,
 ) -> Result<(), Failure> {
-    let stop = Stop::listen()?;
+    let stop = Stop::listen()?.or_hangup()?;
     let saving = async {
         if path != "-" {
             save_file(client, path, releases).await.map(|(line, object)| output.result(line, &object))
@@ -50,8 +50,23 @@ async fn save_file(
     }
     let failed = |e: io::Error| Failure::failed(format!("cannot write {}: {}", path.display(), e.kind()));
     let dir = path.parent().filter(|dir| *dir != "").unwrap_or(Path::new("."));
+    if dir.try_exists().is_ok_and(|exists| !exists) {
+        return Err(Failure::failed(format!("cannot write {}: create its directory first", path.display())));
+    }
     let mut file = tempfile::NamedTempFile::with_prefix_in(".octopii-backup-", dir).map_err(failed)?;
-    let summary = with_releases(client, file.as_file_mut(), releases).await?;
+    // The client moves on from a node that breaks off.
+    let mut attempts = 1..client.nodes().len();
+    let summary = loop {
+        let saved = with_releases(client, file.as_file_mut(), releases).await;
+        let has_begun = file.stream_position().map_err(failed)? > 0;
+        match saved {
+            Err(failure) if failure.kind == Kind::Unreachable && has_begun && attempts.next().is_some() => {
+                tracing::warn!(target: ADVICE, "the backup begins again ({failure})");
+                file.as_file().set_len(0).and_then(|()| file.rewind()).map_err(failed)?;
+            }
+            saved => break saved?,
+        }
+    };
     file.as_file().sync_data().map_err(failed)?;
     file.persist_noclobber(path).map_err(|e| failed(e.error))?;
     match RealVfs.sync_dir(dir) {
