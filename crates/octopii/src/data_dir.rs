@@ -110,6 +110,10 @@ impl DataDir {
         let dir = vfs.canonicalize(&dir).map_err(|source| io_error(&dir, source))?;
         let lock = lock_dir(vfs, &dir)?;
         let record = NodeRecord::read(vfs, &dir)?;
+        // The node would form an empty cluster in place of the restored one.
+        if record.is_none() && vfs.metadata(&dir.join("state/backup.tmp")).is_ok() {
+            return Err(DataDirError::UnfinishedRestore(dir));
+        }
         if let Some(last) = record.as_ref().and_then(|record| record.last_start.as_ref()) {
             last.complete(config);
         }

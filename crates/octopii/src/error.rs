@@ -205,6 +205,9 @@ pub enum DataDirError {
         /// Error of the operating system.
         source: io::Error,
     },
+    /// A [restore](crate::raft::restore) into this directory was interrupted.
+    #[error("the restore into {} was interrupted: repeat it, or use an empty directory", .0.display())]
+    UnfinishedRestore(PathBuf),
 }
 
 /// Error of a join.

@@ -5,6 +5,7 @@
     reason = "tests fail by panicking and use real files and processes"
 )]
 
+mod backups;
 mod calling;
 mod cluster;
 mod compressing;

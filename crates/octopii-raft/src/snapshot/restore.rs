@@ -32,7 +32,7 @@ pub fn stage_backup(vfs: &dyn Vfs, state_dir: &Path, backup: &mut dyn Read) -> R
     let head = read(4096)?;
     check_head(&head)?;
     create_dir_all_durable(vfs, state_dir).map_err(io)?;
-    // An interrupted attempt leaves this file. If it cannot be removed, creating it fails.
+    // An interrupted attempt leaves this file, and a new node refuses to start with it. If it cannot be removed, creating it fails.
     let _ = vfs.remove_file(&temporary);
     let copy = || {
         let (file, mut part, mut at) = (vfs.open(&temporary, OpenMode::CreateNew).map_err(io)?, head, 0);

@@ -1,0 +1,63 @@
+//! Backups and restores that break off.
+
+use std::fs;
+use std::io::Write;
+use std::os::unix::fs::FileExt;
+use std::process::Stdio;
+use std::time::Duration;
+
+use crate::kv::Store;
+use crate::{Home, failed, free_addresses, stderr, succeeded};
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+#[test]
+fn backup_leaves_a_damaged_node() {
+    let (home, addresses) = (Home::new(), free_addresses(2));
+    let (a, b) = (addresses[0], addresses[1]);
+    let _nodes = [(1, a), (2, b)].map(|(id, addr)| {
+        home.start(&words(&format!(
+            "node --data-dir {id} --id {id} --bind {addr} --member 1={a} --member 2={b}"
+        )))
+    });
+    let run = |line: String| home.run(&words(&line));
+    succeeded(&run(format!("kv put key {} --node {a}", "x".repeat(20_000))));
+    succeeded(&run(format!("cluster backup first --node {a}")));
+    let blobs = fs::File::options().write(true).open(home.path().join("1/state/store/keyspaces/1/blobs/0"));
+    blobs.unwrap().write_all_at(b"y", 10_000).unwrap();
+
+    for command in ["cluster backup second", "kv list"] {
+        failed(&run(format!("{command} --node {a}")), 4, &format!("{a}: the node cannot read its state"));
+    }
+    let saved = run(format!("cluster backup second --node {a},{b}"));
+    assert!(saved.status.success(), "{}", stderr(&saved));
+    succeeded(&home.run(&words("cluster restore second --data-dir new")));
+    failed(&run(format!("cluster backup missing/third --node {b}")), 1, "create its directory first");
+}
+
+#[test]
+fn node_does_not_start_after_an_interrupted_restore() {
+    let mut store = Store::start();
+    succeeded(&store.run(&format!("put key {}", "x".repeat(20_000))));
+    let (home, addr) = (&store.home, &store.address);
+    succeeded(&home.run(&["cluster", "backup", "file", "--node", addr]));
+    store.node.kill();
+    let mut restoring =
+        home.command(&words("cluster restore - --data-dir new")).stdin(Stdio::piped()).spawn().unwrap();
+    let backup = fs::read(home.path().join("file")).unwrap();
+    restoring.stdin.as_mut().unwrap().write_all(&backup[..10_000]).unwrap();
+    while fs::read_dir(home.path().join("new/state")).map_or(0, Iterator::count) == 0 {
+        assert!(restoring.try_wait().unwrap().is_none(), "the command has ended");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    restoring.kill().unwrap();
+    restoring.wait().unwrap();
+
+    let start = format!("node --data-dir new --id 2 --bind {addr} --member 2={addr}");
+    failed(&home.run(&words(&start)), 1, "was interrupted: repeat it");
+    succeeded(&home.run(&words("cluster restore file --data-dir new")));
+    let _node = home.start(&words(&start));
+    assert_eq!(store.run("get key --raw").stdout.len(), 20_000);
+}
