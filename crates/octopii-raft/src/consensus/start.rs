@@ -112,7 +112,7 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         metrics: Arc::default(),
         data_metrics: Arc::default(),
         snapshots_in_transit: watch::Sender::new(None),
-        has_unreadable_snapshot: Arc::default(),
+        snapshot_damaged_at: Arc::default(),
     };
     let old_log_end = new_cluster::begin(&wal, &mut log, node_id, incarnation).await?;
     let raft =

@@ -1,7 +1,7 @@
 //! Sends consensus requests to other members.
 
 use std::future::Future;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -66,8 +66,8 @@ pub(crate) struct Network {
     pub(crate) data_metrics: Arc<OnceLock<DataMetrics>>,
     /// Has one receiver for each snapshot in transit. The value is the time at which the latest one was installed.
     pub(crate) snapshots_in_transit: watch::Sender<Option<Instant>>,
-    /// Whether this node has failed to read a snapshot for another one, and has not tried to hand over since.
-    pub(crate) has_unreadable_snapshot: Arc<AtomicBool>,
+    /// The latest time at which damage has kept this node from sending a snapshot.
+    pub(crate) snapshot_damaged_at: Arc<parking_lot::Mutex<Option<Instant>>>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {

@@ -10,6 +10,7 @@ use octopii_rpc::{Code, Status};
 use octopii_transfer::{AckLevel, SendOptions};
 use octopii_transport::NodeId;
 use openraft::Snapshot;
+use rustix::io::Errno;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
@@ -23,7 +24,6 @@ use crate::snapshot::received::SNAPSHOT_PURPOSE;
 use crate::snapshot::segment::Segment;
 use crate::snapshot::store::SnapshotData;
 use crate::snapshot::stream::{Parts, to_stream};
-use crate::store::REPLACED;
 
 /// A segment takes one second at `snapshot_rate`, but ends after this many bytes.
 const MAX_SEGMENT: u64 = 64 << 20;
@@ -92,7 +92,11 @@ impl Network {
             while let Some(part) = parts.next().await {
                 let part = part.inspect_err(|error| {
                     tracing::error!("cannot read the snapshot for node {to}: {error}");
-                    self.has_unreadable_snapshot.store(error.kind() != REPLACED, Ordering::Relaxed);
+                    if error.kind() == io::ErrorKind::InvalidData
+                        || Errno::from_io_error(error) == Some(Errno::IO)
+                    {
+                        *self.snapshot_damaged_at.lock() = Some(Instant::now());
+                    }
                 })?;
                 // The transfer has ended, and returns the reason.
                 if writer.write_all(&part).await.is_err() {

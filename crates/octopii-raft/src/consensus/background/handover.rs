@@ -3,7 +3,6 @@
 //! A stuck leader still sends heartbeats and commits entries, but it answers no proposal.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_ok};
@@ -21,7 +20,7 @@ use crate::protocol::wire::WireVote;
 /// Longest delay of a shutdown, however long the election timeout is.
 const STOP_DELAY: Duration = Duration::from_secs(2);
 
-/// Time between two handovers for an unreadable snapshot. The other voters can be damaged too.
+/// First pause after a handover for an unreadable snapshot. It doubles, because the other voters can be damaged too.
 const DAMAGE_PAUSE: Duration = Duration::from_secs(30);
 
 /// Hands over if this node leads, so that the others need not find out that it has stopped.
@@ -67,7 +66,8 @@ async fn hand_over(LeaderOperations { local, network, config, .. }: &LeaderOpera
 pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
     // The next leader can still answer the requests that have waited that long.
     let limit = (operations.config.request_timeout / 2).max(2 * operations.config.election_timeout_max);
-    let (mut waiting, mut since, mut paused_until) = (None, Instant::now(), Instant::now());
+    let (mut waiting, mut since) = (None, Instant::now());
+    let (mut paused_until, mut pause) = (Instant::now(), DAMAGE_PAUSE);
     loop {
         heartbeat.notified().await;
         let applied = operations.network.machine.applied().borrow().index;
@@ -76,13 +76,14 @@ pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
         if now_waiting.is_none() || now_waiting != waiting {
             (waiting, since) = (now_waiting, Instant::now());
         }
+        let damaged_at = *operations.network.snapshot_damaged_at.lock();
         let (fault, beyond) = if since.elapsed() > limit {
             (format!("the state machine has applied nothing for {limit:?}"), applied)
-        } else if Instant::now() >= paused_until
-            && operations.network.has_unreadable_snapshot.swap(false, Ordering::Relaxed)
-        {
-            paused_until = Instant::now() + DAMAGE_PAUSE;
-            ("this node cannot send its state".to_owned(), None)
+        } else if damaged_at.is_some_and(|at| at >= paused_until && at.elapsed() < limit) {
+            (paused_until, pause) = (Instant::now() + pause, 2 * pause);
+            // A voter that needs the snapshot itself cannot lead.
+            let purged = operations.local.raft.metrics().borrow_watched().purged;
+            ("this node cannot send its state".to_owned(), purged.and_then(|id| id.index.checked_sub(1)))
         } else {
             continue;
         };
@@ -111,5 +112,12 @@ async fn successor(operations: &LeaderOperations, applied: Option<u64>) -> Optio
                 .is_none_or(|reply| reply.applied > applied)
                 .then(|| (reply.map(|reply| reply.applied), id))
         });
-    join_all(asking).await.into_iter().flatten().max().map(|(_, id)| id)
+    // Equal voters take turns, so that two damaged ones do not only choose each other.
+    let turn = |id: NodeId| operations.local.node_id.wrapping_sub(id);
+    join_all(asking)
+        .await
+        .into_iter()
+        .flatten()
+        .max_by_key(|(applied, id)| (*applied, turn(*id)))
+        .map(|(_, id)| id)
 }
