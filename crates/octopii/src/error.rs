@@ -206,7 +206,7 @@ pub enum DataDirError {
         source: io::Error,
     },
     /// A [restore](crate::raft::restore) into this directory was interrupted.
-    #[error("the restore into {} was interrupted: repeat it, or use an empty directory", .0.display())]
+    #[error("the restore into {} was interrupted: repeat it, or remove state/backup.tmp there to start without it", .0.display())]
     UnfinishedRestore(PathBuf),
 }
 

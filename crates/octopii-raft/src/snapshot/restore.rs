@@ -29,13 +29,13 @@ pub fn stage_backup(vfs: &dyn Vfs, state_dir: &Path, backup: &mut dyn Read) -> R
         let mut part = Vec::new();
         backup.take(len).read_to_end(&mut part).map(|_| part).map_err(SnapshotError::Input)
     };
-    let head = read(4096)?;
-    check_head(&head)?;
     create_dir_all_durable(vfs, state_dir).map_err(io)?;
     // An interrupted attempt leaves this file, and a new node refuses to start with it. If it cannot be removed, creating it fails.
     let _ = vfs.remove_file(&temporary);
-    let copy = || {
-        let (file, mut part, mut at) = (vfs.open(&temporary, OpenMode::CreateNew).map_err(io)?, head, 0);
+    let mut copy = || {
+        let file = vfs.open(&temporary, OpenMode::CreateNew).map_err(io)?;
+        let (mut part, mut at) = (read(4096)?, 0);
+        check_head(&part)?;
         while !part.is_empty() {
             file.write_all_at(&part, at).map_err(io)?;
             at += part.len() as u64;
