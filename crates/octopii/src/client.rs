@@ -43,6 +43,9 @@ use crate::{OctopiiRuntime, Settings};
 /// Time limit for all parts of a list or a backup.
 const LONG_READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
+/// Time for which lists and backups avoid a node that has broken one off.
+const AVOIDED_FOR: Duration = Duration::from_secs(60);
+
 /// Longest search for a member with a quorum, before a change of the membership.
 const QUORUM_SEARCH: Duration = Duration::from_secs(10);
 
@@ -110,6 +113,8 @@ pub struct Client {
     nodes: Vec<Address>,
     timeout: Duration,
     answered: Arc<Mutex<Option<Address>>>,
+    /// Nodes that have broken off a list or a backup, with the time until which the next ones ask them last.
+    avoided: Arc<Mutex<Vec<(Address, Instant)>>>,
     belonging: Arc<Mutex<belonging::Belonging>>,
     proposer: Arc<Proposer>,
     position: Arc<Mutex<Option<commands::Position>>>,
@@ -172,6 +177,7 @@ impl Client {
             nodes,
             timeout,
             answered: Arc::default(),
+            avoided: Arc::default(),
             belonging: Arc::default(),
             proposer,
             position: Arc::default(),
@@ -430,7 +436,13 @@ impl Client {
         let malformed = || Status::new(Code::DataLoss, "the node has sent its responses in a wrong order");
         let mut first_error = None;
         let mut connections = MemberConnections::new(self, self.executor().deadline(self.timeout));
+        self.avoided.lock().retain(|(_, until)| self.executor().now() < *until);
+        let mut avoided = self.avoided.lock().clone();
         while let Some((node, connection)) = connections.next().await {
+            if avoided.extract_if(.., |(other, _)| *other == node).count() > 0 {
+                connections.postpone(node);
+                continue;
+            }
             let opening = async {
                 let addr = connection.remote_addr();
                 let mut parts = self.rpc.server_stream(addr, method, request, LONG_READ_TIMEOUT).await?;
@@ -461,12 +473,12 @@ impl Client {
         Err(first_error.unwrap_or_else(|| connections.into_error()))
     }
 
-    /// Lets the next request begin behind a node that has broken off a long read. Returns the error of that read.
+    /// Avoids a node that has broken off a long read. Returns the error of that read.
     fn leave(&self, node: &Address, status: Status) -> Status {
-        if status.code != Code::Unavailable && !status.code.is_outcome_unknown() {
+        if self.is_closed() || (status.code != Code::Unavailable && !status.code.is_outcome_unknown()) {
             return status;
         }
-        *self.answered.lock() = self.nodes.iter().skip_while(|other| *other != node).nth(1).cloned();
+        self.avoided.lock().push((node.clone(), self.executor().deadline(AVOIDED_FOR)));
         // A read changes nothing, so its outcome is known.
         Status::new(Code::Unavailable, format!("{node}: {}", status.message)).nested()
     }

@@ -15,8 +15,8 @@ fn words(line: &str) -> Vec<&str> {
 
 #[test]
 fn backup_leaves_a_damaged_node() {
-    let (home, addresses) = (Home::new(), free_addresses(2));
-    let (a, b) = (addresses[0], addresses[1]);
+    let (home, addresses) = (Home::new(), free_addresses(3));
+    let (a, b, down) = (addresses[0], addresses[1], addresses[2]);
     let _nodes = [(1, a), (2, b)].map(|(id, addr)| {
         home.start(&words(&format!(
             "node --data-dir {id} --id {id} --bind {addr} --member 1={a} --member 2={b}"
@@ -28,11 +28,17 @@ fn backup_leaves_a_damaged_node() {
     let blobs = fs::File::options().write(true).open(home.path().join("1/state/store/keyspaces/1/blobs/0"));
     blobs.unwrap().write_all_at(b"y", 10_000).unwrap();
 
-    for command in ["cluster backup second", "kv list"] {
-        failed(&run(format!("{command} --node {a}")), 4, &format!("{a}: the node cannot read its state"));
-    }
-    let saved = run(format!("cluster backup second --node {a},{b}"));
-    assert!(saved.status.success(), "{}", stderr(&saved));
+    let cause = format!("{a}: the node cannot read its state");
+    failed(&run(format!("kv list --node {a}")), 4, &cause);
+    let refused = run(format!("cluster backup second --node {a}"));
+    assert!(refused.status.code() == Some(4) && stderr(&refused).contains(&cause), "{refused:?}");
+    // On a busy machine, the healthy node can answer first.
+    assert!((0..20).any(|_| {
+        let saved = run(format!("cluster backup next --node localhost:{},{down},{b}", a.port()));
+        assert!(saved.status.success(), "{saved:?}");
+        fs::rename(home.path().join("next"), home.path().join("second")).unwrap();
+        stderr(&saved).contains("begins again")
+    }));
     succeeded(&home.run(&words("cluster restore second --data-dir new")));
     failed(&run(format!("cluster backup missing/third --node {b}")), 1, "create its directory first");
 }

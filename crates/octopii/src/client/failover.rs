@@ -259,6 +259,11 @@ impl<'a> MemberConnections<'a> {
         self.waiting.push_front(node);
     }
 
+    /// Makes `node` the last one.
+    pub(super) fn postpone(&mut self, node: Address) {
+        self.waiting.push_back(node);
+    }
+
     fn is_over(&self) -> bool {
         self.waiting.is_empty() && self.dialing.is_empty()
     }

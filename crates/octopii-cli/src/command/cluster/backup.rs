@@ -1,9 +1,12 @@
 //! `octopii cluster backup`, `restore` and `recover`.
 
+use std::fmt::Display;
+use std::fs::File;
 use std::io::{self, BufRead, IsTerminal, Read, Seek, Write};
 use std::path::Path;
 
-use octopii::raft::Recovery;
+use futures_util::future::LocalBoxFuture;
+use octopii::raft::{Backup, Recovery};
 use octopii::transfer::{Digest, display_path};
 use octopii::vfs::{RealVfs, Vfs};
 use octopii::{Client, Code};
@@ -15,6 +18,9 @@ use crate::exit::{Failure, Kind};
 use crate::output::log::{ADVICE, STDERR};
 use crate::output::{CommandLine, Output, bytes, counted};
 use crate::process::signals::Stop;
+
+/// Number of times that a backup to a file can begin again.
+const MAX_RETRIES: usize = 2;
 
 pub(super) async fn save(
     client: &Client,
@@ -29,7 +35,8 @@ pub(super) async fn save(
         } else if io::stdout().is_terminal() {
             Err(Failure::failed("a backup is not text: name a file, or use a pipe"))
         } else {
-            with_releases(client, &mut io::stdout(), releases).await.map(|(line, _)| STDERR.line(line))
+            let copying = async { copy(client.backup().await?, &mut io::stdout()).await };
+            with_releases(client, Box::pin(copying), releases).await.map(|(line, _)| STDERR.line(line))
         }
     };
     tokio::select! {
@@ -54,19 +61,7 @@ async fn save_file(
         return Err(Failure::failed(format!("cannot write {}: create its directory first", path.display())));
     }
     let mut file = tempfile::NamedTempFile::with_prefix_in(".octopii-backup-", dir).map_err(failed)?;
-    // The client moves on from a node that breaks off.
-    let mut attempts = 1..client.nodes().len();
-    let summary = loop {
-        let saved = with_releases(client, file.as_file_mut(), releases).await;
-        let has_begun = file.stream_position().map_err(failed)? > 0;
-        match saved {
-            Err(failure) if failure.kind == Kind::Unreachable && has_begun && attempts.next().is_some() => {
-                tracing::warn!(target: ADVICE, "the backup begins again ({failure})");
-                file.as_file().set_len(0).and_then(|()| file.rewind()).map_err(failed)?;
-            }
-            saved => break saved?,
-        }
-    };
+    let summary = with_releases(client, Box::pin(copy_to_file(client, file.as_file_mut())), releases).await?;
     file.as_file().sync_data().map_err(failed)?;
     file.persist_noclobber(path).map_err(|e| failed(e.error))?;
     match RealVfs.sync_dir(dir) {
@@ -76,14 +71,14 @@ async fn save_file(
     }
 }
 
-/// Like [`copy`], and also copies the versions of the releases to `dir`. Without it, warns of them.
+/// Waits for `copying`, and also copies the versions of the releases to `dir`. Without it, warns of them.
 async fn with_releases(
     client: &Client,
-    out: &mut impl Write,
+    copying: LocalBoxFuture<'_, Result<(String, Value), Failure>>,
     dir: Option<&Path>,
 ) -> Result<(String, Value), Failure> {
     let Some(dir) = dir else {
-        let summary = copy(client, out).await?;
+        let summary = copying.await?;
         let names: Vec<_> = match client.releases().list().await {
             // An earlier release, or another state machine.
             Err(status) if matches!(status.code, Code::Unimplemented | Code::FailedPrecondition) => {
@@ -97,8 +92,7 @@ async fn with_releases(
         }
         return Ok(summary);
     };
-    let (summary, (versions, size), lost) =
-        Box::pin(context::releases(client).mirror(dir, copy(client, out))).await?;
+    let (summary, (versions, size), lost) = Box::pin(context::releases(client).mirror(dir, copying)).await?;
     for (name, version) in &lost {
         tracing::warn!(target: ADVICE, "no member holds version {version} of the release {name}, so the backup lacks it");
     }
@@ -115,16 +109,36 @@ async fn with_releases(
     ))
 }
 
+/// Like [`copy`], but begins again if the node breaks off. The client then prefers another one.
+async fn copy_to_file(client: &Client, file: &mut File) -> Result<(String, Value), Failure> {
+    let mut causes = Vec::new();
+    loop {
+        let failure = match copy(client.backup().await?, file).await {
+            Err(failure) if failure.kind == Kind::Unreachable => failure,
+            copied => return copied,
+        };
+        if causes.len() == MAX_RETRIES || causes.contains(&failure.to_string()) {
+            return Err(failure);
+        }
+        tracing::warn!(target: ADVICE, "the backup begins again ({failure})");
+        causes.push(failure.to_string());
+        file.set_len(0).and_then(|()| file.rewind()).map_err(unwritable)?;
+    }
+}
+
+fn unwritable(error: impl Display) -> Failure {
+    Failure::failed(format!("cannot write the backup: {error}"))
+}
+
 /// Writes a backup, and returns its description as text and as JSON.
-async fn copy(client: &Client, out: &mut impl Write) -> Result<(String, Value), Failure> {
-    let failed = |e| Failure::failed(format!("cannot write the backup: {e}"));
-    let (mut backup, mut hasher, mut size) = (client.backup().await?, Sha256::new(), 0);
+async fn copy(mut backup: Backup, out: &mut impl Write) -> Result<(String, Value), Failure> {
+    let (mut hasher, mut size) = (Sha256::new(), 0);
     while let Some(part) = backup.next().await? {
-        out.write_all(&part).map_err(failed)?;
+        out.write_all(&part).map_err(unwritable)?;
         hasher.update(&part);
         size += part.len() as u64;
     }
-    out.flush().map_err(failed)?;
+    out.flush().map_err(unwritable)?;
     let (revision, digest) = (backup.revision(), Digest(hasher.finalize().into()));
     let line = format!("backup of revision {revision}: {}, verified, SHA-256 {digest}", bytes(size));
     Ok((line, json!({ "revision": revision, "bytes": size, "sha256": digest.to_string() })))
@@ -138,7 +152,7 @@ pub(super) fn restore(output: Output, path: &Path, dir: &Path) -> Result<(), Fai
         octopii::raft::restore(dir, &mut io::stdin())
     } else {
         let unreadable = |e| Failure::failed(format!("cannot read {}: {e}", path.display()));
-        octopii::raft::restore(dir, &mut std::fs::File::open(path).map_err(unreadable)?)
+        octopii::raft::restore(dir, &mut File::open(path).map_err(unreadable)?)
     };
     let start = CommandLine::new("node --data-dir").path(dir);
     let (revision, mut tokens) = (restored.map_err(Failure::failed)?, Vec::new());
