@@ -27,58 +27,58 @@ dist-check *parts:
 
 # Check the API, flags, routes, upgrades and transfers against the releases: `just compat ed3d945 cluster`
 compat *releases_and_parts:
-    compat/run {{releases_and_parts}}
+    tests/compat/run {{releases_and_parts}}
 
 # Send, resume, replace and delete on each file system that can be mounted, as root: `just file-systems xfs`
 file-systems *names:
-    compat/file-systems {{names}}
+    tests/files/file-systems {{names}}
 
 # Run the tests of files, transfers and watches with the file layer of macOS, on Linux
 posix:
-    .ci/posix
+    tests/platforms/posix
 
 # Check the command for aarch64-apple-darwin. Installs its tools below the target directory (needs micromamba)
 darwin *args:
-    .ci/darwin {{args}}
+    tests/platforms/darwin {{args}}
 
 # Test with a real sshd in namespaces, as root: `just ssh jump_host`
 ssh *cases:
     cargo build -p octopii-cli
-    bash .ci/ssh "${CARGO_TARGET_DIR:-target}/debug/octopii" {{cases}}
+    bash tests/files/ssh "${CARGO_TARGET_DIR:-target}/debug/octopii" {{cases}}
 
 # Type the commands of the manual, and compare their output: `just manual --write docs/guides/ssh.md`
 manual *pages:
     cargo build -p octopii-cli
-    .ci/manual/run "${CARGO_TARGET_DIR:-target}/debug/octopii" {{pages}}
+    tests/manual/run "${CARGO_TARGET_DIR:-target}/debug/octopii" {{pages}}
 
 # Test metrics and alerts with Prometheus, and the status page with Chromium. Starts no service
 monitoring: (_needs "python3" "python3") (_needs "chromium" "chromium")
     cargo build -p octopii-cli
-    .ci/monitoring "${CARGO_TARGET_DIR:-target}/debug/octopii"
+    tests/http/monitoring "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Test the gateway behind nginx and HAProxy, with the recipes of docs/operations/proxies.md. Starts no service
 proxies: (_needs "python3" "python3") (_needs "curl" "curl")
     cargo build -p octopii-cli
-    .ci/proxies "${CARGO_TARGET_DIR:-target}/debug/octopii"
+    tests/http/proxies "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Follow docs/operations/cluster.md on three machines in namespaces, with the package of `just dist`, as root
 cluster package="target/packages/octopii_*.deb": (_needs "debootstrap" "debootstrap") (_needs "systemd-nspawn" "systemd-container") (_needs "ip" "iproute2") (_needs "pgrep" "procps")
-    .ci/cluster {{package}}
+    tests/cluster/install {{package}}
 
 # Check the Python package, and run the README's examples for curl and Python while a leader is killed, and the contract of all clients
 http:
     cargo build -p octopii-cli --bins --examples
-    bash .ci/http "${CARGO_TARGET_DIR:-target}/debug/octopii"
+    bash tests/http/clients "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Run the contract of all clients while nftables drops UDP, as root
 without-udp: (_needs "nft" "nftables") (_needs "ip" "iproute2")
     cargo build -p octopii-cli --bins --examples
-    WITHOUT_UDP=1 bash .ci/http "${CARGO_TARGET_DIR:-target}/debug/octopii"
+    WITHOUT_UDP=1 bash tests/http/clients "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Test the gateway with requests that schemathesis derives from its OpenAPI document: `just openapi 500`
 openapi examples="100":
     cargo build -p octopii-cli
-    bash .ci/http "${CARGO_TARGET_DIR:-target}/debug/octopii" {{examples}}
+    bash tests/http/clients "${CARGO_TARGET_DIR:-target}/debug/octopii" {{examples}}
 
 # Simulate many more seeds: `just simulate 0..500`
 simulate seeds="0..200":
@@ -116,7 +116,7 @@ kills times="20" mib="1024":
 # Publish releases while processes are killed, frozen, cut off, damaged and replaced, as root: `just release-rounds 50 --seed 1`
 release-rounds *args: (_needs "python3" "python3") (_needs "ip" "iproute2")
     cargo build --release -p octopii-cli
-    .ci/release-rounds "${CARGO_TARGET_DIR:-target}/release/octopii" {{args}}
+    tests/cluster/release-rounds "${CARGO_TARGET_DIR:-target}/release/octopii" {{args}}
 
 # Check by system calls that a receiver syncs files before it acknowledges them
 transfer-syscalls: (_needs "strace" "strace")
@@ -125,25 +125,25 @@ transfer-syscalls: (_needs "strace" "strace")
 # Deploy a Python environment, /usr/share/doc and a clone with `-a --delete`, and compare them with rsync
 real-trees: (_needs "rsync" "rsync") (_needs "setfacl" "acl") (_needs "setfattr" "attr") (_needs "python3" "python3-venv")
     cargo build -p octopii-cli
-    compat/real-trees target/debug/octopii
+    tests/files/real-trees target/debug/octopii
 
 # Compare `octopii rsync` with rsync on random trees and options, as root: `just rsync-compare 17 --verbose`
 rsync-compare *seeds="0..2000": (_needs "rsync" "rsync")
     cargo build -p octopii-cli
-    compat/rsync-compare target/debug/octopii {{seeds}}
+    tests/rsync/compare target/debug/octopii {{seeds}}
 
 # Run unchanged Ansible and rsnapshot through a link named rsync, as root. Installs Ansible below the target directory
 rsync-tools: (_needs "rsnapshot" "rsnapshot") (_needs "sshd" "openssh-server") (_needs "sudo" "sudo") (_needs "ip" "iproute2") (_needs "python3" "python3-venv")
     cargo build -p octopii-cli
-    compat/rsync-tools "${CARGO_TARGET_DIR:-target}/debug/octopii"
+    tests/rsync/tools "${CARGO_TARGET_DIR:-target}/debug/octopii"
 
 # Fuzz a target: `just fuzz rpc 60` for 60 seconds
 fuzz target="wal" seconds="600":
-    fuzz/run {{target}} {{seconds}}
+    tests/fuzz/run {{target}} {{seconds}}
 
 # Remove one rule at a time, and check that its test fails: `just mutants transfer`
 mutants group="wal" *patches:
-    mutants/run {{group}} {{patches}}
+    tests/mutants/run {{group}} {{patches}}
 
 _needs command package:
     @command -v {{command}} >/dev/null || apt-get install -y {{package}} \

@@ -22,4 +22,4 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       - run: bash .ci/run
       - name: Tests with a real sshd, which need root
-        run: sudo bash .ci/ssh target/debug/octopii
+        run: sudo bash tests/files/ssh target/debug/octopii

@@ -1,4 +1,4 @@
-//! Decoders of data from peers and disks, for the fuzzer in `fuzz/`.
+//! Decoders of data from peers and disks, for the fuzzer in `tests/fuzz/`.
 
 use std::cell::RefCell;
 

@@ -1,6 +1,6 @@
 //! Generates `docs/reference/commands.md`.
 
-#[path = "../../../../.ci/manual/generated.rs"]
+#[path = "../../../../tests/manual/generated.rs"]
 mod generated;
 
 use clap::{Arg, Command, CommandFactory};

@@ -1,4 +1,4 @@
-//! `send`, `get` and `ls` with hosts. A script stands for ssh; `.ci/ssh` tests the real one.
+//! `send`, `get` and `ls` with hosts. A script stands for ssh; `tests/files/ssh` tests the real one.
 
 mod as_typed;
 mod overlap;

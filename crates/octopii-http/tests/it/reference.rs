@@ -1,6 +1,6 @@
 //! Generates the pages on routes and metrics in `docs/reference/`, from the answers of a node.
 
-#[path = "../../../../.ci/manual/generated.rs"]
+#[path = "../../../../tests/manual/generated.rs"]
 mod generated;
 mod metrics;
 mod routes;

@@ -3,7 +3,7 @@
 //! The meaning of a setting is its comment in `keys.rs`. Its default comes from a loaded configuration, and its range
 //! from the errors for extreme values. `settings.template` has the text between the tables.
 
-#[path = "../../../../../.ci/manual/generated.rs"]
+#[path = "../../../../../tests/manual/generated.rs"]
 mod generated;
 
 use std::collections::{BTreeMap, BTreeSet};
