@@ -3,13 +3,14 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use octopii_sim::{Machine, Options, Outcome, PacketFaults, Scenario, Uplink};
 use octopii_transfer::{
     ChunkSource, Destination, Offer, ReceivePolicy, ReceivedChunk, Refusal, SendOptions, Transfer,
     TransferOptions,
 };
 use octopii_transport::{ClusterAuthority, Congestion, Endpoint, EndpointOptions, Identity, StreamKind};
 use tokio::time::{Instant, sleep};
+
+use crate::simulator::{Machine, Options, Outcome, PacketFaults, Scenario, Uplink};
 
 const PORT: u16 = 7000;
 const MIB: u64 = 1 << 20;

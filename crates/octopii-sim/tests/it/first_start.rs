@@ -2,7 +2,8 @@
 
 use octopii::identity::ClusterAuthority;
 use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, StartError};
-use octopii_sim::SimDisk;
+
+use crate::simulator::SimDisk;
 
 #[test]
 fn power_cut_during_the_first_start_is_recovered() {

@@ -8,7 +8,7 @@
 use std::arch::asm;
 use std::ffi::{c_int, c_long, c_uint, c_void};
 
-use octopii_sim::world;
+use crate::simulator::world;
 
 #[cfg(target_arch = "x86_64")]
 mod number {

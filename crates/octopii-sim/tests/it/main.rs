@@ -12,6 +12,7 @@ mod member;
 mod network;
 mod replay;
 mod scenarios;
+mod simulator;
 mod trees;
 mod vfs_conformance;
 mod wal;

@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use octopii_sim::{Machine, Options, PacketFaults, Scenario};
 use octopii_transport::DatagramSocket;
+
+use crate::simulator::{Machine, Options, PacketFaults, Scenario};
 
 const PORT: u16 = 9;
 

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use octopii_sim::{Operation, Rng, SimDisk};
 use octopii_vfs::Vfs;
 use octopii_wal::{Committer, Options, Ticket, WriteAheadLog};
 
 use crate::replay::seeds;
+use crate::simulator::{Operation, Rng, SimDisk};
 
 const TOPICS: [&str; 3] = ["raft", "state", "other"];
 

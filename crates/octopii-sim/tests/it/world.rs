@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
 
-use octopii_sim::world;
+use crate::simulator::world;
 
 /// Draws from every source of randomness that Octopii uses, on a new thread with this seed.
 fn sources(seed: u64) -> Vec<String> {

@@ -11,10 +11,10 @@ use futures_util::future::{LocalBoxFuture, try_join_all};
 use octopii_raft::{
     AnyStateMachine, Consensus, ConsensusError, KvCommand, KvQuery, KvResponse, KvStore, Proposer, RaftConfig,
 };
-use octopii_sim::{Options, Scenario};
 use octopii_transport::ClusterAuthority;
 
 use crate::member::{self, NODES};
+use crate::simulator::{Options, Scenario};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

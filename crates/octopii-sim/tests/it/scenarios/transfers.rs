@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use octopii::transfer::{Existing, InboxPolicy, SharedPath, TreeInbox, TreeReport};
 use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime};
-use octopii_sim::{Scenario, Trace};
 use octopii_transport::{ClusterAuthority, Executor, Identity};
 use octopii_vfs::VfsDir;
 use parking_lot::Mutex;
@@ -34,9 +33,10 @@ use self::receiver::{COPY, SNAPSHOT, WatchedCopy};
 use self::source::{LiveSource, SOURCE};
 use self::tree::{Tree, is_hidden};
 use crate::replay;
+use crate::simulator::{Scenario, Trace};
 
 pub(super) fn run(seed: u64) -> Trace {
-    Scenario::run(seed, octopii_sim::Options::default(), |scenario| {
+    Scenario::run(seed, crate::simulator::Options::default(), |scenario| {
         let machines = Machines::new(scenario);
         if let Err(violation) = machines.check() {
             panic!("{violation}\n{:#?}", machines.case);

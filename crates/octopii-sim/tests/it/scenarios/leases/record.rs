@@ -8,7 +8,8 @@ use bytes::Bytes;
 use octopii_raft::{
     DiskStateMachine, KvCommand, KvEntry, KvQuery, KvResponse, KvStore, MachineError, StateView, StateWriter,
 };
-use octopii_sim::{Machine, world};
+
+use crate::simulator::{Machine, world};
 
 pub(super) const LOCK: &str = "job";
 

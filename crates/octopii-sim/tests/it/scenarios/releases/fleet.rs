@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use octopii_raft::RaftConfig;
-use octopii_sim::{Machine, Options, Outcome, PacketFaults, Scenario, SimDisk, Uplink};
 use octopii_transport::{ClusterAuthority, DatagramSocket, Identity, PeerRole, Rights};
 use tokio::time::sleep;
 
@@ -19,6 +18,7 @@ use super::machines::{connect, connect_from, start_node};
 use super::model::{NAME, SITE};
 use super::tree::{self, Tree};
 use crate::member::{NODES, PORT};
+use crate::simulator::{Machine, Options, Outcome, PacketFaults, Scenario, SimDisk, Uplink};
 
 const FOLLOWERS: usize = 200;
 

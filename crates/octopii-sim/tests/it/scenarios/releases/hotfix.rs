@@ -7,7 +7,6 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use octopii::release::Release;
 use octopii_raft::RaftConfig;
-use octopii_sim::{Machine, Options, Outcome, PacketFaults, Scenario, Uplink};
 use octopii_transport::{ClusterAuthority, Identity, PeerRole, Rights};
 use tokio::time::sleep;
 
@@ -15,6 +14,7 @@ use super::machines::{connect, start_node};
 use super::model::NAME;
 use super::tree;
 use crate::member::{NODES, PORT};
+use crate::simulator::{Machine, Options, Outcome, PacketFaults, Scenario, Uplink};
 
 #[test]
 fn small_version_does_not_wait_for_a_large_one() {

@@ -4,7 +4,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_sim::{Rng, Trace};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -13,6 +12,7 @@ use super::disk::{Call, Disk, Observer};
 use super::properties::{Verdict, name_is_whole};
 use super::source::LiveSource;
 use super::tree::is_hidden;
+use crate::simulator::{Rng, Trace};
 
 pub(super) const COPY: &str = "/copy/tree";
 pub(super) const SNAPSHOT: &str = "/copy/yesterday";

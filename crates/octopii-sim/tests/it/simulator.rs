@@ -10,9 +10,8 @@
 //!   seed.
 //! - [`Trace`] records the events at the replaced interfaces and computes a digest, which shows whether two
 //!   runs were identical.
-//! - [`world`] holds the clock and the random numbers of the current thread. A test binary redirects the
-//!   operating system's clock and random numbers to it (see `tests/it/libc_overrides.rs`). The library itself
-//!   overrides nothing.
+//! - [`world`] holds the clock and the random numbers of the current thread. `libc_overrides.rs` redirects
+//!   the operating system's clock and random numbers to it.
 //!
 //! A seed reproduces a trace only if nothing outside the simulation influences it. Some counters are shared
 //! by the whole process, such as tokio's task ids and the seeds of its `select!`. Run a simulation in its own
@@ -24,11 +23,11 @@ mod scenario;
 mod socket;
 mod trace;
 mod uplink;
-pub mod world;
+pub(crate) mod world;
 
-pub use machine::Machine;
-pub use octopii_vfs::sim::{Operation, Power, Rng, SimDisk};
-pub use scenario::{Options, Outcome, Scenario, TimedOut};
-pub use socket::{PacketFaults, SimSocket};
-pub use trace::{Event, Trace};
-pub use uplink::Uplink;
+pub(crate) use machine::Machine;
+pub(crate) use octopii_vfs::sim::{Operation, Power, Rng, SimDisk};
+pub(crate) use scenario::{Options, Outcome, Scenario, TimedOut};
+pub(crate) use socket::{PacketFaults, SimSocket};
+pub(crate) use trace::{Event, Trace};
+pub(crate) use uplink::Uplink;

@@ -11,25 +11,25 @@ use std::time::Duration;
 
 use turmoil::Sim;
 
-use crate::socket::{BootSockets, ClosedPorts};
-use crate::{Machine, PacketFaults, Power, Rng, SimDisk, Trace, world};
+use super::socket::{BootSockets, ClosedPorts};
+use super::{Machine, PacketFaults, Power, Rng, SimDisk, Trace, world};
 
 /// Result of a machine's software. An error ends the simulation with a panic.
-pub type Outcome = Result<(), Box<dyn Error>>;
+pub(crate) type Outcome = Result<(), Box<dyn Error>>;
 
 /// Options of a [`Scenario`].
 #[derive(Debug, Clone)]
-pub struct Options {
+pub(crate) struct Options {
     /// Shortest delay of a datagram, in whole milliseconds. Default 1 ms.
-    pub min_latency: Duration,
+    pub(crate) min_latency: Duration,
     /// Longest delay of a datagram, in whole milliseconds. Most datagrams take much less. Default 10 ms.
-    pub max_latency: Duration,
+    pub(crate) max_latency: Duration,
     /// Loss and duplication of datagrams. Default none.
-    pub packet_faults: PacketFaults,
+    pub(crate) packet_faults: PacketFaults,
     /// Number of events that the trace keeps as text. Default 2,000. The digest covers all events.
-    pub kept_events: usize,
+    pub(crate) kept_events: usize,
     /// Length of a step. Datagrams leave only between steps. Default 1 ms; longer ones make idle time cheaper.
-    pub step: Duration,
+    pub(crate) step: Duration,
 }
 
 impl Default for Options {
@@ -51,7 +51,7 @@ const MAX_SIMULATED_TIME: Duration = Duration::from_secs(24 * 3600);
 const SOCKET_QUEUE: usize = 4096;
 
 /// A running simulation: machines that execute production code, in [steps](Options::step).
-pub struct Scenario {
+pub(crate) struct Scenario {
     sim: Sim<'static>,
     seed: u64,
     packet_faults: PacketFaults,
@@ -76,7 +76,7 @@ struct Boots {
 
 /// The condition of [`Scenario::run_until`] did not hold within the time limit.
 #[derive(Debug)]
-pub struct TimedOut {
+pub(crate) struct TimedOut {
     waited: Duration,
 }
 
@@ -98,7 +98,7 @@ impl Scenario {
     /// # Panics
     ///
     /// Resumes a panic of `body`, after printing the seed and the last events.
-    pub fn run<T: Send + 'static>(
+    pub(crate) fn run<T: Send + 'static>(
         seed: u64,
         options: Options,
         body: impl FnOnce(&mut Self) -> T + Send + 'static,
@@ -139,22 +139,22 @@ impl Scenario {
     }
 
     /// Returns the seed of this scenario.
-    pub fn seed(&self) -> u64 {
+    pub(crate) fn seed(&self) -> u64 {
         self.seed
     }
 
     /// Returns the record of all events so far.
-    pub fn trace(&self) -> &Trace {
+    pub(crate) fn trace(&self) -> &Trace {
         &self.trace
     }
 
     /// Returns a random number generator for the scenario's own choices, specific to `purpose`.
-    pub fn rng(&self, purpose: &str) -> Rng {
+    pub(crate) fn rng(&self, purpose: &str) -> Rng {
         Rng::labelled(self.seed, &format!("scenario {purpose}"))
     }
 
     /// Adds a machine with an empty disk and boots it. `software` runs once per boot.
-    pub fn host<F, Fut>(&mut self, name: &str, software: F)
+    pub(crate) fn host<F, Fut>(&mut self, name: &str, software: F)
     where
         F: Fn(Machine) -> Fut + 'static,
         Fut: Future<Output = Outcome> + 'static,
@@ -199,13 +199,13 @@ impl Scenario {
     /// # Panics
     ///
     /// Panics if no machine has this name.
-    pub fn disk(&self, name: &str) -> &SimDisk {
+    pub(crate) fn disk(&self, name: &str) -> &SimDisk {
         &self.hosts.get(name).unwrap_or_else(|| panic!("no machine is called {name}")).disk
     }
 
     /// Cuts the power of a machine. Its unsynced data is kept or lost as described for [`SimDisk`]. The
     /// machine stays down until [`Scenario::boot`].
-    pub fn crash(&mut self, name: &str) {
+    pub(crate) fn crash(&mut self, name: &str) {
         // First the disk: nothing that the tasks do while they are dropped may reach the disk or the network.
         self.disk(name).crash();
         self.take_down(name);
@@ -213,19 +213,19 @@ impl Scenario {
 
     /// Schedules a power cut of a machine during one of its disk operations, as described for
     /// [`SimDisk::crash_after`]. The machine then stays down until [`Scenario::boot`].
-    pub fn crash_after(&mut self, name: &str, calls: u64) {
+    pub(crate) fn crash_after(&mut self, name: &str, calls: u64) {
         self.disk(name).crash_after(calls);
     }
 
     /// Returns whether a machine is up.
-    pub fn is_up(&self, name: &str) -> bool {
+    pub(crate) fn is_up(&self, name: &str) -> bool {
         let boots = self.hosts[name].boots.borrow();
         boots.running && boots.power.is_on()
     }
 
     /// Kills the software of a machine without losing its written data. The machine stays down until
     /// [`Scenario::boot`], and reports its closed ports to the senders of datagrams.
-    pub fn kill(&mut self, name: &str) {
+    pub(crate) fn kill(&mut self, name: &str) {
         self.disk(name).kill();
         self.closed_ports().killed.insert(self.sim.lookup(name));
         self.take_down(name);
@@ -236,7 +236,7 @@ impl Scenario {
     /// # Panics
     ///
     /// Panics if the machine is up.
-    pub fn boot(&mut self, name: &str) {
+    pub(crate) fn boot(&mut self, name: &str) {
         assert!(!self.is_up(name), "{name} is up already");
         self.disk(name).cancel_scheduled_end();
         self.trace.record(name, format_args!("boot"), &[]);
@@ -245,13 +245,13 @@ impl Scenario {
     }
 
     /// Cuts the network between two machines, in both directions.
-    pub fn partition(&mut self, a: &str, b: &str) {
+    pub(crate) fn partition(&mut self, a: &str, b: &str) {
         self.trace.record(a, format_args!("partitioned from {b}"), &[]);
         self.sim.partition(a, b);
     }
 
     /// Lets a firewall of `to` drop the datagrams of `from`, and report a closed port for them.
-    pub fn reject(&mut self, from: &str, to: &str) {
+    pub(crate) fn reject(&mut self, from: &str, to: &str) {
         self.trace.record(to, format_args!("rejects {from}"), &[]);
         self.closed_ports().rejected.insert((self.sim.lookup(from), self.sim.lookup(to)));
     }
@@ -261,7 +261,7 @@ impl Scenario {
     }
 
     /// Repairs the network between two machines: ends a partition, and the rejections in both directions.
-    pub fn repair(&mut self, a: &str, b: &str) {
+    pub(crate) fn repair(&mut self, a: &str, b: &str) {
         let (one, other) = (self.sim.lookup(a), self.sim.lookup(b));
         self.closed_ports().rejected.retain(|path| ![(one, other), (other, one)].contains(path));
         self.trace.record(a, format_args!("joined with {b}"), &[]);
@@ -269,13 +269,13 @@ impl Scenario {
     }
 
     /// Sets the time that packets take between two hosts. Packets in flight keep their time.
-    pub fn set_latency(&mut self, a: &str, b: &str, one_way: Duration) {
+    pub(crate) fn set_latency(&mut self, a: &str, b: &str, one_way: Duration) {
         self.trace.record(a, format_args!("latency of {one_way:?} to {b}"), &[]);
         self.sim.set_link_latency(a, b, one_way);
     }
 
     /// Returns the simulated time since the start.
-    pub fn elapsed(&self) -> Duration {
+    pub(crate) fn elapsed(&self) -> Duration {
         self.sim.elapsed()
     }
 
@@ -284,7 +284,7 @@ impl Scenario {
     /// # Panics
     ///
     /// Panics if the software of a machine returns an error.
-    pub fn step(&mut self) {
+    pub(crate) fn step(&mut self) {
         world::set_elapsed(self.sim.elapsed());
         if let Err(e) = self.sim.step() {
             panic!("a machine's software failed: {e}");
@@ -304,7 +304,7 @@ impl Scenario {
     }
 
     /// Advances the simulation by `time`.
-    pub fn run_for(&mut self, time: Duration) {
+    pub(crate) fn run_for(&mut self, time: Duration) {
         let end = self.elapsed() + time;
         while self.elapsed() < end {
             self.step();
@@ -312,7 +312,7 @@ impl Scenario {
     }
 
     /// Advances the simulation until `condition` holds. Fails after `limit` of simulated time.
-    pub fn run_until(
+    pub(crate) fn run_until(
         &mut self,
         limit: Duration,
         mut condition: impl FnMut() -> bool,
@@ -328,7 +328,7 @@ impl Scenario {
     }
 
     /// Advances the simulation until a machine is down. Fails after `limit` of simulated time.
-    pub fn run_until_down(&mut self, name: &str, limit: Duration) -> Result<(), TimedOut> {
+    pub(crate) fn run_until_down(&mut self, name: &str, limit: Duration) -> Result<(), TimedOut> {
         let boots = Rc::clone(&self.hosts[name].boots);
         self.run_until(limit, || !boots.borrow().running)
     }

@@ -12,22 +12,22 @@ use std::task::{Context, Poll, ready};
 use octopii_transport::DatagramSocket;
 use turmoil::net::UdpSocket;
 
-use crate::uplink::{Departures, Uplink};
-use crate::{Power, Rng, Trace};
+use super::uplink::{Departures, Uplink};
+use super::{Power, Rng, Trace};
 
-/// Loss and duplication of datagrams. The [`Scenario`](crate::Scenario) adds delays and partitions.
+/// Loss and duplication of datagrams. The [`Scenario`](super::Scenario) adds delays and partitions.
 #[derive(Debug, Clone, Copy)]
-pub struct PacketFaults {
+pub(crate) struct PacketFaults {
     /// Share of datagrams that the network loses, 0.0 to 1.0. Default 0.
-    pub loss: f64,
+    pub(crate) loss: f64,
     /// Share of datagrams that arrive twice, 0.0 to 1.0. Default 0.
-    pub duplication: f64,
+    pub(crate) duplication: f64,
     /// Link on which the datagrams of a socket leave. Default none: they leave at once.
-    pub uplink: Option<Uplink>,
+    pub(crate) uplink: Option<Uplink>,
     /// Share of datagrams to a closed port that cause no report, 0.0 to 1.0. Default 0.
-    pub lost_reports: f64,
+    pub(crate) lost_reports: f64,
     /// Share of datagrams to an open port that cause a report of a closed one, 0.0 to 1.0. Default 0.
-    pub false_reports: f64,
+    pub(crate) false_reports: f64,
 }
 
 impl Default for PacketFaults {
@@ -51,7 +51,7 @@ type Report = Box<dyn Fn(SocketAddr) + Send + Sync>;
 ///
 /// It sends nothing after the machine's power was cut. Peers thus receive no close message from the tasks
 /// that are dropped afterwards.
-pub struct SimSocket {
+pub(crate) struct SimSocket {
     open: Mutex<Option<Open>>,
     addr: SocketAddr,
     power: Power,

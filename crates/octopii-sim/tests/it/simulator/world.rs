@@ -8,10 +8,10 @@ use std::cell::RefCell;
 use std::marker::PhantomData;
 use std::time::Duration;
 
-use crate::Rng;
+use super::Rng;
 
 /// Wall-clock time at the start of a simulation: 2030-01-01T00:00:00Z, as time since the Unix epoch.
-pub const EPOCH: Duration = Duration::from_secs(1_893_456_000);
+pub(crate) const EPOCH: Duration = Duration::from_secs(1_893_456_000);
 
 struct World {
     random: Rng,
@@ -24,7 +24,7 @@ thread_local! {
 
 /// Ends the simulated world of this thread when dropped.
 #[derive(Debug)]
-pub struct Guard {
+pub(crate) struct Guard {
     // The guard must be dropped on the thread that called `enter`.
     _not_send: PhantomData<*const ()>,
 }
@@ -42,7 +42,7 @@ impl Drop for Guard {
 /// # Panics
 ///
 /// Panics if this thread is already in a simulated world.
-pub fn enter(seed: u64) -> Guard {
+pub(crate) fn enter(seed: u64) -> Guard {
     WORLD.with(|world| {
         let mut world = world.borrow_mut();
         assert!(world.is_none(), "this thread already runs a simulation");
@@ -52,7 +52,7 @@ pub fn enter(seed: u64) -> Guard {
 }
 
 /// Sets the time since the start of the simulation.
-pub fn set_elapsed(elapsed: Duration) {
+pub(crate) fn set_elapsed(elapsed: Duration) {
     WORLD.with(|world| {
         if let Some(world) = world.borrow_mut().as_mut() {
             world.elapsed = elapsed;
@@ -61,7 +61,7 @@ pub fn set_elapsed(elapsed: Duration) {
 }
 
 /// Returns the time since the start of the simulation, or zero outside a simulation.
-pub fn elapsed() -> Duration {
+pub(crate) fn elapsed() -> Duration {
     WORLD
         .try_with(|world| world.borrow().as_ref().map(|world| world.elapsed))
         .ok()
@@ -70,7 +70,7 @@ pub fn elapsed() -> Duration {
 }
 
 /// Returns the simulated wall-clock time since the Unix epoch, or `None` outside a simulation.
-pub fn wall_clock() -> Option<Duration> {
+pub(crate) fn wall_clock() -> Option<Duration> {
     WORLD
         .try_with(|world| world.try_borrow().ok()?.as_ref().map(|world| EPOCH + world.elapsed))
         .ok()
@@ -79,7 +79,7 @@ pub fn wall_clock() -> Option<Duration> {
 
 /// Fills `out` with random bytes of the simulation and returns `true`. Outside a simulation, leaves `out`
 /// unchanged and returns `false`.
-pub fn fill_random(out: &mut [u8]) -> bool {
+pub(crate) fn fill_random(out: &mut [u8]) -> bool {
     WORLD
         .try_with(|world| match world.try_borrow_mut().ok()?.as_mut() {
             Some(world) => {

@@ -8,17 +8,17 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use turmoil::net::UdpSocket;
 
-use crate::{Power, rival};
+use super::{Power, rival};
 
 /// Rate and queue of a link.
 #[derive(Debug, Clone, Copy)]
-pub struct Uplink {
+pub(crate) struct Uplink {
     /// Rate in bytes per second, headers excluded.
-    pub rate: u64,
+    pub(crate) rate: u64,
     /// Size of the queue in bytes. Datagrams that do not fit are lost.
-    pub queue: u64,
+    pub(crate) queue: u64,
     /// Round-trip time of a TCP flow that uses the link too, from the second second on.
-    pub rival: Option<Duration>,
+    pub(crate) rival: Option<Duration>,
 }
 
 impl Uplink {

@@ -8,17 +8,17 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
 
-use crate::{SimDisk, world};
+use super::{SimDisk, world};
 
 /// An event at one of the interfaces that the simulator replaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Event {
+pub(crate) struct Event {
     /// Simulated time since the start.
-    pub at: Duration,
+    pub(crate) at: Duration,
     /// Name of the machine.
-    pub host: String,
+    pub(crate) host: String,
     /// Description of the event.
-    pub description: String,
+    pub(crate) description: String,
 }
 
 impl fmt::Display for Event {
@@ -30,7 +30,7 @@ impl fmt::Display for Event {
 /// A shared record of events. It computes a SHA-256 over all events with their payloads, and keeps the text
 /// of the last ones.
 #[derive(Debug, Clone)]
-pub struct Trace {
+pub(crate) struct Trace {
     inner: Arc<Mutex<Inner>>,
 }
 
@@ -44,13 +44,13 @@ struct Inner {
 
 impl Trace {
     /// Creates an empty trace that keeps the text of the last `keep` events. The digest covers all events.
-    pub fn new(keep: usize) -> Self {
+    pub(crate) fn new(keep: usize) -> Self {
         let inner = Inner { hasher: Sha256::new(), count: 0, kept: VecDeque::new(), keep };
         Self { inner: Arc::new(Mutex::new(inner)) }
     }
 
     /// Records the event `description` on the machine `host` at the current time. The digest includes `payload`.
-    pub fn record(&self, host: &str, description: fmt::Arguments<'_>, payload: &[u8]) {
+    pub(crate) fn record(&self, host: &str, description: fmt::Arguments<'_>, payload: &[u8]) {
         let event =
             Event { at: world::elapsed(), host: host.to_owned(), description: description.to_string() };
         let mut inner = self.lock();
@@ -75,29 +75,29 @@ impl Trace {
     }
 
     /// Creates an empty disk that records every change in this trace, under the name `host`.
-    pub fn disk(&self, host: &str, seed: u64) -> SimDisk {
+    pub(crate) fn disk(&self, host: &str, seed: u64) -> SimDisk {
         let (trace, host) = (self.clone(), host.to_owned());
         SimDisk::observed(seed, move |description, payload| trace.record(&host, description, payload))
     }
 
     /// Returns the number of recorded events.
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.lock().count
     }
 
     /// Returns the digest of all events so far, in hexadecimal.
-    pub fn digest(&self) -> String {
+    pub(crate) fn digest(&self) -> String {
         HEXLOWER.encode(&self.lock().hasher.clone().finalize())
     }
 
     /// Returns the last events, oldest first.
-    pub fn events(&self) -> Vec<Event> {
+    pub(crate) fn events(&self) -> Vec<Event> {
         self.lock().kept.iter().map(|(event, _)| event.clone()).collect()
     }
 
     /// Returns the last events as lines, each preceded by the digest up to that event. Two runs diverge at
     /// the first line that differs.
-    pub fn lines(&self) -> Vec<String> {
+    pub(crate) fn lines(&self) -> Vec<String> {
         self.lock().kept.iter().map(|(event, mark)| format!("{} {event}", HEXLOWER.encode(mark))).collect()
     }
 
