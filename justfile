@@ -1,5 +1,8 @@
 # Everyday commands; `just` lists them.
 
+# With a TMPDIR, .cargo/runner keeps the files of the tests out of memory.
+on_disk := 'TMPDIR="${TMPDIR:-/var/tmp}"'
+
 default:
     @just --list
 
@@ -16,6 +19,10 @@ check:
 # Run the tests
 test:
     cargo test
+
+# Run the tests with all their seeds, and with their files on the disk
+soak *args:
+    OCTOPII_SOAK=1 {{on_disk}} cargo test {{args}}
 
 # Build the archive, the wheel, the Debian package and the container file, into target/packages
 dist:
@@ -99,11 +106,11 @@ repeat times="10":
 # Cut the power of a real ext4 under the log and the store, as root: `just power-cuts 30`
 power-cuts cuts="15": (_needs "mkfs.ext4" "e2fsprogs") (_needs "strace" "strace")
     if [ "$(id -u)" = 0 ]; then in_namespace="unshare --mount"; fi; \
-    OCTOPII_CUTS={{cuts}} ${in_namespace-} cargo test -p octopii-wal -p octopii-raft --tests -- --ignored --nocapture --test-threads 1 power:: power_cuts::
+    OCTOPII_CUTS={{cuts}} {{on_disk}} ${in_namespace-} cargo test -p octopii-wal -p octopii-raft --tests -- --ignored --nocapture --test-threads 1 power:: power_cuts::
 
 # Fail the log's system calls one at a time
 strace-faults: (_needs "strace" "strace")
-    cargo test -p octopii-wal --test it -- --ignored --nocapture strace::
+    {{on_disk}} cargo test -p octopii-wal --test it -- --ignored --nocapture strace::
 
 # Explore interleavings of the log's threads: `just shuttle 100000`
 shuttle schedules="2000":
@@ -111,7 +118,7 @@ shuttle schedules="2000":
 
 # Kill senders, receivers and relays at random points of a file of 1 GiB: `just kills 20`
 kills times="20" mib="1024":
-    OCTOPII_KILLS={{times}} OCTOPII_KILL_MIB={{mib}} cargo test --release -p octopii-cli --test it -- --nocapture --test-threads 1 interrupted::after
+    OCTOPII_KILLS={{times}} OCTOPII_KILL_MIB={{mib}} {{on_disk}} cargo test --release -p octopii-cli --test it -- --nocapture --test-threads 1 interrupted::after
 
 # Publish releases while processes are killed, frozen, cut off, damaged and replaced, as root: `just release-rounds 50 --seed 1`
 release-rounds *args: (_needs "python3" "python3") (_needs "ip" "iproute2")
@@ -120,7 +127,7 @@ release-rounds *args: (_needs "python3" "python3") (_needs "ip" "iproute2")
 
 # Check by system calls that a receiver syncs files before it acknowledges them
 transfer-syscalls: (_needs "strace" "strace")
-    cargo test -p octopii-cli --test it -- --ignored --nocapture --test-threads 1 syscalls::
+    {{on_disk}} cargo test -p octopii-cli --test it -- --ignored --nocapture --test-threads 1 syscalls::
 
 # Deploy a Python environment, /usr/share/doc and a clone with `-a --delete`, and compare them with rsync
 real-trees: (_needs "rsync" "rsync") (_needs "setfacl" "acl") (_needs "setfattr" "attr") (_needs "python3" "python3-venv")

@@ -2,6 +2,7 @@
 //!
 //! Each run needs its own process. The test starts its own binary again, with one scenario and one seed.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
 
 use crate::scenarios;
@@ -11,6 +12,9 @@ const RUN: &str = "OCTOPII_SIM_RUN";
 
 /// Environment variable with the seeds to run instead of the default ones: `5`, `1,2,3` or `0..100`.
 const SEEDS: &str = "OCTOPII_SEEDS";
+
+/// Environment variable that makes [`soak`] run all seeds.
+const SOAK: &str = "OCTOPII_SOAK";
 
 /// Environment variable with a file path. Each run writes its last events there, with the process id
 /// appended.
@@ -46,10 +50,22 @@ pub(crate) fn run(scenario: &str, seed: u64) -> Run {
     }
 }
 
+/// Runs a scenario with the first fifth of `count` seeds, or in `just soak` with all of them.
+///
+/// The seeds in `kept` always run: they have found a fault, or they catch a mutant that the first fifth misses.
+pub(crate) fn soak(scenario: &str, count: u64, kept: &[u64]) {
+    let count = if std::env::var_os(SOAK).is_some() { count } else { count.div_ceil(5) };
+    let mut chosen: BTreeSet<u64> = (0..count).collect();
+    chosen.extend(kept);
+    for seed in seeds(chosen) {
+        run(scenario, seed);
+    }
+}
+
 /// Returns the seeds from the environment, or `default`.
-pub(crate) fn seeds(default: std::ops::Range<u64>) -> Vec<u64> {
+pub(crate) fn seeds(default: impl IntoIterator<Item = u64>) -> Vec<u64> {
     let Ok(text) = std::env::var(SEEDS) else {
-        return default.collect();
+        return default.into_iter().collect();
     };
     let number = |text: &str| text.trim().parse::<u64>().expect("OCTOPII_SEEDS is `5`, `1,2,3` or `0..100`");
     match text.split_once("..") {
@@ -61,7 +77,7 @@ pub(crate) fn seeds(default: std::ops::Range<u64>) -> Vec<u64> {
 /// Runs each seed in two processes and checks that the traces are equal. Different seeds must give different
 /// traces.
 pub(crate) fn check_deterministic(scenario: &str, default_seeds: std::ops::Range<u64>) {
-    let mut seen = std::collections::BTreeMap::new();
+    let mut seen = BTreeMap::new();
     for seed in seeds(default_seeds) {
         let (first, second) = (run(scenario, seed), run(scenario, seed));
         assert_eq!(first, second, "{scenario} with seed {seed} has two different traces");

@@ -8,7 +8,7 @@ use octopii_wal::{Error, OpenError, Options, WriteAheadLog};
 
 use crate::crash::options;
 use crate::model::{self, Model, TopicModel, content};
-use crate::seeds::for_each_seed;
+use crate::seeds::{for_each_seed, one_in};
 use crate::session::DIR;
 
 /// Result of opening a damaged log.
@@ -114,13 +114,14 @@ fn segments(disk: &Disk) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 /// Flips every bit and inverts every byte of every segment. In long ranges of zeroes it tests one byte in 61,
-/// unless `everywhere` is set. Returns the number of unnoticed changes.
+/// unless `everywhere` is set. Without `just soak`, each byte gets one or two of its nine changes.
 fn flip(disk: &Disk, allowed: &[Model], everywhere: bool, test: &str) {
     let segments = segments(disk);
     let chunks: Vec<_> = segments
         .iter()
         .flat_map(|(path, data)| (0..data.len() / 512).map(move |n| (path, data, n * 512)))
         .collect();
+    let step = one_in() as usize;
     for_each_seed(test, 0..chunks.len() as u64, |seed, place| {
         let Some((path, data, from)) = chunks.get(seed as usize) else { return };
         for at in *from..from + 512 {
@@ -128,7 +129,8 @@ fn flip(disk: &Disk, allowed: &[Model], everywhere: bool, test: &str) {
             if !everywhere && at % 61 > 0 && around.iter().all(|b| *b == 0) {
                 continue;
             }
-            for bit in (0..8).map(|bit| 1 << bit).chain([0xff]) {
+            let changes = (0..8).map(|bit| 1 << bit).chain([0xff]);
+            for bit in changes.skip(at % step).step_by(step) {
                 if place.enter(at, bit as usize) {
                     let copy = disk.image();
                     copy.flip(path, at, bit);

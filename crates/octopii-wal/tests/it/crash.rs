@@ -8,7 +8,7 @@ use octopii_wal::{Committer, Durability, OpenError, Options, Topic, WriteAheadLo
 
 use crate::model::{self, Action};
 use crate::salvage;
-use crate::seeds::{Place, for_each_seed, mix};
+use crate::seeds::{Place, for_each_seed, mix, share_of};
 use crate::session::{DIR, History, Session, check_inspection};
 
 pub(crate) fn options(disk: &Disk) -> Options {
@@ -181,7 +181,7 @@ fn crash_at_every_call(seed: u64, place: &Place) {
 
 #[test]
 fn power_cut_at_every_call() {
-    for_each_seed("power_cut_at_every_call", 0..60, crash_at_every_call);
+    for_each_seed("power_cut_at_every_call", share_of(60), crash_at_every_call);
 }
 
 /// Crashes one log ten times in a row.
@@ -209,5 +209,5 @@ fn cycles(seed: u64, place: &Place) {
 
 #[test]
 fn random_crash_cycles() {
-    for_each_seed("random_crash_cycles", 0..5000, cycles);
+    for_each_seed("random_crash_cycles", share_of(5000), cycles);
 }

@@ -8,7 +8,7 @@ use octopii_wal::{Committer, Durability, Error, OpenError, Options, WriteAheadLo
 
 use crate::crash::{any_options, options};
 use crate::model::{self, Action};
-use crate::seeds::{Place, for_each_seed, mix};
+use crate::seeds::{Place, for_each_seed, mix, share_of};
 use crate::session::{DIR, Failure, History, Session};
 
 const KINDS: [io::ErrorKind; 3] =
@@ -115,7 +115,7 @@ fn fail_every_change(seed: u64, place: &Place) {
 
 #[test]
 fn every_write_call_fails_once() {
-    for_each_seed("every_write_call_fails_once", 0..40, fail_every_change);
+    for_each_seed("every_write_call_fails_once", share_of(40), fail_every_change);
 }
 
 fn fail_every_look(seed: u64, place: &Place) {
@@ -138,7 +138,7 @@ fn fail_every_look(seed: u64, place: &Place) {
 
 #[test]
 fn every_read_call_fails_once() {
-    for_each_seed("every_read_call_fails_once", 0..10, fail_every_look);
+    for_each_seed("every_read_call_fails_once", share_of(10), fail_every_look);
 }
 
 /// After a failed sync, the system considers the cached pages clean, and no later sync writes them. Programs
@@ -210,7 +210,7 @@ fn fill(seed: u64, _: &Place) {
 
 #[test]
 fn full_disk_loses_no_acknowledged_entries() {
-    for_each_seed("full_disk_loses_no_acknowledged_entries", 0..2000, fill);
+    for_each_seed("full_disk_loses_no_acknowledged_entries", share_of(2000), fill);
 }
 
 #[test]

@@ -202,7 +202,5 @@ async fn administer(machine: &Machine, consensus: &Consensus, world: &World) -> 
 
 #[test]
 fn store_survives_chaos() {
-    for seed in replay::seeds(0..16) {
-        replay::run("chaos", seed);
-    }
+    replay::soak("chaos", 16, &[101]);
 }

@@ -199,7 +199,5 @@ impl Client<'_> {
 
 #[test]
 fn leases_and_locks_survive_chaos() {
-    for seed in replay::seeds(0..24) {
-        replay::run("leases", seed);
-    }
+    replay::soak("leases", 24, &[]);
 }

@@ -290,7 +290,5 @@ async fn node(machine: Machine, identity: Identity, world: Rc<World>, replaces: 
 
 #[test]
 fn releases_survive_chaos() {
-    for seed in replay::seeds(0..5) {
-        replay::run("releases", seed);
-    }
+    replay::soak("releases", 5, &[1415]);
 }

@@ -292,9 +292,7 @@ impl Machines {
 
 #[test]
 fn random_transfers_lose_nothing_and_show_only_whole_files() {
-    for seed in replay::seeds(0..120) {
-        replay::run("transfers", seed);
-    }
+    replay::soak("transfers", 120, &[541, 2470, 3257, 3259]);
 }
 
 #[test]

@@ -151,7 +151,5 @@ async fn work(machine: &Machine, kv: &Kv, world: &World) -> Outcome {
 
 #[test]
 fn watches_survive_chaos() {
-    for seed in replay::seeds(0..20) {
-        replay::run("watches", seed);
-    }
+    replay::soak("watches", 20, &[]);
 }
