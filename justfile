@@ -24,6 +24,10 @@ test:
 soak *args:
     OCTOPII_SOAK=1 {{on_disk}} cargo test {{args}}
 
+# Run the ignored tests that need git, a terminal, IPv6, namespaces or a disk
+system-tests:
+    tests/platforms/system
+
 # Build the archive, the wheel, the Debian package and the container file, into target/packages
 dist:
     dist/build
@@ -160,6 +164,10 @@ _needs command package:
 bench *args:
     cargo build --release -p octopii-cli -p octopii-bench
     target/release/octopii-bench {{args}}
+
+# Measure transfers on long and on busy links, and calls on a lossy one: `just bench-links long_links`
+bench-links *names="long_links busy_links compare_lanes":
+    cargo test -p octopii-sim -p octopii-rpc --test it -- --ignored --nocapture --test-threads 1 {{names}}
 
 # Install the programs that the benchmarks compare with, as root
 bench-tools: (_needs "rsync" "rsync") (_needs "sshd" "openssh-server") (_needs "ip" "iproute2") (_needs "nft" "nftables") (_needs "vde_switch" "vde-switch") (_needs "wirefilter" "vde-wirefilter") (_needs "sqlite3" "sqlite3")

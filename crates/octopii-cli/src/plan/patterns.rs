@@ -373,6 +373,7 @@ mod tests {
 
     /// The same files are left out, whether the command names the project, its entries or the directory above it.
     #[test]
+    #[ignore = "needs git: just system-tests"]
     fn gitignore_means_what_it_means_to_git() {
         for lines in [
             "shop/*.c",
@@ -393,9 +394,7 @@ mod tests {
                 git.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
                 git.current_dir(&shop).args(args).output()
             };
-            if git(&["init", "-q"]).is_err() {
-                return println!("skipped: there is no `git`");
-            }
+            assert!(git(&["init", "-q"]).unwrap().status.success());
             let file = Some(shop.join(".gitignore"));
             let patterns =
                 Patterns::read(&[PatternArg { is_include: false, text: String::new(), file }]).unwrap();

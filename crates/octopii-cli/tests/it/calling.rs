@@ -98,12 +98,9 @@ fn host_names_are_accepted_as_addresses() {
 }
 
 #[test]
+#[ignore = "needs IPv6: just system-tests"]
 fn ipv6_node_accepts_calls_and_files() {
-    let Ok(socket) = std::net::UdpSocket::bind("[::1]:0") else {
-        return eprintln!("skipped: this machine has no IPv6 loopback");
-    };
-    let address = socket.local_addr().unwrap().to_string();
-    drop(socket);
+    let address = format!("[::1]:{}", free_addresses(1)[0].port());
     let home = Home::new();
     let _node = home.start(&["node", "--data-dir", "n", "--bind", &address]);
     let status = succeeded(&home.run(&["call", &address, "octopii.status"]));

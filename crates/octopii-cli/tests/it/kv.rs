@@ -83,6 +83,7 @@ fn large_prefix_is_removed_in_steps() {
 }
 
 #[test]
+#[ignore = "needs script: just system-tests"]
 fn empty_prefix_asks_on_a_terminal() {
     let store = Store::start();
     let program = store.home.command(&[]).get_program().display().to_string();
@@ -99,9 +100,7 @@ fn empty_prefix_asks_on_a_terminal() {
         let mut command = Command::new("script");
         command.args(["-qefc", &script, "/dev/null"]).current_dir(store.home.path());
         command.env("OCTOPII_STATE_DIR", store.home.path().join("state"));
-        let Ok(mut child) = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn() else {
-            return println!("skipped: there is no `script`");
-        };
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut keyboard = child.stdin.take().unwrap();
         keyboard.write_all(answer.as_bytes()).unwrap();
         let done = child.wait_with_output().unwrap();

@@ -134,6 +134,7 @@ fn service_never_forms_a_cluster() {
 
 /// Both voters are needed, so a revocation of either ends the quorum.
 #[test]
+#[ignore = "needs script: just system-tests"]
 fn revocation_of_a_needed_voter_warns_asks_and_shows() {
     let (home, [one, two]) = (Home::new(), addresses());
     succeeded(&home.run(&["cluster", "init"]));
@@ -157,10 +158,7 @@ fn revocation_of_a_needed_voter_warns_asks_and_shows() {
     for subject in ["2".to_owned(), format!("--certificate {}", issued["certificate"].as_str().unwrap())] {
         let line = format!("exec {} cluster revoke {subject} {target}", env!("CARGO_BIN_EXE_octopii"));
         let mut terminal = home.program("script", &["-qefc", &line, "/dev/null"]);
-        let Ok(mut child) = terminal.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn() else {
-            println!("skipped the question: there is no `script`");
-            break;
-        };
+        let mut child = terminal.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut keyboard = child.stdin.take().unwrap();
         keyboard.write_all(b"\n").unwrap();
         let declined = child.wait_with_output().unwrap();

@@ -218,13 +218,10 @@ fn link_to_an_older_snapshot_replaces_a_directory() {
 }
 
 #[test]
+#[ignore = "needs namespaces: just system-tests"]
 fn full_disk_makes_plain_delete_remove_first() {
     let mount = "mount -t tmpfs -o size=4m small d";
     let home = prepared("true");
-    if !home.program("unshare", &["-m", "sh", "-c", mount]).output().is_ok_and(|it| it.status.success()) {
-        println!("skipped: mounting a small disk needs root and `unshare`");
-        return;
-    }
     for (count, size) in [(1, "3M"), (6, "512K")] {
         let fill = |name| format!("for n in $(seq {count}); do head -c {size} /dev/urandom >{name}$n; done");
         shell(&home, &format!("rm -f s/*; {}", fill("s/new")));

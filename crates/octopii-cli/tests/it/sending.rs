@@ -72,11 +72,12 @@ fn other_authority_is_refused() {
 }
 
 #[test]
+#[ignore = "needs IPv6: just system-tests"]
 fn file_is_sent_over_ipv6() {
     let home = Home::new();
     std::fs::write(home.path().join("file"), vec![1; 100_000]).unwrap();
     std::fs::create_dir(home.path().join("in")).unwrap();
-    let address = std::net::UdpSocket::bind("[::1]:0").unwrap().local_addr().unwrap().to_string();
+    let address = format!("[::1]:{}", free_addresses(1)[0].port());
     let _receiver = home.start(&["recv", "in", "--bind", &address]);
     succeeded(&home.run(&["send", "file", &address]));
 }
@@ -223,6 +224,7 @@ fn name_of_255_bytes_that_is_not_utf8_is_sent_and_fetched_alone() {
 
 /// Runs both sides on terminals with 60 columns. Stops the receiver during a second transfer.
 #[test]
+#[ignore = "needs script: just system-tests"]
 fn both_sides_show_progress_on_a_terminal() {
     let home = Home::new();
     std::fs::write(home.path().join("large"), vec![7; 12 << 20]).unwrap();
@@ -238,9 +240,7 @@ fn both_sides_show_progress_on_a_terminal() {
         command
     };
     let receive = format!("recv in --bind {address}");
-    let Ok(mut receiver) = on_terminal(&receive).stdin(std::process::Stdio::piped()).spawn() else {
-        return println!("skipped: there is no `script`");
-    };
+    let mut receiver = on_terminal(&receive).stdin(std::process::Stdio::piped()).spawn().unwrap();
     let (chunks, received) = mpsc::channel();
     let mut screen = receiver.stdout.take().unwrap();
     std::thread::spawn(move || {

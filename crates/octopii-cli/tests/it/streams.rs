@@ -75,6 +75,7 @@ fn interrupted_pipe_replaces_nothing() {
 }
 
 #[test]
+#[ignore = "needs the children in /proc: just system-tests"]
 fn stopped_sender_ends_its_command() {
     let (home, _receiver, address) = receiving();
     let script = "sh -c 'echo $$ >pid; echo part; exec sleep 100'; true";
@@ -84,9 +85,6 @@ fn stopped_sender_ends_its_command() {
     signal(&sender, Signal::TERM);
     assert_eq!(sender.wait().unwrap().code(), Some(130));
     assert_eq!(dump(&home), "good");
-    if !fs::exists("/proc/thread-self/children").unwrap() {
-        return println!("skipped: this kernel does not list children");
-    }
     let stat = format!("/proc/{}/stat", fs::read_to_string(home.path().join("pid")).unwrap().trim());
     eventually("the end of `sleep`", || !fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z")));
 }

@@ -97,15 +97,6 @@ fn strace(home: &Home, trace: &Path, more: &[&str], args: &[&str]) -> Command {
     command
 }
 
-fn has_strace() -> bool {
-    let found =
-        Command::new("strace").arg("-V").stdout(Stdio::null()).status().is_ok_and(|status| status.success());
-    if !found {
-        println!("skipped: there is no strace; `just transfer-syscalls` installs it");
-    }
-    found
-}
-
 /// Checks the order: write, sync, rename without replacing, sync of the directory, report, acknowledgement.
 /// Each step must finish before the next begins.
 ///
@@ -114,9 +105,6 @@ fn has_strace() -> bool {
 #[test]
 #[ignore = "needs strace: just transfer-syscalls"]
 fn acknowledgement_follows_both_syncs() {
-    if !has_strace() {
-        return;
-    }
     // The second size causes early syncs and bypasses the page cache.
     for size in [100_000, 50_000_000] {
         let home = Home::new();

@@ -227,12 +227,8 @@ wait $receiving
 "#;
 
 #[test]
+#[ignore = "needs namespaces: just system-tests"]
 fn two_machines_need_no_prepared_file() {
-    let allowed = Command::new("unshare").args(["-n", "ip", "link"]).output();
-    if !allowed.is_ok_and(|output| output.status.success()) {
-        println!("skipped: creating network namespaces needs root, `unshare` and `ip`");
-        return;
-    }
     let home = Home::new();
     for dir in ["a/photos", "b"] {
         std::fs::create_dir_all(home.path().join(dir)).unwrap();

@@ -245,7 +245,7 @@ fn transfer_is_not_stalled_by_the_other_direction() {
 
 /// Prints the shares of a busy link for docs/reference/benchmarks.md.
 #[test]
-#[ignore = "a benchmark"]
+#[ignore = "a benchmark: just bench-links"]
 fn busy_links() {
     for queue in [0.5, 1.0, 2.0, 4.0] {
         let links = [0, 10].map(|delay| Link::busy(queue, delay, 256 * MIB));
@@ -256,7 +256,7 @@ fn busy_links() {
 
 /// Prints the table of docs/reference/benchmarks.md.
 #[test]
-#[ignore = "a benchmark"]
+#[ignore = "a benchmark: just bench-links"]
 fn long_links() {
     println!("| MiB | round trip | loss | share of the link | calls: p50, p99 |\n|---|---|---|---|---|");
     let row = |mib: u64, round_trip, loss: f64| {

@@ -320,9 +320,10 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs IPv6: just system-tests"]
     async fn oversized_datagram_is_no_closed_port() {
-        let (own, peer) = (socket("[::1]:0"), socket("[::1]:0"));
-        let (Ok(own), Ok(peer)) = (own, peer) else { return };
+        let own = socket("[::1]:0").unwrap();
+        let peer = socket("[::1]:0").unwrap();
         // Together with its headers, this exceeds the MTU of the loopback device.
         send(&own, peer.local_addr().unwrap(), &vec![0; 65_500]);
         errors::read(&own.io, &own.closed_ports, None);

@@ -199,13 +199,10 @@ async fn forged_handshakes_use_bounded_memory() {
     answering.abort();
 }
 
-/// Measures the memory of a thousand verified connections to one endpoint, for both ends together. Runs only
-/// with OCTOPII_HEAVY=1.
+/// Measures the memory of a thousand verified connections to one endpoint, for both ends together.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a process without other tests: just system-tests"]
 async fn a_thousand_connections_are_served() {
-    if std::env::var_os("OCTOPII_HEAVY").is_none() {
-        return;
-    }
     const COUNT: usize = 1000;
     let authority = ClusterAuthority::generate().unwrap();
     let a = limited(&authority, Limits { connections_per_peer: COUNT, ..Limits::default() });

@@ -14,7 +14,7 @@ use crate::{endpoint, endpoint_with};
 
 /// A resolver with the names that the test sets.
 #[derive(Debug, Default)]
-struct Hosts {
+pub(crate) struct Hosts {
     known: Mutex<BTreeMap<String, Vec<SocketAddr>>>,
     asked: AtomicUsize,
     /// Look-ups of `slow` wait until this is set.
@@ -23,7 +23,7 @@ struct Hosts {
 }
 
 impl Hosts {
-    fn set(&self, host: &str, addresses: &[SocketAddr]) {
+    pub(crate) fn set(&self, host: &str, addresses: &[SocketAddr]) {
         self.known.lock().unwrap().insert(host.to_owned(), addresses.to_vec());
     }
 

@@ -1,6 +1,7 @@
 //! The connection pool: simultaneous dials, unused connections, host names, and statistics of peers.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_transport::{
@@ -8,6 +9,7 @@ use octopii_transport::{
     StreamKind,
 };
 
+use crate::names::Hosts;
 use crate::{endpoint, endpoint_with};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -205,11 +207,8 @@ async fn each_new_connection_looks_the_host_name_up() {
 }
 
 #[tokio::test]
+#[ignore = "needs IPv6: just system-tests"]
 async fn an_ipv6_peer_is_reached_by_address_and_by_name() {
-    let v6: std::net::SocketAddr = "[::1]:0".parse().unwrap();
-    if let Err(e) = std::net::UdpSocket::bind(v6) {
-        return eprintln!("skipped: this machine has no IPv6 loopback: {e}");
-    }
     let authority = ClusterAuthority::generate().unwrap();
     let on = |node, bind: &str| {
         let options = EndpointOptions { bind: bind.parse().unwrap(), ..EndpointOptions::default() };
@@ -226,13 +225,15 @@ async fn an_ipv6_peer_is_reached_by_address_and_by_name() {
     let a = on(5, "127.0.0.1:0");
     assert!(matches!(a.connect(to).await, Err(ConnectError::InvalidAddress { .. })));
     // The name has addresses of both families, but nothing listens on the IPv4 address.
-    let name = format!("localhost:{}", to.port());
-    let found: Vec<_> = tokio::net::lookup_host(&name).await.unwrap().collect();
-    if !found.contains(&to) {
-        return eprintln!("skipped the name: localhost is no IPv6 address here");
-    }
-    let a = on(6, "[::]:0");
-    let connection = a.connect(name.parse::<Address>().unwrap()).await.unwrap();
+    let hosts = Hosts::default();
+    hosts.set("both", &[([127, 0, 0, 1], to.port()).into(), to]);
+    let options = EndpointOptions {
+        bind: "[::]:0".parse().unwrap(),
+        resolver: Some(Arc::new(hosts)),
+        ..EndpointOptions::default()
+    };
+    let a = endpoint_with(&authority, 6, options);
+    let connection = a.connect("both:4400".parse::<Address>().unwrap()).await.unwrap();
     assert_eq!(connection.remote_addr(), to);
 }
 
@@ -266,12 +267,9 @@ async fn concurrent_dials_are_limited() {
 }
 
 #[tokio::test]
+#[ignore = "needs IPv6: just system-tests"]
 async fn errors_name_another_address_family() {
     let authority = ClusterAuthority::generate().unwrap();
-    if std::net::UdpSocket::bind("[::1]:0").is_err() {
-        // This machine has no IPv6.
-        return;
-    }
     let bound = |node, bind: &str| {
         let options = EndpointOptions { bind: bind.parse().unwrap(), ..EndpointOptions::default() };
         endpoint_with(&authority, node, options)

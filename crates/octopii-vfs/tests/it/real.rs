@@ -75,8 +75,8 @@ fn uncached_writes_are_visible_to_reads() {
 /// An uncached write leaves nothing in the page cache: reading with `RWF_NOWAIT` fails instead of waiting for
 /// the disk.
 #[test]
+#[ignore = "needs a disk: just system-tests"]
 fn uncached_writes_bypass_the_page_cache() {
-    use std::os::unix::fs::{FileExt, OpenOptionsExt};
     const LEN: usize = 64 << 10;
     let dir = tempfile::tempdir().unwrap();
     let buffer = vec![7; LEN + 4096];
@@ -88,17 +88,6 @@ fn uncached_writes_bypass_the_page_cache() {
         let mut into = [std::io::IoSliceMut::new(&mut read)];
         rustix::io::preadv2(&file, &mut into, 0, rustix::io::ReadWriteFlags::NOWAIT)
     };
-    let direct = rustix::fs::OFlags::DIRECT.bits() as i32;
-    let by_hand = std::fs::File::options()
-        .write(true)
-        .create_new(true)
-        .custom_flags(direct)
-        .open(dir.path().join("by hand"))
-        .and_then(|file| file.write_all_at(data, 0));
-    if by_hand.is_err() || is_cached("by hand") != Err(rustix::io::Errno::AGAIN) {
-        eprintln!("skipped: the file system of {} always uses the cache", dir.path().display());
-        return;
-    }
     let file = RealVfs.open(&dir.path().join("cached"), OpenMode::CreateNew).unwrap();
     file.write_all_at(data, 0).unwrap();
     assert_eq!(is_cached("cached"), Ok(LEN));
@@ -222,6 +211,7 @@ fn allocation_keeps_the_length() {
 
 /// File systems report holes in whole blocks, or not at all. A reported hole must really be one.
 #[test]
+#[ignore = "needs a disk: just system-tests"]
 fn reports_and_punches_holes() {
     const MIB: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
@@ -233,10 +223,6 @@ fn reports_and_punches_holes() {
     file.set_len(16 * MIB).unwrap();
     for at in [2, 3, 10] {
         file.write_all_at(&vec![7; MIB as usize], at * MIB).unwrap();
-    }
-    if file.next_data_range(0).unwrap() == Some(0..16 * MIB) {
-        eprintln!("skipped: the file system of {} does not report holes", dir.path().display());
-        return;
     }
     let stretches = || {
         let (mut at, mut found) = (0, Vec::new());

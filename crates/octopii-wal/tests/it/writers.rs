@@ -45,7 +45,7 @@ impl Task {
         let mut command = Command::new(&words[0]);
         command
             .args(&words[1..])
-            .args(["--exact", "writers::child", "--nocapture"])
+            .args(["--exact", "writers::child", "--ignored", "--nocapture"])
             .env(DIR, dir)
             .env(WRITERS, self.writers.to_string())
             .env(ROUND, self.round.to_string())
@@ -111,8 +111,9 @@ impl Entry {
 
 /// The writer process, not a test.
 #[test]
+#[ignore = "other tests run it in a separate process"]
 fn child() {
-    let Some(dir) = std::env::var_os(DIR) else { return };
+    let dir = std::env::var_os(DIR).unwrap();
     let number = |name| std::env::var(name).unwrap().parse::<u64>().unwrap();
     let steps = Some(number(STEPS)).filter(|n| *n > 0);
     let unsynced = std::env::var_os(UNSYNCED).is_some();

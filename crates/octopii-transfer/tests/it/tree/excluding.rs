@@ -105,12 +105,11 @@ fn git(dir: &Path) -> Command {
 }
 
 #[test]
+#[ignore = "needs git: just system-tests"]
 fn random_patterns_match_like_git_check_ignore() {
     let home = tempfile::tempdir().unwrap();
     let (repository, list) = (home.path().join("repository"), home.path().join("paths"));
-    if git(home.path()).args(["init", "-q", "repository"]).status().is_err() {
-        return println!("skipped: there is no `git`");
-    }
+    assert!(git(home.path()).args(["init", "-q", "repository"]).status().unwrap().success());
     let mut dirs = vec![String::new()];
     for depth in 0..3 {
         let deepest = dirs.iter().filter(|dir| dir.matches('/').count() == depth);

@@ -150,18 +150,21 @@ async fn what_is_not_sent_is_reported() {
     assert_eq!(counts(&again), (0, 4, 2, 3));
 }
 
-/// Does nothing for the root user, who can read every directory.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn what_cannot_be_read_ends_the_tree_only_if_asked() {
+    // Root then obeys modes, on this thread and on the blocking threads that it starts.
+    #[cfg(target_os = "linux")]
+    {
+        let mut rights = rustix::thread::capabilities(None).unwrap();
+        rights.effective = rustix::thread::CapabilitySet::empty();
+        rustix::thread::set_capabilities(None, rights).unwrap();
+    }
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
     let tree = a.tree();
     put(&tree, "fine", b"x");
     put(&tree, "secret/file", b"x");
     chmod(&tree.join("secret"), 0o000);
-    if fs::read_dir(tree.join("secret")).is_ok() {
-        return;
-    }
     let report = a.send_tree(&b).await.unwrap();
     assert_eq!(failures(&report), [("secret".to_owned(), FailureReason::Unreadable)]);
     let options = TreeOptions { strict: true, ..TreeOptions::new("tree") };
