@@ -1,8 +1,9 @@
 //! Local clusters for tests and demonstrations.
 
+mod ports;
+
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::UdpSocket;
 use std::ops::Deref;
 use std::time::Duration;
 
@@ -27,11 +28,7 @@ pub struct Configs {
 /// Panics if the machine has no free ports or no space for a temporary directory.
 pub fn configs(count: usize) -> Configs {
     let dir = tempfile::tempdir().expect("a temporary directory can be created");
-    // All sockets are open at the same time, so that the ports differ. The nodes bind the ports again.
-    let sockets: Vec<UdpSocket> =
-        (0..count).map(|_| UdpSocket::bind("127.0.0.1:0").expect("a free port on loopback")).collect();
-    let bound = sockets.iter().map(|socket| socket.local_addr().expect("a bound socket has an address"));
-    let members: BTreeMap<NodeId, _> = (1..).zip(bound).collect();
+    let members: BTreeMap<NodeId, _> = (1..).zip(ports::free_addresses(count)).collect();
     let configs = members.iter().map(|(&id, &bind)| Config {
         bind,
         node_id: Some(id),

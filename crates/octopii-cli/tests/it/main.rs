@@ -41,7 +41,7 @@ mod watching;
 mod wrong_files;
 
 use std::io::{BufRead, BufReader};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 
@@ -142,15 +142,14 @@ impl Drop for Running {
 }
 
 fn free_addresses(n: usize) -> Vec<SocketAddr> {
-    let sockets: Vec<_> = (0..n).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
-    sockets.iter().map(|socket| socket.local_addr().unwrap()).collect()
+    octopii::testing::configs(n).iter().map(|config| config.bind).collect()
 }
 
 /// Returns the first of three consecutive free ports.
 fn three_free_ports() -> u16 {
-    let mut found = (0..50).map(|_| free_addresses(1)[0].port());
-    let free = |port: u16| (0..3).all(|n| UdpSocket::bind(("127.0.0.1", port.saturating_add(n))).is_ok());
-    found.find(|port| *port < 65_000 && free(*port)).unwrap()
+    let mut found = (0..50).map(|_| free_addresses(3));
+    let consecutive = found.find(|three| three[0].port() + 2 == three[2].port());
+    consecutive.unwrap()[0].port()
 }
 
 fn stdout(output: &Output) -> String {

@@ -264,8 +264,8 @@ fn issuing_node_need_not_be_a_member() {
 
 #[test]
 fn status_names_links_over_tcp_and_what_a_silent_node_may_lack() {
-    let mut free = free_addresses(20).into_iter().filter(|addr| std::net::TcpListener::bind(addr).is_ok());
-    let (home, [one, two]) = (Home::new(), [(); 2].map(|()| free.next().unwrap().to_string()));
+    let home = Home::new();
+    let [one, two] = addresses();
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let with_silent = format!("{one},{}", silent.local_addr().unwrap());
     let status =

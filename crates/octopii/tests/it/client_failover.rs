@@ -474,11 +474,7 @@ fn a_request_continues_over_tcp_when_udp_stops_after_the_handshake() {
     let (dir, runtime) = (tempfile::tempdir().unwrap(), OctopiiRuntime::new(1));
     runtime.block_on(Box::pin(async {
         let (mut config, mut settings) = (Config::new(dir.path().join("node")), Settings::default());
-        let port = (20_000..32_000).cycle().skip(std::process::id() as usize % 12_000).find(|port| {
-            UdpSocket::bind(("127.0.0.1", *port)).is_ok()
-                && std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok()
-        });
-        let addr = SocketAddr::from(([127, 0, 0, 1], port.unwrap()));
+        let addr = crate::free_address();
         (config.bind, config.node_id, settings.endpoint.tcp) = (addr, Some(1), true);
         (config.identity, config.members) =
             (IdentitySource::LocalAuthority(dir.path().into()), [(1, addr.into())].into());

@@ -242,7 +242,7 @@ fn restarted_node_keeps_its_address() {
     let (chosen, _, _) = listens(&plain);
     assert_eq!(listens(&plain), (chosen, 0, None));
 
-    let given = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let given = crate::free_address();
     let id = until_unlocked(|| start(&runtime, plain.clone())).unwrap().node_id();
     let member = Config { bind: given, members: [(id, given.into())].into(), ..plain.clone() };
     assert_eq!(listens(&member), (given, 1, None));
@@ -259,8 +259,7 @@ fn restarted_node_keeps_its_address() {
 fn restarted_node_keeps_its_initial_members() {
     let home = tempdir().unwrap();
     let runtime = OctopiiRuntime::new(2);
-    let sockets = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
-    let addresses = sockets.map(|socket| socket.local_addr().unwrap());
+    let addresses = [(); 2].map(|()| crate::free_address());
     let members: BTreeMap<NodeId, Address> = (1..).zip(addresses.map(Address::from)).collect();
     let first = config(home.path(), "first");
     let with = |id, bind, config| Config { node_id: Some(id), bind, members: members.clone(), ..config };
@@ -277,8 +276,7 @@ fn restarted_node_keeps_its_initial_members() {
 fn recorded_members_do_not_prevent_a_start() {
     let home = tempdir().unwrap();
     let runtime = OctopiiRuntime::new(2);
-    let sockets = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
-    let [one, two] = sockets.map(|socket| socket.local_addr().unwrap());
+    let [one, two] = [(); 2].map(|()| crate::free_address());
     let with = |id, bind, members: &[(NodeId, Address)], name| Config {
         node_id: Some(id),
         bind,
@@ -313,7 +311,7 @@ fn used_port_leaves_the_directory_usable() {
 fn refused_start_does_not_assign_the_directory() {
     let home = tempdir().unwrap();
     let runtime = OctopiiRuntime::new(1);
-    let addr = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let addr = crate::free_address();
     let without_id = Config { bind: addr, members: [(1, addr.into())].into(), ..config(home.path(), "node") };
     let error = start(&runtime, without_id.clone()).unwrap_err();
     assert!(matches!(error, StartError::NotAMember(_)), "{error}");

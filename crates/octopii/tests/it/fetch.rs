@@ -264,7 +264,7 @@ fn interrupted_fetch_continues_after_a_restart_of_the_sharing_node() {
     let runtime = OctopiiRuntime::new(2);
     runtime.block_on(async {
         let at_port = |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
-        let holder = start(&runtime, at_port(0), |node| node.share(&files)).await;
+        let holder = start(&runtime, at_port(crate::free_address().port()), |node| node.share(&files)).await;
         let node = start(&runtime, config(home.path(), "b"), |node| node).await;
         let (peer, verified) = (holder.local_addr(), Arc::new(AtomicU64::new(0)));
         let seen = Arc::clone(&verified);

@@ -62,6 +62,11 @@ fn write_secret(path: &Path, pem: &str) {
     create_file_durable(&RealVfs, path, pem.as_bytes()).unwrap();
 }
 
+/// Returns an address that no other test takes, also while its node is not running.
+fn free_address() -> std::net::SocketAddr {
+    octopii::testing::configs(1)[0].bind
+}
+
 /// Repeats a start while tasks of a dropped node still hold its port or its locks.
 fn until_unlocked<T>(mut start: impl FnMut() -> Result<T, StartError>) -> Result<T, StartError> {
     for _ in 0..1_000 {

@@ -213,7 +213,7 @@ fn watch_follows_changes_and_a_restart_of_the_sharing_node() {
     put(&site, "other/b", b"");
     runtime.block_on(async {
         let at_port = |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
-        let holder = start(&runtime, at_port(0), |node| node.share(&site)).await;
+        let holder = start(&runtime, at_port(crate::free_address().port()), |node| node.share(&site)).await;
         let node = start(&runtime, config(home.path(), "b"), |node| node).await;
         let peer = holder.local_addr();
         for (path, expected) in [("site/sub/a", Code::FailedPrecondition), ("site/none", Code::NotFound)] {
@@ -277,7 +277,7 @@ fn writer_gets_each_byte_once_across_a_restart_of_the_sharing_node() {
     put(&dumps, "big", &data);
     runtime.block_on(async {
         let at_port = |port| Config { bind: ([127, 0, 0, 1], port).into(), ..config(home.path(), "a") };
-        let holder = start(&runtime, at_port(0), |node| node.share(&dumps)).await;
+        let holder = start(&runtime, at_port(crate::free_address().port()), |node| node.share(&dumps)).await;
         let node = start(&runtime, config(home.path(), "b"), |node| node).await;
         let (peer, (writer, mut reader)) = (holder.local_addr(), duplex(1 << 20));
         let fetching = node.fetch_into(peer, "dumps/big", writer).retries(100).into_future();

@@ -30,8 +30,7 @@ struct Members {
 
 impl Members {
     fn new(nodes: usize) -> Self {
-        let sockets: Vec<_> = (0..nodes).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
-        let members = (1..).zip(sockets.iter().map(|socket| socket.local_addr().unwrap())).collect();
+        let members = (1..).take(nodes).map(|id| (id, crate::free_address())).collect();
         Self { home: tempdir().unwrap(), authority: ClusterAuthority::generate().unwrap(), members }
     }
 

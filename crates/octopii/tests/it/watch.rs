@@ -132,7 +132,7 @@ fn restarted_peer_receives_missed_changes() {
     let runtime = OctopiiRuntime::new(2);
     runtime.block_on(async {
         let a = OctopiiNode::start(config(home.path(), "a"), &runtime).await.unwrap();
-        let b = receiver(config(home.path(), "b"), &runtime).await;
+        let b = receiver(Config { bind: crate::free_address(), ..config(home.path(), "b") }, &runtime).await;
         let (site, addr) = (home.path().join("site"), b.local_addr());
         fs::create_dir_all(site.join("d")).unwrap();
         fs::write(site.join("d/old"), "old").unwrap();
