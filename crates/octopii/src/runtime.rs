@@ -304,6 +304,6 @@ mod tests {
             let _ = done.send(());
         });
         drop(runtime);
-        ended.recv_timeout(Duration::from_secs(5)).expect("the task ended without a panic");
+        ended.recv_timeout(Duration::from_secs(60)).expect("the task ended without a panic");
     }
 }

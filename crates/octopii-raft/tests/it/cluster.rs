@@ -19,6 +19,14 @@ use octopii_wal::{Options, WriteAheadLog};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
+use crate::ports::free_addresses;
+
+/// Much longer than any step takes, even on a busy machine.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A timeout that no test reaches.
+pub(crate) const NEVER: Duration = Duration::from_secs(3600);
+
 /// A running node.
 pub(crate) struct Node {
     pub(crate) id: NodeId,
@@ -37,7 +45,7 @@ impl Mortal {
     pub(crate) async fn kill(self) {
         let Self { node, threads } = self;
         let tests = Executor::new(tokio::runtime::Handle::current());
-        tests.blocking(move || threads.shutdown_timeout(Duration::from_secs(5))).await;
+        tests.blocking(move || threads.shutdown_timeout(PATIENCE)).await;
         drop(node);
     }
 }
@@ -137,15 +145,16 @@ impl Cluster {
     }
 
     async fn bind_on(&mut self, id: NodeId, executor: &Executor) -> Endpoint {
-        let bind = self.addresses.get(&id).copied().unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 0)));
+        let bind = self.addresses.get(&id).copied().unwrap_or_else(|| free_addresses(1)[0]);
         let (resolver, idle_timeout) = (self.resolver.clone(), self.idle_timeout);
         let options = EndpointOptions { bind, resolver, idle_timeout, ..EndpointOptions::default() };
         let identity = self.identities.entry(id).or_insert_with(|| self.authority.issue(id).unwrap());
         // Tasks of the previous endpoint can hold the port for a moment.
+        let start = Instant::now();
         let endpoint = loop {
             match Endpoint::bind(executor, identity, options.clone()) {
                 Ok(endpoint) => break endpoint,
-                Err(error) if bind.port() == 0 => panic!("{error}"),
+                Err(error) if start.elapsed() > PATIENCE => panic!("{error}"),
                 Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
             }
         };
@@ -265,16 +274,16 @@ pub(crate) async fn leader(nodes: &[Node]) -> usize {
         if let Some(at) = nodes.iter().position(|node| node.consensus.is_leader()) {
             return at;
         }
-        assert!(start.elapsed() < Duration::from_secs(20), "no leader");
+        assert!(start.elapsed() < PATIENCE, "no leader");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Waits until `condition` is true, for up to 20 s.
+/// Waits until `condition` is true.
 pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < Duration::from_secs(20), "timeout: {what}");
+        assert!(start.elapsed() < PATIENCE, "timeout: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -56,7 +56,7 @@ async fn wiped_node_forms_no_cluster_while_members_run() {
         if tokio::time::timeout(Duration::from_secs(2), wait).await.is_ok() {
             break;
         }
-        assert!(start.elapsed() < Duration::from_secs(20), "no member has called");
+        assert!(start.elapsed() < crate::cluster::PATIENCE, "no member has called");
     }
     assert_eq!(form_alone(&wiped).await, Err(BootstrapError::DataLost { node: 1 }));
     assert_eq!(wiped.consensus.status().last_log, None);

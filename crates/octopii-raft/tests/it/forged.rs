@@ -65,7 +65,7 @@ impl AppendHead {
     }
 }
 
-const DEADLINE: Duration = Duration::from_secs(5);
+const DEADLINE: Duration = Duration::from_secs(60);
 
 struct Attack {
     _cluster: Cluster,

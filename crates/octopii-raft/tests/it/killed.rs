@@ -1,23 +1,21 @@
 //! Test of a killed node. Its connections are never closed, so its peers receive no notice.
 
-use std::time::Duration;
-
 use octopii_raft::RaftConfig;
 use octopii_transport::Executor;
-use tokio::time::Instant;
 
-use crate::cluster::{Cluster, eventually, form, leader};
+use crate::cluster::{Cluster, NEVER, PATIENCE, eventually, form, leader};
 
 /// Kills the leader and restarts it at the same address. Its peers have entries in flight on old connections,
-/// which look alive until 10 s of silence. The restarted node must end these connections earlier, with
+/// which look alive until their idle timeout. The restarted node must end these connections earlier, with
 /// stateless resets.
 ///
-/// Heartbeats do not show the problem: each one is a new request and uses the new connection. The timeout of
-/// append requests would partly hide it, so this test sets a long one.
+/// Heartbeats do not show the problem: each one is a new request and uses the new connection. The timeouts of
+/// connections and of append requests would hide it, so this test turns them off.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_leader_receives_entries_immediately() {
-    let config = RaftConfig { append_timeout: Duration::from_secs(60), ..RaftConfig::default() };
+    let config = RaftConfig { append_timeout: NEVER, ..RaftConfig::default() };
     let mut cluster = Cluster::new(config);
+    cluster.idle_timeout = NEVER;
     let threads = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let executor = Executor::new(threads.handle().clone());
     let mut nodes =
@@ -36,7 +34,7 @@ async fn restarted_leader_receives_entries_immediately() {
     }
     // The threads of the killed node end first, so that it cannot send anything in the following steps.
     let tests = Executor::new(tokio::runtime::Handle::current());
-    tests.blocking(move || threads.shutdown_timeout(Duration::from_secs(5))).await;
+    tests.blocking(move || threads.shutdown_timeout(PATIENCE)).await;
     drop(killed);
     let next = leader(&nodes).await;
     for i in 0..20 {
@@ -48,13 +46,7 @@ async fn restarted_leader_receives_entries_immediately() {
     );
 
     let back = cluster.start(3).await;
-    let start = Instant::now();
     let committed = nodes[next].consensus.status().committed;
     eventually("the restarted node has caught up", || back.consensus.status().applied >= committed).await;
-    let took = start.elapsed();
-    assert!(
-        took < Duration::from_secs(4),
-        "the entries arrived after {took:?}: the old connections ended by their idle timeout"
-    );
     assert_eq!(back.get("after 19").await.as_deref(), Some("value"));
 }

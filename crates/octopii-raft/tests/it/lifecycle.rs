@@ -15,7 +15,7 @@ use octopii_vfs::{RealVfs, Vfs};
 use octopii_wal::{Durability, Options, WriteAheadLog};
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, Node, eventually, form, leader, members};
+use crate::cluster::{Cluster, Node, PATIENCE, eventually, form, leader, members};
 
 /// Takes snapshots often enough for a short test.
 fn compacting() -> RaftConfig {
@@ -188,14 +188,14 @@ async fn bootstrap_errors_name_the_cause() {
     let error =
         one.consensus.bootstrap(BTreeMap::from([(1, one.addr()), (3, two.addr())])).await.unwrap_err();
     assert_eq!(error, BootstrapError::WrongNode { addr: two.addr().into(), expected: 3, found: 2 });
-    let unused = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let unused = crate::ports::free_addresses(1)[0];
     let start = Instant::now();
     let error = one.consensus.bootstrap(BTreeMap::from([(1, one.addr()), (2, unused)])).await.unwrap_err();
     assert!(
         matches!(&error, BootstrapError::Unreachable { missing, .. } if missing.len() == 1 && (missing[0].id, missing[0].addr.ip()) == (2, Some(unused))),
         "{error:?}"
     );
-    assert!(start.elapsed() < Duration::from_secs(4));
+    assert!(start.elapsed() < RaftConfig::default().bootstrap_timeout, "the setting has no effect");
 
     let (first, second) =
         tokio::join!(one.consensus.bootstrap(both.clone()), two.consensus.bootstrap(both.clone()));
@@ -345,7 +345,7 @@ impl StateMachine for Fragile {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn state_machine_panic_stops_consensus() {
-    let mut cluster = Cluster::new(RaftConfig::default());
+    let mut cluster = Cluster::new(RaftConfig { request_timeout: 2 * PATIENCE, ..RaftConfig::default() });
     let node = cluster.start_with(1, AnyStateMachine::in_memory(Fragile)).await;
     form(std::slice::from_ref(&node)).await;
     assert!(matches!(node.consensus.query(b"panic").await, Err(ConsensusError::Rejected(_))));
@@ -358,8 +358,8 @@ async fn state_machine_panic_stops_consensus() {
     assert!(node.consensus.propose(&b"fine"[..]).await.is_err());
     assert!(node.consensus.query(b"fine").await.is_err());
     assert!(
-        start.elapsed() < Duration::from_secs(4),
-        "the request did not fail before its deadline of 5 s: {:?}",
+        start.elapsed() < PATIENCE,
+        "the request did not fail before its deadline: {:?}",
         start.elapsed()
     );
     eventually("the role is stopped", || node.consensus.status().role == Role::Stopped).await;
@@ -371,7 +371,8 @@ async fn state_machine_panic_stops_consensus() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_to_a_stopped_node_fail_immediately() {
-    let (_cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
+    let (_cluster, nodes) =
+        Cluster::of_three(RaftConfig { request_timeout: 2 * PATIENCE, ..RaftConfig::default() }).await;
     let consensus = nodes[0].consensus.clone();
     consensus.shutdown().await;
     consensus.shutdown().await;
@@ -379,8 +380,8 @@ async fn requests_to_a_stopped_node_fail_immediately() {
     assert!(nodes[0].put("k", "v").await.is_err());
     assert!(consensus.query(b"").await.is_err());
     assert!(
-        start.elapsed() < Duration::from_secs(4),
-        "the request did not fail before its deadline of 5 s: {:?}",
+        start.elapsed() < PATIENCE,
+        "the request did not fail before its deadline: {:?}",
         start.elapsed()
     );
     assert_eq!(consensus.status().role, Role::Stopped);

@@ -12,6 +12,8 @@ mod kv;
 mod lifecycle;
 mod membership;
 mod names;
+#[path = "../../../octopii/src/testing/ports.rs"]
+mod ports;
 mod replication;
 mod snapshots;
 mod space;

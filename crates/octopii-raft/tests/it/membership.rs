@@ -157,7 +157,7 @@ async fn running_node_detects_its_removal() {
 async fn impossible_changes_are_refused_with_a_reason() {
     let (mut cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
     let newcomer = cluster.start(9).await;
-    let unused = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let unused = crate::ports::free_addresses(1)[0];
     for node in &nodes {
         let consensus = &node.consensus;
         for refused in [

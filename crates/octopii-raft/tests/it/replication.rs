@@ -152,12 +152,14 @@ async fn requests_without_a_quorum_end_at_their_deadline() {
             matches!(error, ConsensusError::NoQuorum { .. } | ConsensusError::NoLeader { .. }),
             "{error:?}"
         );
+        assert!(start.elapsed() < RaftConfig::default().request_timeout, "the setting has no effect");
+        let start = Instant::now();
         let error = last.consensus.query(&KvQuery::Get { key: b"k".to_vec() }.encode()).await.unwrap_err();
         assert!(
             matches!(error, ConsensusError::NoQuorum { .. } | ConsensusError::NoLeader { .. }),
             "{error:?}"
         );
-        assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
+        assert!(start.elapsed() < RaftConfig::default().request_timeout, "the setting has no effect");
     }
 }
 

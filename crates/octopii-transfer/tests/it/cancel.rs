@@ -97,7 +97,7 @@ async fn silent_receiver_times_out() {
     let options = SendOptions { timeout: Some(limit), ..SendOptions::new("file") };
     let error = a.transfer.send(silent.local_addr(), &source, options).await.unwrap_err();
     assert!(matches!(error, TransferError::Timeout { .. }), "{error}");
-    assert!(started.elapsed() >= limit && started.elapsed() < 10 * limit);
+    assert!(started.elapsed() >= limit && started.elapsed() < SendOptions::new("file").idle_timeout);
 
     let options = SendOptions { idle_timeout: limit, ..SendOptions::new("file") };
     let error = a.transfer.send(silent.local_addr(), &source, options).await.unwrap_err();

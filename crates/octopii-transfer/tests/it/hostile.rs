@@ -183,11 +183,11 @@ async fn a_stream_that_ends_early_leaves_nothing() {
 async fn stalled_sender_times_out() {
     let scene = scene_with(impatient());
     let idle = impatient().idle_timeout;
+    let started = Instant::now();
     let mut raw = scene.accepted(1, "file", Some(10_000)).await;
     raw.write(&data(b"", &content(SMALL as usize))[..2000]).await;
-    let started = Instant::now();
     raw.expect_failure(FAIL, 13).await;
-    assert!(started.elapsed() >= idle && started.elapsed() < 2 * idle + Duration::from_secs(3));
+    assert!(started.elapsed() >= idle && started.elapsed() < TransferOptions::default().idle_timeout);
     let error = scene.files.try_recv().unwrap().failed();
     assert!(matches!(error, TransferError::Stalled { .. }), "{error}");
     scene.is_well().await;

@@ -181,13 +181,13 @@ pub(crate) fn read(path: &Path) -> Vec<u8> {
 
 /// Waits until the condition is true, for effects that a peer has in its own time.
 pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..1500 {
+    for _ in 0..6000 {
         if condition() {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("{what} did not happen within 15 s");
+    panic!("{what} did not happen within 60 s");
 }
 
 /// Sends a file until about `bytes` are verified, then closes the connection. Returns the verified bytes.

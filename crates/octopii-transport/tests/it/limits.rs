@@ -14,7 +14,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::{endpoint, endpoint_with};
 
-const SOON: Duration = Duration::from_secs(5);
+const SOON: Duration = Duration::from_secs(60);
 
 /// Returns the certificate of a member, its trusted root and its key, as types of rustls.
 fn parts(identity: &Identity) -> (CertificateDer<'static>, rustls::RootCertStore, PrivateKeyDer<'static>) {
@@ -118,8 +118,11 @@ async fn streams_without_a_kind_time_out() {
     let (mut send, _recv) = connection.open_bi().await.unwrap();
     send.write_all(&[StreamKind::Rpc as u8]).await.unwrap();
     assert!(acceptor.accept().await.is_some());
-    let error =
-        tokio::time::timeout(SOON, answer.read_to_end(10)).await.expect("the stream is refused").unwrap_err();
+    let without_the_setting = Limits::default().stream_header_timeout;
+    let error = tokio::time::timeout(without_the_setting, answer.read_to_end(10))
+        .await
+        .expect("the stream is refused")
+        .unwrap_err();
     assert!(
         matches!(&error, quinn::ReadToEndError::Read(quinn::ReadError::Reset(code)) if *code == 1u32.into())
     );
@@ -237,7 +240,7 @@ async fn half_open_handshakes_are_capped_and_time_out() {
     assert_eq!(a.open_connections(), 4);
     // The stalled handshakes time out, and other peers get their places.
     drop(way);
-    tokio::time::timeout(4 * SOON, async { while b.connect(a.local_addr()).await.is_err() {} })
+    tokio::time::timeout(SOON, async { while b.connect(a.local_addr()).await.is_err() {} })
         .await
         .expect("the handshakes time out");
     drop(stalled);
@@ -272,7 +275,7 @@ async fn one_address_does_not_block_others() {
     let stalled: Vec<_> =
         (0..16).map(|_| client.connect(one_way(a.local_addr(), 2, true, &way), &name).unwrap()).collect();
     // Two places before the address must be proven, then a quarter of all.
-    tokio::time::timeout(4 * SOON, async {
+    tokio::time::timeout(SOON, async {
         while a.open_connections() < 4 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

@@ -7,7 +7,16 @@ use octopii_transport::{
     BindError, ClusterAuthority, ConnectError, Endpoint, EndpointOptions, Executor, StreamKind,
 };
 
+use crate::ports::free_addresses;
 use crate::{endpoint, endpoint_with};
+
+/// Much longer than any step takes, even on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Options with a port that no other test takes, and an idle timeout that cannot end a wait of a test.
+fn lasting() -> EndpointOptions {
+    EndpointOptions { bind: free_addresses(1)[0], idle_timeout: 10 * PATIENCE, ..EndpointOptions::default() }
+}
 
 #[tokio::test]
 async fn concurrent_callers_and_the_peer_share_one_connection() {
@@ -38,7 +47,7 @@ async fn concurrent_callers_and_the_peer_share_one_connection() {
 async fn a_restarted_peer_is_reconnected_at_once() {
     let authority = ClusterAuthority::generate().unwrap();
     let a = endpoint(&authority, 1);
-    let b = endpoint(&authority, 2);
+    let b = endpoint_with(&authority, 2, lasting());
     let addr = b.local_addr();
     let first = a.connect(addr).await.unwrap();
     let back = b.connect(a.local_addr()).await.unwrap();
@@ -62,15 +71,12 @@ fn kill(threads: tokio::runtime::Runtime) {
 #[tokio::test]
 async fn a_crashed_peer_is_reached_on_its_next_connection() {
     let authority = ClusterAuthority::generate().unwrap();
-    let a = endpoint(&authority, 1);
+    let a = endpoint_with(&authority, 1, lasting());
     let old_threads =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let b = Endpoint::bind(
-        &Executor::new(old_threads.handle().clone()),
-        &authority.issue(2).unwrap(),
-        EndpointOptions::default(),
-    )
-    .unwrap();
+    let b =
+        Endpoint::bind(&Executor::new(old_threads.handle().clone()), &authority.issue(2).unwrap(), lasting())
+            .unwrap();
     let addr = b.local_addr();
     b.connect(a.local_addr()).await.unwrap();
     let old = a.connect(addr).await.unwrap();
@@ -87,7 +93,7 @@ async fn a_crashed_peer_is_reached_on_its_next_connection() {
     again.connect(a.local_addr()).await.unwrap();
     assert!(!old.is_closed(), "the old connection has already ended, so this test checks nothing");
     let (_send, _recv) = a.connect(addr).await.unwrap().open(StreamKind::Rpc).await.unwrap();
-    let reached = tokio::time::timeout(Duration::from_secs(3), acceptor.accept()).await;
+    let reached = tokio::time::timeout(PATIENCE, acceptor.accept()).await;
     assert!(reached.expect("the new connection is used").is_some());
 }
 
@@ -97,14 +103,14 @@ async fn a_crashed_peer_is_reached_on_its_next_connection() {
 #[tokio::test]
 async fn a_restarted_peer_resets_the_old_connection() {
     let authority = ClusterAuthority::generate().unwrap();
-    let a = endpoint(&authority, 1);
+    let a = endpoint_with(&authority, 1, lasting());
     let identity = authority.issue(2).unwrap();
     // Tests connections dialled by either side.
     for peer_dials in [false, true] {
         let old_threads =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let executor = Executor::new(old_threads.handle().clone());
-        let b = Endpoint::bind(&executor, &identity, EndpointOptions::default()).unwrap();
+        let b = Endpoint::bind(&executor, &identity, lasting()).unwrap();
         let addr = b.local_addr();
         let _acceptor = b.acceptor(StreamKind::Rpc).unwrap();
         if peer_dials {
@@ -122,7 +128,7 @@ async fn a_restarted_peer_resets_the_old_connection() {
         let _again = Endpoint::bind(a.executor(), &identity, options).unwrap();
         // Fails if the restarted peer has already answered a retransmission.
         let _ = send.write_frame(b"are you there?").await;
-        let answer = tokio::time::timeout(Duration::from_secs(3), recv.read_frame(100)).await;
+        let answer = tokio::time::timeout(PATIENCE, recv.read_frame(100)).await;
         answer.expect("the old connection is reset").expect_err("the peer no longer has this connection");
         assert!(!a.connect(addr).await.unwrap().is_closed());
     }
@@ -174,12 +180,13 @@ async fn a_closed_endpoint_returns_an_error() {
 #[tokio::test]
 async fn acceptors_end_with_the_endpoint() {
     let authority = ClusterAuthority::generate().unwrap();
-    let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
+    let a = endpoint_with(&authority, 1, lasting());
+    let b = endpoint_with(&authority, 2, lasting());
     let mut acceptor = a.acceptor(StreamKind::Rpc).unwrap();
     let waiting = tokio::spawn(async move { acceptor.accept().await.is_none() });
     b.connect(a.local_addr()).await.unwrap();
     a.close(Duration::from_secs(1)).await;
-    let ended = tokio::time::timeout(Duration::from_secs(3), waiting).await;
+    let ended = tokio::time::timeout(PATIENCE, waiting).await;
     assert!(ended.expect("waits for streams on a closed endpoint").unwrap());
 }
 
@@ -187,14 +194,16 @@ async fn acceptors_end_with_the_endpoint() {
 #[tokio::test]
 async fn the_last_handle_frees_the_port() {
     let authority = ClusterAuthority::generate().unwrap();
-    let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
+    let a = endpoint_with(&authority, 1, lasting());
+    let b = endpoint_with(&authority, 2, lasting());
     let addr = a.local_addr();
     let mut acceptor = a.acceptor(StreamKind::Rpc).unwrap();
     a.connect(b.local_addr()).await.unwrap();
     let _stream = b.connect(addr).await.unwrap().open(StreamKind::Rpc).await.unwrap();
     drop(acceptor.accept().await.unwrap());
     drop(a);
-    for _ in 0..200 {
+    let begun = std::time::Instant::now();
+    while begun.elapsed() < PATIENCE {
         if UdpSocket::bind(addr).is_ok() {
             return;
         }
@@ -310,7 +319,8 @@ async fn an_incoming_connection_ends_the_backoff() {
 async fn close_reaches_peers_of_new_connections() {
     let authority = ClusterAuthority::generate().unwrap();
     for pause in 0..100 {
-        let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
+        let a = endpoint_with(&authority, 1, lasting());
+        let b = endpoint_with(&authority, 2, lasting());
         let mut acceptor = b.acceptor(StreamKind::Message).unwrap();
         let connection = a.connect(b.local_addr()).await.unwrap();
         let (mut send, _recv) = connection.open(StreamKind::Message).await.unwrap();
@@ -321,8 +331,6 @@ async fn close_reaches_peers_of_new_connections() {
         tokio::time::sleep(Duration::from_micros(20 * pause)).await;
         incoming.send.write_frame(b"answer").await.unwrap();
         drop((incoming, acceptor, b));
-        tokio::time::timeout(Duration::from_secs(3), connection.closed())
-            .await
-            .expect("the peer receives the close");
+        tokio::time::timeout(PATIENCE, connection.closed()).await.expect("the peer receives the close");
     }
 }

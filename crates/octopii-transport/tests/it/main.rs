@@ -15,6 +15,8 @@ mod limits;
 mod links;
 mod names;
 mod pool;
+#[path = "../../../octopii/src/testing/ports.rs"]
+mod ports;
 mod reserves;
 mod revocation_store;
 mod revoking;

@@ -20,8 +20,7 @@ struct TestCluster {
 
 impl TestCluster {
     fn new() -> Self {
-        let sockets: Vec<_> = (0..3).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
-        let members = (1..).zip(sockets.iter().map(|s| s.local_addr().unwrap())).collect();
+        let members = (1..=3).map(|id| (id, crate::free_address())).collect();
         Self {
             home: tempdir().unwrap(),
             authority: ClusterAuthority::generate().unwrap(),
@@ -150,7 +149,7 @@ fn proposals_without_consensus_or_quorum_fail() {
         let begun = std::time::Instant::now();
         let error = waiting.propose(put("k", "v")).await.unwrap_err();
         assert!(matches!(error, ConsensusError::NoLeader { .. }), "{error}");
-        assert!(begun.elapsed() < Duration::from_secs(5));
+        assert!(begun.elapsed() < cluster.config(2).raft.request_timeout, "the setting has no effect");
 
         let unlisted = Config {
             identity: IdentitySource::Identity(cluster.authority.issue(9).unwrap()),

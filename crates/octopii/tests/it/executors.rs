@@ -104,7 +104,7 @@ fn nodes_use_only_their_own_threads() {
     let name: String = application.block_on(async {
         let a = OctopiiNode::start(config(home.path(), "a"), &runtime).await.unwrap();
         let b = OctopiiNode::builder(config(home.path(), "b")).router(router).start(&runtime).await.unwrap();
-        a.peer(b.local_addr()).call("thread", &(), Duration::from_secs(5)).await.unwrap()
+        a.peer(b.local_addr()).call("thread", &(), crate::SOON).await.unwrap()
     });
     assert!(name.starts_with("octopii-"), "{name}");
 }

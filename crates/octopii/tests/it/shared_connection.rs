@@ -1,7 +1,5 @@
 //! Test of transfers and calls on one connection.
 
-use std::time::Duration;
-
 use octopii::rpc::Router;
 use octopii::{ChunkSource, OctopiiNode, OctopiiRuntime};
 use tempfile::tempdir;
@@ -25,7 +23,7 @@ fn calls_and_a_transfer_share_a_connection() {
         let transfer = runtime.spawn(async move { bulk.send_chunk_verified(&ChunkSource::File(file)).await });
         let mut calls = 0u64;
         while !transfer.is_finished() {
-            let doubled: u64 = peer.call("double", &calls, Duration::from_secs(5)).await.unwrap();
+            let doubled: u64 = peer.call("double", &calls, crate::SOON).await.unwrap();
             assert_eq!(doubled, calls * 2);
             calls += 1;
         }
