@@ -15,7 +15,7 @@ use crate::simulator::SimDisk;
 
 /// Runs `script` in an empty directory of each file system and compares the results line by line.
 fn compare(script: impl Fn(&dyn Vfs, &Path) -> Vec<String>) {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let real = script(&RealVfs, &dir.path().canonicalize().unwrap());
 
     let vfs = SimDisk::new(7).vfs();

@@ -10,7 +10,7 @@ const ROUNDS: u64 = 12;
 
 #[test]
 fn acknowledged_entries_survive_sigkill() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mut expected = ExpectedEntries::new(WRITERS);
     let mut rng = Rng::new(u64::from(std::process::id()));
     for round in 0..ROUNDS {
