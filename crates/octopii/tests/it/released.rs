@@ -2,6 +2,7 @@
 
 mod examples;
 mod names_5af57d0;
+mod names_5c5066d;
 mod names_6830065;
 mod names_ed3d945;
 

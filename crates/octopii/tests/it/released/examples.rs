@@ -71,3 +71,16 @@ mod wal_alone_6830065;
 #[rustfmt::skip]
 #[path = "../../fixtures/examples-ed3d945/sync_directory.rs"]
 mod sync_directory_ed3d945;
+
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-5c5066d/embedded.rs"]
+mod embedded_5c5066d;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-5c5066d/graceful_service.rs"]
+mod graceful_service_5c5066d;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-5c5066d/partition_test.rs"]
+mod partition_test_5c5066d;
+#[rustfmt::skip]
+#[path = "../../fixtures/examples-5c5066d/release.rs"]
+mod release_5c5066d;
