@@ -12,6 +12,7 @@ mod compressing;
 mod delete;
 mod demo;
 mod excluding;
+mod fourth_fixture;
 mod gateway;
 mod interrupted;
 mod jobs;
