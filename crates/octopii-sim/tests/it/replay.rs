@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
+use std::thread;
 
 use crate::scenarios;
 
@@ -57,8 +58,13 @@ pub(crate) fn soak(scenario: &str, count: u64, kept: &[u64]) {
     let count = if std::env::var_os(SOAK).is_some() { count } else { count.div_ceil(5) };
     let mut chosen: BTreeSet<u64> = (0..count).collect();
     chosen.extend(kept);
-    for seed in seeds(chosen) {
-        run(scenario, seed);
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    for together in seeds(chosen).chunks(cores) {
+        thread::scope(|scope| {
+            for &seed in together {
+                scope.spawn(move || run(scenario, seed));
+            }
+        });
     }
 }
 

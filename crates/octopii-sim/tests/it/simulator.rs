@@ -27,7 +27,7 @@ pub(crate) mod world;
 
 pub(crate) use machine::Machine;
 pub(crate) use octopii_vfs::sim::{Operation, Power, Rng, SimDisk};
-pub(crate) use scenario::{Options, Outcome, Scenario, TimedOut};
-pub(crate) use socket::{PacketFaults, SimSocket};
-pub(crate) use trace::{Event, Trace};
+pub(crate) use scenario::{Options, Outcome, Scenario};
+pub(crate) use socket::PacketFaults;
+pub(crate) use trace::Trace;
 pub(crate) use uplink::Uplink;
