@@ -113,7 +113,10 @@ fn modules_have_no_cycles() {
     let mut sources = Sources::new();
     for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("..")).unwrap() {
         let dir = entry.unwrap().path();
-        read_sources(&dir.join("src"), dir.file_name().unwrap().to_str().unwrap(), &mut sources);
+        // The simulator has only tests.
+        if !dir.ends_with("octopii-sim") {
+            read_sources(&dir.join("src"), dir.file_name().unwrap().to_str().unwrap(), &mut sources);
+        }
     }
     let graph = find_imports(&sources);
     let mut cycles: BTreeMap<&str, Vec<String>> = BTreeMap::new();
