@@ -58,7 +58,7 @@ impl Scene {
         // Every second range of 64 KiB is compressible.
         let word =
             |n: u64| if n >> 13 & 1 == 0 { (n ^ random).wrapping_mul(0x9e37_79b9_7f4a_7c15) } else { n };
-        let content: Vec<u8> = (0..size / 8).flat_map(|n| word(n).to_le_bytes()).collect();
+        let content = crate::words((size / 8).try_into().unwrap(), |n| word(u64::from(n)).to_le_bytes());
         std::fs::write(home.path().join("file"), content).unwrap();
         // The rate makes the transfer last a few seconds.
         let rate = (size / 3).to_string();

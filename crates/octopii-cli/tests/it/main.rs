@@ -153,6 +153,18 @@ fn three_free_ports() -> u16 {
     consecutive.unwrap()[0].port()
 }
 
+/// Returns `count` words in a row. In a debug build, `flat_map` takes seconds for a large file.
+fn words<const N: usize>(count: u32, mut word: impl FnMut(u32) -> [u8; N]) -> Vec<u8> {
+    let mut content = vec![0; count as usize * N];
+    let words = content.as_chunks_mut().0;
+    let mut n = 0;
+    while n < count {
+        words[n as usize] = word(n);
+        n += 1;
+    }
+    content
+}
+
 fn stdout(output: &Output) -> String {
     String::from_utf8(output.stdout.clone()).unwrap()
 }

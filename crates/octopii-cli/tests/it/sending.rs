@@ -18,8 +18,7 @@ fn sha256sum(path: &std::path::Path) -> String {
 fn file_reaches_several_receivers_with_correct_digest() {
     let home = Home::new();
     let file = home.path().join("big file.dat");
-    let content: Vec<u8> =
-        (0..5_000_000u32).flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes()).collect();
+    let content = crate::words(5_000_000, |n| n.wrapping_mul(2_654_435_761).to_le_bytes());
     std::fs::write(&file, &content).unwrap();
     let digest = sha256sum(&file);
     let addresses: Vec<_> = free_addresses(2).iter().map(ToString::to_string).collect();
@@ -87,7 +86,7 @@ fn file_is_sent_over_ipv6() {
 #[test]
 fn interrupted_send_resumes() {
     let home = Home::new();
-    let content: Vec<u8> = (0..64u32 << 18).flat_map(|i| i.wrapping_mul(0x9e37_79b9).to_le_bytes()).collect();
+    let content = crate::words(64 << 18, |i| i.wrapping_mul(0x9e37_79b9).to_le_bytes());
     std::fs::write(home.path().join("large"), &content).unwrap();
     for dir in ["in", "tmp"] {
         std::fs::create_dir(home.path().join(dir)).unwrap();

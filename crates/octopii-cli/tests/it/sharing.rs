@@ -10,7 +10,7 @@ use crate::{Home, failed, free_addresses, stdout, succeeded};
 
 /// Returns content in which no two blocks of 1 MiB are equal.
 fn content(len: usize) -> Vec<u8> {
-    (0..len as u64).map(|n| (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u8).collect()
+    crate::words(len as u32, |n| [(u64::from(n).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u8])
 }
 
 #[test]

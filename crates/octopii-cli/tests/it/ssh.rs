@@ -106,10 +106,13 @@ fn is_running(process: &str) -> bool {
 
 /// Returns content that neither compresses nor repeats.
 fn noise(len: usize) -> Vec<u8> {
-    let states = std::iter::successors(Some(1u64), |n| {
-        Some(n.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1))
+    let mut state = 1u64;
+    let mut content = crate::words(len.div_ceil(8) as u32, |_| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        state.to_le_bytes()
     });
-    states.flat_map(u64::to_le_bytes).take(len).collect()
+    content.truncate(len);
+    content
 }
 
 fn objects(output: &Output) -> Vec<Value> {

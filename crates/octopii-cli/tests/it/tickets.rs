@@ -166,7 +166,7 @@ fn wrong_tickets_are_refused_with_one_line() {
 #[test]
 fn a_killed_receiver_continues_with_the_same_ticket() {
     let (from, to) = (Home::new(), Home::new());
-    let content: Vec<u8> = (0..48u32 << 18).flat_map(|i| i.wrapping_mul(0x9e37_79b9).to_le_bytes()).collect();
+    let content = crate::words(48 << 18, |i| i.wrapping_mul(0x9e37_79b9).to_le_bytes());
     std::fs::write(from.path().join("large"), &content).unwrap();
     let mut issuer = Issuer::start(&from, &["send", "large", "--no-compress", "--limit-rate", "24M"]);
     let mut receiving = to.command(&["recv", issuer.text()]).stdout(Stdio::null()).spawn().unwrap();

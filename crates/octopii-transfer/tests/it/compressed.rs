@@ -20,7 +20,14 @@ const WAIT: Duration = Duration::from_secs(15);
 /// Lines that compress to about a third.
 pub(crate) fn text(len: usize) -> Vec<u8> {
     let line = |n: u64| format!("{n:>12} took {} ns\n", n.wrapping_mul(0x9e37_79b9_7f4a_7c15) % 1_000_000);
-    (0..).flat_map(|n| line(n).into_bytes()).take(len).collect()
+    let mut text = Vec::new();
+    let mut n = 0;
+    while text.len() < len {
+        text.extend_from_slice(line(n).as_bytes());
+        n += 1;
+    }
+    text.truncate(len);
+    text
 }
 
 fn path(chunk: &ReceivedChunk) -> &Path {
