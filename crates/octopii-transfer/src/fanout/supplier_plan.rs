@@ -77,6 +77,8 @@ struct Receiver {
     supplied: Supplied,
     /// Whether the sender keeps supplying it, even if another chain could.
     stays_with_sender: bool,
+    /// Whether it has moved because the sender has lost its supplier. Its own report of that loss can still arrive.
+    may_report_loss: bool,
     verified: u64,
     /// Time at which `verified` last grew or the supplier last changed.
     last_progress: Duration,
@@ -176,11 +178,21 @@ impl SupplierPlan {
             self.tail = None;
         }
         let orphans: Vec<_> = self.supplied_by(i).collect();
-        orphans.into_iter().map(|orphan| (orphan, self.change_supplier(orphan, now))).collect()
+        let mut moves = Vec::new();
+        for orphan in orphans {
+            moves.push((orphan, self.change_supplier(orphan, now)));
+            self.receivers[orphan].may_report_loss = true;
+        }
+        moves
     }
 
     /// Records that a receiver needs another supplier. Returns the new one.
     pub(crate) fn next_supplier(&mut self, i: usize, why: FailureCode, now: Duration) -> Upstream {
+        // A report names no supplier. If this one is about the new supplier after all, a second one follows.
+        let may_be_stale = std::mem::take(&mut self.receivers[i].may_report_loss);
+        if may_be_stale && !matches!(why, FailureCode::DigestMismatch | FailureCode::Protocol) {
+            return self.receivers[i].supply;
+        }
         if let Upstream::Receiver(from) = self.receivers[i].supply {
             self.receivers[i].stays_with_sender = true;
             if why == FailureCode::DigestMismatch && self.split(i) {

@@ -253,3 +253,16 @@ fn no_receiver_depends_on_itself() {
         }
     }
 }
+
+#[test]
+fn late_report_of_a_lost_supplier_keeps_the_new_one() {
+    let now = Duration::ZERO;
+    let mut plan = SupplierPlan::new(3, 1 << 20);
+    for i in 0..3 {
+        plan.connected(i, i as u64);
+        plan.accepted(i, true, 0, now);
+    }
+    assert_eq!(plan.receiver_lost(1, now), [(2, Upstream::Receiver(0))]);
+    assert_eq!(plan.next_supplier(2, FailureCode::Cancelled, now), Upstream::Receiver(0));
+    assert_eq!(plan.next_supplier(2, FailureCode::Cancelled, now), Upstream::Sender);
+}

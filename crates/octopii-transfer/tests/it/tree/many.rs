@@ -90,23 +90,12 @@ async fn directory_is_uploaded_about_once() {
     }
 }
 
-/// A peer stops while it relays files. On a busy machine, the sender can also lose other peers and upload
-/// their files again. The test therefore has three attempts.
-#[tokio::test(flavor = "multi_thread")]
+/// A peer stops while it relays files. With the real clock, a busy machine would make other relays look lost too.
+#[tokio::test(start_paused = true)]
 async fn lost_relay_causes_no_second_upload() {
-    for _ in 0..3 {
-        let (bytes, sent) = lose_one().await;
-        if sent * 10 <= bytes * 11 {
-            return;
-        }
-    }
-    panic!("three times more was uploaded than 1.1 times the files");
-}
-
-/// Returns the total size of the files and the number of uploaded bytes.
-async fn lose_one() -> (u64, u64) {
-    let a = Node::new(1);
-    let peers: Vec<_> = (2..7).map(Node::new).collect();
+    step_clock();
+    let a = Node::stepped(1, quick());
+    let peers: Vec<_> = (2..7).map(|id| Node::stepped(id, quick())).collect();
     peers.iter().for_each(|peer| drop(peer.open_trees(|inbox| inbox)));
     let (files, bytes) = create_files(&a);
     let addrs: Vec<_> = peers.iter().map(Node::addr).collect();
@@ -138,7 +127,7 @@ async fn lose_one() -> (u64, u64) {
         assert_eq!(read_tree(&peers[n].inbox().join("tree")), read_tree(&a.tree()));
         assert_eq!(peers[n].hidden(true), [""; 0]);
     }
-    (bytes, sent())
+    assert!(sent() * 10 <= bytes * 11, "{bytes} bytes, {} were sent", sent());
 }
 
 /// Packs are compressed only if all peers accept it.
