@@ -23,3 +23,5 @@ jobs:
       - run: bash .ci/run
       - name: Tests with a real sshd, which need root
         run: sudo bash tests/files/ssh target/debug/octopii
+      - name: Rust tests that need root
+        run: sudo -E env PATH="$PATH" CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false tests/platforms/system
