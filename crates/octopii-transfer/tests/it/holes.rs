@@ -59,7 +59,8 @@ pub(crate) fn in_pages(content: &[u8]) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn holes_are_neither_sent_nor_stored() {
-    let (a, b) = (Node::new(1), Node::new(2));
+    let a = Node::new(1).on_disk();
+    let b = Node::new(2).on_disk();
     let _arrived = b.open_inbox();
     let some = content(3 * BLOCK);
     let cases: [(&str, usize, Stretches<'_>); 10] = [
@@ -94,7 +95,8 @@ async fn holes_are_neither_sent_nor_stored() {
 /// The callback for progress must not run for every piece.
 #[tokio::test(flavor = "multi_thread")]
 async fn progress_is_reported_per_block() {
-    let (a, b) = (Node::new(1), Node::new(2));
+    let a = Node::new(1).on_disk();
+    let b = Node::new(2).on_disk();
     let _arrived = b.open_inbox();
     let page = content(PAGE);
     let stretches: Stretches<'_> = (0..8 * BLOCK).step_by(2 * PAGE).map(|at| (at, &page[..])).collect();
@@ -114,7 +116,8 @@ async fn progress_is_reported_per_block() {
 /// Written zeroes take disk space at the source, so they also take it at the receiver.
 #[tokio::test(flavor = "multi_thread")]
 async fn written_zeroes_are_stored_but_not_sent() {
-    let (a, b) = (Node::new(1), Node::new(2));
+    let a = Node::new(1).on_disk();
+    let b = Node::new(2).on_disk();
     let _arrived = b.open_inbox();
     let whole = [content(BLOCK), vec![0; 3 * BLOCK], content(9)].concat();
     let options = |name: &str| SendOptions { name: Some(name.into()), ..SendOptions::new("file") };
@@ -136,7 +139,8 @@ async fn written_zeroes_are_stored_but_not_sent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn holes_are_zeroes_in_memory() {
-    let (a, b) = (Node::new(1), Node::new(2));
+    let a = Node::new(1).on_disk();
+    let b = Node::new(2).on_disk();
     let events = b.receive_into("file", Destination::Memory { limit: 64 << 20 });
     let source = sparse(&a, "f", 5 * BLOCK + 1, &[(BLOCK + 1, b"here"), (3 * BLOCK, &content(BLOCK))]);
     let receipt = send(&a, &b, &source).await.unwrap();
@@ -185,7 +189,8 @@ async fn large_sparse_file_is_a_small_transfer() {
 /// The content then differs from the hashed content.
 #[tokio::test(flavor = "multi_thread")]
 async fn filled_hole_changes_the_source() {
-    let (a, b) = (Node::new(1), Node::new(2));
+    let a = Node::new(1).on_disk();
+    let b = Node::new(2).on_disk();
     let _arrived = b.open_inbox();
     let source = sparse(&a, "f", 64 * BLOCK, &[(0, &content(20 * BLOCK))]);
     let (filled, path) = (AtomicBool::new(false), source.clone());
@@ -286,7 +291,8 @@ async fn relays_omit_holes() {
 /// A block is compressed only if the frame is smaller than the block without its pages of zeroes.
 #[tokio::test(flavor = "multi_thread")]
 async fn sparse_blocks_are_compressed_if_smaller() {
-    let (a, b) = (Node::new(1), Node::new(2));
+    let a = Node::new(1).on_disk();
+    let b = Node::new(2).on_disk();
     let _arrived = b.open_inbox();
     let (noise, lines) = (content(BLOCK / 2), text(BLOCK / 2));
     let source = sparse(&a, "f", 8 * BLOCK, &[(BLOCK, &noise), (3 * BLOCK, &lines), (5 * BLOCK, &lines)]);
@@ -308,7 +314,8 @@ async fn sparse_blocks_are_compressed_if_smaller() {
 /// A large file of a directory is sent as a chunk.
 #[tokio::test(flavor = "multi_thread")]
 async fn directories_keep_the_holes_of_large_files() {
-    let (a, b) = (Node::new(1), Node::new(2));
+    let a = Node::new(1).on_disk();
+    let b = Node::new(2).on_disk();
     let trees = b.open_trees(|inbox| inbox);
     sparse(&a, "large", 40 * BLOCK, &[(20 * BLOCK + 1, b"here")]);
     std::fs::rename(a.dir.path().join("large"), a.tree().join("large")).unwrap();

@@ -41,6 +41,11 @@ impl Node {
         Self { endpoint, transfer, dir: tempfile::tempdir().unwrap() }
     }
 
+    /// Gives a new node a directory on the disk, for a test of inodes or blocks. Others can be in memory.
+    pub(crate) fn on_disk(self) -> Self {
+        Self { dir: tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), ..self }
+    }
+
     pub(crate) fn addr(&self) -> std::net::SocketAddr {
         self.endpoint.local_addr()
     }

@@ -72,7 +72,7 @@ async fn record_follows_a_moved_parent() {
 #[tokio::test(flavor = "multi_thread")]
 async fn replaced_directory_is_not_updated() {
     let (a, state) = (Node::new(1), tempfile::tempdir().unwrap());
-    let b = with_state(2, RealVfs::shared(), state.path());
+    let b = with_state(2, RealVfs::shared(), state.path()).on_disk();
     b.open_trees(|inbox| inbox);
     put(&a.tree(), "f", b"theirs");
     a.send_tree(&b).await.unwrap();

@@ -128,7 +128,8 @@ fn holes_of_what_is_kept_do_not_count() {
 #[test]
 fn what_is_kept_takes_no_more_room_than_it_has_bytes() {
     use std::os::unix::fs::MetadataExt as _;
-    let dir = tempfile::tempdir().unwrap();
+    // The temporary directory can be in memory, but this binary is on a disk.
+    let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
     let (dir, vfs) = (dir.path(), RealVfs::shared());
     let about = JournalHeader { key: ResumeKey([1; 16]), size: None, block_size: 4096 };
     let open = || PartialFile::open_resumable(&vfs, dir, about).unwrap().unwrap().0;
