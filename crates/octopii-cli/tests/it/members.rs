@@ -132,10 +132,27 @@ fn service_never_forms_a_cluster() {
     assert_eq!(succeeded(&home.run(&["kv", "get", "k", "--node", &addr])), "v\n");
 }
 
-/// Both voters are needed, so a revocation of either ends the quorum.
+#[test]
+fn revocation_of_a_needed_voter_warns_and_shows() {
+    revoke_needed_voter(|_, _| {});
+}
+
 #[test]
 #[ignore = "needs script: just system-tests"]
 fn revocation_of_a_needed_voter_warns_asks_and_shows() {
+    revoke_needed_voter(|home, line| {
+        let mut terminal = home.program("script", &["-qefc", line, "/dev/null"]);
+        let mut child = terminal.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut keyboard = child.stdin.take().unwrap();
+        keyboard.write_all(b"\n").unwrap();
+        let declined = child.wait_with_output().unwrap();
+        assert!(declined.status.code() == Some(1) && stdout(&declined).contains("[y/N]"), "{declined:?}");
+    });
+}
+
+/// Both voters are needed, so a revocation of either ends the quorum.
+/// Before that, `decline` gets each shell line that must ask on a terminal.
+fn revoke_needed_voter(decline: impl Fn(&Home, &str)) {
     let (home, [one, two]) = (Home::new(), addresses());
     succeeded(&home.run(&["cluster", "init"]));
     let authority = ["--authority", "octopii-authority.pem"];
@@ -157,12 +174,7 @@ fn revocation_of_a_needed_voter_warns_asks_and_shows() {
     let issued: Value = serde_json::from_str(&succeeded(&operator("--json cluster issued 2"))).unwrap();
     for subject in ["2".to_owned(), format!("--certificate {}", issued["certificate"].as_str().unwrap())] {
         let line = format!("exec {} cluster revoke {subject} {target}", env!("CARGO_BIN_EXE_octopii"));
-        let mut terminal = home.program("script", &["-qefc", &line, "/dev/null"]);
-        let mut child = terminal.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let mut keyboard = child.stdin.take().unwrap();
-        keyboard.write_all(b"\n").unwrap();
-        let declined = child.wait_with_output().unwrap();
-        assert!(declined.status.code() == Some(1) && stdout(&declined).contains("[y/N]"), "{declined:?}");
+        decline(&home, &line);
         assert_eq!(succeeded(&operator("cluster revoked")), "node 9\n");
     }
 

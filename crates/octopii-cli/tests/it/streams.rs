@@ -74,9 +74,8 @@ fn interrupted_pipe_replaces_nothing() {
     }
 }
 
-#[test]
-#[ignore = "needs the children in /proc: just system-tests"]
-fn stopped_sender_ends_its_command() {
+/// Stops a sender in the middle of its `--exec`.
+fn stop_sender_with_command() -> Home {
     let (home, _receiver, address) = receiving();
     let script = "sh -c 'echo $$ >pid; echo part; exec sleep 100'; true";
     let mut command = home.command(&["send", "--exec", script, "dump", &address]);
@@ -84,7 +83,18 @@ fn stopped_sender_ends_its_command() {
     eventually("the partial file", || has_partial_file(&home));
     signal(&sender, Signal::TERM);
     assert_eq!(sender.wait().unwrap().code(), Some(130));
-    assert_eq!(dump(&home), "good");
+    home
+}
+
+#[test]
+fn stopped_sender_with_a_command_keeps_the_old_file() {
+    assert_eq!(dump(&stop_sender_with_command()), "good");
+}
+
+#[test]
+#[ignore = "needs the children in /proc: just system-tests"]
+fn stopped_sender_ends_its_command() {
+    let home = stop_sender_with_command();
     let stat = format!("/proc/{}/stat", fs::read_to_string(home.path().join("pid")).unwrap().trim());
     eventually("the end of `sleep`", || !fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z")));
 }

@@ -149,6 +149,7 @@ async fn call(from: &Endpoint, to: SocketAddr, time: Duration) -> (Duration, Dur
 /// Sends genuine first packets again and again, from many addresses without an answer, and random bytes
 /// between them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a process without other tests: just system-tests"]
 async fn forged_handshakes_use_bounded_memory() {
     let authority = ClusterAuthority::generate().unwrap();
     let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
@@ -192,8 +193,7 @@ async fn forged_handshakes_use_bounded_memory() {
         "{sent} forged handshakes: resident {before} KiB before, {after} KiB after; calls p50/p99 {idle:?} before, {flooded:?} during"
     );
     assert!(sent > 500, "sent only {sent} packets");
-    // The limit is generous, because other tests run in the same process. Without a limit in the endpoint,
-    // each attempt would cost about 10 KiB.
+    // Without a limit in the endpoint, each attempt would cost about 10 KiB.
     assert!(after < before + (96 << 10), "memory grew from {before} to {after} KiB");
     assert!(a.open_connections() < 600, "{} handshakes are held", a.open_connections());
     answering.abort();

@@ -36,11 +36,19 @@ fn secrets_must_be_private() {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
         assert_eq!(read(), Err(ErrorKind::PermissionDenied), "{mode:o}");
     }
-    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
-    // Only root can give a file away, and only root can read it afterwards.
-    if std::os::unix::fs::chown(&path, Some(54_321), None).is_ok() {
-        assert_eq!(read(), Err(ErrorKind::PermissionDenied), "another user's");
-    }
+}
+
+/// Only root can give a file away, and only root can read it afterwards.
+#[test]
+#[ignore = "needs root: just system-tests"]
+fn secret_of_another_user_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("key");
+    octopii_vfs::write_file_durable(&RealVfs, &path, b"secret").unwrap();
+    let read = || octopii_vfs::read_private_file(&RealVfs, &path, 100).map_err(|e| e.kind());
+    assert_eq!(read().unwrap(), b"secret");
+    std::os::unix::fs::chown(&path, Some(54_321), None).unwrap();
+    assert_eq!(read(), Err(ErrorKind::PermissionDenied));
 }
 
 /// Uncached writes of any alignment, over cached and uncached pages, change exactly the bytes that they
@@ -209,9 +217,8 @@ fn allocation_keeps_the_length() {
     assert!(RealVfs.free_space(dir.path()).unwrap() > 0);
 }
 
-/// File systems report holes in whole blocks, or not at all. A reported hole must really be one.
+/// File systems report holes in whole blocks. A reported hole must really be one.
 #[test]
-#[ignore = "needs a disk: just system-tests"]
 fn reports_and_punches_holes() {
     const MIB: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
