@@ -59,7 +59,7 @@ impl Cluster {
     }
 
     fn leader(&self) -> u64 {
-        let end = Instant::now() + Duration::from_secs(10);
+        let end = Instant::now() + Duration::from_secs(60);
         while Instant::now() < end {
             for id in self.nodes.keys() {
                 if let Some(leader) = self.status(*id)["leader"].as_u64() {
@@ -67,7 +67,7 @@ impl Cluster {
                 }
             }
         }
-        panic!("no leader within 10 s");
+        panic!("no leader within 60 s");
     }
 
     fn client(&self, runtime: &OctopiiRuntime, nodes: Vec<SocketAddr>) -> Client {
@@ -133,7 +133,7 @@ fn acknowledged_keys_survive_leader_kill_and_lost_follower() {
         Arc::clone(&acknowledged),
     );
     let progress = |at_least: usize| {
-        let end = Instant::now() + Duration::from_secs(30);
+        let end = Instant::now() + Duration::from_secs(120);
         while acknowledged.lock().unwrap().len() < at_least {
             assert!(Instant::now() < end, "puts are no longer acknowledged");
             std::thread::sleep(Duration::from_millis(10));

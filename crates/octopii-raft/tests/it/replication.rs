@@ -7,7 +7,7 @@ use bytes::Bytes;
 use octopii_raft::{ConsensusError, KvCommand, KvQuery, KvResponse, Proposer, RaftConfig};
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, Node, leader, put};
+use crate::cluster::{Cluster, Node, PATIENCE, eventually, leader, put};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_accepts_proposals_and_queries() {
@@ -84,6 +84,8 @@ async fn only_the_proposer_receives_a_rejection() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queries_change_nothing() {
     let (_cluster, nodes) = Cluster::of_three(RaftConfig::default()).await;
+    // The rise of the cluster version is an entry too.
+    eventually("the upgrade", || nodes[0].consensus.status().cluster_version >= 4).await;
     nodes[0].put("k", "v").await.unwrap();
     for node in &nodes {
         node.get("k").await;
@@ -138,7 +140,9 @@ async fn acknowledged_keys_survive_the_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_without_a_quorum_end_at_their_deadline() {
-    let config = RaftConfig { request_timeout: Duration::from_millis(700), ..RaftConfig::default() };
+    // A busy machine can only lengthen a wait, so a longer timeout shows that the setting applies.
+    let default = RaftConfig::default().request_timeout;
+    let config = RaftConfig { request_timeout: default + Duration::from_secs(1), ..RaftConfig::default() };
     let (_cluster, mut nodes) = Cluster::of_three(config).await;
     nodes[0].put("k", "v").await.unwrap();
     let last = nodes.remove(leader(&nodes).await);
@@ -147,19 +151,21 @@ async fn requests_without_a_quorum_end_at_their_deadline() {
     }
     for _ in 0..2 {
         let start = Instant::now();
-        let error = last.put("k", "lost").await.unwrap_err();
-        assert!(
-            matches!(error, ConsensusError::NoQuorum { .. } | ConsensusError::NoLeader { .. }),
-            "{error:?}"
-        );
-        assert!(start.elapsed() < RaftConfig::default().request_timeout, "the setting has no effect");
-        let start = Instant::now();
-        let error = last.consensus.query(&KvQuery::Get { key: b"k".to_vec() }.encode()).await.unwrap_err();
-        assert!(
-            matches!(error, ConsensusError::NoQuorum { .. } | ConsensusError::NoLeader { .. }),
-            "{error:?}"
-        );
-        assert!(start.elapsed() < RaftConfig::default().request_timeout, "the setting has no effect");
+        let check = |error| {
+            assert!(
+                matches!(error, ConsensusError::NoQuorum { .. } | ConsensusError::NoLeader { .. }),
+                "{error:?}"
+            );
+            assert!(
+                (default + Duration::from_millis(500)..PATIENCE).contains(&start.elapsed()),
+                "{:?}",
+                start.elapsed()
+            );
+        };
+        let query = KvQuery::Get { key: b"k".to_vec() }.encode();
+        let putting = async { check(last.put("k", "lost").await.unwrap_err()) };
+        let asking = async { check(last.consensus.query(&query).await.unwrap_err()) };
+        tokio::join!(putting, asking);
     }
 }
 

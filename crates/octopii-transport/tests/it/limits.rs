@@ -108,7 +108,10 @@ async fn an_unknown_welcome_is_a_version_error() {
 #[tokio::test]
 async fn streams_without_a_kind_time_out() {
     let authority = ClusterAuthority::generate().unwrap();
-    let limits = Limits { stream_header_timeout: Duration::from_millis(200), ..Limits::default() };
+    // A busy machine can only lengthen a wait, so a longer timeout shows that the setting applies.
+    let stream_header_timeout = Limits::default().stream_header_timeout + Duration::from_secs(1);
+    let begun = tokio::time::Instant::now();
+    let limits = Limits { stream_header_timeout, ..Limits::default() };
     let a = limited(&authority, limits);
     let mut acceptor = a.acceptor(StreamKind::Rpc).unwrap();
     let client = bare_client(&authority.issue(2).unwrap());
@@ -118,11 +121,9 @@ async fn streams_without_a_kind_time_out() {
     let (mut send, _recv) = connection.open_bi().await.unwrap();
     send.write_all(&[StreamKind::Rpc as u8]).await.unwrap();
     assert!(acceptor.accept().await.is_some());
-    let without_the_setting = Limits::default().stream_header_timeout;
-    let error = tokio::time::timeout(without_the_setting, answer.read_to_end(10))
-        .await
-        .expect("the stream is refused")
-        .unwrap_err();
+    let error =
+        tokio::time::timeout(SOON, answer.read_to_end(10)).await.expect("the stream is refused").unwrap_err();
+    assert!(begun.elapsed() >= stream_header_timeout);
     assert!(
         matches!(&error, quinn::ReadToEndError::Read(quinn::ReadError::Reset(code)) if *code == 1u32.into())
     );

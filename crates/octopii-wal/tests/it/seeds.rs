@@ -46,7 +46,7 @@ pub(crate) fn is_repeating() -> bool {
     *IS.get_or_init(|| std::env::var_os(SEED).is_some())
 }
 
-/// Returns of how many cases a long test runs one.
+/// Returns `n` if a long test runs one in `n` of its cases.
 pub(crate) fn one_in() -> u64 {
     let runs_all = std::env::var_os("OCTOPII_SOAK").is_some() || is_repeating();
     if runs_all { 1 } else { 5 }

@@ -144,12 +144,14 @@ fn proposals_without_consensus_or_quorum_fail() {
         assert!(alone.wal().is_none());
 
         let mut config = cluster.config(2);
-        config.raft.request_timeout = Duration::from_millis(300);
+        // A busy machine can only lengthen a wait, so a longer timeout shows that the setting applies.
+        let default = config.raft.request_timeout;
+        config.raft.request_timeout += Duration::from_secs(1);
         let waiting = OctopiiNode::start(config, &cluster.runtime).await.unwrap();
         let begun = std::time::Instant::now();
         let error = waiting.propose(put("k", "v")).await.unwrap_err();
         assert!(matches!(error, ConsensusError::NoLeader { .. }), "{error}");
-        assert!(begun.elapsed() < cluster.config(2).raft.request_timeout, "the setting has no effect");
+        assert!((default + Duration::from_millis(500)..crate::SOON).contains(&begun.elapsed()));
 
         let unlisted = Config {
             identity: IdentitySource::Identity(cluster.authority.issue(9).unwrap()),

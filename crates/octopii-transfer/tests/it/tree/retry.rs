@@ -49,11 +49,17 @@ fn source(a: &Node) {
     put(&a.tree(), "large", &bytes(12 << 20));
 }
 
+/// Like [`source`], with a file that travels for two more seconds after the first one.
+fn long_source(a: &Node) {
+    source(a);
+    put(&a.tree(), "larger", &bytes(24 << 20));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn directory_transfer_resumes_after_lost_connection() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
-    source(&a);
+    long_source(&a);
     let error = a.transfer.send_tree(b.addr(), a.tree(), once_stored(0, cut(&a, &b))).await.unwrap_err();
     assert!(matches!(error, TransferError::Lost(_)), "{error}");
     // A new name, so that all files are sent again.
@@ -61,7 +67,7 @@ async fn directory_transfer_resumes_after_lost_connection() {
     options.send.name = Some("second".to_owned());
     let report = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap();
     assert!(report.is_complete() && report.retries >= 1, "{report:?}");
-    assert_eq!((report.stored + report.unchanged, report.directories), (21, 2), "{report:?}");
+    assert_eq!((report.stored + report.unchanged, report.directories), (22, 2), "{report:?}");
     assert!(report.stored_before >= 1 && report.unchanged >= report.stored_before, "{report:?}");
     assert!(report.stored_bytes_before >= 1000 * report.stored_before, "{report:?}");
     assert_eq!(read_tree(&b.inbox().join("second")), read_tree(&a.tree()));
@@ -99,14 +105,14 @@ async fn replaced_source_removes_nothing() {
 async fn time_limit_includes_all_attempts() {
     let (a, b) = (Node::new(1), Node::new(2));
     b.open_trees(|inbox| inbox);
-    source(&a);
+    long_source(&a);
     let endpoint = b.endpoint.clone();
     let leave = move || {
         let endpoint = endpoint.clone();
         tokio::spawn(async move { endpoint.close(Duration::from_secs(1)).await });
     };
     let mut options = once_stored(u32::MAX, leave);
-    options.send.timeout = Some(Duration::from_secs(3));
+    options.send.timeout = Some(Duration::from_secs(5));
     let error = a.transfer.send_tree(b.addr(), a.tree(), options).await.unwrap_err();
     assert!(matches!(error, TransferError::Timeout { .. }), "{error}");
 }
