@@ -195,9 +195,37 @@ impl CheckpointStore {
 #[cfg(test)]
 mod tests {
     use octopii_vfs::RealVfs;
+    use octopii_vfs::sim::SimDisk;
 
     use super::*;
     use crate::store::lsm::LsmStore;
+    use crate::store::simulated::SimulatedStore;
+
+    /// With the changes of a checkpoint but the earlier position, a node would apply their commands twice.
+    #[test]
+    fn kill_at_any_call_keeps_changes_and_position_together() {
+        let open = |disk: &SimDisk| {
+            let store = SimulatedStore::open(disk.vfs(), Path::new("/state/store")).unwrap();
+            CheckpointStore::new(Box::new(store), disk.vfs(), Path::new("/state"))
+        };
+        for calls in 0..100 {
+            let disk = SimDisk::with_dir("/state");
+            let mut store = open(&disk);
+            let header = Header { is_store: true, revision: 7, ..Header::default() };
+            let mut changes = Changes::unit(Space::Application.key(b"key"), Some("value".into()));
+            disk.kill_after(calls);
+            let is_written = store.write(header, &mut changes).is_ok();
+
+            let found = open(&disk.after_kill()).latest().unwrap();
+            let has_changes = found.state().get(b"key").unwrap().is_some();
+            assert_eq!(has_changes, found.header.revision == 7, "killed after {calls} calls");
+            if is_written {
+                assert!(has_changes);
+                return;
+            }
+        }
+        panic!("no write has succeeded");
+    }
 
     /// See [`MIN_HEADER`].
     #[test]

@@ -199,5 +199,6 @@ impl Client<'_> {
 
 #[test]
 fn leases_and_locks_survive_chaos() {
-    replay::soak("leases", 24, &[]);
+    // Seed 7 catches the mutant `expiring-leases-are-not-renewed`.
+    replay::soak("leases", 24, &[7]);
 }
