@@ -189,7 +189,8 @@ impl SupplierPlan {
     /// Records that a receiver needs another supplier. Returns the new one.
     pub(crate) fn next_supplier(&mut self, i: usize, why: FailureCode, now: Duration) -> Upstream {
         // A report names no supplier. If this one is about the new supplier after all, a second one follows.
-        let may_be_stale = std::mem::take(&mut self.receivers[i].may_report_loss);
+        let may_report_loss = std::mem::take(&mut self.receivers[i].may_report_loss);
+        let may_be_stale = may_report_loss && now < self.receivers[i].supplier_since + SETTLE;
         if may_be_stale && !matches!(why, FailureCode::DigestMismatch | FailureCode::Protocol) {
             return self.receivers[i].supply;
         }

@@ -254,8 +254,8 @@ fn no_receiver_depends_on_itself() {
     }
 }
 
-#[test]
-fn late_report_of_a_lost_supplier_keeps_the_new_one() {
+/// Returns a chain of three receivers that has just lost the second one.
+fn after_a_lost_relay() -> SupplierPlan {
     let now = Duration::ZERO;
     let mut plan = SupplierPlan::new(3, 1 << 20);
     for i in 0..3 {
@@ -263,6 +263,20 @@ fn late_report_of_a_lost_supplier_keeps_the_new_one() {
         plan.accepted(i, true, 0, now);
     }
     assert_eq!(plan.receiver_lost(1, now), [(2, Upstream::Receiver(0))]);
+    plan
+}
+
+#[test]
+fn late_report_of_a_lost_supplier_keeps_the_new_one() {
+    let now = Duration::ZERO;
+    let mut plan = after_a_lost_relay();
     assert_eq!(plan.next_supplier(2, FailureCode::Cancelled, now), Upstream::Receiver(0));
     assert_eq!(plan.next_supplier(2, FailureCode::Cancelled, now), Upstream::Sender);
+}
+
+#[test]
+fn wrong_bytes_and_later_reports_count_against_the_new_supplier() {
+    for (why, now) in [(FailureCode::DigestMismatch, Duration::ZERO), (FailureCode::Cancelled, SETTLE)] {
+        assert_eq!(after_a_lost_relay().next_supplier(2, why, now), Upstream::Sender, "{why}");
+    }
 }
