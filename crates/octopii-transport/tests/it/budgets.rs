@@ -146,11 +146,22 @@ async fn call(from: &Endpoint, to: SocketAddr, time: Duration) -> (Duration, Dur
     (took[took.len() / 2], took[took.len() * 99 / 100])
 }
 
-/// Sends genuine first packets again and again, from many addresses without an answer, and random bytes
-/// between them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forged_handshakes_are_limited_and_block_no_peer() {
+    flood_with_forged_handshakes().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a process without other tests: just system-tests"]
 async fn forged_handshakes_use_bounded_memory() {
+    let growth = flood_with_forged_handshakes().await;
+    // Without a limit in the endpoint, each attempt would cost about 10 KiB.
+    assert!(growth < 96 << 10, "memory grew by {growth} KiB");
+}
+
+/// Sends genuine first packets again and again, from many addresses without an answer, and random bytes
+/// between them. Checks the endpoint meanwhile, and returns the growth of this process in KiB.
+async fn flood_with_forged_handshakes() -> u64 {
     let authority = ClusterAuthority::generate().unwrap();
     let (a, b) = (endpoint(&authority, 1), endpoint(&authority, 2));
     let mut acceptor = a.acceptor(StreamKind::Rpc).unwrap();
@@ -193,10 +204,9 @@ async fn forged_handshakes_use_bounded_memory() {
         "{sent} forged handshakes: resident {before} KiB before, {after} KiB after; calls p50/p99 {idle:?} before, {flooded:?} during"
     );
     assert!(sent > 500, "sent only {sent} packets");
-    // Without a limit in the endpoint, each attempt would cost about 10 KiB.
-    assert!(after < before + (96 << 10), "memory grew from {before} to {after} KiB");
     assert!(a.open_connections() < 600, "{} handshakes are held", a.open_connections());
     answering.abort();
+    after.saturating_sub(before)
 }
 
 /// Measures the memory of a thousand verified connections to one endpoint, for both ends together.
