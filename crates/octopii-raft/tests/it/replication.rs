@@ -7,7 +7,7 @@ use bytes::Bytes;
 use octopii_raft::{ConsensusError, KvCommand, KvQuery, KvResponse, Proposer, RaftConfig};
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, Node, PATIENCE, eventually, leader, put};
+use crate::cluster::{Cluster, Node, eventually, leader, put};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_accepts_proposals_and_queries() {
@@ -142,7 +142,8 @@ async fn acknowledged_keys_survive_the_leader() {
 async fn requests_without_a_quorum_end_at_their_deadline() {
     // A busy machine can only lengthen a wait, so a longer timeout shows that the setting applies.
     let default = RaftConfig::default().request_timeout;
-    let config = RaftConfig { request_timeout: default + Duration::from_secs(1), ..RaftConfig::default() };
+    let request_timeout = default + Duration::from_secs(1);
+    let config = RaftConfig { request_timeout, ..RaftConfig::default() };
     let (_cluster, mut nodes) = Cluster::of_three(config).await;
     nodes[0].put("k", "v").await.unwrap();
     let last = nodes.remove(leader(&nodes).await);
@@ -157,7 +158,7 @@ async fn requests_without_a_quorum_end_at_their_deadline() {
                 "{error:?}"
             );
             assert!(
-                (default + Duration::from_millis(500)..PATIENCE).contains(&start.elapsed()),
+                (default + Duration::from_millis(500)..2 * request_timeout).contains(&start.elapsed()),
                 "{:?}",
                 start.elapsed()
             );

@@ -223,7 +223,7 @@ fn striped(blocks: usize) -> Vec<u8> {
 
 /// Returns a scene in which the source has a hole for every page of zeroes.
 fn scene(data: &[u8]) -> Scene {
-    let scene = Scene::of(data.to_vec());
+    let scene = Scene::at(Node::new(2).on_disk(), data.to_vec());
     let file = RealVfs.open(&scene.path, OpenMode::ReadWrite).unwrap();
     let pages = data.chunks(PAGE).map(|page| page.iter().all(|byte| *byte == 0));
     let pages: Vec<_> = pages.enumerate().collect();
@@ -263,8 +263,8 @@ async fn interrupted_sparse_file_resumes() {
 /// Relays omit holes, as the sender does.
 #[tokio::test(flavor = "multi_thread")]
 async fn relays_omit_holes() {
-    let a = Node::new(1);
-    let peers: Vec<_> = (2..5).map(Node::new).collect();
+    let a = Node::new(1).on_disk();
+    let peers: Vec<_> = (2..5).map(Node::new).map(Node::on_disk).collect();
     let _inboxes: Vec<_> = peers.iter().map(Node::open_inbox).collect();
     let some = content(2 * BLOCK);
     let source = sparse(&a, "f", 64 * BLOCK, &[(3 * BLOCK + 7, &some), (40 * BLOCK, &some)]);

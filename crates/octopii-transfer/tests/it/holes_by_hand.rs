@@ -45,7 +45,8 @@ fn block(before: &[u8], content: &[u8]) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sparse_blocks_follow_the_documented_format() {
-    let (a, b) = (Node::new(1), Node::new(2));
+    let a = Node::new(1);
+    let b = Node::new(2).on_disk();
     let _arrived = b.open_inbox();
     let mut whole = content(8 * BLOCK + 5000);
     whole[..BLOCK].fill(0);
@@ -82,7 +83,8 @@ async fn sparse_blocks_follow_the_documented_format() {
 /// If an omitted page is not zero, its block is damaged like any other.
 #[tokio::test(flavor = "multi_thread")]
 async fn omitted_content_damages_its_block() {
-    let (a, b) = (Node::new(1), Node::new(2));
+    let a = Node::new(1);
+    let b = Node::new(2).on_disk();
     let _arrived = b.open_inbox();
     let mut whole = content(6 * BLOCK);
     whole[2 * BLOCK..3 * BLOCK].fill(0);
@@ -135,7 +137,8 @@ async fn omitted_content_damages_its_block() {
 /// During a repair, gigabytes of holes can arrive.
 #[tokio::test(flavor = "multi_thread")]
 async fn holes_of_any_length_wait_for_a_repair() {
-    let (a, b) = (Node::new(1), Node::new(2));
+    let a = Node::new(1);
+    let b = Node::new(2).on_disk();
     let _arrived = b.open_inbox();
     let mut whole = vec![0; 100 * BLOCK];
     whole[..BLOCK].copy_from_slice(&content(BLOCK));
@@ -195,7 +198,8 @@ fn block_or_data(before: &[u8], content: &[u8]) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_sparse_blocks_end_the_transfer() {
-    let (a, b) = (Node::new(1), Node::new(2));
+    let a = Node::new(1);
+    let b = Node::new(2).on_disk();
     let _arrived = b.open_inbox();
     let page = content(PAGE);
     let zeroes = Digest::of(&[0; PAGE]);

@@ -32,7 +32,10 @@ fn scene() -> Scene {
 
 impl Scene {
     pub(crate) fn of(data: Vec<u8>) -> Self {
-        let b = Node::new(2);
+        Self::at(Node::new(2), data)
+    }
+
+    pub(crate) fn at(b: Node, data: Vec<u8>) -> Self {
         b.open_inbox();
         let state = tempfile::tempdir().unwrap();
         let path = b.source("source", &data);

@@ -146,12 +146,13 @@ fn proposals_without_consensus_or_quorum_fail() {
         let mut config = cluster.config(2);
         // A busy machine can only lengthen a wait, so a longer timeout shows that the setting applies.
         let default = config.raft.request_timeout;
-        config.raft.request_timeout += Duration::from_secs(1);
+        let timeout = default + Duration::from_secs(1);
+        config.raft.request_timeout = timeout;
         let waiting = OctopiiNode::start(config, &cluster.runtime).await.unwrap();
         let begun = std::time::Instant::now();
         let error = waiting.propose(put("k", "v")).await.unwrap_err();
         assert!(matches!(error, ConsensusError::NoLeader { .. }), "{error}");
-        assert!((default + Duration::from_millis(500)..crate::SOON).contains(&begun.elapsed()));
+        assert!((default + Duration::from_millis(500)..2 * timeout).contains(&begun.elapsed()));
 
         let unlisted = Config {
             identity: IdentitySource::Identity(cluster.authority.issue(9).unwrap()),
