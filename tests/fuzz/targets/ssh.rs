@@ -4,6 +4,7 @@
 
 // The command has no library.
 #[path = "../../../crates/octopii-cli/src/ssh/address.rs"]
+#[expect(dead_code, reason = "only the parser is fuzzed")]
 mod address;
 
 use std::ffi::OsStr;
