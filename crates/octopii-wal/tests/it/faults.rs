@@ -116,6 +116,8 @@ fn fail_every_change(seed: u64, place: &Place) {
 #[test]
 fn every_write_call_fails_once() {
     for_each_seed("every_write_call_fails_once", share_of(40), fail_every_change);
+    // Seed 16 catches the mutant `length-written-again`, which the first fifth misses.
+    fail_every_change(16, &Place::default());
 }
 
 fn fail_every_look(seed: u64, place: &Place) {
