@@ -10,6 +10,7 @@ mod libc_overrides;
 mod links;
 mod member;
 mod network;
+mod receipts;
 mod replay;
 mod scenarios;
 mod simulator;

@@ -46,6 +46,9 @@ const VERSION_WAIT: Duration = Duration::from_millis(500);
 /// The same, where the transfer fails without the answer.
 const OVERLAP_WAIT: Duration = Duration::from_secs(3);
 
+/// Maximum wait for the receipts of large files, after the receiver has confirmed the whole directory.
+const RECEIPT_WAIT: Duration = Duration::from_secs(3);
+
 impl TreeSender {
     /// Sends the directory and waits until all entries have an outcome. Returns the name of the directory at
     /// the receiver, and the digest of the manifest.
@@ -201,6 +204,14 @@ impl TreeSender {
             }
         };
         drop(out);
+        if !worked {
+            // The receipts of large files have their own streams, and can arrive later. They carry the byte counts.
+            tokio::select! {
+                biased;
+                _ = timeout(RECEIPT_WAIT, &mut working) => {}
+                () = connection.closed() => {}
+            }
+        }
         if self.plan.delete && !open.is_extended && self.state.lock().ledger.tally.failed > 0 {
             let why = "nothing was removed, because the version of the receiver needs a transfer without omitted or \
                        failed entries: update it";
