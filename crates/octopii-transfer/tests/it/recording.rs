@@ -64,6 +64,8 @@ struct State {
     rotten: Option<Rot>,
     // Lowest offset of all reads of content.
     lowest_read: Option<u64>,
+    // Reads of content from this offset on hang.
+    readable_below: Option<u64>,
     lies: usize,
     // Number of locks in force, and number of failed attempts to lock.
     held: usize,
@@ -207,6 +209,11 @@ impl RecordingVfs {
         self.0.lock().unwrap().lowest_read
     }
 
+    /// Makes reads of content from this offset on hang, until a call with `None`.
+    pub(crate) fn hang_reads_from(&self, offset: Option<u64>) {
+        self.0.lock().unwrap().readable_below = offset;
+    }
+
     /// Returns the number of wrong reads.
     pub(crate) fn lies(&self) -> usize {
         self.0.lock().unwrap().lies
@@ -299,6 +306,13 @@ impl RecordingVfs {
 
     /// Applies the simulated errors and delays to the result of a read.
     pub(crate) fn read(&self, read: &mut [u8], offset: u64) {
+        // The wait is limited, so that a failed test ends.
+        for _ in 0..12_000 {
+            if read.len() < 64 << 10 || self.0.lock().unwrap().readable_below.is_none_or(|end| offset < end) {
+                break;
+            }
+            std::thread::park_timeout(Duration::from_millis(5));
+        }
         let mut state = self.0.lock().unwrap();
         // Shorter reads are not blocks of content.
         if read.len() >= 64 << 10 {

@@ -413,13 +413,18 @@ impl CutOff {
         let data = content(48 * BLOCK);
         let source = ChunkSource::File(peers[0].source("f", &data));
         let new = Self { state: tempfile::tempdir().unwrap(), peers, data, source };
-        let (first, watch) = (new.sender(1, RealVfs::shared()), Watch::default());
+        // The relay must not finish while the receiver behind it is slow.
+        let disk = RecordingVfs::default();
+        disk.hang_reads_from(Some(40 * BLOCK as u64));
+        let first = new.sender(1, disk.shared());
+        let watch = Watch::default();
         let sending = first.transfer.send_to_all(&new.source, addrs(&new.peers), chain(watch.options()));
         let cutting = async {
             while addrs(&new.peers).into_iter().any(|peer| watch.of(peer).1 < 24 * BLOCK as u64) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             first.endpoint.close(Duration::from_secs(5)).await;
+            disk.hang_reads_from(None);
         };
         tokio::join!(sending, cutting);
         for inbox in new.inboxes() {

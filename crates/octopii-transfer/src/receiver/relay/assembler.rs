@@ -365,6 +365,8 @@ impl RelayAssembler {
             return Err(TransferError::Protocol("no supplier has the content that the sender announced"));
         }
         let need = Need { offset: self.next, why };
-        self.needs.send(need).await.map_err(|_| TransferError::Cancelled)
+        // An error means that the stream has failed. Its reader has the cause, which decides whether the partial file stays.
+        let _ = self.needs.send(need).await;
+        Ok(())
     }
 }
