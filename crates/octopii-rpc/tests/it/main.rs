@@ -13,6 +13,8 @@ mod hostile;
 mod inherited;
 mod lanes;
 mod messages;
+#[path = "../../../octopii/src/testing/ports.rs"]
+mod ports;
 mod reserves;
 mod response_metadata;
 mod retry;
@@ -54,7 +56,8 @@ fn endpoints<const N: usize>(limits: [Limits; N]) -> [Endpoint; N] {
     let mut node = 0;
     limits.map(|limits| {
         node += 1;
-        let options = EndpointOptions { limits, ..EndpointOptions::default() };
+        let bind = ports::free_addresses(1)[0];
+        let options = EndpointOptions { bind, limits, ..EndpointOptions::default() };
         Endpoint::bind(&executor, &authority.issue(node).unwrap(), options).unwrap()
     })
 }

@@ -20,6 +20,8 @@ mod names;
 mod nodes;
 mod older_versions;
 mod pipes;
+#[path = "../../../octopii/src/testing/ports.rs"]
+mod ports;
 mod raw;
 mod receivers_by_hand;
 mod recording;

@@ -160,10 +160,14 @@ pub(crate) fn operators_endpoint(id: u64) -> Endpoint {
     bind(id, PeerRole::Operator, &executor, EndpointOptions::default())
 }
 
-fn bind(id: u64, role: PeerRole, executor: &Executor, options: EndpointOptions) -> Endpoint {
+fn bind(id: u64, role: PeerRole, executor: &Executor, mut options: EndpointOptions) -> Endpoint {
     static AUTHORITY: OnceLock<ClusterAuthority> = OnceLock::new();
     let identity =
         AUTHORITY.get_or_init(|| ClusterAuthority::generate().unwrap()).issue_as(id, role).unwrap();
+    // With port 0, a node of another test could answer in the place of one that has ended.
+    if options.bind == EndpointOptions::default().bind {
+        options.bind = crate::ports::free_addresses(1)[0];
+    }
     Endpoint::bind(executor, &identity, options).unwrap()
 }
 
