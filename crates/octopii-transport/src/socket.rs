@@ -4,6 +4,7 @@ pub(crate) mod batch;
 pub(crate) mod closed_ports;
 pub(crate) mod handshake_limiter;
 pub mod pipe;
+pub(crate) mod read_buffers;
 mod system;
 pub(crate) mod tcp;
 pub(crate) mod tunnels;

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 pub use self::frame::{Kind, decode, encode};
 use super::DatagramSocket;
+use super::read_buffers::ReadBuffers;
 use super::tunnels::Tunnels;
 
 /// Maximum number of bytes that wait for the stream. The window of a connection stops its sender long before.
@@ -45,6 +46,7 @@ pub struct Pipe {
 pub struct Frames<R> {
     reader: R,
     buffer: BytesMut,
+    buffers: ReadBuffers,
     /// Number of bytes in the latest read.
     latest: usize,
 }
@@ -150,7 +152,7 @@ impl DatagramSocket for Pipe {
 impl<R: AsyncRead + Unpin> Frames<R> {
     /// Begins before the first frame.
     pub fn new(reader: R) -> Self {
-        Self { reader, buffer: BytesMut::new(), latest: 0 }
+        Self { reader, buffer: BytesMut::new(), buffers: ReadBuffers::default(), latest: 0 }
     }
 
     /// Returns `None` at the end of the stream. Fails if nothing arrives for `silence`.
@@ -159,9 +161,14 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             if let Some(frame) = decode(&mut self.buffer)? {
                 return Ok(Some(frame));
             }
+            if self.latest >= BUFFER / 4 {
+                // quinn copies each datagram. If the streams read these first, the next ones reuse that memory.
+                tokio::task::yield_now().await;
+            }
             let size = (8 * self.latest).clamp(SMALL_BUFFER, BUFFER);
-            if self.buffer.capacity() - self.buffer.len() < size / 4 {
-                self.buffer.reserve(size);
+            self.buffers.make_room(&mut self.buffer, size);
+            if size < BUFFER {
+                self.buffers.shrink();
             }
             let silent = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer for {silence:?}"));
             self.latest =
