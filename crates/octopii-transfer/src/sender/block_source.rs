@@ -333,10 +333,8 @@ async fn read_stored(
         let others = blocks.try_reserve_many(blocks.capacity().min(QUEUE / 2));
         let permits: Vec<_> = std::iter::once(first).chain(others.into_iter().flatten()).collect();
         let wanted = permits.len();
-        let read = executor
-            .blocking(move || reader.next_blocks(protocol::MAX_BLOCK, wanted).map(|blocks| (reader, blocks)));
         let blocks;
-        (reader, blocks) = read.await?;
+        (reader, blocks) = reader.read(&executor, protocol::MAX_BLOCK, wanted).await?;
         let ended = blocks.len() < wanted;
         permits.into_iter().zip(blocks).for_each(|(permit, block)| permit.send(block));
         if ended {

@@ -1,5 +1,6 @@
 //! Source of a chunk. It is read and hashed block by block.
 
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -7,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use octopii_transport::Executor;
 use octopii_vfs::{DirHandle, FileHandle, FileKind, FileVersion, OpenMode, Timestamp, Vfs, VfsFile};
 
 use crate::digest::PrefixHasher;
@@ -24,6 +26,9 @@ const COARSE_TIME: Duration = Duration::from_secs(2);
 
 /// A [`SecondRead`] begins in the last part of the content, which is this fraction of it.
 const LAST_PART: u64 = 64;
+
+/// Blocks that are read ahead of their hashing.
+const READ_AHEAD: usize = 3;
 
 /// A listed file above this length gets a sample when it is opened, so that it can grow during its transfer. A smaller
 /// one is sent again if it grows, which costs less than a sample of each.
@@ -295,6 +300,10 @@ impl OpenSource {
         }
     }
 
+    fn is_in_last_part(&self, offset: u64) -> bool {
+        self.size.saturating_sub(offset) <= self.size / LAST_PART
+    }
+
     fn hash(&self, hasher: &mut PrefixHasher, range: Range<u64>) -> Result<(), TransferError> {
         for at in range.clone().step_by(MAX_BLOCK as usize) {
             hasher.update(&self.content_at(at, (range.end - at).min(MAX_BLOCK.into()) as usize)?);
@@ -310,7 +319,7 @@ impl OpenSource {
     }
 }
 
-/// Reads and hashes a source from an offset to its end. All functions block the thread.
+/// Reads and hashes a source from an offset to its end. All functions but [`read`](Self::read) block the thread.
 #[derive(Debug)]
 pub(crate) struct BlockReader {
     source: Arc<OpenSource>,
@@ -318,6 +327,8 @@ pub(crate) struct BlockReader {
     offset: u64,
     hasher: PrefixHasher,
     second_read: Option<SecondRead>,
+    /// Content of the blocks from `offset` on.
+    ahead: VecDeque<Bytes>,
 }
 
 /// Proof that a file had the sent content at one moment, for a file whose time cannot show that.
@@ -337,7 +348,14 @@ struct SecondRead {
 impl BlockReader {
     /// Starts at the beginning.
     pub(crate) fn new(source: Arc<OpenSource>, checkpoints: Arc<Checkpoints>) -> Self {
-        Self { source, checkpoints, offset: 0, hasher: PrefixHasher::default(), second_read: None }
+        Self {
+            source,
+            checkpoints,
+            offset: 0,
+            hasher: PrefixHasher::default(),
+            second_read: None,
+            ahead: VecDeque::new(),
+        }
     }
 
     /// Starts at `offset`. If there is no checkpoint for this offset, hashes the content before it first.
@@ -370,6 +388,34 @@ impl BlockReader {
         self.hasher.prefix()
     }
 
+    /// Returns the [next blocks](Self::next_blocks). While one thread hashes them, another one reads those behind them.
+    /// `block_size` must be the same in each call.
+    pub(crate) async fn read(
+        mut self: Box<Self>,
+        executor: &Executor,
+        block_size: u32,
+        wanted: usize,
+    ) -> Result<(Box<Self>, Vec<Block>), TransferError> {
+        let source = Arc::clone(&self.source);
+        let numbers = wanted.max(self.ahead.len())..wanted + READ_AHEAD;
+        let offsets = numbers.map(|number| self.offset + number as u64 * u64::from(block_size));
+        // A `SecondRead` counts on the order of the reads in the last part.
+        let offsets: Vec<_> =
+            offsets.filter(|at| !source.is_in_last_part(at + u64::from(block_size))).collect();
+        let hashing =
+            executor.blocking(move || self.next_blocks(block_size, wanted).map(|blocks| (self, blocks)));
+        if offsets.is_empty() {
+            return hashing.await;
+        }
+        let reading = executor.blocking(move || -> Result<Vec<_>, _> {
+            offsets.into_iter().map(|at| source.content_at(at, block_size as usize)).collect()
+        });
+        let (hashed, read) = tokio::join!(hashing, reading);
+        let (mut reader, blocks) = hashed?;
+        reader.ahead.extend(read?);
+        Ok((reader, blocks))
+    }
+
     /// Reads the next `wanted` blocks. Returns fewer blocks only at the end of the source.
     pub(crate) fn next_blocks(
         &mut self,
@@ -387,7 +433,10 @@ impl BlockReader {
         if len == 0 {
             return Ok(None);
         }
-        let content = self.source.content_at(offset, len)?;
+        let content = match self.ahead.pop_front() {
+            Some(content) => content,
+            None => self.source.content_at(offset, len)?,
+        };
         self.hasher.update(&content);
         self.offset += len as u64;
         if self.offset.is_multiple_of(CHECKPOINT)
@@ -401,7 +450,7 @@ impl BlockReader {
     /// Checks that the content is not a mix of two versions. The check is complete at the end of the content.
     fn check_source(&mut self, block_size: u32) -> Result<(), TransferError> {
         let (source, rest) = (&*self.source, self.source.size - self.offset);
-        if rest > source.size / LAST_PART {
+        if !source.is_in_last_part(self.offset) {
             return Ok(());
         }
         if source.needs_second_read()? && self.second_read.is_none() {
