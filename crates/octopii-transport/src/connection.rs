@@ -1,6 +1,7 @@
 //! Verified connections.
 
 pub(crate) mod activity;
+pub(crate) mod bulk_state;
 pub(crate) mod credit;
 pub(crate) mod queue;
 pub(crate) mod sampler;
@@ -15,19 +16,20 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-
+use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::connection::activity::{Activity, Opened};
+use crate::connection::bulk_state::BulkState;
 use crate::connection::credit::{Credit, RecvAccount, SendAccount};
 use crate::connection::sampler::Sampler;
 use crate::connection::slots::{Class, Slots};
-use crate::connection::stream::lost;
+use crate::connection::stream::{Diverter, lost};
 use crate::socket::canonical;
 use crate::{
-    CertificateHash, Limits, PeerIdentity, RecvStream, RequestQueue, Rights, SendStream, StreamError,
-    StreamKind,
+    CertificateHash, Identity, Limits, PeerIdentity, RecvStream, RequestQueue, Rights, SendStream,
+    StreamError, StreamKind,
 };
 
 /// A connection to a peer with a verified certificate. Clones are handles to the same connection.
@@ -60,6 +62,16 @@ pub(crate) struct State {
     queues: [RequestQueue; StreamKind::ALL.len()],
     attached: OnceLock<Box<dyn Any + Send + Sync>>,
     pub(crate) tcp: OnceLock<OverTcp>,
+    /// The identity that this node has shown in the handshake. The endpoint can have a newer one.
+    pub(crate) own: Arc<Identity>,
+    pub(crate) bulk: BulkState,
+    diverters: Arc<dyn Diverters>,
+}
+
+/// The part of an endpoint that moves streams to bulk connections.
+pub(crate) trait Diverters: std::fmt::Debug + Send + Sync {
+    /// Returns the diverter for a new stream, or `None` if the streams of this connection stay on QUIC.
+    fn for_stream(self: Arc<Self>, connection: &Connection) -> Option<Box<dyn Diverter>>;
 }
 
 /// The TCP connection that carries a connection.
@@ -77,9 +89,9 @@ pub(crate) struct OverTcp {
 pub struct ConnectionStats {
     /// Smoothed round-trip time.
     pub rtt: Duration,
-    /// UDP payload bytes sent.
+    /// Bytes sent, as UDP payload or on bulk connections.
     pub bytes_sent: u64,
-    /// UDP payload bytes received.
+    /// Bytes received, as UDP payload or on bulk connections.
     pub bytes_received: u64,
     /// Packets declared lost.
     pub packets_lost: u64,
@@ -95,6 +107,8 @@ impl Connection {
         (peer, certificate, rights): (PeerIdentity, CertificateHash, Rights),
         dialled: bool,
         limits: &Limits,
+        own: Arc<Identity>,
+        diverters: Arc<dyn Diverters>,
     ) -> Self {
         let now = Instant::now();
         let state = State {
@@ -114,6 +128,9 @@ impl Connection {
             queues: Default::default(),
             attached: OnceLock::new(),
             tcp: OnceLock::new(),
+            own,
+            bulk: BulkState::default(),
+            diverters,
         };
         Self { inner, state: Arc::new(state) }
     }
@@ -216,6 +233,24 @@ impl Connection {
         first: &[u8],
         rest: Bytes,
     ) -> Result<(SendStream, RecvStream), StreamError> {
+        let (mut send, mut recv) = self.open_untyped(class).boxed().await?;
+        self.set_kind(&mut send, &mut recv, kind);
+        let mut head = BytesMut::with_capacity(1 + first.len());
+        head.put_u8(kind as u8);
+        head.put_slice(first);
+        if rest.is_empty() {
+            send.write_chunk(head.freeze()).await?;
+        } else {
+            send.write_chunks(&mut [head.freeze(), rest]).await?;
+        }
+        Ok((send, recv))
+    }
+
+    /// Opens a stream within the share of its class, and writes nothing.
+    pub(crate) async fn open_untyped(
+        &self,
+        class: Option<Class>,
+    ) -> Result<(SendStream, RecvStream), StreamError> {
         let slots = self.state.slots.get_or_init(|| Slots::new(self.state.assumed_streams));
         let slot = match class {
             Some(class) => tokio::select! {
@@ -231,17 +266,18 @@ impl Connection {
             bulk: (class != Some(Class::Call))
                 .then(|| (Arc::clone(&self.state.credit), streams.0.id().into())),
         });
-        let (mut send, mut recv) = self.wrap(streams, opened);
-        send.set_kind(&mut recv, kind);
-        let mut head = BytesMut::with_capacity(1 + first.len());
-        head.put_u8(kind as u8);
-        head.put_slice(first);
-        if rest.is_empty() {
-            send.write_chunk(head.freeze()).await?;
-        } else {
-            send.write_chunks(&mut [head.freeze(), rest]).await?;
+        Ok(self.wrap(streams, opened))
+    }
+
+    /// Prepares both halves of a new stream for their kind.
+    pub(crate) fn set_kind(&self, send: &mut SendStream, recv: &mut RecvStream, kind: StreamKind) {
+        send.set_kind(recv, kind);
+        if matches!(kind, StreamKind::Transfer | StreamKind::Tree)
+            && let Some(diverter) = Arc::clone(&self.state.diverters).for_stream(self)
+        {
+            send.set_diverter(diverter);
+            recv.accept_detours(&self.state.bulk.detours);
         }
-        Ok((send, recv))
     }
 
     fn too_many(&self, limit: usize) -> StreamError {
@@ -257,7 +293,7 @@ impl Connection {
         let (credit, id) = (&self.state.credit, send.id());
         let (sending, receiving) = self.state.activity.stream(opened);
         (
-            SendStream::new(send).counted(sending).with_account(SendAccount::new(credit, id)),
+            SendStream::with_account(send, SendAccount::new(credit, id), Some(sending)),
             RecvStream::new(recv).counted(receiving, RecvAccount::new(credit, id)),
         )
     }
@@ -369,12 +405,12 @@ impl Connection {
 
     /// Returns the recent traffic of all streams, and how long it has waited for the link.
     pub fn link_load(&self) -> crate::LinkLoad {
-        crate::congestion::link_load(&self.inner)
+        self.state.bulk.load().unwrap_or_else(|| crate::congestion::link_load(&self.inner))
     }
 
     /// Returns the current statistics.
     pub fn stats(&self) -> ConnectionStats {
-        let stats = self.inner.stats();
+        let stats = self.all_stats();
         ConnectionStats {
             rtt: stats.path.rtt,
             bytes_sent: stats.udp_tx.bytes,
@@ -383,6 +419,13 @@ impl Connection {
             congestion_window: stats.path.cwnd,
             mtu: stats.path.current_mtu,
         }
+    }
+
+    /// Returns the figures of QUIC. Their bytes include those of bulk connections.
+    pub(crate) fn all_stats(&self) -> quinn::ConnectionStats {
+        let mut stats = self.inner.stats();
+        self.state.bulk.add_to(&mut stats);
+        stats
     }
 
     pub(crate) fn quic(&self) -> &quinn::Connection {

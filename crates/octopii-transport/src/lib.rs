@@ -19,6 +19,7 @@
 
 mod address;
 mod backoff;
+mod bulk;
 mod compat;
 mod congestion;
 mod connection;
@@ -71,3 +72,12 @@ pub use socket::pipe;
 pub use socket::tcp::HEAD_START;
 pub use socket::tcp::Transport;
 pub use socket::tunnels::Tunnels;
+
+/// Items for the other crates of Octopii. They are no part of the API.
+#[doc(hidden)]
+pub mod internal {
+    #[cfg(feature = "fuzzing")]
+    pub use crate::bulk::fuzzing;
+    pub use crate::bulk::{BulkRoute, MemoryLink};
+    pub use crate::monitor::bulk::{BulkTotals, BulkTraffic};
+}

@@ -1,5 +1,6 @@
 //! Events of a node, and the limits that it has reached.
 
+pub(crate) mod bulk;
 pub(crate) mod latency;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -27,12 +28,15 @@ pub struct Monitor {
     /// Each port of the node adds its traffic.
     #[doc(hidden)]
     pub traffic: Traffic<AtomicU64>,
+    /// The part of the traffic that bulk connections have carried.
+    #[doc(hidden)]
+    pub bulk: bulk::BulkTraffic,
 }
 
 /// Everything that has passed the ports of a node.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Traffic<T = u64> {
-    /// Bytes of UDP payload that were sent and received.
+    /// Bytes that QUIC connections have sent and received, with those of their bulk connections.
     pub quic: [T; 2],
     /// Bytes of TCP payload that were sent and received.
     pub http: [T; 2],
@@ -129,7 +133,7 @@ impl EventKind {
 impl Monitor {
     /// Creates a monitor without events and limits.
     pub fn new(node: NodeId) -> Self {
-        Self { node, state: Mutex::default(), traffic: Traffic::default() }
+        Self { node, state: Mutex::default(), traffic: Traffic::default(), bulk: Default::default() }
     }
 
     /// Stores an event and logs it.

@@ -6,6 +6,9 @@ use std::time::{Duration, Instant};
 const MAX_DELIVERED: u64 = 32 << 20;
 const MAX_WAITED: Duration = Duration::from_secs(2);
 
+/// Bytes of a [`Stretch`]. A shaper lets a shorter burst pass at any rate.
+const STRETCH: u64 = 1 << 20;
+
 /// Recent traffic of a connection, returned by [`Connection::link_load`](crate::Connection::link_load).
 ///
 /// If the link limits the sender, `delivered / waited` is the rate of the link. If the sender has little to send,
@@ -19,24 +22,49 @@ pub struct LinkLoad {
     pub waited: Duration,
 }
 
+impl LinkLoad {
+    pub(crate) fn add(&mut self, delivered: u64, waited: Duration) {
+        self.delivered += delivered;
+        self.waited += waited;
+        if self.delivered > MAX_DELIVERED || self.waited > MAX_WAITED {
+            self.delivered /= 2;
+            self.waited /= 2;
+        }
+    }
+}
+
 /// Computes the [`LinkLoad`] from acknowledgements.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct LoadMeter {
     pub(super) load: LinkLoad,
     last_ack: Option<Instant>,
+    stretch: Option<Stretch>,
+    /// Bytes per second in the latest complete stretch.
+    pub(super) proven_rate: f64,
+}
+
+/// Bytes that were both sent and acknowledged since a moment. However late their acknowledgements were, the link has
+/// at least their rate.
+#[derive(Debug, Clone, Copy)]
+struct Stretch {
+    begun: Instant,
+    bytes: u64,
 }
 
 impl LoadMeter {
     /// Records the acknowledgement of a packet that was sent at `sent`.
     pub(super) fn acknowledged(&mut self, now: Instant, sent: Instant, bytes: u64, is_app_limited: bool) {
         let since = self.last_ack.replace(now).map_or(sent, |last| last.max(sent));
-        let load = &mut self.load;
-        load.delivered += bytes;
-        if !is_app_limited {
-            load.waited += now.saturating_duration_since(since);
+        let waited = if is_app_limited { Duration::ZERO } else { now.saturating_duration_since(since) };
+        self.load.add(bytes, waited);
+
+        let stretch = self.stretch.get_or_insert(Stretch { begun: sent, bytes: 0 });
+        if sent >= stretch.begun {
+            stretch.bytes += bytes;
         }
-        if load.delivered > MAX_DELIVERED || load.waited > MAX_WAITED {
-            (load.delivered, load.waited) = (load.delivered / 2, load.waited / 2);
+        if stretch.bytes >= STRETCH {
+            self.proven_rate = stretch.bytes as f64 / (now - stretch.begun).as_secs_f64();
+            *stretch = Stretch { begun: now, bytes: 0 };
         }
     }
 }
@@ -46,6 +74,19 @@ mod tests {
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn late_acknowledgements_prove_no_faster_link() {
+        let mut meter = LoadMeter::default();
+        let start = tokio::time::Instant::now().into_std();
+        // The link carries 100 MB/s, and the acknowledgements of 15 ms arrive together.
+        for packet in 0..1000 {
+            let acknowledged = start + (packet / 15 + 1) * 15 * MS;
+            meter.acknowledged(acknowledged, start + packet * MS, 100_000, false);
+            assert!(meter.proven_rate <= 100e6, "{}", meter.proven_rate);
+        }
+        assert!(meter.proven_rate > 50e6, "{}", meter.proven_rate);
+    }
 
     #[test]
     fn only_the_time_with_waiting_bytes_counts() {

@@ -82,6 +82,18 @@ pub(crate) fn link_load(quic: &quinn::Connection) -> LinkLoad {
     controller.map(|controller| controller.meter.load).unwrap_or_default()
 }
 
+/// Returns a rate that the link has just carried, in bytes per second.
+pub(crate) fn proven_rate(quic: &quinn::Connection) -> f64 {
+    let controller = quic.congestion_state().into_any().downcast::<PathController>();
+    controller.map_or(0.0, |controller| controller.meter.proven_rate)
+}
+
+/// Returns whether calls or heartbeats run beside a transfer, so that its queue must stay short.
+pub(crate) fn is_busy(quic: &quinn::Connection) -> bool {
+    let controller = quic.congestion_state().into_any().downcast::<PathController>();
+    controller.is_ok_and(|controller| controller.is_busy())
+}
+
 /// Counts a write that can wait behind a transfer.
 pub(crate) fn wrote_beside_transfer(quic: &quinn::Connection) {
     if let Ok(controller) = quic.congestion_state().into_any().downcast::<PathController>() {
@@ -156,6 +168,10 @@ struct PathController {
 }
 
 impl PathController {
+    fn is_busy(&self) -> bool {
+        self.was_busy || self.other_writes.load(Relaxed) >= BUSY_WRITES
+    }
+
     /// Returns the maximum number of bytes in flight, apart from the window of the algorithm.
     fn limit(&self) -> u64 {
         let least = MIN_WINDOW_DATAGRAMS * self.mtu;
@@ -164,7 +180,7 @@ impl PathController {
             Some(Step::Pause) => least,
             None => match self.rivals.shared_rtt() {
                 Some(rtt) => self.path.competing_limit(rtt),
-                None if self.was_busy || self.other_writes.load(Relaxed) >= BUSY_WRITES => self.path.limit(),
+                None if self.is_busy() => self.path.limit(),
                 None => self.path.limit_with_slack(),
             },
         }

@@ -202,8 +202,8 @@ pub(crate) struct SendAccount {
     is_transfer: bool,
     /// Whether [`Credit::short_backlog`] applies.
     pub(crate) has_short_backlog: bool,
-    /// Whether this is the stream for the welcome and the reports, the only one with a single direction.
-    is_reporting: bool,
+    /// Whether the stream carries reports about other streams.
+    pub(crate) is_reporting: bool,
     /// Whether the stream can use all of the send window. Unary calls leave an eighth.
     is_urgent: bool,
 }
@@ -217,7 +217,7 @@ impl SendAccount {
             is_bulk: false,
             is_transfer: false,
             has_short_backlog: false,
-            is_reporting: id.dir() == quinn::Dir::Uni,
+            is_reporting: false,
             is_urgent: false,
         }
     }

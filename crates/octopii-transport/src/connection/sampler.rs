@@ -86,8 +86,7 @@ impl Sampler {
         self.lossy.now.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn update(&self, quic: &quinn::Connection, now: Instant) {
-        let stats = quic.stats();
+    pub(crate) fn update(&self, stats: &quinn::ConnectionStats, now: Instant) {
         let mut sample = self.last.lock();
         let millis = u64::try_from(now.duration_since(sample.at).as_millis()).unwrap_or(u64::MAX).max(1);
         let rate = |now: u64, before: u64| now.saturating_sub(before).saturating_mul(1000) / millis;

@@ -34,9 +34,9 @@ pub struct PeerStats {
     pub congestion_window: u64,
     /// Largest UDP payload in use, in bytes.
     pub mtu: u16,
-    /// UDP payload bytes sent.
+    /// Bytes sent, as UDP payload or on bulk connections.
     pub bytes_sent: u64,
-    /// UDP payload bytes received.
+    /// Bytes received, as UDP payload or on bulk connections.
     pub bytes_received: u64,
     /// Packets sent.
     pub packets_sent: u64,
@@ -73,8 +73,8 @@ pub enum Health {
 const LOSSY: f64 = 0.05;
 
 pub(crate) fn describe(connection: &Connection, now: Instant, keep_alive: Duration) -> PeerStats {
-    let (quic, state) = (connection.quic(), connection.state());
-    let stats = quic.stats();
+    let state = connection.state();
+    let stats = connection.all_stats();
     let sample = state.sampler.latest();
     let silent_for = if stats.udp_rx.bytes == sample.received {
         now.duration_since(sample.last_received)

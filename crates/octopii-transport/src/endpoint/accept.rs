@@ -24,7 +24,7 @@ use crate::pool::Dialer;
 use crate::socket::canonical;
 use crate::socket::handshake_limiter::{HandshakeLimiter, HandshakePermit};
 use crate::socket::tunnels::is_carried;
-use crate::{ConnectError, Connection, PeerRole};
+use crate::{ConnectError, Connection, PeerRole, bulk};
 
 /// Error code for refused streams, and for connections with a certificate that names no node of the cluster.
 const REFUSED: u32 = 1;
@@ -87,7 +87,7 @@ async fn sample(shared: Arc<Shared>) {
         tokio::time::sleep(SAMPLE_EVERY).await;
         let now = Instant::now();
         for connection in shared.connections.live() {
-            connection.state().sampler.update(connection.quic(), now);
+            connection.state().sampler.update(&connection.all_stats(), now);
             if connection.rights().has_expired() {
                 connection.close("the certificate has expired");
             }
@@ -142,6 +142,7 @@ async fn accept_connection(
     connections: Arc<Semaphore>,
 ) {
     let remote = carrier.as_ref().map_or(canonical(incoming.remote_address()), |it| it.remote);
+    let identity = Arc::clone(&shared.credentials().identity);
     let accepted = match shared.has_tunnel(incoming.remote_address()) {
         true => incoming.accept_with(Arc::clone(&shared.credentials().in_tunnel)),
         false => incoming.accept(),
@@ -158,7 +159,7 @@ async fn accept_connection(
     drop(handshake);
     let connection = match tls::peer(&quic, &shared.credentials().identity) {
         Ok(found) if found.0.cluster == shared.cluster => {
-            Connection::new(quic.clone(), found, false, &shared.options.limits)
+            Connection::new(quic.clone(), found, false, &shared.options.limits, identity, shared.bulk.clone())
         }
         Ok(_) | Err(_) => {
             return quic.close(REFUSED.into(), b"the certificate does not identify a node of this cluster");
@@ -300,6 +301,11 @@ async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
                 let outcome = timeout(shared.options.limits.stream_header_timeout, echo).await;
                 return tracing::debug!(?outcome, "answered a probe of UDP");
             }
+            Ok(Ok(())) if kind[0] == bulk::FIRST_BYTE => {
+                let Incoming { send, recv, connection } = incoming;
+                // Boxed, so that the task of every other stream stays small.
+                return Box::pin(bulk::receive(&shared.bulk, &connection, send, recv)).await;
+            }
             Ok(Ok(())) => StreamKind::from_byte(kind[0]),
             Ok(Err(_)) | Err(_) => None,
         };
@@ -312,7 +318,7 @@ async fn deliver(shared: Arc<Shared>, mut incoming: Incoming) {
         incoming.send.reset(REFUSED);
         return incoming.recv.stop(REFUSED);
     }
-    incoming.send.set_kind(&mut incoming.recv, kind);
+    incoming.connection.set_kind(&mut incoming.send, &mut incoming.recv, kind);
     if let Err(e) = queue.send_timeout(incoming, shared.options.limits.stream_header_timeout).await {
         if matches!(e, mpsc::error::SendTimeoutError::Timeout(_)) {
             shared.monitor.hit("accept_queue");

@@ -14,7 +14,7 @@ use crate::{EndpointOptions, Identity, IdentityError, Profile, Tunnels, congesti
 /// Identity of an endpoint, and the QUIC configurations made from it.
 #[derive(Debug)]
 pub(super) struct Credentials {
-    pub(super) identity: Identity,
+    pub(super) identity: Arc<Identity>,
     pub(super) client: quinn::ClientConfig,
     /// For connections that begin in a tunnel.
     pub(super) in_tunnel: Arc<quinn::ServerConfig>,
@@ -44,7 +44,10 @@ impl Credentials {
         };
         let mut in_tunnel = server.clone();
         in_tunnel.transport_config(Arc::new(tunnel_config(options, arrivals))).migration(false);
-        Ok((Self { identity: identity.clone(), client, in_tunnel: Arc::new(in_tunnel), join }, server))
+        Ok((
+            Self { identity: Arc::new(identity.clone()), client, in_tunnel: Arc::new(in_tunnel), join },
+            server,
+        ))
     }
 }
 

@@ -85,7 +85,8 @@ impl Shared {
 
     /// Connects to the peer at `addr`, with datagrams to `via`.
     async fn handshake(&self, addr: SocketAddr, via: SocketAddr) -> Result<Dialled, ConnectError> {
-        let mut config = self.credentials().client.clone();
+        let credentials = self.credentials();
+        let mut config = credentials.client.clone();
         if self.has_tunnel(via) {
             config.transport_config(Arc::clone(&self.credentials().in_tunnel.transport));
         }
@@ -103,7 +104,15 @@ impl Shared {
         let (quic, own, welcome) = admitted.await.map_err(|e| connect_error(addr, &e))?;
         let reason = match tls::peer(&quic, &self.credentials().identity) {
             Ok(found) if found.0.cluster == self.cluster => {
-                let connection = Connection::new(quic.clone(), found, true, &self.options.limits);
+                let identity = Arc::clone(&credentials.identity);
+                let connection = Connection::new(
+                    quic.clone(),
+                    found,
+                    true,
+                    &self.options.limits,
+                    identity,
+                    self.bulk.clone(),
+                );
                 return Ok(Dialled { addr, connection, own, welcome, carrier: None, consensus: None });
             }
             Ok(_) => "it belongs to another cluster".to_owned(),

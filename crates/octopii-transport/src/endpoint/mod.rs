@@ -28,6 +28,7 @@ use self::credentials::Credentials;
 use self::revocations::{apply, store, subjects};
 use self::shared::Shared;
 use self::tcp::Tcp;
+use crate::bulk::{Bulk, BulkRoute};
 use crate::connection::stats;
 use crate::endpoint::connections::Connections;
 use crate::endpoint::port::Port;
@@ -102,13 +103,14 @@ impl Endpoint {
         let largest = if is_large { mtu.max(Tunnels::MAX_DATAGRAM) } else { mtu };
         // A simulated network has no TCP.
         let tunnels = tunnels.or_else(|| options.socket.is_none().then(Tunnels::default));
-        let tcp =
-            tunnels.clone().filter(|_| options.socket.is_none()).map(|it| Tcp::new(executor.clone(), it));
+        let monitor = Arc::new(Monitor::new(identity.node_id()));
+        let real_tunnels = tunnels.clone().filter(|_| options.socket.is_none());
+        let bulk = Bulk::new(executor.clone(), Arc::clone(&monitor), bind_addr, real_tunnels.clone());
+        let tcp = real_tunnels.map(|tunnels| Tcp::new(executor.clone(), tunnels, Arc::clone(&bulk)));
         let socket = match &tunnels {
             Some(tunnels) => tunnels.beside(socket, largest),
             None => Ok(socket),
         };
-        let monitor = Arc::new(Monitor::new(identity.node_id()));
         let port = socket.and_then(|socket| Port::new(socket, Arc::clone(&monitor)));
         let port = port.map_err(|source| BindError::Socket { addr: bind_addr, source })?;
         let (credentials, server) = Credentials::new(identity, &options, mtu, &port.arrivals)?;
@@ -159,6 +161,7 @@ impl Endpoint {
             closed_ports,
             tunnels,
             tcp,
+            bulk,
             monitor,
             closing: OnceLock::new(),
             ended: CancellationToken::new(),
@@ -183,6 +186,8 @@ impl Endpoint {
     }
 
     /// Also accepts connections over TCP, at the same address. Does nothing if the endpoint does so already.
+    ///
+    /// On a short and fast path, large transfers in both directions then continue over this port, which costs less CPU time.
     pub fn listen_on_tcp(&self) -> Result<(), BindError> {
         let (shared, addr) = (&self.shared, self.local_addr());
         let failed = |source| BindError::Tcp { addr, source };
@@ -196,13 +201,29 @@ impl Endpoint {
                 limits,
                 Arc::clone(&shared.monitor),
             )));
+            shared.bulk.use_node_port();
         }
         Ok(())
     }
 
     /// Selects what carries the connections that this endpoint dials from now on. Default: [`Transport::Auto`].
+    ///
+    /// Only with the default can a large transfer continue on a TCP connection of its own.
     pub fn set_transport(&self, transport: Transport) {
         self.shared.tcp.iter().for_each(|tcp| *tcp.transport.lock() = transport);
+        self.set_bulk_route(if transport == Transport::Auto { BulkRoute::Dial } else { BulkRoute::Off });
+    }
+
+    /// Selects how new streams get bulk connections. Call it after [`set_transport`](Self::set_transport).
+    #[doc(hidden)]
+    pub fn set_bulk_route(&self, route: BulkRoute) {
+        self.shared.bulk.set_route(route);
+    }
+
+    /// Lets each stream wait for a bulk connection once it exceeds `offset` bytes, on any path. For tests.
+    #[doc(hidden)]
+    pub fn force_bulk_from(&self, offset: u64) {
+        self.shared.bulk.force_from(offset);
     }
 
     /// Returns the address at which the peer of a connection from `remote` is reached. Over TCP, the peer states its port.
@@ -381,7 +402,7 @@ impl Endpoint {
 
     /// Returns the identity that new connections use.
     pub fn identity(&self) -> Identity {
-        self.shared.credentials().identity.clone()
+        Identity::clone(&self.shared.credentials().identity)
     }
 
     /// Puts a revocation in force. The endpoint closes the connections that it covers, refuses new ones, and

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::acceptor::Dispatch;
 use super::credentials::Credentials;
 use super::tcp::Tcp;
+use crate::bulk::Bulk;
 use crate::endpoint::connections::Connections;
 use crate::endpoint::port::Port;
 use crate::join::JoinServer;
@@ -31,6 +32,7 @@ pub(crate) struct Shared {
     pub(super) closed_ports: ClosedPorts,
     pub(super) tunnels: Option<Tunnels>,
     pub(super) tcp: Option<Arc<Tcp>>,
+    pub(super) bulk: Arc<Bulk>,
     /// The connections that were open when the endpoint began to close.
     pub(super) closing: OnceLock<Vec<Connection>>,
     /// Cancelled when the endpoint begins to close, or its runtime ends.

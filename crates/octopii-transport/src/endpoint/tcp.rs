@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use crate::bulk::{self, Bulk};
 use crate::connection::OverTcp;
 use crate::socket::canonical;
 use crate::socket::handshake_limiter::{HandshakeLimiter, HandshakePermit};
@@ -41,6 +42,7 @@ const ENDED: &str = "the TCP connection has ended";
 pub(super) struct Tcp {
     executor: Executor,
     tunnels: Tunnels,
+    bulk: Arc<Bulk>,
     /// Accepted connections before their first handshake, by the addresses of their tunnels.
     waiting: Mutex<BTreeMap<SocketAddr, Carrier>>,
     pub(super) listener: Mutex<Option<JoinHandle<()>>>,
@@ -78,9 +80,9 @@ impl Carrier {
 }
 
 impl Tcp {
-    pub(super) fn new(executor: Executor, tunnels: Tunnels) -> Arc<Self> {
+    pub(super) fn new(executor: Executor, tunnels: Tunnels, bulk: Arc<Bulk>) -> Arc<Self> {
         let (waiting, listener, transport, was_needed, stalls) = Default::default();
-        Arc::new(Self { executor, tunnels, waiting, listener, transport, was_needed, stalls })
+        Arc::new(Self { executor, tunnels, bulk, waiting, listener, transport, was_needed, stalls })
     }
 
     /// Connects from `own` to `remote`.
@@ -128,14 +130,26 @@ impl Tcp {
 
     async fn serve(self: Arc<Self>, stream: TcpStream, remote: SocketAddr, (place, limit): Unverified) {
         let begun = self.executor.now();
-        match timeout(limit, Stream::accept(stream)).await.map_err(io::Error::from).flatten() {
-            Ok((stream, listens)) => {
+        match timeout(limit, self.greet(stream)).await.map_err(io::Error::from).flatten() {
+            Ok(None) => {}
+            Ok(Some((stream, listens))) => {
                 let offer = |carrier: Carrier| drop(self.waiting.lock().insert(carrier.tunnel, carrier));
                 let unverified = (place, limit.saturating_sub(begun.elapsed()));
                 self.carry(stream, (remote, listens), Some(unverified), offer).await;
             }
             Err(e) => tracing::debug!(%remote, "closed a TCP connection: {e}"),
         }
+    }
+
+    /// Reads how an accepted connection begins. Passes a bulk connection on to its stream, and returns `None` for it.
+    async fn greet(&self, stream: TcpStream) -> io::Result<Option<(Stream, u16)>> {
+        let mut first = [0];
+        stream.peek(&mut first).await?;
+        if first[0] == bulk::FIRST_BYTE {
+            self.bulk.admit(stream).await?;
+            return Ok(None);
+        }
+        Stream::accept(stream).await.map(Some)
     }
 
     /// Opens a tunnel, passes it to `opened`, and moves its datagrams until the TCP or the QUIC connection ends.

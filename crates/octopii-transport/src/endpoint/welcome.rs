@@ -72,8 +72,8 @@ impl Welcome {
         let window = u64::from(connection.receive_window());
         credit.pace_reports(window, streams);
         let account = SendAccount::new(&credit, own.id());
-        let mut send = SendStream::new(own).with_account(account);
-        send.set_urgent(PRIORITY);
+        let mut send = SendStream::with_account(own, account, None);
+        send.set_reporting();
         shared.executor.spawn(async move {
             // Both end with the connection.
             let Err(_) = tokio::select! {
@@ -117,9 +117,6 @@ async fn read_number(recv: &mut RecvStream) -> Result<u64, StreamError> {
 
 /// First byte of the welcome.
 const WELCOME: u8 = 1;
-
-/// Reports come before all other streams except revocations.
-const PRIORITY: i32 = 2;
 
 /// Time in which reports collect for the next write.
 const REPORT_PAUSE: Duration = Duration::from_millis(1);

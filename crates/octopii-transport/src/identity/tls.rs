@@ -18,6 +18,13 @@ use crate::{CertificateHash, Identity, IdentityError, PeerIdentity, Rights};
 const ALPN: &[u8] = b"octopii/1";
 
 pub(crate) fn server(identity: &Identity) -> Result<Arc<QuicServerConfig>, IdentityError> {
+    Ok(Arc::new(QuicServerConfig::try_from(server_config(identity, ALPN)?).map_err(unusable)?))
+}
+
+pub(crate) fn server_config(
+    identity: &Identity,
+    protocol: &[u8],
+) -> Result<rustls::ServerConfig, IdentityError> {
     let roots = identity.root_store()?;
     let verifier =
         WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build().map_err(unusable)?;
@@ -27,13 +34,20 @@ pub(crate) fn server(identity: &Identity) -> Result<Arc<QuicServerConfig>, Ident
         .with_client_cert_verifier(verifier)
         .with_single_cert(identity.chain(), identity.key())
         .map_err(unusable)?;
-    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.alpn_protocols = vec![protocol.to_vec()];
     // Without tickets there is no resumption, so every connection verifies the certificates.
     config.send_tls13_tickets = 0;
-    Ok(Arc::new(QuicServerConfig::try_from(config).map_err(unusable)?))
+    Ok(config)
 }
 
 pub(crate) fn client(identity: &Identity) -> Result<Arc<QuicClientConfig>, IdentityError> {
+    Ok(Arc::new(QuicClientConfig::try_from(client_config(identity, ALPN)?).map_err(unusable)?))
+}
+
+pub(crate) fn client_config(
+    identity: &Identity,
+    protocol: &[u8],
+) -> Result<rustls::ClientConfig, IdentityError> {
     let builder = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(unusable)?;
@@ -44,9 +58,9 @@ pub(crate) fn client(identity: &Identity) -> Result<Arc<QuicClientConfig>, Ident
         builder.with_root_certificates(identity.root_store()?)
     };
     let mut config = builder.with_client_auth_cert(identity.chain(), identity.key()).map_err(unusable)?;
-    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.alpn_protocols = vec![protocol.to_vec()];
     config.resumption = Resumption::disabled();
-    Ok(Arc::new(QuicClientConfig::try_from(config).map_err(unusable)?))
+    Ok(config)
 }
 
 /// Returns the identity of the peer, the hash of its certificate and its rights. The handshake has verified the

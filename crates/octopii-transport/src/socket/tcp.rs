@@ -112,14 +112,20 @@ pub(crate) fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(1024)
 }
 
+/// Connects to `to`, from the IP address of `own`.
+pub(crate) async fn connect(own: SocketAddr, to: SocketAddr) -> io::Result<TcpStream> {
+    let socket = open(to)?;
+    let own = canonical(own);
+    if !own.ip().is_unspecified() {
+        socket.bind(with_port(own, 0))?;
+    }
+    socket.connect(to).await
+}
+
 impl Stream {
     /// Connects to `to`, from the IP address of `own`. The port of `own` is the one at which this side is reached.
     pub(crate) async fn dial(own: SocketAddr, to: SocketAddr) -> io::Result<Self> {
-        let (socket, own) = (open(to)?, canonical(own));
-        if !own.ip().is_unspecified() {
-            socket.bind(with_port(own, 0))?;
-        }
-        Self::new(socket.connect(to).await?, Some([HELLO, &own.port().to_le_bytes()].concat()))
+        Self::new(connect(own, to).await?, Some([HELLO, &own.port().to_le_bytes()].concat()))
     }
 
     /// Waits for the first frame of an accepted connection. Returns the port that the other side states as its own.

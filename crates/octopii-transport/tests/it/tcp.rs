@@ -63,7 +63,7 @@ fn paths(endpoint: &Endpoint) -> Vec<bool> {
     endpoint.connections().iter().map(|it| it.over_tcp).collect()
 }
 
-async fn until(condition: impl Fn() -> bool) {
+pub(crate) async fn until(condition: impl Fn() -> bool) {
     let waiting = async {
         while !condition() {
             sleep(Duration::from_millis(10)).await;
@@ -72,7 +72,7 @@ async fn until(condition: impl Fn() -> bool) {
     timeout(PATIENCE, waiting).await.unwrap();
 }
 
-async fn both_ports() -> (UdpSocket, TcpListener) {
+pub(crate) async fn both_ports() -> (UdpSocket, TcpListener) {
     loop {
         let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         if let Ok(tcp) = TcpListener::bind(udp.local_addr().unwrap()).await {

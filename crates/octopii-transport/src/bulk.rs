@@ -1,0 +1,149 @@
+//! Bulk connections: a large transfer continues over TCP where the processor limits QUIC.
+//!
+//! QUIC pays for each packet of 1,400 bytes, and TCP leaves that work to the kernel and the network card. So on a short
+//! and fast path, one direction of a stream takes a *detour* over a TLS connection of its own:
+//!
+//! 1. The [`gauge`] finds that the move would pay. A task takes the stream over ([`sender`]), and keeps writing to QUIC.
+//! 2. Both sides agree on a secret and on ports, over a further QUIC stream ([`control`]).
+//! 3. They dial each other ([`meeting`]), and verify certificates and secret ([`handshake`]).
+//! 4. The sender names the offset at which it leaves QUIC, and writes [`records`]. It keeps each byte until the
+//!    [`receiver`] has confirmed it ([`detour`]).
+//! 5. However the detour ends, the receiver says over QUIC how many bytes it has taken. The rest follows on QUIC.
+//!
+//! A local copy takes the same steps, with a queue in [`memory`] in place of TCP. `docs/formats/bulk.md` has the bytes.
+
+mod control;
+mod detour;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+mod gauge;
+mod handshake;
+mod link;
+mod meeting;
+mod memory;
+mod receiver;
+mod records;
+mod sender;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use self::meeting::Expected;
+pub use self::memory::MemoryLink;
+pub(crate) use self::receiver::receive;
+use crate::{Connection, Executor, Monitor, Tunnels};
+
+/// First byte of a control stream, and of a bulk connection.
+pub(crate) const FIRST_BYTE: u8 = 0xfd;
+
+/// Time limit from the request to a verified connection. It covers one lost SYN.
+const SETUP: Duration = Duration::from_secs(2);
+
+/// The same for a stream that waits for its bulk connection. A test must not depend on the load of its machine.
+const FORCED_SETUP: Duration = Duration::from_secs(10);
+
+/// Maximum number of bulk connections of an endpoint, and beside one QUIC connection. Further streams stay on QUIC.
+const MAX_CONNECTIONS: usize = 64;
+const MAX_PER_PEER: usize = 8;
+
+/// Binds one bulk connection to its control stream.
+type Secret = [u8; 32];
+
+/// How an endpoint gets bulk connections.
+#[derive(Debug, Clone, Default)]
+pub enum BulkRoute {
+    /// All streams stay on QUIC.
+    Off,
+    /// The endpoint dials its peer. It accepts connections only if it listens on TCP anyway.
+    #[default]
+    Dial,
+    /// The endpoint also opens a port for a moment. For a short-lived command.
+    Listen,
+    /// The peer is in the same process, and has a clone of this link.
+    Memory(MemoryLink),
+}
+
+/// What the bulk connections of an endpoint share.
+#[derive(Debug)]
+pub(crate) struct Bulk {
+    executor: Executor,
+    monitor: Arc<Monitor>,
+    bind: SocketAddr,
+    /// `None` in a simulated network, which has no TCP.
+    tunnels: Option<Tunnels>,
+    route: Mutex<BulkRoute>,
+    forced_from: Mutex<Option<u64>>,
+    has_node_port: AtomicBool,
+    expected: Expected,
+    places: Arc<Semaphore>,
+}
+
+impl Bulk {
+    pub(crate) fn new(
+        executor: Executor,
+        monitor: Arc<Monitor>,
+        bind: SocketAddr,
+        tunnels: Option<Tunnels>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            executor,
+            monitor,
+            bind,
+            tunnels,
+            route: Mutex::default(),
+            forced_from: Mutex::default(),
+            has_node_port: AtomicBool::new(false),
+            expected: Expected::default(),
+            places: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+        })
+    }
+
+    pub(crate) fn set_route(&self, route: BulkRoute) {
+        *self.route.lock() = route;
+    }
+
+    pub(crate) fn force_from(&self, offset: u64) {
+        *self.forced_from.lock() = Some(offset);
+    }
+
+    /// Notes that the endpoint listens on TCP, and calls [`admit`](Self::admit).
+    pub(crate) fn use_node_port(&self) {
+        self.has_node_port.store(true, Relaxed);
+    }
+
+    /// Returns the route to the peer of `connection`. TCP needs a direct path over UDP beside it.
+    fn route(&self, connection: &Connection) -> BulkRoute {
+        let is_direct =
+            |tunnels: &Tunnels| !connection.is_tcp() && !tunnels.contains(connection.remote_addr());
+        let route = self.route.lock().clone();
+        match route {
+            BulkRoute::Dial | BulkRoute::Listen if !self.tunnels.as_ref().is_some_and(is_direct) => {
+                BulkRoute::Off
+            }
+            route => route,
+        }
+    }
+
+    fn setup_limit(&self) -> Duration {
+        if self.forced_from.lock().is_some() { FORCED_SETUP } else { SETUP }
+    }
+
+    fn take_place(&self, connection: &Connection) -> Option<Place> {
+        let at_peer = Arc::clone(&connection.state().bulk.open);
+        let beside_peer = Arc::strong_count(&at_peer) - 1;
+        let at_endpoint = Arc::clone(&self.places).try_acquire_owned().ok()?;
+        (beside_peer <= MAX_PER_PEER).then_some(Place { _at_endpoint: at_endpoint, _at_peer: at_peer })
+    }
+}
+
+/// The right to one bulk connection.
+#[derive(Debug)]
+struct Place {
+    _at_endpoint: OwnedSemaphorePermit,
+    _at_peer: Arc<()>,
+}

@@ -1,0 +1,253 @@
+//! Brings about a TCP connection between two peers. Each side listens if it may, and dials if the other one listens.
+//!
+//! The dialling side first writes a *token*, a hash of the secret. It leads the connection to its stream, and keeps
+//! strangers from costing a handshake. It proves nothing, because it is not encrypted.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use ring::digest::{SHA256, digest};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::control::Port;
+use super::{Bulk, BulkRoute, FIRST_BYTE, Secret};
+use crate::Connection;
+use crate::socket::{canonical, tcp, with_port};
+
+/// Connections at a temporary port that have not sent a token yet. A further one closes the oldest.
+const MAX_SILENT: usize = 64;
+
+/// Concurrent handshakes of one meeting. An honest peer causes two at most. Only somebody on the path knows the token
+/// for more, and could as well drop the packets.
+const MAX_HANDSHAKES: usize = 32;
+
+type Token = [u8; 16];
+
+/// The meetings of an endpoint, by the token that each one waits for.
+pub(super) type Expected = Mutex<BTreeMap<Token, mpsc::Sender<TcpStream>>>;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Role {
+    Sender,
+    Receiver,
+}
+
+/// One side of a meeting. Dropping it closes its port, and ends its dial.
+#[derive(Debug)]
+pub(super) struct Meeting {
+    bulk: Arc<Bulk>,
+    local: SocketAddr,
+    remote: SocketAddr,
+    own_token: Token,
+    peer_token: Token,
+    port: Port,
+    arrived: mpsc::Sender<TcpStream>,
+    arrivals: mpsc::Receiver<TcpStream>,
+    tasks: Vec<AbortOnDropHandle<()>>,
+}
+
+impl Bulk {
+    /// Reads the token of an accepted connection, and passes the connection to its meeting.
+    pub(crate) async fn admit(&self, mut socket: TcpStream) -> io::Result<()> {
+        let mut token = Token::default();
+        socket.read_exact(&mut token).await?;
+        let meeting = self.expected.lock().get(&token).cloned();
+        let meeting = meeting.ok_or_else(|| io::Error::other("no stream expects this bulk connection"))?;
+        meeting.try_send(socket).map_err(io::Error::other)
+    }
+}
+
+impl Meeting {
+    /// Begins to listen, if the endpoint may.
+    pub(super) fn open(bulk: &Arc<Bulk>, connection: &Connection, secret: &Secret, role: Role) -> Self {
+        let (arrived, arrivals) = mpsc::channel(MAX_HANDSHAKES);
+        let other = match role {
+            Role::Sender => Role::Receiver,
+            Role::Receiver => Role::Sender,
+        };
+        let mut meeting = Self {
+            bulk: Arc::clone(bulk),
+            local: local_addr(bulk.bind, connection),
+            remote: connection.remote_addr(),
+            own_token: token(secret, role),
+            peer_token: token(secret, other),
+            port: Port::None,
+            arrived,
+            arrivals,
+            tasks: Vec::new(),
+        };
+        bulk.expected.lock().insert(meeting.peer_token, meeting.arrived.clone());
+        if bulk.has_node_port.load(Relaxed) {
+            meeting.port = Port::Same;
+        } else if matches!(bulk.route(connection), BulkRoute::Listen)
+            && let Err(error) = meeting.listen()
+        {
+            tracing::debug!("cannot listen for a bulk connection: {error}");
+        }
+        meeting
+    }
+
+    pub(super) fn port(&self) -> Port {
+        self.port
+    }
+
+    fn listen(&mut self) -> io::Result<()> {
+        let listener = tcp::listen(with_port(self.local, 0))?;
+        self.port = Port::Temporary(listener.local_addr()?.port());
+        self.spawn(accept(Arc::clone(&self.bulk), listener, self.remote.ip()));
+        Ok(())
+    }
+
+    /// Begins to dial `port` at the IP address of the peer. Fails if neither side listens.
+    pub(super) fn dial(&mut self, port: Port) -> io::Result<()> {
+        let to = match port {
+            Port::None if self.port == Port::None => {
+                return Err(io::Error::other("neither side listens on TCP"));
+            }
+            Port::None => return Ok(()),
+            Port::Same => self.remote,
+            Port::Temporary(port) => with_port(self.remote, port),
+        };
+        let Self { local, own_token, .. } = *self;
+        let arrived = self.arrived.clone();
+        self.spawn(async move {
+            let mut socket = tcp::connect(local, to).await?;
+            socket.write_all(&own_token).await?;
+            arrived.send(socket).await.map_err(io::Error::other)
+        });
+        Ok(())
+    }
+
+    /// Waits for the first connection that passes `verify`. The caller limits the time.
+    pub(super) async fn first<T, F>(mut self, verify: impl Fn(TcpStream) -> F) -> T
+    where
+        F: Future<Output = io::Result<T>>,
+    {
+        let mut handshakes = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                Some(socket) = self.arrivals.recv(), if handshakes.len() < MAX_HANDSHAKES => {
+                    handshakes.push(verify(socket));
+                }
+                Some(outcome) = handshakes.next() => match outcome {
+                    Ok(verified) => return verified,
+                    Err(error) => tracing::debug!(peer = %self.remote, "closed a bulk connection: {error}"),
+                },
+            }
+        }
+    }
+
+    fn spawn(&mut self, direction: impl Future<Output = io::Result<()>> + Send + 'static) {
+        let peer = self.remote;
+        let task = self.bulk.executor.spawn(async move {
+            if let Err(error) = direction.await {
+                tracing::debug!(%peer, "no bulk connection in one direction: {error}");
+            }
+        });
+        self.tasks.push(AbortOnDropHandle::new(task));
+    }
+}
+
+impl Drop for Meeting {
+    fn drop(&mut self) {
+        self.bulk.expected.lock().remove(&self.peer_token);
+    }
+}
+
+/// Accepts the connections from `peer` at a temporary port.
+async fn accept(bulk: Arc<Bulk>, listener: TcpListener, peer: IpAddr) -> io::Result<()> {
+    let mut silent = VecDeque::new();
+    loop {
+        let (socket, from) = match listener.accept().await {
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
+            accepted => accepted?,
+        };
+        if canonical(from).ip() != peer {
+            continue;
+        }
+        if silent.len() == MAX_SILENT {
+            silent.pop_front();
+        }
+        let shared = Arc::clone(&bulk);
+        silent.push_back(AbortOnDropHandle::new(
+            bulk.executor.spawn(async move { shared.admit(socket).await }),
+        ));
+        // The new task reads its token before further connections can displace it.
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Returns the address under which the peer knows this side, as far as it is known. A machine can have several.
+fn local_addr(bind: SocketAddr, connection: &Connection) -> SocketAddr {
+    let Some(ip) = connection.quic().local_ip() else { return bind };
+    // A link-local address needs the interface, which the address of the peer has too.
+    let mut local = connection.remote_addr();
+    local.set_ip(ip.to_canonical());
+    local
+}
+
+/// Returns the token with which the side with this role dials.
+fn token(secret: &Secret, role: Role) -> Token {
+    let hash = digest(&SHA256, &[&secret[..], &[role as u8]].concat());
+    let mut token: Token = *hash.as_ref().first_chunk().expect("16 of 32 bytes");
+    token[0] = FIRST_BYTE;
+    token
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::{Executor, Monitor};
+
+    const PATIENCE: Duration = Duration::from_secs(60);
+    const TOKEN: Token = [FIRST_BYTE; 16];
+
+    fn listen_for(peer: [u8; 4]) -> (SocketAddr, mpsc::Receiver<TcpStream>) {
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let bind = SocketAddr::from(([127, 0, 0, 1], 0));
+        let bulk = Bulk::new(executor.clone(), Arc::new(Monitor::new(1)), bind, None);
+        let (arrived, arrivals) = mpsc::channel(1);
+        bulk.expected.lock().insert(TOKEN, arrived);
+        let listener = tcp::listen(bind).unwrap();
+        let addr = listener.local_addr().unwrap();
+        executor.spawn(accept(bulk, listener, peer.into()));
+        (addr, arrivals)
+    }
+
+    #[tokio::test]
+    async fn strangers_cannot_keep_the_peer_from_a_temporary_port() {
+        let (addr, mut arrivals) = listen_for([127, 0, 0, 1]);
+        let mut strangers = Vec::new();
+        for _ in 0..MAX_SILENT + 5 {
+            strangers.push(TcpStream::connect(addr).await.unwrap());
+        }
+        strangers[MAX_SILENT].write_all(&[1; 16]).await.unwrap();
+        let mut peer = TcpStream::connect(addr).await.unwrap();
+        peer.write_all(&TOKEN).await.unwrap();
+        let arrived = timeout(PATIENCE, arrivals.recv()).await.unwrap().unwrap();
+        assert_eq!(arrived.peer_addr().unwrap(), peer.local_addr().unwrap());
+        for closed in [0, MAX_SILENT] {
+            timeout(PATIENCE, strangers[closed].read_u8()).await.unwrap().unwrap_err();
+        }
+    }
+
+    #[tokio::test]
+    async fn temporary_port_closes_connections_from_another_address() {
+        let (addr, _arrivals) = listen_for([127, 0, 0, 2]);
+        let mut stranger = TcpStream::connect(addr).await.unwrap();
+        timeout(PATIENCE, stranger.read_u8()).await.unwrap().unwrap_err();
+    }
+}

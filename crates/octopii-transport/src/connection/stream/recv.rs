@@ -1,0 +1,269 @@
+//! The receiving half of a stream.
+
+use std::pin::pin;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use tokio::io::AsyncReadExt;
+
+use super::detours::{DetourReader, Detours, Read};
+use super::{StreamError, read_error};
+use crate::connection::activity::InUse;
+use crate::connection::credit::RecvAccount;
+
+/// Length of a frame header in bytes.
+const HEADER: usize = 4;
+
+/// Maximum length of frames that are copied out of the received data. Otherwise, a small frame would keep 64
+/// KiB of datagrams in memory.
+const COPIED: usize = 16 << 10;
+
+/// Maximum number of bytes per read from quinn, which locks the connection meanwhile.
+const READ_STEP: usize = 64 << 10;
+
+/// Receiving half of a stream. Dropping it makes the peer stop sending.
+#[derive(Debug)]
+pub struct RecvStream {
+    inner: quinn::RecvStream,
+    account: Option<RecvAccount>,
+    _in_use: Option<InUse>,
+    // Number of bytes read from QUIC.
+    offset: u64,
+    detours: DetourReader,
+    // Bytes received but not read yet, as they arrived. Empty while `partial` contains data.
+    ready: Bytes,
+    // Start of a frame that arrived in several pieces, and the bytes after it.
+    partial: BytesMut,
+}
+
+impl RecvStream {
+    pub(crate) fn new(inner: quinn::RecvStream) -> Self {
+        Self {
+            inner,
+            account: None,
+            ready: Bytes::new(),
+            partial: BytesMut::new(),
+            _in_use: None,
+            offset: 0,
+            detours: DetourReader::default(),
+        }
+    }
+
+    /// Counts the stream as open until it is dropped.
+    pub(crate) fn counted(self, in_use: InUse, account: RecvAccount) -> Self {
+        Self { _in_use: Some(in_use), account: Some(account), ..self }
+    }
+
+    /// Reports to the peer how far this side has read. The counterpart of [`SendStream::set_bulk`](crate::SendStream::set_bulk).
+    pub fn set_bulk(&mut self) {
+        if let Some(account) = &mut self.account {
+            account.set_bulk();
+        }
+    }
+
+    /// Lets the peer continue the stream on a bulk connection.
+    pub(crate) fn accept_detours(&mut self, detours: &Detours) {
+        self.detours = detours.register(self.inner.id().into());
+    }
+
+    /// Returns the next bytes that arrive. Those of a detour can exceed `max`.
+    async fn receive(&mut self, max: usize) -> Result<Option<Bytes>, StreamError> {
+        let read = self.detours.or_quic(self.offset, pin!(self.inner.read_chunk(max, true))).await;
+        match read {
+            Read::Detour(bytes) => Ok(Some(bytes)),
+            Read::Quic(chunk) => {
+                let chunk = chunk.map_err(read_error)?;
+                Ok(chunk.map(|chunk| chunk.bytes).inspect(|bytes| self.count(bytes.len())))
+            }
+        }
+    }
+
+    fn count(&mut self, bytes: usize) {
+        self.offset += bytes as u64;
+        if let Some(account) = &mut self.account {
+            account.read(bytes);
+        }
+    }
+
+    /// Returns the next bytes without copying them, at most `max`. Returns `None` at the end of the stream.
+    /// Cancel-safe.
+    pub async fn read_chunk(&mut self, max: usize) -> Result<Option<Bytes>, StreamError> {
+        if !self.partial.is_empty() {
+            let n = self.partial.len().min(max);
+            return Ok(Some(self.partial.split_to(n).freeze()));
+        }
+        if self.ready.is_empty() {
+            let Some(bytes) = self.receive(max).await? else { return Ok(None) };
+            self.ready = bytes;
+        }
+        let n = self.ready.len().min(max);
+        Ok(Some(self.ready.split_to(n)))
+    }
+
+    /// Fills `parts` with the buffers that have arrived, in order. Returns the number of filled parts, or
+    /// `None` at the end of the stream.
+    ///
+    /// Waits until it can fill at least one part, unless `parts` is empty. Cheaper per byte than
+    /// [`read_chunk`](Self::read_chunk), but the buffers have no maximum length. Cancel-safe.
+    pub async fn read_chunks(&mut self, parts: &mut [Bytes]) -> Result<Option<usize>, StreamError> {
+        if parts.is_empty() {
+            return Ok(Some(0));
+        }
+        if self.received().is_empty() {
+            let read = self.detours.or_quic(self.offset, pin!(self.inner.read_chunks(parts))).await;
+            match read {
+                Read::Detour(bytes) => self.ready = bytes,
+                Read::Quic(filled) => {
+                    let filled = filled.map_err(read_error)?;
+                    return Ok(
+                        filled.inspect(|filled| self.count(parts[..*filled].iter().map(Bytes::len).sum()))
+                    );
+                }
+            }
+        }
+        parts[0] = if self.partial.is_empty() {
+            std::mem::take(&mut self.ready)
+        } else {
+            self.partial.split().freeze()
+        };
+        Ok(Some(1))
+    }
+
+    /// Fills `out`. Fails with [`StreamError::UnexpectedEnd`] if the stream ends before that. Not
+    /// cancel-safe.
+    pub async fn read_exact(&mut self, mut out: &mut [u8]) -> Result<(), StreamError> {
+        while !out.is_empty() {
+            self.read_into(&mut out).await?;
+        }
+        Ok(())
+    }
+
+    /// Copies the bytes that have arrived to `out`, which must have room for at least one. Fails at the end of the stream.
+    /// Cancel-safe.
+    #[doc(hidden)]
+    pub async fn read_into(&mut self, out: &mut (dyn BufMut + Send)) -> Result<(), StreamError> {
+        if self.received().is_empty() {
+            let mut room = out.limit(READ_STEP);
+            let read = self.detours.or_quic(self.offset, pin!(self.inner.read_buf(&mut room))).await;
+            match read {
+                Read::Detour(bytes) => self.ready = bytes,
+                Read::Quic(read) => return self.count_copied(read),
+            }
+        }
+        let earlier = self.read_chunk(out.remaining_mut()).await?.ok_or(StreamError::UnexpectedEnd)?;
+        out.put_slice(&earlier);
+        Ok(())
+    }
+
+    /// Takes the result of a read that copies many packets under one lock of the connection.
+    fn count_copied(&mut self, read: std::io::Result<usize>) -> Result<(), StreamError> {
+        let other = |e: std::io::Error| StreamError::ConnectionLost(e.to_string());
+        let len = read.map_err(|e| e.downcast().map_or_else(other, read_error))?;
+        self.count(len);
+        if len == 0 { Err(StreamError::UnexpectedEnd) } else { Ok(()) }
+    }
+
+    /// Returns the length of the next frame in bytes, without reading the frame. Returns `None` at the end of
+    /// the stream. Cancel-safe.
+    ///
+    /// Fails with [`StreamError::FrameTooLarge`] if the frame is longer than `limit` bytes.
+    pub async fn frame_len(&mut self, limit: usize) -> Result<Option<usize>, StreamError> {
+        loop {
+            let mut received = self.received();
+            if received.len() >= HEADER {
+                let len = received.get_u32_le() as usize;
+                return if len > limit {
+                    Err(StreamError::FrameTooLarge { len: len as u64, limit })
+                } else {
+                    Ok(Some(len))
+                };
+            }
+            if !self.fill().await? {
+                return if self.received().is_empty() { Ok(None) } else { Err(StreamError::UnexpectedEnd) };
+            }
+        }
+    }
+
+    /// Reads the next frame. Returns `None` at the end of the stream. Cancel-safe: the next call continues
+    /// with the bytes that have arrived.
+    ///
+    /// If the frame is longer than `limit` bytes, fails with [`StreamError::FrameTooLarge`] before reading
+    /// its content. Memory grows with the received bytes, and the announced length alone takes at most 64 KiB.
+    pub async fn read_frame(&mut self, limit: usize) -> Result<Option<Bytes>, StreamError> {
+        let Some(len) = self.frame_len(limit).await? else { return Ok(None) };
+        while let missing @ 1.. = (HEADER + len).saturating_sub(self.received().len()) {
+            if len > COPIED {
+                let step = missing.min(READ_STEP);
+                // Room for a whole step saves the copies of a buffer that grows with each packet.
+                self.partial.reserve(self.ready.len() + step);
+                self.partial.extend_from_slice(&std::mem::take(&mut self.ready));
+                let mut room = (&mut self.partial).limit(step);
+                let read = self.detours.or_quic(self.offset, pin!(self.inner.read_buf(&mut room))).await;
+                match read {
+                    Read::Detour(bytes) => self.partial.extend_from_slice(&bytes),
+                    Read::Quic(read) => self.count_copied(read)?,
+                }
+            } else if !self.fill().await? {
+                return Err(StreamError::UnexpectedEnd);
+            }
+        }
+        Ok(Some(self.take_frame(len)))
+    }
+
+    /// Returns the next frame if it has arrived completely. Never waits.
+    ///
+    /// Also returns `None` if the frame is too long or the stream has ended. [`read_frame`](Self::read_frame)
+    /// reports these cases.
+    pub fn received_frame(&mut self, limit: usize) -> Option<Bytes> {
+        let mut received = self.received();
+        let len = received.try_get_u32_le().ok()? as usize;
+        if len > limit || received.len() < len {
+            return None;
+        }
+        Some(self.take_frame(len))
+    }
+
+    /// Removes the next frame, which has arrived completely, from the received bytes.
+    fn take_frame(&mut self, len: usize) -> Bytes {
+        if len <= COPIED {
+            let copied = Bytes::copy_from_slice(&self.received()[HEADER..HEADER + len]);
+            if self.partial.is_empty() {
+                self.ready.advance(HEADER + len);
+            } else {
+                self.partial.advance(HEADER + len);
+            }
+            return copied;
+        }
+        if self.partial.is_empty() {
+            self.ready.advance(HEADER);
+            self.ready.split_to(len)
+        } else {
+            self.partial.advance(HEADER);
+            self.partial.split_to(len).freeze()
+        }
+    }
+
+    fn received(&self) -> &[u8] {
+        if self.partial.is_empty() { &self.ready } else { &self.partial }
+    }
+
+    /// Waits for more bytes. Returns `false` at the end of the stream. Copies the new bytes only if earlier
+    /// ones are still unread.
+    async fn fill(&mut self) -> Result<bool, StreamError> {
+        let Some(chunk) = self.receive(READ_STEP).await? else { return Ok(false) };
+        if self.received().is_empty() {
+            self.ready = chunk;
+        } else {
+            let ready = std::mem::take(&mut self.ready);
+            self.partial.extend_from_slice(&ready);
+            self.partial.extend_from_slice(&chunk);
+        }
+        Ok(true)
+    }
+
+    /// Makes the peer stop sending. The peer receives [`StreamError::Stopped`] with this code.
+    pub fn stop(&mut self, code: u32) {
+        self.detours = DetourReader::default();
+        // An error means that the stream has already ended.
+        let _ = self.inner.stop(code.into());
+    }
+}

@@ -1,0 +1,224 @@
+//! The sending half of a stream.
+
+use std::fmt;
+use std::num::NonZeroU64;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::FutureExt;
+
+use super::backlog::{self, Backlog, Feed, Owner};
+use super::quic_send::QuicSend;
+use super::{DEFAULT_PRIORITY, RecvStream, StreamError, StreamKind};
+use crate::connection::activity::InUse;
+use crate::connection::credit::SendAccount;
+
+/// Reports come before all other streams except revocations.
+const REPORT_PRIORITY: i32 = 2;
+
+/// Sending half of a stream.
+///
+/// If it is dropped before [`finish`](Self::finish), the stream is reset. The peer then receives an error,
+/// not a truncated message that looks complete.
+#[derive(Debug)]
+pub struct SendStream {
+    route: Route,
+    diverter: Option<Box<dyn Diverter>>,
+}
+
+#[derive(Debug)]
+enum Route {
+    Quic(QuicSend),
+    /// A task owns the QUIC stream. If a bulk connection breaks, it can repeat bytes while nobody writes.
+    Task(Feed),
+}
+
+/// Moves one stream to a bulk connection.
+pub(crate) trait Diverter: fmt::Debug + Send + Sync {
+    /// Notes that the stream will end at about this offset.
+    fn expect_end(&mut self, end: u64);
+
+    /// Returns whether a bulk connection can pay for a stream with this rate, in bytes per second.
+    fn pays_at(&self, rate: u64) -> bool;
+
+    /// Measures the path, for a stream that reaches `offset` with its next write. Returns whether to try a bulk connection.
+    fn check_path(&mut self, offset: u64) -> bool;
+
+    /// Starts the task that sends the rest of the stream.
+    fn take_over(self: Box<Self>, quic: QuicSend, backlog: Backlog, owner: Owner);
+}
+
+impl SendStream {
+    pub(crate) fn new(inner: quinn::SendStream) -> Self {
+        Self { route: Route::Quic(QuicSend::new(inner, None, None)), diverter: None }
+    }
+
+    /// With `in_use`, the stream counts as open until it is dropped.
+    pub(crate) fn with_account(
+        inner: quinn::SendStream,
+        account: SendAccount,
+        in_use: Option<InUse>,
+    ) -> Self {
+        Self { route: Route::Quic(QuicSend::new(inner, Some(account), in_use)), diverter: None }
+    }
+
+    fn account(&mut self) -> Option<&mut SendAccount> {
+        match &mut self.route {
+            Route::Quic(quic) => quic.account.as_mut(),
+            Route::Task(_) => None,
+        }
+    }
+
+    /// Declares that the peer can leave the following bytes unread for a long time. They then leave a part of
+    /// the connection's windows to consensus and unary calls. The peer must call [`RecvStream::set_bulk`]
+    /// before it reads them.
+    ///
+    /// Streams of messages and transfers are bulk streams from their start.
+    pub fn set_bulk(&mut self) {
+        if let Some(account) = self.account() {
+            account.set_bulk();
+        }
+    }
+
+    /// Makes the writes of a bulk stream wait while the peer has more unread bytes than a short path needs.
+    /// For a slow reader, they would only take memory on both sides. Call this before the content.
+    #[doc(hidden)]
+    pub fn limit_backlog(&mut self) {
+        if let Some(account) = self.account() {
+            account.has_short_backlog = true;
+        }
+    }
+
+    /// Sets a high priority, and permits the whole send window.
+    fn set_urgent(&mut self, priority: i32) {
+        self.set_priority(priority);
+        if let Some(account) = self.account() {
+            account.set_urgent();
+        }
+    }
+
+    /// Marks a stream with reports about other streams. They are urgent, but no sign of calls beside a transfer.
+    pub(crate) fn set_reporting(&mut self) {
+        self.set_urgent(REPORT_PRIORITY);
+        if let Some(account) = self.account() {
+            account.is_reporting = true;
+        }
+    }
+
+    pub(crate) fn set_diverter(&mut self, diverter: Box<dyn Diverter>) {
+        self.diverter = Some(diverter);
+    }
+
+    /// States the rate limit of the content, in bytes per second. With a low one, the stream stays on QUIC.
+    #[doc(hidden)]
+    pub fn expect_rate(&mut self, limit: Option<NonZeroU64>) {
+        if let Some(limit) = limit {
+            self.diverter.take_if(|diverter| !diverter.pays_at(limit.get()));
+        }
+    }
+
+    /// States that about `len` more bytes will follow. A short stream then does not dial a bulk connection.
+    #[doc(hidden)]
+    pub fn expect_bytes(&mut self, len: u64) {
+        if let (Route::Quic(quic), Some(diverter)) = (&self.route, &mut self.diverter) {
+            diverter.expect_end(quic.written().saturating_add(len));
+        }
+    }
+
+    /// Writes all of `data`, and waits for flow control. Not cancel-safe: a dropped call may have written a
+    /// part.
+    pub async fn write_all(&mut self, data: &[u8]) -> Result<(), StreamError> {
+        self.write_chunk(Bytes::copy_from_slice(data)).await
+    }
+
+    /// Writes a buffer without copying it. Not cancel-safe.
+    pub async fn write_chunk(&mut self, data: Bytes) -> Result<(), StreamError> {
+        self.write_chunks(&mut [data]).await
+    }
+
+    /// Writes several buffers in order without copying them. Not cancel-safe.
+    pub async fn write_chunks(&mut self, data: &mut [Bytes]) -> Result<(), StreamError> {
+        self.divert_if_due(data);
+        match &mut self.route {
+            Route::Quic(quic) => quic.write_chunks(data).await,
+            Route::Task(feed) => feed.write_chunks(data).boxed().await,
+        }
+    }
+
+    fn divert_if_due(&mut self, data: &[Bytes]) {
+        let Route::Quic(quic) = &self.route else { return };
+        let written = quic.written();
+        let offset = written + data.iter().map(|part| part.len() as u64).sum::<u64>();
+        let Some(diverter) = self.diverter.take_if(|diverter| diverter.check_path(offset)) else { return };
+        let (feed, backlog, owner) = backlog::channel(written);
+        if let Route::Quic(quic) = std::mem::replace(&mut self.route, Route::Task(feed)) {
+            diverter.take_over(quic, backlog, owner);
+        }
+    }
+
+    /// Writes a frame: its length as a little-endian `u32`, then its bytes. Not cancel-safe.
+    pub async fn write_frame(&mut self, frame: &[u8]) -> Result<(), StreamError> {
+        let len = u32::try_from(frame.len())
+            .map_err(|_| StreamError::FrameTooLarge { len: frame.len() as u64, limit: u32::MAX as usize })?;
+        let mut whole = BytesMut::with_capacity(4 + frame.len());
+        whole.put_u32_le(len);
+        whole.put_slice(frame);
+        self.write_chunk(whole.freeze()).await
+    }
+
+    /// Ends the stream. The peer still receives all data written before.
+    pub fn finish(&mut self) -> Result<(), StreamError> {
+        self.diverter = None;
+        match &mut self.route {
+            Route::Quic(quic) => quic.finish(),
+            Route::Task(feed) => feed.finish(),
+        }
+    }
+
+    /// Aborts the stream. The peer receives [`StreamError::Reset`] with this code.
+    pub fn reset(&mut self, code: u32) {
+        self.diverter = None;
+        match &mut self.route {
+            Route::Quic(quic) => quic.reset(code),
+            Route::Task(feed) => feed.reset(code),
+        }
+    }
+
+    /// Sets the priority on a busy connection. Streams with higher values send first. Raft starts with 1,
+    /// calls and messages with 0, transfers with -1.
+    pub fn set_priority(&self, priority: i32) {
+        match &self.route {
+            Route::Quic(quic) => quic.set_priority(priority),
+            Route::Task(feed) => feed.set_priority(priority),
+        }
+    }
+
+    /// Sets the priority of a stream of this kind, and the share of the windows for both halves.
+    pub(crate) fn set_kind(&mut self, recv: &mut RecvStream, kind: StreamKind) {
+        match kind {
+            StreamKind::Rpc => {}
+            StreamKind::Raft => self.set_urgent(kind.priority()),
+            StreamKind::Message | StreamKind::Transfer | StreamKind::Tree => {
+                if kind.priority() != DEFAULT_PRIORITY {
+                    self.set_priority(kind.priority());
+                }
+                if let Some(account) = self.account().filter(|_| kind != StreamKind::Message) {
+                    account.set_transfer();
+                }
+                self.set_bulk();
+                recv.set_bulk();
+            }
+        }
+    }
+
+    /// Waits until the peer's transport has received everything up to [`finish`](Self::finish), then returns
+    /// `None`. If the peer stops reading before that, returns its error code.
+    ///
+    /// The application of the peer may not have read the data yet. A long stream can exceed the peer's buffers, and then
+    /// waits for that application. Cancel-safe.
+    pub async fn stopped(&mut self) -> Result<Option<u32>, StreamError> {
+        match &mut self.route {
+            Route::Quic(quic) => quic.stopped().boxed().await,
+            Route::Task(feed) => feed.stopped().boxed().await,
+        }
+    }
+}
