@@ -15,6 +15,7 @@ use octopii::transfer::{
     TreeDestination, TreeOffer, TreePolicy, TreeReport, TreeTerms, display_path,
 };
 use octopii::{Bytes, NodeBuilder, OctopiiNode, TransferError};
+use octopii_vfs::DirHandle;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -59,6 +60,9 @@ pub(super) enum Event {
 /// Gets the events. It can block.
 pub(super) type Events = Arc<dyn Fn(Event) + Send + Sync>;
 
+/// The sources of a local copy, as soon as the sender has opened them. The receiver clones files from there.
+pub(super) type LocalSource = Arc<OnceLock<DirHandle>>;
+
 /// The receiving end. Only the sender knows whether the run has one file, so there is a destination for each case.
 #[derive(Clone)]
 pub(super) struct Receiver {
@@ -71,6 +75,7 @@ pub(super) struct Receiver {
     pub(super) defect: Arc<Mutex<Option<Refusal>>>,
     /// The name that a single file gets, unless the destination is a directory.
     pub(super) file_name: Option<OsString>,
+    pub(super) local_source: LocalSource,
 }
 
 impl Receiver {
@@ -96,6 +101,7 @@ impl Receiver {
             has_existed: path.exists(),
             is_one_file: Arc::default(),
             defect: Arc::default(),
+            local_source: Arc::default(),
             file_name: file_name.map(Into::into),
         })
     }
@@ -130,6 +136,7 @@ impl TreePolicy for Receiver {
     fn terms(&self, _: &TreeOffer) -> TreeTerms {
         let mut terms = TreeTerms::default();
         (terms.judge, terms.reports_dry_run) = (Some(Arc::clone(self.chosen()) as _), true);
+        terms.local_source = self.local_source.get().cloned();
         terms
     }
 
@@ -157,7 +164,8 @@ pub(super) struct Sender {
     /// See [`Receiver::file_name`].
     pub(super) file_name: Option<OsString>,
     pub(super) events: Events,
-    pub(super) is_local: bool,
+    /// Present in a local copy.
+    pub(super) local: Option<LocalSource>,
     pub(super) retries: u32,
 }
 
@@ -256,13 +264,17 @@ impl Sender {
             );
             source.set_name(new, old);
         }
+        // The verification of a clone would read the disk without the limit.
+        if let Some(local) = self.local.as_ref().filter(|_| options.bwlimit == 0 && !options.dry_run) {
+            local.get_or_init(|| Arc::clone(&source) as _);
+        }
         plan.set_name(Some("rsync".to_owned()))
             .set_archive(true)
             .set_links(true)
             .set_checksum(options.checksum)
             .set_dry_run(options.dry_run)
             .set_delete((options.delete || options.force) && !source.is_empty())
-            .set_compress((options.compress && !self.is_local).then_some(TransferPlan::COMPRESS_AUTO))
+            .set_compress((options.compress && self.local.is_none()).then_some(TransferPlan::COMPRESS_AUTO))
             .set_rate_limit(NonZeroU64::new(options.bwlimit))
             .set_idle_timeout(options.time_limit().unwrap_or(LONGEST_WAIT))
             .set_retries(self.retries);
@@ -369,7 +381,7 @@ mod tests {
             for (source, file_name) in [("link", receiver.file_name.clone()), ("site/", None)] {
                 let (options, events, sources) =
                     (Arc::clone(&options), Arc::clone(&events), vec![path(source)]);
-                Sender { options, sources, file_name, events, is_local: true, retries: 0 }
+                Sender { options, sources, file_name, events, local: Some(Arc::default()), retries: 0 }
                     .run(&node, own)
                     .await;
             }

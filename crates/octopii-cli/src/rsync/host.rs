@@ -98,7 +98,7 @@ fn open(job: &[u8], events: &Events) -> Result<(Sender, Option<Receiver>), Refus
     }
     // After a loss, the command logs in again, and the next remote side continues.
     Ok((
-        Sender { options, sources, file_name, events: Arc::clone(events), is_local: false, retries: 0 },
+        Sender { options, sources, file_name, events: Arc::clone(events), local: None, retries: 0 },
         receiver,
     ))
 }

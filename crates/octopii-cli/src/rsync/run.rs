@@ -56,8 +56,9 @@ pub(super) async fn run(
     let permit = |builder| Ok(receiver.iter().fold(builder, |builder, receiver| receiver.install(builder)));
     let file_name = receiver.as_ref().and_then(|receiver| receiver.file_name.clone());
     let retries = if may_continue(&options, is_pull) { RETRIES } else { 0 };
-    let (own, is_local) = (Arc::clone(&options), host.is_none());
-    let sender = Sender { options: own, sources, file_name, events: Arc::clone(&events), is_local, retries };
+    let own = Arc::clone(&options);
+    let local = receiver.as_ref().filter(|_| host.is_none()).map(|it| Arc::clone(&it.local_source));
+    let sender = Sender { options: own, sources, file_name, events: Arc::clone(&events), local, retries };
     let Some(host) = host else {
         let (node, own) = ssh::start_alone(cx, &permit).await.map_err(refusal)?;
         let sent = until_stopped(&mut stop, &node, async { Ok(sender.run(&node, own).await) }).await;

@@ -134,6 +134,9 @@ pub struct TreeTerms {
     /// content is linked under any time, and it has no record of its source.
     #[doc(hidden)]
     pub is_release: bool,
+    /// The directory of a sender in this process. Its large files are cloned where the file system can.
+    #[doc(hidden)]
+    pub local_source: Option<octopii_vfs::DirHandle>,
 }
 
 // The type had both traits before it had a judge.

@@ -12,6 +12,7 @@ use crate::directory::policy::{TreeOffer, TreePolicy};
 use crate::directory::protocol::{
     self, ATTRIBUTE_WINDOW, Entry, Greeting, Header, NewVersion, Packed, Saved, Tag, Unpack,
 };
+use crate::directory::receiver::clones::Clones;
 use crate::directory::receiver::commit::{self, Settled, Staged};
 use crate::directory::receiver::compare::{Checker, Deferred, PageResult};
 use crate::directory::receiver::incoming_files::{Arrival, ReceivedPacks};
@@ -48,6 +49,7 @@ pub(super) struct ReceiverDisk {
     pub(super) closing: VecDeque<Deferred>,
     /// `None` if the sender cannot send digests in place of files.
     pub(super) search: Option<Search>,
+    clones: Clones,
     /// Whether a file was copied from another name. A commit can then replace the content of further such files.
     pub(super) has_copies: bool,
     /// Number of threads that write small files.
@@ -75,6 +77,7 @@ impl ReceiverDisk {
             postponed: Vec::new(),
             closing: VecDeque::new(),
             search: None,
+            clones: Clones::default(),
             has_copies: false,
             threads: 1,
         }
@@ -102,7 +105,10 @@ impl ReceiverDisk {
     /// Checks a page. Also returns wanted entries that have already failed.
     pub(super) fn check(&mut self, entries: Vec<Entry>) -> Result<(PageResult, Vec<Settled>), TransferError> {
         let mut checked = self.checker.page(&self.root, entries)?;
-        self.search.iter_mut().for_each(|search| search.suggest(&self.root, &self.checker, &mut checked));
+        if let Some(search) = &mut self.search {
+            search.suggest(&self.root, &self.checker, &mut checked);
+            self.clones.suggest(&self.root, &self.checker, &mut checked);
+        }
         self.root.check_predictable()?;
         if let Some(policy) = &self.policy {
             checked.corrected.iter().for_each(|(_, path)| notify(|| policy.corrected(&self.offer, path)));

@@ -214,6 +214,7 @@ impl ReceivePolicy for LargeFiles {
     fn older_version(&self, offer: &Offer) -> Option<FileHandle> {
         let (session, entry) = self.0.find(offer)?;
         let RequestedFile { path, basis, .. } = session.awaited.get(entry)?;
+        let basis = basis.as_ref().and_then(|basis| basis.older_version());
         let elsewhere = || basis.and_then(|basis| basis.dir.open(&basis.path, OpenMode::Read).ok());
         session.base.open(&path, OpenMode::Read).ok().or_else(elsewhere)
     }

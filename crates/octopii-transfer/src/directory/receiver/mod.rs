@@ -1,6 +1,7 @@
 //! Receiving a directory: comparison with the existing files, storage and removal.
 
 pub(crate) mod admission;
+mod clones;
 pub(crate) mod commit;
 pub(crate) mod compare;
 pub(crate) mod disk;

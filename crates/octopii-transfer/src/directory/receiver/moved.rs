@@ -170,7 +170,10 @@ impl Search {
             let held = open.map(|open| (open, Arc::clone(&self.held)));
             *verdict = Verdict::Similar;
             let fallback = file.basis.map(Box::new);
-            checker.awaited.set_basis(entry, Some(Basis { dir, path, may_be_equal: true, held, fallback }));
+            checker.awaited.set_basis(
+                entry,
+                Some(Basis { dir, path, may_be_equal: true, held, fallback, is_source: false }),
+            );
         }
     }
 
@@ -251,8 +254,8 @@ pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -
     let wanted = checker.awaited.get(entry)?;
     let basis = wanted.basis.as_ref().filter(|basis| basis.may_be_equal)?;
     // A sender gets one copy for each file.
-    let Basis { dir, path, .. } = basis.fallback.as_deref().unwrap_or(basis).clone();
-    checker.awaited.set_basis(entry, Some(Basis::new(dir, path, false)));
+    let older = basis.fallback.as_deref().or(basis.older_version()).cloned();
+    checker.awaited.set_basis(entry, older.map(|older| Basis::new(older.dir, older.path, false)));
     // The ordinary way can wait for space, and names the cause if there is none.
     let room =
         checker.room(root, root.staging.mount_of(&wanted.path).as_deref()).ok().filter(|room| *room > 0)?;

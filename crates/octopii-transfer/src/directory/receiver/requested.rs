@@ -41,11 +41,18 @@ pub(crate) struct Basis {
     pub(crate) held: Option<(FileHandle, Arc<()>)>,
     /// The older version of the wanted file, if this basis is only a guess at a moved file.
     pub(crate) fallback: Option<Box<Self>>,
+    /// Whether this is the source of a local copy. It can change, so a difference must not refer to it.
+    pub(crate) is_source: bool,
 }
 
 impl Basis {
     pub(crate) fn new(dir: DirHandle, path: PathBuf, may_be_equal: bool) -> Self {
-        Self { dir, path, may_be_equal, held: None, fallback: None }
+        Self { dir, path, may_be_equal, held: None, fallback: None, is_source: false }
+    }
+
+    /// Returns the file to which a difference can refer.
+    pub(crate) fn older_version(&self) -> Option<&Self> {
+        if self.is_source { self.fallback.as_deref() } else { Some(self) }
     }
 }
 
