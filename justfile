@@ -57,6 +57,11 @@ ssh *cases:
     cargo build -p octopii-cli
     bash tests/files/ssh "${CARGO_TARGET_DIR:-target}/debug/octopii" {{cases}}
 
+# Test bulk connections while TCP is dropped, cut and stalled, and clones on XFS, as root: `just bulk stalled`
+bulk *cases: (_needs "nft" "nftables") (_needs "ip" "iproute2") (_needs "mkfs.xfs" "xfsprogs") (_needs "python3" "python3")
+    cargo build --release -p octopii-cli
+    tests/files/bulk "${CARGO_TARGET_DIR:-target}/release/octopii" {{cases}}
+
 # Type the commands of the manual, and compare their output: `just manual --write docs/guides/ssh.md`
 manual *pages:
     cargo build -p octopii-cli

@@ -68,13 +68,13 @@ fn main() -> ExitCode {
         _ => 0,
     };
     mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, delay_ms);
-    let (is_quiet, is_strict) = match &args.command {
+    let (is_quiet, is_strict, is_verbose) = match &args.command {
         Command::Send(Send { transfer, .. }) | Command::Get(Get { transfer, .. }) => {
-            (transfer.quiet, transfer.strict)
+            (transfer.quiet, transfer.strict, transfer.verbose > 0)
         }
-        Command::Recv(recv) => (recv.quiet, false),
-        Command::Rsync { .. } => (true, false),
-        _ => (false, false),
+        Command::Recv(recv) => (recv.quiet, false, false),
+        Command::Rsync { .. } => (true, false, false),
+        _ => (false, false, false),
     };
     log::init(match &args.command {
         _ if is_quiet => log::QUIET_FILTER,
@@ -83,7 +83,7 @@ fn main() -> ExitCode {
         Command::Send(_) | Command::Get(_) | Command::Ls(_) | Command::Release(_) => log::TRANSFER_FILTER,
         _ => log::DEFAULT_FILTER,
     });
-    let output = Output::new(args.json).quiet(is_quiet).strict(is_strict);
+    let output = Output::new(args.json).quiet(is_quiet).strict(is_strict).verbose(is_verbose);
     let output = match &args.command {
         Command::Node(_) | Command::Up(_) | Command::Share(_) => output.of_service(),
         Command::Get(get) => output.aside(get.is_piped()),
@@ -107,6 +107,7 @@ fn run(output: Output, command: Command) -> Result<(), Failure> {
         .map_err(|e| Failure::failed(format!("cannot start threads: {e}")))?;
     let mut cx = Context::new(runtime.clone(), output);
     (cx.settings.endpoint.tcp, cx.settings.endpoint.transport) = command.network();
+    cx.settings.endpoint.listens_for_bulk = matches!(command, Command::Send(_) | Command::Get(_));
     let outcome = runtime.block_on(async {
         let outcome = dispatch(&mut cx, command).await;
         cx.close().await;

@@ -31,11 +31,19 @@ pub(crate) struct Output {
     is_quiet: bool,
     is_strict: bool,
     is_aside: bool,
+    is_verbose: bool,
 }
 
 impl Output {
     pub(crate) fn new(json: bool) -> Self {
-        Self { json, is_service: false, is_quiet: false, is_strict: false, is_aside: false }
+        Self {
+            json,
+            is_service: false,
+            is_quiet: false,
+            is_strict: false,
+            is_aside: false,
+            is_verbose: false,
+        }
     }
 
     /// Returns an output that omits text and progress, or one that prints them. JSON is always printed.
@@ -46,6 +54,11 @@ impl Output {
     /// Returns an output for which omitted entries are failures, so that it prints them even if it is quiet.
     pub(crate) fn strict(self, is_strict: bool) -> Self {
         Self { is_strict, ..self }
+    }
+
+    /// Returns an output that also prints [details](Self::detail), or one that does not.
+    pub(crate) fn verbose(self, is_verbose: bool) -> Self {
+        Self { is_verbose, ..self }
     }
 
     pub(crate) fn is_json(self) -> bool {
@@ -99,6 +112,13 @@ impl Output {
     /// Prints a result that is always JSON: on one line with `--json`, otherwise indented.
     pub(crate) fn value(self, value: &Value) {
         self.print(escape_json(&if self.json { value.to_string() } else { format!("{value:#}") }));
+    }
+
+    /// Prints a line only in verbose text output.
+    pub(crate) fn detail(self, line: impl Display) {
+        if self.is_verbose {
+            self.line(line);
+        }
     }
 
     /// Prints a line only in text output.

@@ -157,7 +157,7 @@ impl Client {
         let options = EndpointOptions { bind: client_bind_address(&nodes), ..EndpointOptions::default() };
         let options = settings.endpoint.apply(options).map_err(BindError::InvalidOption)?;
         let endpoint = Endpoint::bind(runtime.executor(), identity, options)?;
-        endpoint.set_transport(settings.endpoint.transport);
+        settings.endpoint.select_paths(&endpoint);
         Ok(Self { _runtime: Some(runtime.clone()), ..Self::on_endpoint(endpoint, nodes, timeout, settings) })
     }
 

@@ -231,12 +231,12 @@ pub mod identity {
 /// - A silent connection is pinged after 2 s, and lost after 10 s. After a shorter cut, it continues within moments.
 /// - Connections survive a change of the peer's address.
 pub mod network {
-    #[doc(hidden)]
-    pub use octopii_transport::pipe;
     pub use octopii_transport::{
         Address, BindError, Congestion, ConnectError, DatagramSocket, Executor, Health, Limits, NodeId,
         NotAnAddress, PeerStats, Profile, Resolve, Transport, Tunnels,
     };
+    #[doc(hidden)]
+    pub use octopii_transport::{internal, pipe};
 
     pub use crate::client::client_bind_address;
     pub use crate::config::EndpointSettings;

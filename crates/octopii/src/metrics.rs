@@ -53,6 +53,12 @@ pub struct Metrics {
     pub calls: ServerStats,
     /// Transfers in both directions.
     pub transfers: TransferStats,
+    /// Bytes of transfers that the node has sent over [bulk connections](crate::network::EndpointSettings::bulk_tcp).
+    pub bulk_tcp_sent: u64,
+    /// Bytes that it has received over them.
+    pub bulk_tcp_received: u64,
+    /// Number of times that a transfer from this node has returned from a bulk connection to QUIC.
+    pub bulk_tcp_fallbacks: u64,
     /// `None` without consensus.
     pub consensus: Option<ConsensusMetrics>,
     /// `None` if the disk has not answered within 500 ms.
@@ -148,6 +154,7 @@ impl OctopiiNode {
         if let Some(ConsensusMetrics { watches, .. }) = &consensus {
             limit_hits.extend([("watches", watches.refused), ("watch_queue", watches.overflows)]);
         }
+        let bulk = self.monitor().bulk.totals();
         Metrics {
             node_id: self.node_id(),
             cluster: parts.endpoint.cluster(),
@@ -155,6 +162,9 @@ impl OctopiiNode {
             connections: self.connections(),
             calls: parts.server.stats(),
             transfers: parts.transfer.stats(),
+            bulk_tcp_sent: bulk.sent,
+            bulk_tcp_received: bulk.received,
+            bulk_tcp_fallbacks: bulk.fallbacks,
             consensus,
             disk,
             revocations: self.revocations().len(),

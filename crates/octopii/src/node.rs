@@ -181,6 +181,18 @@ impl OctopiiNode {
         self.parts.endpoint.identity()
     }
 
+    /// Replaces the route that the settings have selected for bulk connections.
+    #[doc(hidden)]
+    pub fn set_bulk_route(&self, route: octopii_transport::internal::BulkRoute) {
+        self.parts.endpoint.set_bulk_route(route);
+    }
+
+    /// Lets each transfer wait for a bulk connection once it exceeds `offset` bytes, on any path. For tests.
+    #[doc(hidden)]
+    pub fn force_bulk_from(&self, offset: u64) {
+        self.parts.endpoint.force_bulk_from(offset);
+    }
+
     /// Returns statistics of every open connection.
     pub fn connections(&self) -> Vec<PeerStats> {
         self.parts.endpoint.connections()

@@ -159,7 +159,7 @@ pub(crate) struct TransferArgs {
     /// Print only failures and tickets
     #[arg(long, short, help_heading = OUTPUT)]
     pub(crate) quiet: bool,
-    /// Directories: print each entry that is stored or removed, or whose metadata is corrected
+    /// Print each entry of a directory that is stored, removed or corrected, and how much content has moved to TCP
     #[arg(long, short, action = ArgAction::Count, help_heading = OUTPUT)]
     pub(crate) verbose: u8,
     /// No effect, like -p and -t: a terminal shows the progress, and partial files, modes and times are kept

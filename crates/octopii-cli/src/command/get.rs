@@ -116,7 +116,7 @@ impl Sources {
                     if fetched.path.file_name() != name.file_name() {
                         warn_of_number(&fetched.path);
                     }
-                    printer::fetched(delivery.output, &delivery.peers[0].0, &fetched, false);
+                    printer::fetched(delivery.output, &delivery.node, &delivery.peers[0].0, &fetched, false);
                     check_entries(fetched.tree.as_deref().into_iter(), plan.options.strict())
                 }
                 true => fetch_creating(delivery, plan, path).await,
@@ -181,7 +181,7 @@ impl Sources {
 /// Prints the files that have arrived ahead of their turn, when the command ends early.
 fn print_arrived(delivery: &Delivery, results: &VecDeque<Option<Fetched>>) {
     for fetched in results.iter().flatten() {
-        printer::fetched(delivery.output, &delivery.peers[0].0, fetched, false);
+        printer::fetched(delivery.output, &delivery.node, &delivery.peers[0].0, fetched, false);
     }
 }
 
@@ -296,7 +296,7 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
         fetched.path = "-".into();
     }
     warn_if_numbered(&fetched.path);
-    printer::fetched(output, &peers.label(fetched.peer), &fetched, dry_run);
+    printer::fetched(output, &delivery.node, &peers.label(fetched.peer), &fetched, dry_run);
     check_entries(fetched.tree.as_deref().into_iter(), plan.options.strict())
 }
 

@@ -9,7 +9,7 @@ use octopii::transfer::{
     EntryOutcome, FailedEntry, FailureCode, FailureReason, Fetched, Location, ReceivedChunk, ReceivedTree,
     TransferPlan, TreeReport, display_path,
 };
-use octopii::{Receipt, TransferError};
+use octopii::{OctopiiNode, Receipt, TransferError};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -25,6 +25,9 @@ const MAX_SHOWN: usize = 20;
 /// Prints the result of each peer for one file or directory of `send`.
 pub(crate) struct Printer<'a> {
     pub(crate) output: Output,
+    pub(crate) node: &'a OctopiiNode,
+    /// The names of the peers in the output, with their addresses.
+    pub(crate) peers: &'a [(String, SocketAddr)],
     pub(crate) path: &'a Path,
     /// Whether the command sends more than one item. Lines then contain the path.
     pub(crate) has_several: bool,
@@ -45,6 +48,7 @@ impl Printer<'_> {
             "bytes": receipt.map_or(verified, |receipt| receipt.bytes),
             "resumed": resumed,
             "resent": resent,
+            "bulk_tcp_bytes": self.report_bulk(peer),
             "sent_bytes": receipt.map(|receipt| receipt.sent_bytes),
             "sha256": receipt.map(|receipt| receipt.digest.to_string()),
             "level": receipt.map(|receipt| receipt.level.to_string()),
@@ -76,11 +80,14 @@ impl Printer<'_> {
     }
 
     pub(crate) fn directory(&self, peer: &str, result: Result<&TreeReport, &TransferError>, dry_run: bool) {
+        let bulk = self.report_bulk(peer);
         match result {
             Ok(report) => {
                 failed_entries(self.output, peer, report);
                 let line = directory_line(peer, &report.name, "sent", report, dry_run);
-                self.output.result(line, &directory_object(peer, report, dry_run));
+                let mut object = directory_object(peer, report, dry_run);
+                object["bulk_tcp_bytes"] = json!(bulk);
+                self.output.result(line, &object);
             }
             Err(error) => self.error(peer, error, json!({ "peer": peer, "success": false })),
         }
@@ -112,9 +119,23 @@ impl Printer<'_> {
         output.result(format_args!("{}  {state}", self.subject(peer)), &object);
     }
 
+    fn report_bulk(&self, peer: &str) -> u64 {
+        let found = self.peers.iter().find(|(label, _)| label == peer);
+        found.map_or(0, |(_, addr)| report_bulk(self.output, self.node, peer, *addr))
+    }
+
     fn subject(&self, peer: &str) -> String {
         if self.has_several { format!("{}  {peer}", display_path(self.path)) } else { peer.to_owned() }
     }
+}
+
+/// Returns the bytes that bulk connections have carried since the previous result of this peer. With `-v`, prints them.
+fn report_bulk(output: Output, node: &OctopiiNode, peer: &str, addr: SocketAddr) -> u64 {
+    let carried = node.monitor().bulk.take(addr);
+    if carried > 0 {
+        output.detail(format_args!("{peer}  {} moved from QUIC to TCP", bytes(carried)));
+    }
+    carried
 }
 
 /// Returns whether the receiver keeps an existing file or directory. This is not a failure.
@@ -222,11 +243,13 @@ pub(crate) fn also(count: u64, what: &str) -> String {
     if count == 0 { String::new() } else { format!(", {count} {what}") }
 }
 
-pub(crate) fn fetched(output: Output, label: &str, fetched: &Fetched, dry_run: bool) {
+pub(crate) fn fetched(output: Output, node: &OctopiiNode, label: &str, fetched: &Fetched, dry_run: bool) {
     let Fetched { path, peer, digest, bytes: size, resumed, duration, tree } = fetched;
+    let bulk = report_bulk(output, node, label, *peer);
     let peer = if is_host(label) { label.to_owned() } else { peer.to_string() };
     if let Some(report) = tree {
-        let object = directory_object(&peer, report, dry_run).with_name("path", path);
+        let mut object = directory_object(&peer, report, dry_run).with_name("path", path);
+        object["bulk_tcp_bytes"] = json!(bulk);
         failed_entries(output, label, report);
         return output.result(directory_line(label, path, "fetched", report, dry_run), &object);
     }
@@ -246,6 +269,7 @@ pub(crate) fn fetched(output: Output, label: &str, fetched: &Fetched, dry_run: b
             "peer": peer,
             "bytes": size,
             "resumed": resumed,
+            "bulk_tcp_bytes": bulk,
             "sha256": digest.to_string(),
             "seconds": duration.as_secs_f64(),
         })

@@ -50,6 +50,9 @@ pub(super) struct Request {
     /// Whether the remote side also listens on TCP, and relays over it. Version 0.1.1 ignores it.
     #[serde(default)]
     pub(super) tcp: bool,
+    /// Whether the remote side takes part in bulk connections. Version 0.1.2 ignores it.
+    #[serde(default)]
+    pub(super) bulk: bool,
     /// What [`Task::Rsync`] or [`Task::Release`] has to do. It can exceed a message, so it has frames of its own.
     #[serde(skip)]
     pub(super) job: Vec<u8>,

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use octopii::identity::Identity;
 use octopii::network::Tunnels;
+use octopii::network::internal::BulkRoute;
 use octopii::network::pipe::Pipe;
 use octopii::release::direct;
 use octopii::transfer::{
@@ -133,7 +134,7 @@ async fn start(
     tunnels: &Tunnels,
     serve: Serve,
 ) -> Result<(OctopiiNode, Started), Failure> {
-    let Request { identity, client, port, path: typed, task, file, more, tcp, job } = request;
+    let Request { identity, client, port, path: typed, task, file, more, tcp, bulk, job } = request;
     let (file, task) = file.map_or((None, task), |(name, task)| (Some(name), task));
     let identity = Identity::from_pem(&identity).map_err(Failure::failed)?;
     let (shares, mut shared) = match task {
@@ -183,6 +184,9 @@ async fn start(
         })),
     };
     let node = node::start(cx, identity, bind, true, tunnels, tcp, &permit).await?;
+    if bulk {
+        node.set_bulk_route(BulkRoute::Listen);
+    }
     own.get_or_init(|| node.clone());
     shared.extend(answer.into_inner());
     let (more, shared) = (Some(shared.split_off(shared.len().min(1))), shared.pop().unwrap_or_default());
@@ -394,6 +398,7 @@ mod tests {
             let identity = self.authority.issue_as(HOST, PeerRole::Client).unwrap().to_pem();
             let request = Request {
                 tcp: false,
+                bulk: false,
                 identity,
                 client: CLIENT,
                 port: 0,

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use octopii::identity::{ClusterAuthority, PeerRole};
+use octopii::network::internal::{BulkRoute, MemoryLink};
 use octopii::network::pipe::Pipe;
 use octopii::network::{Tunnels, client_bind_address};
 use octopii::{Address, NodeBuilder, NodeId, OctopiiNode};
@@ -49,6 +50,10 @@ impl Session {
         // A host name selects both address families.
         let bind = client_bind_address(&["localhost:1".parse::<Address>().map_err(Failure::failed)?]);
         let node = node::start(cx, issue(client)?, bind, false, &tunnels, tcp, permit).await?;
+        let bulk = hosts.transport == Transport::Auto;
+        if bulk {
+            node.set_bulk_route(BulkRoute::Listen);
+        }
         let logins = Logins::new(hosts, output, node.executor().clone());
         let is_closing = watch::Sender::new(false);
         let common = Arc::new(Common { logins, node, tunnels, output, retries, is_closing });
@@ -60,8 +65,18 @@ impl Session {
             let node_id = node_id("host", format!("{} {earlier}", target.login()).as_bytes());
             let (path, file) = (target.path.clone().into(), hosts.file.clone().map(|name| (name, task)));
             let (identity, more) = (issue(node_id)?.to_pem(), hosts.more.clone());
-            let request =
-                Request { identity, client, port: 0, path, task, file, more, tcp, job: hosts.job.clone() };
+            let request = Request {
+                identity,
+                client,
+                port: 0,
+                path,
+                task,
+                file,
+                more,
+                tcp,
+                bulk,
+                job: hosts.job.clone(),
+            };
             let (common, state) = (Arc::clone(&session.common), watch::Sender::default());
             states.push((target.clone(), state.subscribe()));
             let host = Host { common, target, index, node_id, request, state };
@@ -171,6 +186,7 @@ pub(crate) async fn start_alone(
     // A pipe without a connection replaces UDP, so the copy also works where sockets are forbidden.
     let permit = |builder: NodeBuilder| permit(builder.socket(Arc::new(Pipe::default()), [0; 32]));
     let node = node::start(cx, identity, bind, true, &tunnels, false, &permit).await?;
+    node.set_bulk_route(BulkRoute::Memory(MemoryLink::default()));
     node::connect(&node, own).await.map_err(Failure::failed)?;
     Ok((node, own))
 }

@@ -63,6 +63,10 @@ impl Text {
                 self.sample("", &[("protocol", &protocol), ("direction", &direction)], count);
             }
         }
+        self.counter("bulk_tcp_bytes_total", "The part of QUIC's bytes that transfers have moved to TCP.")
+            .by("direction", [("sent", metrics.bulk_tcp_sent), ("received", metrics.bulk_tcp_received)]);
+        self.counter("bulk_tcp_fallbacks_total", "Times that a sent transfer has returned from TCP to QUIC.")
+            .value(metrics.bulk_tcp_fallbacks);
         self.counter("http_responses_total", "Responses of the HTTP port.")
             .by("result", ["ok", "client_error", "server_error"].into_iter().zip(traffic.http_responses));
     }

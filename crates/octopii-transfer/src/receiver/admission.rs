@@ -250,7 +250,7 @@ async fn prepare(
     let decompresses = body.compressed && shared.options.decompress && sink.checker.enable_compression();
     let shelve = |key| {
         let file = Arc::clone(sink.store.file()?.file());
-        shared.relay_store.put(key, file, (body.block_size, decompresses), sink.checker.offset())
+        shared.relay_store.put(key, file, body.size, body.block_size, decompresses, sink.checker.offset())
     };
     let relay_offer = body.relay.and_then(shelve).map(Arc::new);
     if relay_offer.is_some() {

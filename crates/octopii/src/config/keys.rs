@@ -192,6 +192,8 @@ keys! { |draft, value|
     settings.endpoint.tcp = value.flag()?;
     /// What carries the connections that this node dials: `udp`, `tcp`, or `auto` for TCP while UDP does not work.
     settings.endpoint.transport = value.word()?;
+    /// Let a large transfer on a fast local network [continue over TCP](../operations/fast-networks.md).
+    settings.endpoint.bulk_tcp = value.flag()?;
 
     /// Interval between the leader's heartbeats, and time limit of one heartbeat. Choose at least twice the round
     /// trip.

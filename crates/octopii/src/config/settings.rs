@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use octopii_rpc::ClientOptions;
-use octopii_transport::{Address, Congestion, EndpointOptions, Transport};
+use octopii_transport::internal::BulkRoute;
+use octopii_transport::{Address, Congestion, Endpoint, EndpointOptions, Transport};
 use octopii_wal::Options as WalOptions;
 
 /// Further settings of a node, beside its [`Config`](crate::Config). Later releases add their settings here.
@@ -110,7 +111,7 @@ impl Default for HttpSettings {
 
 /// Settings of connections. `None`, the default of an optional field, keeps the value of the
 /// [profile](crate::Config::profile).
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EndpointSettings {
     /// Largest UDP payload that path MTU discovery tries, from 1,200 to 65,000 bytes. Use 8,952 on both sides
@@ -132,6 +133,29 @@ pub struct EndpointSettings {
     pub tcp: bool,
     /// What carries the connections that the node or the client dials.
     pub transport: Transport,
+    /// Whether a large transfer on a short and fast path can continue on a TCP connection of its own, which costs less
+    /// CPU time. It needs [`Transport::Auto`], and [`tcp`](Self::tcp) on one of the two nodes. Default: true.
+    pub bulk_tcp: bool,
+    /// Whether the node opens a port for such a connection, for a moment. For a short-lived command.
+    #[doc(hidden)]
+    pub listens_for_bulk: bool,
+}
+
+impl Default for EndpointSettings {
+    fn default() -> Self {
+        Self {
+            mtu: None,
+            congestion: None,
+            connect_timeout: None,
+            keep_alive: None,
+            idle_timeout: None,
+            close_unused: None,
+            tcp: false,
+            transport: Transport::Auto,
+            bulk_tcp: true,
+            listens_for_bulk: false,
+        }
+    }
 }
 
 /// Settings of a node's write-ahead log. `None`, the default of each field, keeps the default of
@@ -158,6 +182,16 @@ impl WalSettings {
 }
 
 impl EndpointSettings {
+    /// Selects what carries the connections and the large transfers of `endpoint`.
+    pub(crate) fn select_paths(&self, endpoint: &Endpoint) {
+        endpoint.set_transport(self.transport);
+        if !self.bulk_tcp {
+            endpoint.set_bulk_route(BulkRoute::Off);
+        } else if self.listens_for_bulk && self.transport == Transport::Auto {
+            endpoint.set_bulk_route(BulkRoute::Listen);
+        }
+    }
+
     /// Returns `options` with these settings. Fails if connections cannot work with the result.
     pub(crate) fn apply(&self, mut options: EndpointOptions) -> Result<EndpointOptions, String> {
         /// Longer times would overflow the timers of a connection.

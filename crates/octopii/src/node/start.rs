@@ -197,7 +197,7 @@ async fn bind(
 ) -> Result<Endpoint, StartError> {
     let bind = |options| {
         let endpoint = Endpoint::bind_with_tunnels(executor, &disk.data_dir.identity, options, via.clone())?;
-        endpoint.set_transport(settings.transport);
+        settings.select_paths(&endpoint);
         if settings.tcp { endpoint.listen_on_tcp().map(|()| endpoint) } else { Ok(endpoint) }
     };
     let mut bound = bind(disk.endpoint.clone());

@@ -76,7 +76,9 @@ pub(super) async fn send(
     }
     let transfer = delivery.node.transfer_to_all(source, peers.addresses()).plan(own);
     let (has_several, has_one_peer) = (plan.content.items.len() > 1, delivery.peers.len() == 1);
-    let printer = Printer { output, path, has_several, has_one_peer, started };
+    let node = delivery.node.clone();
+    let printer =
+        Printer { output, node: &node, peers: &peers.found, path, has_several, has_one_peer, started };
     if dry_run && !is_directory {
         let answers = peers.with(delivery.wait(advice, &bars, pin!(transfer.would_send())).await?);
         let size = path.metadata().map_err(|e| Failure::at(path, e))?.len();

@@ -71,7 +71,15 @@ pub(super) async fn send(
         if stop.is_none() {
             repeat_unknown(delivery, &items[at], &bars[at], &mut sent).await?;
         }
-        let printer = Printer { output, path: &items[at].path, has_several: true, has_one_peer, started };
+        let printer = Printer {
+            output,
+            node: &node,
+            peers: &peers.found,
+            path: &items[at].path,
+            has_several: true,
+            has_one_peer,
+            started,
+        };
         results.push(print_file(&printer, &peers, &bars[at], &peers.with(sent), None));
     }
     stop.map_or(Ok(()), Err)

@@ -16,6 +16,7 @@ pub(crate) fn run(name: &str, seed: u64) -> Trace {
     match name {
         "chaos" => chaos::run(seed),
         "cluster" => cluster::run(seed),
+        "detours" => transfers::run_with_detours(seed),
         "echo" => echo::run(seed),
         "leases" => leases::run(seed),
         "releases" => releases::run(seed),

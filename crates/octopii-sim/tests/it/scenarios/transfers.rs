@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use octopii::transfer::{Existing, InboxPolicy, SharedPath, TreeInbox, TreeReport};
 use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime};
+use octopii_transport::internal::{BulkRoute, MemoryLink};
 use octopii_transport::{ClusterAuthority, Executor, Identity};
 use octopii_vfs::VfsDir;
 use parking_lot::Mutex;
@@ -33,16 +34,39 @@ use self::receiver::{COPY, SNAPSHOT, WatchedCopy};
 use self::source::{LiveSource, SOURCE};
 use self::tree::{Tree, is_hidden};
 use crate::replay;
-use crate::simulator::{Scenario, Trace};
+use crate::simulator::{Rng, Scenario, Trace};
 
 pub(super) fn run(seed: u64) -> Trace {
-    Scenario::run(seed, crate::simulator::Options::default(), |scenario| {
-        let machines = Machines::new(scenario);
+    run_case(seed, None)
+}
+
+pub(super) fn run_with_detours(seed: u64) -> Trace {
+    run_case(seed, Some(Detours::new(seed)))
+}
+
+fn run_case(seed: u64, detours: Option<Detours>) -> Trace {
+    Scenario::run(seed, crate::simulator::Options::default(), move |scenario| {
+        let machines = Machines { detours, ..Machines::new(scenario) };
         if let Err(violation) = machines.check() {
-            panic!("{violation}\n{:#?}", machines.case);
+            panic!("{violation}\n{:#?}\n{:?}", machines.case, machines.detours);
         }
         scenario.trace().clone()
     })
+}
+
+/// All streams switch to bulk connections, in both directions, and most of these break. That is no excuse for any failure.
+#[derive(Debug, Clone)]
+struct Detours {
+    from: u64,
+    link: MemoryLink,
+}
+
+impl Detours {
+    fn new(seed: u64) -> Self {
+        let mut rng = Rng::labelled(seed, "detours");
+        let most = rng.pick(&[100, 5_000, 1 << 20]);
+        Self { from: 100 + rng.below(300), link: MemoryLink::breaking_after(rng.below(most) as usize) }
+    }
 }
 
 struct Machines {
@@ -53,6 +77,7 @@ struct Machines {
     copy: Arc<WatchedCopy>,
     /// The older snapshot before the first transfer, with the inodes of the disk.
     snapshot: Tree,
+    detours: Option<Detours>,
 }
 
 /// A transfer that has reached its end.
@@ -101,6 +126,7 @@ impl Machines {
             source,
             copy,
             snapshot,
+            detours: None,
         }
     }
 
@@ -197,6 +223,12 @@ impl Machines {
             .receive_trees("copy", trees.privileged(true));
         tokio.block_on(async {
             let nodes = [sender.start(&runtime).await.unwrap(), receiver.start(&runtime).await.unwrap()];
+            if let Some(detours) = &self.detours {
+                for node in &nodes {
+                    node.set_bulk_route(BulkRoute::Memory(detours.link.clone()));
+                    node.force_bulk_from(detours.from);
+                }
+            }
             let result = work(&nodes).await;
             disks.iter().for_each(|disk| disk.sim.kill());
             result
@@ -296,6 +328,22 @@ fn random_transfers_lose_nothing_and_show_only_whole_files() {
 }
 
 #[test]
+fn random_transfers_lose_nothing_when_bulk_connections_break() {
+    replay::soak("detours", 60, &[]);
+}
+
+#[test]
+fn random_transfers_do_switch_and_break() {
+    let has_a_break = |seed| {
+        let detours = Detours::new(seed);
+        run_case(seed, Some(detours.clone()));
+        detours.link.breaks() > 0
+    };
+    assert_eq!((0..12).filter(|seed| has_a_break(*seed)).take(3).count(), 3);
+}
+
+#[test]
 fn random_transfers_are_deterministic() {
     replay::check_deterministic("transfers", 0..8);
+    replay::check_deterministic("detours", 0..2);
 }

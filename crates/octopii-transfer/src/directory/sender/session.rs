@@ -146,6 +146,7 @@ impl TreeSender {
         let name = PathBuf::from(OsString::from_vec(name));
         let compress = self.plan.compress.filter(|_| decompresses);
         send.limit_backlog();
+        send.expect_rate(self.plan.rate_limit);
         let (out, queued) = mpsc::channel(QUEUE);
         let mut writing = AbortOnDropHandle::new(self.shared.executor.spawn(write_messages(
             send,

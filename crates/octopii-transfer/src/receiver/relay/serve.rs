@@ -48,6 +48,9 @@ pub(crate) async fn serve(
             return Ok(send.finish()?);
         }
     };
+    if let Some(size) = held.size {
+        send.expect_bytes(size.saturating_sub(fetch.offset));
+    }
     let served = copy(shared, &held, connection, send, fetch).await;
     match served {
         Ok(Completion::Whole) => Ok(send.finish()?),

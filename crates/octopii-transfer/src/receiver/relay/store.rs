@@ -30,6 +30,8 @@ pub(crate) struct RelayStore {
 pub(crate) struct RelayedChunk {
     pub(crate) file: FileHandle,
     pub(crate) block_size: u32,
+    /// Size of the content in bytes, if the sender has stated it.
+    pub(crate) size: Option<u64>,
     /// Whether this node has agreed to compression.
     pub(crate) compresses: bool,
     encoded: Mutex<EncodedBlocks>,
@@ -93,13 +95,16 @@ impl RelayStore {
         self: &Arc<Self>,
         key: RelayKey,
         file: FileHandle,
-        (block_size, compresses): (u32, bool),
+        size: Option<u64>,
+        block_size: u32,
+        compresses: bool,
         verified: u64,
     ) -> Option<RelayOffer> {
         let mut all = self.held.lock();
         let Entry::Vacant(place) = all.entry(key) else { return None };
         let state = watch::Sender::new(State { verified, end: Completion::Open });
-        let held = Arc::new(RelayedChunk { file, block_size, compresses, encoded: Mutex::default(), state });
+        let held =
+            Arc::new(RelayedChunk { file, block_size, size, compresses, encoded: Mutex::default(), state });
         place.insert(Arc::clone(&held));
         Some(RelayOffer { relay_store: Arc::clone(self), key, held })
     }
@@ -175,9 +180,9 @@ mod tests {
         let file = RealVfs.open(&dir.path().join("f"), OpenMode::CreateNew).unwrap();
         let relay_store = RelayStore::new(0);
         let (key, other) = (RelayKey(1), RelayKey(2));
-        let relay_offer = relay_store.put(key, Arc::clone(&file), (10, false), 0).unwrap();
-        assert!(relay_store.put(key, Arc::clone(&file), (10, false), 0).is_none(), "the key is taken");
-        let whole = relay_store.put(other, file, (10, false), 20).unwrap();
+        let relay_offer = relay_store.put(key, Arc::clone(&file), None, 10, false, 0).unwrap();
+        assert!(relay_store.put(key, Arc::clone(&file), None, 10, false, 0).is_none(), "the key is taken");
+        let whole = relay_store.put(other, file, None, 10, false, 20).unwrap();
         let held = relay_store.find(key).unwrap();
         relay_offer.advance(30);
         assert_eq!(*held.watch().borrow(), State { verified: 30, end: Completion::Open });

@@ -122,6 +122,10 @@ impl SendSession {
             };
             self.resumed.store(have, Ordering::Relaxed);
             self.set_position(have);
+            send.expect_rate(self.plan.rate_limit);
+            if let Some(size) = self.size {
+                send.expect_bytes(size - have);
+            }
             let (repairs, requested) = mpsc::channel(REPAIRS);
             let verdict = self.read_replies(&mut recv, content, repairs);
             tokio::pin!(verdict);

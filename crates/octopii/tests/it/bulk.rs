@@ -1,0 +1,63 @@
+//! Two nodes move their transfers to TCP if one of them has the setting `tcp`.
+
+use std::fs;
+use std::path::Path;
+
+use octopii::identity::ClusterAuthority;
+use octopii::transfer::{INBOX, InboxPolicy, SharedPath};
+use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
+
+/// Sends a file, and fetches its directory back. Returns the bytes that the first node has sent and received over TCP.
+fn send_and_fetch(change: impl Fn(&mut Settings)) -> [u64; 2] {
+    let home = tempfile::tempdir().unwrap();
+    let path = |name: &str| home.path().join(name);
+    let content: Vec<u8> = (0..3 << 20).map(|n| (n % 251) as u8).collect();
+    fs::write(path("file"), &content).unwrap();
+    fs::create_dir(path("inbox")).unwrap();
+    let authority = ClusterAuthority::generate().unwrap();
+    let builder = |id, dir: &Path| {
+        let identity = IdentitySource::Identity(authority.issue(id).unwrap());
+        let bind = "127.0.0.1:0".parse().unwrap();
+        OctopiiNode::builder(Config { bind, identity, consensus: false, ..Config::new(dir) })
+    };
+    let mut settings = Settings::default();
+    change(&mut settings);
+    let runtime = OctopiiRuntime::new(2);
+    runtime.block_on(Box::pin(async {
+        let first = builder(1, &path("first")).start(&runtime).await.unwrap();
+        let second = builder(2, &path("second"))
+            .settings(settings)
+            .receive(INBOX, InboxPolicy::new(path("inbox")))
+            .share_path(SharedPath::new(path("inbox")));
+        let second = second.start(&runtime).await.unwrap();
+        first.force_bulk_from(1 << 20);
+        second.force_bulk_from(1 << 20);
+        first.transfer(&path("file"), second.local_addr()).compress(None).await.unwrap();
+        let fetched = first.fetch(second.local_addr(), "inbox", path("copy")).compress(None).await.unwrap();
+        assert!(fs::read(fetched.path.join("file")).unwrap() == content);
+        let metrics = first.metrics().await;
+        first.shutdown().await;
+        second.shutdown().await;
+        [metrics.bulk_tcp_sent, metrics.bulk_tcp_received]
+    }))
+}
+
+#[test]
+fn port_of_one_node_serves_both_directions() {
+    let [sent, received] = send_and_fetch(|settings| settings.endpoint.tcp = true);
+    assert!(sent > 0 && received > 0, "{sent}, {received}");
+}
+
+#[test]
+fn nodes_open_no_port_unasked() {
+    assert_eq!(send_and_fetch(|_| {}), [0, 0]);
+}
+
+#[test]
+fn setting_of_one_node_turns_bulk_connections_off() {
+    let moved = send_and_fetch(|settings| {
+        settings.endpoint.tcp = true;
+        settings.endpoint.bulk_tcp = false;
+    });
+    assert_eq!(moved, [0, 0]);
+}
