@@ -1,5 +1,7 @@
 //! Processor time, read from `/proc`.
 
+use std::collections::BTreeMap;
+
 use octopii_bench::Outcome;
 
 /// Unit of the times in `/proc/self/stat`, on every Linux system.
@@ -33,4 +35,12 @@ pub(crate) fn machine_seconds() -> Outcome<f64> {
         return Err("/proc/stat is too short".into());
     };
     Ok((user + nice + system + interrupts + soft_interrupts) / TICKS_PER_SECOND)
+}
+
+/// Returns the processor time of each living thread of a process, by the id of the thread.
+pub(crate) fn seconds_by_thread(process: &str) -> BTreeMap<String, f64> {
+    // A thread or the process can end at any time.
+    let threads = std::fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
+    let ids = threads.map(|thread| thread.file_name().to_string_lossy().into_owned());
+    ids.filter_map(|id| Some((id.clone(), seconds_of(&format!("{process}/task/{id}")).ok()?))).collect()
 }

@@ -59,6 +59,9 @@ struct Args {
     /// Stream window in KiB for the calls beside a transfer; without it, the library's default
     #[arg(long)]
     window: Option<u32>,
+    /// For `beside`: let the nodes listen on TCP, so that the transfer can use a bulk connection
+    #[arg(long)]
+    tcp: bool,
     /// Rate of emulated links, in Mbit/s
     #[arg(long, default_value_t = 100)]
     mbit: u32,
@@ -187,7 +190,7 @@ fn main() -> Outcome<()> {
             }
             Layer::Rpc => rpc::measure(rounds, time)?,
             Layer::Transfer => transfer::measure(dir, rounds, args.mib)?,
-            Layer::Beside => beside::measure(dir, rounds, args.mib, time, args.window)?,
+            Layer::Beside => beside::measure(dir, rounds, args.mib, time, args.window, args.tcp)?,
             Layer::Limited => limited::measure(dir, rounds, time)?,
             Layer::Metrics => workload::metrics::measure(rounds, time)?,
             Layer::Large => large::measure(dir, args.gib)?,

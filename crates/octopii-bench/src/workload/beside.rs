@@ -11,7 +11,7 @@ use octopii::identity::ClusterAuthority;
 use octopii::network::Limits;
 use octopii::rpc::{Context, Router};
 use octopii::transfer::{InboxPolicy, Location};
-use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime};
+use octopii::{Config, IdentitySource, OctopiiNode, OctopiiRuntime, Settings};
 use octopii_bench::Outcome;
 use octopii_bench::report::{median, quantile};
 use sha2::{Digest as _, Sha256};
@@ -61,6 +61,7 @@ pub(crate) fn measure(
     mib: usize,
     time: Duration,
     window: Option<u32>,
+    tcp: bool,
 ) -> Outcome<()> {
     println!(
         "\n### Beside a transfer: two nodes in one process, a thread each, one connection; a call of 64 B and a round of\n\
@@ -68,7 +69,7 @@ pub(crate) fn measure(
     );
     println!("| load | calls: p50, p99, longest | heartbeats: p50, p99, longest | p99 of idle | MiB/s |");
     println!("|---|---|---|---|---|");
-    let pair = ConnectedNodes::start(dir, mib, window)?;
+    let pair = ConnectedNodes::start(dir, mib, window, tcp)?;
     let mut taken: Vec<Samples> = BackgroundLoad::ALL.iter().map(|_| Samples::default()).collect();
     let term = pair.term();
     for round in 0..=rounds {
@@ -99,7 +100,8 @@ pub(crate) fn measure(
         );
     }
     let elections = pair.term() - term;
-    println!("\nElections meanwhile: {elections}.");
+    let moved: u64 = pair.nodes.iter().map(|(_, node)| node.monitor().bulk.totals().sent >> 20).sum();
+    println!("\nElections meanwhile: {elections}. Over bulk connections: {moved} MiB.");
     pair.stop();
     Ok(())
 }
@@ -120,7 +122,7 @@ struct ConnectedNodes {
 }
 
 impl ConnectedNodes {
-    fn start(dir: &Path, mib: usize, window: Option<u32>) -> Outcome<Self> {
+    fn start(dir: &Path, mib: usize, window: Option<u32>, tcp: bool) -> Outcome<Self> {
         let home = tempfile::tempdir_in(dir)?;
         let authority = ClusterAuthority::generate()?;
         let sockets = (0..2).map(|_| UdpSocket::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
@@ -149,8 +151,13 @@ impl ConnectedNodes {
                     let _ = std::fs::remove_file(path);
                 }
             });
-            let starting =
-                OctopiiNode::builder(config).router(router).receive("bench", inbox).start(&runtime);
+            let mut settings = Settings::default();
+            settings.endpoint.tcp = tcp;
+            let starting = OctopiiNode::builder(config)
+                .settings(settings)
+                .router(router)
+                .receive("bench", inbox)
+                .start(&runtime);
             let node = runtime.block_on(starting)?;
             nodes.push((runtime, node));
         }

@@ -88,6 +88,9 @@ pub(crate) fn measure(
         for (tool, own) in tools.iter().zip(&costs) {
             print_row(&name, *tool, own, &costs[0]);
         }
+        if job == Job::Tmpfs && tools.contains(&Tool::Octopii) {
+            println!("| {name} | Octopii, busiest thread | | {:.2} | | | |", servers.busiest_thread(source)?);
+        }
     }
     Ok(())
 }

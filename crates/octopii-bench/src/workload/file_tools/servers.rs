@@ -131,6 +131,20 @@ impl Servers {
         Ok(Cost { seconds, cpu_seconds, sent_bytes: self.link.sent_bytes()? - sent })
     }
 
+    /// Sends a file to `octopii recv`. Returns the processor time of the busiest thread on either side, in seconds.
+    pub(super) fn busiest_thread(&self, source: &Path) -> Outcome<f64> {
+        let before = cpu::seconds_by_thread(&self.octopii.id());
+        let mut after = before.clone();
+        let mut sender = self.client(Tool::Octopii, source)?.stdout(Stdio::null()).spawn()?;
+        while sender.try_wait()?.is_none() {
+            after.extend(cpu::seconds_by_thread(&sender.id().to_string()));
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        after.extend(cpu::seconds_by_thread(&self.octopii.id()));
+        std::fs::remove_file(self.inbox().join(source.file_name().ok_or("the source has no name")?))?;
+        Ok(after.iter().map(|(id, seconds)| seconds - before.get(id).unwrap_or(&0.0)).fold(0.0, f64::max))
+    }
+
     fn client(&self, tool: Tool, source: &Path) -> Outcome<Command> {
         let ip = self.link.server_ip;
         let line = match tool {
