@@ -32,7 +32,7 @@ fn send_and_fetch(change: impl Fn(&mut Settings)) -> [u64; 2] {
         let second = second.start(&runtime).await.unwrap();
         first.force_bulk_from(1 << 20);
         second.force_bulk_from(1 << 20);
-        first.transfer(&path("file"), second.local_addr()).compress(None).await.unwrap();
+        first.transfer(path("file"), second.local_addr()).compress(None).await.unwrap();
         let fetched = first.fetch(second.local_addr(), "inbox", path("copy")).compress(None).await.unwrap();
         assert!(fs::read(fetched.path.join("file")).unwrap() == content);
         let metrics = first.metrics().await;
