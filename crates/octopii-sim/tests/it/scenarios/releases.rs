@@ -290,6 +290,6 @@ async fn node(machine: Machine, identity: Identity, world: Rc<World>, replaces: 
 
 #[test]
 fn releases_survive_chaos() {
-    // Seed 3 catches the mutant `interrupted-hooks-run-again`.
-    replay::soak("releases", 5, &[3, 1415]);
+    // Seed 5 catches the mutant `interrupted-hooks-run-again`.
+    replay::soak("releases", 5, &[5, 1415]);
 }
