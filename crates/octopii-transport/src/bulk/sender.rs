@@ -24,7 +24,7 @@ use crate::connection::stream::quic_send::QuicSend;
 use crate::connection::stream::{Diverter, lost};
 use crate::{Backoff, Connection, StreamError, congestion};
 
-/// Time for which all streams of a connection stay on QUIC after a failure.
+/// Time for which no stream of a connection dials after a failure. Running detours continue.
 const PAUSE: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 
 /// A stream of a local copy moves when it exceeds this length.

@@ -20,9 +20,16 @@ pub(crate) struct BulkState {
     pub(crate) received: AtomicU64,
     /// Each bulk connection holds a clone.
     pub(crate) open: Arc<()>,
-    /// The load, and the time up to which it is counted. While bulk connections send, QUIC learns nothing about the link.
-    load: Mutex<Option<(LinkLoad, Instant)>>,
+    /// While bulk connections send, QUIC learns nothing about the link.
+    load: Mutex<Option<CountedLoad>>,
     failures: Mutex<Failures>,
+}
+
+/// The load of the link, and the time up to which it is counted.
+#[derive(Debug, Clone, Copy)]
+struct CountedLoad {
+    load: LinkLoad,
+    until: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -40,16 +47,17 @@ impl BulkState {
 
     /// Returns the recent traffic, if a bulk connection sends.
     pub(crate) fn load(&self) -> Option<LinkLoad> {
-        let (load, until) = (*self.load.lock())?;
-        (until.elapsed() < LOAD_LASTS).then_some(load)
+        let latest = *self.load.lock();
+        let recent = latest.filter(|counted| counted.until.elapsed() < LOAD_LASTS)?;
+        Some(recent.load)
     }
 
     /// Adds a report to `so_far`. If several connections have waited at the same time, that time counts once.
     pub(crate) fn add_load(&self, mut so_far: LinkLoad, delivered: u64, waited: Duration) {
         let mut load = self.load.lock();
-        let uncounted = load.map_or(waited, |(_, until)| until.elapsed());
+        let uncounted = load.map_or(waited, |counted| counted.until.elapsed());
         so_far.add(delivered, waited.min(uncounted));
-        *load = Some((so_far, Instant::now()));
+        *load = Some(CountedLoad { load: so_far, until: Instant::now() });
     }
 
     /// Returns whether a recent failure keeps the streams on QUIC.
