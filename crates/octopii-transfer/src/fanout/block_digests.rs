@@ -15,7 +15,7 @@ use crate::{Digest, TransferError};
 const AHEAD: u64 = 64 << 20;
 
 /// Blocks per call on a blocking thread.
-const STEP: usize = 16;
+const STEP: usize = 8;
 
 /// Prefix digests of the blocks of a source. Takes about 32 bytes per block.
 ///
@@ -75,7 +75,7 @@ impl BlockDigests {
                 return;
             }
         }
-        match self.hash(executor, source).await {
+        match self.hash(executor, Box::new(source)).await {
             Ok(None) => {}
             Ok(Some(digest)) => self.hashed.send_modify(|hashed| {
                 hashed.end.get_or_insert(Ok(digest));
@@ -88,7 +88,7 @@ impl BlockDigests {
     async fn hash(
         &self,
         executor: &Executor,
-        mut source: BlockReader,
+        mut source: Box<BlockReader>,
     ) -> Result<Option<Digest>, TransferError> {
         let mut sent_to = self.sent_to.subscribe();
         let block_size = self.block_size;
@@ -105,8 +105,7 @@ impl BlockDigests {
             // At least 1: the read behind the last block detects changes of the source.
             let wanted =
                 usize::try_from((to - at).div_ceil(block_size.into())).map_or(STEP, |n| n.clamp(1, STEP));
-            let read = executor.blocking(move || source.next_blocks(block_size, wanted).map(|b| (source, b)));
-            let (rest, read) = read.await?;
+            let (rest, read) = source.read(executor, block_size, wanted).await?;
             source = rest;
             let ended = read.len() < wanted;
             {

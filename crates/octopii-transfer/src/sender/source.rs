@@ -27,7 +27,7 @@ const COARSE_TIME: Duration = Duration::from_secs(2);
 /// A [`SecondRead`] begins in the last part of the content, which is this fraction of it.
 const LAST_PART: u64 = 64;
 
-/// Blocks that are read ahead of their hashing.
+/// Minimum number of blocks that are read ahead of their hashing.
 const READ_AHEAD: usize = 3;
 
 /// A listed file above this length gets a sample when it is opened, so that it can grow during its transfer. A smaller
@@ -397,7 +397,7 @@ impl BlockReader {
         wanted: usize,
     ) -> Result<(Box<Self>, Vec<Block>), TransferError> {
         let source = Arc::clone(&self.source);
-        let numbers = wanted.max(self.ahead.len())..wanted + READ_AHEAD;
+        let numbers = wanted.max(self.ahead.len())..wanted + wanted.max(READ_AHEAD);
         let offsets = numbers.map(|number| self.offset + number as u64 * u64::from(block_size));
         // A `SecondRead` counts on the order of the reads in the last part.
         let offsets: Vec<_> =
@@ -493,5 +493,34 @@ fn unreadable(path: &Path, error: io::Error) -> SourceError {
     match error.kind() {
         io::ErrorKind::NotFound => SourceError::NotFound(path.to_owned()),
         _ => SourceError::Unreadable { path: path.to_owned(), error: Arc::new(error) },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use octopii_vfs::RealVfs;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn last_part_is_not_read_ahead() {
+        const BLOCK: u32 = 4096;
+        let content: Bytes = (0..640 * BLOCK).map(|i| (i / 1000) as u8).collect();
+        let source = OpenSource::open(&ChunkSource::Memory(content.clone()), &RealVfs::shared()).unwrap();
+        let executor = Executor::new(tokio::runtime::Handle::current());
+        let mut reader = Box::new(BlockReader::new(Arc::new(source), Arc::new(Checkpoints::in_memory())));
+        let mut ahead_until = 0;
+        for wanted in [1, 8, 2].into_iter().cycle() {
+            let (rest, blocks) = reader.read(&executor, BLOCK, wanted).await.unwrap();
+            reader = rest;
+            if !reader.ahead.is_empty() {
+                ahead_until = reader.offset / u64::from(BLOCK) + reader.ahead.len() as u64;
+            }
+            if blocks.len() < wanted {
+                break;
+            }
+        }
+        assert_eq!(ahead_until, 629, "the last part begins with block 630");
+        assert_eq!(reader.digest(), Digest::of(&content));
     }
 }
