@@ -161,3 +161,23 @@ impl Backlog {
         self.orders.lock().priority.take()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+
+    #[test]
+    fn only_a_finished_stream_has_an_end() {
+        let mut cx = Context::from_waker(Waker::noop());
+        let (mut feed, mut backlog, _owner) = channel(0);
+        feed.reset(7);
+        assert_eq!(pin!(backlog.next()).poll(&mut cx), Poll::Pending);
+
+        let (mut feed, mut backlog, _owner) = channel(0);
+        feed.finish().unwrap();
+        assert_eq!(pin!(backlog.next()).poll(&mut cx), Poll::Ready(None));
+    }
+}
