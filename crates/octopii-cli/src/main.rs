@@ -45,6 +45,20 @@ fn threads(command: &Command) -> usize {
     if has_few_cores || matches!(command, Command::Node(_)) { 1 } else { 2 }
 }
 
+/// Returns how long freed memory stays with the process. With the default of a second, a receiver needs twice as much.
+fn purge_delay_ms(command: &Command) -> u8 {
+    let (listens_on_tcp, transport) = command.network();
+    match command {
+        Command::Node(_) => 1,
+        // A local copy is bound by the processor, and new pages for each pack would take a fifth of its time.
+        Command::Rsync { .. } => 10,
+        // Content can arrive through a tunnel. quinn copies each of its large datagrams, and would fault on each page.
+        Command::Remote(_) | Command::Get(_) => 1,
+        Command::Recv(_) if listens_on_tcp || transport == octopii::network::Transport::Tcp => 1,
+        _ => 0,
+    }
+}
+
 /// The allocator of glibc is slower, and keeps freed memory for each blocking thread separately.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -60,14 +74,7 @@ fn main() -> ExitCode {
     process::raise_open_file_limit();
     let args = words
         .map_or_else(args::parse_or_exit, |words| Args { json: false, command: Command::Rsync { words } });
-    // By default, freed memory stays for a second, and a receiver of files needs twice as much.
-    let delay_ms = match args.command {
-        Command::Node(_) => 1,
-        // A local copy is bound by the processor, and new pages for each pack would take a fifth of its time.
-        Command::Rsync { .. } => 10,
-        _ => 0,
-    };
-    mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, delay_ms);
+    mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, purge_delay_ms(&args.command).into());
     let (is_quiet, is_strict, is_verbose) = match &args.command {
         Command::Send(Send { transfer, .. }) | Command::Get(Get { transfer, .. }) => {
             (transfer.quiet, transfer.strict, transfer.verbose > 0)
@@ -107,7 +114,7 @@ fn run(output: Output, command: Command) -> Result<(), Failure> {
         .map_err(|e| Failure::failed(format!("cannot start threads: {e}")))?;
     let mut cx = Context::new(runtime.clone(), output);
     (cx.settings.endpoint.tcp, cx.settings.endpoint.transport) = command.network();
-    cx.settings.endpoint.listens_for_bulk = matches!(command, Command::Send(_) | Command::Get(_));
+    cx.settings.endpoint.listens_for_bulk = command.listens_for_bulk();
     let outcome = runtime.block_on(async {
         let outcome = dispatch(&mut cx, command).await;
         cx.close().await;
