@@ -42,8 +42,15 @@ pub(crate) struct Context {
 
 impl Context {
     pub(crate) fn new(runtime: OctopiiRuntime, output: Output) -> Self {
-        let (settings, http, nodes, clients, dirs) = Default::default();
-        Self { runtime, output, settings, http, nodes, clients, dirs }
+        Self {
+            runtime,
+            output,
+            settings: Settings::default(),
+            http: None,
+            nodes: Vec::new(),
+            clients: Vec::new(),
+            dirs: Vec::new(),
+        }
     }
 
     /// Returns a client of `nodes`, with the identity in `file` or a temporary one.

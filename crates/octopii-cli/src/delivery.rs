@@ -103,7 +103,8 @@ impl Delivery {
             Some(addr) => Ok(addr),
             None => self.node.connect(address).await.map(|peer| peer.addr()),
         }));
-        let (resolved, mut peers) = (self.stop.guard(advice, pin!(resolving)).await?, Resolution::default());
+        let resolved = self.stop.guard(advice, pin!(resolving)).await?;
+        let mut peers = Resolution::default();
         for ((label, _), addr) in self.peers.iter().cloned().zip(resolved) {
             match addr {
                 Ok(addr) => peers.found.push((label, addr)),
@@ -166,7 +167,8 @@ pub(crate) fn check_peers<T>(
 ) -> Result<(), Failure> {
     let errors: Vec<_> =
         results.iter().filter_map(|(_, r)| r.as_ref().err().filter(|e| !is_skipped(e))).collect();
-    let (all, good) = (results.len(), results.len() - errors.len());
+    let all = results.len();
+    let good = results.len() - errors.len();
     let message = match quorum {
         _ if good >= quorum.unwrap_or(all).min(all) => return Ok(()),
         _ if all == 1 && is_host(results[0].0) => {

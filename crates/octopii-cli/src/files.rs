@@ -19,7 +19,9 @@ pub(crate) struct Measured {
 }
 
 pub(crate) fn measure(mut file: File) -> io::Result<Measured> {
-    let (mut hasher, mut size, mut piece) = (Sha256::new(), 0, vec![0; 256 << 10]);
+    let mut hasher = Sha256::new();
+    let mut size = 0;
+    let mut piece = vec![0; 256 << 10];
     while let len @ 1.. = file.read(&mut piece)? {
         hasher.update(&piece[..len]);
         size += len as u64;
@@ -29,7 +31,8 @@ pub(crate) fn measure(mut file: File) -> io::Result<Measured> {
 
 /// Reads a file or a pipe, or else standard input. Stops one byte after `limit`.
 pub(crate) fn read_limited(file: Option<&Path>, limit: usize) -> io::Result<Vec<u8>> {
-    let (mut bytes, limit) = (Vec::new(), limit as u64 + 1);
+    let mut bytes = Vec::new();
+    let limit = limit as u64 + 1;
     match file {
         Some(path) => File::open(path)?.take(limit).read_to_end(&mut bytes)?,
         None => io::stdin().take(limit).read_to_end(&mut bytes)?,

@@ -50,7 +50,8 @@ pub(crate) fn require(addresses: &[Address], identity: Option<&Path>) -> Result<
     if let Some(host) = addr.host()
         && let Err(e) = host.to_socket_addrs()
     {
-        let (host, reason) = (host.to_owned(), e.to_string());
+        let host = host.to_owned();
+        let reason = e.to_string();
         return Err(Failure::unreachable(ConnectError::UnknownHost { host, reason }));
     }
     Err(Failure::failed(format!(

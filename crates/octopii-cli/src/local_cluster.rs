@@ -54,8 +54,8 @@ impl LocalCluster {
         addresses: Vec<SocketAddr>,
         authority_dir: Option<PathBuf>,
     ) -> Result<Self, Failure> {
-        let (identity, members) =
-            (issue_temporary(authority_dir.as_deref(), None)?, (1..).zip(addresses.clone()).collect());
+        let identity = issue_temporary(authority_dir.as_deref(), None)?;
+        let members = (1..).zip(addresses.clone()).collect();
         let client =
             Client::new(runtime, &identity, addresses, Duration::from_secs(5)).map_err(Failure::failed)?;
         Ok(Self { dir, members, authority_dir, http: BTreeMap::new(), client, processes: BTreeMap::new() })

@@ -93,7 +93,8 @@ pub(crate) async fn ask_all<T>(
 ) -> BTreeMap<usize, Result<T, Status>> {
     let numbered =
         requests.into_iter().enumerate().map(|(at, request)| request.map(move |answer| (at, answer)));
-    let (mut pending, mut answers) = (numbered.collect::<FuturesUnordered<_>>(), BTreeMap::new());
+    let mut pending = numbered.collect::<FuturesUnordered<_>>();
+    let mut answers = BTreeMap::new();
     loop {
         // Until the first answer, only the time limit of the client applies.
         let limit =

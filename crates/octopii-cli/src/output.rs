@@ -269,7 +269,8 @@ pub(crate) fn with_rights(rights: &Rights, mut object: Value, end_field: &str) -
     if !rights.is_limited() {
         return (String::new(), object);
     }
-    (object["rights"], object[end_field]) = (json!(rights.to_string()), json!(rights.expires()));
+    object["rights"] = json!(rights.to_string());
+    object[end_field] = json!(rights.expires());
     let mut text = format!(" ({rights})");
     if let Some(end) = rights.expires() {
         text.truncate(text.rfind("expires=").unwrap_or(text.len()));

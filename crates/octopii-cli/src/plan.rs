@@ -86,7 +86,9 @@ fn to_peers(peers: Vec<Address>, args: &IdentityArgs, id: Option<NodeId>) -> Rou
 /// Only a `transfer` logs in again after a lost connection.
 fn over_ssh(paths: Vec<HostPath>, task: Task, args: &SshArgs, transfer: Option<&TransferArgs>) -> Hosts {
     let retries = transfer.map_or(0, |args| if args.watch { u32::MAX } else { args.retries });
-    let (program, transport, may_upload) = (args.rsh.clone(), args.transport, !args.no_upload);
+    let program = args.rsh.clone();
+    let transport = args.transport;
+    let may_upload = !args.no_upload;
     Hosts {
         paths,
         task,

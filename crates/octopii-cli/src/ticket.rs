@@ -59,7 +59,8 @@ fn ticket_words(args: &[OsString]) -> Option<usize> {
 /// Parses a ticket with what mail, chat programs and terminals add: quotes, punctuation, line breaks, invisible
 /// characters, and the printed command around it. The checksum confirms the result.
 fn pasted(text: &str) -> Result<Ticket, TicketError> {
-    let (mut joined, mut parsed) = (String::new(), Err(TicketError::NotATicket));
+    let mut joined = String::new();
+    let mut parsed = Err(TicketError::NotATicket);
     for word in text.split(|c: char| !c.is_ascii_alphanumeric()).skip_while(|word| !is_start(word)) {
         joined.push_str(word);
         parsed = joined.parse();
@@ -113,7 +114,8 @@ pub(crate) fn read(typed: Option<&OsStr>, permits: TicketUse) -> Result<Option<T
 
 /// Reads lines of standard input until they contain a ticket. The input can stay open after it.
 fn read_pasted() -> io::Result<String> {
-    let (limit, mut bytes) = (2 * Ticket::MAX_TEXT, Vec::new());
+    let limit = 2 * Ticket::MAX_TEXT;
+    let mut bytes = Vec::new();
     if io::stdin().is_terminal() {
         STDERR.line(
             "Paste the ticket, and press Enter. If nothing happens, Ctrl-D shows what is wrong with it.",
@@ -143,7 +145,8 @@ impl Meeting {
 
     /// Connects to the issuer of the ticket. Without a ticket, issues and prints one.
     pub(crate) async fn pair(&self, cx: &mut Context) -> Result<Pairing, Failure> {
-        let (runtime, options) = (&cx.runtime, self.options.clone());
+        let runtime = &cx.runtime;
+        let options = self.options.clone();
         let advertised = match &self.advertise {
             Some(address) => resolve(address).await?,
             None => Vec::new(),
@@ -161,7 +164,8 @@ impl Meeting {
         if self.ticket.is_some() {
             return Ok(pairing);
         }
-        let (text, port) = (pairing.ticket().expose(), pairing.node().local_addr().port());
+        let text = pairing.ticket().expose();
+        let port = pairing.node().local_addr().port();
         let through = advertised.first().map(|addr| SocketAddr::new(addr.ip(), pairing.ticket().port()));
         let through = through.map_or(String::new(), |addr| format!(", through {addr}"));
         let command = self.other.clone().arg(&text).to_string();

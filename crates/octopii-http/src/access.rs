@@ -73,7 +73,8 @@ impl Tokens {
     pub(crate) fn new(node: OctopiiNode, file_hash: Option<[u8; 32]>) -> Self {
         let of_file = file_hash.map(|hash| {
             let mut token = HttpToken::default();
-            (token.hash, token.expires) = (hash, u64::MAX);
+            token.hash = hash;
+            token.expires = u64::MAX;
             Arc::new(token)
         });
         Self { node, of_file, recent: Mutex::default() }

@@ -62,7 +62,9 @@ impl Memory {
             return Err(too_large());
         }
         let reading = async {
-            let (mut pieces, mut bytes, mut permit) = (body.into_data_stream(), Vec::new(), self.reserve(0)?);
+            let mut pieces = body.into_data_stream();
+            let mut bytes = Vec::new();
+            let mut permit = self.reserve(0)?;
             while let Some(piece) = pieces.next().await {
                 let piece = piece.map_err(|e| ApiError::invalid(format!("the body is incomplete: {e}")))?;
                 let len = bytes.len() + piece.len();

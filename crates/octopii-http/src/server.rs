@@ -63,7 +63,8 @@ impl HttpServer {
 
         let failed = |source| HttpError::Listen { addr, source };
         let mut options = RuntimeOptions::default();
-        (options.threads, options.name) = (1, "octopii-http".to_owned());
+        options.threads = 1;
+        options.name = "octopii-http".to_owned();
         let runtime = OctopiiRuntime::with_options(options).map_err(failed)?;
         let listener = runtime.block_on(async { listen(addr) }).map_err(failed)?;
         let addr = listener.local_addr().map_err(failed)?;

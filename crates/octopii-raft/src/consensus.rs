@@ -236,7 +236,8 @@ impl Consensus {
     }
 
     fn check_content(&self, command: &Command, is_own: bool) -> Result<(), ConsensusError> {
-        let (size, limit) = (command.payload.len(), self.inner.config.max_command);
+        let size = command.payload.len();
+        let limit = self.inner.config.max_command;
         if size > limit {
             self.inner.leader.network.endpoint.monitor().hit(stats::COMMAND_SIZE);
             return Err(ConsensusError::TooLarge { size, limit });
@@ -257,14 +258,16 @@ impl Consensus {
     async fn submit_unchecked(&self, mut command: Command, is_own: bool) -> Result<Bytes, ConsensusError> {
         let Inner { executor, proposer, proposals, config, .. } = &*self.inner;
         let waited = config.request_timeout;
-        let (deadline, mut awaited) = (executor.deadline(waited), None);
+        let deadline = executor.deadline(waited);
+        let mut awaited = None;
         if is_own && !proposer.wait_for_turn(executor, waited).await {
             return Err(ConsensusError::NoLeader { waited });
         }
         let proposal = |_permit, reply| {
             let open = is_own.then(|| proposer.open());
             if let Some(open) = &open {
-                (command.id, awaited) = (open.id(), Some(open.awaited()));
+                command.id = open.id();
+                awaited = Some(open.awaited());
             }
             Proposal { command, open, _permit, deadline, reply }
         };
@@ -318,8 +321,8 @@ impl Consensus {
     /// The node applies further commands meanwhile. [`stage_backup`](crate::stage_backup) restores it.
     pub async fn backup(&self) -> Result<(u64, BoxStream<'static, io::Result<Bytes>>), ConsensusError> {
         self.read(None).await?;
-        let (machine, unreadable) =
-            (&self.inner.machine, |e: io::Error| ConsensusError::Unreadable(e.to_string()));
+        let machine = &self.inner.machine;
+        let unreadable = |e: io::Error| ConsensusError::Unreadable(e.to_string());
         let last = machine.applied().borrow().index.unwrap_or(0);
         let (_, snapshot) = machine.snapshot_with(last).await.map_err(unreadable)?;
         let (revision, parts) = machine.open_outgoing(snapshot).await.map_err(unreadable)?;
@@ -539,7 +542,8 @@ impl Drop for Inner {
     fn drop(&mut self) {
         // The receive policy for snapshots keeps a handle to the core, so the core does not stop by itself. A
         // repeated shutdown has no effect.
-        let (raft, machine) = (self.raft.clone(), Arc::clone(&self.machine));
+        let raft = self.raft.clone();
+        let machine = Arc::clone(&self.machine);
         self.executor.spawn(async move {
             shutdown(&raft).await;
             machine.close().await;

@@ -78,7 +78,8 @@ impl Requests {
         timeout: Duration,
         has_failed: bool,
     ) {
-        let (now, mut stats) = (Instant::now(), self.0.lock());
+        let now = Instant::now();
+        let mut stats = self.0.lock();
         // A deadline saturates in the same way.
         let end = octopii_transport::Executor::after(now, timeout);
         for deadline in deadlines {

@@ -142,7 +142,8 @@ pub(crate) fn merge(changes: Changes, start: &[u8], end: Key, older: Entries<'st
         let (key, value) = changes.get_next(from).filter(|(key, _)| key[..] < end[..])?;
         Some((Bytes::copy_from_slice(key), value.clone()))
     };
-    let (mut change, mut older) = (first_from(start), older.peekable());
+    let mut change = first_from(start);
+    let mut older = older.peekable();
     Box::new(std::iter::from_fn(move || {
         while let Some((key, _)) = &change {
             if let Some(before) = older.next_if(|entry| entry.as_ref().map_or(true, |(old, _)| old < key)) {

@@ -77,7 +77,9 @@ pub fn check<M: StateMachine>(
             Ok((reply, after))
         }
     };
-    let (mut first, mut second, mut results) = (new(), new(), Vec::new());
+    let mut first = new();
+    let mut second = new();
+    let mut results = Vec::new();
     let mut captured = vec![(first.capture(), observe(&first))];
     for (n, command) in commands.iter().map(AsRef::as_ref).enumerate() {
         results.push(apply(&mut first, n, command)?);
@@ -88,7 +90,8 @@ pub fn check<M: StateMachine>(
     }
     // As in a node, each snapshot is written after later commands. It is restored into a new and a used machine.
     for (at, (source, state)) in captured.into_iter().enumerate() {
-        let (mut bytes, failed) = (Vec::new(), |e: io::Error| Violation::SnapshotFails(at, e.to_string()));
+        let mut bytes = Vec::new();
+        let failed = |e: io::Error| Violation::SnapshotFails(at, e.to_string());
         source.write_to(&mut bytes).map_err(failed)?;
         for machine in [&mut new(), &mut second] {
             machine.restore(&mut &bytes[..]).map_err(failed)?;
@@ -152,7 +155,8 @@ impl<M: DiskStateMachine> StateMachine for InMemory<M> {
     }
 
     fn restore(&mut self, snapshot: &mut dyn Read) -> io::Result<()> {
-        let (revision, mut content) = (u64::from_le_bytes(read_array(snapshot)?), Changes::new());
+        let revision = u64::from_le_bytes(read_array(snapshot)?);
+        let mut content = Changes::new();
         while let Some((key, value)) = read_entry(snapshot)? {
             content.insert(Key::new(&key), Some(value));
         }

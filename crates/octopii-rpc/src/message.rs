@@ -105,7 +105,8 @@ impl Messenger {
         let accepting = {
             let inbox = Arc::clone(&inbox);
             executor.clone().spawn(async move {
-                let (mut id, mut places) = (0, BTreeMap::<NodeId, Arc<Semaphore>>::new());
+                let mut id = 0;
+                let mut places = BTreeMap::<NodeId, Arc<Semaphore>>::new();
                 while let Some(incoming) = acceptor.accept().await {
                     id += 1;
                     let peer = incoming.connection.peer().node_id;
@@ -202,7 +203,8 @@ async fn receive(inbox: Arc<Inbox>, own: Arc<Semaphore>, mut incoming: Incoming,
         room = inbox.room.acquire() => room,
     };
     let Ok(room) = room else { return incoming.send.reset(REFUSED) };
-    let (limit, time) = (inbox.options.max_message, inbox.options.receive_timeout);
+    let limit = inbox.options.max_message;
+    let time = inbox.options.receive_timeout;
     let result = match timeout(time, incoming.recv.read_frame(limit)).await {
         Ok(Ok(Some(payload))) => match wait_until_taken(&inbox, &mut incoming, id, payload).await {
             Delivery::Taken => Ok(()),

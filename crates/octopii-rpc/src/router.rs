@@ -62,7 +62,8 @@ impl Method {
             |streams, name| format!("{}{}", if streams { "stream " } else { "" }, brief_type_name(name));
         let request = side(self.shape.streams_requests(), request);
         self.info.signature = format!("({request}) -> {}", side(self.shape.streams_responses(), response));
-        (self.info.json, self.bodies) = (true, Some(bodies));
+        self.info.json = true;
+        self.bodies = Some(bodies);
     }
 }
 
@@ -207,8 +208,15 @@ impl Router {
             request: None,
             response: None,
         };
-        let (compute_score, probes) = Default::default();
-        let method = Method { shape, handler, compute_score, info, probes, bodies: None, is_long: false };
+        let method = Method {
+            shape,
+            handler,
+            compute_score: Arc::default(),
+            info,
+            probes: TypeProbes::default(),
+            bodies: None,
+            is_long: false,
+        };
         self.methods.entry(name).insert_entry(method).into_mut()
     }
 

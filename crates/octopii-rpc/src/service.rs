@@ -160,7 +160,8 @@ macro_rules! service {
             pub fn register<S: Service>(router: &mut $crate::Router, service: S) {
                 let service = ::std::sync::Arc::new(service);
                 $(
-                    let (method, shared) = (concat!($name, ".", stringify!($method)), ::std::sync::Arc::clone(&service));
+                    let method = concat!($name, ".", stringify!($method));
+                    let shared = ::std::sync::Arc::clone(&service);
                     router
                         .$register(method, move |context: $crate::Context, ($($taken),*): ($($taken_type),*)| {
                             let service = ::std::sync::Arc::clone(&shared);

@@ -103,7 +103,8 @@ impl Transfer {
             search_memory: Arc::new(tokio::sync::Semaphore::new(crate::shared::SEARCH_MEMORY)),
         });
         if let Some(dir) = shared.options.state_dir.clone() {
-            let (on, vfs) = (executor.clone(), Arc::clone(&shared.vfs));
+            let on = executor.clone();
+            let vfs = Arc::clone(&shared.vfs);
             executor.spawn(async move {
                 let tidying = on.blocking(move || checkpoints::tidy(&*vfs, &dir, SystemTime::now()));
                 if let Err(e) = tidying.await {
@@ -192,7 +193,8 @@ impl Transfer {
         plan: TransferPlan,
     ) -> BoxFuture<'_, Results<Receipt>> {
         Box::pin(async move {
-            let (shared, invalid) = (self.shared(), TransferError::InvalidOptions);
+            let shared = self.shared();
+            let invalid = TransferError::InvalidOptions;
             let error = match (source.open(&shared, plan.only_directory || plan.dry_run).await, &peers[..]) {
                 (Ok(Opened::Chunk(chunk)), &[addr]) if plan.quorum.is_none() && !plan.archive => {
                     let sending =
@@ -250,7 +252,9 @@ impl Transfer {
         peers: Vec<SocketAddr>,
         plan: TransferPlan,
     ) -> Vec<SendOutcome> {
-        let ((tx, outcomes), count, quorum) = (mpsc::channel(peers.len().max(1)), peers.len(), plan.quorum);
+        let (tx, outcomes) = mpsc::channel(peers.len().max(1));
+        let count = peers.len();
+        let quorum = plan.quorum;
         let sending = fanout::dispatch(self.shared(), source, peers, plan, tx);
         let sending = AbortOnDropHandle::new(self.executor().spawn(sending));
         let (outcomes, unfinished) = fanout::collect(outcomes, count, quorum).await;
@@ -271,7 +275,8 @@ impl Transfer {
         dir: SourceDir,
         peers: Vec<(SocketAddr, TransferPlan)>,
     ) -> Results<TreeReport> {
-        let (count, sending) = (peers.len(), Box::pin(directory::send_to_all(self.shared(), dir, peers)));
+        let count = peers.len();
+        let sending = Box::pin(directory::send_to_all(self.shared(), dir, peers));
         self.executor().run(sending).await.unwrap_or_else(|| vec![Err(TransferError::ShuttingDown); count])
     }
 
@@ -307,7 +312,8 @@ impl Transfer {
         addr: SocketAddr,
         id: TransferId,
     ) -> BoxFuture<'_, Result<TransferStatus, TransferError>> {
-        let (shared, limit) = (self.shared(), self.service.shared.options.idle_timeout);
+        let shared = self.shared();
+        let limit = self.service.shared.options.idle_timeout;
         Box::pin(self.run(async move { status_query::status(&shared, (addr, None), id, limit).await }))
     }
 

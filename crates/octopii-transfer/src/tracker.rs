@@ -143,11 +143,14 @@ impl Tracker {
         directory_id: Option<TransferId>,
         parent: Option<u64>,
     ) -> Tracked {
-        let (purpose, name) = (purpose.to_owned(), name.map(crate::display_path));
+        let purpose = purpose.to_owned();
+        let name = name.map(crate::display_path);
         let mut state = self.0.lock();
         state.last_number += 1;
-        let (number, is_directory, bytes, elapsed) =
-            (state.last_number, directory_id.is_some(), 0, Duration::ZERO);
+        let number = state.last_number;
+        let is_directory = directory_id.is_some();
+        let bytes = 0;
+        let elapsed = Duration::ZERO;
         let transfer =
             RunningTransfer { number, is_incoming, is_directory, peer, purpose, name, bytes, total, elapsed };
         state.running.insert(number, Entry { transfer, begun: Instant::now(), directory_id, parent });
@@ -172,7 +175,8 @@ impl Tracked {
     pub(crate) fn advance(&self, position: u64, resumed: u64) {
         let state = &mut *self.state.lock();
         let Some(Entry { transfer, parent, .. }) = state.running.get_mut(&self.number) else { return };
-        let (step, parent) = (position.saturating_sub(transfer.bytes), *parent);
+        let step = position.saturating_sub(transfer.bytes);
+        let parent = *parent;
         let totals = &mut state.totals[usize::from(transfer.is_incoming)];
         totals.bytes = totals.bytes.saturating_add(step.min(position.saturating_sub(resumed)));
         transfer.bytes += step;

@@ -52,7 +52,8 @@ impl Warnings {
     pub(crate) fn advise_of_mode(&self, path: &Path, found: &Attributes, mode: u32) {
         let is_wider = found.kind == EntryKind::File && mode & !found.mode & 0o066 != 0;
         if is_wider && !self.has_widened.swap(true, Ordering::Relaxed) {
-            let (path, old) = (display_path(path), found.mode);
+            let path = display_path(path);
+            let old = found.mode;
             self.advise(format!("{path} had the mode {old:03o}, and gets the wider mode {mode:03o} of its source: change the source if it must stay private"));
         }
     }

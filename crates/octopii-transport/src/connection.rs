@@ -290,7 +290,8 @@ impl Connection {
         (send, recv): (quinn::SendStream, quinn::RecvStream),
         opened: Option<Opened>,
     ) -> (SendStream, RecvStream) {
-        let (credit, id) = (&self.state.credit, send.id());
+        let credit = &self.state.credit;
+        let id = send.id();
         let (sending, receiving) = self.state.activity.stream(opened);
         (
             SendStream::with_account(send, SendAccount::new(credit, id), Some(sending)),

@@ -138,7 +138,8 @@ impl Monitor {
 
     /// Stores an event and logs it.
     pub fn record(&self, kind: EventKind, message: impl Into<String>) {
-        let (message, mut state) = (message.into(), self.state.lock());
+        let message = message.into();
+        let mut state = self.state.lock();
         let number = state.events.back().map_or(1, |last| last.number + 1);
         if state.events.len() == MAX_EVENTS {
             state.events.pop_front();
@@ -146,7 +147,8 @@ impl Monitor {
         state.events.push_back(Event { number, time: SystemTime::now(), kind, message: message.clone() });
         // The subscriber of the application can block or panic.
         drop(state);
-        let (node, event) = (self.node, kind.name());
+        let node = self.node;
+        let event = kind.name();
         if kind.is_warning() {
             tracing::warn!(target: "octopii::events", node, %event, "{message}");
         } else {
@@ -156,7 +158,8 @@ impl Monitor {
 
     /// Like [`record`](Self::record), for events that peers can repeat. Records one of each kind per minute.
     pub fn record_repeated(&self, kind: EventKind, message: impl Into<String>) {
-        let (now, mut state) = (Instant::now(), self.state.lock());
+        let now = Instant::now();
+        let mut state = self.state.lock();
         if state.last_repeated.get(&kind).is_none_or(|last| now.duration_since(*last) >= REPEAT) {
             state.last_repeated.insert(kind, now);
             drop(state);

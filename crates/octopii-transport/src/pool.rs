@@ -195,7 +195,8 @@ impl Pool {
         let (done, outcome) = watch::channel(None);
         let done = Arc::new(done);
         let weak = Arc::downgrade(&done);
-        let (pool, dialer) = (Arc::clone(self), Arc::clone(dialer));
+        let pool = Arc::clone(self);
+        let dialer = Arc::clone(dialer);
         // The task needs the lock to finish, so it cannot end before its link is inserted.
         let task = self.executor.spawn(async move {
             let result = dialer.dial(addr).await;

@@ -72,7 +72,8 @@ fn open(addr: SocketAddr, buffer: usize) -> io::Result<UdpSocket> {
     }
     set_largest(buffer, |size| socket.set_recv_buffer_size(size))?;
     set_largest(buffer, |size| socket.set_send_buffer_size(size))?;
-    let (receive, send) = (socket.recv_buffer_size()?, socket.send_buffer_size()?);
+    let receive = socket.recv_buffer_size()?;
+    let send = socket.send_buffer_size()?;
     let sizes = match cfg!(target_os = "linux") {
         // The kernel reports twice the granted size.
         true => [("net.core.rmem_max", receive / 2), ("net.core.wmem_max", send / 2)],

@@ -13,7 +13,8 @@ pub fn copy_content(
     len: u64,
     advance: &dyn Fn() -> bool,
 ) -> io::Result<()> {
-    let (mut buffer, mut offset) = (vec![0; len.min(64 << 10) as usize], 0);
+    let mut buffer = vec![0; len.min(64 << 10) as usize];
+    let mut offset = 0;
     while let Some(data) = from.next_data_range(offset)?.filter(|data| data.start < len) {
         offset = data.end.min(len);
         for start in (data.start..offset).step_by(buffer.len()) {

@@ -91,7 +91,7 @@ pub trait VfsDir: Send + Sync + fmt::Debug {
     /// Attaches a note of at most 1 KiB to the directory at `path`, or removes it. The note is the extended
     /// attribute [`NOTE`]. Durable after [`sync_entry`](Self::sync_entry).
     fn set_note(&self, path: &Path, note: Option<&[u8]>) -> io::Result<()> {
-        let (_, _) = (path, note);
+        let _ = (path, note);
         Err(io::ErrorKind::Unsupported.into())
     }
 
@@ -121,13 +121,13 @@ pub trait VfsDir: Send + Sync + fmt::Debug {
 
     /// Creates `path` as a further name of `existing`. Does not follow a symbolic link at `existing`.
     fn create_hard_link(&self, path: &Path, existing: &Path) -> io::Result<()> {
-        let (_, _) = (path, existing);
+        let _ = (path, existing);
         Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Creates a pipe, a socket or a device (mode 0600).
     fn create_special(&self, path: &Path, kind: SpecialFile) -> io::Result<()> {
-        let (_, _) = (path, kind);
+        let _ = (path, kind);
         Err(io::ErrorKind::Unsupported.into())
     }
 

@@ -237,7 +237,7 @@ pub trait VfsFile: Send + Sync + fmt::Debug {
     /// Sets the permission bits, and the modification time if given. File systems without these attributes
     /// ignore the call and return `Ok`.
     fn set_attributes(&self, mode: u32, modified: Option<Timestamp>) -> io::Result<()> {
-        let (_, _) = (mode, modified);
+        let _ = (mode, modified);
         Ok(())
     }
 

@@ -46,7 +46,8 @@ impl Vfs for RealVfs {
         if is_staged(path) {
             return Ok(Arc::new(RealFile(open_without_links(path, mode.flags())?)));
         }
-        let (writes, is_new) = (mode != OpenMode::Read, mode == OpenMode::CreateNew);
+        let writes = mode != OpenMode::Read;
+        let is_new = mode == OpenMode::CreateNew;
         Ok(Arc::new(RealFile(
             OpenOptions::new().read(true).write(writes).create_new(is_new).mode(0o600).open(path)?,
         )))

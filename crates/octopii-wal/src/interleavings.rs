@@ -211,7 +211,8 @@ fn requested_sync_runs_without_durability() {
         let topics: Vec<_> = (0..2).map(|i| log.topic(&format!("t{i}")).unwrap()).collect();
         thread::scope(|scope| {
             for topic in &topics {
-                let (log, disk) = (&log, &disk);
+                let log = &log;
+                let disk = &disk;
                 scope.spawn(move || {
                     drop(topic.append("x").unwrap());
                     log.sync().unwrap().wait().unwrap();

@@ -132,7 +132,8 @@ impl WriteAheadLog {
         vfs.sync_dir(&dir).map_err(OpenError::io("sync", &dir))?;
 
         let spares = Spares::find(&*vfs, &dir, options.segment_size)?;
-        let (size, position) = (options.segment_size, recovered.position);
+        let size = options.segment_size;
+        let position = recovered.position;
         let writer = Writer::new(vfs, dir.clone(), size, options.seed, position, spares)
             .resume(recovered.segments.last().filter(|_| recovered.incomplete_end.is_some()));
         let segments = recovered.segments.into_iter().map(|s| {
@@ -215,7 +216,8 @@ impl WriteAheadLog {
         // The sync has its own sequence number: operations written without a sync do not complete it.
         state.last += 1;
         state.sync_wanted = state.last;
-        let (lsn, epoch) = (state.last, Arc::clone(&state.epoch));
+        let lsn = state.last;
+        let epoch = Arc::clone(&state.epoch);
         drop(state);
         Ok(Ticket::new(Arc::clone(shared), epoch, lsn, None, false))
     }
@@ -297,7 +299,8 @@ fn define(state: &mut State, name: &str) -> (u32, Arc<str>) {
 }
 
 fn check(options: &Options) -> Result<(), OpenError> {
-    let (size, entry) = (options.segment_size, options.max_entry);
+    let size = options.segment_size;
+    let entry = options.max_entry;
     if !SEGMENT_SIZES.contains(&size) {
         let allowed = format!("{} to {}", SEGMENT_SIZES.start(), SEGMENT_SIZES.end());
         return Err(OpenError::InvalidOption { option: "segment_size", value: size, allowed });

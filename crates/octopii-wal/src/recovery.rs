@@ -150,7 +150,8 @@ pub(crate) fn recover(files: Vec<SegmentFile>, threads: usize) -> Result<Recover
     }
     let Some((file, header, Replayed { end, frames, unsynced_from, incomplete_end, topics })) = last else {
         let position = LogPosition { next_segment: 1, predecessor_end: 0, next_frame: 1 };
-        let (topics, segments) = (BTreeMap::new(), Vec::new());
+        let topics = BTreeMap::new();
+        let segments = Vec::new();
         return Ok(Recovered {
             topics,
             segments,

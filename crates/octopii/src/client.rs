@@ -358,7 +358,8 @@ impl Client {
         node: impl Into<Address>,
         issuer: Option<Address>,
     ) -> Result<String, Status> {
-        let (node, end) = (node.into(), self.executor().deadline(self.timeout));
+        let node = node.into();
+        let end = self.executor().deadline(self.timeout);
         let connected = self.executor().timeout(self.timeout, self.endpoint.connect(&node)).await;
         let unreachable = |e: ConnectError| Status::new(Code::Unavailable, e.to_string()).nested();
         self.wait_for_start(&connected.ok_or_else(|| no_answer(&node))?.map_err(unreachable)?, end).await?;
@@ -450,7 +451,8 @@ impl Client {
                     return Err(malformed());
                 };
                 // The read owns a client, which keeps its connection open.
-                let (client, node) = (self.clone(), node.clone());
+                let client = self.clone();
+                let node = node.clone();
                 let content =
                     move |part: Result<_, _>| match part.map_err(|status| client.leave(&node, status))? {
                         Part::Content(content) => Ok(Bytes::from(content)),

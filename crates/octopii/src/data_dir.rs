@@ -120,8 +120,8 @@ impl DataDir {
         if let (Some(record), Some(id)) = (&record, config.node_id)
             && record.node_id != id
         {
-            let (found, expected) =
-                (describe(record.node_id, &record.cluster), describe(id, &record.cluster));
+            let found = describe(record.node_id, &record.cluster);
+            let expected = describe(id, &record.cluster);
             return Err(DataDirError::OtherOwner { dir, found, expected });
         }
         protect_keys(vfs, &dir);
@@ -153,7 +153,8 @@ impl DataDir {
     /// The log syncs its incarnation before `node.toml` records it. If the node stops in between, the next
     /// start reads the incarnation from the log and records it then.
     pub(crate) fn open_log(&mut self, options: LogOptions) -> Result<WriteAheadLog, StartError> {
-        let (path, vfs) = (self.path.join("wal"), Arc::clone(&options.vfs));
+        let path = self.path.join("wal");
+        let vfs = Arc::clone(&options.vfs);
         let failed = |source| io_error(&path, source);
         let lost = || DataDirError::LogLost { path: path.clone(), node: self.record.node_id };
         // Opening would create a new log. It would also hide the right one if its volume is not mounted.
@@ -167,7 +168,8 @@ impl DataDir {
             }
         } else {
             let incarnation = ensure_incarnation(&log, self.record.incarnation).map_err(failed)?;
-            (self.record.incarnation, self.record.in_log) = (Some(incarnation), true);
+            self.record.incarnation = Some(incarnation);
+            self.record.in_log = true;
             self.record.write(&*vfs, &self.path)?;
         }
         Ok(log)

@@ -87,8 +87,8 @@ impl Keeper {
         data_dir: PathBuf,
         root: Option<PathBuf>,
     ) -> Arc<Self> {
-        let (root, places) = (root.unwrap_or_else(|| data_dir.join("releases")), Semaphore::new(AT_ONCE));
-        let (callers, claims, shelves, is_closed) = Default::default();
+        let root = root.unwrap_or_else(|| data_dir.join("releases"));
+        let places = Semaphore::new(AT_ONCE);
         Arc::new(Self {
             consensus,
             endpoint,
@@ -96,10 +96,10 @@ impl Keeper {
             root,
             data_dir,
             places,
-            callers,
-            claims,
-            shelves,
-            is_closed,
+            callers: Callers::default(),
+            claims: Mutex::default(),
+            shelves: RwLock::default(),
+            is_closed: watch::Sender::default(),
         })
     }
 
@@ -111,10 +111,13 @@ impl Keeper {
 
     /// Follows the records, with one job for each release. Without releases, it never wakes.
     pub(crate) async fn run(self: Arc<Self>) {
-        let (mut changes, mut jobs) = (self.consensus.release_changes(), FuturesUnordered::new());
+        let mut changes = self.consensus.release_changes();
+        let mut jobs = FuturesUnordered::new();
         // For each release: the state that its latest job has begun with, and the number of failed jobs in a row.
-        let (mut seen, mut failures) = (BTreeMap::new(), BTreeMap::<String, u32>::new());
-        let (mut running, mut inspection) = (BTreeSet::new(), Instant::now() + INSPECTION);
+        let mut seen = BTreeMap::new();
+        let mut failures = BTreeMap::<String, u32>::new();
+        let mut running = BTreeSet::new();
+        let mut inspection = Instant::now() + INSPECTION;
         while self.consensus.has_releases() {
             changes.mark_unchanged();
             let records = match self.consensus.stored_releases(None).await {
@@ -125,7 +128,8 @@ impl Keeper {
                     continue;
                 }
             };
-            let (vfs, root) = (Arc::clone(&self.desk.vfs), self.root.clone());
+            let vfs = Arc::clone(&self.desk.vfs);
+            let root = self.root.clone();
             let list = move || {
                 let names =
                     vfs.read_dir(&root).into_iter().flatten().filter_map(|it| it.name.into_string().ok());
@@ -185,7 +189,8 @@ impl Keeper {
     /// starts the next job.
     async fn settle(&self, name: &str, failures: u32) -> Result<(), Status> {
         let (revision, record) = self.read(name).await?;
-        let (node, Record { versions, .. }) = (self.consensus.node_id(), record);
+        let node = self.consensus.node_id();
+        let Record { versions, .. } = record;
         let no_member = || Status::new(Code::Unavailable, "this node is not a member");
         let incarnation = *self.consensus.incarnations().get(&node).ok_or_else(no_member)?;
         let recorded = versions.clone();
@@ -221,7 +226,8 @@ impl Keeper {
         }
         let mut outcome = Ok(());
         for (&version, known) in versions.iter().rev() {
-            let (is_holder, is_present) = (known.is_held_by(node), present.contains(&version));
+            let is_holder = known.is_held_by(node);
+            let is_present = present.contains(&version);
             if is_holder && !is_present {
                 return self.withdraw(name, version, "its copy is missing").await;
             }
@@ -263,9 +269,11 @@ impl Keeper {
         beside: Content,
         mut has_ended: watch::Receiver<()>,
     ) {
-        let (mut changes, node) = (self.consensus.release_changes(), self.consensus.node_id());
+        let mut changes = self.consensus.release_changes();
+        let node = self.consensus.node_id();
         // Equal content has one place on the shelf.
-        let (mut copies, mut busy) = (FuturesUnordered::new(), BTreeSet::from([beside.digest]));
+        let mut copies = FuturesUnordered::new();
+        let mut busy = BTreeSet::from([beside.digest]);
         while has_ended.has_changed().is_ok() || !copies.is_empty() {
             changes.mark_unchanged();
             let stored = self.consensus.stored_releases(Some(name)).await;
@@ -309,7 +317,8 @@ impl Keeper {
     }
 
     async fn copy(&self, shelf: &Shelf, name: &str, version: u64, known: &Version) -> Result<(), Status> {
-        let (content, depth) = (known.content, Depth::Full);
+        let content = known.content;
+        let depth = Depth::Full;
         if known.holders.is_empty() {
             return self.desk.on(shelf, move |shelf| shelf.adopt(version, &content, depth)).await;
         }
@@ -367,7 +376,9 @@ impl Keeper {
 
     /// Opens or creates the shelf for a valid name.
     pub(crate) async fn shelf(&self, name: &str) -> Result<Shelf, Status> {
-        let (vfs, root, path) = (Arc::clone(&self.desk.vfs), self.root.clone(), self.root.join(name));
+        let vfs = Arc::clone(&self.desk.vfs);
+        let root = self.root.clone();
+        let path = self.root.join(name);
         let open = move || {
             // Only the user of the node can read the releases.
             octopii_vfs::create_dir_all_durable(&*vfs, &root)
@@ -380,11 +391,13 @@ impl Keeper {
     /// Returns the bytes that new files can take from the disk of the store. Another disk has no such limit. Versions that
     /// arrive at the same time share the room, so keep the claim until the end of the transfer.
     async fn claim_room(&self, shelf: &Shelf, content: &Content) -> (u64, Arc<u64>) {
-        let (vfs, data_dir) = (Arc::clone(&self.desk.vfs), self.data_dir.clone());
+        let vfs = Arc::clone(&self.desk.vfs);
+        let data_dir = self.data_dir.clone();
         let is_apart =
             self.desk.on(shelf, move |shelf| device(&*vfs, &shelf.path) != device(&*vfs, &data_dir));
         let room = if is_apart.await { None } else { self.consensus.stats().store_room };
-        let (blocks, mut claims) = (content.files.saturating_mul(BLOCK), self.claims.lock());
+        let blocks = content.files.saturating_mul(BLOCK);
+        let mut claims = self.claims.lock();
         claims.retain(|claim| claim.strong_count() > 0);
         let taken =
             claims.iter().filter_map(Weak::upgrade).fold(blocks, |sum, claim| sum.saturating_add(*claim));
@@ -396,7 +409,8 @@ impl Keeper {
 
     /// Waits until this member holds every version that it can get, at most until `end`.
     pub(crate) async fn catch_up(&self, end: Instant) {
-        let (mut changes, node) = (self.consensus.release_changes(), self.consensus.node_id());
+        let mut changes = self.consensus.release_changes();
+        let node = self.consensus.node_id();
         let is_awaited = |it: &Version| it.is_available_to(node);
         let waiting = async {
             while let Ok((_, records)) = self.consensus.stored_releases(None).await
@@ -418,7 +432,8 @@ fn collect(
     revision: u64,
     recorded: &BTreeMap<u64, Version>,
 ) -> Result<Vec<u64>, Status> {
-    let (mut present, stored) = (shelf.versions()?, shelf.load::<Inheritance>(INHERITED)?);
+    let mut present = shelf.versions()?;
+    let stored = shelf.load::<Inheritance>(INHERITED)?;
     let own = stored.clone().filter(|stored| stored.incarnation == incarnation);
     let is_unknown = |version: &u64| own.as_ref().is_none_or(|own| own.versions.contains(version));
     let versions =

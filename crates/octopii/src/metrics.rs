@@ -134,7 +134,8 @@ pub enum NotReady {
 impl OctopiiNode {
     /// Returns the figures of this node. Sends no requests, and waits at most a second for the disk. Cancel-safe.
     pub async fn metrics(&self) -> Metrics {
-        let (parts, disk) = (&self.parts, self.disk_metrics().await);
+        let parts = &self.parts;
+        let disk = self.disk_metrics().await;
         let report =
             Report::new(&parts.endpoint, self.consensus().ok(), disk.and_then(|disk| disk.data_free));
         let releases = async {
@@ -218,8 +219,11 @@ impl OctopiiNode {
     }
 
     async fn disk_metrics(&self) -> Option<DiskMetrics> {
-        let (vfs, dir, wal) = (Arc::clone(&self.parts.vfs), self.data_dir().to_owned(), self.wal().cloned());
-        let (turn, executor) = (Arc::clone(&self.parts.measuring_disk), self.executor().clone());
+        let vfs = Arc::clone(&self.parts.vfs);
+        let dir = self.data_dir().to_owned();
+        let wal = self.wal().cloned();
+        let turn = Arc::clone(&self.parts.measuring_disk);
+        let executor = self.executor().clone();
         let transfer = self.parts.transfer.clone();
         let measuring = async move {
             // A disk that hangs occupies one thread, not one for each call.

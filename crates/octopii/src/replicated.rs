@@ -83,7 +83,8 @@ impl<T: Replicated> Replica<T> {
     }
 
     async fn propose_for(&self, agreed: &Agreed, whole: &[u8]) -> Result<T::Reply, ConsensusError> {
-        let (machine, consensus) = (&self.shared.machine, self.node.consensus()?);
+        let machine = &self.shared.machine;
+        let consensus = self.node.consensus()?;
         let codec = machine.codec(agreed);
         let encode =
             |form| encoding::decode(whole, false).and_then(|command| codec.encode_command(command, form));

@@ -141,7 +141,8 @@ type RawHandler = fn(&StoreCaller, Bytes) -> BoxFuture<'_, Result<Bytes, Status>
 
 pub(crate) fn register(router: &mut Builtins, endpoint: &Endpoint, publisher: Option<&Publisher>) {
     let consensus = publisher.map(Publisher::consensus);
-    let (node_id, addr) = (endpoint.node_id(), endpoint.local_addr());
+    let node_id = endpoint.node_id();
+    let addr = endpoint.local_addr();
     let for_status = consensus.cloned();
     router
         .require(STATUS, Right::Connect)

@@ -31,7 +31,8 @@ pub(super) fn peers(text: &str) -> Result<Vec<Address>, String> {
 
 /// Splits `HOST[:PORT]`. The port is 0 if it is missing.
 pub(super) fn advertised(text: &str) -> Result<(String, u16), String> {
-    let (text, bare) = (text.trim(), |host: &str| host.trim_matches(['[', ']']).to_owned());
+    let text = text.trim();
+    let bare = |host: &str| host.trim_matches(['[', ']']).to_owned();
     match (peer(text), text.rsplit_once(':')) {
         (Ok(address), Some((host, _))) => Ok((bare(host), address.port())),
         _ if bare(text).parse::<IpAddr>().is_ok() || peer(&format!("{text}:1")).is_ok() => {

@@ -94,7 +94,8 @@ fn transfers_group_their_options_and_every_usage_names_the_binary() {
 fn section(level: &str, command: &Command, own: &[Flag], shared: &[Flag]) -> String {
     let usage = command.clone().render_usage().to_string();
     let usage: Vec<_> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
-    let (name, about) = (command.get_bin_name().unwrap(), about(command));
+    let name = command.get_bin_name().unwrap();
+    let about = about(command);
     let mut text =
         format!("{level} {name}\n\n{about}\n\n```text\n{}\n```\n\n{}", usage.join("\n"), tables(own));
     let links = unique(shared.iter().map(|flag| {

@@ -24,7 +24,8 @@ pub(crate) async fn run(cx: &mut Context, args: Call) -> Result<(), Failure> {
 }
 
 async fn call(client: &Client, output: Output, args: &Call) -> Result<(), Failure> {
-    let (rpc, started) = (client.rpc(), Instant::now());
+    let rpc = client.rpc();
+    let started = Instant::now();
     let list = || rpc.call(&args.peer, METHODS, &(), args.timeout.saturating_sub(started.elapsed()));
     let mut listed: Result<Vec<MethodInfo>, Status> = list().await;
     // A starting node refuses calls. The request for its status waits until it takes them.
@@ -204,7 +205,8 @@ fn requests(typed: Option<String>) -> mpsc::Receiver<Result<String, Failure>> {
 }
 
 fn print_method(output: Output, method: &MethodInfo) -> Result<(), Failure> {
-    let (signature, types) = (method.json_signature(), method.json_types());
+    let signature = method.json_signature();
+    let types = method.json_types();
     let mut line = signature.clone();
     if !method.json {
         line.push_str("  [bytes only]");

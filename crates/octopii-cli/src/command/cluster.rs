@@ -221,7 +221,8 @@ async fn other_certificates(client: &Client, hash: &str) -> Option<(NodeId, Vec<
 }
 
 async fn issued(client: &Client, output: Output, id: Option<NodeId>) -> Result<(), Failure> {
-    let (list, mut limited) = (client.issued(id).await?, client.issued_rights().await?);
+    let list = client.issued(id).await?;
+    let mut limited = client.issued_rights().await?;
     for entry in &list.entries {
         let (limits, object) =
             with_rights(&limited.remove(&entry.certificate).unwrap_or_default(), json!(entry), "expires");

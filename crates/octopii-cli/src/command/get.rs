@@ -37,7 +37,8 @@ const AT_ONCE: usize = 8;
 
 /// Fetches the sources one after the other. A failure does not stop the others.
 pub(crate) async fn run(cx: &mut Context, plans: Vec<Plan<Pull>>) -> Result<(), Failure> {
-    let (mut sources, mut next) = (Sources { todo: plans.into(), ..Sources::default() }, Stop::listen()?);
+    let mut sources = Sources { todo: plans.into(), ..Sources::default() };
+    let mut next = Stop::listen()?;
     while let Some((plan, later)) = sources.todo.make_contiguous().split_first_mut() {
         sources.has_several |= !later.is_empty();
         plan.share_login(later);
@@ -93,7 +94,9 @@ impl Sources {
         found: Vec<Match>,
     ) -> Result<(), Failure> {
         self.has_several |= found.len() > 1;
-        let (mut rest, mut ahead, before) = (VecDeque::from(found), VecDeque::new(), self.fetched);
+        let mut rest = VecDeque::from(found);
+        let mut ahead = VecDeque::new();
+        let before = self.fetched;
         loop {
             // The first success has created the destination.
             if ahead.is_empty() && self.fetched > before && rest.len() > 2 {
@@ -107,7 +110,8 @@ impl Sources {
                 self.todo.push_back(link);
                 continue;
             }
-            let (name, fetched) = (last_name(&path), ahead.pop_front().flatten());
+            let name = last_name(&path);
+            let fetched = ahead.pop_front().flatten();
             // The refusal of a second source names it already.
             let subject = (!self.names.contains(&name)).then_some(name.as_path());
             // With `replace`, the second source would destroy the first.
@@ -186,7 +190,8 @@ fn print_arrived(delivery: &Delivery, results: &VecDeque<Option<Fetched>>) {
 }
 
 fn options_for(delivery: &Delivery, plan: &Plan<Pull>, path: &str) -> Result<TransferPlan, Failure> {
-    let (mut options, label) = (plan.options.clone(), delivery.peers[0].0.clone());
+    let mut options = plan.options.clone();
+    let label = delivery.peers[0].0.clone();
     options.set_exclude(plan.content.exclude(path)?);
     if plan.lists_entries {
         printer::list_entries(delivery.output, &mut options, move |_| label.clone());
@@ -220,9 +225,11 @@ async fn fetch_creating(delivery: &mut Delivery, plan: &Plan<Pull>, path: String
 async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Result<(), Failure> {
     let Pull { digest, is_piped, restores, .. } = &plan.content;
     let mut destination = plan.content.destination.as_path();
-    let (node, output, (label, address)) =
-        (delivery.node.clone(), delivery.output, delivery.peers[0].clone());
-    let (mut options, dry_run) = (options_for(delivery, plan, &path)?, plan.options.dry_run());
+    let node = delivery.node.clone();
+    let output = delivery.output;
+    let (label, address) = delivery.peers[0].clone();
+    let mut options = options_for(delivery, plan, &path)?;
+    let dry_run = plan.options.dry_run();
     wildcards::warn_of_readings(delivery, &plan.content, &path).await?;
     let name = digest.map_or_else(|| last_name(&path), |digest| digest.to_string().into());
     let typed = [
@@ -301,14 +308,16 @@ async fn fetch(delivery: &mut Delivery, plan: &Plan<Pull>, path: String) -> Resu
 }
 
 fn warn_of_number(copy: &Path) {
-    let (copy, advice) =
-        (display_path(copy), "--existing replace updates the existing one, a directory with --as NAME");
+    let copy = display_path(copy);
+    let advice = "--existing replace updates the existing one, a directory with --as NAME";
     tracing::warn!(target: ADVICE, "the name exists with other content, so the copy is {copy}; {advice}");
 }
 
 /// Fetches a directory and its changes. Prints a line for each fetch.
 async fn watch(output: Output, peer: &str, fetch: Fetch, on_first: &dyn Fn(&Path)) -> Result<(), Failure> {
-    let (mut watch, mut is_back, mut on_first) = (fetch.watch()?, false, Some(on_first));
+    let mut watch = fetch.watch()?;
+    let mut is_back = false;
+    let mut on_first = Some(on_first);
     while let Some(event) = watch.next().await {
         match event? {
             FetchEvent::Fetched { fetched, in_sync, .. } => {

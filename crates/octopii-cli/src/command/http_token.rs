@@ -11,7 +11,8 @@ use crate::exit::Failure;
 use crate::output::{CommandLine, display_name, relative_time};
 
 pub(crate) async fn run(cx: &mut Context, args: Targeted<HttpTokenCommand>) -> Result<(), Failure> {
-    let (client, output) = (args.target.client(cx)?, cx.output);
+    let client = args.target.client(cx)?;
+    let output = cx.output;
     match args.command {
         HttpTokenCommand::Create { name, role, ttl, read_only, prefixes, releases } => {
             if role == PeerRole::Member {
@@ -20,7 +21,9 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<HttpTokenCommand>) -> R
                 ));
             }
             let mut request = HttpTokenRequest::default();
-            (request.name, request.ttl, request.is_read_only) = (name, ttl, read_only);
+            request.name = name;
+            request.ttl = ttl;
+            request.is_read_only = read_only;
             request.is_operator = role == PeerRole::Operator;
             request.prefixes = prefixes.into_iter().map(OsStringExt::into_vec).collect();
             request.releases = releases;

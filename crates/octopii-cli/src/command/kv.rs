@@ -36,7 +36,8 @@ use crate::process::signals::Stop;
 
 pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(), Failure> {
     let client = args.target.client(cx)?;
-    let (kv, output) = (&client.kv(), cx.output);
+    let kv = &client.kv();
+    let output = cx.output;
     let missing = |key: &OsString| {
         Failure::new(Kind::NoSuchKey, format!("no such key: {}", display_name(key.as_bytes())))
     };
@@ -73,7 +74,8 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
             while output.is_open()
                 && let Some(entry) = list.next().await.transpose()?
             {
-                let (revision, key) = (list.revision(), &entry.key);
+                let revision = list.revision();
+                let key = &entry.key;
                 let object = if keys { print::key(revision, key) } else { print::entry(revision, &entry) };
                 output.result(print::line(key, (!keys).then_some(&entry.value)), &object);
             }
@@ -84,7 +86,8 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
             if is_after_dashes && command.is_empty() && Path::new(&key).is_file() {
                 tracing::warn!(target: ADVICE, "{key:?} counts as the prefix: to run it, name a prefix before the `--`");
             }
-            let (key, count) = (key.into_vec(), count.unwrap_or(u64::MAX));
+            let key = key.into_vec();
+            let count = count.unwrap_or(u64::MAX);
             let keys = if exact { KeyRange::key(key) } else { KeyRange::prefix(key) };
             if !command.is_empty() {
                 forbid(from.is_some(), "the command runs at the start in any case: leave out --from")?;

@@ -14,7 +14,8 @@ use crate::plan;
 use crate::process::signals::Stop;
 
 pub(crate) async fn run(cx: &mut Context, args: Ls) -> Result<(), Failure> {
-    let ((route, path), output) = (plan::listing(args)?, cx.output);
+    let (route, path) = plan::listing(args)?;
+    let output = cx.output;
     // Only a login needs an orderly end. Its messages are no part of the list.
     let stop = if matches!(route, Route::Hosts(_)) { Stop::listen()? } else { Stop::never() };
     cx.output = output.aside(true);
@@ -51,15 +52,18 @@ fn print_file(output: Output, file: &SharedFile) {
 
 /// Formats seconds since 1970 as UTC date and time.
 fn utc(seconds: i64) -> String {
-    let (days, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
+    let days = seconds.div_euclid(86_400);
+    let second = seconds.rem_euclid(86_400);
     // Counts the years from March, so that the leap day is the last day of a year. 400 years have 146,097 days.
     let days = days + 719_468;
-    let (era, day) = (days.div_euclid(146_097), days.rem_euclid(146_097));
+    let era = days.div_euclid(146_097);
+    let day = days.rem_euclid(146_097);
     let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
     let day = day - (365 * year + year / 4 - year / 100);
     let month = (5 * day + 2) / 153;
     let day = day - (153 * month + 2) / 5 + 1;
-    let (year, month) = (era * 400 + year + month / 10, (month + 2) % 12 + 1);
+    let year = era * 400 + year + month / 10;
+    let month = (month + 2) % 12 + 1;
     format!("{year:04}-{month:02}-{day:02} {:02}:{:02}", second / 3600, second / 60 % 60)
 }
 

@@ -23,7 +23,8 @@ use crate::process::signals::{Stop, listen};
 
 pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
     let Node { until_eof, replace, no_add, .. } = args;
-    let (has_join, output) = (args.join.is_some(), cx.output);
+    let has_join = args.join.is_some();
+    let output = cx.output;
     let (config, settings) = config(args)?;
     let is_token_gone = has_join && !matches!(config.identity, IdentitySource::Token(_));
     let members: Vec<Address> = match &config.identity {
@@ -47,7 +48,8 @@ pub(crate) async fn run(cx: &mut Context, args: Node) -> Result<(), Failure> {
     let builder = OctopiiNode::builder(config).settings(settings).receive(octopii::transfer::INBOX, policy);
     let Ok(node) = stop.guard("", pin!(cx.start(builder.any_order(true)))).await else { return Ok(()) };
     let node = node?;
-    let (id, addr) = (node.node_id(), node.local_addr());
+    let id = node.node_id();
+    let addr = node.local_addr();
     let line = format!("node {id} listens on {addr}, data in {}", display_path(node.data_dir()));
     cx.announce(&node, &http, &line, &json!({ "event": "listening", "node": id, "addr": addr })).await?;
     let is_outside = node.consensus_status().is_some_and(|status| status.members.is_empty());
@@ -134,7 +136,8 @@ async fn reload(cx: &Context, node: &OctopiiNode) {
 
 /// Reports that the members expect the node at another address, and explains how to start it there.
 fn unreachable(output: Output, node: &OctopiiNode, listed: &Address) {
-    let (id, local) = (node.node_id(), node.local_addr());
+    let id = node.node_id();
+    let local = node.local_addr();
     let bind = listed.ip().unwrap_or_else(|| SocketAddr::new(local.ip(), listed.port()));
     let new = if local.ip().is_unspecified() { format!("HOST:{}", local.port()) } else { local.to_string() };
     output.result(

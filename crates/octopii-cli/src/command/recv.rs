@@ -44,7 +44,8 @@ struct Inbox {
 }
 
 pub(crate) async fn run(cx: &mut Context, mut args: Recv) -> Result<(), Failure> {
-    let (meeting, output) = (prepare(&mut args)?, cx.output);
+    let meeting = prepare(&mut args)?;
+    let output = cx.output;
     let holds_ticket = meeting.as_ref().is_some_and(|meeting| meeting.ticket.is_some());
     let mut stop = Stop::listen()?;
     let (arrived, mut arrivals) = mpsc::channel(1024);
@@ -87,7 +88,8 @@ fn prepare(args: &mut Recv) -> Result<Option<Meeting>, Failure> {
         args.ticket = Some(std::mem::replace(&mut args.dir, ".".into()).into());
     }
     let ticket = ticket::read(args.ticket.as_deref(), TicketUse::Receive)?;
-    let (identity, has_http) = (args.identity.identity.as_deref(), args.http.http.is_some());
+    let identity = args.identity.identity.as_deref();
+    let has_http = args.http.http.is_some();
     forbid(args.bind.is_some() && ticket.is_some(), "use either a ticket or --bind, not both")?;
     forbid(
         has_http && (ticket.is_some() || args.stdout),
@@ -112,7 +114,9 @@ fn prepare(args: &mut Recv) -> Result<Option<Meeting>, Failure> {
 impl Inbox {
     /// Starts a node that receives from peers, or from this user's local nodes.
     async fn listen(&self, cx: &mut Context) -> Result<(), Failure> {
-        let (args, bind, (files, trees)) = (&self.args, self.args.bind.unwrap_or(LOCAL), self.policies(true));
+        let args = &self.args;
+        let bind = self.args.bind.unwrap_or(LOCAL);
+        let (files, trees) = self.policies(true);
         // Other machines decide what arrives here, so they must not fill the disk.
         let reserve = octopii::transfer::TransferOptions::default().min_free_space;
         let builder =
@@ -120,8 +124,8 @@ impl Inbox {
         // A command that ends after some files must get the first ones of a sender, and no more.
         let builder = builder.any_order(args.count.is_none() && !args.stdout);
         let node = cx.start(builder.receive(INBOX, files).receive_trees(INBOX, trees)).await?;
-        let (addr, into) =
-            (node.local_addr(), if args.stdout { Path::new("standard output") } else { &args.dir });
+        let addr = node.local_addr();
+        let into = if args.stdout { Path::new("standard output") } else { &args.dir };
         let line = format!("receiving into {} on {addr}", display_path(into));
         let http = args.http.apply(HttpSettings::default());
         cx.announce(&node, &http, &line, &json!({ "event": "listening", "addr": addr })).await
@@ -138,12 +142,14 @@ impl Inbox {
         }
         // The callbacks run before the sender gets its acknowledgement. The channel blocks if printing is slower than
         // receiving.
-        let (arrived, arrivals) = (arrived.clone(), Arc::clone(&bars.arrivals));
+        let arrived = arrived.clone();
+        let arrivals = Arc::clone(&bars.arrivals);
         let report = move |arrival| {
             arrivals.fetch_add(1, Ordering::Relaxed);
             drop(arrived.blocking_send(arrival));
         };
-        let (files, trees) = (report.clone(), report);
+        let files = report.clone();
+        let trees = report;
         let files = InboxPolicy::new(&args.dir)
             .existing(args.existing.files)
             .privileged(args.privileged)

@@ -23,7 +23,9 @@ use crate::process::hook::Hook;
 use crate::process::signals::{Stop, listen};
 
 pub(crate) async fn run(cx: &mut Context, args: Targeted<ReleaseCommand>) -> Result<(), Failure> {
-    let (client, mut stop, output) = (args.target.client(cx)?, Stop::listen()?, cx.output);
+    let client = args.target.client(cx)?;
+    let mut stop = Stop::listen()?;
+    let output = cx.output;
     let releases = context::releases(&client);
     let is_service = matches!(args.command, ReleaseCommand::Follow(ReleaseFollow { once: false, .. }));
     // A signal is the regular end of a follower.
@@ -125,7 +127,8 @@ async fn put(releases: &Releases, output: Output, args: ReleasePut) -> Result<()
         if stage { put.stage() } else { put }.await
     };
     let published = with_bar(releases, output, &name, publish).await?;
-    let (version, staged) = (published.version(), if published.staged() { " is staged" } else { "" });
+    let version = published.version();
+    let staged = if published.staged() { " is staged" } else { "" };
     let detail = match published.is_new() {
         true => format!("{} uploaded", bytes(published.sent_bytes())),
         false => "the cluster had this content".to_owned(),
@@ -169,7 +172,8 @@ async fn wait(
 
 async fn follow(releases: &Releases, output: Output, args: ReleaseFollow, end: Stop) -> Result<(), Failure> {
     let ReleaseFollow { name, dir, check, exec, hook_timeout, label, once } = args;
-    let (check, exec) = (Hook(check, hook_timeout), Hook(exec, hook_timeout));
+    let check = Hook(check, hook_timeout);
+    let exec = Hook(exec, hook_timeout);
     let label = label.unwrap_or_else(|| {
         let path = std::path::absolute(&dir).map_or_else(|_| dir.clone(), |path| path.components().collect());
         format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), display_path(&path))

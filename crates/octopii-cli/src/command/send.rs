@@ -45,7 +45,8 @@ pub(crate) async fn run(cx: &mut Context, mut plan: Plan<Push>) -> Result<(), Fa
     if let (Route::Ticket(meeting), Some(pairing)) = (&plan.route, &delivery.pairing) {
         return paired::send(pairing, &mut delivery.stop, cx.output, &plan, meeting.serves_many()).await;
     }
-    let (all, reached) = (plan.route.peers(), delivery.peers.len());
+    let all = plan.route.peers();
+    let reached = delivery.peers.len();
     let missing = format!("{} of {all} hosts failed before the transfer", all - reached);
     let outcome = match (plan.is_watch, reached >= plan.options.quorum().unwrap_or(all)) {
         (_, true) if plan.content.is_release => {
@@ -66,7 +67,8 @@ pub(crate) async fn run(cx: &mut Context, mut plan: Plan<Push>) -> Result<(), Fa
 
 /// Sends the items and prints the results in their order.
 async fn send_all(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<(), Failure> {
-    let (mut results, mut is_allowed) = (Vec::new(), None);
+    let mut results = Vec::new();
+    let mut is_allowed = None;
     while let Some(item) = plan.content.items.get(results.len()) {
         let batch = if is_allowed == Some(false) { &[] } else { together::select(plan, results.len()) };
         let sent = match batch {
@@ -113,12 +115,15 @@ fn conclude(output: Output, plan: &Plan<Push>, results: &[ItemResult], peers: us
 fn print_summary(output: Output, plan: &Plan<Push>, results: &[ItemResult], peers: usize) {
     let count = |is: fn(&&ItemResult) -> bool| results.iter().filter(is).count() as u64;
     let good = count(|result| result.failure.is_none());
-    let (skipped, unchanged) = (count(|result| result.is_skipped), count(|result| result.is_unchanged));
+    let skipped = count(|result| result.is_skipped);
+    let unchanged = count(|result| result.is_unchanged);
     let verb = if plan.options.dry_run() { "would be sent" } else { "sent" };
     let others = also(unchanged, "unchanged") + &also(skipped, "skipped");
-    let (sent, all, to) =
-        (good - skipped - unchanged, plan.content.items.len(), counted(peers as u64, "peer"));
-    let (mut lines, mut items) = (vec![format!("{sent} of {all} {verb} to {to}{others}")], Vec::new());
+    let sent = good - skipped - unchanged;
+    let all = plan.content.items.len();
+    let to = counted(peers as u64, "peer");
+    let mut lines = vec![format!("{sent} of {all} {verb} to {to}{others}")];
+    let mut items = Vec::new();
     for (item, result) in plan.content.items.iter().zip(results) {
         let digest = result.digest.map_or_else(|| "-".repeat(64), |digest| digest.to_string());
         let reason = match &result.failure {

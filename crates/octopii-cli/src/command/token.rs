@@ -9,7 +9,8 @@ use crate::exit::Failure;
 use crate::output::{CommandLine, relative_time, unix_seconds, with_rights};
 
 pub(crate) async fn run(cx: &mut Context, args: Targeted<TokenCommand>) -> Result<(), Failure> {
-    let (client, output) = (args.target.client(cx)?, cx.output);
+    let client = args.target.client(cx)?;
+    let output = cx.output;
     match args.command {
         TokenCommand::Create { role, ttl, id, addresses, rights } => {
             let rights = rights.rights().map_err(Failure::failed)?;
@@ -26,7 +27,8 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<TokenCommand>) -> Resul
             output.result(token.expose(), &object);
         }
         TokenCommand::List => {
-            let (tokens, mut limited) = (client.tokens().await?, client.token_rights().await?);
+            let tokens = client.tokens().await?;
+            let mut limited = client.token_rights().await?;
             output.line(format_args!("{:<16} {:<9} {:>8} {:<8} EXPIRES", "TOKEN", "ROLE", "NODE", "STATE"));
             for token in tokens {
                 let state = match token.state {

@@ -267,7 +267,8 @@ fn print_record(output: &Output, record: &DumpedRecord) {
         other => (format!("{other:?}"), json!({ "kind": "unknown" })),
     };
     value["topic"] = json!(&*record.topic);
-    (value["segment"], value["offset"]) = (json!(record.segment), json!(record.offset));
+    value["segment"] = json!(record.segment);
+    value["offset"] = json!(record.offset);
     output.result(
         format_args!(
             "{:>4} {:>10}  {:<16} {description}",

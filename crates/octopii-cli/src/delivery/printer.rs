@@ -74,7 +74,8 @@ impl Printer<'_> {
             notes.push(format!("{} uploaded", bytes(*sent_bytes)));
         }
         let notes = if notes.is_empty() { String::new() } else { format!(" ({})", notes.join(", ")) };
-        let (subject, size) = (self.subject(peer), bytes(*size));
+        let subject = self.subject(peer);
+        let size = bytes(*size);
         self.output
             .result(format_args!("{digest}  {subject}  {size}{notes} in {duration:.2?}, {level}"), &object);
     }
@@ -160,7 +161,8 @@ pub(crate) fn list_entries(
 ) {
     let dry_run = options.dry_run();
     let print = move |addr, path: &Path, (event, action): (&str, &str), size: u64| {
-        let (peer, path) = (label(addr), if path == Path::new("") { Path::new(".") } else { path });
+        let peer = label(addr);
+        let path = if path == Path::new("") { Path::new(".") } else { path };
         let (field, prefix, word) = if dry_run { ("would", "would ", action) } else { ("event", "", event) };
         let object = json!({ field: word, "peer": peer, "bytes": size }).with_name("path", path);
         output.result(format_args!("{peer}  {prefix}{word} {}", display_path(path)), &object);
@@ -178,8 +180,8 @@ pub(crate) fn list_entries(
 pub(crate) fn warn_if_emptied(peer: &str, report: &TreeReport, options: &TransferPlan) {
     let is_empty = report.stored + report.unchanged + report.failed == 0 && report.directories <= 1;
     if is_empty && report.removed > 0 && !options.force() {
-        let (name, verb) =
-            (display_path(&report.name), if options.dry_run() { "would empty" } else { "has emptied" });
+        let name = display_path(&report.name);
+        let verb = if options.dry_run() { "would empty" } else { "has emptied" };
         tracing::warn!(target: ADVICE, "the source is empty, so --delete {verb} {name} at {peer}; --max-delete N limits removals");
     }
 }
@@ -190,7 +192,8 @@ fn dry_run_file(output: Output, peer: &str, path: &Path, size: Option<u64>, mut 
         Some(size) => ("send", format!("would send {} ({})", display_path(path), bytes(size))),
         None => ("keep", format!("{} is unchanged in content", display_path(path))),
     };
-    (object["would"], object["bytes"]) = (json!(action), json!(size.unwrap_or(0)));
+    object["would"] = json!(action);
+    object["bytes"] = json!(size.unwrap_or(0));
     output.result(format_args!("{peer}  {line}"), &object);
 }
 
@@ -223,9 +226,12 @@ pub(crate) fn changes(
 ) {
     failed_entries(output, peer, report);
     let back = if is_back { "connected again, " } else { "" };
-    let (removed, failed) = (also(report.removed, "removed"), also(report.failed - report.omitted, "failed"));
+    let removed = also(report.removed, "removed");
+    let failed = also(report.failed - report.omitted, "failed");
     let state = if in_step { "in sync" } else { "more to send" };
-    let (stored, size, duration) = (report.stored, size_and_traffic(report, verb), report.duration);
+    let stored = report.stored;
+    let size = size_and_traffic(report, verb);
+    let duration = report.duration;
     let mut value = directory_object(peer, report, false);
     value["event"] = json!(verb);
     value["in_step"] = json!(in_step);
@@ -278,11 +284,14 @@ pub(crate) fn fetched(output: Output, node: &OctopiiNode, label: &str, fetched: 
 }
 
 pub(crate) fn received_directory(output: Output, ReceivedTree { path, report, offer, .. }: &ReceivedTree) {
-    let (from, failed, unchanged) = (offer.peer.node_id, report.failed, report.unchanged);
+    let from = offer.peer.node_id;
+    let failed = report.failed;
+    let unchanged = report.unchanged;
     let object = counts(report, json!({ "event": "received_tree", "failed": failed, "from": from }))
         .with_name("path", path);
-    let (path, files, size) =
-        (display_path(path), counted(report.stored, "file"), bytes(report.stored_bytes));
+    let path = display_path(path);
+    let files = counted(report.stored, "file");
+    let size = bytes(report.stored_bytes);
     output.result(
         format_args!(
             "{path}  {files} ({size}), {unchanged} unchanged, {failed} not received, from node {from}"
@@ -317,7 +326,8 @@ pub(crate) fn received_file(output: Output, chunk: &ReceivedChunk) {
 
 fn failed_entries(output: Output, peer: &str, report: &TreeReport) {
     // A quiet command prints nothing else, so it has room for all listed failures.
-    let (most, mut shown) = (if output.is_quiet() { usize::MAX } else { MAX_SHOWN }, 0);
+    let most = if output.is_quiet() { usize::MAX } else { MAX_SHOWN };
+    let mut shown = 0;
     for entry in report.errors().take(most) {
         let is_omitted = report.omitted > 0 && is_omitted(entry);
         if !is_omitted || output.shows_omitted() {
@@ -344,7 +354,8 @@ fn counts(report: &TreeReport, mut object: Value) -> Value {
 }
 
 fn directory_line(peer: &str, path: &Path, verb: &str, report: &TreeReport, dry_run: bool) -> String {
-    let (subject, size) = (format!("{peer}  {}", display_path(path)), bytes(report.stored_bytes));
+    let subject = format!("{peer}  {}", display_path(path));
+    let size = bytes(report.stored_bytes);
     let TreeReport { unchanged, directories, omitted, duration, .. } = report;
     let failed = report.failed - omitted;
     let failed = if *omitted > 0 { format!("{omitted} omitted, {failed}") } else { failed.to_string() };

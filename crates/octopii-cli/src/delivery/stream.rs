@@ -69,7 +69,8 @@ impl Producer {
                 "/bin/sh has no pipefail, so it would hide a failure in the pipeline: install bash, or use a command without `|`",
             ));
         }
-        let (has_pipefail, script) = (shell.is_some(), script.to_owned());
+        let has_pipefail = shell.is_some();
+        let script = script.to_owned();
         Ok(Self::Command { shell: shell.unwrap_or("/bin/sh"), has_pipefail, script })
     }
 

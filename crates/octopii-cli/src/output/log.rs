@@ -123,7 +123,8 @@ impl Log {
 
     /// Waits until everything is written, or until one write has taken longer than `patience`.
     pub(crate) fn drain(&self, patience: Duration) {
-        let (mut queue, start) = (self.queue.lock(), Instant::now());
+        let mut queue = self.queue.lock();
+        let start = Instant::now();
         if !queue.has_thread && !queue.waiting.is_empty() {
             // The system has no thread or descriptor left. This is probably the message that says so.
             let _ = io::stderr().write_all(&std::mem::take(&mut queue.waiting));
@@ -140,7 +141,8 @@ impl Log {
         let mut queue = self.queue.lock();
         loop {
             self.changed.wait_while(&mut queue, |queue| queue.waiting.is_empty());
-            let (text, dropped) = (std::mem::take(&mut queue.waiting), std::mem::take(&mut queue.dropped));
+            let text = std::mem::take(&mut queue.waiting);
+            let dropped = std::mem::take(&mut queue.dropped);
             queue.busy_since = Some(Instant::now());
             drop(queue);
             // Single lines keep their place between those of other writers. There is nowhere to report an error.

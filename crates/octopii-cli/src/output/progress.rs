@@ -125,7 +125,8 @@ impl Tally {
         if now.sent < self.sent {
             self.resent += self.sent.saturating_sub(now.resumed);
         }
-        (self.sent, self.verified) = (now.sent, now.verified);
+        self.sent = now.sent;
+        self.verified = now.verified;
     }
 }
 
@@ -139,7 +140,8 @@ impl TransferBars {
 
     /// Returns a progress callback for transfers. The bars show the bytes that the receiver has verified.
     pub(crate) fn callback(&self) -> impl Fn(Progress) + Send + Sync + use<> {
-        let (bars, tallies) = (self.bars.clone(), Arc::clone(&self.tallies));
+        let bars = self.bars.clone();
+        let tallies = Arc::clone(&self.tallies);
         move |progress| {
             // The receiver's answer contains `resumed`, so skip the phases before it.
             let has_answer = !matches!(progress.phase, Phase::Connecting | Phase::Queued);

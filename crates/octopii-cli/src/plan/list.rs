@@ -94,7 +94,8 @@ fn find(line: &[u8], dir: &Path, real: &Path) -> Result<PathBuf, String> {
     let trimmed = line.trim_ascii();
     let unquoted = trimmed.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(trimmed);
     let spellings = [line, line.strip_suffix(b"\r").unwrap_or(line), trimmed, unquoted];
-    let (mut first_error, dir_below) = (None, relative(dir));
+    let mut first_error = None;
+    let dir_below = relative(dir);
     for typed in spellings.into_iter().filter(|typed| !typed.is_empty()).map(as_path) {
         let path = relative(typed);
         let inside = [path.strip_prefix(&dir_below).ok(), typed.strip_prefix(real).ok()];

@@ -123,7 +123,8 @@ impl Patterns {
         if is_alone && (typed.ends_with(b"/") || typed.ends_with(b"/.")) {
             return false;
         }
-        let (spellings, mut own) = (spellings(path), Exclude::default());
+        let spellings = spellings(path);
+        let mut own = Exclude::default();
         let parent = real_parent(path).unwrap_or_default();
         for ((negation, pattern), base) in self.lines() {
             let mut beside = Exclude::default();
@@ -202,7 +203,8 @@ impl Patterns {
 
     /// Puts the patterns for the rest before `patterns`, and searches the directories that can lead to included files.
     fn with_rest(&self, patterns: &Exclude) -> Exclude {
-        let (mut all, mut searched) = (Exclude::default(), BTreeSet::new());
+        let mut all = Exclude::default();
+        let mut searched = BTreeSet::new();
         self.rest.iter().for_each(|rest| all.add(rest));
         for included in patterns.as_text().split('\n').filter_map(|line| line.strip_prefix('!')) {
             if !included.contains('/') {
@@ -256,7 +258,8 @@ fn lines_of(&PatternArg { is_include, ref text, ref file }: &PatternArg) -> Resu
 
 /// Splits a pattern wherever its beginning names `dir`. The second part begins with its slash.
 fn second_readings<'a>(pattern: &'a str, dir: &Path, is_alone: bool) -> Vec<(&'a str, &'a str)> {
-    let (spellings, pattern) = (spellings(dir), pattern.strip_prefix('/').unwrap_or(pattern));
+    let spellings = spellings(dir);
+    let pattern = pattern.strip_prefix('/').unwrap_or(pattern);
     let names_dir = |head: &str| {
         let name = Path::new(head.trim_start_matches("**/"));
         let mut wildcards = Exclude::default();

@@ -54,8 +54,11 @@ enum Source {
 impl Plan<Pull> {
     /// Returns a plan for each source.
     pub(crate) fn get(args: Get) -> Result<Vec<Self>, Failure> {
-        let ((sources, destination), is_piped) = (split(&args)?, args.is_piped());
-        let (flags, name, has_several) = (&args.transfer, &args.name, sources.len() > 1);
+        let (sources, destination) = split(&args)?;
+        let is_piped = args.is_piped();
+        let flags = &args.transfer;
+        let name = &args.name;
+        let has_several = sources.len() > 1;
         let needs_one = is_piped || name.is_some() || flags.watch || flags.files_from.is_some();
         forbid(
             has_several && needs_one,
@@ -77,14 +80,16 @@ impl Plan<Pull> {
         let patterns = Patterns::read(&flags.patterns.0)?;
         let list =
             flags.files_from.as_ref().map(|list| list::read_for_peer(list, flags.recursive)).transpose()?;
-        let (patterns, restores) = (Rc::new(patterns), args.existing == Some(Existing::Replace));
+        let patterns = Rc::new(patterns);
+        let restores = args.existing == Some(Existing::Replace);
         let plan = |source| {
             let is_pattern = match &source {
                 Source::Peers(_, path) => path.as_ref().is_some_and(|path| path.contains(WILDCARDS)),
                 Source::Host(host) => encode_name(&host.path).contains(WILDCARDS),
             };
             let mut destination = if has_several { destination.join("") } else { destination.clone() };
-            let (mut options, mut name) = (options(flags, TransferPlan::fetch()), name.clone());
+            let mut options = options(flags, TransferPlan::fetch());
+            let mut name = name.clone();
             let (route, path, existing) = match source {
                 Source::Peers(peers, path) => {
                     let content =
@@ -102,8 +107,8 @@ impl Plan<Pull> {
                     {
                         warn_of_slash(&host, &display_path(&destination.join(last)));
                     }
-                    let (requested, task) =
-                        (requested.map(encode_name), Task::Share { archive: flags.archive });
+                    let requested = requested.map(encode_name);
+                    let task = Task::Share { archive: flags.archive };
                     let hosts = over_ssh(vec![host], task, &flags.ssh, Some(flags));
                     (Route::Hosts(hosts), requested, Existing::Replace)
                 }
@@ -137,7 +142,8 @@ impl Plan<Pull> {
     /// Lets the login of this plan also ask for the sources of the `next` plans, as long as they are on its host.
     pub(crate) fn share_login(&mut self, next: &[Self]) {
         let Route::Hosts(hosts) = &mut self.route else { return };
-        let (login, mut size) = (hosts.paths[0].login(), 0);
+        let login = hosts.paths[0].login();
+        let mut size = 0;
         let next = next.iter().map_while(Self::host).take_while(|host| {
             size += host.path.as_os_str().len() + 4;
             host.login() == login && size <= MAX_MORE
@@ -150,7 +156,8 @@ impl Plan<Pull> {
         let (Route::Hosts(hosts), Some((_, rest))) = (&self.route, found.split_once('/')) else {
             return None;
         };
-        let (mut hosts, name) = (hosts.clone(), rest.rsplit('/').next().map(str::to_owned));
+        let mut hosts = hosts.clone();
+        let name = rest.rsplit('/').next().map(str::to_owned);
         let dir = hosts.paths[0].path.ancestors().nth(rest.split('/').count()).filter(|dir| *dir != "");
         hosts.paths[0].path = dir.unwrap_or(".".as_ref()).join(decode_name(rest));
         let content = Pull { path: name, is_pattern: false, ..self.content.clone() };
@@ -192,7 +199,8 @@ pub(crate) fn listing(args: Ls) -> Result<(Route, Option<String>), Failure> {
 
 /// Splits the positional arguments into the sources and the destination. The last of several is always local.
 fn split(args: &Get) -> Result<(Vec<Source>, PathBuf), Failure> {
-    let (mut sources, mut rest) = (Vec::new(), &args.from[..]);
+    let mut sources = Vec::new();
+    let mut rest = &args.from[..];
     if args.sha256.is_some() {
         let peers: Vec<_> = rest.iter().map_while(|typed| typed.to_str()?.parse().ok()).collect();
         forbid(peers.is_empty(), "name a peer, such as 127.0.0.1:4700")?;
@@ -202,7 +210,8 @@ fn split(args: &Get) -> Result<(Vec<Source>, PathBuf), Failure> {
     while args.sha256.is_none() && (sources.is_empty() || rest.len() > 1) {
         match locate(&rest[0])? {
             Some(Source::Peers(peers, Some(path))) if path.is_empty() => {
-                let (peer, ls) = (&peers[0], CommandLine::new("ls").arg(&peers[0]).same_peers());
+                let peer = &peers[0];
+                let ls = CommandLine::new("ls").arg(&peers[0]).same_peers();
                 let message = format!("name a file or directory, such as {peer}:logs; `{ls}` lists them");
                 return Err(Failure::usage(message));
             }

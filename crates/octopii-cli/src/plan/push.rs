@@ -104,7 +104,9 @@ impl Plan<Push> {
             Route::Hosts(Hosts { job, ..over_ssh(hosts, Task::Release, &flags.ssh, Some(&flags)) })
         } else {
             // Unlike `get`, only a host refuses to mirror an empty source. Other peers cause a warning.
-            let (delete, archive, dry_run) = (flags.delete, flags.archive, flags.dry_run);
+            let delete = flags.delete;
+            let archive = flags.archive;
+            let dry_run = flags.dry_run;
             let task = Task::Receive { delete, force: args.force, archive, dry_run };
             let is_misread = |item: &&Item| delete && args.name.is_none() && ends_with_slash(&item.path);
             if let Some(Item { path, .. }) = items.iter().find(is_misread) {
@@ -212,7 +214,8 @@ fn items(
     if let Some(producer) = Producer::of(args.exec.as_deref(), args.stdin)? {
         return Ok(vec![stream_item(&paths, producer, options.clone(), receivers)?]);
     }
-    let (patterns, is_alone) = (Patterns::read(&args.transfer.patterns.0)?, paths.len() == 1);
+    let patterns = Patterns::read(&args.transfer.patterns.0)?;
+    let is_alone = paths.len() == 1;
     let (excluded, paths): (Vec<_>, Vec<_>) =
         paths.into_iter().partition(|path| patterns.excludes(path, is_alone));
     if paths.is_empty() {
@@ -297,7 +300,8 @@ fn kind_of(path: &Path, receivers: usize) -> Result<ItemKind, Failure> {
         0 => Failure::at(path, format!("{e}; {hint}")),
         _ => Failure::at(path, e),
     };
-    let (metadata, shown) = (path.metadata().map_err(missing)?, display_path(path));
+    let metadata = path.metadata().map_err(missing)?;
+    let shown = display_path(path);
     if !metadata.is_dir() && !metadata.is_file() {
         return Err(Failure::failed(format!("{shown} is neither a file nor a directory")));
     }
@@ -315,7 +319,8 @@ fn name_of(path: &Path) -> OsString {
 fn check_names_differ(items: &[Item]) -> Result<(), Failure> {
     let mut known = BTreeMap::new();
     for Item { path, .. } in items.iter().filter(|item| !matches!(item.kind, ItemKind::Unusable(_))) {
-        let (name, real) = (name_of(path), path.canonicalize().map_err(|e| Failure::at(path, e))?);
+        let name = name_of(path);
+        let real = path.canonicalize().map_err(|e| Failure::at(path, e))?;
         if let Some((other, other_real)) = known.insert(name.clone(), (path, real.clone()))
             && other_real != real
         {

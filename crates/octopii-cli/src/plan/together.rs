@@ -17,7 +17,8 @@ pub(crate) fn count<'a>(
 ) -> usize {
     let is_plain = !options.dry_run() && options.quorum().is_none() && options.rate_limit().is_none();
     // A time limit is for one file with the whole link.
-    let (is_plain, mut names) = (is_plain && options.timeout().is_none(), BTreeSet::new());
+    let is_plain = is_plain && options.timeout().is_none();
+    let mut names = BTreeSet::new();
     let fits = |(path, size): &(&Path, u64)| {
         let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
         // The order decides which of two files gets a name such as `a (1)`.

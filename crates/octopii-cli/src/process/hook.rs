@@ -63,7 +63,8 @@ async fn run(
     mark: &'static str,
     last: watch::Sender<String>,
 ) -> io::Result<ExitStatus> {
-    let (input, mut ended) = (print_output(mark, last)?, signal(SignalKind::child())?);
+    let input = print_output(mark, last)?;
+    let mut ended = signal(SignalKind::child())?;
     let mut command = Command::new("sh");
     command.arg("-c").arg(script).current_dir(version.path()).process_group(0);
     command
@@ -83,11 +84,14 @@ async fn run(
 
 /// Returns the pipe for the output of a command.
 fn print_output(mark: &'static str, last: watch::Sender<String>) -> io::Result<io::PipeWriter> {
-    let ((written, input), (output, relayed), mut command) = (io::pipe()?, io::pipe()?, Command::new("sh"));
+    let (written, input) = io::pipe()?;
+    let (output, relayed) = io::pipe()?;
+    let mut command = Command::new("sh");
     command.args(["-c", RELAY]).current_dir("/").process_group(0);
     let mut relay = command.stdin(written).stdout(relayed).stderr(Stdio::null()).spawn()?;
     std::thread::Builder::new().spawn(move || {
-        let (mut output, mut line) = (BufReader::new(output), Vec::new());
+        let mut output = BufReader::new(output);
+        let mut line = Vec::new();
         while output.by_ref().take(MAX_LINE).read_until(b'\n', &mut line).is_ok_and(|len| len > 0) {
             let text = display_text(
                 String::from_utf8_lossy(std::mem::take(&mut line).trim_ascii_end()).replace('\t', " "),

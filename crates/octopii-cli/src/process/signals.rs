@@ -15,8 +15,8 @@ pub(crate) struct Stop(pub(crate) BoxFuture<'static, ()>);
 impl Stop {
     /// Listens for Ctrl-C and SIGTERM.
     pub(crate) fn listen() -> Result<Self, Failure> {
-        let (mut interrupt, mut terminate) =
-            (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+        let mut interrupt = listen(SignalKind::interrupt())?;
+        let mut terminate = listen(SignalKind::terminate())?;
         let interrupt = Self(Box::pin(async move { interrupt.recv().await.unwrap_or_default() }));
         Ok(interrupt.or(Box::pin(async move { terminate.recv().await.unwrap_or_default() })))
     }

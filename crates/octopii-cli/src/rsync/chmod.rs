@@ -17,7 +17,8 @@ pub(super) struct Chmod {
 impl Chmod {
     pub(super) fn parse(item: &str, umask: u32) -> Option<Self> {
         let rest = item.strip_prefix(['D', 'F']);
-        let (only_dirs, item) = (rest.map(|_| item.starts_with('D')), rest.unwrap_or(item));
+        let only_dirs = rest.map(|_| item.starts_with('D'));
+        let item = rest.unwrap_or(item);
         let mut chmod = Self { only_dirs, ..Self::default() };
         let Some((who, what)) = item.split_once(['+', '-', '=']) else {
             let bits = u32::from_str_radix(item, 8).ok().filter(|bits| *bits <= 0o7777)?;

@@ -135,7 +135,8 @@ impl TreePolicy for Receiver {
 
     fn terms(&self, _: &TreeOffer) -> TreeTerms {
         let mut terms = TreeTerms::default();
-        (terms.judge, terms.reports_dry_run) = (Some(Arc::clone(self.chosen()) as _), true);
+        terms.judge = Some(Arc::clone(self.chosen()) as _);
+        terms.reports_dry_run = true;
         terms.local_source = self.local_source.get().cloned();
         terms
     }
@@ -172,7 +173,8 @@ pub(super) struct Sender {
 impl Sender {
     /// Sends the sources, and reports every failure. Returns the number of content bytes that were sent.
     pub(super) async fn run(self, node: &OctopiiNode, to: SocketAddr) -> u64 {
-        let (sender, executor) = (Arc::new(self), node.executor());
+        let sender = Arc::new(self);
+        let executor = node.executor();
         let own = Arc::clone(&sender);
         let limit = sender.options.time_limit().unwrap_or(LONGEST_WAIT);
         let Ok(opened) = timeout(limit, executor.blocking(move || own.open())).await else {
@@ -203,7 +205,8 @@ impl Sender {
             // The threads of the node must not wait for a slow reader, so the callback itself reports nothing.
             loop {
                 let ended = timeout(PROGRESS_PERIOD, &mut sending).await;
-                let (progress, events) = (*latest.lock(), Arc::clone(&sender.events));
+                let progress = *latest.lock();
+                let events = Arc::clone(&sender.events);
                 if let Some(progress) = progress {
                     executor.blocking(move || events(Event::Progress(progress))).await;
                 }
@@ -212,7 +215,8 @@ impl Sender {
                 }
             }
         };
-        let (mut removals, mut sent_before) = (None, 0);
+        let mut removals = None;
+        let mut sent_before = 0;
         let sending = async {
             if options.delete_before || has_prelude {
                 removals = prelude(options.delete_before).await?.filter(|_| options.delete_before);
@@ -254,7 +258,8 @@ impl Sender {
 
     /// Returns `None` if there is nothing to send. Blocks.
     fn open(&self) -> Option<(Arc<Source>, TransferPlan)> {
-        let (options, mut plan) = (&*self.options, TransferPlan::push());
+        let options = &*self.options;
+        let mut plan = TransferPlan::push();
         let source = Source::new(options, &self.sources, changes(&self.events));
         let source = source.map_err(|(code, why)| (self.events)(Event::Failed(code, why))).ok()?;
         if let Some((new, old)) = self.file_name.clone().zip(source.single_file()) {
@@ -289,7 +294,8 @@ impl Sender {
         source: &Arc<Source>,
         mut plan: TransferPlan,
     ) -> (TransferPlan, Arc<Mutex<Option<[u64; 4]>>>) {
-        let (source, latest) = (Arc::clone(source), Arc::<Mutex<_>>::default());
+        let source = Arc::clone(source);
+        let latest = Arc::<Mutex<_>>::default();
         plan.on_entry(Arc::new(move |_, path, outcome| {
             if matches!(outcome, EntryOutcome::Stored { .. } | EntryOutcome::Unchanged) {
                 source.stored(path);
@@ -323,7 +329,8 @@ fn lacks_space(outcome: &Outcome) -> bool {
 fn explain_entry(failure: &FailedEntry) -> Event {
     let is_root = failure.path == Path::new("");
     let path = if is_root { Path::new(".") } else { &failure.path };
-    let (path, why) = (display_path(path), &failure.error.message);
+    let path = display_path(path);
+    let why = &failure.error.message;
     match failure.error.reason {
         FailureReason::Vanished => Event::Failed(24, format!("file has vanished: \"{path}\"")),
         FailureReason::StorageFull if is_root => Event::Failed(11, NO_SPACE.to_owned()),

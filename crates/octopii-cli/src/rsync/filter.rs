@@ -103,7 +103,8 @@ impl<'a> Parser<'a> {
         content: io::Result<Vec<u8>>,
         modifiers: &[u8],
     ) -> Result<(), Failure> {
-        (self.merged, self.has_changed) = (self.merged + 1, true);
+        self.merged += 1;
+        self.has_changed = true;
         if self.merged > MAX_MERGED {
             return Err((
                 1,
@@ -151,7 +152,8 @@ impl<'a> Parser<'a> {
             b'P' | b'R' => (b"/!px", b"r"),
             b'.' | b':' => (b"/psrx+-Cenw", b""),
             b'!' if own.is_empty() && text.is_none() => {
-                (self.rules, self.is_cleared) = (Vec::new(), true);
+                self.rules = Vec::new();
+                self.is_cleared = true;
                 return Ok(());
             }
             _ => return wrong(1, "is unknown: see FILTER RULES in `man rsync`"),
@@ -302,8 +304,15 @@ impl Filter {
     }
 
     fn parser<'a>(&self, dir: &'a Path, read: Read<'a>) -> Parser<'a> {
-        let (merged, rules, is_cleared, has_changed) = Default::default();
-        Parser { filter: self.clone(), read, dir, merged, rules, is_cleared, has_changed }
+        Parser {
+            filter: self.clone(),
+            read,
+            dir,
+            merged: 0,
+            rules: Vec::new(),
+            is_cleared: false,
+            has_changed: false,
+        }
     }
 }
 

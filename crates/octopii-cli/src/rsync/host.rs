@@ -64,11 +64,16 @@ pub(crate) fn serve(
         Ok((_, Some(receiver))) => (receiver.install(builder), None, Ok(receiver.file_name)),
         Err(refusal) => (builder, None, Err(refusal)),
     };
-    let (sender, queue) = (Mutex::new(sender), Arc::new(Mutex::new((waiting, None, Vec::new()))));
-    let (mut router, own, ending) = (Router::new(), Arc::clone(&node), Arc::clone(&events));
+    let sender = Mutex::new(sender);
+    let queue = Arc::new(Mutex::new((waiting, None, Vec::new())));
+    let mut router = Router::new();
+    let own = Arc::clone(&node);
+    let ending = Arc::clone(&events);
     router.register(END, move |_: Context, (): ()| end(own.wait().clone(), Arc::clone(&ending), 0));
     router.register(EVENTS, move |context: Context, number: u64| {
-        let (node, queue, events) = (node.wait().clone(), Arc::clone(&queue), Arc::clone(&events));
+        let node = node.wait().clone();
+        let queue = Arc::clone(&queue);
+        let events = Arc::clone(&events);
         if let Some((sender, own)) = sender.lock().take().map(|sender| (sender, node.clone())) {
             node.executor().handle().spawn(async move {
                 let sent = sender.run(&own, context.remote_addr).await;
@@ -87,7 +92,8 @@ fn open(job: &[u8], events: &Events) -> Result<(Sender, Option<Receiver>), Refus
     let paths = sources.iter().chain([&destination]).cloned().collect();
     let options =
         Options { paths, lists: Arc::new(Mutex::new(lists)), is_remote: true, ..Options::parse(&words)? };
-    let (options, mut receiver) = (Arc::new(options), None);
+    let options = Arc::new(options);
+    let mut receiver = None;
     if is_pull {
         sources = sources.iter().map(|path| expand(path)).collect::<Result<Vec<_>, _>>()?.concat();
     } else {
@@ -136,7 +142,8 @@ fn expand(typed: &OsStr) -> Result<Vec<OsString>, Refusal> {
     if !typed.as_bytes().starts_with(b"~") && !typed.as_bytes().iter().any(is_wild) {
         return Ok(vec![typed.to_owned()]);
     }
-    let (mut line, mut bytes) = (b"printf '%s\\0' ".to_vec(), typed.as_bytes().iter().peekable());
+    let mut line = b"printf '%s\\0' ".to_vec();
+    let mut bytes = typed.as_bytes().iter().peekable();
     while let Some(byte) = bytes.next() {
         match byte {
             b'\n' => line.extend(b"'\n'"),

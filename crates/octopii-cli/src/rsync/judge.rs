@@ -78,20 +78,31 @@ impl Destination {
         report: Report,
     ) -> Result<Self, options::Refusal> {
         let mut rules = Rules::new(options)?;
-        let (notices, rules) = (rules.resolve_chown(), Arc::new(rules));
-        let (older, state, keep) = Default::default();
-        Ok(Self { rules, dir, scope, report, notices, older, state, keep })
+        let notices = rules.resolve_chown();
+        let rules = Arc::new(rules);
+        Ok(Self {
+            rules,
+            dir,
+            scope,
+            report,
+            notices,
+            older: OnceLock::new(),
+            state: Mutex::default(),
+            keep: Mutex::default(),
+        })
     }
 
     /// Begins an attempt.
     pub(super) fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, Refusal> {
-        let (options, warn) = (&self.rules.options, |line| (self.report)(Change::Warning(line)));
+        let options = &self.rules.options;
+        let warn = |line| (self.report)(Change::Warning(line));
         if offer.dry_run != options.dry_run {
             return Err(Refusal::new(FailureCode::Rejected, "the two ends disagree about --dry-run"));
         }
         let (existing, real) = self.create(self.older.get().is_none())?;
         let open = |typed: &Path| {
-            let (name, advice) = (display_path(typed), "a relative path begins at the destination");
+            let name = display_path(typed);
+            let advice = "a relative path begins at the destination";
             let opened = open_snapshot(&RealVfs, &real, typed);
             opened.map_err(|e| warn(format!("--link-dest cannot use {name}: {e}; {advice}"))).ok()
         };
@@ -100,16 +111,19 @@ impl Destination {
             options.link_dest.iter().filter_map(|typed| open(typed.as_ref())).collect()
         });
         let state = &mut *self.state.lock();
-        (state.real_dir, state.is_prelude) = (real, offer.meta == PRELUDE);
+        state.real_dir = real;
+        state.is_prelude = offer.meta == PRELUDE;
         state.only_looks = state.is_prelude && !(offer.delete && options.may_remove_first());
         let mut to = TreeDestination::new(existing, "destination");
-        (to.delete, to.limits.entries) = (options.delete || options.force, u64::from(u32::MAX));
+        to.delete = options.delete || options.force;
+        to.limits.entries = u64::from(u32::MAX);
         Ok(to)
     }
 
     /// Creates the directory, except in a dry run. Returns its nearest existing ancestor and its own real path.
     fn create(&self, is_first: bool) -> Result<(PathBuf, PathBuf), Refusal> {
-        let (options, name) = (&self.rules.options, display_path(&self.dir));
+        let options = &self.rules.options;
+        let name = display_path(&self.dir);
         let refuse = |code, why: &dyn fmt::Display| {
             Refusal::new(code, format!("cannot use {name} as the destination: {why}"))
         };
@@ -166,15 +180,18 @@ impl Destination {
         let state = &mut *self.state.lock();
         state.waiting.retain(|_, (_, is_done)| *is_done);
         self.flush(state);
-        (state.replaced, state.new_mode) = Default::default();
+        state.replaced = BTreeSet::new();
+        state.new_mode = None;
         state.hard_links.forget_firsts();
         if state.is_prelude {
             state.has_removed |= is_complete && !state.only_looks;
         } else {
-            (state.is_new, state.seen_before) = (false, state.seen.max(state.seen_before));
+            state.is_new = false;
+            state.seen_before = state.seen.max(state.seen_before);
             (self.report)(Change::Totals(state.totals));
         }
-        (state.totals.listed, state.totals.listed_bytes) = Default::default();
+        state.totals.listed = Default::default();
+        state.totals.listed_bytes = Default::default();
     }
 }
 
@@ -194,7 +211,8 @@ impl Judge for Destination {
     }
 
     fn prepare(&self, path: &Path, is_directory: bool) {
-        let (options, keep) = (&self.rules.options, self.keep.lock());
+        let options = &self.rules.options;
+        let keep = self.keep.lock();
         keep.prepare(
             path,
             is_directory,

@@ -32,7 +32,8 @@ pub(super) struct Keep {
 impl Keep {
     /// Also returns the view of `base`, which has the real path `dir`.
     pub(super) fn open(options: &Options, base: DirHandle, dir: &Path) -> io::Result<(Self, DirHandle)> {
-        let (mut keep, mut view) = (Self::default(), base);
+        let mut keep = Self::default();
+        let mut view = base;
         if options.backup || options.keep_dirlinks || !options.implied_dirs {
             let place = keep.place.insert(Arc::new(Place::new(view, dir)?));
             view = Arc::clone(place) as _;

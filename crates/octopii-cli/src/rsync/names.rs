@@ -47,10 +47,8 @@ impl LocalIds {
     pub(super) fn get(&self, kind: char, id: u32, attributes: &ExtendedAttributes) -> u32 {
         let mut known = self.0.lock();
         if !known.contains_key(&(kind, id)) && id != 0 && known.len() < MAX_KNOWN {
-            let (lines, start) = (
-                String::from_utf8_lossy(value(attributes, NAMES).unwrap_or_default()),
-                format!("{kind}{id}:"),
-            );
+            let lines = String::from_utf8_lossy(value(attributes, NAMES).unwrap_or_default());
+            let start = format!("{kind}{id}:");
             let name =
                 lines.lines().find_map(|line| line.strip_prefix(&start)).filter(|name| name.len() < 256);
             known.extend(name.map(|name| ((kind, id), account(kind, name).map_or(id, |(_, id)| id))));
@@ -63,7 +61,8 @@ impl LocalIds {
 pub(super) fn account(kind: char, key: &str) -> Option<(String, u32)> {
     type Accounts = BTreeMap<(char, String), Option<(String, u32)>>;
     static KNOWN: Mutex<Accounts> = Mutex::new(BTreeMap::new());
-    let (mut known, database) = (KNOWN.lock(), if kind == 'u' { "passwd" } else { "group" });
+    let mut known = KNOWN.lock();
+    let database = if kind == 'u' { "passwd" } else { "group" };
     let find = |table: Vec<u8>| {
         String::from_utf8_lossy(&table).lines().find_map(|line| match line.split(':').collect::<Vec<_>>()[..]
         {

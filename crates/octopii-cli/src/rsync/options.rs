@@ -158,7 +158,8 @@ pub(super) fn listing() -> String {
 impl Options {
     pub(super) fn parse(words: &[OsString]) -> Result<Self, Refusal> {
         let mut options = Self { implied_dirs: true, compress: true, ..Self::default() };
-        let (mut rest, mut given) = (words.iter(), Vec::new());
+        let mut rest = words.iter();
+        let mut given = Vec::new();
         while let Some(word) = rest.next() {
             // The names in the word, and the value behind the last one.
             let (names, mut value): (Vec<&[u8]>, _) = match word.as_bytes() {
@@ -212,7 +213,8 @@ impl Options {
         if !lists.contains_key(name) && !self.is_remote {
             let file: Box<dyn Read> =
                 if name == "-" { Box::new(io::stdin()) } else { Box::new(std::fs::File::open(name)?) };
-            let (mut content, room) = (Vec::new(), MAX_LISTS - lists.values().map(Vec::len).sum::<usize>());
+            let mut content = Vec::new();
+            let room = MAX_LISTS - lists.values().map(Vec::len).sum::<usize>();
             if file.take(room as u64 + 1).read_to_end(&mut content)? > room {
                 return Err(io::Error::other("the lists are larger than 128 MiB: split the run"));
             }
@@ -257,9 +259,15 @@ impl Options {
                 return None;
             }
             "archive" | "a" if is_on => "r l p t g o D".split(' ').try_for_each(|name| self.set(name))?,
-            "D" => (self.devices, self.specials) = (is_on, is_on),
+            "D" => {
+                self.devices = is_on;
+                self.specials = is_on;
+            }
             "P" => self.progress = is_on,
-            "acls" | "A" if is_on => (self.acls, self.perms) = (true, true),
+            "acls" | "A" if is_on => {
+                self.acls = true;
+                self.perms = true;
+            }
             "verbose" | "v" => count(&mut self.verbose),
             "itemize-changes" | "i" => count(&mut self.itemize_changes),
             "human-readable" | "h" => {
@@ -280,7 +288,8 @@ impl Options {
 
     /// Applies an option with a value. Returns `None` if the value is wrong.
     fn set_value(&mut self, name: &str, value: &OsStr) -> Option<()> {
-        let (text, value) = (value.to_string_lossy(), value.to_owned());
+        let text = value.to_string_lossy();
+        let value = value.to_owned();
         match name {
             "exclude" => self.rules.push(Rule::Exclude(value)),
             "include" => self.rules.push(Rule::Include(value)),
@@ -349,7 +358,9 @@ impl Options {
         if self.list_only {
             self.lists_targets = self.links;
             "n l p t D no-existing no-H".split(' ').for_each(|name| self.set(name).unwrap_or_default());
-            (self.link_dest, self.max_size, self.min_size) = Default::default();
+            self.link_dest = Default::default();
+            self.max_size = Default::default();
+            self.min_size = Default::default();
         }
         if self.backup_dir.is_none() && !is_given("suffix") {
             self.suffix = "~".into();

@@ -79,8 +79,8 @@ impl Printer {
                 self.created(&[b"created directory ", &self.destination[..]].concat());
             }
             Event::Change(Change::CreatedPath(count, path)) => {
-                let (end, path) =
-                    (if count == 1 { "y" } else { "ies" }, path.strip_suffix(b"/").unwrap_or(&path));
+                let end = if count == 1 { "y" } else { "ies" };
+                let path = path.strip_suffix(b"/").unwrap_or(&path);
                 let path = escape(path.strip_prefix(b"./").unwrap_or(path), &self.options);
                 self.created(&[format!("created {count} director{end} for ").as_bytes(), &path].concat());
             }
@@ -155,8 +155,8 @@ impl Printer {
 
     fn show_progress(&mut self, is_last: bool) {
         let [done, all, settled, found] = self.progress;
-        let (done, elapsed) =
-            (if is_last && self.code.is_none() { all } else { done }, self.started.elapsed());
+        let done = if is_last && self.code.is_none() { all } else { done };
+        let elapsed = self.started.elapsed();
         let rate = done as f64 / elapsed.as_secs_f64();
         let left = if is_last {
             elapsed.as_secs()
@@ -199,7 +199,8 @@ impl Printer {
             self.fail(25, &format!("deletions stopped due to --max-delete limit ({over_limit} skipped)"));
         }
         let (sent, received) = if self.format.operation == "recv" { (0, content) } else { (content, 0) };
-        let (number, mut text) = (|n| self.format.number(n), String::new());
+        let number = |n| self.format.number(n);
+        let mut text = String::new();
         let counts = |counts: Counts| {
             let kinds = ["reg", "dir", "link", "dev", "special"].iter().zip(counts).filter(|(_, n)| *n > 0);
             let kinds: Vec<_> = kinds.map(|(kind, n)| format!("{kind}: {}", self.format.count(n))).collect();

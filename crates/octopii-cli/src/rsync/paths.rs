@@ -31,7 +31,8 @@ impl Paths {
                 "Octopii reads no --files-from on a host: pipe the list into --files-from=-".to_owned(),
             ));
         }
-        let ((from, first), (to, destination)) = (split(&typed[0], None)?, split(destination, None)?);
+        let (from, first) = split(&typed[0], None)?;
+        let (to, destination) = split(destination, None)?;
         let mut sources = vec![first];
         for source in &typed[1..] {
             match split(source, from.as_ref())? {
@@ -42,7 +43,8 @@ impl Paths {
         if from.is_some() && to.is_some() {
             return usage("the source and the destination cannot both be on a host");
         }
-        let (is_pull, mut host) = (from.is_some(), from.or(to.filter(|_| !options.list_only)));
+        let is_pull = from.is_some();
+        let mut host = from.or(to.filter(|_| !options.list_only));
         // Errors name the host with this path.
         host.iter_mut().for_each(|host| host.path = if is_pull { &sources[0] } else { &destination }.into());
         Ok(Self { sources, destination, host, is_pull })
@@ -51,7 +53,8 @@ impl Paths {
 
 /// Returns the position of a colon that makes a path remote. It comes before any slash, and outside brackets.
 fn colon(typed: &OsStr) -> Option<usize> {
-    let (first, mut in_brackets) = (typed.as_bytes().split(|byte| *byte == b'/').next()?, false);
+    let first = typed.as_bytes().split(|byte| *byte == b'/').next()?;
+    let mut in_brackets = false;
     first.iter().position(|byte| {
         in_brackets = *byte == b'[' || (in_brackets && *byte != b']');
         *byte == b':' && !in_brackets
@@ -61,7 +64,8 @@ fn colon(typed: &OsStr) -> Option<usize> {
 /// Splits a path into its host and the rest. `:PATH` is on the host of the `first` source.
 fn split(typed: &OsStr, first: Option<&HostPath>) -> Result<(Option<HostPath>, OsString), Refusal> {
     let Some(at) = colon(typed) else { return Ok((None, typed.to_owned())) };
-    let ((login, path), shown) = (typed.as_bytes().split_at(at + 1), typed.display());
+    let (login, path) = typed.as_bytes().split_at(at + 1);
+    let shown = typed.display();
     if path.starts_with(b":") || login.eq_ignore_ascii_case(b"rsync:") && path.starts_with(b"//") {
         return Err((
             4,

@@ -20,7 +20,8 @@ pub(super) fn has_wildcards(text: &[u8]) -> bool {
 impl Pattern {
     /// A pattern with an unfinished class or escape matches nothing, as in rsync.
     pub(super) fn new(mut text: &[u8]) -> Self {
-        let (mut tokens, is_wild) = (Vec::new(), has_wildcards(text));
+        let mut tokens = Vec::new();
+        let is_wild = has_wildcards(text);
         while let Some(&byte) = text.split_off_first() {
             let token = match byte {
                 b'*' if tokens.pop_if(|last| matches!(last, Token::Star | Token::Stars)).is_some() => {
@@ -44,12 +45,18 @@ impl Pattern {
 
     /// After a mismatch, only the latest `*` and the latest `**` take more bytes, so no pattern needs exponential time.
     pub(super) fn matches(&self, text: &[u8]) -> bool {
-        let (mut token, mut at, mut star, mut stars) = (0, 0, None, None);
+        let mut token = 0;
+        let mut at = 0;
+        let mut star = None;
+        let mut stars = None;
         loop {
             match (self.0.get(token), text.get(at)) {
                 (None, None) => return true,
                 (Some(Token::Star), _) => star = Some((token, at)),
-                (Some(Token::Stars), _) => (star, stars) = (None, Some((token, at))),
+                (Some(Token::Stars), _) => {
+                    star = None;
+                    stars = Some((token, at));
+                }
                 (Some(Token::Byte(wanted)), Some(byte)) if wanted == byte => at += 1,
                 (Some(Token::Set(bits)), Some(byte))
                     if bits[usize::from(byte / 128)] >> (byte % 128) & 1 == 1 =>
@@ -61,7 +68,8 @@ impl Pattern {
                     let latest = star.as_mut().or(stars.as_mut().filter(|(_, end)| *end < text.len()));
                     let Some((wildcard, end)) = latest else { return false };
                     *end += 1;
-                    (token, at) = (*wildcard, *end);
+                    token = *wildcard;
+                    at = *end;
                 }
             }
             token += 1;

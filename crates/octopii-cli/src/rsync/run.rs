@@ -51,8 +51,8 @@ pub(super) async fn run(
     }
     let receiver =
         (is_pull || host.is_none()).then(|| Receiver::new(&options, &sources, destination.as_ref(), &events));
-    let (receiver, mut stop) =
-        (receiver.transpose()?, Stop::listen().and_then(Stop::or_hangup).map_err(refusal)?);
+    let receiver = receiver.transpose()?;
+    let mut stop = Stop::listen().and_then(Stop::or_hangup).map_err(refusal)?;
     let permit = |builder| Ok(receiver.iter().fold(builder, |builder, receiver| receiver.install(builder)));
     let file_name = receiver.as_ref().and_then(|receiver| receiver.file_name.clone());
     let retries = if may_continue(&options, is_pull) { RETRIES } else { 0 };
@@ -67,8 +67,9 @@ pub(super) async fn run(
     // `--list-only` and the checks of the options depend on the number of paths.
     let words =
         options.words.iter().cloned().chain(options.paths.iter().take(2).map(|_| ".".into())).collect();
-    let (lists, sources, file_name) =
-        (options.lists.lock().clone(), sender.sources.clone(), sender.file_name.clone());
+    let lists = options.lists.lock().clone();
+    let sources = sender.sources.clone();
+    let file_name = sender.file_name.clone();
     let job = Bincode::encode(&Job { words, lists, sources, destination, is_pull, file_name });
     let hosts = Hosts {
         paths: vec![host],
@@ -170,13 +171,17 @@ impl Host<'_> {
 
     /// Returns the number in the last event. A pull has a `receiver`.
     async fn listen(&self, receiver: Option<&Receiver>, events: &Events) -> Result<u64, Failure> {
-        let (mut number, mut failures) = (0u64, 0);
-        let (mut was_lost, mut lacks_events, mut has_failed) = (false, false, false);
+        let mut number = 0u64;
+        let mut failures = 0;
+        let mut was_lost = false;
+        let mut lacks_events = false;
+        let mut has_failed = false;
         loop {
             let before = failures;
             let answer = self.call::<_, Vec<Event>>(EVENTS, &number, &mut failures).await?;
             if failures > before && receiver.is_none() {
-                (was_lost, lacks_events) = (true, true);
+                was_lost = true;
+                lacks_events = true;
             }
             for event in answer {
                 match &event {
@@ -213,8 +218,8 @@ impl Host<'_> {
         request: &Req,
         failures: &mut u32,
     ) -> Result<Resp, Failure> {
-        let (peer, limit) =
-            (self.session.node().peer(self.addr), self.limit.map_or(CALL_TIMEOUT, |it| it + WAIT));
+        let peer = self.session.node().peer(self.addr);
+        let limit = self.limit.map_or(CALL_TIMEOUT, |it| it + WAIT);
         loop {
             let status = match peer.call(method, request, limit).await {
                 Ok(answer) => return Ok(answer),

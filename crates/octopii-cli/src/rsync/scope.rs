@@ -118,7 +118,8 @@ fn split(typed: &[u8], options: &Options) -> Result<Argument, Refusal> {
     if options.files_from.is_none() && path(name).components().any(|part| part == Component::ParentDir) {
         return Err((1, format!("-R cannot repeat the `..` in {:?}: write `/./` behind it", path(typed))));
     }
-    let (implies_root, name) = (name.starts_with(b"./"), normalize(path(name)));
+    let implies_root = name.starts_with(b"./");
+    let name = normalize(path(name));
     let name = name.strip_prefix("/").unwrap_or(&name).to_owned();
     Ok(Argument { base: path(base).to_owned(), name, role, implies_root })
 }
@@ -133,7 +134,9 @@ impl Scope {
         // Only in a pull do the sources that the command has typed differ from these, by their host.
         let expands =
             !options.is_remote && options.files_from.is_none() && sources.first() != options.paths.first();
-        let (mut roles, mut wildcards, mut home) = (BTreeMap::new(), Vec::new(), None);
+        let mut roles = BTreeMap::new();
+        let mut wildcards = Vec::new();
+        let mut home = None;
         arguments(options, sources, &mut |Argument { base, name, role, implies_root }| {
             if expands
                 && base == Path::new("")
@@ -157,10 +160,14 @@ impl Scope {
             return Err((4, why.to_owned()));
         }
         if let Some(name) = rename {
-            (roles, wildcards, home) = ([(name.to_owned(), 1 << Role::Named as u8)].into(), Vec::new(), None);
+            roles = [(name.to_owned(), 1 << Role::Named as u8)].into();
+            wildcards = Vec::new();
+            home = None;
         }
-        let (recursive, is_renamed) = (options.recursive && rename.is_none(), rename.is_some());
-        let (filter, entered) = (filter(options)?, Mutex::default());
+        let recursive = options.recursive && rename.is_none();
+        let is_renamed = rename.is_some();
+        let filter = filter(options)?;
+        let entered = Mutex::default();
         Ok(Self { roles, wildcards, home, recursive, is_renamed, common: filter.common(), filter, entered })
     }
 
@@ -216,7 +223,8 @@ impl Scope {
     /// rules decide about removals. Blocks.
     pub(super) fn enter(&self, root: &Path, dir: &Path) -> io::Result<Filter> {
         let dir = if self.filter.has_merges() { dir } else { Path::new("") };
-        let (mut entered, failed) = (self.entered.lock(), |(_, why): Refusal| io::Error::other(why));
+        let mut entered = self.entered.lock();
+        let failed = |(_, why): Refusal| io::Error::other(why);
         let missing: Vec<_> =
             dir.ancestors().take_while(|dir| !entered.contains_key(dir.as_os_str())).collect();
         if entered.len() + missing.len() > MAX_ENTERED {

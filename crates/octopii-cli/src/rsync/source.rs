@@ -38,8 +38,13 @@ impl Source {
     /// Looks the sources up. `report` hears of those that are missing or skipped, and of later errors.
     pub(super) fn new(options: &Options, sources: &[OsString], report: Report) -> Result<Arc<Self>, Refusal> {
         let tree = Tree::new(options, sources, report)?;
-        let (renamed, latest, removal, shows_only_hard_links) = Default::default();
-        Ok(Arc::new(Self { tree, renamed, latest, removal, shows_only_hard_links }))
+        Ok(Arc::new(Self {
+            tree,
+            renamed: OnceLock::new(),
+            latest: Mutex::default(),
+            removal: Removal::default(),
+            shows_only_hard_links: AtomicBool::default(),
+        }))
     }
 
     pub(super) fn content(self: &Arc<Self>) -> transfer::Source {
@@ -154,7 +159,9 @@ impl VfsDir for Source {
     }
 
     fn extended_attributes(&self, path: &Path) -> io::Result<ExtendedAttributes> {
-        let (found, options, mut attributes) = (self.find_again(path)?, &self.tree.options, Vec::new());
+        let found = self.find_again(path)?;
+        let options = &self.tree.options;
+        let mut attributes = Vec::new();
         if options.xattrs || options.acls {
             attributes = found.dir.extended_attributes(&found.below)?;
         }

@@ -48,7 +48,8 @@ impl HostPath {
         if matches!(path, [b'~', next, ..] if *next != b'/') {
             return Err(format!("{shown}: only ~/ stands for a home directory; write the whole path"));
         }
-        let (user, host) = (user.map(str::to_owned), bracketed.unwrap_or(host).to_owned());
+        let user = user.map(str::to_owned);
+        let host = bracketed.unwrap_or(host).to_owned();
         Ok(Some(Self { user, host, path: OsStr::from_bytes(path).into() }))
     }
 

@@ -130,7 +130,8 @@ pub(super) fn own_system() -> String {
 impl Dialogue {
     /// Returns the next line of the script. Skips the text of login scripts, whose last line may have no end.
     pub(super) async fn next(&mut self) -> io::Result<Step> {
-        let (mut text, mut last) = ((&mut self.stdout).take(MAX_TEXT), String::new());
+        let mut text = (&mut self.stdout).take(MAX_TEXT);
+        let mut last = String::new();
         loop {
             let mut bytes = Vec::new();
             if text.read_until(b'\n', &mut bytes).await? == 0 {
@@ -166,7 +167,8 @@ impl Dialogue {
     /// Answers [`Step::Absent`].
     pub(super) async fn upload(&mut self) -> io::Result<()> {
         // The kernel has this file in memory, because it was hashed just now.
-        let (mut content, mut piece) = (Read::chain(&b"upload\n"[..], open_own_binary()?), vec![0; 64 << 10]);
+        let mut content = Read::chain(&b"upload\n"[..], open_own_binary()?);
+        let mut piece = vec![0; 64 << 10];
         while let len @ 1.. = Read::read(&mut content, &mut piece)? {
             timeout(WRITE_TIMEOUT, self.stdin.write_all(&piece[..len])).await??;
         }

@@ -94,13 +94,16 @@ struct Pings<'a> {
 impl Host {
     /// Runs until the command closes, or the host is lost for good.
     pub(super) async fn run(self) {
-        let (pipe, mut closing) = (Arc::new(Pipe::default()), self.common.is_closing.subscribe());
-        let (mut failures, mut pause) = (0, FIRST_PAUSE);
+        let pipe = Arc::new(Pipe::default());
+        let mut closing = self.common.is_closing.subscribe();
+        let mut failures = 0;
+        let mut pause = FIRST_PAUSE;
         loop {
             let port = self.addr().map_or(0, |addr| addr.port());
             let login = self.common.logins.start(&self.target, Request { port, ..self.request.clone() });
             let Some(login) = unless(&mut closing, Box::pin(login)).await else { return };
-            let (begun, was_connected) = (Instant::now(), login.is_ok());
+            let begun = Instant::now();
+            let was_connected = login.is_ok();
             let loss = match login {
                 Ok(login) => match self.serve(login, &pipe, &mut closing).await {
                     Some(loss) => loss,
@@ -168,7 +171,8 @@ impl Host {
         mut pings: Pings<'_>,
     ) -> io::Result<Infallible> {
         let Common { node, tunnels, logins, .. } = &*self.common;
-        let (known, may_tunnel) = (self.addr(), matches!(logins.transport, Transport::Auto | Transport::Ssh));
+        let known = self.addr();
+        let may_tunnel = matches!(logins.transport, Transport::Auto | Transport::Ssh);
         let (path, word) = if logins.transport == Transport::Tcp { ("TCP", "tcp") } else { ("UDP", "udp") };
         let direct = match started.is_known && !known.is_some_and(|addr| tunnels.contains(addr)) {
             true => tokio::select! {
@@ -220,13 +224,15 @@ impl Host {
     async fn dial(&self, listens: SocketAddr, known: Option<SocketAddr>) -> Option<SocketAddr> {
         let mut dials = JoinSet::new();
         let dial = |dials: &mut JoinSet<_>, addr| {
-            let (peer, expected) = (self.common.node.peer(addr), self.node_id);
+            let peer = self.common.node.peer(addr);
+            let expected = self.node_id;
             dials.spawn(async move { peer.reconnect().await.is_ok_and(|id| id == expected).then_some(addr) });
         };
         let (found, mut resolved) = oneshot::channel::<Vec<SocketAddr>>();
         dial(&mut dials, known.unwrap_or(listens));
         if known.is_none() {
-            let (program, target) = (self.common.logins.program.clone(), self.target.clone());
+            let program = self.common.logins.program.clone();
+            let target = self.target.clone();
             // A look-up cannot be cancelled, and the end of the command must not wait for it.
             let resolving = std::thread::Builder::new().spawn(move || {
                 let name = program.setting(&target.login(), "hostname").unwrap_or(target.host);
@@ -325,7 +331,8 @@ impl Pings<'_> {
     async fn is_ssh_faster(&mut self, own: Sending, throttle: &mut Throttle) -> io::Result<bool> {
         let begun = Instant::now();
         let Some(of_host) = self.ping().await?.sending else { return Ok(false) };
-        let (ping, is_pull) = (begun.elapsed(), of_host.rate > own.rate);
+        let ping = begun.elapsed();
+        let is_pull = of_host.rate > own.rate;
         let Some(len) = throttle.check(if is_pull { of_host } else { own }, ping) else { return Ok(false) };
         if is_pull { queue(self.pipe, &Message::Pad(len)) } else { pad(self.pipe, len) }?;
         // The answer arrives behind the padding.

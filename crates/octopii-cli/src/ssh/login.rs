@@ -192,7 +192,8 @@ impl Logins {
         login: &str,
         may_ask: bool,
     ) -> Result<(Process, Dialogue, Step), (Failure, bool)> {
-        let (program, name) = (self.program.clone(), login.to_owned());
+        let program = self.program.clone();
+        let name = login.to_owned();
         let persists = self.executor.blocking(move || program.setting(&name, "controlpersist"));
         let persists =
             timeout(ANSWER_TIMEOUT, persists).await.ok().flatten().is_some_and(|time| time != "no");

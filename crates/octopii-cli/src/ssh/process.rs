@@ -117,7 +117,8 @@ impl Program {
         };
         channel::enlarge(&stdin);
         channel::enlarge(&stdout);
-        let (messages, mut reading) = (Arc::default(), JoinSet::new());
+        let messages = Arc::default();
+        let mut reading = JoinSet::new();
         reading.spawn(read_messages(stderr, login.to_owned(), Arc::clone(&messages)));
         let output = Some(stdout.as_fd().try_clone_to_owned()?);
         Ok((Process { child, output, messages, reading }, stdout, stdin))
@@ -213,7 +214,8 @@ impl Ending {
 
 async fn read_messages(stderr: ChildStderr, login: String, messages: Arc<Mutex<Messages>>) {
     HAS_LOGIN.store(true, std::sync::atomic::Ordering::Relaxed);
-    let (mut stderr, mut bytes) = (BufReader::new(stderr), Vec::new());
+    let mut stderr = BufReader::new(stderr);
+    let mut bytes = Vec::new();
     while let Ok(1..) = (&mut stderr).take(MAX_LINE).read_until(b'\n', &mut bytes).await {
         let line = one_line(String::from_utf8_lossy(&bytes).trim());
         // The rest of a long line of output keeps its mark.

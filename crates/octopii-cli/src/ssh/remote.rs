@@ -69,7 +69,9 @@ pub(crate) async fn run(cx: &mut Context, args: Remote, serve: Serve) -> Result<
     let Message::Start(request) = channel.receive(SILENCE).await.map_err(Failure::failed)? else {
         return Err(Failure::failed(unexpected()));
     };
-    let (pipe, tunnels, command) = (Arc::new(Pipe::default()), Tunnels::default(), request.client);
+    let pipe = Arc::new(Pipe::default());
+    let tunnels = Tunnels::default();
+    let command = request.client;
     let (node, started) = match start(cx, request, &tunnels, serve).await {
         Ok(started) => started,
         Err(failure) => {
@@ -148,7 +150,8 @@ async fn start(
     let known = connection.split(' ').nth(2).and_then(|ip| ip.parse::<IpAddr>().ok());
     let known = known.map(|ip| ip.to_canonical()).filter(|ip| UdpSocket::bind((*ip, 0)).is_ok());
     let bind = reclaim(SocketAddr::new(known.unwrap_or(Ipv4Addr::LOCALHOST.into()), port)).await;
-    let (own, answer) = (Arc::new(OnceLock::new()), OnceLock::new());
+    let own = Arc::new(OnceLock::new());
+    let answer = OnceLock::new();
     let permit = |builder: NodeBuilder| match task {
         Task::Rsync => {
             let (builder, text) = serve(&job, builder, Arc::clone(&own));
@@ -189,7 +192,8 @@ async fn start(
     }
     own.get_or_init(|| node.clone());
     shared.extend(answer.into_inner());
-    let (more, shared) = (Some(shared.split_off(shared.len().min(1))), shared.pop().unwrap_or_default());
+    let more = Some(shared.split_off(shared.len().min(1)));
+    let shared = shared.pop().unwrap_or_default();
     let started = Started { addr: node.local_addr(), is_known: known.is_some(), shared, more };
     Ok((node, started))
 }
@@ -221,7 +225,8 @@ fn split_file(typed: &OsStr, file: Option<&OsStr>) -> Result<(PathBuf, Option<St
 fn shares<'a>(
     typed: impl Iterator<Item = &'a OsString>,
 ) -> Result<(BTreeMap<String, PathBuf>, Vec<String>), Failure> {
-    let (mut shares, mut fetched) = (BTreeMap::new(), Vec::new());
+    let mut shares = BTreeMap::new();
+    let mut fetched = Vec::new();
     for typed in typed {
         let path = expand(typed)?;
         let existing = path.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(Path::new(""));

@@ -41,12 +41,14 @@ impl Session {
         stop: &mut Stop,
         permit: Permit<'_>,
     ) -> Result<Self, Failure> {
-        let (&Hosts { ref paths, task, retries, .. }, output) = (hosts, cx.output);
+        let &Hosts { ref paths, task, retries, .. } = hosts;
+        let output = cx.output;
         // ssh has verified the host and carries the keys, so a wrong clock on either side need not stop the command.
         let authority = ClusterAuthority::generate().map_err(Failure::failed)?.ignoring_clocks();
         let issue = |id| authority.issue_as(id, PeerRole::Client).map_err(Failure::failed);
         let client = node_id("client", rustix::system::uname().nodename().to_bytes());
-        let (tunnels, tcp) = (Tunnels::default(), hosts.transport == Transport::Tcp);
+        let tunnels = Tunnels::default();
+        let tcp = hosts.transport == Transport::Tcp;
         // A host name selects both address families.
         let bind = client_bind_address(&["localhost:1".parse::<Address>().map_err(Failure::failed)?]);
         let node = node::start(cx, issue(client)?, bind, false, &tunnels, tcp, permit).await?;
@@ -63,8 +65,10 @@ impl Session {
             // A command can name a host several times, with different directories.
             let earlier = paths[..index].iter().filter(|other| other.login() == target.login()).count();
             let node_id = node_id("host", format!("{} {earlier}", target.login()).as_bytes());
-            let (path, file) = (target.path.clone().into(), hosts.file.clone().map(|name| (name, task)));
-            let (identity, more) = (issue(node_id)?.to_pem(), hosts.more.clone());
+            let path = target.path.clone().into();
+            let file = hosts.file.clone().map(|name| (name, task));
+            let identity = issue(node_id)?.to_pem();
+            let more = hosts.more.clone();
             let request = Request {
                 identity,
                 client,
@@ -77,7 +81,8 @@ impl Session {
                 bulk,
                 job: hosts.job.clone(),
             };
-            let (common, state) = (Arc::clone(&session.common), watch::Sender::default());
+            let common = Arc::clone(&session.common);
+            let state = watch::Sender::default();
             states.push((target.clone(), state.subscribe()));
             let host = Host { common, target, index, node_id, request, state };
             session.tasks.spawn_on(host.run(), session.common.node.executor().handle());
@@ -91,7 +96,8 @@ impl Session {
     }
 
     async fn wait_for(&mut self, states: Vec<(HostPath, watch::Receiver<State>)>) -> Result<(), Failure> {
-        let (all, mut failures) = (states.len(), Vec::new());
+        let all = states.len();
+        let mut failures = Vec::new();
         for (target, mut state) in states {
             let settled = state.wait_for(|state| state.reached.is_some() || state.loss.is_some()).await;
             let State { reached, loss } = settled.map(|state| state.clone()).unwrap_or_default();
@@ -181,7 +187,8 @@ pub(crate) async fn start_alone(
 ) -> Result<(OctopiiNode, SocketAddr), Failure> {
     let authority = ClusterAuthority::generate().map_err(Failure::failed)?.ignoring_clocks();
     let identity = authority.issue_as(node_id("local", b""), PeerRole::Client).map_err(Failure::failed)?;
-    let (tunnels, [bind, own]) = (Tunnels::default(), [0, 22].map(|port| (Ipv4Addr::LOCALHOST, port).into()));
+    let tunnels = Tunnels::default();
+    let [bind, own] = [0, 22].map(|port| (Ipv4Addr::LOCALHOST, port).into());
     tunnels.open(own, Arc::new(Pipe::looped()));
     // A pipe without a connection replaces UDP, so the copy also works where sockets are forbidden.
     let permit = |builder: NodeBuilder| permit(builder.socket(Arc::new(Pipe::default()), [0; 32]));

@@ -78,9 +78,11 @@ fn infos<'a>(app: &'a App, guest: &Guest) -> &'a [MethodInfo] {
     responses((status = 200, description = "The response", content((serde_json::Value = "application/json"), ("text/event-stream"))))
 )]
 pub(super) async fn call(caller: Caller, uri: Uri, body: Body) -> Result<Response, ApiError> {
-    let (guest, name, [timeout]) =
-        (caller.guest(Right::Call)?, text_tail(&uri)?, query(&uri, ["timeout_ms"])?);
-    let (app, timeout) = (caller.app, Duration::from_millis(timeout.number()?.unwrap_or(DEFAULT_TIMEOUT_MS)));
+    let guest = caller.guest(Right::Call)?;
+    let name = text_tail(&uri)?;
+    let [timeout] = query(&uri, ["timeout_ms"])?;
+    let app = caller.app;
+    let timeout = Duration::from_millis(timeout.number()?.unwrap_or(DEFAULT_TIMEOUT_MS));
     Guest::check_method(&name)?;
     let info = infos(&app, &guest).iter().find(|info| info.name == name);
     let info =
@@ -130,8 +132,9 @@ fn lost(error: ApiError) -> ApiError {
 
 /// Returns the JSON values in a body. The decoder of the handler limits their depth.
 pub(super) fn split(body: &Bytes) -> Result<Vec<Bytes>, ApiError> {
-    let (mut values, mut requests, mut start) =
-        (serde_json::Deserializer::from_slice(body).into_iter::<IgnoredAny>(), Vec::new(), 0);
+    let mut values = serde_json::Deserializer::from_slice(body).into_iter::<IgnoredAny>();
+    let mut requests = Vec::new();
+    let mut start = 0;
     while values.next().transpose().map_err(|e| invalid_json(&e))?.is_some() {
         if requests.len() == MAX_REQUESTS {
             return Err(ApiError::invalid(format!("a call has at most {MAX_REQUESTS} requests: split it")));

@@ -23,7 +23,8 @@ impl Tags {
             [b"*"] => return Ok(Some(Self::Any)),
             _ => {}
         }
-        let (list, mut tags) = (lines.join(&b','), Vec::new());
+        let list = lines.join(&b',');
+        let mut tags = Vec::new();
         // A tag can contain commas, but no quotes.
         let parts: Vec<_> = list.split(|byte| *byte == b'"').collect();
         let is_gap = |gap: &[u8]| gap.iter().all(|byte| b", \t".contains(byte));

@@ -53,10 +53,13 @@ pub(super) async fn upload(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<Uploaded>), ApiError> {
-    let (guest, name, [sha256]) = (caller.guest(Right::SendFiles)?, tail(&uri), query(&uri, ["sha256"])?);
+    let guest = caller.guest(Right::SendFiles)?;
+    let name = tail(&uri);
+    let [sha256] = query(&uri, ["sha256"])?;
     let parse = |hex: Vec<u8>| Some(Digest(HEXLOWER_PERMISSIVE.decode(&hex).ok()?.try_into().ok()?));
     let parse = |hex| parse(hex).ok_or_else(|| ApiError::invalid("sha256 must have 64 hexadecimal digits"));
-    let (digest, size) = (sha256.bytes.map(parse).transpose()?, body.size_hint().exact());
+    let digest = sha256.bytes.map(parse).transpose()?;
+    let size = body.size_hint().exact();
     let incomplete = |e| Refusal::new(FailureCode::SizeMismatch, format!("the body is incomplete: {e}"));
     let content = body.into_data_stream().map_err(incomplete);
     if Tags::of(&headers, &header::IF_MATCH)?.is_some() {
@@ -166,7 +169,8 @@ pub(super) fn entries<T: 'static, U: Serialize + 'static>(
 }
 
 async fn open(caller: &Caller, uri: &Uri) -> Result<Download, ApiError> {
-    let ([], guest) = (query(uri, [])?, caller.reading_guest()?);
+    let [] = query(uri, [])?;
+    let guest = caller.reading_guest()?;
     Ok(guest.open_shared(to_path(&tail(uri))?).await?)
 }
 
@@ -201,7 +205,8 @@ pub(super) async fn download(
 pub(super) fn content(file: Download, tag: &str, method: &Method, headers: &HeaderMap) -> Response {
     // A date in If-Range never matches, because a file can change twice within its second.
     let etag = format!("\"{tag}\"");
-    let (size, is_same) = (file.size(), headers.get(header::IF_RANGE).is_none_or(|known| *known == etag));
+    let size = file.size();
+    let is_same = headers.get(header::IF_RANGE).is_none_or(|known| *known == etag);
     let part = headers
         .get(header::RANGE)
         .filter(|_| is_same && method == Method::GET)
@@ -231,7 +236,8 @@ pub(super) fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
         ("", suffix) => Some(size.saturating_sub(number(suffix)?)..size),
         (first, "") => Some(number(first)?..size),
         (first, last) => {
-            let (first, last) = (number(first)?, number(last)?);
+            let first = number(first)?;
+            let last = number(last)?;
             (first <= last).then(|| first..last.saturating_add(1).min(size))
         }
     }

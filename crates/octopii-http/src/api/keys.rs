@@ -37,8 +37,10 @@ pub(super) struct Found {
     responses((status = 200, description = "The key", content((Found = "application/json"), ("application/octet-stream"))))
 )]
 pub(super) async fn get(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
-    let (key, [raw]) = (tail(&uri), query(&uri, ["raw"])?);
-    let (is_raw, (revision, entry)) = (raw.flag()?, caller.reader(&[KeyRange::key(&key)])?.entry(key).await?);
+    let key = tail(&uri);
+    let [raw] = query(&uri, ["raw"])?;
+    let is_raw = raw.flag()?;
+    let (revision, entry) = caller.reader(&[KeyRange::key(&key)])?.entry(key).await?;
     let entry = entry.ok_or_else(|| ApiError::of(Code::NotFound, "there is no such key"))?;
     let tag = entry.modified.to_string();
     let respond = async move {
@@ -75,12 +77,11 @@ pub(super) async fn put(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
-    let (key, [lease, if_revision]) = (tail(&uri), query(&uri, ["lease", "if_revision"])?);
-    let (lease, required, kv) = (
-        lease.number()?,
-        Required::of(&headers, if_revision.number()?)?,
-        caller.writer(&[KeyRange::key(&key)])?,
-    );
+    let key = tail(&uri);
+    let [lease, if_revision] = query(&uri, ["lease", "if_revision"])?;
+    let lease = lease.number()?;
+    let required = Required::of(&headers, if_revision.number()?)?;
+    let kv = caller.writer(&[KeyRange::key(&key)])?;
     let value = caller.app.memory.read(body).await?;
     let putting = required.commit(&caller, &kv, &key, |change| match lease {
         Some(lease) => change.put_leased(&key, &*value, lease),
@@ -119,7 +120,8 @@ impl From<Committed> for Deleted {
     responses((status = 200, description = "The key does not exist any more", body = Deleted))
 )]
 pub(super) async fn delete(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Json<Deleted>, ApiError> {
-    let (key, [if_revision]) = (tail(&uri), query(&uri, ["if_revision"])?);
+    let key = tail(&uri);
+    let [if_revision] = query(&uri, ["if_revision"])?;
     let kv = caller.writer(&[KeyRange::key(&key)])?;
     let required = Required::of(&headers, if_revision.number()?)?;
     Ok(Json(required.commit(&caller, &kv, &key, |change| change.delete(&key)).await?.into()))
@@ -137,8 +139,8 @@ impl Required {
         let revisions = |tags: Vec<Vec<u8>>| -> Vec<u64> {
             tags.iter().filter(|tag| !tag.starts_with(b"0")).filter_map(|tag| parse_number(tag)).collect()
         };
-        let (mut lists, mut none_of) =
-            (Vec::from_iter(if_revision.map(|revision| vec![revision])), Vec::new());
+        let mut lists = Vec::from_iter(if_revision.map(|revision| vec![revision]));
+        let mut none_of = Vec::new();
         match Tags::of(headers, &header::IF_MATCH)? {
             Some(Tags::Any) => none_of.push(0),
             Some(Tags::Listed(tags)) => lists.push(revisions(tags)),
@@ -239,8 +241,8 @@ pub(super) struct Entries {
 )]
 pub(super) async fn list(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
     let [prefix, after, limit] = query(&uri, ["prefix", "after", "limit"])?;
-    let (mut keys, left) =
-        (KeyRange::prefix(prefix.bytes.unwrap_or_default()), limit.number()?.unwrap_or(u64::MAX));
+    let mut keys = KeyRange::prefix(prefix.bytes.unwrap_or_default());
+    let left = limit.number()?.unwrap_or(u64::MAX);
     let kv = caller.reader(std::slice::from_ref(&keys))?;
     if let Some(next) = after.bytes.and_then(|after| KeyRange::key(after).end) {
         keys.start = keys.start.max(next);

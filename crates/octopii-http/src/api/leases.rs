@@ -41,7 +41,8 @@ pub(super) struct NewLease {
     responses((status = 200, description = "The lease", body = NewLease))
 )]
 pub(super) async fn grant(caller: Caller, uri: Uri, body: Body) -> Result<Json<NewLease>, ApiError> {
-    let ([], kv) = (query(&uri, [])?, caller.writer(&[])?);
+    let [] = query(&uri, [])?;
+    let kv = caller.writer(&[])?;
     let LeaseRequest { ttl_ms } = parse(&caller.app.memory.read(body).await?)?;
     if !(100..=86_400_000).contains(&ttl_ms) {
         return Err(ApiError::invalid("ttl_ms must be from 100 to 86400000: a lease lives 0.1 s to one day"));
@@ -77,7 +78,8 @@ pub(super) async fn revoke(caller: Caller, uri: Uri) -> Result<Json<Lease>, ApiE
 }
 
 fn lease_id(uri: &Uri) -> Result<u64, ApiError> {
-    let ([], tail) = (query(uri, [])?, tail(uri));
+    let [] = query(uri, [])?;
+    let tail = tail(uri);
     let id = parse_number(tail.strip_suffix(b"/renew").unwrap_or(&tail));
     id.ok_or_else(|| ApiError::invalid("the id of a lease is a whole number"))
 }
@@ -107,7 +109,8 @@ pub(super) struct Lock {
     responses((status = 200, description = "The lease holds the lock", body = Lock))
 )]
 pub(super) async fn lock(caller: Caller, uri: Uri, body: Body) -> Result<Json<Lock>, ApiError> {
-    let ([], name) = (query(&uri, [])?, text_tail(&uri)?);
+    let [] = query(&uri, [])?;
+    let name = text_tail(&uri)?;
     let key = format!("locks/{name}");
     let kv = caller.repeatable_writer(&[KeyRange::key(&key)])?;
     let LockRequest { lease, wait_ms } = parse(&caller.app.memory.read(body).await?)?;
@@ -186,7 +189,8 @@ pub(super) struct Unlocked {
     responses((status = 200, description = "The fencing token is no longer valid, or belongs to another lease", body = Unlocked))
 )]
 pub(super) async fn unlock(caller: Caller, uri: Uri) -> Result<Json<Unlocked>, ApiError> {
-    let ([lease, token], name) = (query(&uri, ["lease", "token"])?, text_tail(&uri)?);
+    let [lease, token] = query(&uri, ["lease", "token"])?;
+    let name = text_tail(&uri)?;
     let (lease, token) = lease.number()?.zip(token.number()?).ok_or_else(|| {
         ApiError::invalid("add ?lease= and &token= with the lease and the fencing token of the lock")
     })?;

@@ -94,7 +94,8 @@ fn describe(entry: Listed) -> ManifestEntry {
 
 /// Returns the name, the version and the path behind `/v1/releases/`. Missing ones are empty.
 fn parts(uri: &Uri) -> Result<(String, Vec<u8>, Vec<u8>), ApiError> {
-    let ([], mut parts) = (query(uri, [])?, uri.path().splitn(6, '/').skip(3));
+    let [] = query(uri, [])?;
+    let mut parts = uri.path().splitn(6, '/').skip(3);
     let mut next = || percent_decode_str(parts.next().unwrap_or_default()).collect::<Vec<_>>();
     Ok((String::from_utf8_lossy(&next()).into_owned(), next(), next()))
 }
@@ -171,7 +172,8 @@ pub(super) async fn download_from_version(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let (held, path) = open(&caller, &uri).await?;
-    let (tag, file) = (tag(&held), held.file(path).await?);
+    let tag = tag(&held);
+    let file = held.file(path).await?;
     read_if(&headers, (&tag, None), async { Ok(content(file, &tag, &method, &headers)) }).await
 }
 

@@ -71,7 +71,8 @@ pub(super) struct Committed {
     responses((status = 200, description = "The transaction has run", body = Committed))
 )]
 pub(super) async fn commit(caller: Caller, uri: Uri, body: Body) -> Result<Response, ApiError> {
-    let ([], body) = (query(&uri, [])?, caller.app.memory.read(body).await?);
+    let [] = query(&uri, [])?;
+    let body = caller.app.memory.read(body).await?;
     let Steps { when, then, otherwise } = parse(&body)?;
     let operations = || then.iter().chain(&otherwise);
     let compared = when.iter().map(|condition| KeyRange::key(&condition.key.0));

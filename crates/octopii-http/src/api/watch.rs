@@ -57,7 +57,8 @@ pub(super) async fn watch(caller: Caller, uri: Uri, headers: HeaderMap) -> Resul
     };
     let kv = caller.reader(std::slice::from_ref(&keys))?;
     // This also refuses the watch on a node without a quorum.
-    let (from, current) = (from.number()?, kv.revision().await?);
+    let from = from.number()?;
+    let current = kv.revision().await?;
     let last = match headers.get("last-event-id") {
         Some(id) => parse_number(id.as_bytes())
             .ok_or_else(|| ApiError::invalid("Last-Event-ID must be a revision"))?,

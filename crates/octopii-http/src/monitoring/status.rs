@@ -32,7 +32,8 @@ pub(super) async fn status(caller: Caller, app: State<Arc<App>>) -> Result<Json<
     let members = node.consensus_status().map(|status| status.members).unwrap_or_default();
     let others = members.iter().filter(|member| member.id != node.node_id());
     let answers = join_all(others.map(|member| async move {
-        let (id, addr) = (member.id, &member.addr);
+        let id = member.id;
+        let addr = &member.addr;
         let (status, report) = join(
             ask::<NodeStatus>(node, id, addr, "octopii.status"),
             ask::<Report>(node, id, addr, "octopii.health"),
@@ -40,7 +41,8 @@ pub(super) async fn status(caller: Caller, app: State<Arc<App>>) -> Result<Json<
         .await;
         (status.filter(|it| it.node_id == id), report.filter(|it| it.node_id == id))
     }));
-    let (answers, metrics) = (answers.await, node.metrics().await);
+    let answers = answers.await;
+    let metrics = node.metrics().await;
     let (own, report) = &metrics.answers;
     let statuses: Vec<_> = answers.iter().flat_map(|(status, _)| status).chain([own]).collect();
     let reports = answers.iter().flat_map(|(_, report)| report).chain([report]);

@@ -126,7 +126,8 @@ where
         let checked = guard::check(&request, &shared.hosts, shared.tls.as_ref());
         request.extensions_mut().insert(remote.clone());
         let responding = checked.map(|()| router.call(request));
-        let (monitor, remote) = (Arc::clone(shared.app.node.monitor()), remote.clone());
+        let monitor = Arc::clone(shared.app.node.monitor());
+        let remote = remote.clone();
         async move {
             let mut response = match responding {
                 Ok(responding) => responding.await?,

@@ -12,7 +12,8 @@ const WITHOUT_HOST: [&str; 3] = ["/live", "/ready", "/metrics"];
 
 /// Refuses requests that a foreign web page can make a browser send, paths that lead upwards, and partial writes.
 pub(super) fn check<B>(request: &Request<B>, hosts: &[String], tls: Option<&Tls>) -> Result<(), ApiError> {
-    let (headers, path) = (request.headers(), request.uri().path());
+    let headers = request.headers();
+    let path = request.uri().path();
     // HAProxy checks health in HTTP/1.0, where Host is optional. A browser always sends it.
     if request.version() == Version::HTTP_10
         && !headers.contains_key(header::HOST)

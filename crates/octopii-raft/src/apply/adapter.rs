@@ -69,7 +69,8 @@ impl RaftStateMachine<TypeConfig> for RaftMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
-        let (shared, meta) = (Arc::clone(&self.shared), meta.clone());
+        let shared = Arc::clone(&self.shared);
+        let meta = meta.clone();
         let installing = move || match snapshot {
             SnapshotData::File(path) => shared.install_file(&meta, &path).map_err(io::Error::other),
             SnapshotData::Staged(_guard) => shared.install_staged(),

@@ -74,7 +74,9 @@ impl SharedMachine {
         segment: Segment,
         path: &Path,
     ) -> Result<SnapshotData, SnapshotError> {
-        let (shared, meta, path) = (Arc::clone(self), meta.clone(), path.to_owned());
+        let shared = Arc::clone(self);
+        let meta = meta.clone();
+        let path = path.to_owned();
         let preparing = move || {
             let verified = shared.open_received(&meta, &path);
             if !shared.is_on_disk {

@@ -50,7 +50,9 @@ impl LogGrowth {
 
     /// Records an attempt to write a snapshot up to the entry `last`.
     pub(super) fn snapshot_begins(&mut self, last: Option<u64>) {
-        (self.new_commands, self.new_bytes, self.attempted) = (0, 0, last);
+        self.new_commands = 0;
+        self.new_bytes = 0;
+        self.attempted = last;
         self.snapshots.extend(last.map(|last| (last, self.bytes)));
     }
 

@@ -49,7 +49,8 @@ fn catch_panic_with<T>(remedy: impl FnOnce() -> String, f: impl FnOnce() -> T) -
 }
 
 fn describe(command: &Command) -> String {
-    let (len, start) = (command.payload.len(), &command.payload[..command.payload.len().min(32)]);
+    let len = command.payload.len();
+    let start = &command.payload[..command.payload.len().min(32)];
     format!("the command of {len} bytes that begins with \"{}\"", start.escape_ascii())
 }
 
@@ -63,7 +64,8 @@ impl ReplicatedState {
         history_bytes: u64,
         recorded: impl FnOnce(u64, &[u8]) -> io::Result<()>,
     ) -> io::Result<Vec<Outcome>> {
-        let (mut outcomes, mut events) = (Vec::new(), Vec::new());
+        let mut outcomes = Vec::new();
+        let mut events = Vec::new();
         self.header.sessions.enter(entry.log_id.index);
         match &entry.payload {
             EntryPayload::Blank => {}

@@ -67,8 +67,14 @@ impl Drop for Admitted<'_> {
 impl Room {
     pub(super) fn unknown() -> Self {
         let own = Measured { room: i64::MAX, ended: 0 };
-        let (reported, received) = Default::default();
-        Self(Mutex::new(Accounts { own, reported, admitted: 0, ended: 0, spare: None, received }))
+        Self(Mutex::new(Accounts {
+            own,
+            reported: BTreeMap::new(),
+            admitted: 0,
+            ended: 0,
+            spare: None,
+            received: BTreeMap::new(),
+        }))
     }
 
     pub(crate) fn own(&self) -> i64 {
@@ -128,7 +134,8 @@ impl Room {
         bytes: u64,
         is_needed: impl Fn(NodeId, &BTreeSet<NodeId>) -> bool,
     ) -> Result<Admitted<'_>, String> {
-        let (mut accounts, bytes) = (self.0.lock(), bytes as i64);
+        let mut accounts = self.0.lock();
+        let bytes = bytes as i64;
         accounts.reported.retain(|_, (_, at)| at.elapsed() < REPORT_LIFETIME);
         let left = |measured: &Measured| {
             measured.room.saturating_sub(WEIGHT * (accounts.admitted + bytes - measured.ended))

@@ -48,7 +48,9 @@ impl SharedMachine {
             Ok(bytes) => {
                 let last = self.current_snapshot().and_then(|(meta, _)| meta.last_log_id).map(|id| id.index);
                 let mut growth = self.growth();
-                (growth.snapshot_bytes, growth.written, growth.is_unreported) = (bytes, last, !is_requested);
+                growth.snapshot_bytes = bytes;
+                growth.written = last;
+                growth.is_unreported = !is_requested;
                 self.snapshot_written.notify_one();
             }
             Err(error) if !had_failed => tracing::warn!(
@@ -96,7 +98,8 @@ impl SharedMachine {
 
     /// Fails unless the disk has room for `bytes` and for the log.
     pub(crate) fn check_space(&self, bytes: u64) -> io::Result<()> {
-        let (free, needed) = (self.store.vfs().free_space(self.store.dir())?, RESERVED_FOR_LOG + bytes);
+        let free = self.store.vfs().free_space(self.store.dir())?;
+        let needed = RESERVED_FOR_LOG + bytes;
         if free < needed {
             let message =
                 format!("the disk has {free} bytes free, but {needed} are needed: free some disk space");
@@ -149,7 +152,8 @@ impl SharedMachine {
         let committed = checkpoints.as_mut().ok_or_else(|| io::Error::other(SHUT_DOWN))?.commit_staged();
         let replaced = self.change(|state| {
             let latest = committed?;
-            (state.header, *state.on_disk().expect(ON_DISK)) = (latest.header.clone(), latest.state());
+            state.header = latest.header.clone();
+            *state.on_disk().expect(ON_DISK) = latest.state();
             let replaced = self.latest_checkpoint.lock().replace(latest);
             *self.growth() = LogGrowth::after(state.header.meta.last_log_id.map(|id| id.index), 0);
             Ok(replaced)

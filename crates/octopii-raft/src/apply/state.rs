@@ -106,7 +106,8 @@ impl Applied {
             .on_disk()
             .map_or((0, 0, 0), |disk| (disk.latest_timer, disk.unsaved_bytes(), disk.deleted_bytes));
         let index = state.header.meta.last_log_id.map(|id| id.index);
-        let (revision, evicted) = (state.header.revision, state.header.sessions.evicted());
+        let revision = state.header.revision;
+        let evicted = state.header.sessions.evicted();
         let formation = state.header.formation;
         Self { index, revision, latest_timer, unsaved_bytes, deleted_bytes, evicted, formation }
     }
@@ -176,7 +177,8 @@ impl SharedMachine {
     ) -> T {
         let shared = Arc::clone(self);
         let timed = move || {
-            let (begun, result) = (Instant::now(), work(&shared));
+            let begun = Instant::now();
+            let result = work(&shared);
             if begun.elapsed() > SLOW {
                 shared.blocking_steps.store(STEPS_AFTER_SLOW, Ordering::Relaxed);
             }
@@ -266,7 +268,8 @@ impl SharedMachine {
         match &mut usable(&mut locked)?.application {
             Application::InMemory(machine) => answer_all(&|query| Ok(machine.query(query)?)),
             Application::OnDisk(machine, state) => {
-                let (machine, state) = (Arc::clone(machine), state.for_reader());
+                let machine = Arc::clone(machine);
+                let state = state.for_reader();
                 drop(locked);
                 answer_all(&|query| state.query(&*machine, query))
             }
@@ -308,7 +311,8 @@ impl SharedMachine {
             let mut checkpoints = shared.checkpoints.lock();
             *shared.state.lock() = Err(SHUT_DOWN.to_owned());
             *shared.for_renewals.lock() = None;
-            (*shared.latest_checkpoint.lock(), *checkpoints) = (None, None);
+            *shared.latest_checkpoint.lock() = None;
+            *checkpoints = None;
         };
         self.executor.blocking(closing).await;
     }
@@ -339,7 +343,10 @@ impl SharedMachine {
                 self.applied.send_modify(|applied| *applied = Applied::of(state));
                 self.observers.lock().iter().for_each(|observer| observer.reached(state.header.revision));
             }
-            Err(error) => (*locked, *self.for_renewals.lock()) = (Err(error.to_string()), None),
+            Err(error) => {
+                *locked = Err(error.to_string());
+                *self.for_renewals.lock() = None;
+            }
         }
         changed
     }

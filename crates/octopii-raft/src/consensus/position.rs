@@ -17,7 +17,8 @@ impl Consensus {
     /// `is_confirmed` by a majority, it can be of any age.
     #[doc(hidden)]
     pub async fn position(&self, is_confirmed: bool) -> Result<Option<u64>, ConsensusError> {
-        let (inner, mut index) = (Arc::clone(&self.inner), self.inner.leader.known_commit());
+        let inner = Arc::clone(&self.inner);
+        let mut index = self.inner.leader.known_commit();
         if is_confirmed {
             let deadline = inner.executor.deadline(inner.config.request_timeout);
             let confirmed = self.run(async move { inner.leader.read_position(deadline).await }).await;

@@ -67,7 +67,8 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
     if wal.durability() != Durability::Synced {
         return Err(StartError::NotSynced);
     }
-    let (executor, node_id) = (endpoint.executor().clone(), endpoint.node_id());
+    let executor = endpoint.executor().clone();
+    let node_id = endpoint.node_id();
     let config = config.bounded();
     let library_config = Arc::new(config.build(endpoint.cluster().to_string())?);
     let incarnation = {
@@ -82,7 +83,8 @@ pub(super) async fn start(options: ConsensusOptions) -> Result<Inner, StartError
         cache_bytes: config.cache_bytes,
         kind: state_machine.kind(),
     };
-    let (client, config) = (Client::new(&endpoint, StreamKind::Raft), Arc::new(config));
+    let client = Client::new(&endpoint, StreamKind::Raft);
+    let config = Arc::new(config);
     let recovery = SnapshotRecovery { endpoint, client, transfer, vfs, state_dir, incarnation, config };
     let (mut log, machine) = open(&storage, &recovery, state_machine).await?;
     let is_blank = log.is_blank();
@@ -149,9 +151,12 @@ async fn open(
         AnyStateMachine::InMemory(machine) => (Some(OpenMachine::InMemory(machine)), None),
         AnyStateMachine::OnDisk(machine) => (None, Some(machine)),
     };
-    let (executor, begun, mut is_replaced) = (&storage.executor, Instant::now(), false);
+    let executor = &storage.executor;
+    let begun = Instant::now();
+    let mut is_replaced = false;
     let (log, snapshots, on_disk) = loop {
-        let (storage, machine) = (storage.clone(), on_disk.clone());
+        let storage = storage.clone();
+        let machine = on_disk.clone();
         let damage = match executor.blocking(move || storage.open(machine)).await {
             Err(StartError::Store { source, .. })
                 if source.kind() == ErrorKind::WouldBlock && begun.elapsed() < CLOSE_TIMEOUT =>
@@ -200,10 +205,12 @@ async fn purge_old_log(raft: &Raft, network: &Network, last: u64) -> Result<(), 
 
 fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, StartError> {
     let Network { node_id, endpoint, config, machine, .. } = network.clone();
-    let (executor, raft) = (endpoint.executor().clone(), local.raft.clone());
+    let executor = endpoint.executor().clone();
+    let raft = local.raft.clone();
     endpoint.monitor().declare_limits(&[stats::COMMAND_SIZE, stats::IN_FLIGHT, stats::STORE_SPACE]);
     let is_member = {
-        let (local, log) = (local.clone(), log.clone());
+        let local = local.clone();
+        let log = log.clone();
         // The leader can have joined while this node was away. Only its snapshot then contains the new membership.
         let is_leader = move |from| log.vote().is_some_and(|vote| vote.leader_id.node_id == from);
         move |from| {
@@ -250,9 +257,10 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
         network: network.clone(),
         removal: Arc::clone(&removal),
     };
-    let ((proposals, proposed), (queries, asked)) =
-        (Queue::new(config.max_in_flight), Queue::new(config.max_in_flight));
-    let (mut tasks, proposer) = (JoinSet::new(), Proposer::new(rand::random()));
+    let (proposals, proposed) = Queue::new(config.max_in_flight);
+    let (queries, asked) = Queue::new(config.max_in_flight);
+    let mut tasks = JoinSet::new();
+    let proposer = Proposer::new(rand::random());
     let mut spawn = |task: BoxFuture<'static, ()>| tasks.spawn_on(task, executor.handle());
     spawn(Box::pin(propose_all(leader.clone(), proposed)));
     spawn(Box::pin(answer_all(leader.clone(), Arc::clone(&machine), asked)));

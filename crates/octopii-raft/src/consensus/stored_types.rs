@@ -30,7 +30,8 @@ pub(super) async fn check(
 ) -> Result<(), StartError> {
     let log_error = |error| StartError::Log(std::io::Error::other(error));
     let topic = wal.topic(TOPIC).map_err(log_error)?;
-    let (recorded, is_blank) = (read_recorded(&topic), log.is_blank());
+    let recorded = read_recorded(&topic);
+    let is_blank = log.is_blank();
     let check_unmarked = || match recorded.as_ref().map(|recorded| typed.is_unchanged(recorded)) {
         Some(Err(difference)) => Err(StartError::Incompatible(format!(
             "{difference}, and the members have not agreed on their types yet. Start every member with the previous types, \
@@ -45,9 +46,11 @@ pub(super) async fn check(
             check_unmarked()?;
         }
     }
-    let (mut since, mut is_marked) = (machine.version().since, !machine.version().types.is_empty());
+    let mut since = machine.version().since;
+    let mut is_marked = !machine.version().types.is_empty();
     let first = machine.applied().borrow().index.map_or(0, |index| index + 1);
-    let (mut entries, mut has_unmarked) = (pin!(log.entries_stream(first..).await), false);
+    let mut entries = pin!(log.entries_stream(first..).await);
+    let mut has_unmarked = false;
     while let Some(entry) = entries.try_next().await? {
         let (index, EntryPayload::Normal(content)) = (entry.log_id.index, entry.payload) else { continue };
         // No member applies a command that is refused or settled.
@@ -58,7 +61,8 @@ pub(super) async fn check(
             .peekable();
         let checked = match &content {
             Commands::Upgrade(upgrade) if upgrade.replaces == since => {
-                (since, is_marked) = (index, !upgrade.types.is_empty());
+                since = index;
+is_marked = !upgrade.types.is_empty();
                 version::check_number(upgrade.number).and_then(|()| check_types(Some(&**typed), &upgrade.types))
             }
             Commands::Marked { since: marked, .. } if *marked == since => {
@@ -93,7 +97,8 @@ pub(super) async fn check(
     }
     // Without a snapshot, the log is applied to the initial state. Another one would give another result.
     if machine.store.current().is_none() {
-        let (typed, topic) = (Arc::clone(typed), topic.clone());
+        let typed = Arc::clone(typed);
+        let topic = topic.clone();
         let key = |version: u32| format!("initial-state-{version}");
         let keeping =
             move || typed.keep_initial(&|version| topic.metadata(&key(version)).filter(|_| !is_blank));

@@ -40,7 +40,8 @@ impl Consensus {
 
 impl Inner {
     async fn upgrade(&self) -> Result<(), ConsensusError> {
-        let (machine, waited) = (&self.machine, self.config.request_timeout);
+        let machine = &self.machine;
+        let waited = self.config.request_timeout;
         let newest = machine.typed.as_ref().map_or(&[][..], |typed| typed.newest());
         let version = machine.version();
         if version.number < version::LATEST || version.types != newest {

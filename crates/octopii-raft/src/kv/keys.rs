@@ -41,7 +41,8 @@ pub(super) struct Stored {
 }
 
 fn decode(key: &[u8], mut stored: &[u8]) -> io::Result<KvEntry> {
-    let (created, modified) = (stored.try_get_u64_le()?, stored.try_get_u64_le()?);
+    let created = stored.try_get_u64_le()?;
+    let modified = stored.try_get_u64_le()?;
     let lease = Some(stored.try_get_u64_le()?).filter(|lease| *lease != 0);
     Ok(KvEntry { key: key.to_vec(), value: stored.to_vec(), created, modified, lease })
 }
@@ -91,7 +92,9 @@ pub(super) fn removable(
     total: &mut Weight,
 ) -> Result<Vec<(Vec<u8>, Stored)>, MachineError> {
     // A range that is too large is rejected before any further work.
-    let (mut found, mut heads, mut unread) = (Vec::new(), Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut heads = Vec::new();
+    let mut unread = 0;
     for key in names(state, keys) {
         let key = key?;
         total.add(weight(&key))?;
@@ -118,7 +121,8 @@ pub(super) fn removable(
 
 /// Returns the first key of a range behind one [`page`], without reading the values.
 pub(super) fn page_end(state: &StateView, keys: &KeyRange) -> io::Result<Option<Vec<u8>>> {
-    let (mut names, mut bytes) = (names(state, keys), 0);
+    let mut names = names(state, keys);
+    let mut bytes = 0;
     while bytes < PAGE
         && let Some(key) = names.next().transpose()?
     {
@@ -133,7 +137,8 @@ fn stored_end(keys: &KeyRange) -> Vec<u8> {
 
 /// Returns the next entries, up to about [`PAGE`] bytes.
 pub(super) fn page(mut entries: impl Iterator<Item = io::Result<KvEntry>>) -> io::Result<Vec<KvEntry>> {
-    let (mut page, mut bytes) = (Vec::new(), 0);
+    let mut page = Vec::new();
+    let mut bytes = 0;
     while bytes < PAGE
         && let Some(entry) = entries.next().transpose()?
     {
@@ -185,7 +190,8 @@ pub(super) fn remove(
     keys: &KeyRange,
     total: &mut Weight,
 ) -> Result<u64, MachineError> {
-    let (found, mut bytes) = (removable(state, keys, total)?, 0);
+    let found = removable(state, keys, total)?;
+    let mut bytes = 0;
     for (key, stored) in &found {
         change(state, key, Some(*stored), None, None)?;
         bytes += weight(key) + stored.len;

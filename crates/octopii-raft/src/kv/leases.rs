@@ -127,7 +127,8 @@ impl Lease {
         bytes: usize,
     ) -> io::Result<Option<BTreeMap<Vec<u8>, u64>>> {
         let Some(bytes) = bytes.checked_sub(SEARCH_COST) else { return Ok(None) };
-        let (mut entries, mut leases) = (state.keys(b"l", Some(b"m")), BTreeMap::new());
+        let mut entries = state.keys(b"l", Some(b"m"));
+        let mut leases = BTreeMap::new();
         for entry in entries.by_ref().take(bytes / ENTRY_COST) {
             let mut rest = entry?.slice(1..);
             let id = rest.try_get_u64()?;

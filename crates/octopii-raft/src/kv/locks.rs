@@ -108,7 +108,8 @@ fn leave(state: &mut StateWriter<'_>, name: &[u8], lease: u64) -> Result<LockSta
 /// Returns the range of the waiters, if the lock has a queue. The waiters of other locks in it have longer keys.
 fn waiters(state: &StateView, name: &[u8]) -> io::Result<Option<KeyRange>> {
     let Some(mut first) = state.get(&queue_key(name))? else { return Ok(None) };
-    let (start, end) = (waiter_key(name, first.try_get_u64_le()?), waiter_key(name, state.revision()));
+    let start = waiter_key(name, first.try_get_u64_le()?);
+    let end = waiter_key(name, state.revision());
     Ok(Some(KeyRange { start, end: Some(end) }))
 }
 

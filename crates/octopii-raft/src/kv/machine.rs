@@ -142,7 +142,8 @@ impl DiskStateMachine for KvStore {
                 return if is_end { Ok(None) } else { Err(damaged("it belongs to another state machine")) };
             }
             left -= 1;
-            let (key, value) = (read_bytes(snapshot)?, read_bytes(snapshot)?);
+            let key = read_bytes(snapshot)?;
+            let value = read_bytes(snapshot)?;
             Ok(Some((
                 keys::stored_key(&key).into(),
                 keys::stored_value(FIRST_REVISION, FIRST_REVISION, None, &value),
@@ -230,7 +231,9 @@ fn commit(state: &mut StateWriter<'_>, transaction: KvTransaction) -> Result<KvR
     transaction.check_size()?;
     let KvTransaction { conditions, then, otherwise } = transaction;
     let succeeded = keys::all_hold(state, &conditions)?;
-    let (mut deleted, mut entries, mut total) = (0, Vec::new(), Weight::default());
+    let mut deleted = 0;
+    let mut entries = Vec::new();
+    let mut total = Weight::default();
     for operation in if succeeded { then } else { otherwise } {
         match operation {
             Operation::Put { key, value, lease } => keys::set(state, &key, Some(&value), lease)?,

@@ -60,7 +60,8 @@ impl Consensus {
         let name = name.map(str::to_owned);
         let read =
             move |state: &StateView| Ok((state.revision(), releases::records(state, name.as_deref())?));
-        let ((revision, records), members) = (self.read_releases(read).await?, self.incarnations());
+        let (revision, records) = self.read_releases(read).await?;
+        let members = self.incarnations();
         Ok((revision, records.into_iter().map(|record| record.among(&members)).collect()))
     }
 
@@ -78,7 +79,9 @@ impl Consensus {
 
     /// Renews the lease of a follower without the log, unless its report is new.
     async fn renew_follower(&self, name: &str, report: &Report) -> Result<Option<u64>, ConsensusError> {
-        let (revision, name, asked) = (self.current_revision().await?, name.to_owned(), report.clone());
+        let revision = self.current_revision().await?;
+        let name = name.to_owned();
+        let asked = report.clone();
         let stored = self.read_releases(move |state| releases::follower(state, &name, &asked)).await?;
         let Some(stored) = stored.filter(|stored| stored.report == *report) else { return Ok(None) };
         Ok((self.renew_leases(vec![stored.lease]).await? == [true]).then_some(revision))

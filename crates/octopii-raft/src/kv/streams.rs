@@ -24,7 +24,8 @@ impl Consensus {
     /// To find out, the first call asks a state machine of the application for the revision of the store, and for a key.
     #[doc(hidden)]
     pub async fn check_store(&self) -> Result<(), ConsensusError> {
-        let (machine, mut cause) = (self.machine(), String::new());
+        let machine = self.machine();
+        let mut cause = String::new();
         if machine.kind != STORE && machine.serves_store.get().is_none() {
             let shared = Arc::clone(machine);
             let probes = [KvQuery::Revision.encode(), KvQuery::Get { key: "octopii".into() }.encode()];
@@ -90,8 +91,10 @@ impl Consensus {
         wait: Duration,
     ) -> Result<KvReply, ConsensusError> {
         self.check_store().await?;
-        let (machine, mut applied) = (self.machine(), self.machine().applied());
-        let (executor, end) = (&machine.executor, machine.executor.deadline(wait));
+        let machine = self.machine();
+        let mut applied = self.machine().applied();
+        let executor = &machine.executor;
+        let end = machine.executor.deadline(wait);
         loop {
             let reached = async { applied.wait_for(|applied| applied.revision >= from).await.is_ok() };
             if executor.timeout(end.saturating_duration_since(executor.now()), reached).await.is_none() {

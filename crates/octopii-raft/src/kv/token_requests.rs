@@ -19,9 +19,11 @@ use crate::store::state::{Space, StateView};
 
 /// Returns the tokens in the backup that [`stage_backup`](crate::stage_backup) has put into `state_dir`. Blocks.
 pub fn staged_http_tokens(vfs: &dyn Vfs, state_dir: &Path) -> Result<Vec<HttpToken>, SnapshotError> {
-    let (mut backup, mut found) = (file::open(vfs, &restore::staged(state_dir))?, Vec::new());
+    let mut backup = file::open(vfs, &restore::staged(state_dir))?;
+    let mut found = Vec::new();
     let key_of = |id| Space::Application.key(&tokens::stored_key(id));
-    let (first, last) = (key_of(0), key_of(u64::MAX));
+    let first = key_of(0);
+    let last = key_of(u64::MAX);
     while backup.header.is_store
         && let Some((key, value)) = stream::read_entry(&mut backup.payload).map_err(SnapshotError::Input)?
         && key[..] <= last[..]

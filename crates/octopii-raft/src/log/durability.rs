@@ -82,7 +82,8 @@ const DELAY: Duration = Duration::from_millis(300);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn votes_and_entries_are_acknowledged_after_their_sync() {
-    let (dir, gate) = (tempfile::tempdir().unwrap(), SyncGate::default());
+    let dir = tempfile::tempdir().unwrap();
+    let gate = SyncGate::default();
     let options = Options { vfs: Arc::new(GatedVfs(gate.clone())), ..Options::default() };
     let wal = WriteAheadLog::open(dir.path(), options).unwrap();
     let executor = Executor::new(tokio::runtime::Handle::current());
@@ -116,7 +117,8 @@ async fn votes_and_entries_are_acknowledged_after_their_sync() {
 /// writer that blocks its thread stops all other tasks.
 #[tokio::test(flavor = "current_thread")]
 async fn slow_disk_delays_only_appends() {
-    let (dir, gate) = (tempfile::tempdir().unwrap(), SyncGate::default());
+    let dir = tempfile::tempdir().unwrap();
+    let gate = SyncGate::default();
     let vfs = Arc::new(GatedVfs(gate.clone()));
     let options = Options { vfs, max_pending_bytes: 1 << 20, ..Options::default() };
     let wal = WriteAheadLog::open(dir.path(), options).unwrap();

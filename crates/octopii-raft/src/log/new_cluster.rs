@@ -24,7 +24,8 @@ const REQUEST: &str = "new-cluster";
 
 /// Stores the request, and with it a new incarnation if there is one. Blocks.
 pub(crate) fn request(wal: &WriteAheadLog, addr: &Address, incarnation: Option<u64>) -> io::Result<()> {
-    let (topic, mut batch) = (wal.topic(TOPIC).map_err(io::Error::other)?, wal.batch());
+    let topic = wal.topic(TOPIC).map_err(io::Error::other)?;
+    let mut batch = wal.batch();
     batch.set_metadata(&topic, REQUEST, wire::encode(&Some(addr)));
     batch.set_metadata(&topic, EARLIER_MEMBER, wire::encode(&None::<NodeId>));
     if let Some(incarnation) = incarnation {
@@ -42,9 +43,11 @@ pub(crate) async fn begin(
 ) -> io::Result<Option<u64>> {
     let topic = wal.topic(TOPIC).map_err(io::Error::other)?;
     let Some(addr) = metadata::<Option<Address>>(&topic, REQUEST)?.flatten() else { return Ok(None) };
-    let (last, vote) = (log.get_log_state().await?.last_log_id, log.read_vote().await?);
+    let last = log.get_log_state().await?.last_log_id;
+    let vote = log.read_vote().await?;
     let term = last.map(|id| id.leader_id.term).max(vote.map(|vote| vote.leader_id.term)).unwrap_or(0) + 1;
-    let (leader_id, index) = (LeaderId { term, node_id }, last.map_or(0, |id| id.index + 1));
+    let leader_id = LeaderId { term, node_id };
+    let index = last.map_or(0, |id| id.index + 1);
     let nodes = std::collections::BTreeMap::from([(node_id, Member { addr, incarnation })]);
     let membership = Membership::new(vec![[node_id].into()], nodes).map_err(io::Error::other)?;
     let end = LogId { leader_id, index: index + 1 };

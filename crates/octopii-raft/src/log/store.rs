@@ -131,7 +131,8 @@ impl LogStore {
     /// first. If the log lacks entry `last`, none of its entries is needed: the snapshot contains the earlier
     /// ones. Any later ones follow a conflicting entry and were never committed.
     pub(crate) fn finish_install(&self, last: LogId) -> io::Result<()> {
-        let (wal, topic) = (&self.shared.wal, &self.shared.topic);
+        let wal = &self.shared.wal;
+        let topic = &self.shared.topic;
         if topic.first_index() > last.index || self.has_entry(last)? {
             return Ok(());
         }
@@ -183,7 +184,8 @@ impl SharedLog {
 
     fn read_stored(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::new();
-        let (mut next, mut budget) = (start, max_bytes);
+        let mut next = start;
+        let mut budget = max_bytes;
         while next < end {
             let part = self.topic.read_range(next..end, budget.min(BATCH_BYTES)).map_err(io::Error::other)?;
             if part.is_empty() {
@@ -247,7 +249,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let ((start, end), shared) = (bounds(&range), &self.shared);
+        let (start, end) = bounds(&range);
+        let shared = &self.shared;
         let steps = stream::try_unfold(start, move |next| async move {
             let entries = shared.read(next, end, BATCH_BYTES).await?;
             let next = entries.last().map(|last| last.log_id.index + 1);
@@ -269,7 +272,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        let (first, next) = (self.shared.topic.first_index(), self.shared.topic.next_index());
+        let first = self.shared.topic.first_index();
+        let next = self.shared.topic.next_index();
         let purged = self.shared.state.lock().purged;
         let last = if first < next {
             let last = self.shared.read(next - 1, next, usize::MAX).await?;
@@ -343,7 +347,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 state.cache.push(entry, len);
             }
         }
-        let (begun, log) = (tokio::time::Instant::now(), Arc::downgrade(shared));
+        let begun = tokio::time::Instant::now();
+        let log = Arc::downgrade(shared);
         let mut flushing = Box::pin(async move {
             callback.io_completed(ticket.durable().await.map_err(io::Error::other));
             if let Some(log) = log.upgrade() {

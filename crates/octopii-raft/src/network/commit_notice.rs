@@ -25,7 +25,8 @@ pub(super) fn merge_notices(
 ) -> impl Stream<Item = Request> {
     stream::unfold(requests.fuse(), move |mut requests| async move {
         let mut request = requests.next().await?;
-        let (mut delay, mut flushed) = (pin!(sleep(MAX_DELAY)), pin!(flush.notified()));
+        let mut delay = pin!(sleep(MAX_DELAY));
+        let mut flushed = pin!(flush.notified());
         while request.entries.is_empty() {
             request = tokio::select! {
                 biased;

@@ -312,7 +312,8 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let (begun, room) = (Instant::now(), self.network.room_beside_store(self.target));
+        let begun = Instant::now();
+        let room = self.network.room_beside_store(self.target);
         if !self.pause.is_over(room) {
             return Err(no_room().into());
         }

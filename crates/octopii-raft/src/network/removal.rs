@@ -26,7 +26,8 @@ pub(crate) struct Removal {
 
 impl Removal {
     pub(crate) fn new(local: LocalNode, network: Network) -> Arc<Self> {
-        let (last_leader_request, removed) = (watch::Sender::new(None), watch::Sender::new(false));
+        let last_leader_request = watch::Sender::new(None);
+        let removed = watch::Sender::new(false);
         Arc::new(Self { local, network, last_leader_request, removed })
     }
 

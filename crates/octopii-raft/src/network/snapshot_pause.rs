@@ -44,8 +44,10 @@ impl SnapshotPause {
             // The first shortage may have been brief. After that, even a large store is in transit only a tenth of the time.
             let least = self.since.map_or(FIRST_PAUSE, |_| 10 * begun.elapsed());
             self.length = (3 * self.length).min(LONGEST_PAUSE).max(least);
-            (self.since, self.room) = (Some(Instant::now()), self.room.max(room));
-            let (reason, seconds) = (&error.message, self.length.as_secs());
+            self.since = Some(Instant::now());
+            self.room = self.room.max(room);
+            let reason = &error.message;
+            let seconds = self.length.as_secs();
             tracing::warn!(
                 "node {member} is behind, and has no room for a snapshot ({reason}); the next attempt follows within {seconds} s"
             );

@@ -56,14 +56,16 @@ impl Network {
             let send = |parts| self.send_parts(to, addr, parts).map_err(unavailable);
             let attempt = (vote.leader, self.sequences.fetch_add(1, Ordering::Relaxed));
             let bytes = self.config.snapshot_rate.min(if is_short { SHORT_SEGMENT } else { MAX_SEGMENT });
-            let (mut digest, mut number) = (send(segments.next(bytes)).await?, 0);
+            let mut digest = send(segments.next(bytes)).await?;
+            let mut number = 0;
             while !segments.is_complete() {
                 let staging = install(digest, Segment { attempt, number, is_last: false });
                 let (answer, next) = tokio::try_join!(staging, send(segments.next(bytes)))?;
                 if answer.leader != vote.leader {
                     return Ok(answer);
                 }
-                (digest, number) = (next, number + 1);
+                digest = next;
+                number += 1;
             }
             install(digest, Segment { attempt, number, is_last: true }).await?
         } else {

@@ -70,7 +70,9 @@ impl Command {
         if bytes.len() < Self::HEADER {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the command is shorter than its header"));
         }
-        let (client, sequence, settled) = (bytes.get_u128_le(), bytes.get_u64_le(), bytes.get_u64_le());
+        let client = bytes.get_u128_le();
+        let sequence = bytes.get_u64_le();
+        let settled = bytes.get_u64_le();
         Ok(Self::new(ProposalId { client, sequence, settled, seen: None }, bytes))
     }
 }

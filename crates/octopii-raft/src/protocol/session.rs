@@ -73,7 +73,8 @@ impl Sessions {
         self.evicted = if self.clients.len() < MAX_CLIENTS { 0 } else { self.index };
         for client in self.clients_by_use.values() {
             let Some(session) = self.clients.get_mut(client) else { continue };
-            (session.last_index, session.complete_after) = (self.index, self.evicted);
+            session.last_index = self.index;
+            session.complete_after = self.evicted;
         }
     }
 

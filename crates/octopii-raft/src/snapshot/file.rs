@@ -41,7 +41,8 @@ pub(crate) fn write(
         _ => {}
     }
     let writing = || {
-        let (file, buffer) = (vfs.open(&temporary, OpenMode::CreateNew)?, Vec::with_capacity(BUFFER));
+        let file = vfs.open(&temporary, OpenMode::CreateNew)?;
+        let buffer = Vec::with_capacity(BUFFER);
         SnapshotWriter { vfs, path: &temporary, file, at: 0, crc: 0, buffer, is_closed }
             .write_snapshot(header, source)
     };
@@ -96,7 +97,8 @@ pub(super) fn trailer(len: u64, crc: u32) -> Vec<u8> {
 
 fn checksum(file: &FileHandle, end: u64) -> io::Result<u32> {
     let mut buffer = vec![0; BUFFER];
-    let (mut at, mut crc) = (0, 0);
+    let mut at = 0;
+    let mut crc = 0;
     while at < end {
         let part = &mut buffer[..(end - at).min(BUFFER as u64) as usize];
         file.read_exact_at(part, at)?;

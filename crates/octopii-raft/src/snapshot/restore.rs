@@ -34,7 +34,8 @@ pub fn stage_backup(vfs: &dyn Vfs, state_dir: &Path, backup: &mut dyn Read) -> R
     let _ = vfs.remove_file(&temporary);
     let mut copy = || {
         let file = vfs.open(&temporary, OpenMode::CreateNew).map_err(io)?;
-        let (mut part, mut at) = (read(4096)?, 0);
+        let mut part = read(4096)?;
+        let mut at = 0;
         check_head(&part)?;
         while !part.is_empty() {
             file.write_all_at(&part, at).map_err(io)?;

@@ -78,7 +78,8 @@ impl SnapshotStore {
                 vfs.remove_file(&dir.join(&entry.name)).map_err(io)?;
             }
         }
-        let (mut current, mut damaged) = (None, Vec::new());
+        let mut current = None;
+        let mut damaged = Vec::new();
         // The names sort by log position.
         while let Some(path) = snapshots.pop() {
             match read_meta(&*vfs, &path) {

@@ -46,7 +46,9 @@ pub(crate) fn read_file(vfs: &dyn Vfs, path: &Path) -> io::Result<Parts> {
 /// Encodes the entries of a store as a snapshot file.
 pub(crate) fn encode(header: &Header, entries: Entries<'static>) -> Parts {
     let mut ready = Bytes::from(header.encode());
-    let (mut len, mut crc, mut entries) = (ready.len() as u64, crc32c::crc32c(&ready), Some(entries));
+    let mut len = ready.len() as u64;
+    let mut crc = crc32c::crc32c(&ready);
+    let mut entries = Some(entries);
     Box::new(std::iter::from_fn(move || {
         if ready.is_empty() {
             let mut out = Vec::with_capacity(PART);
@@ -54,7 +56,8 @@ pub(crate) fn encode(header: &Header, entries: Entries<'static>) -> Parts {
                 Ok(is_end) => is_end,
                 Err(error) => return Some(Err(error)),
             };
-            (len, crc) = (len + out.len() as u64, crc32c::crc32c_append(crc, &out));
+            len += out.len() as u64;
+            crc = crc32c::crc32c_append(crc, &out);
             if is_end {
                 out.extend(trailer(len, crc));
                 entries = None;

@@ -94,7 +94,8 @@ impl Collector {
         min_percent: u64,
         write: impl FnOnce(&mut dyn Iterator<Item = io::Result<Record>>) -> io::Result<()>,
     ) -> io::Result<()> {
-        let (mut chosen, mut bytes) = (self.candidates(tree, min_percent)?, 0);
+        let mut chosen = self.candidates(tree, min_percent)?;
+        let mut bytes = 0;
         chosen.truncate(MAX_EMPTIED_FILES);
         chosen.retain(|(_, size)| {
             bytes += size;
@@ -119,7 +120,8 @@ impl Collector {
         let version = tree.current_version();
         let garbage = decode_garbage(version.gc_stats())?;
         self.files.retain(|id, _| version.blob_files.contains_key(*id));
-        let (mut chosen, mut small) = (Vec::new(), Vec::new());
+        let mut chosen = Vec::new();
+        let mut small = Vec::new();
         for file in version.blob_files.iter() {
             let Garbage { values, bytes } = garbage.get(&file.id()).copied().unwrap_or_default();
             if let Entry::Vacant(state) = self.files.entry(file.id()) {
@@ -152,7 +154,8 @@ fn live_records(
     tree: &AnyTree,
     files: &[(BlobFile, u64)],
 ) -> io::Result<impl Iterator<Item = io::Result<Record>>> {
-    let (mut readers, mut heads) = (Vec::new(), BinaryHeap::new());
+    let mut readers = Vec::new();
+    let mut heads = BinaryHeap::new();
     for (index, (file, _)) in files.iter().enumerate() {
         let mut reader = read_records(file)?;
         heads.extend(reader.next().transpose()?.map(|(key, value)| Reverse((key, index, value))));
@@ -192,8 +195,10 @@ struct Garbage {
 fn decode_garbage(map: &FragmentationMap) -> io::Result<BTreeMap<u64, Garbage>> {
     let mut rest = &map.encode_into_vec()[..];
     let entries = (0..rest.try_get_u32_le()?).map(|_| {
-        let (id, values) = (rest.try_get_u64_le()?, rest.try_get_u32_le()?.into());
-        let (_uncompressed, bytes) = (rest.try_get_u64_le()?, rest.try_get_u64_le()?);
+        let id = rest.try_get_u64_le()?;
+        let values = rest.try_get_u32_le()?.into();
+        let _uncompressed = rest.try_get_u64_le()?;
+        let bytes = rest.try_get_u64_le()?;
         Ok((id, Garbage { values, bytes }))
     });
     entries.collect()
@@ -243,8 +248,11 @@ pub(super) fn read_record(
 ) -> io::Result<Record> {
     let header: [u8; RECORD_HEADER] = read_array(reader).map_err(convert)?;
     let (magic, mut rest) = header.split_at(4);
-    let (checksum, _seqno, key_len) = (rest.get_u128_le(), rest.get_u64_le(), rest.get_u16_le());
-    let (uncompressed_len, len) = (rest.get_u32_le(), rest.get_u32_le());
+    let checksum = rest.get_u128_le();
+    let _seqno = rest.get_u64_le();
+    let key_len = rest.get_u16_le();
+    let uncompressed_len = rest.get_u32_le();
+    let len = rest.get_u32_le();
     if magic != b"BLOB" || len != uncompressed_len || u64::from(len) > max_len {
         return Err(mismatch(&path()));
     }

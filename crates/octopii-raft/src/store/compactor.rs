@@ -132,13 +132,15 @@ impl Compactor {
     ) -> io::Result<()> {
         loop {
             if !self.is_running() {
-                let (old, is_stopped) = (self.join()?, Arc::clone(&self.is_stopped));
+                let old = self.join()?;
+                let is_stopped = Arc::clone(&self.is_stopped);
                 let is_full = self.begins_full(views, keyspace, collector)?;
                 self.is_full = is_full;
                 if is_full {
                     self.deleted_bytes = 0;
                 }
-                let (views, keyspace) = (views.clone(), keyspace.clone());
+                let views = views.clone();
+                let keyspace = keyspace.clone();
                 let thread = std::thread::Builder::new().name("octopii-compact".to_owned());
                 self.thread =
                     Some(thread.spawn(move || compact(&views, &keyspace, old, is_full, &is_stopped))?);
@@ -211,7 +213,8 @@ pub(super) fn live_table_bytes(tree: &AnyTree) -> io::Result<u64> {
     const OVERHEAD: u64 = 32;
     let entries = || tree.iter(SeqNo::MAX, None);
     let size = |(key, value): (_, _)| {
-        let (key, value) = (Guard::key(key)?, Guard::size(value)?);
+        let key = Guard::key(key)?;
+        let value = Guard::size(value)?;
         lsm_tree::Result::Ok(OVERHEAD + key.len() as u64 + u64::from(value.min(MIN_VALUE)))
     };
     entries().zip(entries()).map(size).sum::<Result<_, _>>().map_err(convert)

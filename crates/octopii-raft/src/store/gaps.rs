@@ -37,7 +37,8 @@ impl Gaps {
     pub(super) fn add(&mut self, mut start: Key, mut end: Key) {
         while let Some((other_start, other_end)) = self.ending_from(&start).filter(|other| other.0 <= end) {
             self.remove(&other_start, &other_end);
-            (start, end) = (start.min(other_start), end.max(other_end));
+            start = start.min(other_start);
+            end = end.max(other_end);
         }
         self.insert(start, end);
     }
@@ -109,9 +110,12 @@ impl Reports {
 
     /// Reports the slow stretches between `entries`, which are those of `start..end`.
     pub(super) fn observe(&self, start: Key, end: Key, mut entries: Entries<'static>) -> Entries<'static> {
-        let (reports, mut previous, mut is_over) = (self.clone(), None::<bytes::Bytes>, false);
+        let reports = self.clone();
+        let mut previous = None::<bytes::Bytes>;
+        let mut is_over = false;
         Box::new(std::iter::from_fn(move || {
-            let (begun, next) = (Instant::now(), entries.next());
+            let begun = Instant::now();
+            let next = entries.next();
             let key = next.as_ref().and_then(|entry| Some(entry.as_ref().ok()?.0.clone()));
             // An error can hide a key.
             is_over |= matches!(next, Some(Err(_)));
@@ -119,7 +123,8 @@ impl Reports {
                 let from = previous.as_deref().map_or_else(|| start.clone(), key_after);
                 reports.push(from, key.as_deref().map_or_else(|| end.clone(), Key::new));
             }
-            (is_over, previous) = (is_over || next.is_none(), key);
+            is_over = is_over || next.is_none();
+            previous = key;
             next
         }))
     }

@@ -39,7 +39,9 @@ impl Heads {
         if MAX_RATIO * self.value_bytes <= tables.iter().map(|table| table.metadata.file_size).sum() {
             return Ok(tables);
         }
-        let (mut heads, mut copies, mut pointer) = (self.numbers.into_iter(), Vec::new(), Vec::new());
+        let mut heads = self.numbers.into_iter();
+        let mut copies = Vec::new();
+        let mut pointer = Vec::new();
         for table in tables {
             let entries = table.scan().map_err(convert)?.map(|entry| {
                 let mut entry = entry?;

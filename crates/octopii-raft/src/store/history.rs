@@ -24,7 +24,8 @@ struct Bounds {
 
 /// Takes the first event from a record, and returns it with its revision.
 pub(crate) fn next_event<'a>(record: &mut &'a [u8]) -> io::Result<(u64, &'a [u8])> {
-    let (revision, len) = (record.try_get_u64_le()?, record.try_get_u32_le()? as usize);
+    let revision = record.try_get_u64_le()?;
+    let len = record.try_get_u32_le()? as usize;
     Ok((revision, record.split_off(..len).ok_or_else(|| damaged("an event is too short"))?))
 }
 
@@ -42,7 +43,8 @@ impl StateView {
         max_bytes: usize,
         mut visit: impl FnMut(u64, &[u8]) -> io::Result<()>,
     ) -> io::Result<u64> {
-        let (mut bytes, mut previous) = (0, 0);
+        let mut bytes = 0;
+        let mut previous = 0;
         for record in self.by_revision(Space::History, from) {
             let mut rest = &record?.1[..];
             while !rest.is_empty() {
@@ -52,7 +54,8 @@ impl StateView {
                     return Ok(revision);
                 }
                 if revision >= from {
-                    (bytes, previous) = (bytes + len, revision);
+                    bytes += len;
+                    previous = revision;
                     visit(revision, event)?;
                 }
             }

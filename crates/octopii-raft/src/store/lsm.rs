@@ -116,7 +116,8 @@ impl LsmStore {
     /// its id, and later take that keyspace for deleted.
     fn renew_spare(&mut self) -> io::Result<Keyspace> {
         let new = keyspace(&self.database, self.last_number + 1)?;
-        (self.last_number, self.last_staged) = (self.last_number + 1, None);
+        self.last_number += 1;
+        self.last_staged = None;
         self.set_spare(new.clone()).map(|()| new)
     }
 
@@ -125,7 +126,10 @@ impl LsmStore {
     }
 
     fn switch_to(&mut self, spare: Keyspace) -> io::Result<()> {
-        (self.compactor, self.collector, self.spare, self.last_staged) = Default::default();
+        self.compactor = Compactor::default();
+        self.collector = Collector::default();
+        self.spare = None;
+        self.last_staged = None;
         self.verifier = self.verifier.renew();
         delete(&self.database, std::mem::replace(&mut self.keyspace, spare))
     }
@@ -192,7 +196,10 @@ fn ingest(
     if changes.peek().is_none() {
         return Ok(0);
     }
-    let (tree, mut bytes, mut failure, mut heads) = (&keyspace.tree, 0, None, Heads::default());
+    let tree = &keyspace.tree;
+    let mut bytes = 0;
+    let mut failure = None;
+    let mut heads = Heads::default();
     let seqno = database.supervisor.seqno.next();
     let entries = changes.map(|change| {
         let (key, value) = change.map_err(|error| {

@@ -232,7 +232,8 @@ impl StateView {
 
     /// Returns the changes for a checkpoint. The previous checkpoint must have ended.
     pub(crate) fn begin_checkpoint(&mut self) -> Changes {
-        (self.writing, self.recent_bytes) = (std::mem::take(&mut self.recent), 0);
+        self.writing = std::mem::take(&mut self.recent);
+        self.recent_bytes = 0;
         self.writing.clone()
     }
 
@@ -241,7 +242,9 @@ impl StateView {
         self.learn_gaps();
         // Later reports about the previous view would miss the keys of the checkpoint.
         self.reports = Reports::default();
-        (self.writing, self.stored, self.concerns_renewals) = (Changes::new(), stored, true);
+        self.writing = Changes::new();
+        self.stored = stored;
+        self.concerns_renewals = true;
     }
 }
 
@@ -324,7 +327,8 @@ impl<'a> StateWriter<'a> {
     pub(crate) fn recorded(&self) -> impl Iterator<Item = &[u8]> {
         let mut rest = &self.events[self.events_before..];
         std::iter::from_fn(move || {
-            let (_revision, len) = (rest.try_get_u64_le().ok()?, rest.try_get_u32_le().ok()?);
+            let _revision = rest.try_get_u64_le().ok()?;
+            let len = rest.try_get_u32_le().ok()?;
             rest.split_off(..len as usize)
         })
     }

@@ -95,7 +95,8 @@ fn path(tree: &AnyTree, file: u64) -> PathBuf {
 /// Shares the open files of fjall, which limits their number.
 #[expect(clippy::disallowed_methods, reason = "the files of fjall are always on the real file system")]
 fn open(tree: &AnyTree, file: u64) -> io::Result<Arc<File>> {
-    let (files, id) = (tree.tree_config().descriptor_table.as_ref(), (tree.id(), file).into());
+    let files = tree.tree_config().descriptor_table.as_ref();
+    let id = (tree.id(), file).into();
     if let Some(opened) = files.and_then(|files| files.access_for_blob_file(&id)) {
         return Ok(opened);
     }

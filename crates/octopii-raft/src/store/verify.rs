@@ -49,7 +49,8 @@ impl Verifier {
 
     /// Returns a function that converts the errors of a read that can outlive the content, or the store.
     pub(super) fn for_long_read(self: &Arc<Self>) -> impl Fn(io::Error) -> io::Error + use<> {
-        let (verifier, is_replaced) = (Arc::downgrade(self), Arc::clone(&self.is_replaced));
+        let verifier = Arc::downgrade(self);
+        let is_replaced = Arc::clone(&self.is_replaced);
         move |error| match verifier.upgrade() {
             Some(verifier) => {
                 verifier.record_failure();
@@ -74,7 +75,8 @@ impl Verifier {
             return RealVfs.remove_file(&self.marker);
         }
         // Without a buffer, either the start takes the result, or the thread keeps it.
-        let (verifier, (done, result)) = (Arc::downgrade(self), sync_channel(0));
+        let verifier = Arc::downgrade(self);
+        let (done, result) = sync_channel(0);
         std::thread::Builder::new().name("octopii-verify".to_owned()).spawn(move || {
             let result: io::Result<()> = checks.take_while(|_| verifier.strong_count() > 0).collect();
             if let Err(error) = done.send(result).or_else(|unsent| unsent.0)
@@ -142,7 +144,8 @@ pub(super) fn explain_failed_open(dir: &Path, error: fjall::Error) -> io::Error 
 fn has_valid_trailer(path: &Path) -> io::Result<bool> {
     /// It ends with the offset and the length of the table of contents.
     const TRAILER: u64 = 38;
-    let (len, mut offset) = (path.metadata()?.len(), [0; 8]);
+    let len = path.metadata()?.len();
+    let mut offset = [0; 8];
     if len < TRAILER {
         return Ok(false);
     }

@@ -104,8 +104,10 @@ impl Attempt<'_> {
     /// Sends the request on a connection, and repeats it while the peer has no capacity. If other requests
     /// wait, waits first, unless the caller has already `waited`.
     pub(super) async fn in_turn(&self, connection: &Connection, waited: bool) -> Result<Bytes, Status> {
-        let (client, progress) = (self.client, &self.prepared.progress);
-        let (queue, executor) = (connection.queue(client.kind), client.endpoint.executor());
+        let client = self.client;
+        let progress = &self.prepared.progress;
+        let queue = connection.queue(client.kind);
+        let executor = client.endpoint.executor();
         if !waited && !queue.is_empty() {
             progress.queued();
             // If the queue is full, the peer decides.
@@ -131,7 +133,8 @@ impl Attempt<'_> {
     async fn exchange(&self, connection: &Connection) -> Result<Bytes, Status> {
         let Self { client, method, request, prepared, .. } = *self;
         if self.may_share(connection) {
-            let (shared, executor) = (&client.shared, client.endpoint.executor());
+            let shared = &client.shared;
+            let executor = client.endpoint.executor();
             let lane = shared.lanes.on(connection, client.kind, executor, shared.options.max_response);
             if let Some(call) = self.start_on_lane(&lane, prepared.left(executor)) {
                 return call?.answer().await.into_result();

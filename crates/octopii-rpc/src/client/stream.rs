@@ -96,7 +96,8 @@ impl Client {
         options: CallOptions,
         request: Option<TypedRequest<'_>>,
     ) -> Result<(Sender<Req>, Responses<Resp>), Status> {
-        let (encoding, reencode) = (options.encoding, self.reencode);
+        let encoding = options.encoding;
+        let reencode = self.reencode;
         let types = self.checks(encoding).then_some(CallTypes { request, response: explore::<Resp> });
         let (sender, responses, agreement) = self.open_raw(addr, method, shape, body, options, types).await?;
         let reader = agreement.as_ref().and_then(|agreement| agreement.reader);

@@ -28,7 +28,8 @@ enum Container {
 impl JsonEncoder {
     /// Writes a part without parts of its own.
     pub(super) fn scalar(&mut self, value: impl Serialize) -> Result<()> {
-        let (container, start) = (self.separate(), self.out.len());
+        let container = self.separate();
+        let start = self.out.len();
         let json = &mut serde_json::Serializer::new(&mut self.out);
         match container {
             // serde_json has its rules for keys only inside a map.

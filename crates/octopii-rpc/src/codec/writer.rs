@@ -241,7 +241,8 @@ impl<'w, 'a, 'b> Serializer for &'w mut Writer<'a, 'b> {
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Done {
-        let (elements, needed) = (elements.into_iter(), self.needed(type_name::<I::Item>()));
+        let elements = elements.into_iter();
+        let needed = self.needed(type_name::<I::Item>());
         let (least, most) = elements.size_hint();
         let mut parts = self.serialize_seq(most.filter(|most| *most == least))?;
         if type_name::<I::Item>() == "&u8"

@@ -202,7 +202,8 @@ impl<'a> Comparison<'a> {
         if fits {
             return Ok(());
         }
-        let (given, expected) = (self.given.name(given), self.expected.name(expected));
+        let given = self.given.name(given);
+        let expected = self.expected.name(expected);
         Err(TypeMismatch::new(place, given, expected))
     }
 

@@ -77,7 +77,8 @@ impl TypeList {
 
     /// Returns whether every value of a type has a part that only a self-describing format can decode.
     pub(super) fn needs_names(&self, root: u32) -> bool {
-        let (mut open, mut seen) = (vec![root], BTreeSet::new());
+        let mut open = vec![root];
+        let mut seen = BTreeSet::new();
         while let Some(number) = open.pop() {
             match &self.types[number as usize] {
                 _ if !seen.insert(number) => {}

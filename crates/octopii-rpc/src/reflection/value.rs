@@ -90,7 +90,9 @@ impl<'a> Check<'a> {
                     return false;
                 };
                 *count += 1;
-                (self.at, self.name, self.has_moved) = (At::Type(field.type_index), name, true);
+                self.at = At::Type(field.type_index);
+                self.name = name;
+                self.has_moved = true;
                 true
             }
             (Part::Plain(given), _, At::Type(number)) if self.has_moved => {
@@ -226,7 +228,8 @@ impl<'a> Check<'a> {
             Kind::Enum(variants, open) => (variants, open),
             _ => return self.mismatch("an enum", false),
         };
-        let (variant, given) = (variants.get(number), || format!("variant {number}, {name},"));
+        let variant = variants.get(number);
+        let given = || format!("variant {number}, {name},");
         if variants.first().is_some_and(|first| first.name.is_empty()) {
             // The enum has aliases or accepts other names, so the numbers of its names are unknown.
             self.fit = Fit::Unproven;

@@ -113,7 +113,8 @@ impl ShareLimit {
     /// From three quarters of the limit on, only peers with less than an equal share receive more. A peer
     /// with many early calls can therefore not exclude the others.
     fn allows(self, own: usize, total: usize, more: usize, peers: usize) -> bool {
-        let (own, total) = (own.saturating_add(more), total.saturating_add(more));
+        let own = own.saturating_add(more);
+        let total = total.saturating_add(more);
         let scarce = total > self.all - self.all / 4;
         own <= self.each && total <= self.all && (!scarce || own <= self.all / peers.max(1))
     }

@@ -93,7 +93,8 @@ async fn run(
     };
     let ended = EndOnDrop(Cancellation::default());
     let context = context(connection, connection.remote_addr(), head, granted, &ended);
-    let (inherited, cancellation) = (context.inherited(), ended.0.clone());
+    let inherited = context.inherited();
+    let cancellation = ended.0.clone();
     let answer = async {
         match until(granted, send, handle(&method.handler, Request { context, body })).await?? {
             Reply::Whole(body) => respond(shared, send, body, granted, &cancellation).await,

@@ -37,7 +37,8 @@ pub(super) fn begin<'a>(
     let wire::RequestFrame { head, body } = wire::RequestFrame::decode(frame)?;
     let method = shared.router.method(&head.method, head.shape)?;
     shared.router.check_rights(&head.method, connection.rights())?;
-    let (admission, peer) = (&shared.admission, connection.peer().node_id);
+    let admission = &shared.admission;
+    let peer = connection.peer().node_id;
     let permit =
         if head.shape == Shape::Unary { admission.begin(peer) } else { admission.begin_stream(peer) }?;
     let options = &shared.options;

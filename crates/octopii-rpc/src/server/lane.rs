@@ -40,10 +40,13 @@ pub(super) async fn serve(
     flushing: Flushing,
 ) {
     let remote_addr = connection.remote_addr();
-    let (out, running) = (Arc::default(), Running::default());
+    let out = Arc::default();
+    let running = Running::default();
     let mut lane = LaneServer { shared: &shared, connection, remote_addr, out, running };
-    let (mut stopping, mut stopped) = (std::pin::pin!(shared.admission.stopping()), false);
-    let (mut written, mut held) = (None, Held::default());
+    let mut stopping = std::pin::pin!(shared.admission.stopping());
+    let mut stopped = false;
+    let mut written = None;
+    let mut held = Held::default();
     loop {
         while let Some(mut parts) = lane.out.take(&mut held) {
             for id in held.ended.drain(..) {
@@ -169,7 +172,8 @@ impl LaneServer<'_> {
             context: context(&self.connection, self.remote_addr, head, deadline, &ended),
             body: Body::Whole(body),
         };
-        let (handler, inherited) = (Arc::clone(&method.handler), request.context.inherited());
+        let handler = Arc::clone(&method.handler);
+        let inherited = request.context.inherited();
         let cancellation = ended.0.clone();
         let call = async move {
             let result = handle(&handler, request).await.and_then(|reply| match reply {

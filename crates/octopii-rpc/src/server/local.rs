@@ -94,7 +94,8 @@ async fn run(
     LocalCall { method: name, shape, mut requests, timeout, started }: LocalCall,
     responses: &Responses,
 ) -> Result<(), Status> {
-    let (method, options) = (shared.router.method(&name, shape)?, &shared.options);
+    let method = shared.router.method(&name, shape)?;
+    let options = &shared.options;
     if requests.iter().any(|request| request.len() > options.max_request) {
         let message = format!("a request has at most {} bytes: send less", options.max_request);
         return Err(Status::new(Code::InvalidArgument, message).with_details(Status::TOO_LARGE.into()));
@@ -108,8 +109,8 @@ async fn run(
         Shape::Unary => (shared.admission.begin(peer.node_id)?, options.max_deadline),
         _ => (shared.admission.begin_stream(peer.node_id)?, options.max_stream_deadline),
     };
-    let (deadline, ended) =
-        (Executor::after(Instant::now(), timeout.min(longest)), EndOnDrop(Cancellation::default()));
+    let deadline = Executor::after(Instant::now(), timeout.min(longest));
+    let ended = EndOnDrop(Cancellation::default());
     let context = Context {
         peer,
         rights: Rights::default(),

@@ -160,7 +160,8 @@ impl Transfer {
 
     /// Returns whether the path leads to a directory, to be sent with [`send_tree`](Self::send_tree).
     pub async fn is_directory(&self, path: &Path) -> bool {
-        let (path, vfs) = (path.to_owned(), self.shared().vfs.clone());
+        let path = path.to_owned();
+        let vfs = self.shared().vfs.clone();
         self.executor().blocking(move || is_directory(&*vfs, &path)).await
     }
 

@@ -179,7 +179,9 @@ pub struct TransferResult {
 impl TransferResult {
     pub(super) fn new((peer, outcome): (SocketAddr, SendOutcome)) -> Self {
         let SendOutcome { result, verified: bytes_transferred, sent_bytes, duration } = outcome;
-        let (success, error, receipt) = (result.is_ok(), result.as_ref().err().cloned(), result.ok());
+        let success = result.is_ok();
+        let error = result.as_ref().err().cloned();
+        let receipt = result.ok();
         Self {
             peer,
             success,

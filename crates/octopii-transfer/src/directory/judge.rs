@@ -100,7 +100,8 @@ pub enum Ruling {
 /// Opens the older snapshot `typed`, and also returns its real path. A relative path begins at the new copy `own`, a
 /// real path that can be missing in a dry run. Blocks.
 pub fn open_snapshot(vfs: &dyn Vfs, own: &Path, typed: &Path) -> io::Result<(PathBuf, DirHandle)> {
-    let (mut dir, mut parts) = (own.to_owned(), typed.components().peekable());
+    let mut dir = own.to_owned();
+    let mut parts = typed.components().peekable();
     while parts.next_if_eq(&Component::ParentDir).is_some() {
         dir.pop();
     }

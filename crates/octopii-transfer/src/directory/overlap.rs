@@ -40,7 +40,8 @@ impl Overlap {
 
     /// Fails if a source lies in the destination at `path`, or is certain to contain it. Blocks.
     pub(crate) fn check(vfs: &dyn Vfs, path: &Path, place: &Greeting) -> Result<Self, TransferError> {
-        let (own, source) = (marks(vfs, path), place.marks.first().copied().filter(|it| *it != UNKNOWN));
+        let own = marks(vfs, path);
+        let source = place.marks.first().copied().filter(|it| *it != UNKNOWN);
         if own.first().is_some_and(|own| *own != UNKNOWN && place.marks.contains(own)) {
             return Err(refusal(IN_DESTINATION));
         }
@@ -59,7 +60,8 @@ impl Overlap {
 
     /// Like [`check`](Self::check), for a receiver that allows every overlap. It still never removes the source.
     pub(crate) fn allowed(vfs: &dyn Vfs, path: &Path, place: &Greeting) -> Self {
-        let (own, source) = (marks(vfs, path), place.marks.first().copied().filter(|it| *it != UNKNOWN));
+        let own = marks(vfs, path);
+        let source = place.marks.first().copied().filter(|it| *it != UNKNOWN);
         let above = path.ancestors().zip(&own).find(|(_, it)| Some(**it) == source);
         let inside = above.and_then(|(above, _)| path.strip_prefix(above).ok()).map(Path::to_owned);
         // Where the receiver cannot leave the destination out, the sender must stop at it.

@@ -37,7 +37,8 @@ pub(crate) fn stays_inside(target: &[u8], depth: usize) -> bool {
     if target.is_empty() || target[0] == b'/' || target.contains(&0) {
         return false;
     }
-    let (mut up, mut named) = (0, false);
+    let mut up = 0;
+    let mut named = false;
     for part in target.split(|b| *b == b'/') {
         match part {
             b".." if named => return false,

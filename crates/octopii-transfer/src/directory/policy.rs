@@ -179,13 +179,13 @@ pub trait TreePolicy: Send + Sync + 'static {
     /// Stored files are durable at this point. Removals are durable when [`received`](Self::received) is
     /// called.
     fn entry(&self, offer: &TreeOffer, path: &Path, outcome: &EntryOutcome) {
-        let (_, _, _) = (offer, path, outcome);
+        let _ = (offer, path, outcome);
     }
 
     /// Called before the outcome of an entry of which only the metadata changes. See
     /// [`TransferPlan::on_corrected`](crate::TransferPlan::on_corrected).
     fn corrected(&self, offer: &TreeOffer, path: &Path) {
-        let (_, _) = (offer, path);
+        let _ = (offer, path);
     }
 
     /// Called for a large file that the receiver has hashed itself, with the attributes that it is about to get.
@@ -200,7 +200,7 @@ pub trait TreePolicy: Send + Sync + 'static {
     /// Called when an accepted transfer has failed. Completed files remain, and a repeated transfer does not
     /// send them again.
     fn failed(&self, offer: &TreeOffer, error: &TransferError) {
-        let (_, _) = (offer, error);
+        let _ = (offer, error);
     }
 
     /// Returns the parent directories of received directories. When the policy is installed, the receiver

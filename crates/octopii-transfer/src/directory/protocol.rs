@@ -324,8 +324,11 @@ pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
     decode(body, |r| {
         let flags = r.u8()?;
         let has = |flag: u8| flags & flag != 0;
-        let (id, source) = (TransferId(r.u128()?), r.array()?);
-        let (purpose, name, meta) = (r.u8()? as usize, r.u8()? as usize, r.u32()? as usize);
+        let id = TransferId(r.u128()?);
+        let source = r.array()?;
+        let purpose = r.u8()? as usize;
+        let name = r.u8()? as usize;
+        let meta = r.u32()? as usize;
         if purpose > MAX_PURPOSE || meta > MAX_META {
             return Err(Malformed("a field of the open message is too long"));
         }
@@ -411,8 +414,12 @@ pub(crate) fn decode_end(body: &[u8]) -> Result<(u64, Digest, bool), Malformed> 
 
 pub(crate) fn decode_done(body: &[u8]) -> Result<(Tally, Digest), Malformed> {
     decode(body, |r| {
-        let (stored, stored_bytes, unchanged) = (r.u64()?, r.u64()?, r.u64()?);
-        let (directories, failed, removed) = (r.u64()?, r.u64()?, r.u64()?);
+        let stored = r.u64()?;
+        let stored_bytes = r.u64()?;
+        let unchanged = r.u64()?;
+        let directories = r.u64()?;
+        let failed = r.u64()?;
+        let removed = r.u64()?;
         Ok((Tally { stored, stored_bytes, unchanged, directories, failed, removed }, Digest(r.array()?)))
     })
 }

@@ -103,7 +103,8 @@ impl DistributionContext {
     /// Starts hashing at the receiver's resume offset. Returns `false` if the receiver has other content.
     pub(super) async fn start_hashing_at(&self, have: ResumePoint) -> Result<bool, TransferError> {
         let Some(reader) = self.stored.read_behind(&self.executor, have).await? else { return Ok(false) };
-        let (executor, digests) = (self.executor.clone(), Arc::clone(&self.digests));
+        let executor = self.executor.clone();
+        let digests = Arc::clone(&self.digests);
         let task = self.executor.spawn(async move { digests.hash_from(&executor, reader).await });
         let mut hashing = self.hashing.lock();
         hashing.retain(|task| !task.is_finished());
@@ -113,7 +114,8 @@ impl DistributionContext {
 
     /// Reads a block that the sender supplies.
     pub(super) async fn read(&self, block: Vouched, is_repair: bool) -> Result<Block, TransferError> {
-        let (source, Vouched { offset, len, prefix }) = (Arc::clone(&self.stored.source), block);
+        let source = Arc::clone(&self.stored.source);
+        let Vouched { offset, len, prefix } = block;
         let reading = move || {
             let content = match is_repair {
                 // The source can have changed since it was hashed. This call checks that.

@@ -59,7 +59,8 @@ impl Differences {
     ) -> Result<Next, TransferError> {
         let search = self.search.take().filter(|search| search.next == offset);
         let search = search.unwrap_or_else(|| self.start(context, offset));
-        let (search, differ) = (self.search.insert(search), &self.differ);
+        let search = self.search.insert(search);
+        let differ = &self.differ;
         let block = async {
             // An error means that the session has ended.
             let _ = verified.wait_for(|verified| offset < verified.saturating_add(differ.max_ahead())).await;
@@ -83,9 +84,11 @@ impl Differences {
             self.differ.stop();
         }
         let executor = &context.executor;
-        let ((read, plain), (encoded, blocks)) = (mpsc::channel(QUEUE), mpsc::channel(QUEUE));
+        let (read, plain) = mpsc::channel(QUEUE);
+        let (encoded, blocks) = mpsc::channel(QUEUE);
         let reading = AbortOnDropHandle::new(executor.spawn(read_from(Arc::clone(context), from, read)));
-        let (differ, turn) = (Arc::clone(&self.differ), context.turn.clone());
+        let differ = Arc::clone(&self.differ);
+        let turn = context.turn.clone();
         let encoding = executor.spawn(differ.encode_all(executor.clone(), turn, from, plain, encoded));
         Search { next: from, blocks, reading, _encoding: AbortOnDropHandle::new(encoding) }
     }

@@ -31,7 +31,8 @@ pub(crate) async fn collect(
     quorum: Option<usize>,
 ) -> (Vec<Option<SendOutcome>>, bool) {
     let mut all: Vec<_> = std::iter::repeat_with(|| None).take(peers).collect();
-    let (mut good, mut ended) = (0, 0);
+    let mut good = 0;
+    let mut ended = 0;
     let is_decided =
         |good, ended: usize| quorum.is_some_and(|quorum| good >= quorum || good + (peers - ended) < quorum);
     while ended < peers && !is_decided(good, ended) {
@@ -55,7 +56,8 @@ pub(crate) async fn dispatch(
         Topology::Chain => true,
         Topology::Auto if plan.node_id.is_some() => false,
         Topology::Auto => {
-            let (vfs, measured) = (Arc::clone(&shared.vfs), source.clone());
+            let vfs = Arc::clone(&shared.vfs);
+            let measured = source.clone();
             let size = shared.executor.blocking(move || measured.open(&vfs));
             // If the source cannot be opened, the transfer reports that.
             peers.len() > 1 && size.await.is_ok_and(|source| source.size() >= WORTH_A_CHAIN)

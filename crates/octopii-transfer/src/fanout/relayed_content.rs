@@ -55,7 +55,8 @@ impl RelayedContent {
 
     /// Selects another supplier for the content from `offset` on.
     fn change_supplier(&mut self, Need { offset, why }: Need) -> Result<(), TransferError> {
-        let (context, i) = (&self.context, self.i);
+        let context = &self.context;
+        let i = self.i;
         let size = context.digests.size();
         if self.needs == MAX_NEEDS {
             return Err(TransferError::Protocol("the receiver requested too many suppliers"));
@@ -115,11 +116,13 @@ impl Content for RelayedContent {
         verified: watch::Receiver<u64>,
     ) -> Step<'_, Option<Box<dyn Feed>>> {
         Box::pin(async move {
-            let (context, i) = (&self.context, self.i);
+            let context = &self.context;
+            let i = self.i;
             if !context.start_hashing_at(have).await? {
                 return Ok(None);
             }
-            (self.needs, self.damaged) = (0, (0, 0));
+            self.needs = 0;
+            self.damaged = (0, 0);
             context.digests.record_sent(have.bytes);
             let changes = context.peers[i].changes.subscribe();
             context.plan().decodes(i, decompresses, older_sample);
@@ -291,7 +294,8 @@ impl RelayFeed {
             Upstream::Receiver(at) => {
                 // A supplier has accepted the offer, so its node is known.
                 let plan = self.context.plan();
-                let (node, encodings) = (plan.node(at)?, plan.encodings(at, self.i));
+                let node = plan.node(at)?;
+                let encodings = plan.encodings(at, self.i);
                 Supplier::Receiver { node, addr: self.context.peers[at].addr, encodings }
             }
         };

@@ -119,7 +119,8 @@ impl SupplierPlan {
 
     /// Returns whether two receivers can be one process under two addresses.
     fn can_be_same(&self, a: usize, b: usize) -> bool {
-        let (a, b) = (&self.receivers[a], &self.receivers[b]);
+        let a = &self.receivers[a];
+        let b = &self.receivers[b];
         a.node == b.node && a.process.zip(b.process).is_none_or(|(a, b)| a == b || a.is_ok() != b.is_ok())
     }
 
@@ -143,7 +144,9 @@ impl SupplierPlan {
     pub(crate) fn accepted(&mut self, i: usize, shares: bool, have: u64, now: Duration) -> Upstream {
         let receiver = &mut self.receivers[i];
         receiver.phase = ReceiverPhase::Receiving;
-        (receiver.shares, receiver.verified, receiver.last_report) = (shares, have, now);
+        receiver.shares = shares;
+        receiver.verified = have;
+        receiver.last_report = now;
         receiver.supply = Upstream::Sender;
         let supply = self.supplier_of_difference(i, have, now).unwrap_or_else(|| {
             let behind = self.tail.filter(|&tail| self.may_supply(tail, i, have, now));
@@ -161,7 +164,8 @@ impl SupplierPlan {
         let receiver = &mut self.receivers[i];
         receiver.last_report = now;
         if verified > receiver.verified {
-            (receiver.verified, receiver.last_progress) = (verified, now);
+            receiver.verified = verified;
+            receiver.last_progress = now;
         }
     }
 
@@ -255,7 +259,8 @@ impl SupplierPlan {
 
     /// Returns whether `i` gets no content although its supplier has more.
     fn is_starved(&self, i: usize, from: usize, now: Duration) -> bool {
-        let (own, supplier) = (&self.receivers[i], &self.receivers[from]);
+        let own = &self.receivers[i];
+        let supplier = &self.receivers[from];
         // With a small difference, the disk of the receiver is the more likely cause.
         let stall = STALL * self.expansion(i).min(3) as u32;
         now > own.last_progress + stall && supplier.verified > own.verified
@@ -269,7 +274,8 @@ impl SupplierPlan {
 
     /// Returns whether `i` has nearly all content of its supplier, and another receiver is far ahead of both.
     fn is_held_up(&self, i: usize, from: usize, now: Duration) -> bool {
-        let (own, supplier) = (self.receivers[i].verified, self.receivers[from].verified);
+        let own = self.receivers[i].verified;
+        let supplier = self.receivers[from].verified;
         supplier.saturating_sub(own) <= CRAWL / 2 && self.best(i, supplier + self.far(i), now).is_some()
     }
 
@@ -279,7 +285,8 @@ impl SupplierPlan {
 
     /// Returns whether `i` has fallen far behind its supplier, and can still try others.
     fn is_left_behind(&self, i: usize, from: usize) -> bool {
-        let (own, supplier) = (&self.receivers[i], &self.receivers[from]);
+        let own = &self.receivers[i];
+        let supplier = &self.receivers[from];
         own.lag_moves < TRIES && supplier.verified > own.verified + own.behind_then + self.far(i)
     }
 
@@ -323,7 +330,9 @@ impl SupplierPlan {
             Upstream::Receiver(from) => self.receivers[from].verified,
         };
         let receiver = &mut self.receivers[i];
-        (receiver.supply, receiver.supplier_since, receiver.last_progress) = (supply, now, now);
+        receiver.supply = supply;
+        receiver.supplier_since = now;
+        receiver.last_progress = now;
         receiver.verified_then = receiver.verified;
         receiver.behind_then = ahead.saturating_sub(receiver.verified);
     }

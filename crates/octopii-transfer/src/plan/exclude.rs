@@ -188,7 +188,8 @@ impl Exclude {
             return Effect::Exclude;
         }
         let name_at = path.iter().rposition(|byte| *byte == b'/').map(|slash| slash + 1);
-        let (path, mode) = (path.as_slice().into(), Mode::NO_MATCH_SLASH_LITERAL);
+        let path = path.as_slice().into();
+        let mode = Mode::NO_MATCH_SLASH_LITERAL;
         let matches = |(rule, effect): &&(Pattern, Effect)| {
             (is_directory || *effect != Effect::Search)
                 && rule.matches_repo_relative_path(path, name_at, Some(is_directory), Case::Sensitive, mode)
@@ -241,7 +242,8 @@ fn parse(line: &str) -> Result<Pattern, &'static str> {
 
 /// Returns the pattern after a class such as `[a-z]`. `class` begins with its first member.
 fn skip_class(class: &[u8]) -> Result<&[u8], &'static str> {
-    let (mut rest, mut can_start_range) = (class, false);
+    let mut rest = class;
+    let mut can_start_range = false;
     loop {
         (rest, can_start_range) = match rest {
             [] => return Err("a pattern to exclude has `[` without `]`: write `\\[` for the character"),

@@ -48,7 +48,8 @@ impl Inode {
     /// Describes an entry. Omits extended attributes beyond the limit, with a warning.
     pub(crate) fn new(status: &Status, mut attributes: ExtendedAttributes, warn: impl FnOnce(&str)) -> Self {
         attributes.retain(|(name, _)| is_portable(name));
-        let (count, mut total) = (attributes.len(), 0);
+        let count = attributes.len();
+        let mut total = 0;
         attributes.retain(|attribute| {
             let fits = total + cost(attribute) <= MAX_COST && attribute.0.len() <= usize::from(u8::MAX);
             total += if fits { cost(attribute) } else { 0 };
@@ -93,12 +94,14 @@ fields! {
 
 impl Reader<'_> {
     pub(crate) fn inode(&mut self) -> Result<Inode, Malformed> {
-        let (mode, modified) = (u32::from(self.u16()?), self.time()?);
+        let mode = u32::from(self.u16()?);
+        let modified = self.time()?;
         if mode > 0o7777 {
             return Err(Malformed("a mode has other bits than permissions, set-id and sticky bits"));
         }
         let owner = Some((self.u32()?, self.u32()?)).filter(|ids| *ids != (u32::MAX, u32::MAX));
-        let (mut attributes, mut total) = (ExtendedAttributes::new(), 0);
+        let mut attributes = ExtendedAttributes::new();
+        let mut total = 0;
         for _ in 0..self.u16()? {
             let len = usize::from(self.u8()?);
             let name = OsStr::from_bytes(self.take(len)?);

@@ -150,7 +150,8 @@ pub(crate) fn offer(offer: &OfferBody) -> Vec<u8> {
             (stored.is_some(), FLAG_HOLES),
             (true, offer.ack.map_or(0, AckLevel::to_u8) << ACK_SHIFT),
         ]));
-        let (purpose, name) = (purpose.as_bytes(), name.as_deref().unwrap_or_default().as_bytes());
+        let purpose = purpose.as_bytes();
+        let name = name.as_deref().unwrap_or_default().as_bytes();
         put(out, &[&id.0, block_size, &size.unwrap_or(0)]);
         put(
             out,
@@ -243,7 +244,8 @@ pub(crate) fn decode_offer(version: u8, body: &[u8]) -> Result<OfferBody, Malfor
 fn decode_extension(r: &mut Reader<'_>) -> Result<(Extension, Option<Inode>), Malformed> {
     let known = FLAG_ATTRIBUTES | FLAG_SAMPLE | FLAG_REFERENCES | FLAG_INODE | FLAG_DIFFERENCES;
     let flags = r.flags(known, "reserved flags are set in the extension of an offer")?;
-    let (references, differences) = (flags & FLAG_REFERENCES != 0, flags & FLAG_DIFFERENCES != 0);
+    let references = flags & FLAG_REFERENCES != 0;
+    let differences = flags & FLAG_DIFFERENCES != 0;
     let mut extension = Extension { references, differences, ..Extension::default() };
     if flags & FLAG_ATTRIBUTES != 0 {
         extension.attributes = Some((r.mode()?, r.time()?));
@@ -275,7 +277,8 @@ pub(crate) fn decode_accept(body: &[u8]) -> Result<Acceptance, Malformed> {
     if !exists && !have.bytes.is_multiple_of(CHECKPOINT) {
         return Err(Malformed("the resume offset is not a multiple of 4 MiB"));
     }
-    let (shares, decompresses) = (flags & FLAG_SHARES != 0, flags & FLAG_DECOMPRESSES != 0);
+    let shares = flags & FLAG_SHARES != 0;
+    let decompresses = flags & FLAG_DECOMPRESSES != 0;
     Ok(Acceptance {
         shares,
         decompresses,

@@ -174,7 +174,8 @@ pub(crate) fn decode_status(body: &[u8]) -> Result<TransferStatus, Malformed> {
 impl Reader<'_> {
     fn ack(&mut self) -> Result<Acknowledgement, Malformed> {
         let level = AckLevel::from_u8(self.u8()?).ok_or(Malformed("unknown acknowledgement level"))?;
-        let (size, digest) = (self.u64()?, Digest(self.array()?));
+        let size = self.u64()?;
+        let digest = Digest(self.array()?);
         // The rest of the message. No file name contains NUL, which has a meaning in the text.
         let name = self.take(self.0.len())?;
         if name.contains(&0) {

@@ -136,7 +136,8 @@ pub(crate) fn decode_supplier(body: &[u8]) -> Result<Supplier, Malformed> {
     decode(body, |r| match r.u8()? {
         0 => Ok(Supplier::Sender),
         1 => {
-            let (node, ip) = (r.u64()?, Ipv6Addr::from(r.array::<16>()?).to_canonical());
+            let node = r.u64()?;
+            let ip = Ipv6Addr::from(r.array::<16>()?).to_canonical();
             Ok(Supplier::Receiver {
                 node,
                 addr: SocketAddr::new(ip, r.u16()?),

@@ -117,7 +117,8 @@ impl TransferActivity {
         under_way: impl Fn() -> u64,
     ) -> TransferError {
         let without_result = async {
-            let (mut rounds, mut seen) = (0, self.advanced.count());
+            let mut rounds = 0;
+            let mut seen = self.advanced.count();
             loop {
                 self.advanced.stalled(idle).await;
                 let now = self.advanced.count();

@@ -87,8 +87,9 @@ pub(crate) async fn accept(
     if let Err(denied) = connection.rights().check(Right::SendFiles)
         && !shared.parents(&offer).is_some_and(|parents| parents.expects(&offer))
     {
-        let (policy, asked, rights) =
-            (shared.policy(&offer.purpose)?, Arc::clone(&offer), connection.rights().clone());
+        let policy = shared.policy(&offer.purpose)?;
+        let asked = Arc::clone(&offer);
+        let rights = connection.rights().clone();
         if !shared.executor.blocking(move || policy.admits_limited(&asked, &rights)).await {
             return Err(Refusal::new(FailureCode::Rejected, denied.to_string()));
         }
@@ -133,7 +134,8 @@ async fn try_accept(
             "a transfer with this id is in progress or finished; query its status",
         ));
     };
-    let (warnings, resources) = (Arc::default(), Arc::new(shared.resources_of(&*policy, &offer)));
+    let warnings = Arc::default();
+    let resources = Arc::new(shared.resources_of(&*policy, &offer));
     *could_free_space |= resources.promised_space > 0;
     match prepare(shared, &policy, &offer, body, about, &warnings, resources).await {
         Ok((content, acceptance, relay_offer)) => {
@@ -173,14 +175,17 @@ async fn prepare(
         e.to_peer()
     };
     let (destination, is_privileged) = {
-        let (service, policy, offer) = (Arc::clone(shared), Arc::clone(policy), Arc::clone(offer));
-        let (attributes, inode) = (body.extension.and_then(|it| it.attributes), body.inode.clone());
+        let service = Arc::clone(shared);
+        let policy = Arc::clone(policy);
+        let offer = Arc::clone(offer);
+        let attributes = body.extension.and_then(|it| it.attributes);
+        let inode = body.inode.clone();
         let deciding = move || {
             policy.compare(&offer, &|path| {
                 let rules = ArchiveRules::new(policy.is_privileged(&offer), 0o777, Arc::default());
                 let archived = inode.clone().map(|inode| rules.admit(inode, path));
-                let (vfs, stated) =
-                    (&service.resources.vfs, FileMetadata { attributes, archived, ..Default::default() });
+                let vfs = &service.resources.vfs;
+                let stated = FileMetadata { attributes, archived, ..Default::default() };
                 // Opening a named pipe would block.
                 vfs.metadata(path)
                     .is_ok_and(|found| found.kind == FileKind::File && Some(found.len) == offer.size)
@@ -202,7 +207,8 @@ async fn prepare(
     if let Destination::File { dir, name, existing } = &destination {
         check_destination_name(name).map_err(refuse)?;
         let name = decode_name(name);
-        let (vfs, target) = (&shared.resources.vfs, (dir.as_path(), name.as_os_str(), *existing));
+        let vfs = &shared.resources.vfs;
+        let target = (dir.as_path(), name.as_os_str(), *existing);
         if let Some(offered) = body.size.zip(body.extension)
             && let Some(mut file) = ExistingFile::find(
                 &shared.executor,
@@ -228,10 +234,13 @@ async fn prepare(
             };
             return Ok((Content::Existing(Box::new(file), level), acceptance, None));
         }
-        let (vfs, path, existing) = (Arc::clone(vfs), dir.join(name), *existing);
+        let vfs = Arc::clone(vfs);
+        let path = dir.join(name);
+        let existing = *existing;
         let has_references =
             body.extension.is_some_and(|extension| extension.references || extension.differences);
-        let (policy, offer) = (Arc::clone(policy), Arc::clone(offer));
+        let policy = Arc::clone(policy);
+        let offer = Arc::clone(offer);
         let checking = move || {
             check_name_is_free(&*vfs, &path, existing)?;
             let replaced = || OlderVersion::open(&*vfs, &path).filter(|_| existing == Existing::Replace);
@@ -258,14 +267,16 @@ async fn prepare(
     }
     let is_signed = body.extension.is_some_and(|extension| extension.differences);
     older.iter_mut().for_each(|older| older.is_signed = is_signed);
-    let (shares, lists_older) = (relay_offer.is_some(), older.is_some() && !is_signed);
+    let shares = relay_offer.is_some();
+    let lists_older = older.is_some() && !is_signed;
     let older_len = older.as_ref().filter(|_| is_signed).map(|older| older.len);
     let older_sample = match older.clone().filter(|_| is_signed && body.relay.is_some()) {
         Some(older) => shared.executor.blocking(move || older.sample()).await,
         None => None,
     };
     sink.checker.older = older;
-    (sink.archived, sink.warnings) = (archived, Arc::clone(warnings));
+    sink.archived = archived;
+    sink.warnings = Arc::clone(warnings);
     let acceptance = Acceptance {
         shares,
         decompresses,
@@ -315,7 +326,8 @@ async fn open(
     };
     let mut attempts = 0;
     loop {
-        let (resources, to) = (Arc::clone(resources), Arc::clone(destination));
+        let resources = Arc::clone(resources);
+        let to = Arc::clone(destination);
         let opening =
             shared.executor.blocking(move || OpenDestination::open(&resources, &to, announced, about, level));
         match opening.await? {

@@ -37,9 +37,12 @@ pub(crate) async fn receive(
     must_be_new: bool,
     content: Content,
 ) -> Result<ReceivedChunk, Refusal> {
-    let (policy, offer) = (shared.policy(&offer.purpose)?, Arc::new(offer));
+    let policy = shared.policy(&offer.purpose)?;
+    let offer = Arc::new(offer);
     let _slot = shared.take_slot(&offer)?;
-    let (state, deciding, offered) = (Arc::clone(&shared), Arc::clone(&policy), Arc::clone(&offer));
+    let state = Arc::clone(&shared);
+    let deciding = Arc::clone(&policy);
+    let offered = Arc::clone(&offer);
     let (sink, destination) =
         shared.executor.blocking(move || open(&state, &*deciding, &offered, must_be_new)).await?;
     let tracked = track(&shared, &offer);
@@ -139,7 +142,8 @@ async fn find_same(
     sink: Box<OpenDestination>,
 ) -> (Box<OpenDestination>, Option<ExistingFile>) {
     let Destination::File { dir, name, existing } = destination else { return (sink, None) };
-    let (size, name) = (sink.checker.offset(), decode_name(name));
+    let size = sink.checker.offset();
+    let name = decode_name(name);
     let sampling = shared.executor.blocking(move || {
         let sampled = sample(size, |offset, len| sink.store.read_at(Span { offset, len: len as u32 }));
         (
@@ -148,8 +152,8 @@ async fn find_same(
         )
     });
     let (sink, sample) = sampling.await;
-    let (target, offered) =
-        ((dir.as_path(), name.as_os_str(), *existing), (size, Extension { sample, ..Extension::default() }));
+    let target = (dir.as_path(), name.as_os_str(), *existing);
+    let offered = (size, Extension { sample, ..Extension::default() });
     (
         sink,
         ExistingFile::find(&shared.executor, &shared.resources, target, offered, None, &shared.failed_syncs)
@@ -166,14 +170,17 @@ async fn store(
     content: Content,
 ) -> (Box<OpenDestination>, Result<(), TransferError>) {
     let mut blocks = Blocks { content: content.fuse(), rest: Bytes::new(), shared };
-    let (mut hasher, mut size, mut next) = (PrefixHasher::default(), 0, blocks.next().await);
+    let mut hasher = PrefixHasher::default();
+    let mut size = 0;
+    let mut next = blocks.next().await;
     loop {
         let block = match next {
             Ok(block) if block.is_empty() => break,
             Ok(block) => block,
             Err(error) => return (sink, Err(error)),
         };
-        let (offset, hashed) = (size, block.clone());
+        let offset = size;
+        let hashed = block.clone();
         size += block.len() as u64;
         if offer.size.is_some_and(|announced| size > announced) {
             break;
@@ -210,7 +217,8 @@ struct Blocks<'a> {
 impl Blocks<'_> {
     /// Returns the next block, which is empty at the end. It copies, because a short piece can hold a large buffer.
     async fn next(&mut self) -> Result<Bytes, TransferError> {
-        let (mut block, idle) = (BytesMut::new(), self.shared.options.idle_timeout);
+        let mut block = BytesMut::new();
+        let idle = self.shared.options.idle_timeout;
         while block.len() < BLOCK {
             if self.rest.is_empty() {
                 match timeout(idle, self.content.next()).await.map_err(|_| TransferError::Stalled { idle })? {

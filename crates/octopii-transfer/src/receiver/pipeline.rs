@@ -112,8 +112,10 @@ impl WritePipeline {
         verified.send_replace(have);
         let earlier = sink.store.file().filter(|_| !sink.earlier.entries.is_empty());
         let checking_earlier = earlier.map(|temporary| {
-            let (on, activity) = (executor.clone(), Arc::clone(&activity));
-            let (file, earlier) = (FileHandle::clone(temporary.file()), Arc::clone(&sink.earlier));
+            let on = executor.clone();
+            let activity = Arc::clone(&activity);
+            let file = FileHandle::clone(temporary.file());
+            let earlier = Arc::clone(&sink.earlier);
             let checking = check_earlier(on, activity, file, earlier, sink.block_size);
             AbortOnDropHandle::new(executor.spawn(checking))
         });
@@ -150,7 +152,8 @@ impl WritePipeline {
         match (ended, self.sink.take().ok_or(TransferError::ShuttingDown)) {
             (Ok(PipelineEnd::Whole(digest)), sink) => Ok(WriteOutcome::Whole(sink?, digest)),
             (Ok(PipelineEnd::Mismatch(span)), sink) => {
-                (self.mismatch, self.done) = (None, None);
+                self.mismatch = None;
+                self.done = None;
                 Ok(WriteOutcome::Mismatch(sink?, Box::new(self), damaged(span)))
             }
             (Ok(PipelineEnd::Cut), sink) => Ok(WriteOutcome::Cut(sink?, self.stored)),
@@ -284,7 +287,8 @@ impl WritePipeline {
             return Ok(());
         }
         let mut sink = self.sink.take().ok_or(TransferError::ShuttingDown)?;
-        let (mut checker, mut store) = (sink.checker, sink.store);
+        let mut checker = sink.checker;
+        let mut store = sink.store;
         let safe = checker.offset();
         let writing = async {
             if to_write.is_empty() {
@@ -305,7 +309,8 @@ impl WritePipeline {
             self.executor.blocking(check).await
         };
         let (store, (checker, checked)) = tokio::join!(writing, checking);
-        (sink.store, sink.checker) = (store?, checker);
+        sink.store = store?;
+        sink.checker = checker;
         self.sink = Some(sink);
         let (checked, wrong) = checked?;
         self.relay_offer.iter().for_each(|relay_offer| relay_offer.keep(&checked));
@@ -401,9 +406,12 @@ impl WritePipeline {
             .map(|journal| sink.new_journal_entries(journal, self.stored))
             .unwrap_or_default();
         let Some(temporary) = sink.store.file() else { return Ok(()) };
-        (self.synced, self.written) = (self.stored, written);
-        let (file, path) = (FileHandle::clone(temporary.file()), temporary.path().to_owned());
-        let (lock, fate) = (Arc::clone(temporary.lock()), temporary.fate());
+        self.synced = self.stored;
+        self.written = written;
+        let file = FileHandle::clone(temporary.file());
+        let path = temporary.path().to_owned();
+        let lock = Arc::clone(temporary.lock());
+        let fate = temporary.fate();
         let executor = self.executor.clone();
         let sync = move || {
             // Another transfer can resume only after this sync has ended.

@@ -110,7 +110,7 @@ pub trait ReceivePolicy: Send + Sync + 'static {
     /// Unlike the other methods, it runs on a thread of the network and must return quickly. The last call can
     /// follow `received` or `failed`.
     fn progress(&self, offer: &Offer, verified: u64) {
-        let (_, _) = (offer, verified);
+        let _ = (offer, verified);
     }
 
     /// Called when a chunk is stored, at [`ReceivedChunk::level`].
@@ -125,7 +125,7 @@ pub trait ReceivePolicy: Send + Sync + 'static {
     /// Called when an accepted transfer has failed. At most a partial file is left, from
     /// which the sender can resume.
     fn failed(&self, offer: &Offer, error: &TransferError) {
-        let (_, _) = (offer, error);
+        let _ = (offer, error);
     }
 
     /// Returns the SHA-256 that the content must have. The receiver discards other content. `None`, the default,

@@ -53,9 +53,11 @@ pub(crate) fn respond(
     let (needs, mut needed) = mpsc::channel(1);
     let (again, mut wanted) = mpsc::channel(MAX_REPAIRS);
     let (pieces, mut listed) = mpsc::channel::<Vec<u8>>(QUEUE);
-    let (policy, offer) = (Arc::clone(&session.policy), Arc::clone(&session.offer));
+    let policy = Arc::clone(&session.policy);
+    let offer = Arc::clone(&session.offer);
     let verified = Arc::clone(session.registration.verified());
-    let (pipe, tracked) = (policy.pipe(&offer), Arc::clone(&session.tracked));
+    let pipe = policy.pipe(&offer);
+    let tracked = Arc::clone(&session.tracked);
     let responding = executor.spawn(async move {
         send.write_all(&acceptance).await?;
         let mut next_progress = Instant::now() + PROGRESS_PERIOD;

@@ -197,8 +197,9 @@ impl Stored {
     /// Passes a finished chunk to the policy and records it.
     async fn publish(self, shared: &Arc<ReceiverState>) -> Published {
         let Self { session, responding, unanswered, result } = self;
-        let (service, offer, policy) =
-            (Arc::clone(shared), Arc::clone(&session.offer), Arc::clone(&session.policy));
+        let service = Arc::clone(shared);
+        let offer = Arc::clone(&session.offer);
+        let policy = Arc::clone(&session.policy);
         let expects_name = session.expects_name;
         let publish = move |Finished { location, digest, level, size }| {
             let name = match &location {

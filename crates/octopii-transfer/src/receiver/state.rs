@@ -73,7 +73,8 @@ impl Deref for ReceiverState {
 
 impl ReceiverState {
     pub(crate) fn new(service: &Arc<Shared>) -> Self {
-        let (vfs, options) = (&service.vfs, &service.options);
+        let vfs = &service.vfs;
+        let options = &service.options;
         let registry = Registry::new(options.max_finished);
         let outcomes = options.state_dir.as_ref().and_then(|dir| match FinishedFile::open(&**vfs, dir) {
             Ok((outcomes, found)) => {

@@ -94,9 +94,11 @@ impl StoredSource {
     ) -> Result<Self, TransferError> {
         plan.name = plan.name.take().or_else(|| source.file_name());
         plan.check()?;
-        let (vfs, state) = (Arc::clone(&shared.vfs), shared.options.state_dir.clone());
+        let vfs = Arc::clone(&shared.vfs);
+        let state = shared.options.state_dir.clone();
         let TransferPlan { resume, retries, digest, archive, .. } = *plan;
-        let (purpose, name) = (plan.purpose.clone(), plan.name.clone().unwrap_or_default());
+        let purpose = plan.purpose.clone();
+        let name = plan.name.clone().unwrap_or_default();
         let opening = move || {
             let source = source.open(&vfs)?;
             let source = if archive { source.with_inode()? } else { source };
@@ -131,7 +133,8 @@ impl StoredSource {
         executor: &Executor,
         have: ResumePoint,
     ) -> Result<Option<BlockReader>, TransferError> {
-        let (source, checkpoints) = (Arc::clone(&self.source), Arc::clone(&self.checkpoints));
+        let source = Arc::clone(&self.source);
+        let checkpoints = Arc::clone(&self.checkpoints);
         let reader = executor.blocking(move || BlockReader::at(source, checkpoints, have.bytes)).await?;
         Ok(Some(reader).filter(|reader| reader.digest() == have.prefix))
     }
@@ -236,7 +239,8 @@ impl Content for StreamContent {
             let Some(bytes) = self.bytes.take() else {
                 return Err(TransferError::Protocol("a stream can be sent only once"));
             };
-            let (executor, recent) = (self.executor.clone(), Arc::clone(&self.recent));
+            let executor = self.executor.clone();
+            let recent = Arc::clone(&self.recent);
             let read = |blocks| read_stream(executor, bytes, recent, blocks);
             Ok(Some(BlockQueue::start(&self.executor, read, None, verified)))
         })
@@ -294,7 +298,8 @@ impl Feed for BlockQueue {
         Box::pin(async move {
             let (differ, requests) =
                 self.differ.as_mut().map(|(differ, requests)| (&*differ, requests)).unzip();
-            let (taken, max_ahead) = (self.taken, || differ.map_or(MAX_AHEAD, |differ| differ.max_ahead()));
+            let taken = self.taken;
+            let max_ahead = || differ.map_or(MAX_AHEAD, |differ| differ.max_ahead());
             let block = async {
                 // An error means that the session has ended.
                 let _ = self.verified.wait_for(|verified| taken < verified.saturating_add(max_ahead())).await;
@@ -351,11 +356,13 @@ async fn read_stream(
     blocks: mpsc::Sender<Block>,
 ) -> Result<Whole, TransferError> {
     let buffers = Arc::new(Buffers::default());
-    let (mut offset, mut hasher) = (0, PrefixHasher::default());
+    let mut offset = 0;
+    let mut hasher = PrefixHasher::default();
     loop {
         let permit = blocks.reserve().await.map_err(|_| TransferError::Cancelled)?;
         let mut buffer = buffers.take(protocol::MAX_BLOCK as usize);
-        let (mut filled, mut until) = (0, None);
+        let mut filled = 0;
+        let mut until = None;
         while filled < protocol::MAX_BLOCK as usize {
             let reading = bytes.read(&mut buffer.as_mut_slice()[filled..]);
             let read = match until {

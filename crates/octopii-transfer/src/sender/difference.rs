@@ -110,7 +110,8 @@ impl Differ {
         encoded: mpsc::Sender<Block>,
     ) {
         let Some(_memory) = turn.wait(&self.requests, &mut from, &mut blocks, &encoded).await else { return };
-        let ((searched, medium), (refined, fine)) = (mpsc::channel(1), mpsc::channel(1));
+        let (searched, medium) = mpsc::channel(1);
+        let (refined, fine) = mpsc::channel(1);
         tokio::join!(
             self.search_all(&executor, from, blocks, searched),
             self.refine_all(&executor, medium, refined),
@@ -127,7 +128,8 @@ impl Differ {
     ) {
         let mut search = Search::start(executor, &self.requests, from).await;
         loop {
-            let (mut read, mut len) = (Vec::new(), 0);
+            let mut read = Vec::new();
+            let mut len = 0;
             while len < BATCH
                 && let Some(block) = blocks.recv().await
             {
@@ -136,7 +138,8 @@ impl Differ {
             }
             let is_last = len < BATCH;
             let batch = search.push(read, is_last).await;
-            let (gaps, was_compared) = (batch.gaps(2 * PieceSize::MEDIUM.average()), batch.shifts.is_some());
+            let gaps = batch.gaps(2 * PieceSize::MEDIUM.average());
+            let was_compared = batch.shifts.is_some();
             let (verdict, found) = oneshot::channel();
             let waiting =
                 Waiting { verdict: Some(verdict), ..self.request(batch, gaps, PieceSize::MEDIUM).await };
@@ -196,7 +199,8 @@ impl Differ {
     fn afford(&self, gaps: Vec<Gap>) -> Vec<Gap> {
         let before = self.allowance.load(Ordering::Relaxed);
         let retry = (gaps.iter().map(Gap::len).sum::<u64>() / RETRY).cast_signed();
-        let (mut left, mut selected) = (before + if before > 0 { 0 } else { retry }, Vec::new());
+        let mut left = before + if before > 0 { 0 } else { retry };
+        let mut selected = Vec::new();
         for gap in gaps {
             if left <= 0 {
                 break;

@@ -139,12 +139,15 @@ impl SendSession {
             }
             result => self.tracked.end(result.is_ok()),
         }
-        let (sent_bytes, duration) = (self.sent_bytes.load(Ordering::Relaxed), self.started.elapsed());
+        let sent_bytes = self.sent_bytes.load(Ordering::Relaxed);
+        let duration = self.started.elapsed();
         let (result, stream) = match result {
             Err(error) => (Err(error), None),
             Ok((Acknowledgement { level, size: bytes, digest, name }, stream)) => {
-                let (id, resumed) = (self.id(), self.resumed.load(Ordering::Relaxed));
-                let (tree, name) = (None, name.map(|name| PathBuf::from(decode_name(&name))));
+                let id = self.id();
+                let resumed = self.resumed.load(Ordering::Relaxed);
+                let tree = None;
+                let name = name.map(|name| PathBuf::from(decode_name(&name)));
                 let receipt = Receipt { id, digest, bytes, name, resumed, sent_bytes, level, duration, tree };
                 (Ok(receipt), stream)
             }
@@ -213,11 +216,13 @@ impl SendSession {
             let mut may_offer = !is_open;
             if let Some((size, _)) = whole.filter(|_| is_open) {
                 let has_all = self.sent.load(Ordering::Relaxed) >= size;
-                let (peer, idle) = ((self.addr, self.plan.node_id), self.plan.idle_timeout);
+                let peer = (self.addr, self.plan.node_id);
+                let idle = self.plan.idle_timeout;
                 match final_status(&self.shared, peer, self.id(), (size, has_all), idle).await {
                     Some(TransferStatus::Finished(ack)) => return self.check(ack).map(Some),
                     Some(TransferStatus::Failed(refusal)) => {
-                        (is_open, may_offer) = (false, true);
+                        is_open = false;
+                        may_offer = true;
                         // Otherwise, the receiver only reports the same interruption.
                         if !matches!(refusal.code, FailureCode::Stalled | FailureCode::Cancelled) {
                             error = TransferError::from_peer(self.addr, refusal, true);
@@ -253,7 +258,8 @@ impl SendSession {
         self.report(Phase::Connecting);
         let connection = connect(&self.shared, self.addr, self.plan.node_id).await?;
         self.connected.store(true, Ordering::Relaxed);
-        let (queue, executor) = (connection.queue(StreamKind::Transfer), &self.shared.executor);
+        let queue = connection.queue(StreamKind::Transfer);
+        let executor = &self.shared.executor;
         if !content.is_relayed() && !queue.is_empty() {
             self.report(Phase::Queued);
             // If the queue is full, the receiver decides.
@@ -351,7 +357,8 @@ impl SendSession {
     }
 
     fn report(&self, phase: Phase) {
-        let (sent, resumed) = (self.sent.load(Ordering::Relaxed), self.resumed.load(Ordering::Relaxed));
+        let sent = self.sent.load(Ordering::Relaxed);
+        let resumed = self.resumed.load(Ordering::Relaxed);
         self.tracked.advance(sent, resumed);
         self.plan.report_progress(|| Progress {
             peer: self.addr,

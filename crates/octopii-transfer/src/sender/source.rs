@@ -271,12 +271,14 @@ impl OpenSource {
         let mut rest = buffer.as_mut_slice();
         let mut at = offset;
         while let Some(stretch) = next {
-            let (start, stop) = (stretch.start.max(at), stretch.end.min(end));
+            let start = stretch.start.max(at);
+            let stop = stretch.end.min(end);
             let (hole, behind) = rest.split_at_mut((start - at) as usize);
             let (content, behind) = behind.split_at_mut(stop.saturating_sub(start) as usize);
             hole.fill(0);
             file.read_exact_at(content, start)?;
-            (at, rest) = (start.max(stop), behind);
+            at = start.max(stop);
+            rest = behind;
             next = match at < end {
                 true => file.next_data_range(at)?.filter(|stretch| stretch.start < end),
                 false => None,
@@ -367,7 +369,10 @@ impl BlockReader {
         let known = checkpoints.at(offset).and_then(|chain| PrefixHasher::after(chain, offset));
         let mut reader = Self::new(source, checkpoints);
         match known {
-            Some(hasher) => (reader.offset, reader.hasher) = (offset, hasher),
+            Some(hasher) => {
+                reader.offset = offset;
+                reader.hasher = hasher;
+            }
             None => {
                 let step = CHECKPOINT.min(1 << 20);
                 while reader.offset < offset {
@@ -449,7 +454,8 @@ impl BlockReader {
 
     /// Checks that the content is not a mix of two versions. The check is complete at the end of the content.
     fn check_source(&mut self, block_size: u32) -> Result<(), TransferError> {
-        let (source, rest) = (&*self.source, self.source.size - self.offset);
+        let source = &*self.source;
+        let rest = self.source.size - self.offset;
         if !source.is_in_last_part(self.offset) {
             return Ok(());
         }

@@ -65,7 +65,8 @@ impl Source {
     }
 
     pub(super) async fn open(self, shared: &Shared, only_directory: bool) -> Result<Opened, TransferError> {
-        let (vfs, executor) = (Arc::clone(&shared.vfs), shared.executor.clone());
+        let vfs = Arc::clone(&shared.vfs);
+        let executor = shared.executor.clone();
         let look: Box<dyn FnOnce() -> Result<Opened, TransferError> + Send> = match self.0 {
             Content::Path(path) => Box::new(move || match only_directory || is_directory(&*vfs, &path) {
                 true => Ok(Opened::Directory(SourceDir::open(&vfs, path)?)),

@@ -197,7 +197,8 @@ impl Controller for PathController {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.meter.acknowledged(now, sent, bytes, app_limited);
         self.probe.set_rtt(rtt.get());
-        let (least_rtt, step) = (self.factory.least_rtt, self.rivals.step());
+        let least_rtt = self.factory.least_rtt;
+        let step = self.rivals.step();
         self.rivals.acknowledged(now, sent, !app_limited && self.path.is_steady() && least_rtt.is_zero());
         if step == Some(Step::Pause) && self.rivals.step().is_none() {
             // A new slow start finds the fair share in seconds. CUBIC would take minutes with a long queue.
@@ -213,7 +214,8 @@ impl Controller for PathController {
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest_acked: Option<u64>) {
         if now >= self.counted_since + BUSY_PERIOD {
-            (self.counted_since, self.was_busy) = (now, self.other_writes.swap(0, Relaxed) >= BUSY_WRITES);
+            self.counted_since = now;
+            self.was_busy = self.other_writes.swap(0, Relaxed) >= BUSY_WRITES;
         }
         self.limit = self.limit();
         self.probe.set_in_flight(in_flight);

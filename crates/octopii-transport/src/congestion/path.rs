@@ -83,7 +83,9 @@ impl Path {
         if !self.is_app_limited || rate > self.rate() {
             self.record(rate);
         }
-        (self.started, self.delivered, self.is_app_limited) = (now, 0, false);
+        self.started = now;
+        self.delivered = 0;
+        self.is_app_limited = false;
     }
 
     pub(super) fn set_min_rtt(&mut self, min_rtt: Duration) {
@@ -92,7 +94,8 @@ impl Path {
 
     /// Records that a queue on the path is full.
     pub(super) fn congested(&mut self) {
-        (self.steady_rate, self.steady) = (self.rate(), STEADY_AFTER);
+        self.steady_rate = self.rate();
+        self.steady = STEADY_AFTER;
     }
 
     /// Returns the maximum number of bytes in flight.
@@ -136,7 +139,8 @@ impl Path {
         }
         self.rates[0] = self.rates[0].max(rate);
         if rate > GROWTH * self.steady_rate {
-            (self.steady_rate, self.steady) = (rate, 0);
+            self.steady_rate = rate;
+            self.steady = 0;
         } else {
             self.steady = self.steady.saturating_add(1);
             if self.steady >= STEADY_AFTER {

@@ -54,7 +54,9 @@ struct Test {
 
 impl Rivals {
     pub(super) fn new(now: Instant) -> Self {
-        let (base, paused, latest) = (Duration::MAX, Duration::ZERO, Duration::ZERO);
+        let base = Duration::MAX;
+        let paused = Duration::ZERO;
+        let latest = Duration::ZERO;
         Self { base, paused, latest, present_for: 0, next_test: now, test: None }
     }
 
@@ -81,7 +83,8 @@ impl Rivals {
             Step::Drain if test.queued <= 0 => self.end_test(now, self.present_for.saturating_sub(1)),
             Step::Drain => self.test = begin(Step::Pause),
             Step::Pause => {
-                (self.base, self.paused) = (test.shortest, test.shortest);
+                self.base = test.shortest;
+                self.paused = test.shortest;
                 self.end_test(now, TESTS_TO_LEAVE);
             }
         }
@@ -108,7 +111,8 @@ impl Rivals {
     }
 
     fn end_test(&mut self, now: Instant, present_for: u8) {
-        (self.test, self.present_for) = (None, present_for);
+        self.test = None;
+        self.present_for = present_for;
         self.next_test = now + INTERVAL * self.latest;
     }
 }

@@ -133,7 +133,8 @@ impl Credit {
     /// Starts to limit the streams to a peer with this `window`. `streams` is the sum of both nodes' limits.
     pub(crate) fn limit_sending(&self, window: u64, streams: u64) {
         let mut unread = self.unread.lock();
-        (unread.floor, unread.pool) = (floor(window, streams), window / 2);
+        unread.floor = floor(window, streams);
+        unread.pool = window / 2;
         unread.pooled = unread.streams.values().map(|stream| stream.beyond(unread.floor)).sum();
     }
 

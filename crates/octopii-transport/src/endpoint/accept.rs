@@ -219,7 +219,8 @@ impl Dialer for Shared {
         let consensus = connection.carrying(StreamKind::Raft).clone();
         if consensus.id() != connection.id() {
             // The two connections end together.
-            let (shared, first) = (Arc::clone(&self), connection.clone());
+            let shared = Arc::clone(&self);
+            let first = connection.clone();
             self.executor.spawn(async move {
                 tokio::select! {
                     () = first.closed() => {}

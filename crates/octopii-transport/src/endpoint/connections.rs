@@ -45,7 +45,8 @@ pub(crate) const REVOKED: u32 = 3;
 
 impl Connections {
     pub(crate) fn new(revoked: RevocationList, limits: &Limits) -> Self {
-        let (per_peer, window) = (limits.connections_per_peer, limits.connection_window);
+        let per_peer = limits.connections_per_peer;
+        let window = limits.connection_window;
         let inner = Inner { live: BTreeMap::new(), revoked, refused: BTreeSet::new() };
         Self { inner: Mutex::new(inner), per_peer, window }
     }

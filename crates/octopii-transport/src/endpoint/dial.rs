@@ -151,7 +151,8 @@ impl Shared {
 /// Returns why a socket on `local` cannot reach `remote`, if their address families differ. Only `[::]` has both.
 pub(super) fn other_family(local: SocketAddr, remote: SocketAddr) -> Option<String> {
     let family = |addr| if canonical(addr).is_ipv4() { "IPv4" } else { "IPv6" };
-    let (own, other) = (family(local), family(remote));
+    let own = family(local);
+    let other = family(remote);
     let has_both = local.is_ipv6() && local.ip().is_unspecified();
     (own != other && !has_both).then(|| {
         format!(

@@ -88,7 +88,8 @@ impl Endpoint {
         options: EndpointOptions,
         tunnels: Option<Tunnels>,
     ) -> Result<Self, BindError> {
-        let (mtu, bind_addr) = (options.largest_payload(), options.bind);
+        let mtu = options.largest_payload();
+        let bind_addr = options.bind;
         let closed_ports = ClosedPorts::default();
         let socket = match &options.socket {
             Some(simulated) => {
@@ -189,13 +190,15 @@ impl Endpoint {
     ///
     /// On a short and fast path, large transfers in both directions then continue over this port, which costs less CPU time.
     pub fn listen_on_tcp(&self) -> Result<(), BindError> {
-        let (shared, addr) = (&self.shared, self.local_addr());
+        let shared = &self.shared;
+        let addr = self.local_addr();
         let failed = |source| BindError::Tcp { addr, source };
         let tcp = shared.tcp.as_ref().ok_or_else(|| failed(std::io::ErrorKind::Unsupported.into()))?;
-        let (mut task, _entered) = (tcp.listener.lock(), shared.executor.handle().enter());
+        let mut task = tcp.listener.lock();
+        let _entered = shared.executor.handle().enter();
         if task.is_none() && !shared.ended.is_cancelled() {
-            let (listener, limits) =
-                (socket::tcp::listen(addr).map_err(failed)?, shared.options.limits.clone());
+            let listener = socket::tcp::listen(addr).map_err(failed)?;
+            let limits = shared.options.limits.clone();
             *task = Some(shared.executor.spawn(Arc::clone(tcp).accept(
                 listener,
                 limits,
@@ -285,7 +288,8 @@ impl Endpoint {
     /// On success, [`connect`](Self::connect) returns a connection to the process that answered. Streams on the old
     /// connection continue. There is no backoff, so the caller must limit its rate. Dropping the future ends the dial.
     pub async fn reconnect(&self, address: impl Into<Address>) -> Result<Connection, ConnectError> {
-        let (address, shared) = (address.into(), Arc::clone(&self.shared));
+        let address = address.into();
+        let shared = Arc::clone(&self.shared);
         let redial = async move {
             match address.ip() {
                 Some(addr) => shared.pool.redial(&shared, canonical(addr)).await,

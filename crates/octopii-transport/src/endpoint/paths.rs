@@ -25,7 +25,8 @@ const RETURN: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs
 
 /// Returns a connection over the other path, if that has to replace `connection`. Ends with `connection`.
 pub(super) async fn find_better(shared: Arc<Shared>, connection: Connection) -> Option<Connection> {
-    let (addr, is_tcp) = (connection.remote_addr(), connection.is_tcp());
+    let addr = connection.remote_addr();
+    let is_tcp = connection.is_tcp();
     // Only the dialling side can replace it. A member dials from its listening port, so that can be either side.
     let can_dial = connection.state().dialled || !is_tcp && connection.peer().role == PeerRole::Member;
     if !can_dial || shared.transport(addr) != Transport::Auto {

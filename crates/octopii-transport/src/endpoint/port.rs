@@ -33,7 +33,8 @@ pub(crate) struct Port {
 impl Port {
     pub(crate) fn new(socket: Arc<dyn AsyncUdpSocket>, monitor: Arc<Monitor>) -> io::Result<Arc<Self>> {
         let local_addr = socket.local_addr()?;
-        let (socket, blocked) = (RwLock::new(Some(socket)), RwLock::default());
+        let socket = RwLock::new(Some(socket));
+        let blocked = RwLock::default();
         Ok(Arc::new(Self { socket, local_addr, monitor, arrivals: Arrivals::default(), blocked }))
     }
 

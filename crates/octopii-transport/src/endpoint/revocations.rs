@@ -26,7 +26,8 @@ pub(super) async fn send_revocations(shared: Arc<Shared>, connection: Connection
     let sending = async {
         let (send, recv) =
             connection.quic().open_bi().await.map_err(|e| crate::connection::stream::lost(&e))?;
-        let (mut send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
+        let mut send = SendStream::new(send);
+        let mut recv = RecvStream::new(recv);
         // Revocations must not wait behind a large transfer.
         send.set_priority(PRIORITY);
         send.write_all(&[REVOCATION_STREAM]).await?;

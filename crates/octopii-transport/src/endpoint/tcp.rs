@@ -81,13 +81,22 @@ impl Carrier {
 
 impl Tcp {
     pub(super) fn new(executor: Executor, tunnels: Tunnels, bulk: Arc<Bulk>) -> Arc<Self> {
-        let (waiting, listener, transport, was_needed, stalls) = Default::default();
-        Arc::new(Self { executor, tunnels, bulk, waiting, listener, transport, was_needed, stalls })
+        Arc::new(Self {
+            executor,
+            tunnels,
+            bulk,
+            waiting: Mutex::default(),
+            listener: Mutex::default(),
+            transport: Mutex::default(),
+            was_needed: AtomicBool::default(),
+            stalls: AtomicU32::default(),
+        })
     }
 
     /// Connects from `own` to `remote`.
     pub(super) async fn dial(self: &Arc<Self>, own: SocketAddr, remote: SocketAddr) -> io::Result<Carrier> {
-        let (stream, (opened, carrier)) = (Stream::dial(own, remote).await?, oneshot::channel());
+        let stream = Stream::dial(own, remote).await?;
+        let (opened, carrier) = oneshot::channel();
         let tcp = Arc::clone(self);
         self.executor.spawn(async move {
             // The dial can have ended meanwhile.
@@ -160,8 +169,10 @@ impl Tcp {
         unverified: Option<Unverified>,
         opened: impl FnOnce(Carrier),
     ) {
-        let (pipe, (verified, connection)) = (Arc::new(Pipe::default()), oneshot::channel());
-        let (is_limited, mut received) = (AtomicBool::new(unverified.is_some()), 0);
+        let pipe = Arc::new(Pipe::default());
+        let (verified, connection) = oneshot::channel();
+        let is_limited = AtomicBool::new(unverified.is_some());
+        let mut received = 0;
         let mut moving = pin!(stream.carry(&pipe, |len| {
             received += if is_limited.load(Relaxed) { len.max(LEAST_COST) } else { 0 };
             received <= UNVERIFIED_BYTES
@@ -170,7 +181,8 @@ impl Tcp {
         let tunnel = carried_address();
         self.tunnels.open(tunnel, Arc::<Pipe>::clone(&pipe));
         opened(Carrier { tunnel, remote, listens, verified });
-        let ((mut place, limit), mut quic) = (unverified.unzip(), None);
+        let (mut place, limit) = unverified.unzip();
+        let mut quic = None;
         let using = async {
             if let Ok(Ok(connection)) = timeout(limit.unwrap_or(Duration::MAX), connection).await {
                 place = None;

@@ -42,7 +42,9 @@ pub(super) async fn welcome(
 /// Receives the welcome of the peer.
 pub(super) async fn await_welcome(quic: &quinn::Connection) -> Result<Welcome, quinn::ConnectionError> {
     let mut stream = quic.accept_uni().await?;
-    let (mut welcome, mut instance, mut streams) = ([0], [0; 8], [0; 4]);
+    let mut welcome = [0];
+    let mut instance = [0; 8];
+    let mut streams = [0; 4];
     let failed = |e| match e {
         quinn::ReadExactError::ReadError(quinn::ReadError::ConnectionLost(e)) => e,
         _ => quinn::ConnectionError::VersionMismatch,

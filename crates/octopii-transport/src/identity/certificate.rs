@@ -56,7 +56,8 @@ impl Identity {
     /// [`Endpoint::set_identity`](crate::Endpoint::set_identity) installs a renewed certificate. Octopii
     /// cannot revoke external certificates, so use short-lived ones.
     pub fn external(chain: &str, key: &str, roots: &str, rules: NameRules) -> Result<Self, IdentityError> {
-        let (chain, roots) = (certificates(chain)?, certificates(roots)?);
+        let chain = certificates(chain)?;
+        let roots = certificates(roots)?;
         if chain.is_empty() || chain.len() > MAX_CHAIN {
             return Err(IdentityError::Malformed { input: "the node's certificate" });
         }
@@ -65,7 +66,8 @@ impl Identity {
         }
         let key = PrivateKeyDer::from_pem_slice(normalize(key).as_bytes())
             .map_err(|_| IdentityError::Malformed { input: "the private key" })?;
-        let (peer, rights) = (rules.identify(&chain[0])?, rights(&chain[0])?);
+        let peer = rules.identify(&chain[0])?;
+        let rights = rights(&chain[0])?;
         Ok(Self { peer, rights, chain, roots, key: Arc::new(key), rules: Some(Arc::new(rules)) })
     }
 

@@ -38,8 +38,8 @@ impl Identity {
         // webpki reveals the dates only in its errors.
         let chain = self.chain();
         let limit = |seconds| {
-            let (time, usage) =
-                (UnixTime::since_unix_epoch(Duration::from_secs(seconds)), KeyUsage::client_auth());
+            let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
+            let usage = KeyUsage::client_auth();
             match EndEntityCert::try_from(&chain[0])
                 .and_then(|own| own.verify_for_usage(&[], &[], &[], time, usage, None, None).map(drop))
             {
@@ -52,7 +52,8 @@ impl Identity {
     }
 
     fn check_usage(&self, usage: KeyUsage, name: &str) -> Result<(), IdentityError> {
-        let (chain, roots) = (self.chain(), self.root_store()?.roots);
+        let chain = self.chain();
+        let roots = self.root_store()?.roots;
         let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
         let verified = EndEntityCert::try_from(&chain[0]).and_then(|own| {
             own.verify_for_usage(algorithms, &roots, &chain[1..], UnixTime::now(), usage, None, None)

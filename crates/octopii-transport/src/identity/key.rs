@@ -145,7 +145,8 @@ impl IssuedCertificate {
 /// no other node can use the signature.
 pub(super) fn renewal(peer: &PeerIdentity, public_key: &[u8; 32]) -> Vec<u8> {
     let head = b"octopii renew 1".as_slice();
-    let (cluster, node) = (peer.cluster.to_bytes(), peer.node_id.to_le_bytes());
+    let cluster = peer.cluster.to_bytes();
+    let node = peer.node_id.to_le_bytes();
     [head, &cluster, &node, &[peer.role.byte()], public_key].concat()
 }
 

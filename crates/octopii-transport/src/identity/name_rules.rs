@@ -88,7 +88,8 @@ impl Pattern {
     fn new(text: &str, role: PeerRole) -> Result<Self, IdentityError> {
         let wrong = |reason| IdentityError::Pattern { pattern: text.chars().take(200).collect(), reason };
         let is_uri = text.contains("://");
-        let (mut parts, mut rest) = (Vec::new(), text);
+        let mut parts = Vec::new();
+        let mut rest = text;
         while let Some(at) = rest.find(['{', '}']) {
             let (before, placeholder) = rest.split_at(at);
             if !before.is_empty() {
@@ -125,7 +126,9 @@ impl Pattern {
     }
 
     fn matches(&self, name: &str) -> Option<(u64, PeerRole)> {
-        let (mut rest, mut id, mut role) = (name, None, self.role);
+        let mut rest = name;
+        let mut id = None;
+        let mut role = self.role;
         for part in &self.parts {
             // A placeholder ends at the first character that it cannot contain.
             let len = |is_in: fn(u8) -> bool| rest.bytes().take_while(|b| is_in(*b)).count();

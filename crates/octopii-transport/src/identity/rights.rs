@@ -164,7 +164,8 @@ impl Rights {
     /// Fails unless these rights include `right`. The transport checks the end.
     pub fn check(&self, right: Right) -> Result<(), Denied> {
         let Some(limits) = &self.0 else { return Ok(()) };
-        let (has_all_keys, writes) = (self.has_all_keys(), !limits.is_read_only);
+        let has_all_keys = self.has_all_keys();
+        let writes = !limits.is_read_only;
         let has_files = has_all_keys || limits.allows_files;
         match right {
             Right::Connect => Ok(()),

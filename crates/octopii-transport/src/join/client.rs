@@ -118,7 +118,8 @@ pub async fn join_over(
     key: NodeKey,
     timeout: Duration,
 ) -> Result<Identity, JoinError> {
-    let (token, own) = (token.clone(), executor.clone());
+    let token = token.clone();
+    let own = executor.clone();
     let joining = async move { join_on(transport, &own, &token, key, timeout).await };
     executor.run(joining).await.unwrap_or(Err(JoinError::ShuttingDown))
 }
@@ -202,15 +203,17 @@ pub(super) async fn request_certificate(
         let _ = timeout(Duration::from_millis(200), endpoint.wait_idle()).await;
         answer
     };
-    let (config, runtime) = (quinn::EndpointConfig::default, || Arc::new(executor.clone()));
+    let config = quinn::EndpointConfig::default;
+    let runtime = || Arc::new(executor.clone());
     let udp = async {
         let socket = std::net::UdpSocket::bind(local);
         ask(socket.and_then(|socket| quinn::Endpoint::new(config(), None, socket, runtime())), to).await
     };
     let tcp = || async {
-        let (stream, pipe) =
-            (Stream::dial(local, to).await.map_err(|_| unreachable())?, Arc::new(Pipe::default()));
-        let (moving, socket) = (stream.carry(&pipe, |_| true), Arc::new(Adapted(Arc::<Pipe>::clone(&pipe))));
+        let stream = Stream::dial(local, to).await.map_err(|_| unreachable())?;
+        let pipe = Arc::new(Pipe::default());
+        let moving = stream.carry(&pipe, |_| true);
+        let socket = Arc::new(Adapted(Arc::<Pipe>::clone(&pipe)));
         tokio::select! {
             answer = ask(quinn::Endpoint::new_with_abstract_socket(config(), None, socket, runtime()), Pipe::PEER) => answer,
             // The answer can be on its way through QUIC.
@@ -236,7 +239,8 @@ async fn exchange(
     let signature =
         key.sign(&statement(&binding, &secret.verifier(), &key.public())).map_err(JoinError::Identity)?;
     let (send, recv) = connection.open_bi().await.map_err(|e| lost(stream::lost(&e)))?;
-    let (mut send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
+    let mut send = SendStream::new(send);
+    let mut recv = RecvStream::new(recv);
     send.write_frame(&request(secret, &key.public(), &signature, &binding)).await.map_err(lost)?;
     send.finish().map_err(lost)?;
     let frame = recv.read_frame(MAX_RESPONSE).await.map_err(lost)?.unwrap_or_default();

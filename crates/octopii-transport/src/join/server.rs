@@ -142,15 +142,14 @@ impl JoinServer {
         remote: SocketAddr,
     ) -> Result<Result<(), JoinRefusal>, String> {
         let (send, recv) = connection.accept_bi().await.map_err(|e| e.to_string())?;
-        let (mut send, mut recv) = (SendStream::new(send), RecvStream::new(recv));
+        let mut send = SendStream::new(send);
+        let mut recv = RecvStream::new(recv);
         let frame = recv.read_frame(REQUEST).await.map_err(|e| e.to_string())?.unwrap_or_default();
         let binding = binding(connection).ok_or("no keying material")?;
         let outcome = match read_request(&frame, &binding) {
             Some(request) => {
-                let (admission, applicant) = (
-                    Arc::clone(&self.admission),
-                    Applicant { token: request.token, public_key: request.public_key, remote },
-                );
+                let admission = Arc::clone(&self.admission);
+                let applicant = Applicant { token: request.token, public_key: request.public_key, remote };
                 executor.blocking(move || admission.admit(&applicant)).await
             }
             None => Err(JoinRefusal::Unknown),

@@ -32,7 +32,8 @@ pub async fn join_with_ticket_over(
     key: NodeKey,
     timeout: Duration,
 ) -> Result<(Identity, SocketAddr), JoinError> {
-    let (ticket, own) = (ticket.clone(), executor.clone());
+    let ticket = ticket.clone();
+    let own = executor.clone();
     let joining = async move { request_from_all(transport, &own, &ticket, key, timeout).await };
     executor.run(joining).await.unwrap_or(Err(JoinError::ShuttingDown))
 }
@@ -45,11 +46,13 @@ async fn request_from_all(
     limit: Duration,
 ) -> Result<(Identity, SocketAddr), JoinError> {
     let authority = AuthorityPin(ticket.authority.to_vec());
-    let (invitation, key) =
-        (Invitation { secret: ticket.secret.clone(), authority, transport }, Arc::new(key));
+    let invitation = Invitation { secret: ticket.secret.clone(), authority, transport };
+    let key = Arc::new(key);
     let mut requests = JoinSet::new();
     for to in ticket.addresses() {
-        let (executor, invitation, key) = (executor.clone(), invitation.clone(), Arc::clone(&key));
+        let executor = executor.clone();
+        let invitation = invitation.clone();
+        let key = Arc::clone(&key);
         requests.spawn(async move {
             let address = to.to_string();
             let request = request_certificate(&executor, &invitation, &key, to, &address);

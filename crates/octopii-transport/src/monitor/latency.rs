@@ -80,7 +80,8 @@ impl Sampler {
         }
         let begun = Instant::now();
         if self.second.is_none_or(|second| begun.duration_since(second) >= Duration::from_secs(1)) {
-            (self.second, self.selected) = (Some(begun), 0);
+            self.second = Some(begun);
+            self.selected = 0;
         }
         self.selected = self.selected.saturating_add(1);
         let weight = if self.selected > EXACT_PER_SECOND { STRIDE } else { 1 };

@@ -166,9 +166,11 @@ impl Names {
         dialer: &Arc<D>,
         host: &str,
     ) -> Result<Connection, ConnectError> {
-        let (mut dials, mut last) = (JoinSet::new(), ConnectError::EndpointClosed);
+        let mut dials = JoinSet::new();
+        let mut last = ConnectError::EndpointClosed;
         for addr in self.addresses(host).await? {
-            let (pool, dialer) = (Arc::clone(&self.pool), Arc::clone(dialer));
+            let pool = Arc::clone(&self.pool);
+            let dialer = Arc::clone(dialer);
             dials.spawn_on(async move { (addr, pool.redial(&dialer, addr).await) }, self.executor.handle());
         }
         while let Some(Ok((addr, dialled))) = dials.join_next().await {
@@ -197,11 +199,13 @@ impl Names {
         node: Option<NodeId>,
     ) -> Result<(SocketAddr, Connection), ConnectError> {
         let mut last = ConnectError::EndpointClosed;
-        let (mut dials, mut waiting) = (JoinSet::new(), addresses.into_iter());
+        let mut dials = JoinSet::new();
+        let mut waiting = addresses.into_iter();
         let mut next = waiting.next();
         while next.is_some() || !dials.is_empty() {
             if let Some(addr) = next.take() {
-                let (pool, dialer) = (Arc::clone(&self.pool), Arc::clone(dialer));
+                let pool = Arc::clone(&self.pool);
+                let dialer = Arc::clone(dialer);
                 // The pool owns the dial, which continues for other callers if this task is dropped.
                 let dial = async move { (addr, pool.connect(&dialer, addr).await) };
                 dials.spawn_on(dial, self.executor.handle());
@@ -316,7 +320,8 @@ impl Names {
         }
         let (done, outcome) = watch::channel(None);
         name.answer = Answer::LookingUp(outcome.clone());
-        let (names, host) = (Arc::clone(self), host.to_owned());
+        let names = Arc::clone(self);
+        let host = host.to_owned();
         self.executor.spawn(async move {
             let found = timeout(names.connect_timeout, names.look_up(&host))
                 .await
@@ -334,7 +339,8 @@ impl Names {
     async fn look_up(&self, address: &str) -> Result<Vec<SocketAddr>, String> {
         let (host, port) = split(address).ok_or("it is not an address such as host.example.com:4701")?;
         let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(|e| e.to_string())?;
-        let (resolver, host) = (Arc::clone(&self.resolver), host.to_owned());
+        let resolver = Arc::clone(&self.resolver);
+        let host = host.to_owned();
         let found = self.executor.blocking(move || {
             // Held until the thread is done, even if no caller waits any more.
             let _permit = permit;
@@ -391,7 +397,8 @@ const MAX_SHOWN: usize = 255;
 /// as a whole.
 fn in_turn(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let mut ordered: Vec<SocketAddr> = Vec::new();
-    let (mut first, mut other) = (VecDeque::new(), VecDeque::new());
+    let mut first = VecDeque::new();
+    let mut other = VecDeque::new();
     let mut leading = None;
     for addr in found.take(MAX_ANSWER) {
         if *leading.get_or_insert(addr.is_ipv6()) == addr.is_ipv6() {

@@ -136,7 +136,8 @@ impl Turn {
 impl Drop for Turn {
     fn drop(&mut self) {
         BATCH.with_borrow_mut(|batch| {
-            (batch.is_open, batch.header) = (false, None);
+            batch.is_open = false;
+            batch.header = None;
             batch.contents.clear();
         });
     }

@@ -67,8 +67,14 @@ impl Pipe {
     }
 
     fn with(capacity: usize, is_loop: bool) -> Self {
-        let ((arrived, incoming), (outgoing, has_outgoing)) = (mpsc::channel(capacity), Default::default());
-        Self { outgoing, has_outgoing, arrived, incoming: Mutex::new(incoming), is_loop }
+        let (arrived, incoming) = mpsc::channel(capacity);
+        Self {
+            outgoing: Mutex::default(),
+            has_outgoing: Notify::new(),
+            arrived,
+            incoming: Mutex::new(incoming),
+            is_loop,
+        }
     }
 
     /// Returns a future that moves frames until the other side closes the stream, or sends nothing for `silence`.

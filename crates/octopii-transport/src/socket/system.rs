@@ -65,7 +65,8 @@ impl SystemSocket {
                 "the system reports no closed ports, so only timeouts reveal a dead peer: {error}"
             );
         }
-        let (failing, ports) = (Arc::clone(&io), closed_ports.clone());
+        let failing = Arc::clone(&io);
+        let ports = closed_ports.clone();
         let reading_errors = async move {
             let read = || {
                 errors::read(&failing, &ports, None);
@@ -73,7 +74,8 @@ impl SystemSocket {
             };
             failing.async_io(Interest::ERROR, read).await
         };
-        let (reading_errors, is_full) = (Mutex::new(reading_errors.boxed().fuse()), AtomicBool::new(false));
+        let reading_errors = Mutex::new(reading_errors.boxed().fuse());
+        let is_full = AtomicBool::new(false);
         Ok(Self {
             io,
             state,
@@ -212,7 +214,8 @@ mod errors {
     /// Safe code can read only the destination of an entry. Its cause is the pending error of the socket, which the kernel
     /// sets again for each entry. If another thread takes that error first, the report is lost.
     pub(super) fn read(socket: &UdpSocket, closed_ports: &ClosedPorts, mut taken: Option<io::Error>) {
-        let (socket, mut quoted) = (SockRef::from(socket), [MaybeUninit::uninit()]);
+        let socket = SockRef::from(socket);
+        let mut quoted = [MaybeUninit::uninit()];
         while let cause = socket.take_error().ok().flatten().or(taken.take())
             && let Ok((_, destination)) = socket.recv_from_with_flags(&mut quoted, libc::MSG_ERRQUEUE)
         {

@@ -117,7 +117,8 @@ impl Combined {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> io::Result<usize> {
-        let (mut filled, mut busy) = (0, None);
+        let mut filled = 0;
+        let mut busy = None;
         for _ in 0..bufs.len() {
             let (addr, tunnel) = {
                 let mut state = self.tunnels.0.lock();

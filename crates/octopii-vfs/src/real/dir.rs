@@ -85,7 +85,8 @@ impl RealDir {
 
     /// Opens the directory at `path`, which must not be empty.
     fn descend(&self, path: &Path, access: Access, scope: Scope) -> io::Result<OwnedFd> {
-        let (mut at, mut rest) = (None::<OwnedFd>, path.as_os_str().as_bytes());
+        let mut at = None::<OwnedFd>;
+        let mut rest = path.as_os_str().as_bytes();
         loop {
             let from = at.as_ref().map_or(self.fd.as_fd(), AsFd::as_fd);
             let part = |bytes| Path::new(OsStr::from_bytes(bytes));

@@ -116,7 +116,8 @@ impl VfsFile for RealFile {
 
     fn check_private(&self) -> io::Result<()> {
         let metadata = self.0.metadata()?;
-        let (owner, mode) = (metadata.uid(), metadata.mode() & 0o777);
+        let owner = metadata.uid();
+        let mode = metadata.mode() & 0o777;
         // macOS reports the mode 0660 for a pipe without a name, which no other user can open.
         let is_pipe = cfg!(target_os = "macos") && metadata.file_type().is_fifo() && metadata.nlink() == 0;
         let mode = if is_pipe { mode & 0o700 } else { mode };

@@ -69,7 +69,8 @@ pub(super) fn timestamps(modified: Timestamp) -> Timestamps {
 }
 
 pub(super) fn status_of(stat: &Stat) -> Status {
-    let (major, minor) = (major(stat.st_rdev), minor(stat.st_rdev));
+    let major = major(stat.st_rdev);
+    let minor = minor(stat.st_rdev);
     let (kind, special) = match FileType::from_raw_mode(stat.st_mode as RawMode) {
         FileType::RegularFile => (EntryKind::File, None),
         FileType::Directory => (EntryKind::Directory, None),

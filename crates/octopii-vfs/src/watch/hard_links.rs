@@ -36,7 +36,8 @@ impl HardLinks {
         changed: &mut ChangedDirs,
     ) -> io::Result<()> {
         // For each changed file, whether it can have other content with the same size and time.
-        let (noted, mut files) = (std::mem::take(&mut self.noted), BTreeMap::new());
+        let noted = std::mem::take(&mut self.noted);
+        let mut files = BTreeMap::new();
         // A name can be gone before the watcher reads the event of a write through it.
         for path in &noted {
             let below = self.ids.range(path.clone()..).take_while(|(name, _)| name.starts_with(path));
@@ -60,10 +61,12 @@ impl HardLinks {
             self.homes.clear();
             todo.extend(entries(Path::new(""), false));
         }
-        let (mut home, mut searched) = (Arc::<PathBuf>::default(), BTreeSet::new());
+        let mut home = Arc::<PathBuf>::default();
+        let mut searched = BTreeSet::new();
         while let Some((path, is_changed)) = todo.pop() {
             let Ok(found) = dir.status(&path) else { continue };
-            let (id, is_directory) = (found.attributes.id, found.attributes.kind == EntryKind::Directory);
+            let id = found.attributes.id;
+            let is_directory = found.attributes.kind == EntryKind::Directory;
             if path.parent().is_some() && ignored(&path, is_directory) {
                 continue;
             }

@@ -44,8 +44,14 @@ struct WatchedDirs {
 impl Inotify {
     pub(super) fn new(root: &Path, ignored: Ignored) -> io::Result<Self> {
         let inotify = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).map_err(limit_reached)?;
-        let (ids, paths, links, forbidden) = Default::default();
-        let mut dirs = WatchedDirs { root: root.to_owned(), ids, paths, links, forbidden, ignored };
+        let mut dirs = WatchedDirs {
+            root: root.to_owned(),
+            ids: BTreeMap::new(),
+            paths: BTreeMap::new(),
+            links: HardLinks::default(),
+            forbidden: BTreeSet::new(),
+            ignored,
+        };
         dirs.add(&inotify, PathBuf::new())?;
         dirs.links.update(root, &dirs.ignored, &mut ChangedDirs::default())?;
         Ok(Self { inotify, dirs })

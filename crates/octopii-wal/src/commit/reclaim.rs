@@ -142,7 +142,8 @@ impl State {
                 entries.add_bytes(&mut live);
                 let live_bytes = sealed.keys().filter_map(|sequence| live.get(sequence)).sum();
                 let held_bytes = sealed.range(oldest..).map(|(_, bytes)| bytes).sum();
-                let (topic, first_index) = (topic.name.to_string(), topic.first());
+                let first_index = topic.first();
+                let topic = topic.name.to_string();
                 Some((oldest, LaggingTopic { topic, first_index, live_bytes, held_bytes }))
             })
             .collect();

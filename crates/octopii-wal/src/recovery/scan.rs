@@ -90,7 +90,8 @@ impl SegmentFile {
     /// sync covers both. The content behind `range` must be zeroes or obsolete.
     pub(crate) fn rewrite(&self, range: Range<u64>) -> io::Result<()> {
         // Part of the last frame's padding may be missing.
-        let (mut at, end) = (range.start, range.end.min(self.len));
+        let mut at = range.start;
+        let end = range.end.min(self.len);
         while at < end {
             let mut bytes = vec![0; (end - at).min(WINDOW as u64) as usize];
             self.file.read_exact_at(&mut bytes, at)?;
@@ -110,7 +111,8 @@ impl SegmentFile {
 
     /// Fills `range` with zeroes. Skips pages that are already zero: writing to a hole would need disk space.
     pub(crate) fn zero(&self, range: Range<u64>) -> io::Result<()> {
-        let (mut at, end) = (range.start, range.end.min(self.len));
+        let mut at = range.start;
+        let end = range.end.min(self.len);
         while at < end {
             let mut bytes = vec![0; (end - at).min(WINDOW as u64) as usize];
             self.file.read_exact_at(&mut bytes, at)?;

@@ -163,7 +163,8 @@ impl State {
             self.backpressure.waiting_topics += usize::from(is_first);
         }
         self.backpressure.next += 1;
-        let (id, since) = (self.backpressure.next, self.backpressure.admitted);
+        let id = self.backpressure.next;
+        let since = self.backpressure.admitted;
         let batch = WaitingBatch { request: request.clone(), since, waiter };
         self.backpressure.waiting.insert(id, batch);
         id
@@ -272,7 +273,8 @@ impl State {
 
     /// Resets the budget after the queue was cleared. Only granted batches remain charged.
     pub(crate) fn reset_budget(&mut self, to_wake: &mut Vec<Waiter>) {
-        (self.backpressure.used, self.backpressure.is_over_budget) = (0, false);
+        self.backpressure.used = 0;
+        self.backpressure.is_over_budget = false;
         self.topics.values_mut().for_each(|topic| topic.pending = 0);
         let granted: Vec<_> = self.backpressure.granted.values().cloned().collect();
         granted.iter().for_each(|(request, grant)| self.reserve(request, *grant, true));

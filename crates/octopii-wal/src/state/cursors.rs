@@ -96,7 +96,8 @@ impl TopicState {
                 reader.unacknowledged = to - returned;
             }
             reader.skipped += (to - reader.next).saturating_sub(returned);
-            (reader.next, reader.next_written) = (to, to);
+            reader.next = to;
+            reader.next_written = to;
         }
     }
 
@@ -104,7 +105,9 @@ impl TopicState {
     pub(crate) fn seek(&mut self, reader: u64, to: u64) {
         let to = to.clamp(self.first, self.next);
         if let Some(reader) = self.readers.get_mut(&reader) {
-            (reader.next, reader.next_written, reader.unacknowledged) = (to, to, to);
+            reader.next = to;
+            reader.next_written = to;
+            reader.unacknowledged = to;
         }
     }
 

@@ -60,7 +60,8 @@ impl Index {
     pub(crate) fn clip(&mut self, first: u64, next: u64) {
         self.remove(0..first);
         self.remove(next..u64::MAX);
-        (self.first, self.next) = (first, next);
+        self.first = first;
+        self.next = next;
     }
 
     /// Adds the entry `next()`.

@@ -131,7 +131,8 @@ pub fn salvage(
     out: impl AsRef<Path>,
     options: Options,
 ) -> Result<Salvage, SalvageError> {
-    let (dir, out) = (dir.as_ref(), out.as_ref());
+    let dir = dir.as_ref();
+    let out = out.as_ref();
     let vfs = Arc::clone(&options.vfs);
     if vfs.read_dir(out).is_ok_and(|names| !names.is_empty()) {
         return Err(SalvageError::NotEmpty { out: out.to_owned() });

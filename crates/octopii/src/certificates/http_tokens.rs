@@ -43,8 +43,14 @@ pub struct HttpTokenRequest {
 impl Default for HttpTokenRequest {
     fn default() -> Self {
         let ttl = Duration::from_secs(30 * 24 * 3600);
-        let (name, prefixes, releases) = Default::default();
-        Self { name, is_operator: false, ttl, is_read_only: false, prefixes, releases }
+        Self {
+            name: String::new(),
+            is_operator: false,
+            ttl,
+            is_read_only: false,
+            prefixes: Vec::new(),
+            releases: Vec::new(),
+        }
     }
 }
 
@@ -59,7 +65,8 @@ impl HttpTokenRequest {
         token.hash = Digest::of(secret.as_bytes()).0;
         token.name.clone_from(&self.name);
         token.prefixes.clone_from(&self.prefixes);
-        (token.is_operator, token.is_read_only) = (self.is_operator, self.is_read_only);
+        token.is_operator = self.is_operator;
+        token.is_read_only = self.is_read_only;
         // A program may build a prefix from the input of others, which must not become a right to read releases.
         if token.releases().next().is_some() {
             let message = "a prefix that begins with \\0octopii.release= is reserved: use `releases` instead";

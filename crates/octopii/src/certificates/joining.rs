@@ -33,7 +33,9 @@ pub(crate) async fn join_into(
     token: &JoinToken,
     transport: Transport,
 ) -> Result<(), JoinClusterError> {
-    let (own_vfs, own_dir, own_token) = (Arc::clone(vfs), dir.to_owned(), token.clone());
+    let own_vfs = Arc::clone(vfs);
+    let own_dir = dir.to_owned();
+    let own_token = token.clone();
     let prepared = executor.blocking(move || prepare(&*own_vfs, &own_dir, &own_token)).await?;
     let Some(Prepared { key, current, _lock }) = prepared else { return Ok(()) };
     let joined =
@@ -56,7 +58,8 @@ pub(crate) async fn join_into(
         }
         joined => joined?,
     };
-    let (vfs, dir) = (Arc::clone(vfs), dir.to_owned());
+    let vfs = Arc::clone(vfs);
+    let dir = dir.to_owned();
     // The write holds the lock until it has ended, even if this future is dropped. The next start writes to
     // the same file.
     let finishing = move || {

@@ -154,11 +154,13 @@ impl Rotation {
         // authority that this node trusts can have signed the certificate.
         let identity = inner.endpoint.identity().renewed(key, certified)?;
         inner.sign_revocations_again().await?;
-        let (rotation, vfs) = (Arc::clone(&self.0), Arc::clone(&inner.vfs));
+        let rotation = Arc::clone(&self.0);
+        let vfs = Arc::clone(&inner.vfs);
         // A separate task holds the lock and completes the change. Otherwise the key on disk could differ
         // from the key in use, or a second change could write to the same file.
         let changing = async move {
-            let (path, stored) = (path, identity.clone());
+            let path = path;
+            let stored = identity.clone();
             let lease = rotation.lease.clone();
             let writing = move || {
                 let _lease = lease.begin_write().map_err(|source| io_error(&path, source))?;
@@ -181,7 +183,8 @@ impl Rotation {
     pub(crate) async fn reload(&self) -> Result<bool, RotateError> {
         let inner = &*self.0;
         let _change_lock = inner.changing.lock().await;
-        let (location, vfs) = (inner.location.clone(), Arc::clone(&inner.vfs));
+        let location = inner.location.clone();
+        let vfs = Arc::clone(&inner.vfs);
         let identity = inner.endpoint.executor().blocking(move || location.read(&*vfs)).await?;
         let changed = identity.to_pem() != inner.endpoint.identity().to_pem();
         if changed {
@@ -206,7 +209,8 @@ impl Rotation {
 impl Inner {
     /// Checks that this node can continue its work with `next`.
     fn check_successor(&self, next: &Identity) -> Result<(), IdentityError> {
-        let (own, next_hash) = (self.endpoint.identity().peer(), RevocationSubject::Certificate(next.hash()));
+        let own = self.endpoint.identity().peer();
+        let next_hash = RevocationSubject::Certificate(next.hash());
         if (next.node_id(), next.cluster()) != (own.node_id, own.cluster) {
             Err(IdentityError::AnotherNode { found: next.node_id(), expected: own.node_id })
         } else if own.role == PeerRole::Member && next.role() != own.role {

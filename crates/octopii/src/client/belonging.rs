@@ -79,7 +79,8 @@ impl Client {
 
     /// Waits while a node is starting. For requests to a node that the caller has chosen, whose cluster does not matter.
     pub(super) async fn wait_for_start(&self, node: &Connection, end: Instant) -> Result<(), Status> {
-        let (id, instance) = (node.peer().node_id, node.instance());
+        let id = node.peer().node_id;
+        let instance = node.instance();
         if instance.is_none() || self.belonging.lock().started.get(&id) != instance.as_ref() {
             Box::pin(self.formation_of(node, end)).await?;
             self.belonging.lock().started.extend(instance.map(|instance| (id, instance)));
@@ -112,7 +113,8 @@ impl Client {
     }
 
     async fn accept(&self, connection: &Connection, end: Instant, is_for_issuer: bool) -> Result<(), Status> {
-        let (node, addr) = (connection.peer().node_id, connection.remote_addr());
+        let node = connection.peer().node_id;
+        let addr = connection.remote_addr();
         let refuse = |code, why| Err(Status::new(code, format!("node {node} at {addr} {why}")).nested());
         let is_doubtful = |found: &Formation| {
             let own = self.belonging.lock();
@@ -176,7 +178,8 @@ impl Client {
     /// Returns whether a node besides `doubtful` is in this client's cluster. Before the client has one, any cluster
     /// counts that is more than a new, single node.
     async fn other_member_answers(&self, doubtful: SocketAddr) -> bool {
-        let (patience, own) = (SEARCH.min(self.timeout / 3), self.belonging.lock().id);
+        let patience = SEARCH.min(self.timeout / 3);
+        let own = self.belonging.lock().id;
         let end = self.executor().deadline(patience);
         let is_member = move |addr: SocketAddr| async move {
             let node = connect_to_member(&self.endpoint, addr).await.ok()?;

@@ -72,7 +72,8 @@ impl Client {
         match response.split_last() {
             Some((&APPLIED, rest)) if rest.len() >= 8 => {
                 let (reply, mut position) = rest.split_at(rest.len() - 8);
-                let (index, expires) = (position.get_u64_le(), self.executor().deadline(POSITION_LIFETIME));
+                let index = position.get_u64_le();
+                let expires = self.executor().deadline(POSITION_LIFETIME);
                 // A node that lags behind knows no later entry.
                 if index > seen {
                     *self.position.lock() = Some(Position { index: Some(index), expires });

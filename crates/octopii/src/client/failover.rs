@@ -215,7 +215,8 @@ enum Dialled {
 
 impl<'a> MemberConnections<'a> {
     pub(super) fn new(client: &'a Client, end: Instant) -> Self {
-        let (nodes, dialing) = (client.in_order(), FuturesUnordered::new());
+        let nodes = client.in_order();
+        let dialing = FuturesUnordered::new();
         Self {
             client,
             waiting: nodes.clone(),
@@ -270,7 +271,8 @@ impl<'a> MemberConnections<'a> {
 
     /// Returns the next connection, or `None` if there is no other node. Cancel-safe.
     pub(super) async fn next(&mut self) -> Option<(Address, Connection)> {
-        let (endpoint, executor) = (&self.client.endpoint, self.client.endpoint.executor());
+        let endpoint = &self.client.endpoint;
+        let executor = self.client.endpoint.executor();
         if self.dialing.is_empty() {
             self.dial();
         }

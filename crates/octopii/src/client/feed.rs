@@ -44,7 +44,8 @@ impl Source for Members {
         node: &Address,
         mut requests: BoxStream<'static, Request>,
     ) -> BoxStream<'static, Result<Update, Status>> {
-        let (client, node) = (self.0.clone(), node.clone());
+        let client = self.0.clone();
+        let node = node.clone();
         let opening = async move {
             let end = client.executor().deadline(client.timeout);
             let connecting = client.executor().timeout(client.timeout, client.connect(&node, end, false));

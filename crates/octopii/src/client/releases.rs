@@ -67,8 +67,9 @@ impl Client {
         is_local: fn(&Status) -> bool,
         attempt: impl Fn(SocketAddr) -> F,
     ) -> Result<T, Status> {
-        let (mut own, mut others, mut cause) =
-            (MemberConnections::new(self, self.executor().deadline(self.timeout)), None, None);
+        let mut own = MemberConnections::new(self, self.executor().deadline(self.timeout));
+        let mut others = None;
+        let mut cause = None;
         // The first lasting error explains most, and otherwise the latest one.
         let note = |cause: &mut Option<Status>, error| {
             *cause = cause.take().filter(|it| !is_transient(it)).or(Some(error));
@@ -151,7 +152,8 @@ impl Client {
                 }
                 Ok(shelf.knowing(expectation.close()))
             };
-            let (at, depth) = (place.clone(), if how.keeps_added { Depth::Listed } else { Depth::Full });
+            let at = place.clone();
+            let depth = if how.keeps_added { Depth::Listed } else { Depth::Full };
             let install = move |shelf: &Shelf| {
                 shelf.verify(&at, &content, depth).and_then(|()| shelf.install(&at, version))
             };

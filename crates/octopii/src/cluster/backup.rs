@@ -170,8 +170,8 @@ impl Recovery {
     /// `releases_dir` is the setting `releases.dir` of the node, if it has one. This reads no content, so the node can still
     /// find damaged copies after its start.
     pub fn missing_versions(&self, releases_dir: Option<&Path>) -> Result<Vec<(String, u64)>, RestoreError> {
-        let (root, mut missing) =
-            (releases_dir.map_or_else(|| self.dir.join("releases"), Path::to_owned), Vec::new());
+        let root = releases_dir.map_or_else(|| self.dir.join("releases"), Path::to_owned);
+        let mut missing = Vec::new();
         for record in surviving_releases(&self.wal, &self.dir.join("state"))? {
             for (number, version) in record.versions {
                 let is_held = RealVfs.metadata(&root.join(&record.name).join(installed(number))).is_ok();

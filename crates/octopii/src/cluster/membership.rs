@@ -27,7 +27,8 @@ impl OctopiiNode {
     /// The members store the [advertised](crate::Settings::advertise) address of the node, or else the IP address that
     /// it calls from.
     pub async fn join_cluster(&self, members: &[Address], replaces: Option<NodeId>) -> Result<bool, Status> {
-        let (consensus, id) = (self.consensus()?, self.node_id());
+        let consensus = self.consensus()?;
+        let id = self.node_id();
         // A removed node still has a membership, and must not return.
         if consensus.status().members.is_empty() {
             self.retry(|| self.ask_to_be_added(members, replaces)).await?;
@@ -101,8 +102,8 @@ impl OctopiiNode {
     }
 
     async fn ask_to_be_added(&self, members: &[Address], replaces: Option<NodeId>) -> Result<(), Status> {
-        let (caller, timeout) =
-            ((&self.parts.endpoint, self.rpc()), self.parts.config.raft.request_timeout.saturating_mul(2));
+        let caller = (&self.parts.endpoint, self.rpc());
+        let timeout = self.parts.config.raft.request_timeout.saturating_mul(2);
         if let Some(old) = replaces {
             let cluster: NodeStatus = ask_any_member(caller, members, STATUS, &(), timeout).await?;
             if cluster.members.iter().all(|member| member.id != old) {

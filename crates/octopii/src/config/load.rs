@@ -80,10 +80,12 @@ pub(super) fn combine(
             None => in_file((e.span().unwrap_or_default(), e.message().to_owned())),
         }
     })?;
-    let (mut draft, mut entries) = (Draft::default(), Vec::new());
+    let mut draft = Draft::default();
+    let mut entries = Vec::new();
     collect(file.get_ref(), "", &mut entries).map_err(in_file)?;
     for name in ALIASES.iter().map(|(alias, _)| *alias).chain(KEYS.iter().map(|key| key.name)) {
-        let (key, name) = (position(name), Key::variable(name));
+        let key = position(name);
+        let name = Key::variable(name);
         // Templates of services leave unused variables empty.
         if let Some((key, value)) = key.zip(variable(&name).filter(|value| !value.is_empty())) {
             let value = value.into_string().map_err(|_| invalid(&name, "it is not UTF-8".to_owned()))?;
@@ -126,7 +128,8 @@ fn collect(
     entries: &mut Vec<Entry>,
 ) -> Result<(), (Range<usize>, String)> {
     for (field, value) in table {
-        let (name, span) = (format!("{prefix}{}", field.get_ref()), field.span());
+        let name = format!("{prefix}{}", field.get_ref());
+        let span = field.span();
         let inside = format!("{name}.");
         let is_table = KEYS.iter().any(|key| key.name.starts_with(&inside));
         match (position(&name), value.get_ref()) {

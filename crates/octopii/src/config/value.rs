@@ -77,7 +77,9 @@ fn has_plain_numbers(text: &str) -> bool {
 #[cfg(any(test, feature = "fuzzing"))]
 #[cfg_attr(not(feature = "fuzzing"), expect(unreachable_pub, reason = "only the feature exports it"))]
 pub fn parse_values(text: &str) -> usize {
-    let (time, size, padded) = (parse_duration(text), parse_size(text), format!(" {text}\r\n"));
+    let time = parse_duration(text);
+    let size = parse_size(text);
+    let padded = format!(" {text}\r\n");
     assert_eq!((parse_duration(&padded), parse_size(&padded)), (time, size), "{text:?}");
     if let Some(time) = time.filter(|time| time.subsec_nanos() == 0) {
         assert_eq!(parse_duration(&time.as_secs().to_string()), Some(time), "{text:?}");

@@ -106,7 +106,8 @@ impl Expectation {
 
     /// Returns the path of a file in a dry run, and whether it already has this content. Blocks.
     pub(super) fn compare(&self, size: u64, digest: Digest) -> Result<(PathBuf, bool), Refusal> {
-        let (Expected { to, plan, .. }, vfs) = (&*self.expected, &self.arrivals.vfs);
+        let Expected { to, plan, .. } = &*self.expected;
+        let vfs = &self.arrivals.vfs;
         let (dir, name) = to.split(plan, |path| self.arrivals.is_directory(path));
         let path = dir.join(name);
         let Ok(found) = vfs.metadata(&path) else { return Ok((path, false)) };
@@ -144,8 +145,12 @@ impl Arrivals {
         history: &Arc<History>,
         digest: Option<Digest>,
     ) -> Expectation {
-        let (id, state, history) = (TransferId::random(), watch::Sender::default(), Arc::clone(history));
-        let (to, plan, is_corrected) = (to.clone(), plan.clone(), AtomicBool::new(false));
+        let id = TransferId::random();
+        let state = watch::Sender::default();
+        let history = Arc::clone(history);
+        let to = to.clone();
+        let plan = plan.clone();
+        let is_corrected = AtomicBool::new(false);
         let expected = Arc::new(Expected { from, to, plan, history, digest, state, is_corrected });
         self.expected.lock().insert(id, Arc::clone(&expected));
         Expectation { id, expected, arrivals: self.clone() }
@@ -289,9 +294,11 @@ impl TreePolicy for Arrivals {
             && self.vfs.metadata(&dir).is_err()
             && let (Some(parent), Some(missing)) = (dir.parent(), dir.file_name())
         {
-            (dir, name) = (Path::new(".").join(parent), missing.to_owned());
+            name = missing.to_owned();
+            dir = Path::new(".").join(parent);
         }
-        let (links, delete) = (plan.links(), plan.delete());
+        let links = plan.links();
+        let delete = plan.delete();
         Ok(TreeDestination { existing, links, delete, ..TreeDestination::new(dir, name) })
     }
 
@@ -299,7 +306,8 @@ impl TreePolicy for Arrivals {
         let mut terms = TreeTerms::default();
         match self.find(offer.id, &offer.peer).as_deref() {
             Some(Expected { plan, history, .. }) => {
-                (terms.exclude, terms.refuses_empty_source) = (plan.exclude().clone(), !plan.force());
+                terms.exclude = plan.exclude().clone();
+                terms.refuses_empty_source = !plan.force();
                 terms.link_dest.clone_from(plan.link_dest());
                 terms.max_delete = plan.max_delete().map(|most| most.saturating_sub(history.lock().removed));
             }
@@ -307,7 +315,8 @@ impl TreePolicy for Arrivals {
             None => terms.max_delete = Some(0),
         }
         terms.refuses_archive = !TreePolicy::is_privileged(self, offer);
-        (terms.reports_dry_run, terms.uses_empty_directory) = (true, true);
+        terms.reports_dry_run = true;
+        terms.uses_empty_directory = true;
         terms
     }
 
@@ -336,15 +345,18 @@ impl TreePolicy for Arrivals {
     fn received(&self, received: ReceivedTree) {
         let ReceivedTree { offer, mut path, mut report } = received;
         let Some(expected) = self.find(offer.id, &offer.peer) else { return };
-        let (totals, (dir, name)) = (*expected.history.lock(), expected.to.split(&expected.plan, |_| false));
+        let totals = *expected.history.lock();
+        let (dir, name) = expected.to.split(&expected.plan, |_| false);
         if offer.dry_run && !self.is_directory(&dir) {
-            (path, report.name) = (dir.join(&name), name.into());
+            path = dir.join(&name);
+            report.name = name.into();
         }
         report.retries = totals.interruptions;
         report.stored_before = totals.stored.saturating_sub(report.stored);
         report.stored_bytes_before = totals.stored_bytes.saturating_sub(report.stored_bytes);
         report.removed_before = totals.removed.saturating_sub(report.removed);
-        let (digest, bytes) = (report.manifest, report.stored_bytes);
+        let digest = report.manifest;
+        let bytes = report.stored_bytes;
         expected.advance(ArrivalState::Stored(Arrived { path, digest, bytes, tree: Some(Box::new(report)) }));
     }
 

@@ -63,7 +63,8 @@ pub(crate) struct PullOptions {
 
 impl PullRequest {
     pub(super) fn new(id: TransferId, content: Requested, plan: &TransferPlan) -> Self {
-        let (compress, rate_limit) = (plan.compress(), plan.rate_limit().map(NonZeroU64::get));
+        let compress = plan.compress();
+        let rate_limit = plan.rate_limit().map(NonZeroU64::get);
         let options = PullOptions {
             no_resume: !plan.resume(),
             checksum: plan.checksum(),
@@ -81,7 +82,8 @@ impl PullRequest {
 
     /// Returns the plan of the transfer that answers the request.
     pub(super) fn to_plan(&self) -> Result<TransferPlan, Status> {
-        let (Self { fetch, options }, mut plan) = (self, TransferPlan::push());
+        let Self { fetch, options } = self;
+        let mut plan = TransferPlan::push();
         let mut exclude = parse_patterns(&options.exclude)?;
         if let Some(selected) = &options.selected {
             exclude.select(selected.to_paths()?);
@@ -200,7 +202,8 @@ impl Summary {
             let path = ByteBuf::from(&path[..path.len().min(MAX_PATH)]);
             (path, entry.error.reason.to_u16(), entry.error.message.chars().take(MAX_MESSAGE).collect())
         });
-        let (sent_bytes, resumed_bytes) = (receipt.sent_bytes, receipt.resumed);
+        let sent_bytes = receipt.sent_bytes;
+        let resumed_bytes = receipt.resumed;
         Self { sent_bytes, resumed_bytes, failed, omitted, failures: failures.collect() }
     }
 
@@ -212,8 +215,8 @@ impl Summary {
             report.omitted = report.failures.iter().filter(|entry| is_omitted(entry)).count() as u64;
             return;
         };
-        (report.sent_bytes, report.resumed_bytes) =
-            (summary.sent_bytes, summary.resumed_bytes.min(report.stored_bytes));
+        report.sent_bytes = summary.sent_bytes;
+        report.resumed_bytes = summary.resumed_bytes.min(report.stored_bytes);
         // Some failures have no entry in the manifest.
         let mut unlisted = summary.failed.saturating_sub(report.failed);
         report.failed += unlisted;

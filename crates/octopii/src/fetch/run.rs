@@ -85,7 +85,9 @@ impl Fetch {
 
     /// Fetches from one peer, with retries.
     async fn ask(&self, address: &Address) -> Result<Fetched, FetchError> {
-        let (history, mut retry, mut best) = (Arc::default(), Retry::new(self.plan.retries()), 0);
+        let history = Arc::default();
+        let mut retry = Retry::new(self.plan.retries());
+        let mut best = 0;
         loop {
             let mut reports = Reports::default();
             let error = match Box::pin(self.attempt(address, &history, &mut reports)).await {
@@ -106,7 +108,8 @@ impl Fetch {
         history: &Arc<History>,
         reports: &mut Reports,
     ) -> Result<Fetched, FetchError> {
-        let (executor, started) = (self.executor(), self.executor().now());
+        let executor = self.executor();
+        let started = self.executor().now();
         let (peer, node_id) = self.node.connect(address).await?;
         let digest = match &self.content {
             Requested::Path(_) => None,
@@ -127,7 +130,8 @@ impl Fetch {
                     _ => expectation.report_corrected(peer, &path),
                 }
             }
-            let (resumed, duration) = (if is_equal { bytes } else { 0 }, started.elapsed());
+            let resumed = if is_equal { bytes } else { 0 };
+            let duration = started.elapsed();
             return Ok(Fetched { path, peer, digest, bytes, resumed, duration, tree: None });
         }
         let mut state = expectation.state();
@@ -201,7 +205,8 @@ impl Fetch {
                 PullEvent::Sent(summary) => reports.summary = Some(summary),
                 PullEvent::WouldSend(size, digest) => reports.would_send = Some((size, Digest(digest))),
                 PullEvent::Progress(progress) => {
-                    (reports.latest, reports.verified) = (progress, reports.verified.max(progress.verified));
+                    reports.latest = progress;
+                    reports.verified = reports.verified.max(progress.verified);
                     self.plan.report_progress(|| progress.of_peer(peer));
                 }
             }

@@ -74,9 +74,11 @@ pub(crate) trait Direction {
 /// Transfers the whole directory and then its changes, until a failure is final or nobody reads the events.
 pub(crate) async fn keep_in_sync<D: Direction>(mut direction: D, events: mpsc::Sender<D::Event>) {
     // `incomplete` has the directories with failed entries. They are due again at `retry_at`.
-    let (mut due, mut incomplete, mut retry_at) =
-        (ChangedDirs::all(), ChangedDirs::default(), Instant::now());
-    let (mut retries, mut interruptions) = (0_u32, 0_u32);
+    let mut due = ChangedDirs::all();
+    let mut incomplete = ChangedDirs::default();
+    let mut retry_at = Instant::now();
+    let mut retries = 0_u32;
+    let mut interruptions = 0_u32;
     // The failed entries and `in_sync` of the latest event.
     let mut reported = None;
     loop {
@@ -94,7 +96,9 @@ pub(crate) async fn keep_in_sync<D: Direction>(mut direction: D, events: mpsc::S
                         if interruptions == 0 && events.send(event).await.is_err() {
                             return;
                         }
-                        (interruptions, retries, reported) = (interruptions.saturating_add(1), 0, None);
+                        interruptions = interruptions.saturating_add(1);
+                        retries = 0;
+                        reported = None;
                         sleep(D::BACKOFF.jittered(interruptions)).await;
                     }
                     // An error means that nobody reads the event.

@@ -135,7 +135,8 @@ impl Direction for Pull {
             }
             Err(error) => error,
         };
-        (self.call, self.reported) = (None, Ok(ChangedDirs::default()));
+        self.call = None;
+        self.reported = Ok(ChangedDirs::default());
         let can_pass = match &error {
             FetchError::Connect(e) => TransferError::Connect(e.clone()).is_retryable(),
             error => error.is_interruption(),

@@ -96,7 +96,8 @@ impl WatchedDir {
     /// Adds the changes in the directory to all `unsent`. Reports errors with `fail`, and continues when the
     /// directory can be watched again. Everything counts as changed then.
     pub(crate) async fn watch(&self, unsent: &[impl AsRef<Unsent>], fail: impl Fn(io::Error)) -> Infallible {
-        let (mut failures, mut missed) = (0, ChangedDirs::all());
+        let mut failures = 0;
+        let mut missed = ChangedDirs::all();
         loop {
             let watched = self.watch_until_lost(unsent, &missed, &mut failures).await;
             // Without events, only the content shows whether a file was replaced.
@@ -118,7 +119,8 @@ impl WatchedDir {
         missed: &ChangedDirs,
         failures: &mut u32,
     ) -> io::Result<()> {
-        let (path, exclude) = (self.path.clone(), self.exclude.clone());
+        let path = self.path.clone();
+        let exclude = self.exclude.clone();
         let open = move || {
             // Read first, so that the check below detects a replacement in between.
             let id = id_of(&path)?;

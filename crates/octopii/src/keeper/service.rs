@@ -49,7 +49,8 @@ impl Keeper {
     }
 
     pub(crate) async fn view(&self, Read { name, known, has_followers }: Read) -> Result<View, Status> {
-        let (consensus, name) = (&self.consensus, name.as_deref());
+        let consensus = &self.consensus;
+        let name = name.as_deref();
         name.map(check_name).transpose().map_err(|why| Status::new(Code::InvalidArgument, why))?;
         let mut changes = consensus.release_changes();
         let waiting = async {
@@ -93,15 +94,16 @@ impl Keeper {
             Work::Send(_) => context.rights.check_release(&name, false)?,
             Work::Upload | Work::Verify => require_publisher(&context, &name)?,
         }
-        let (node, (_, mut record)) = (self.consensus.node_id(), self.read(&name).await?);
+        let node = self.consensus.node_id();
+        let (_, mut record) = self.read(&name).await?;
         let gone = || Status::new(Code::NotFound, format!("version {version} of {name} no longer exists"));
         let known = record.versions.remove(&version).ok_or_else(gone)?;
         match work {
             Work::Upload if known.is_committed || !known.holders.is_empty() => Ok(done()),
             Work::Upload => {
                 let opening = self.shelves.read().await;
-                let (shelf, from) =
-                    (self.shelf(&name).await?, (label(&name, version, true), context.peer.node_id));
+                let shelf = self.shelf(&name).await?;
+                let from = (label(&name, version, true), context.peer.node_id);
                 // The publisher can have left between the end of an upload and its record.
                 let is_adopted = move |shelf: &Shelf| match shelf.has(version) {
                     true if shelf.adopt(version, &known.content, Depth::Full).is_ok() => Ok(true),

@@ -50,8 +50,10 @@ struct Caller {
 impl Keeper {
     /// Adds the caller to the next batch.
     pub(super) fn send(self: Arc<Self>, request: Request, content: Content, context: &Context) -> Steps {
-        let ((sent, result), progress) = (oneshot::channel(), Arc::<Mutex<_>>::default());
-        let (addr, is_member) = (context.remote_addr, context.peer.role == PeerRole::Member);
+        let (sent, result) = oneshot::channel();
+        let progress = Arc::<Mutex<_>>::default();
+        let addr = context.remote_addr;
+        let is_member = context.peer.role == PeerRole::Member;
         let mut callers = self.callers.0.lock();
         let waiting = callers.entry(request.clone()).or_insert_with(|| {
             self.endpoint.executor().spawn(Arc::clone(&self).gather(request, content));

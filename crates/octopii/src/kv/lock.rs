@@ -88,7 +88,8 @@ impl Kv {
         wait: Duration,
         stop: impl Future<Output = ()>,
     ) -> Result<Option<u64>, Status> {
-        let (end, waits) = (self.executor().deadline(wait), !wait.is_zero());
+        let end = self.executor().deadline(wait);
+        let waits = !wait.is_zero();
         let leave = LockCommand::Leave { name: name.to_owned(), lease };
         let departure = waits.then(|| Departure::new(self, leave.encode()));
         let reply = self.acquire(name, lease, waits).await?;
@@ -133,7 +134,8 @@ impl Kv {
         wait: Option<Duration>,
     ) -> Result<Option<Lock>, Status> {
         let end = wait.map(|wait| self.executor().deadline(wait));
-        let (mut is_patient, mut has_warned) = (wait.is_some(), false);
+        let mut is_patient = wait.is_some();
+        let mut has_warned = false;
         loop {
             let waits = wait != Some(Duration::ZERO);
             let patience = if waits { self.time_until(end).max(LAST_ATTEMPT) } else { Duration::MAX };
@@ -187,7 +189,8 @@ impl Kv {
             }
         };
         if lease.ttl < ttl {
-            let (asked, id) = (self.executor().now(), lease.id());
+            let asked = self.executor().now();
+            let id = lease.id();
             let reply =
                 self.ask_queue(&LockCommand::Prolong { name: name.to_owned(), lease: id, ttl }).await?;
             if reply.is_none_or(|reply| reply.state != LockState::Held { token }) {
@@ -210,7 +213,8 @@ impl Kv {
 
     fn hold(&self, name: &str, token: u64, lease: Lease) -> Lock {
         let (held, is_held) = watch::channel(());
-        let (kv, key) = (self.clone(), key_of(name));
+        let kv = self.clone();
+        let key = key_of(name);
         self.executor().spawn(async move {
             tokio::select! {
                 biased;

@@ -35,7 +35,9 @@ impl Kv {
         ttl: Duration,
         waits: bool,
     ) -> Result<Option<Candidate>, Status> {
-        let (kv, name, closing) = (self.clone(), name.to_owned(), self.delay_close());
+        let kv = self.clone();
+        let name = name.to_owned();
+        let closing = self.delay_close();
         // The task outlives a caller that gives up, so that it can revoke the lease.
         let entering = self.executor().spawn(async move { (kv.enter_now(name, ttl, waits).await, closing) });
         entering.await.map_or_else(|_| Err(unavailable("the runtime has shut down")), |(entered, _)| entered)
@@ -195,7 +197,8 @@ impl Departure {
 impl Drop for Departure {
     fn drop(&mut self) {
         let Some(command) = self.command.take() else { return };
-        let (kv, closing) = (self.kv.clone(), (self.kv.delay_close(), self.releasable.take()));
+        let kv = self.kv.clone();
+        let closing = (self.kv.delay_close(), self.releasable.take());
         self.kv.executor().spawn(async move {
             if let Err(status) = kv.propose_encoded(command).await {
                 tracing::debug!(

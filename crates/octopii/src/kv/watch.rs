@@ -146,13 +146,17 @@ impl Cursor {
             Delivery::Changes(changes) => return Ok(changes),
             Delivery::Interrupted(status) => return Err(WatchError::Interrupted(status)),
             Delivery::Ended(End::Compacted { first }) => return Err(WatchError::Compacted { first }),
-            Delivery::Ended(End::Poll { from }) => (self.from, self.subscriber) = (from, None),
+            Delivery::Ended(End::Poll { from }) => {
+                self.from = from;
+                self.subscriber = None;
+            }
             Delivery::Ended(End::Refused { from, was_accepted, status }) => {
                 if !was_accepted && !self.has_started {
                     return Err(WatchError::Refused(status));
                 }
                 Box::pin(self.kv.executor().sleep(PAUSE_WHEN_FULL)).await;
-                (self.from, self.has_started) = (from, true);
+                self.from = from;
+                self.has_started = true;
                 self.subscribe();
                 return Err(WatchError::Interrupted(status));
             }
@@ -164,7 +168,8 @@ impl Cursor {
     async fn poll(&mut self) -> Result<Vec<Arc<KvChange>>, WatchError> {
         match self.kv.poll_changes(&self.keys, self.from).await.map_err(WatchError::from) {
             Ok(KvReply { revision, response: KvResponse::Changes { changes, next } }) => {
-                (self.from, self.has_started) = (next, true);
+                self.from = next;
+                self.has_started = true;
                 if next > revision {
                     self.subscribe();
                 }

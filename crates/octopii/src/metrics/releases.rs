@@ -36,7 +36,8 @@ pub struct ReleaseMetrics {
 pub(super) async fn read(consensus: &Consensus) -> Result<Vec<ReleaseMetrics>, ConsensusError> {
     let members = consensus.status().members;
     let voters: BTreeSet<_> = members.iter().filter(|it| it.voter).map(|it| it.id).collect();
-    let (own, mut all) = (consensus.node_id(), Vec::new());
+    let own = consensus.node_id();
+    let mut all = Vec::new();
     for record in consensus.stored_releases(None).await?.1 {
         let mut release = ReleaseMetrics { name: record.name, current: record.head, ..Default::default() };
         for version in record.versions.values().filter(|it| it.is_committed) {

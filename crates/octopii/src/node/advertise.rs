@@ -34,7 +34,8 @@ impl Advertiser {
     }
 
     async fn move_here(&self) -> Result<(), Status> {
-        let (id, status) = (self.consensus.node_id(), self.consensus.status());
+        let id = self.consensus.node_id();
+        let status = self.consensus.status();
         let (own, others): (Vec<_>, Vec<_>) = status.members.into_iter().partition(|member| member.id == id);
         if own.iter().all(|member| member.addr == self.addr)
             || matches!(status.role, Role::Removed | Role::Stopped)

@@ -61,7 +61,8 @@ impl NodeBuilder {
 }
 
 async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<OctopiiNode, StartError> {
-    let (executor, members_given) = (runtime.executor(), !builder.config.members.is_empty());
+    let executor = runtime.executor();
+    let members_given = !builder.config.members.is_empty();
     let (disk, shares) = prepare(executor, &mut builder).await?;
     let NodeBuilder { settings, router, state_machine, policies, vfs, network, takes_any_order, .. } =
         builder;
@@ -83,7 +84,8 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
     let listens = endpoint.local_addr();
     // An address at which no member reaches this node must not be used again at the next start.
     if consensus.as_ref().is_none_or(|own| unreachable_member_address(own, listens, advertised).is_none()) {
-        let (vfs, config) = (Arc::clone(&vfs), config.clone());
+        let vfs = Arc::clone(&vfs);
+        let config = config.clone();
         let recording = move || {
             data_dir.record_start(&*vfs, &config, listens.port());
             data_dir
@@ -114,7 +116,8 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
     let must_wait = members.len() == 1 && !uses_local_authority(&config);
     let timeout = config.raft.request_timeout.saturating_mul(2);
     let advertiser = advertised.cloned().zip(consensus.clone()).map(|(addr, consensus)| {
-        let (endpoint, rpc) = (endpoint.clone(), rpc.clone());
+        let endpoint = endpoint.clone();
+        let rpc = rpc.clone();
         Advertiser { addr, consensus, endpoint, rpc, timeout }
     });
     let (begin, joining, joined) =
@@ -160,7 +163,8 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
 
 /// Checks the options, redeems a join token, and opens the shared paths and the data directory.
 async fn prepare(executor: &Executor, builder: &mut NodeBuilder) -> Result<(DiskState, Shares), StartError> {
-    let (config, settings) = (builder.config.clone(), builder.settings.clone());
+    let config = builder.config.clone();
+    let settings = builder.settings.clone();
     // These checks come first, so that an error costs neither the token nor the data directory.
     if let Some(id) =
         config.node_id.filter(|id| !config.members.is_empty() && !config.members.contains_key(id))
@@ -175,7 +179,8 @@ async fn prepare(executor: &Executor, builder: &mut NodeBuilder) -> Result<(Disk
     let options = settings.endpoint.apply(config.profile_options()).map_err(BindError::InvalidOption)?;
     let NetworkInterfaces { socket, rng_seed, resolver, admission, .. } = builder.network.clone();
     let options = EndpointOptions { socket, rng_seed, resolver, admission, ..options };
-    let (vfs, shared) = (Arc::clone(&builder.vfs), std::mem::take(&mut builder.shared));
+    let vfs = Arc::clone(&builder.vfs);
+    let shared = std::mem::take(&mut builder.shared);
     let shares = executor.blocking(move || Shares::open(&vfs, shared)).await;
     let shares = shares.map_err(|(path, reason)| StartError::Share { path, reason })?;
     if let IdentitySource::Token(token) = &config.identity {
@@ -184,7 +189,8 @@ async fn prepare(executor: &Executor, builder: &mut NodeBuilder) -> Result<(Disk
         }
         join_into(executor, &builder.vfs, &config.data_dir, token, settings.endpoint.transport).await?;
     }
-    let (vfs, simulated) = (Arc::clone(&builder.vfs), executor.is_simulated());
+    let vfs = Arc::clone(&builder.vfs);
+    let simulated = executor.is_simulated();
     Ok((executor.blocking(move || open_disk(&vfs, config, &settings, options, simulated)).await?, shares))
 }
 
@@ -226,7 +232,8 @@ fn start_transfers(
         options.state_dir.get_or_insert_with(|| data_dir.path.join("transfers"));
     }
     let transfer = Transfer::start(endpoint, Arc::clone(vfs), options).expect(FRESH);
-    let (inbox, dir) = (Arc::new(Inbox::new(config.chunk_queue)), data_dir.path.join("inbox"));
+    let inbox = Arc::new(Inbox::new(config.chunk_queue));
+    let dir = data_dir.path.join("inbox");
     transfer.receive(INBOX, inbox.policy(dir.clone()).existing(config.existing));
     transfer.receive_trees(INBOX, TreeInbox::new(dir).existing(config.existing));
     (transfer, inbox)
@@ -251,7 +258,8 @@ async fn start_consensus(
         config: disk.config.raft.clone(),
         state_machine,
     };
-    let (node, listens) = (endpoint.node_id(), endpoint.local_addr());
+    let node = endpoint.node_id();
+    let listens = endpoint.local_addr();
     let elsewhere = disk.config.members.get(&node).filter(|at| !is_reachable_at(listens, at, advertised));
     let error = match (Consensus::start(options).await, elsewhere) {
         (Ok(consensus), Some(listed)) if consensus.status().members.is_empty() => {
@@ -285,7 +293,8 @@ fn spawn_join(
     given: bool,
     advertiser: Option<Advertiser>,
 ) -> (oneshot::Sender<()>, AbortHandle, Joined) {
-    let ((outcome, joined), (begin, begun)) = (watch::channel(None), oneshot::channel());
+    let (outcome, joined) = watch::channel(None);
+    let (begin, begun) = oneshot::channel();
     let joining = executor.spawn(async move {
         if begun.await.is_ok() {
             let result = join(consensus, members, given).await;

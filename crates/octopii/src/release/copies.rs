@@ -55,16 +55,15 @@ impl Releases {
             let refuse = |why| Status::new(Code::FailedPrecondition, format!("{} {why}", display_path(&dir)));
             let mounted = refuse("is a mount point: name a new directory inside it");
             let own = dir.file_name().ok_or_else(|| refuse("has no name: name a new directory"))?.to_owned();
-            let (parent, taken) = (
-                Path::new(".").join(&dir).with_file_name(""),
-                refuse("exists: name a new or empty directory"),
-            );
+            let parent = Path::new(".").join(&dir).with_file_name("");
+            let taken = refuse("exists: name a new or empty directory");
             // A later call continues in the same place. Another release has other numbers.
             let hidden = PathBuf::from(format!(
                 ".octopii-get-{}",
                 own.to_string_lossy().chars().take(50).collect::<String>()
             ));
-            let (at, below) = (dir.clone(), hidden.clone());
+            let at = dir.clone();
+            let below = hidden.clone();
             let open = move |vfs: &std::sync::Arc<dyn octopii_vfs::Vfs>| match vfs.metadata(&at) {
                 Ok(_) if !vfs.read_dir(&at).is_ok_and(|names| names.is_empty()) => Err(taken),
                 Ok(_) if device(&**vfs, &at) != device(&**vfs, &parent) => Err(mounted),
@@ -97,7 +96,9 @@ impl Releases {
             .on(&self.desk.vfs, move |vfs| create_dir_all_durable(&**vfs, &root).map_err(failed(&root)))
             .await?;
         let mirroring = async {
-            let (outcome, mut total, mut lost) = (backup.await, (0, 0), Vec::new());
+            let outcome = backup.await;
+            let mut total = (0, 0);
+            let mut lost = Vec::new();
             for record in self.client.read_releases(&Read::default()).await?.records {
                 octopii_raft::releases::check_name(&record.name)
                     .map_err(|why| Status::new(Code::DataLoss, why))?;
@@ -118,7 +119,8 @@ impl Releases {
     }
 
     async fn copy(&self, shelf: &Shelf, name: &str, version: u64, content: Content) -> Result<(), Status> {
-        let (mut attempts, on_progress) = (1..ATTEMPTS, self.on_progress.as_ref());
+        let mut attempts = 1..ATTEMPTS;
+        let on_progress = self.on_progress.as_ref();
         loop {
             let wanted =
                 Wanted { shelf, name, version, content, depth: Depth::Full, room: u64::MAX, on_progress };

@@ -71,7 +71,8 @@ where
         exec: hook(exec),
         switching: Mutex::default(),
     });
-    let (mut router, other) = (Router::new(), Arc::clone(&host));
+    let mut router = Router::new();
+    let other = Arc::clone(&host);
     router.register(LOOK, move |context, content| Arc::clone(&other).look(context, content).boxed());
     router.register_server_stream(WORK, move |context, work| Arc::clone(&host).work(context, work).boxed());
     router
@@ -96,7 +97,8 @@ impl Host {
     async fn look(self: Arc<Self>, context: Context, content: Content) -> Result<Found, Status> {
         let (desk, site) = self.open(&context).await?;
         let look = move |site: &Site| {
-            let (shelf, versions) = (&site.shelf, site.shelf.versions()?);
+            let shelf = &site.shelf;
+            let versions = site.shelf.versions()?;
             let is_equal = |version: &u64| {
                 let listed = shelf.manifest(&installed(*version)).and_then(|manifest| summarize(&manifest));
                 listed.is_ok_and(|it| it == content)
@@ -109,7 +111,8 @@ impl Host {
     }
 
     async fn work(self: Arc<Self>, context: Context, work: (u64, Content, bool)) -> Result<Steps, Status> {
-        let ((version, content, switches), (desk, site)) = (work, self.open(&context).await?);
+        let (version, content, switches) = work;
+        let (desk, site) = self.open(&context).await?;
         if !switches {
             let from = (label(NAME, 0, true), self.sender);
             let received =
@@ -119,7 +122,8 @@ impl Host {
         if site.state().announced == Some(version) && desk.on(site, Site::current).await == Some(version) {
             return Ok(done());
         }
-        let (desk, site) = (desk.clone(), site.clone());
+        let desk = desk.clone();
+        let site = site.clone();
         let switching = async move {
             let _alone = self.switching.lock().await;
             let switch = move |site: &Site| {
@@ -151,7 +155,9 @@ pub struct Sender {
 impl Sender {
     /// Reads the source. Of `plan`, the patterns, compression, rate limit, retries and progress count.
     pub async fn new(node: &OctopiiNode, source: &Path, plan: TransferPlan) -> Result<Self, Status> {
-        let (desk, source, exclude) = (&node.parts.desk, source.to_owned(), plan.exclude().clone());
+        let desk = &node.parts.desk;
+        let source = source.to_owned();
+        let exclude = plan.exclude().clone();
         let (selection, content) =
             desk.on(&desk.vfs, move |vfs| Selection::read(&**vfs, &source, exclude)).await?;
         Ok(Self { node: node.clone(), upload: Upload { selection, content, plan } })
@@ -186,7 +192,8 @@ impl Sender {
             found.into_iter().map(|it| it.map(|it| (it.equal.unwrap_or(version), 0))).collect();
         // No host can switch after the error of one, so an upload would be useless.
         let is_useful = results.iter().all(Result::is_ok);
-        let (mut calls, mut waiting) = (Vec::new(), Vec::new());
+        let mut calls = Vec::new();
+        let mut waiting = Vec::new();
         for (host, result) in
             hosts.iter().zip(&mut results).filter(|(_, it)| is_useful && **it == Ok((version, 0)))
         {

@@ -71,8 +71,12 @@ impl Releases {
     ///
     /// The future ends only with an error that needs an operator, such as a missing right. It can be dropped at any time.
     pub fn follow(&self, name: impl Into<String>, dir: impl Into<PathBuf>) -> Follow {
-        let (check, exec, on_event) = (hook(|_| ready(Ok(()))), hook(|_| ready(Ok(()))), Arc::new(drop));
-        let (releases, name, dir) = (self.clone(), name.into(), dir.into());
+        let check = hook(|_| ready(Ok(())));
+        let exec = hook(|_| ready(Ok(())));
+        let on_event = Arc::new(drop);
+        let releases = self.clone();
+        let name = name.into();
+        let dir = dir.into();
         Follow { releases, name, dir, label: None, check, exec, on_event, ends: false }
     }
 }
@@ -129,7 +133,8 @@ impl Follow {
     /// Runs the follower until `stop` completes, and then removes it from the status, so that [`Releases::wait`] does not
     /// wait for it. A follower that is only dropped, or that gets no answer within 5 s, stays there for up to 30 s.
     pub async fn until(self, stop: impl Future<Output = ()>) -> Result<(), Status> {
-        let (client, mut last) = (&self.releases.client, None);
+        let client = &self.releases.client;
+        let mut last = None;
         tokio::select! {
             biased;
             () = stop => {}
@@ -182,7 +187,8 @@ impl Follow {
         let reports = watch::Sender::new(Report { id, label, current, ..Report::default() });
         *last = Some(reports.subscribe());
         let records = watch::Sender::default();
-        let (reporting, watching) = (self.report(reports.subscribe()), self.watch(&site, &records));
+        let reporting = self.report(reports.subscribe());
+        let watching = self.watch(&site, &records);
         let run = Run::new(self, site.clone(), linked, records.subscribe(), reports);
         tokio::select! {
             biased;
@@ -195,10 +201,12 @@ impl Follow {
 
     /// Waits a moment for the lock, because a follower that has just been dropped keeps it until its last write ends.
     async fn open_site(&self, was_own: bool) -> Result<Site, Status> {
-        let (desk, executor) = (&self.releases.desk, self.releases.client.executor());
+        let desk = &self.releases.desk;
+        let executor = self.releases.client.executor();
         let end = executor.deadline(LOCK_WAIT);
         loop {
-            let (name, dir) = (self.name.clone(), self.dir.clone());
+            let name = self.name.clone();
+            let dir = self.dir.clone();
             match desk.on(&desk.vfs, move |vfs| Site::open(vfs, &dir, &name, was_own)).await {
                 Err(busy) if is_transient(&busy) && executor.now() < end => executor.sleep(LOCK_PAUSE).await,
                 // `Unavailable` would point to the cluster, but a rival has the directory.
@@ -211,7 +219,8 @@ impl Follow {
     }
 
     async fn watch(&self, site: &Site, records: &watch::Sender<Option<Record>>) -> Status {
-        let (Releases { desk, client, .. }, mut failures) = (&self.releases, 0);
+        let Releases { desk, client, .. } = &self.releases;
+        let mut failures = 0;
         loop {
             let known = records.borrow().as_ref().map(|record| record.changed);
             let (record, formation) =
@@ -250,7 +259,8 @@ impl Follow {
 
     /// Each report also renews the lease of this follower, and repairs the effect of a late copy.
     async fn report(&self, mut reports: watch::Receiver<Report>) -> Status {
-        let (client, mut failures) = (&self.releases.client, 0);
+        let client = &self.releases.client;
+        let mut failures = 0;
         loop {
             let report = reports.borrow_and_update().clone();
             match client.change_release(&self.name, Change::Report(report)).await {

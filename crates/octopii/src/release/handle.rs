@@ -70,7 +70,8 @@ impl fmt::Debug for Releases {
 impl OctopiiNode {
     /// Returns a handle to the releases of this member's cluster. Its state machine must be the key-value store.
     pub fn releases(&self) -> Releases {
-        let (parts, mut own) = (&self.parts, self.local_addr());
+        let parts = &self.parts;
+        let mut own = self.local_addr();
         if own.ip().is_unspecified() {
             own = SocketAddr::new(
                 if own.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() },
@@ -138,7 +139,8 @@ impl Releases {
         find(&record, None)?;
         let none =
             || Status::new(Code::NotFound, format!("{name} has no previous version: name one with `use`"));
-        let (previous, if_current) = (record.previous.ok_or_else(none)?, record.head);
+        let previous = record.previous.ok_or_else(none)?;
+        let if_current = record.head;
         self.order(record, previous, Order { if_current, ..Order::default() }).await.map(|()| previous)
     }
 
@@ -159,7 +161,8 @@ impl Releases {
     /// Lets the member `node` leave or be replaced, even if that loses versions. Returns those that have no other holder.
     #[doc(hidden)]
     pub async fn give_up(&self, node: NodeId) -> Result<Vec<(String, u64)>, Status> {
-        let (all, mut lost) = (self.list().await?, Vec::new());
+        let all = self.list().await?;
+        let mut lost = Vec::new();
         for Release { name, versions, .. } in &all {
             lost.extend(
                 versions.iter().filter(|it| it.holders == [node]).map(|it| (name.clone(), it.version)),
@@ -176,7 +179,8 @@ impl Releases {
     ///
     /// Fails with `FailedPrecondition` after `limit`, or when all others have given the version up. The message names them.
     pub async fn wait(&self, name: &str, version: u64, limit: Duration) -> Result<usize, Status> {
-        let (executor, end) = (self.client.executor(), self.client.executor().deadline(limit));
+        let executor = self.client.executor();
+        let end = self.client.executor().deadline(limit);
         loop {
             let is_late = executor.now() >= end;
             match self.read(name, None, true).await {
@@ -222,7 +226,9 @@ impl Releases {
     pub(super) async fn order(&self, mut record: Record, version: u64, order: Order) -> Result<(), Status> {
         let Order { is_staged, keep, if_current } = order;
         let is_committed = |record: &Record| record.versions.get(&version).is_some_and(|it| it.is_committed);
-        let (is_new, mut unknown, mut attempts) = (!is_committed(&record), None, 1..ORDER_ATTEMPTS);
+        let is_new = !is_committed(&record);
+        let mut unknown = None;
+        let mut attempts = 1..ORDER_ATTEMPTS;
         loop {
             // The repetition of a command that has succeeded must succeed too.
             if record.head != Some(version) {
@@ -290,7 +296,8 @@ pub(super) fn find(
     record: &Record,
     version: Option<u64>,
 ) -> Result<(u64, &octopii_raft::releases::Version), Status> {
-    let (name, number) = (&record.name, version.or(record.head));
+    let name = &record.name;
+    let number = version.or(record.head);
     let found =
         number.and_then(|number| Some((number, record.versions.get(&number).filter(|it| it.is_committed)?)));
     found.ok_or_else(|| {
@@ -314,7 +321,8 @@ pub(super) fn check_current(Record { name, head, .. }: &Record, expected: Option
 
 /// Fails unless all followers have reached a version. The error also says whether waiting is useless.
 fn judge(record: &Record, version: u64, followers: &[Report]) -> Result<(), (Status, bool)> {
-    let (name, is_head) = (&record.name, record.head == Some(version));
+    let name = &record.name;
+    let is_head = record.head == Some(version);
     if !is_head && record.staged != Some(version) {
         let message = format!("version {version} of {name} is neither current nor staged any more");
         return Err((Status::new(Code::Aborted, message), true));

@@ -48,7 +48,8 @@ impl Guest {
     /// member can have it. The caller checks the right to read it. Cancel-safe.
     #[doc(hidden)]
     pub async fn open_version(&self, name: &str, version: Option<u64>) -> Result<Held, Status> {
-        let (parts, own) = (&self.node.parts, self.node.node_id());
+        let parts = &self.node.parts;
+        let own = self.node.node_id();
         let alone = || Status::new(Code::FailedPrecondition, "only the members of a cluster have releases");
         let (keeper, _) = parts.keeper.as_ref().ok_or_else(alone)?;
         let (_, mut record) = keeper.read(name).await?;
@@ -61,8 +62,9 @@ impl Guest {
             return Err(Status::new(Code::Unavailable, message));
         }
         let slot = parts.shares.fetches.acquire(self.peer.node_id).await?;
-        let (vfs, shelf, executor) =
-            (Arc::clone(&parts.vfs), keeper.root.join(name), self.node.executor().clone());
+        let vfs = Arc::clone(&parts.vfs);
+        let shelf = keeper.root.join(name);
+        let executor = self.node.executor().clone();
         let open = move || {
             let place = shelf.join(installed(version));
             let manifest = vfs.open_dir(&place)?.open(Path::new(MANIFEST), OpenMode::Read)?;
@@ -84,7 +86,8 @@ impl Held {
 
     /// Checks the manifest against the record, and returns its entries page by page. A directory precedes its entries.
     pub async fn list(self) -> Result<BoxStream<'static, Result<Vec<Listed>, Status>>, Status> {
-        let (manifest, executor) = (self.manifest.clone(), self.executor.clone());
+        let manifest = self.manifest.clone();
+        let executor = self.executor.clone();
         if executor.blocking(move || manifest::summarize(&manifest)).await.map_err(unreadable)?
             != self.content
         {
@@ -107,8 +110,8 @@ impl Held {
         let Self { version, manifest, files, executor, slot: _slot, .. } = self;
         let open = move |executor| {
             let is_plain = |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.starts_with(OWN_NAMES);
-            let (at, is_valid) =
-                (Path::new(OsStr::from_bytes(&path)), path.split(|it| *it == b'/').all(is_plain));
+            let at = Path::new(OsStr::from_bytes(&path));
+            let is_valid = path.split(|it| *it == b'/').all(is_plain);
             let shown = display_path(at).to_string();
             if is_valid && files.attributes(at).is_ok_and(|found| found.kind == EntryKind::File) {
                 let file = files.open(at, OpenMode::Read).map_err(unreadable)?;

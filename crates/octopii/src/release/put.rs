@@ -204,7 +204,9 @@ async fn upload(
 /// Waits until a majority of the voters holds the version, and returns its record.
 async fn spread(releases: &Releases, name: &str, version: u64, content: Content) -> Result<Record, Status> {
     let limit = SPREAD + Duration::from_secs(content.bytes / SLOWEST.0 + content.files / SLOWEST.1);
-    let (executor, mut changed, mut failures) = (releases.client.executor(), None, 0);
+    let executor = releases.client.executor();
+    let mut changed = None;
+    let mut failures = 0;
     let end = executor.deadline(limit);
     loop {
         let (record, view) = match releases.read(name, changed, false).await {
@@ -231,7 +233,8 @@ async fn spread(releases: &Releases, name: &str, version: u64, content: Content)
             let why = format!("no majority of the voters holds the version ({})", reasons.join("; "));
             return Err(not_published(Code::FailedPrecondition, &why));
         }
-        (changed, failures) = (Some(record.changed), 0);
+        changed = Some(record.changed);
+        failures = 0;
     }
 }
 

@@ -93,8 +93,10 @@ impl Release {
         let versions = versions.into_iter().map(|(version, known)| {
             let mut holders: Vec<_> = known.holders.iter().map(|(node, _)| *node).collect();
             holders.sort_unstable();
-            let (content, created, committed, errors) =
-                (known.content, known.created, known.is_committed, known.troubles);
+            let content = known.content;
+            let created = known.created;
+            let committed = known.is_committed;
+            let errors = known.troubles;
             let digest = Digest(content.digest).to_string();
             Version {
                 version,

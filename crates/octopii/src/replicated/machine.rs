@@ -118,7 +118,8 @@ impl<T: Replicated> Machine<T> {
         } else if types.is_empty() {
             return Ok(Arc::default());
         }
-        let (own, stored): (Vec<Schema>, Schema) = (schema::decode(&self.supported)?, schema::decode(types)?);
+        let own: Vec<Schema> = schema::decode(&self.supported)?;
+        let stored: Schema = schema::decode(types)?;
         let at = schema::find(&own, &stored)?;
         let takes_bincode = own[at].keeps_bincode_of(&stored);
         let older = own[at].is_newer_than(&stored).then_some(stored);
@@ -207,7 +208,9 @@ impl<T: Replicated> TypedMachine for Machine<T> {
     }
 
     fn apply(&self, command: &[u8]) -> Result<Bytes, String> {
-        let (envelope, mut state, agreed) = (Envelope::decode(command)?, self.write(), self.agreed());
+        let envelope = Envelope::decode(command)?;
+        let mut state = self.write();
+        let agreed = self.agreed();
         envelope.check_version(state.schema())?;
         let reply_form = if envelope.has_typed_reply { agreed.form() } else { Form::Bincode };
         let applied = state.apply(envelope.value, true, reply_form);
@@ -215,7 +218,9 @@ impl<T: Replicated> TypedMachine for Machine<T> {
     }
 
     fn switch(&self, types: &[u8], is_blank: bool) -> Result<(), String> {
-        let (next, mut state, before) = (self.resolve(types)?, self.write(), self.agreed());
+        let next = self.resolve(types)?;
+        let mut state = self.write();
+        let before = self.agreed();
         // Each member has filled its new fields since its own upgrade, so they differ.
         if let Some(Err(reason)) = before.older.as_ref().map(|older| state.reset_additions(older)) {
             tracing::error!(
@@ -236,9 +241,12 @@ impl<T: Replicated> TypedMachine for Machine<T> {
     }
 
     fn keep_initial(&self, recorded: &dyn Fn(u32) -> Option<Bytes>) -> Vec<(u32, Vec<u8>)> {
-        let (mut state, mut initial, mut missing) = (self.write(), self.initial.lock(), Vec::new());
+        let mut state = self.write();
+        let mut initial = self.initial.lock();
+        let mut missing = Vec::new();
         for given in initial.iter_mut() {
-            let (version, mut kept) = (given.schema().version, given.share());
+            let version = given.schema().version;
+            let mut kept = given.share();
             let own = given.snapshot(Form::Typed(None)).unwrap_or_default();
             let Some(record) = recorded(version) else {
                 missing.push((version, own));

@@ -204,7 +204,8 @@ impl Comparison<'_> {
         stored: impl Iterator<Item = &'a String>,
         place: &str,
     ) -> Result<(), String> {
-        let (own, stored): (Vec<_>, Vec<_>) = (own.collect(), stored.collect());
+        let own: Vec<_> = own.collect();
+        let stored: Vec<_> = stored.collect();
         if !matches!(self.order, Order::Any) && own != stored {
             return Err(format!("`{place}` has {own:?} instead of {stored:?}"));
         }

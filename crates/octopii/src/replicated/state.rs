@@ -93,10 +93,11 @@ impl<S: Replicated, T: Replicated> Of<S, T> {
     }
 
     fn new(initial: S, to_newest: ToNewest<S, T>, commands: Option<Commands<S, T>>) -> Self {
-        let (state, command, reply) =
-            (Described::of::<S>(), Described::of::<S::Command>(), Described::of::<S::Reply>());
-        let (has_hidden_commands, has_hidden_replies) =
-            (command.has_hidden_parts(), reply.has_hidden_parts());
+        let state = Described::of::<S>();
+        let command = Described::of::<S::Command>();
+        let reply = Described::of::<S::Reply>();
+        let has_hidden_commands = command.has_hidden_parts();
+        let has_hidden_replies = reply.has_hidden_parts();
         let schema = Schema { version: S::VERSION, takes_bincode: S::VERSION == 0, state, command, reply };
         let version = Version { schema, has_hidden_commands, has_hidden_replies, to_newest, commands };
         Self { state: Arc::new(initial), version: Arc::new(version) }

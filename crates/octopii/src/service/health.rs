@@ -50,8 +50,10 @@ impl Report {
         consensus: Option<&Consensus>,
         disk_free: Option<u64>,
     ) -> Self {
-        let (node_id, certificate) = (endpoint.node_id(), endpoint.identity().hash().to_string());
-        let (troubles, mut expiring) = (consensus.map(Consensus::troubles).unwrap_or_default(), Vec::new());
+        let node_id = endpoint.node_id();
+        let certificate = endpoint.identity().hash().to_string();
+        let troubles = consensus.map(Consensus::troubles).unwrap_or_default();
+        let mut expiring = Vec::new();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let subjects: Vec<_> = endpoint.revocations().iter().map(Revocation::subject).collect();
         // The revocation of a certificate names no node. The leader finds out when it dials the silent member.
@@ -119,7 +121,8 @@ fn expiring_certificates(endpoint: &Endpoint, now: u64) -> BTreeMap<NodeId, u64>
 
 /// Returns each node once, with the fewest seconds that it has left. The most urgent node comes first.
 pub(crate) fn earliest(left: impl Iterator<Item = (NodeId, u64)>) -> Vec<(NodeId, u64)> {
-    let (mut left, mut seen) = (Vec::from_iter(left), BTreeSet::new());
+    let mut left = Vec::from_iter(left);
+    let mut seen = BTreeSet::new();
     left.sort_by_key(|(id, left)| (*left, *id));
     left.retain(|(id, _)| seen.insert(*id));
     left

@@ -174,8 +174,10 @@ impl OctopiiNode {
 
     fn caller(&self) -> Caller {
         let Parts { endpoint, rpc, transfer, arrivals, .. } = &*self.parts;
-        let (endpoint, rpc, transfer, arrivals) =
-            (endpoint.clone(), rpc.clone(), transfer.clone(), arrivals.clone());
+        let endpoint = endpoint.clone();
+        let rpc = rpc.clone();
+        let transfer = transfer.clone();
+        let arrivals = arrivals.clone();
         Caller { endpoint, rpc, transfer, arrivals, _node: self.parts.clone() }
     }
 }
@@ -204,7 +206,8 @@ impl Peer {
     /// Returns a waiting chunk even if the peer has left. Without one, connects, waits and fails like [`recv`](Self::recv):
     /// once connected, it keeps waiting even if the peer never returns.
     pub async fn recv_chunk_verified(&self) -> Result<ReceivedChunk, ConnectError> {
-        let (parts, last_id) = (&self.node.parts, *self.last_id.lock());
+        let parts = &self.node.parts;
+        let last_id = *self.last_id.lock();
         let is_own =
             |offer: &Offer| last_id.map_or(offer.remote_addr == self.addr(), |id| id == offer.peer.node_id);
         if let Some(chunk) = parts.inbox.try_take(is_own) {

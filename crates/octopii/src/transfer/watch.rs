@@ -68,7 +68,8 @@ impl Watch {
             let message = "only a directory can be watched, without a quorum or a dry run";
             return Err(TransferError::InvalidOptions(message));
         };
-        let (executor, peers) = (node.executor().clone(), distinct(&peers));
+        let executor = node.executor().clone();
+        let peers = distinct(&peers);
         Ok(Self(Events::spawn(&executor, |events| Box::pin(run(node, path.to_owned(), plan, peers, events)))))
     }
 
@@ -92,7 +93,8 @@ async fn run(
         let _ = events.try_send(WatchEvent::Unwatched { error });
     };
     let name = plan.name().clone().or_else(|| path.file_name().map(octopii_transfer::encode_name));
-    let (executor, at) = (node.executor().clone(), path.clone());
+    let executor = node.executor().clone();
+    let at = path.clone();
     let found = executor.blocking(move || {
         let path = at.canonicalize()?;
         let device = path.metadata()?.dev();

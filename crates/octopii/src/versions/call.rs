@@ -43,7 +43,8 @@ pub(crate) fn respond(
         let TreeProgress { found, found_bytes, settled, settled_bytes, complete } = *progress.lock();
         Ok(Step::Working([found, found_bytes, settled, settled_bytes], complete))
     };
-    let (first, work) = (working(), work.map(|ended| ended.map(|()| Step::Done).map_err(Status::into_own)));
+    let first = working();
+    let work = work.map(|ended| ended.map(|()| Step::Done).map_err(Status::into_own));
     let rest = stream::unfold(Some((work, working)), async |state| {
         let (mut work, working) = state?;
         Some(match tokio::time::timeout(INTERVAL, &mut work).await {

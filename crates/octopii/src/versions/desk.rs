@@ -109,8 +109,12 @@ impl Desk {
                 "this process is receiving the version already: try again",
             ));
         }
-        let (accepted, hashed, outcome) = Default::default();
-        let expected = Arc::new(Expected { permit, accepted, hashed, outcome });
+        let expected = Arc::new(Expected {
+            permit,
+            accepted: Mutex::default(),
+            hashed: Mutex::default(),
+            outcome: watch::Sender::default(),
+        });
         all.insert(label.clone(), Arc::clone(&expected));
         Ok(Expectation(self.policy.clone(), label, expected))
     }
@@ -195,8 +199,10 @@ impl TreePolicy for Policy {
     }
 
     fn terms(&self, offer: &TreeOffer) -> TreeTerms {
-        let (mut terms, expected) = (TreeTerms::default(), self.find(offer));
-        (terms.is_release, terms.refuses_archive) = (true, true);
+        let mut terms = TreeTerms::default();
+        let expected = self.find(offer);
+        terms.is_release = true;
+        terms.refuses_archive = true;
         terms.link_dest = expected.map(|it| it.permit.link_dest.clone()).unwrap_or_default();
         terms
     }

@@ -98,7 +98,8 @@ pub(crate) fn scan(
     each: &mut dyn FnMut(Entry) -> Result<(), Status>,
 ) -> Result<Content, Status> {
     let list = |dir: PathBuf| Ok::<_, Status>((root.list(&dir).map_err(failed(&at.join(&dir)))?, dir));
-    let (mut open, mut summary) = (vec![list(PathBuf::new())?], Summary::default());
+    let mut open = vec![list(PathBuf::new())?];
+    let mut summary = Summary::default();
     while let Some((names, dir)) = open.last_mut() {
         let Some(path) =
             names.find(|name| !name.as_bytes().starts_with(OWN_NAMES)).map(|name| dir.join(name))
@@ -113,7 +114,8 @@ pub(crate) fn scan(
         if matches!(kind, Kind::Directory { .. }) {
             open.push(list(path.clone())?);
         }
-        let (path, modified) = (path.into_os_string().into_vec(), (modified.seconds, modified.nanoseconds));
+        let path = path.into_os_string().into_vec();
+        let modified = (modified.seconds, modified.nanoseconds);
         let entry = Entry { path, kind, modified };
         summary.add(&entry);
         each(entry)?;
@@ -158,10 +160,12 @@ pub(crate) fn check(
         Depth::Full => Ok(files.list(dir)?.filter(|name| !name.as_bytes().starts_with(OWN_NAMES)).count()),
         Depth::Quick | Depth::Listed => Ok::<_, io::Error>(0),
     };
-    let (mut present, mut listed) = (count(top).map_err(|e| damaged(top, &e))?, 0);
+    let mut present = count(top).map_err(|e| damaged(top, &e))?;
+    let mut listed = 0;
     for entry in entries(manifest) {
         let entry = entry.map_err(|e| damaged(top, &e))?;
-        let (path, unreadable) = (entry.path(), |e| damaged(entry.path(), &e));
+        let path = entry.path();
+        let unreadable = |e| damaged(entry.path(), &e);
         let found = files.attributes(path).map_err(unreadable)?;
         let is_untouched = (found.modified.seconds, found.modified.nanoseconds) == entry.modified;
         let known = match entry.kind {
@@ -201,7 +205,8 @@ pub(crate) fn entries(manifest: &FileHandle) -> impl Iterator<Item = io::Result<
 pub(crate) fn parse(mut input: impl BufRead) -> impl Iterator<Item = io::Result<Entry>> {
     let mut has_begun = false;
     let mut next = move || {
-        let (mut magic, mut len) = (*MAGIC, [0; 4]);
+        let mut magic = *MAGIC;
+        let mut len = [0; 4];
         if !std::mem::replace(&mut has_begun, true) {
             input.read_exact(&mut magic)?;
         }

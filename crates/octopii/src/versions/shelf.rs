@@ -206,7 +206,8 @@ impl Shelf {
     /// it for unchanged.
     pub(super) fn seal(&self, version: u64, content: &Content) -> Result<(), Status> {
         let place = unfinished(content, true);
-        let (at, path) = (self.path.join(&place).join(FILES), place.join(MANIFEST));
+        let at = self.path.join(&place).join(FILES);
+        let path = place.join(MANIFEST);
         let older = self.versions()?.pop().map(|older| installed(older).join(FILES));
         let begin = || {
             unless(io::ErrorKind::NotFound, self.dir.remove_file(&path))?;
@@ -344,7 +345,8 @@ impl Shelf {
     }
 
     fn remove_tree(&self, top: &Path) -> io::Result<()> {
-        let (mut open, mut next) = (Vec::new(), Some(top.to_owned()));
+        let mut open = Vec::new();
+        let mut next = Some(top.to_owned());
         loop {
             match next.map(|path| (self.dir.attributes(&path), path)) {
                 Some((Ok(found), path)) if found.kind == EntryKind::Directory => {
@@ -380,7 +382,8 @@ impl Shelf {
 
     /// Replaces such a file durably.
     pub(crate) fn store(&self, name: &str, value: &impl Serialize) -> Result<(), Status> {
-        let (path, mut bytes) = (self.path.join(name), Bincode::encode(value)?);
+        let path = self.path.join(name);
+        let mut bytes = Bincode::encode(value)?;
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
         write_file_durable(&*self.vfs, &path, &bytes).map_err(failed(&path))
     }

@@ -138,7 +138,8 @@ impl Site {
     /// Returns the version of the link, unless its files are missing. The command after the switch is then due again. If the
     /// site `was_own` and has lost its link, that comes back, because the head can be a version that fails its check.
     pub(crate) fn resume(&self, was_own: bool) -> Result<Option<u64>, Status> {
-        let (shelf, State { history, moved, .. }) = (&self.shelf, self.state());
+        let shelf = &self.shelf;
+        let State { history, moved, .. } = self.state();
         let is_intact = |version: &u64| {
             let content = shelf.manifest(&installed(*version)).and_then(|manifest| summarize(&manifest));
             content.is_ok_and(|content| shelf.adopt(*version, &content, Depth::Quick).is_ok())
@@ -167,7 +168,8 @@ impl Site {
 
     /// Points the link at a verified version, in one step. Durable when this returns.
     pub(crate) fn switch(&self, version: u64, moved: u64) -> Result<(), Status> {
-        let (dir, current) = (&self.shelf.dir, self.current());
+        let dir = &self.shelf.dir;
+        let current = self.current();
         if dir.attributes(Path::new(CURRENT)).is_ok_and(|it| it.kind == EntryKind::Directory) {
             let path = display_path(&self.shelf.path.join(CURRENT));
             return Err(Status::new(

@@ -37,17 +37,21 @@ impl Selection {
         let invalid = |why: String| Status::new(Code::InvalidArgument, why);
         exclude.check().map_err(|error| invalid(error.to_string()))?;
         if vfs.metadata(&path.join(MARKER)).is_ok() && vfs.metadata(&path.join(VERSIONS)).is_ok() {
-            let (path, current) = (display_path(path), path.join("current"));
+            let current = path.join("current");
+            let path = display_path(path);
             return Err(invalid(format!(
                 "{path} has the versions of a release: publish {}",
                 display_path(&current)
             )));
         }
         let open = || {
-            let (real, typed, exclude) = (vfs.canonicalize(path)?, path.to_owned(), Arc::new(exclude));
+            let real = vfs.canonicalize(path)?;
+            let typed = path.to_owned();
+            let exclude = Arc::new(exclude);
             Ok(match (vfs.metadata(&real)?.kind, real.parent(), path.file_name().zip(real.file_name())) {
                 (FileKind::File | FileKind::Other, Some(parent), Some((name, own))) => {
-                    let (file, typed) = (Some((name.to_owned(), own.into())), typed.with_file_name(""));
+                    let file = Some((name.to_owned(), own.into()));
+                    let typed = typed.with_file_name("");
                     Self { dir: vfs.open_dir(parent)?, real: PathBuf::new(), typed, exclude, file, stamp: 0 }
                 }
                 _ => Self { dir: vfs.open_dir(&real)?, real, typed, exclude, file: None, stamp: 0 },
@@ -72,7 +76,8 @@ impl Selection {
 
     /// Returns the stamp, with the content if it `reads_files`.
     fn scan(&self, reads_files: bool) -> Result<(Content, u64), Status> {
-        let (dir, mut stamp) = (Arc::new(self.clone()) as DirHandle, DefaultHasher::new());
+        let dir = Arc::new(self.clone()) as DirHandle;
+        let mut stamp = DefaultHasher::new();
         let content = scan(&dir, &self.typed, &|_| (!reads_files).then_some([0; 32]), &mut |entry| {
             match &entry.kind {
                 Kind::File { mode, size, .. } => (entry.path(), mode, size, entry.modified).hash(&mut stamp),

@@ -66,7 +66,8 @@ impl Desk {
         (version, content): (u64, Content),
         room: u64,
     ) -> Result<BoxFuture<'static, Result<(), Status>>, Status> {
-        let (place, root) = (unfinished(&content, true), unfinished(&content, true).join(FILES));
+        let place = unfinished(&content, true);
+        let root = unfinished(&content, true).join(FILES);
         let mut versions =
             self.on(&shelf, move |shelf| shelf.prepare(&place).and_then(|()| shelf.versions())).await?;
         let link_dest = Vec::from_iter(versions.pop().map(|newest| shelf.files(newest)));

@@ -132,14 +132,16 @@ fn unwritable(error: impl Display) -> Failure {
 
 /// Writes a backup, and returns its description as text and as JSON.
 async fn copy(mut backup: Backup, out: &mut impl Write) -> Result<(String, Value), Failure> {
-    let (mut hasher, mut size) = (Sha256::new(), 0);
+    let mut hasher = Sha256::new();
+    let mut size = 0;
     while let Some(part) = backup.next().await? {
         out.write_all(&part).map_err(unwritable)?;
         hasher.update(&part);
         size += part.len() as u64;
     }
     out.flush().map_err(unwritable)?;
-    let (revision, digest) = (backup.revision(), Digest(hasher.finalize().into()));
+    let revision = backup.revision();
+    let digest = Digest(hasher.finalize().into());
     let line = format!("backup of revision {revision}: {}, verified, SHA-256 {digest}", bytes(size));
     Ok((line, json!({ "revision": revision, "bytes": size, "sha256": digest.to_string() })))
 }
@@ -155,7 +157,8 @@ pub(super) fn restore(output: Output, path: &Path, dir: &Path) -> Result<(), Fai
         octopii::raft::restore(dir, &mut File::open(path).map_err(unreadable)?)
     };
     let start = CommandLine::new("node --data-dir").path(dir);
-    let (revision, mut tokens) = (restored.map_err(Failure::failed)?, Vec::new());
+    let revision = restored.map_err(Failure::failed)?;
+    let mut tokens = Vec::new();
     for token in octopii::raft::restored_http_tokens(dir).map_err(Failure::failed)? {
         let id = format!("{:016x}", token.id());
         tracing::warn!(
@@ -183,7 +186,8 @@ pub(super) fn recover(
     is_confirmed: bool,
 ) -> Result<(), Failure> {
     let recovery = Recovery::open(dir).map_err(Failure::failed)?;
-    let (node, mut others) = (recovery.node_id(), recovery.survivor().members.clone());
+    let node = recovery.node_id();
+    let mut others = recovery.survivor().members.clone();
     let last = recovery.survivor().last_log.unwrap_or(0);
     others.remove(&node);
     let mut removed: Vec<_> = others.iter().map(|(id, addr)| format!("node {id} at {addr}")).collect();

@@ -80,12 +80,14 @@ fn table(cluster: &ClusterStatus, verdict: &Verdict, reports: &[Report], lacks_q
     for (addr, answer) in &cluster.answers {
         let member = || cluster.members.iter().find(|member| member.addr == *addr).map(|member| member.id);
         let id = answer.as_ref().map_or_else(|_| member(), |node| Some(node.node_id));
-        let (addr, lag) = (addr.to_string(), id.and_then(|id| verdict.lag.get(&id).copied()));
+        let addr = addr.to_string();
+        let lag = id.and_then(|id| verdict.lag.get(&id).copied());
         let shown_id = id.map_or_else(|| "?".to_owned(), |id| id.to_string());
         let (role, [term, last_log, applied], mut object) = match answer {
             Ok(node) => {
                 let mut object = json!(node);
-                (object["lag"], object["listens"]) = (json!(lag), json!(node.addr));
+                object["lag"] = json!(lag);
+                object["listens"] = json!(node.addr);
                 if node.addr.ip().is_unspecified() {
                     object["addr"] = json!(addr);
                 }
@@ -102,7 +104,8 @@ fn table(cluster: &ClusterStatus, verdict: &Verdict, reports: &[Report], lacks_q
         let [is_revoked, is_full] =
             [&verdict.revoked, &verdict.full].map(|ids| id.is_some_and(|id| ids.contains(&id)));
         [object["disk_free"], object["sent_bytes"], object["received_bytes"]] = sizes.map(|size| json!(size));
-        (object["revoked"], object["disk_full"]) = (json!(is_revoked), json!(is_full));
+        object["revoked"] = json!(is_revoked);
+        object["disk_full"] = json!(is_full);
         object["formation"] =
             json!(report.and_then(|report| report.formation).map(|id| format!("{id:016x}")));
         let paths = report.iter().flat_map(|report| &report.over_tcp);

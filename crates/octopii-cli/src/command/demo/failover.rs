@@ -27,12 +27,13 @@ pub(super) async fn show(
     sabotage: Option<Sabotage>,
 ) -> Result<(), Failure> {
     let leader = leader_in_a_process(demo).await?;
-    let (mut puts, killed_at) =
-        (Puts { node: demo.node.clone(), next: 0, written: Acknowledged::new() }, OnceCell::new());
+    let mut puts = Puts { node: demo.node.clone(), next: 0, written: Acknowledged::new() };
+    let killed_at = OnceCell::new();
     let killing = async {
         sleep(BEFORE).await;
         let process = demo.cluster.processes.remove(&leader).expect("the leader is one of the processes");
-        let (pid, at) = (process.pid(), *killed_at.get_or_init(Instant::now));
+        let pid = process.pid();
+        let at = *killed_at.get_or_init(Instant::now);
         drop(process);
         demo.print_step(
             format_args!("kill -9 {pid}: the leader, node {leader}, is killed during a stream of puts"),
@@ -143,7 +144,8 @@ struct Puts {
 impl Puts {
     /// Returns whether the put was acknowledged. After an error, the key may or may not exist.
     async fn put_next(&mut self) -> bool {
-        let (key, value) = (format!("stream-{:06}", self.next), format!("value-{}", self.next));
+        let key = format!("stream-{:06}", self.next);
+        let value = format!("value-{}", self.next);
         self.next += 1;
         let is_acknowledged = put(&self.node, &key, &value).await.is_ok();
         match is_acknowledged {

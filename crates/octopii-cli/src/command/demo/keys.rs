@@ -22,7 +22,8 @@ const WRITERS: usize = 32;
 pub(super) async fn show(demo: &DemoCluster, sabotage: Option<Sabotage>) -> Result<Acknowledged, Failure> {
     let started = Instant::now();
     let write = async |n| {
-        let (key, value) = (format!("key-{n:05}"), format!("value-{n}"));
+        let key = format!("key-{n:05}");
+        let value = format!("value-{n}");
         put(&demo.node, &key, &value).await.map_err(|e| claim_failed(format!("{key} is replicated: {e}")))?;
         Ok::<_, Failure>((key, value))
     };

@@ -12,7 +12,8 @@ use crate::exit::Failure;
 const SWITCH_LIMIT: Duration = Duration::from_secs(60);
 
 pub(super) async fn show(demo: &DemoCluster) -> Result<(), Failure> {
-    let (source, site) = (demo.cluster.dir.join("index.html"), demo.cluster.dir.join("site"));
+    let source = demo.cluster.dir.join("index.html");
+    let site = demo.cluster.dir.join("site");
     let releases = demo.node.releases();
     let steps = async {
         for page in ["old", "new"] {

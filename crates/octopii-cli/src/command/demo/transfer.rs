@@ -44,7 +44,8 @@ pub(super) async fn show(
         &json!({ "event": "sending", "bytes": size }).with_name("file", &file),
     );
 
-    let (is_sent, executor) = (watch::Sender::new(false), demo.node.executor());
+    let is_sent = watch::Sender::new(false);
+    let executor = demo.node.executor();
     let call = |peer| executor.spawn(call_until(demo.node.rpc().clone(), peer, is_sent.subscribe()));
     let calls: Vec<_> = peers.iter().copied().map(call).collect();
     let bars =

@@ -35,12 +35,14 @@ pub(super) async fn expand(
             "the host offers another name than the requested one, so nothing was written",
         ));
     }
-    let (node, peer) = (&delivery.node, &delivery.peers[0].1);
+    let node = &delivery.node;
+    let peer = &delivery.peers[0].1;
     let expanding = async {
         if !pull.is_pattern || exists(node, peer, &path).await {
             return Ok(vec![(path.clone(), None)]);
         }
-        let (mut found, exclude) = (vec![Match::default()], pull.exclude_matches()?);
+        let mut found = vec![Match::default()];
+        let exclude = pull.exclude_matches()?;
         let mut parts = path.split_inclusive('/').filter(|part| *part != "/").peekable();
         while let Some(part) = parts.next() {
             found = matches(node, peer, &found, part, parts.peek().is_none().then_some(&exclude)).await?;
@@ -75,7 +77,8 @@ pub(super) fn last_name(path: &str) -> PathBuf {
 pub(super) async fn is_directory(delivery: &mut Delivery, path: &str) -> Result<bool, Failure> {
     let path = path.trim_matches('/');
     let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
-    let (dirs, part) = ([(dir.to_owned(), None)], format!("{name}/"));
+    let dirs = [(dir.to_owned(), None)];
+    let part = format!("{name}/");
     let listing = matches(&delivery.node, &delivery.peers[0].1, &dirs, &part, None);
     Ok(delivery.stop.guard(STOPPED, pin!(listing)).await??.iter().any(|(found, _)| found == path))
 }
@@ -86,9 +89,11 @@ pub(super) async fn warn_of_readings(
     pull: &Pull,
     path: &str,
 ) -> Result<(), Failure> {
-    let (node, peer) = (&delivery.node, &delivery.peers[0].1);
+    let node = &delivery.node;
+    let peer = &delivery.peers[0].1;
     let list = async |below: &Path| {
-        let (dir, mut found) = (encode_name(Path::new(&decode_name(path)).join(below)), Entries::new());
+        let dir = encode_name(Path::new(&decode_name(path)).join(below));
+        let mut found = Entries::new();
         let Ok(mut entries) = node.list_shared(peer, dir.trim_end_matches('/')).await else { return found };
         while let Some(Ok(entry)) = entries.next().await.filter(|_| found.len() < MAX_READ) {
             found.push((decode_name(&entry.name), entry.kind == SharedKind::Directory));
@@ -112,12 +117,14 @@ async fn matches(
     part: &str,
     exclude: Option<&Exclude>,
 ) -> Result<Vec<Match>, Failure> {
-    let (mut pattern, mut found) = (Exclude::default(), Vec::new());
+    let mut pattern = Exclude::default();
+    let mut found = Vec::new();
     pattern.add(&format!("/{part}"));
     for (dir, _) in dirs {
         let mut entries = node.list_shared(peer, dir).await?;
         while let Some(entry) = entries.next().await.transpose()? {
-            let (name, is_directory) = (decode_name(&entry.name), entry.kind == SharedKind::Directory);
+            let name = decode_name(&entry.name);
+            let is_directory = entry.kind == SharedKind::Directory;
             let is_match = |patterns: &Exclude| patterns.matches(Path::new(&name), is_directory);
             let is_literal = part.strip_suffix('/').filter(|_| is_directory).unwrap_or(part) == entry.name;
             // As in a shell, only a dot matches the dot of a hidden name. With an empty name or a dot for a name, the copy

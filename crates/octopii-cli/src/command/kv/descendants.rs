@@ -33,7 +33,8 @@ impl Descendants {
     pub(super) fn signal(&self, signal: Signal) -> io::Result<Vec<Pid>> {
         let mut children = children_by_parent()?;
         let mut of = |parent: Pid| children.remove(&parent.as_raw_nonzero().get()).unwrap_or_default();
-        let (mut found, mut next) = (Vec::new(), of(getpid()));
+        let mut found = Vec::new();
+        let mut next = of(getpid());
         next.retain(|child| !self.spared.contains(child));
         while let Some(pid) = next.pop() {
             // The process may have ended, or belong to another user. The caller checks what remains.

@@ -27,7 +27,8 @@ type Sink<'a> = &'a mut dyn FnMut(Vec<u8>, Vec<u8>) -> Result<(), String>;
 
 /// Passes each key without a lease to `sink`, and returns the number of the others. After an error, use none of the keys.
 pub(super) fn read(mut input: impl Read, sink: Sink<'_>) -> Result<u64, String> {
-    let (mut start, left) = (Vec::new(), &Cell::new(MAX_TEXT));
+    let mut start = Vec::new();
+    let left = &Cell::new(MAX_TEXT);
     input.by_ref().take(3).read_to_end(&mut start).map_err(|e| e.to_string())?;
     let (mark, utf16): (_, Option<ByteOrder>) = match start[..] {
         [0xef, 0xbb, 0xbf] => (3, None),

@@ -25,7 +25,9 @@ pub(super) async fn run(kv: &Kv, output: Output, prefix: &[u8]) -> Result<(), Fa
 async fn write(mut list: List, report: Output) -> io::Result<()> {
     // The buffer of `io::stdout` would write whole lines.
     let mut out = BufWriter::with_capacity(64 << 10, File::from(io::stdout().as_fd().try_clone_to_owned()?));
-    let (mut exported, mut leased, mut end) = (0, 0, "");
+    let mut exported = 0;
+    let mut leased = 0;
+    let mut end = "";
     while let Some(entry) =
         list.next().await.transpose().map_err(|status| io::Error::other(status.message))?
     {
@@ -37,11 +39,13 @@ async fn write(mut list: List, report: Output) -> io::Result<()> {
         // and `import` refuses it.
         let line = escape_json(&print::pair(&entry).to_string());
         out.write_all([end, &line[..line.len() - 1]].concat().as_bytes())?;
-        (exported, end) = (exported + 1, "}\n");
+        exported += 1;
+        end = "}\n";
     }
     // `import` refuses an empty file, because an export that fails at its start leaves one.
     out.write_all(if exported == 0 { b"\n" } else { end.as_bytes() })?;
-    let (file, revision) = (out.into_inner()?, list.revision());
+    let file = out.into_inner()?;
+    let revision = list.revision();
     // Some file systems report a full disk only now.
     if file.metadata()?.is_file() {
         file.sync_all()?;

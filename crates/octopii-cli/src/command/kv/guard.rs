@@ -117,7 +117,8 @@ async fn supervise(
     command: &mut Command,
 ) -> io::Result<Report> {
     let mut orders = BufReader::new(holder).lines();
-    let (mut ended, mut terminate) = (signal(SignalKind::child())?, signal(SignalKind::terminate())?);
+    let mut ended = signal(SignalKind::child())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let mut until = match receive(&mut orders).await {
         Some(Order::RunUntil(until)) if now() < until => until,
         _ => return Ok(Report::Lost),
@@ -128,7 +129,9 @@ async fn supervise(
     setpgid(None, None)?;
     // If a service manager sends these signals to every process, they must not end the guard.
     let _ignored = (signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?);
-    let (mut status, mut is_stopping, mut has_leftovers) = (None, false, false);
+    let mut status = None;
+    let mut is_stopping = false;
+    let mut has_leftovers = false;
     // Time of the next signal for the processes that outlive the command.
     let mut next_signal = None;
     loop {

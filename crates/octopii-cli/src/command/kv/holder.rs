@@ -88,7 +88,8 @@ async fn run_guarded(
         huge_pages::spawn(guard::command(&name, command).envs(token.map(|it| ("OCTOPII_LOCK_TOKEN", it))))?;
     let (reports, mut orders) = accept(UnixListener::from_std(listener)?, guard).await?.into_split();
     let mut reports = BufReader::new(reports).lines();
-    let (mut user1, mut user2) = (signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?);
+    let mut user1 = signal(SignalKind::user_defined1())?;
+    let mut user2 = signal(SignalKind::user_defined2())?;
     let ordering = async {
         let mut is_stopping = false;
         // After an error, the report says why the guard is gone.

@@ -24,7 +24,8 @@ const BATCH_BYTES: usize = 512 << 10;
 const OVERHEAD: usize = 16;
 
 pub(super) async fn run(client: &Client, output: Output, file: Option<&Path>) -> Result<(), Failure> {
-    let (kv, rights) = (&client.kv(), client.rights());
+    let kv = &client.kv();
+    let rights = client.rights();
     forbid(file.is_none() && io::stdin().is_terminal(), "give a file or a pipe")?;
     let file = file.filter(|file| *file != Path::new("-"));
     let source = file.unwrap_or(Path::new("standard input"));
@@ -37,14 +38,17 @@ pub(super) async fn run(client: &Client, output: Output, file: Option<&Path>) ->
     let no_copy =
         |e| format!("cannot keep the keys in a temporary file ({e}): set TMPDIR to a directory with room");
     let mut copy = BufWriter::new(tempfile::tempfile().map_err(no_copy).map_err(refuse)?);
-    let (mut total, mut total_bytes, mut largest) = (0, 0, (0, Vec::new()));
+    let mut total = 0;
+    let mut total_bytes = 0;
+    let mut largest = (0, Vec::new());
     let leased = dump::read(input, &mut |key, value| {
         let permitted = rights.check_keys(&key, KeyRange::key(&key).end.as_deref());
         permitted.map_err(|denied| format!("{}: {denied}", display_name(&key)))?;
         let size = key.len() + value.len() + OVERHEAD;
         let parts: [&[u8]; 4] = [&key.len().to_le_bytes(), &key, &value.len().to_le_bytes(), &value];
         parts.iter().try_for_each(|part| copy.write_all(part)).map_err(no_copy)?;
-        (total, total_bytes) = (total + 1, total_bytes + size);
+        total += 1;
+        total_bytes += size;
         if size > largest.0 {
             largest = (size, key);
         }
@@ -58,7 +62,9 @@ pub(super) async fn run(client: &Client, output: Output, file: Option<&Path>) ->
     let stopped = "stopped: some keys may be set, repeat the import";
 
     let mut copy = BufReader::new(copy.get_ref());
-    let (mut batch, mut bytes, mut done) = (kv.transaction(), 0, 0);
+    let mut batch = kv.transaction();
+    let mut bytes = 0;
+    let mut done = 0;
     let interrupted = |done, cause: &dyn std::fmt::Display| {
         let message = format!("at least {done} of {total} keys are imported, repeat the import: {cause}");
         Failure::new(Kind::Unknown, message)
@@ -71,9 +77,12 @@ pub(super) async fn run(client: &Client, output: Output, file: Option<&Path>) ->
             stop.guard(stopped, pin!(batch.commit()))
                 .await?
                 .map_err(|status| interrupted(done, &status.message))?;
-            (batch, bytes, done) = (kv.transaction(), 0, read);
+            batch = kv.transaction();
+            bytes = 0;
+            done = read;
         }
-        (batch, bytes) = (batch.put(key, value), bytes + size);
+        batch = batch.put(key, value);
+        bytes += size;
     }
     let last = stop.guard(stopped, pin!(batch.commit())).await?;
     let revision = last.map_err(|status| interrupted(done, &status.message))?.revision;
@@ -97,7 +106,8 @@ async fn find_room(kv: &Kv, wanted: usize, (largest, key): (usize, Vec<u8>)) -> 
             Err(status) if status.code != Code::InvalidArgument => return Err(status.into()),
             Err(_) if room > largest => room = largest.max(room / 2),
             Err(status) => {
-                let (key, cause) = (display_name(key), status.message);
+                let key = display_name(key);
+                let cause = status.message;
                 return Err(Failure::failed(format!(
                     "nothing was imported, because {key} is too large: {cause}"
                 )));

@@ -40,7 +40,8 @@ pub(super) fn pair(entry: &KvEntry) -> Value {
 
 pub(super) fn change(output: Output, KvChange { revision, events }: &KvChange) {
     for event in events {
-        let (verb, value) = (if event.value.is_some() { "put" } else { "del" }, event.value.as_deref());
+        let verb = if event.value.is_some() { "put" } else { "del" };
+        let value = event.value.as_deref();
         let mut object = object(*revision, &event.key, "value", value);
         object["event"] = json!(verb);
         output.result(format_args!("{revision} {verb} {}", line(&event.key, value)), &object);

@@ -39,7 +39,9 @@ pub(super) async fn print(mut changes: KeyWatch, output: Output, mut count: u64)
 /// A run sees at least the revision that was read before it. The next run follows any later change, so it misses none,
 /// and nothing piles up while the command runs.
 pub(super) async fn run(kv: &Kv, keys: KeyRange, command: &[OsString], count: u64) -> Result<(), Failure> {
-    let (mut stop, mut seen, mut pause) = (Stop::listen()?.or_hangup()?, kv.revision().await?, None);
+    let mut stop = Stop::listen()?.or_hangup()?;
+    let mut seen = kv.revision().await?;
+    let mut pause = None;
     for left in (0..count).rev() {
         let outcome = match run_once(command, &mut stop).await {
             Ok(None) => break,
@@ -104,7 +106,8 @@ async fn next(changes: &mut KeyWatch) -> Option<Result<KvChange, WatchError>> {
 /// No guard ends the processes that the command leaves behind, because its job can be to restart a daemon.
 async fn run_once(command: &[OsString], stop: &mut Stop) -> Result<Option<ExitStatus>, Failure> {
     let cannot_run = |e| Failure::failed(format!("cannot run {}: {e}", command[0].display()));
-    let (mut ended, mut is_stopping) = (listen(SignalKind::child())?, false);
+    let mut ended = listen(SignalKind::child())?;
+    let mut is_stopping = false;
     let mut child = huge_pages::spawn(Command::new(&command[0]).args(&command[1..])).map_err(cannot_run)?;
     loop {
         tokio::select! {

@@ -31,7 +31,8 @@ pub(super) struct Stdout {
 
 impl Stdout {
     pub(super) fn new(arrived: mpsc::Sender<Arrival>) -> Self {
-        let (pipe, runtime) = (Pipe::new(tokio::io::stdout()), Handle::current());
+        let pipe = Pipe::new(tokio::io::stdout());
+        let runtime = Handle::current();
         Self { pipe, arrived, is_complete: Arc::default(), failures: Arc::default(), runtime, ends: false }
     }
 
@@ -82,7 +83,8 @@ impl ReceivePolicy for Stdout {
             error,
             TransferError::Lost(_) | TransferError::Stalled { .. } | TransferError::Superseded
         );
-        let (this, failure) = (self.clone(), incomplete(error));
+        let this = self.clone();
+        let failure = incomplete(error);
         let failures = self.failures.fetch_add(1, Ordering::Relaxed) + 1;
         // A stream cannot be sent again.
         let can_continue = is_interrupted && offer.size.is_some();

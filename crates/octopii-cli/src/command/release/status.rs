@@ -13,7 +13,8 @@ pub(super) fn show(output: Output, release: &Release) {
     let rows = versions.clone().map(|it| {
         let holders: Vec<_> = it.holders().iter().map(ToString::to_string).collect();
         let holders = if holders.is_empty() { "none".to_owned() } else { holders.join(",") };
-        let (state, created) = (state(release, it).to_owned(), relative_time(it.created()));
+        let state = state(release, it).to_owned();
+        let created = relative_time(it.created());
         [it.version().to_string(), state, it.files().to_string(), bytes(it.bytes()), created, holders]
     });
     print_table(output, ["VERSION", "STATE", "FILES", "SIZE", "CREATED", "HOLDERS"], rows.collect());

@@ -45,8 +45,11 @@ pub(super) async fn send(
     plan: &Plan<Push>,
     item: &Item,
 ) -> Result<ItemResult, Failure> {
-    let (Item { path, kind, options }, output) = (item, delivery.output);
-    let (dry_run, quorum, is_directory) = (options.dry_run(), options.quorum(), *kind == ItemKind::Directory);
+    let Item { path, kind, options } = item;
+    let output = delivery.output;
+    let dry_run = options.dry_run();
+    let quorum = options.quorum();
+    let is_directory = *kind == ItemKind::Directory;
     let advice = match kind {
         ItemKind::Unusable(why) => return Err(Failure::failed(why)),
         ItemKind::Directory if dry_run => "stopped; a dry run changes nothing",
@@ -59,7 +62,8 @@ pub(super) async fn send(
         }
         _ => STOPPED,
     };
-    let (started, peers) = (Instant::now(), delivery.resolve(advice).await?);
+    let started = Instant::now();
+    let peers = delivery.resolve(advice).await?;
     // The lines of entries would tear the bars.
     let has_bars = !(dry_run || is_directory && plan.lists_entries);
     let bars = TransferBars::new(output, if has_bars { &peers.found } else { &[] });
@@ -67,7 +71,8 @@ pub(super) async fn send(
         ItemKind::Stream(producer) => Source::stream(producer.clone().start()?),
         _ => path.into(),
     };
-    let (mut own, labels) = (options.clone(), peers.clone());
+    let mut own = options.clone();
+    let labels = peers.clone();
     if has_bars {
         own.on_progress(Arc::new(bars.callback()));
     }
@@ -75,7 +80,8 @@ pub(super) async fn send(
         printer::list_entries(output, &mut own, move |addr| labels.label(addr));
     }
     let transfer = delivery.node.transfer_to_all(source, peers.addresses()).plan(own);
-    let (has_several, has_one_peer) = (plan.content.items.len() > 1, delivery.peers.len() == 1);
+    let has_several = plan.content.items.len() > 1;
+    let has_one_peer = delivery.peers.len() == 1;
     let node = delivery.node.clone();
     let printer =
         Printer { output, node: &node, peers: &peers.found, path, has_several, has_one_peer, started };
@@ -146,7 +152,9 @@ pub(super) fn print_file(
     results.iter().for_each(|(peer, result)| printer.file(peer, result, tallies.next().unwrap_or_default()));
     let digests: Vec<_> =
         results.iter().flat_map(|(_, result)| result).map(|receipt| receipt.digest).collect();
-    let (result, good, all) = (ItemResult::of("file", results, quorum), digests.len(), results.len());
+    let result = ItemResult::of("file", results, quorum);
+    let good = digests.len();
+    let all = results.len();
     if let Some(quorum) = quorum.filter(|_| result.failure.is_none() && good < all) {
         printer
             .output

@@ -16,9 +16,11 @@ use crate::plan::Item;
 const NOT_SWITCHED: &str = "stopped; no host has switched, and the same command continues";
 
 pub(super) async fn send(delivery: &mut Delivery, item: &Item) -> Result<(), Failure> {
-    let (output, hosts) = (delivery.output, delivery.resolve(NOT_SWITCHED).await?);
-    let (bars, mut plan, node) =
-        (TransferBars::new(output, &hosts.found), item.options.clone(), delivery.node.clone());
+    let output = delivery.output;
+    let hosts = delivery.resolve(NOT_SWITCHED).await?;
+    let bars = TransferBars::new(output, &hosts.found);
+    let mut plan = item.options.clone();
+    let node = delivery.node.clone();
     plan.on_progress(Arc::new(bars.callback()));
     // The end of a wait removes its bars for good.
     let none = TransferBars::new(output, &[]);
@@ -29,7 +31,8 @@ pub(super) async fn send(delivery: &mut Delivery, item: &Item) -> Result<(), Fai
         let object = json!({ "peer": label, "success": false, "error": error });
         output.quiet(false).result(format_args!("{label}  failed: {}", one_line(error)), &object);
     };
-    let (all, mut ready) = (uploads.len(), Vec::new());
+    let all = uploads.len();
+    let mut ready = Vec::new();
     for ((label, addr), upload) in hosts.found.iter().zip(uploads) {
         match upload {
             Ok((version, sent)) => ready.push((label, *addr, version, sent)),
@@ -44,8 +47,9 @@ pub(super) async fn send(delivery: &mut Delivery, item: &Item) -> Result<(), Fai
     }
     let switching = join_all(ready.iter().map(|(_, addr, version, _)| sender.switch(*addr, *version)));
     let advice = "stopped during the switch; repeat the command to complete it";
-    let (switched, (files, size), mut failed) =
-        (delivery.wait(advice, &bars, pin!(switching)).await?, sender.size(), 0);
+    let switched = delivery.wait(advice, &bars, pin!(switching)).await?;
+    let (files, size) = sender.size();
+    let mut failed = 0;
     for ((label, _, version, sent), switched) in ready.into_iter().zip(switched) {
         let Ok(is_new) = switched.inspect_err(|error| report(label, &error.message)) else {
             failed += 1;

@@ -33,7 +33,8 @@ pub(super) fn select(plan: &Plan<Push>, start: usize) -> &[Item] {
 
 /// Asks whether all peers take files at the same time. A receiver that counts its files must get them one by one.
 pub(super) async fn is_allowed(delivery: &mut Delivery) -> Result<bool, Failure> {
-    let (peers, node) = (delivery.resolve(STOPPED).await?, &delivery.node);
+    let peers = delivery.resolve(STOPPED).await?;
+    let node = &delivery.node;
     let asking = join_all(peers.addresses().map(async |addr| node.peer(addr).takes_any_order().await));
     Ok(!delivery.stop.guard(STOPPED, pin!(asking)).await?.contains(&false) && peers.missing.is_empty())
 }
@@ -44,8 +45,11 @@ pub(super) async fn send(
     items: &[Item],
     results: &mut Vec<ItemResult>,
 ) -> Result<(), Failure> {
-    let (started, peers, node) = (Instant::now(), delivery.resolve(STOPPED).await?, delivery.node.clone());
-    let (output, has_one_peer) = (delivery.output, delivery.peers.len() == 1);
+    let started = Instant::now();
+    let peers = delivery.resolve(STOPPED).await?;
+    let node = delivery.node.clone();
+    let output = delivery.output;
+    let has_one_peer = delivery.peers.len() == 1;
     let bars: Vec<_> = items.iter().map(|_| TransferBars::new(output, &[])).collect();
     let transfer = |at: usize, addresses: Vec<_>| {
         let mut options = items[at].options.clone();

@@ -14,7 +14,8 @@ use crate::plan::{Item, Plan, Push};
 
 /// Sends a directory and its changes until the user stops the command. Prints a line for each transfer.
 pub(super) async fn watch(delivery: &mut Delivery, plan: &Plan<Push>) -> Result<(), Failure> {
-    let (dir, output) = (&plan.content.items[0], delivery.output);
+    let dir = &plan.content.items[0];
+    let output = delivery.output;
     let addresses = delivery.peers.iter().map(|(_, address)| address.clone());
     let mut options = dir.options.clone();
     if plan.lists_entries {
@@ -35,7 +36,8 @@ async fn print_events(
         let known = peers.iter().find(|peer| peer.1 == *address);
         known.map_or_else(|| address.to_string(), |peer| peer.0.clone())
     };
-    let (mut has_started, mut interrupted) = (false, BTreeSet::new());
+    let mut has_started = false;
+    let mut interrupted = BTreeSet::new();
     while let Some(event) = watch.next().await {
         match event {
             WatchEvent::Sent { peer, report, in_step } => {

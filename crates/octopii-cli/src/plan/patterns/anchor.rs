@@ -47,7 +47,9 @@ pub(super) async fn find(
     pattern: &str,
     except: Option<&str>,
 ) -> Option<PathBuf> {
-    let (mut exclude, mut todo, mut read) = (Exclude::default(), vec![PathBuf::new()], 0..MAX_READ);
+    let mut exclude = Exclude::default();
+    let mut todo = vec![PathBuf::new()];
+    let mut read = 0..MAX_READ;
     exclude.add(&format!("/{pattern}"));
     except.inspect(|except| exclude.add(&format!("!/{except}")));
     while let Some(at) = todo.pop() {

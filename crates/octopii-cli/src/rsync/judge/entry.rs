@@ -26,8 +26,11 @@ impl Destination {
         base: &DirHandle,
         listed: &Listed<'_>,
     ) -> Result<(Ruling, Option<Change>), EntryError> {
-        let (options, path, kind) = (&self.rules.options, listed.path, listed.status.attributes.kind);
-        let (is_root, is_directory) = (listed.entry == 0, kind == EntryKind::Directory);
+        let options = &self.rules.options;
+        let path = listed.path;
+        let kind = listed.status.attributes.kind;
+        let is_root = listed.entry == 0;
+        let is_directory = kind == EntryKind::Directory;
         if !is_root && !options.is_remote && !self.scope.admits(path, is_directory) {
             let why = "the host has sent it, although it is excluded or was not requested";
             return Err(EntryError::new(FailureReason::BadName, why));
@@ -87,15 +90,16 @@ impl Destination {
         let older =
             same_name.or_else(|| self.older(listed, &wanted, others.filter(|_| may_share && !is_current)));
         let equal = older.filter(|(_, _, it)| !is_directory && it.is_equal());
-        let (id, mut link) = (found.map(|found| found.attributes.id), Vec::new());
+        let id = found.map(|found| found.attributes.id);
+        let mut link = Vec::new();
         // `shown` is what the line of `-i` compares with.
         let mut shown = own.or(same_name.map(|(_, _, it)| it)).filter(|_| later.is_none());
         // Another name of the entry can be in an older snapshot, which must not change.
         let can_stay =
             |own: Compared| own.is_equal() || own.status.links == 1 || options.link_dest.is_empty();
         let keeps = || later.as_ref().is_none_or(|later| (listed.link)(&later.real));
-        let (kept, mut stays) =
-            (if later.is_some() { (Ruling::Linked, 'h') } else { (Ruling::Keep, '.') }, false);
+        let kept = if later.is_some() { (Ruling::Linked, 'h') } else { (Ruling::Keep, '.') };
+        let mut stays = false;
         let mut shared = None;
         let (ruling, update) = match (&first, equal) {
             (Some(first), _) if id.is_some() && first.id == id => {
@@ -146,8 +150,8 @@ impl Destination {
             }
         };
         if let Some(key) = key.filter(|_| first.is_none()) {
-            let (id, later) =
-                (id.filter(|_| stays).or(shared), later.filter(|_| stays).map(|it| it.path).zip(own));
+            let id = id.filter(|_| stays).or(shared);
+            let later = later.filter(|_| stays).map(|it| it.path).zip(own);
             later.iter().for_each(|(name, _)| link = [b" => ", name.as_os_str().as_bytes()].concat());
             state.hard_links.note_first(
                 key,
@@ -172,7 +176,9 @@ impl Destination {
         }
         let (user, group) = listed.inode.owner.unwrap_or_default();
         let owner = (wanted.owner[0].unwrap_or(user), wanted.owner[1].unwrap_or(group));
-        let (size, mode, modified) = (size(listed), wanted.mode, listed.inode.modified.seconds);
+        let size = size(listed);
+        let mode = wanted.mode;
+        let modified = listed.inode.modified.seconds;
         Ok((
             ruling,
             Some(Change::Item(Item { link, size, mode, modified, owner, ..item(flags, path, kind) })),
@@ -187,7 +193,8 @@ impl Destination {
         key: Option<Vec<u8>>,
         found: Option<Status>,
     ) -> Result<Ruling, EntryError> {
-        let (path, snapshots) = (listed.path, self.older.get().map_or(&[][..], Vec::as_slice));
+        let path = listed.path;
+        let snapshots = self.older.get().map_or(&[][..], Vec::as_slice);
         if listed.entry > 0 && self.skip(listed).is_some() {
             return Ok(Ruling::Skip);
         }
@@ -207,7 +214,9 @@ impl Destination {
 
     /// Returns what sets the metadata of an entry. It gets the source anew, which can change in transit.
     fn setter(&self, path: &Path, place: Place, old_time: Option<Timestamp>) -> Setter {
-        let (rules, report, path) = (Arc::clone(&self.rules), Arc::clone(&self.report), path.to_owned());
+        let rules = Arc::clone(&self.rules);
+        let report = Arc::clone(&self.report);
+        let path = path.to_owned();
         Setter(Arc::new(move |target, source, is_last| {
             // Other runs can use the destination itself.
             if place.is_bare && path == Path::new("") {
@@ -215,7 +224,8 @@ impl Destination {
             }
             let mut wanted = rules.wanted(source, place);
             if !is_last {
-                (wanted.mode, wanted.modified) = (wanted.mode | 0o700, None);
+                wanted.mode = wanted.mode | 0o700;
+                wanted.modified = None;
             }
             if let (Err(e), true) = (target.and_then(|it| rules.apply(&*it, &wanted, old_time)), is_last) {
                 report(Change::Error(format!("cannot set the metadata of ./{}: {e}", display_path(&path))));
@@ -225,7 +235,9 @@ impl Destination {
 
     /// Returns `Some` if the options leave the entry out, with the line about it if they ask for one.
     fn skip(&self, listed: &Listed<'_>) -> Option<Option<String>> {
-        let (options, source, kind) = (&self.rules.options, listed.status.attributes, class(&listed.status));
+        let options = &self.rules.options;
+        let source = listed.status.attributes;
+        let kind = class(&listed.status);
         let found = listed.found.map(|found| (class(&found), found.attributes.modified));
         let is_newer = |(kind, time): (usize, Timestamp)| {
             kind == 0 && time > source.modified && !self.rules.is_same_time(time, source.modified)
@@ -274,7 +286,9 @@ impl Destination {
         (dir, path): (&DirHandle, &Path),
         status: Status,
     ) -> Compared {
-        let (options, source, found) = (&self.rules.options, listed.status.attributes, status.attributes);
+        let options = &self.rules.options;
+        let source = listed.status.attributes;
+        let found = status.attributes;
         let has_time = self.rules.is_same_time(found.modified, source.modified);
         let has_content = match source.kind {
             EntryKind::File if found.len != source.len => false,
@@ -330,7 +344,8 @@ impl Destination {
         found: Option<Compared>,
         is_linked: bool,
     ) -> String {
-        let (kind, letter) = (listed.status.attributes.kind, b"fdLDS"[class(&listed.status)] as char);
+        let kind = listed.status.attributes.kind;
+        let letter = b"fdLDS"[class(&listed.status)] as char;
         let Some(Compared { status, has_content, differs: [s, t, p, o, g, a, x] }) = found else {
             return format!("{update}{letter}+++++++++");
         };

@@ -64,7 +64,8 @@ impl HardLinks {
 
     /// Returns `None` if no name has existed, or if it leads to another file by now. Blocks.
     pub(super) fn existing(&self, key: &[u8]) -> Option<Existing> {
-        let ((path, real, id), top) = (self.existing.get(key)?.clone(), RealVfs.open_dir("/".as_ref()).ok()?);
+        let (path, real, id) = self.existing.get(key)?.clone();
+        let top = RealVfs.open_dir("/".as_ref()).ok()?;
         let status = top.status(real.strip_prefix("/").ok()?).ok().filter(|it| it.attributes.id == id)?;
         Some(Existing { path, real, top, status })
     }
@@ -108,7 +109,8 @@ impl HardLinks {
 
     /// Ends an attempt.
     pub(super) fn forget_firsts(&mut self) {
-        (self.firsts, self.first_bytes) = Default::default();
+        self.firsts = BTreeMap::new();
+        self.first_bytes = 0;
     }
 }
 

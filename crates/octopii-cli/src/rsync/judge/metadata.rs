@@ -106,7 +106,8 @@ impl Rules {
     }
 
     pub(super) fn wanted(&self, source: &Inode, place: Place) -> Wanted {
-        let (options, is_directory) = (&self.options, place.kind == EntryKind::Directory);
+        let options = &self.options;
+        let is_directory = place.kind == EntryKind::Directory;
         let inherits = is_directory && place.found_mode.is_none() && (place.is_bare || !options.perms);
         if place.is_bare {
             return Wanted {
@@ -170,7 +171,8 @@ impl Rules {
         read: impl FnOnce() -> io::Result<ExtendedAttributes>,
     ) -> io::Result<Vec<(OsString, Option<Vec<u8>>)>> {
         let Some(wanted) = &wanted.attributes else { return Ok(Vec::new()) };
-        let (present, mut wanted) = (read()?, wanted.clone());
+        let present = read()?;
+        let mut wanted = wanted.clone();
         // Three entries of an ACL are the mode, which has its own rules.
         for (_, acl) in wanted.iter_mut().filter(|(name, _)| name == ACLS[0]) {
             let shift =
@@ -199,13 +201,15 @@ impl Rules {
     ) -> io::Result<()> {
         let Status { attributes: found, owner, .. } = target.status()?;
         let mut mode = wanted.mode | if wanted.inherits { found.mode & 0o2000 } else { 0 };
-        let (mut result, mut is_changed) = (Ok(()), false);
+        let mut result = Ok(());
+        let mut is_changed = false;
         // First, because a new owner clears set-id bits and capabilities.
         if let Some((user, group)) = owner
             && let new = (wanted.owner[0].unwrap_or(user), wanted.owner[1].unwrap_or(group))
             && new != (user, group)
         {
-            (result, is_changed) = (target.set_owner(new.0, new.1), true);
+            result = target.set_owner(new.0, new.1);
+            is_changed = true;
             // The program would run with the rights of the wrong user.
             mode &= if result.is_ok() { !0 } else { !0o6000 };
         }

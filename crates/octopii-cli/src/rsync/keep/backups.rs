@@ -34,7 +34,8 @@ pub(super) struct Backups {
 impl Backups {
     pub(super) fn new(place: Arc<Place>, options: &Options) -> io::Result<Self> {
         let resolve = |dir: &OsString| place.resolve(place.dir.clone(), dir.as_ref(), &mut Vec::new());
-        let (dir, suffix) = (options.backup_dir.as_ref().map(resolve).transpose()?, options.suffix.clone());
+        let dir = options.backup_dir.as_ref().map(resolve).transpose()?;
+        let suffix = options.suffix.clone();
         let kept = [options.owner, options.group, options.acls, options.xattrs];
         Ok(Self { place, dir, suffix, kept, taken: Mutex::default() })
     }
@@ -62,7 +63,8 @@ impl Backups {
 
     /// Makes the backup of `path`, and then calls `change` with whether the backup has taken the entry away.
     fn with_backup(&self, path: &Path, change: impl FnOnce(bool) -> io::Result<()>) -> io::Result<()> {
-        let (top, real) = (&self.place.top, self.place.real(path));
+        let top = &self.place.top;
+        let real = self.place.real(path);
         let found = match top.status(&real) {
             Ok(found) if found.attributes.kind != EntryKind::Directory && !is_hidden(path) => found,
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
@@ -85,7 +87,8 @@ impl Backups {
 
     /// Returns whether the entry has lost its name, because it can have no second one.
     fn store(&self, real: &Path, found: &Status, backup: &Path) -> io::Result<bool> {
-        let (top, parent) = (&self.place.top, backup.parent().unwrap_or(backup));
+        let top = &self.place.top;
+        let parent = backup.parent().unwrap_or(backup);
         let at = parent.join(format!("{HIDDEN}{:x}.new", self.place.hasher.hash_one(backup)));
         self.create_dir(parent)?;
         self.place.enter(parent)?;
@@ -108,7 +111,8 @@ impl Backups {
 
     /// Creates a real directory durably. Below `--backup-dir`, it is like the one in the destination.
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        let (top, parent) = (&self.place.top, dir.parent().unwrap_or(dir));
+        let top = &self.place.top;
+        let parent = dir.parent().unwrap_or(dir);
         let below = self.dir.as_ref().and_then(|root| dir.strip_prefix(root).ok()).filter(|path| *path != "");
         match top.attributes(dir) {
             Ok(found) if found.kind == EntryKind::Directory => return Ok(()),
@@ -123,9 +127,10 @@ impl Backups {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => return top.sync_dir(parent),
             created => created?,
         }
-        let (original, inode) = (below.unwrap_or(Path::new("")), top.open_inode(dir)?);
-        let (like, [user, group, acls, others]) =
-            (self.place.status(original)?, self.kept.map(|it| it && below.is_some()));
+        let original = below.unwrap_or(Path::new(""));
+        let inode = top.open_inode(dir)?;
+        let like = self.place.status(original)?;
+        let [user, group, acls, others] = self.kept.map(|it| it && below.is_some());
         if let Some((old, new)) = like.owner.zip(inode.status()?.owner).filter(|_| user || group) {
             tolerate(inode.set_owner(if user { old.0 } else { new.0 }, if group { old.1 } else { new.1 }));
         }
@@ -143,7 +148,8 @@ impl Backups {
 
     /// Copies an entry to another file system. A file is durable when this returns.
     fn copy(&self, from: &Path, found: &Status, to: &Path) -> io::Result<()> {
-        let (top, mut file) = (&self.place.top, None);
+        let top = &self.place.top;
+        let mut file = None;
         match (found.attributes.kind, found.special) {
             (EntryKind::Link, _) => {
                 top.create_link(to, &top.read_link(from)?).and_then(|()| self.place.distrust(to))?;

@@ -59,7 +59,8 @@ impl Delayed {
     /// Renames or removes each waiting version. Returns the first error. Durable when this returns.
     pub(super) fn finish(&self, is_complete: bool) -> io::Result<()> {
         let Some(mut list) = self.list.lock().take() else { return Ok(()) };
-        let (syncs_each, mut outcome) = (!self.dir.is_file_system_sync_reliable(), Ok(()));
+        let syncs_each = !self.dir.is_file_system_sync_reliable();
+        let mut outcome = Ok(());
         list.rewind()?;
         for path in BufReader::new(list).split(0) {
             let path = PathBuf::from(OsString::from_vec(path?));

@@ -39,9 +39,18 @@ pub(super) struct Place {
 impl Place {
     /// `dir` is the path of `base`, without symbolic links.
     pub(super) fn new(base: DirHandle, dir: &Path) -> io::Result<Self> {
-        let (top, dir) = (RealVfs.open_dir(Path::new("/"))?, dir.strip_prefix("/").unwrap_or(dir).to_owned());
-        let (followed, needed, is_merged, hasher, uses_top) = Default::default();
-        Ok(Self { base, top, dir, followed, needed, is_merged, hasher, uses_top })
+        let top = RealVfs.open_dir(Path::new("/"))?;
+        let dir = dir.strip_prefix("/").unwrap_or(dir).to_owned();
+        Ok(Self {
+            base,
+            top,
+            dir,
+            followed: RwLock::default(),
+            needed: Mutex::default(),
+            is_merged: Mutex::default(),
+            hasher: RandomState::default(),
+            uses_top: AtomicBool::default(),
+        })
     }
 
     pub(super) fn real(&self, path: &Path) -> PathBuf {
@@ -61,7 +70,8 @@ impl Place {
         rest: &Path,
         way: &mut Vec<PathBuf>,
     ) -> io::Result<PathBuf> {
-        let (mut rest, mut links) = (rest.to_owned(), 0);
+        let mut rest = rest.to_owned();
+        let mut links = 0;
         while let Some(part) = rest.components().next() {
             match part {
                 Component::RootDir => at.clear(),
@@ -74,7 +84,8 @@ impl Place {
             if let Some(link) = self.top.attributes(&at).ok().filter(|it| it.kind == EntryKind::Link) {
                 links += 1;
                 // The receiver can replace the link meanwhile.
-                let (target, id) = (self.top.read_link(&at)?, self.top.attributes(&at)?.id);
+                let target = self.top.read_link(&at)?;
+                let id = self.top.attributes(&at)?.id;
                 if links > MAX_LINKS || id != link.id || NEW_LINKS.lock().contains(&link.id) {
                     return Err(io::Error::other(
                         "it leads through a loop, or through a link that this run has made",
@@ -107,7 +118,8 @@ impl Place {
 
     /// Treats a symbolic link at `path` as the directory that it leads to, if there is one.
     fn follow(&self, path: &Path) {
-        let (link, mut way) = (self.real(path), Vec::new());
+        let link = self.real(path);
+        let mut way = Vec::new();
         let (Some(parent), Some(name)) = (link.parent(), link.file_name()) else { return };
         let Ok(dir) = self.resolve(parent.to_owned(), name.as_ref(), &mut way) else { return };
         if dir != link && self.top.attributes(&dir).is_ok_and(|found| found.kind == EntryKind::Directory) {

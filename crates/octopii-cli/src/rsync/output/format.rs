@@ -60,13 +60,16 @@ impl Format {
 
     /// Returns the line for standard output, if there is one.
     pub(super) fn printed(&self, item: &Item) -> Option<Vec<u8>> {
-        let (flags, options) = (item.flags.as_bytes(), &*self.options);
+        let flags = item.flags.as_bytes();
+        let options = &*self.options;
         if options.list_only {
             let kind = [(b'd', 'd'), (b'L', 'l'), (b'D', 'c'), (b'S', 'p')]
                 .into_iter()
                 .find(|it| flags.get(1) == Some(&it.0));
-            let (size, width) = (self.number(item.size), if options.has_plain_numbers { 11 } else { 14 });
-            let (kind, time) = (kind.map_or('-', |it| it.1), time(item.modified, TIME));
+            let size = self.number(item.size);
+            let width = if options.has_plain_numbers { 11 } else { 14 };
+            let kind = kind.map_or('-', |it| it.1);
+            let time = time(item.modified, TIME);
             let start = format!("{kind}{} {size:>width$} {time} ", permissions(item.mode));
             let link = if options.lists_targets && kind == 'l' { &item.link[..] } else { &[] };
             return Some([start.into_bytes(), escape(&[unslashed(item), link].concat(), options)].concat());
@@ -120,8 +123,8 @@ impl Format {
                 _ => start.iter().copied().chain(letter).collect(),
             };
             let width: u8 = modifiers.trim_matches(['%', '-', '\'']).parse().unwrap_or(0);
-            let (padding, value) =
-                (vec![b' '; usize::from(width).saturating_sub(value.len())], escape(&value, &self.options));
+            let padding = vec![b' '; usize::from(width).saturating_sub(value.len())];
+            let value = escape(&value, &self.options);
             line.extend(
                 if modifiers.contains('-') { [text, &value, &padding] } else { [text, &padding, &value] }
                     .concat(),

@@ -71,7 +71,8 @@ impl Removal {
 fn remove_all(mut records: BufReader<SpooledTempFile>, report: &dyn Fn(String)) -> io::Result<()> {
     records.rewind()?;
     while !records.fill_buf()?.is_empty() {
-        let (mut listed, mut path) = ([[0; 8]; 2], Vec::new());
+        let mut listed = [[0; 8]; 2];
+        let mut path = Vec::new();
         records.read_exact(listed.as_flattened_mut())?;
         records.read_until(0, &mut path)?;
         let path = Path::new(OsStr::from_bytes(path.strip_suffix(b"\0").ok_or(ErrorKind::UnexpectedEof)?));

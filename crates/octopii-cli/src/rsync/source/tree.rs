@@ -153,7 +153,8 @@ impl Tree {
     /// Of several entries with one path, rsync sends a directory, and otherwise that of the first argument.
     fn choose(&self, path: &Path) -> io::Result<Found> {
         if path == Path::new("") && !self.has_root() {
-            let (dir, filter) = (RealVfs.open_dir(Path::new("/"))?, Filter::default());
+            let dir = RealVfs.open_dir(Path::new("/"))?;
+            let filter = Filter::default();
             let place = Place { order: 0, base: path.into(), role: Role::Implied, filter, id: None };
             let mut root = self.look(&dir, PathBuf::new(), &Arc::new(place), &Filter::default(), path)?;
             // No directory of the receiver may pass for this one.
@@ -170,7 +171,9 @@ impl Tree {
     /// Returns the entries that the arguments have at `path`, and at least one.
     fn find_all(&self, path: &Path) -> io::Result<Vec<Found>> {
         let (parent, name) = split(path);
-        let (mut all, mut error, mut absence) = (Vec::new(), None, io::Error::from(ErrorKind::NotFound));
+        let mut all = Vec::new();
+        let mut error = None;
+        let mut absence = io::Error::from(ErrorKind::NotFound);
         let layers = if name.is_empty() { Arc::default() } else { self.layers(parent.as_ref())? };
         let named = self.places(parent, name).iter().map(|place| {
             let found = self.open_place(place, path);
@@ -236,8 +239,10 @@ impl Tree {
         filter: &Filter,
         path: &Path,
     ) -> io::Result<Found> {
-        let (status, dir, place, filter) =
-            (dir.status(&below)?, Arc::clone(dir), Arc::clone(place), filter.clone());
+        let status = dir.status(&below)?;
+        let dir = Arc::clone(dir);
+        let place = Arc::clone(place);
+        let filter = filter.clone();
         let unfollowed = status.attributes;
         let found = Found {
             dir,

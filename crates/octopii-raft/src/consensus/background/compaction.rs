@@ -37,7 +37,8 @@ pub(crate) async fn run(raft: Raft, network: Network) {
 
 /// Returns whether a snapshot or a purge is due.
 async fn compact(raft: &Raft, network: &Network) -> Result<bool, Fatal<TypeConfig>> {
-    let (machine, config) = (&network.machine, &network.config);
+    let machine = &network.machine;
+    let config = &network.config;
     let (is_due, written) = {
         let growth = machine.growth();
         (growth.is_unreported || growth.is_snapshot_due(config.snapshot_every), growth.written)
@@ -62,7 +63,8 @@ async fn compact(raft: &Raft, network: &Network) -> Result<bool, Fatal<TypeConfi
     if last <= purged {
         return Ok(is_pending);
     }
-    let (replicated, shared) = (replicated(raft, network), Arc::clone(machine));
+    let replicated = replicated(raft, network);
+    let shared = Arc::clone(machine);
     let may_keep = replicated < last && !machine.room.is_short();
     if may_keep && machine.executor.blocking(move || shared.check_space(MIN_FREE).is_ok()).await {
         last = last.min(replicated.max(machine.growth().followed_by(config.catch_up_bytes, saved)));
@@ -78,7 +80,8 @@ async fn compact(raft: &Raft, network: &Network) -> Result<bool, Fatal<TypeConfi
 ///
 /// A member that receives a snapshot needs all entries after it. Without them, it would need the next snapshot.
 fn replicated(raft: &Raft, network: &Network) -> Option<u64> {
-    let (in_transit, recently) = (&network.snapshots_in_transit, network.config.append_timeout);
+    let in_transit = &network.snapshots_in_transit;
+    let recently = network.config.append_timeout;
     if in_transit.receiver_count() > 0
         || in_transit.borrow().is_some_and(|installed| installed.elapsed() < recently)
     {

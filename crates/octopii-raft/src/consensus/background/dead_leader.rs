@@ -99,7 +99,8 @@ impl DeadLeader {
             if !membership.voter_ids().any(|id| id == self.local.node_id) {
                 break;
             }
-            let (question, limit) = (WireVote::from(vote), 2 * silence(connection));
+            let question = WireVote::from(vote);
+            let limit = 2 * silence(connection);
             let others = membership
                 .voter_ids()
                 .filter(|id| ![self.local.node_id, vote.leader_id.node_id].contains(id));
@@ -136,8 +137,10 @@ impl DeadLeader {
     /// Probes the leader with this vote. If its process seems to have ended, returns the last entry of this node.
     pub(crate) async fn confirm(&self, vote: Vote) -> Option<LogId> {
         let (_, connection) = self.followed.lock().clone().filter(|(followed, _)| *followed == vote)?;
-        let (leader, member) = (vote.leader_id.node_id, self.local.member(vote.leader_id.node_id)?);
-        let (begun, received) = (Instant::now(), connection.stats().bytes_received);
+        let leader = vote.leader_id.node_id;
+        let member = self.local.member(vote.leader_id.node_id)?;
+        let begun = Instant::now();
+        let received = connection.stats().bytes_received;
         // A pause of this node must not count as silence of the leader, so the clock does not end the loop.
         for _ in 0..silence(&connection).as_millis() / PROBE_EVERY.as_millis() {
             let next = Instant::now() + PROBE_EVERY;

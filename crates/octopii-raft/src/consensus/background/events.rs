@@ -132,7 +132,8 @@ impl Observer<'_> {
     }
 
     fn observe_quorum(&mut self, metrics: &Metrics, silence: Option<Duration>) {
-        let (now, patience) = (Instant::now(), patience(&self.network.config));
+        let now = Instant::now();
+        let patience = patience(&self.network.config);
         let is_member = metrics.membership_config.get_node(&metrics.id).is_some();
         let contact =
             if is_member { silence.and_then(|silence| now.checked_sub(silence)) } else { Some(now) };
@@ -163,9 +164,11 @@ impl Observer<'_> {
             return;
         }
         self.membership = Some(Arc::clone(now));
-        let (before, after) = (votes(&before), votes(now));
+        let before = votes(&before);
+        let after = votes(now);
         for (id, member) in now.nodes().filter(|(id, _)| before.get(id) != after.get(id)) {
-            let (addr, role) = (&member.addr, role(after[id]));
+            let addr = &member.addr;
+            let role = role(after[id]);
             if before.contains_key(id) {
                 self.record(EventKind::Joined, format!("node {id} is now a {role}"));
             } else {
@@ -185,7 +188,8 @@ impl Observer<'_> {
 
     /// Reports that this node has caught up after its start.
     fn observe_start(&mut self, metrics: &Metrics) {
-        let (id, membership) = (metrics.id, &metrics.committed_membership_config);
+        let id = metrics.id;
+        let membership = &metrics.committed_membership_config;
         // The commit position of an earlier term can be far behind.
         let committed =
             metrics.cluster_committed.filter(|entry| entry.leader_id.term == metrics.current_term);
@@ -210,7 +214,8 @@ impl Observer<'_> {
     /// Reports on the leader that members fall silent and catch up.
     fn observe_members(&mut self, metrics: &Metrics) {
         let (Some(answers), Some(matches)) = (&metrics.heartbeat, &metrics.replication) else { return };
-        let (patience, last) = (patience(&self.network.config), metrics.last_log_index.unwrap_or(0));
+        let patience = patience(&self.network.config);
+        let last = metrics.last_log_index.unwrap_or(0);
         for (&id, member) in metrics.membership_config.nodes().filter(|(id, _)| **id != metrics.id) {
             let silence = answers.get(&id).copied().flatten().map(|at| at.elapsed());
             let matched = matches.get(&id).copied().flatten().filter(|entry| entry.index + CAUGHT_UP >= last);

@@ -23,9 +23,11 @@ const MIN_DELETED: u64 = 1 << 20;
 
 /// Runs until it is cancelled.
 pub(crate) async fn run(leader: LeaderOperations) {
-    let (local, machine) = (&leader.local, &leader.network.machine);
+    let local = &leader.local;
+    let machine = &leader.network.machine;
     // Values of `deleted_bytes` at the last check, and at the last snapshot.
-    let (mut checked, mut sent) = (0, 0);
+    let mut checked = 0;
+    let mut sent = 0;
     loop {
         local.wait_while(|| !local.is_leader() || local.membership().nodes().count() == 1).await;
         sleep(PAUSE).await;
@@ -35,7 +37,8 @@ pub(crate) async fn run(leader: LeaderOperations) {
         }
         let deleted = machine.applied().borrow().deleted_bytes;
         // An installed snapshot starts to count again.
-        (checked, sent) = (deleted.min(checked), deleted.min(sent));
+        checked = deleted.min(checked);
+        sent = deleted.min(sent);
         if let Some((member, room, next)) = stalled(&leader).filter(|_| deleted >= checked + MIN_DELETED) {
             checked = deleted;
             // Frequent small deletions, such as those of locks, must not cause one snapshot after the other.
@@ -75,7 +78,8 @@ fn stalled(leader: &LeaderOperations) -> Option<(NodeId, i64, u64)> {
 ///
 /// In the log, the deletions follow entries for which the member has no room. A snapshot skips both.
 async fn replace_log(leader: &LeaderOperations, next: u64, limit: u64) -> io::Result<bool> {
-    let (raft, machine) = (&leader.local.raft, &leader.network.machine);
+    let raft = &leader.local.raft;
+    let machine = &leader.network.machine;
     let measuring = machine.read(move |state| {
         let mut bytes = 0;
         for entry in state.content_without_history() {

@@ -33,7 +33,8 @@ pub(crate) async fn before_stop(operations: &LeaderOperations) {
 
 /// Returns `None` if no other voter can lead.
 async fn hand_over(LeaderOperations { local, network, config, .. }: &LeaderOperations) -> Option<()> {
-    let (membership, progress) = (local.membership(), local.raft.data_metrics().borrow_watched().clone());
+    let membership = local.membership();
+    let progress = local.raft.data_metrics().borrow_watched().clone();
     let connected = membership.voter_ids().filter(|id| *id != local.node_id).filter_map(|id| {
         let member = membership.get_node(&id)?;
         let connection = network.endpoint.cached_connection(&member.addr).filter(|it| !it.is_in_doubt())?;
@@ -66,21 +67,25 @@ async fn hand_over(LeaderOperations { local, network, config, .. }: &LeaderOpera
 pub(super) async fn run(operations: &LeaderOperations, heartbeat: &Notify) {
     // The next leader can still answer the requests that have waited that long.
     let limit = (operations.config.request_timeout / 2).max(2 * operations.config.election_timeout_max);
-    let (mut waiting, mut since) = (None, Instant::now());
-    let (mut paused_until, mut pause) = (Instant::now(), DAMAGE_PAUSE);
+    let mut waiting = None;
+    let mut since = Instant::now();
+    let mut paused_until = Instant::now();
+    let mut pause = DAMAGE_PAUSE;
     loop {
         heartbeat.notified().await;
         let applied = operations.network.machine.applied().borrow().index;
         let committed = operations.local.raft.metrics().borrow_watched().cluster_committed.map(|id| id.index);
         let now_waiting = (applied < committed).then_some(applied);
         if now_waiting.is_none() || now_waiting != waiting {
-            (waiting, since) = (now_waiting, Instant::now());
+            waiting = now_waiting;
+            since = Instant::now();
         }
         let damaged_at = *operations.network.snapshot_damaged_at.lock();
         let (fault, beyond) = if since.elapsed() > limit {
             (format!("the state machine has applied nothing for {limit:?}"), applied)
         } else if damaged_at.is_some_and(|at| at >= paused_until && at.elapsed() < limit) {
-            (paused_until, pause) = (Instant::now() + pause, 2 * pause);
+            paused_until = Instant::now() + pause;
+            pause = 2 * pause;
             // A voter that needs the snapshot itself cannot lead.
             let purged = operations.local.raft.metrics().borrow_watched().purged;
             ("this node cannot send its state".to_owned(), purged.and_then(|id| id.index.checked_sub(1)))

@@ -29,7 +29,8 @@ pub(crate) async fn run(local: LocalNode, network: Network, removal: Arc<Removal
         if local.raft.metrics().borrow_watched().running_state.is_err() {
             return;
         }
-        let (membership, network) = (local.membership(), &network);
+        let membership = local.membership();
+        let network = &network;
         let silent = membership.nodes().filter(|(id, _)| **id != local.node_id && is_silent(**id));
         join_all(silent.map(|(id, member)| async move {
             if network.redial_if_silent(&member.addr).await {

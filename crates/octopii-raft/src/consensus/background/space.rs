@@ -32,9 +32,13 @@ const MAX_ROUNDS: usize = 16;
 
 /// Measures the room, and reports a shortage to the leader. Runs until it is cancelled.
 pub(crate) async fn watch(local: LocalNode, network: Network) {
-    let (machine, mut was_full) = (&network.machine, false);
-    let (monitor, mut was_low) = (network.endpoint.monitor(), false);
-    let (mut applied, mut is_behind, mut was_stalled) = (machine.applied(), false, false);
+    let machine = &network.machine;
+    let mut was_full = false;
+    let monitor = network.endpoint.monitor();
+    let mut was_low = false;
+    let mut applied = machine.applied();
+    let mut is_behind = false;
+    let mut was_stalled = false;
     loop {
         let was_short = machine.room.is_short();
         if let Err(error) = blocking(machine, SharedMachine::measure_room).await {
@@ -75,14 +79,19 @@ pub(crate) async fn watch(local: LocalNode, network: Network) {
 
 /// Frees space when that is due. Runs until it is cancelled.
 pub(crate) async fn reclaim(machine: Arc<SharedMachine>, wal: WriteAheadLog) {
-    let (mut applied, mut deleted_before, mut size_before) = (machine.applied(), 0, None);
+    let mut applied = machine.applied();
+    let mut deleted_before = 0;
+    let mut size_before = None;
     loop {
         let before = applied.borrow_and_update().index;
         sleep(IDLE).await;
-        let (now, size, is_short) = (*applied.borrow(), machine.stored_bytes(), machine.room.is_short());
+        let now = *applied.borrow();
+        let size = machine.stored_bytes();
+        let is_short = machine.room.is_short();
         // An installed snapshot starts to count again.
         deleted_before = now.deleted_bytes.min(deleted_before);
-        let (deleted, begun) = (now.deleted_bytes - deleted_before, Instant::now());
+        let deleted = now.deleted_bytes - deleted_before;
+        let begun = Instant::now();
         let is_due = if is_short {
             deleted > 0 || size_before.is_none_or(|before| size > before + SHORT_GROWTH)
         } else {
@@ -99,7 +108,8 @@ pub(crate) async fn reclaim(machine: Arc<SharedMachine>, wal: WriteAheadLog) {
             tracing::warn!("cannot free disk space: {error}");
             sleep((10 * IDLE).max(2 * begun.elapsed())).await;
         } else if is_due {
-            (deleted_before, size_before) = (now.deleted_bytes, is_short.then(|| machine.stored_bytes()));
+            deleted_before = now.deleted_bytes;
+            size_before = is_short.then(|| machine.stored_bytes());
             // Most of the time stays with commands.
             sleep(2 * begun.elapsed()).await;
         } else if !is_short {

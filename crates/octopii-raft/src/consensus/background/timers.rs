@@ -23,7 +23,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 pub(crate) async fn run(leader: LeaderClient, proposer: Arc<Proposer>) {
     let mut metrics = leader.operations.local.raft.server_metrics();
     while let Ok(elected) = metrics.wait_until(|metrics| metrics.state.is_leader()).await {
-        let (term, schedule) = (elected.vote.leader_id, leader.timers.begin());
+        let term = elected.vote.leader_id;
+        let schedule = leader.timers.begin();
         tokio::select! {
             biased;
             _ = metrics.wait_until(|metrics| !metrics.state.is_leader() || metrics.vote.leader_id != term) => {}

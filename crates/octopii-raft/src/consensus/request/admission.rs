@@ -42,7 +42,8 @@ impl LeaderOperations {
         disk_machine: &dyn DiskStateMachine,
         commands: &[Command],
     ) -> Attempt<Vec<Outcome>> {
-        let (machine, mut admitted) = (&self.network.machine, Vec::new());
+        let machine = &self.network.machine;
+        let mut admitted = Vec::new();
         let mut check = |command: &Command| {
             if disk_machine.needs_space(&command.payload) {
                 let room = self.network.admit(command.encoded_len() as u64);
@@ -113,7 +114,8 @@ impl LeaderOperations {
 
     /// Refuses the commands that a running member cannot read. Any other member stops when it meets such a command.
     async fn ask_members(&self, prepared: &mut [Checked]) {
-        let (membership, recently) = (self.local.membership(), self.config.election_timeout_max);
+        let membership = self.local.membership();
+        let recently = self.config.election_timeout_max;
         let is_running = |id| {
             let metrics = self.local.raft.data_metrics();
             let answered = metrics.borrow_watched().heartbeat.as_ref().and_then(|times| *times.get(id)?);

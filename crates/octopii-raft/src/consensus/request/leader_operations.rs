@@ -391,7 +391,8 @@ impl LeaderOperations {
     fn is_change_complete(&self) -> bool {
         let metrics = self.local.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        let (membership, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
+        let membership = &metrics.membership_config;
+        let committed = &metrics.committed_membership_config;
         membership.log_id() == committed.log_id() && !is_joint(membership)
     }
 

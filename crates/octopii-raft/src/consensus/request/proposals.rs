@@ -41,7 +41,9 @@ pub(crate) struct Proposal {
 
 /// Proposes the commands in `queue` until it is closed.
 pub(crate) async fn propose_all(leader: LeaderClient, mut queue: mpsc::UnboundedReceiver<Proposal>) {
-    let (mut in_flight, mut wait_until, mut previous_len) = (FuturesUnordered::new(), Instant::now(), 0);
+    let mut in_flight = FuturesUnordered::new();
+    let mut wait_until = Instant::now();
+    let mut previous_len = 0;
     loop {
         let first = tokio::select! {
             biased;
@@ -57,7 +59,8 @@ pub(crate) async fn propose_all(leader: LeaderClient, mut queue: mpsc::Unbounded
             // The clients of the previous batch return together. Without this, the first one would get an entry of its own.
             tokio::task::yield_now().await;
         }
-        let (mut bytes, mut batch) = (first.command.encoded_len(), vec![first]);
+        let mut bytes = first.command.encoded_len();
+        let mut batch = vec![first];
         while bytes < FULL
             && let Ok(next) = queue.try_recv()
         {
@@ -71,7 +74,8 @@ pub(crate) async fn propose_all(leader: LeaderClient, mut queue: mpsc::Unbounded
 }
 
 async fn propose(leader: &LeaderClient, mut batch: Vec<Proposal>) {
-    let (mut is_committed, timeout) = (false, leader.network.config.request_timeout);
+    let mut is_committed = false;
+    let timeout = leader.network.config.request_timeout;
     while let Some(deadline) = batch.iter().map(|proposal| proposal.deadline).min() {
         let answer = send(leader, &mut batch, deadline).await;
         let unknown = |last: String| {

@@ -35,15 +35,18 @@ pub(crate) async fn answer_all(
     machine: Arc<SharedMachine>,
     mut queue: mpsc::UnboundedReceiver<Query>,
 ) {
-    let (mut batch, mut answering) = (Vec::new(), JoinSet::new());
-    let (counters, timeout) = (&leader.network.counters, leader.network.config.request_timeout);
+    let mut batch = Vec::new();
+    let mut answering = JoinSet::new();
+    let counters = &leader.network.counters;
+    let timeout = leader.network.config.request_timeout;
     while !batch.is_empty() || queue.recv_many(&mut batch, usize::MAX).await > 0 {
         let deadline = batch[0].deadline;
         match wait_until_current(&leader, &machine, deadline).await {
             Ok(()) => {
-                let (shared, batch) = (Arc::clone(&machine), std::mem::take(&mut batch));
-                let (counters, deadlines) =
-                    (Arc::clone(counters), Vec::from_iter(batch.iter().map(|query| query.deadline)));
+                let shared = Arc::clone(&machine);
+                let batch = std::mem::take(&mut batch);
+                let counters = Arc::clone(counters);
+                let deadlines = Vec::from_iter(batch.iter().map(|query| query.deadline));
                 answering.spawn_on(
                     async move {
                         let has_failed = shared.run(|shared| answer(shared, batch)).await;
@@ -74,7 +77,8 @@ async fn wait_until_current(
     deadline: Instant,
 ) -> Result<(), ConsensusError> {
     let index = leader.read_position(deadline).await?;
-    let (mut applied, waited) = (machine.applied(), leader.network.config.request_timeout);
+    let mut applied = machine.applied();
+    let waited = leader.network.config.request_timeout;
     let lags =
         |_| ConsensusError::NoQuorum { waited, last: format!("this node has not yet applied entry {index}") };
     let is_stalled = async {

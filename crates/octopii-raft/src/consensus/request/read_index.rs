@@ -85,7 +85,8 @@ impl ReadIndex {
             if !majority().contains(&id) {
                 tokio::time::sleep(ASK_ALL_AFTER).await;
             }
-            let (member, limit) = (membership.get_node(&id), self.network.config.election_timeout_max);
+            let member = membership.get_node(&id);
+            let limit = self.network.config.election_timeout_max;
             let member = member.ok_or_else(|| format!("node {id} has no address"))?;
             let vote = self.network.call(id, member, message::CURRENT_VOTE, (), limit).await;
             let vote = vote.map_err(|status| format!("node {id}: {status}"))?;

@@ -161,7 +161,8 @@ impl Schedule {
     /// Frees the memory of the timers. They count as expired.
     pub(crate) fn clear(&self) {
         let mut running = self.0.lock();
-        (running.timers, running.ends) = Default::default();
+        running.timers = BTreeMap::new();
+        running.ends = BTreeSet::new();
     }
 
     /// Returns whether the timer now lasts for its whole delay.

@@ -22,8 +22,10 @@ const PAUSE: Duration = Duration::from_millis(500);
 impl LeaderOperations {
     /// Runs until the cluster uses the newest version of this program, or consensus stops.
     pub(crate) async fn upgrade_when_possible(self) {
-        let (mut metrics, machine) = (self.local.raft.server_metrics(), &self.network.machine);
-        let (newest, mut logged) = (machine.typed.as_ref().map_or(&[][..], |typed| typed.newest()), None);
+        let mut metrics = self.local.raft.server_metrics();
+        let machine = &self.network.machine;
+        let newest = machine.typed.as_ref().map_or(&[][..], |typed| typed.newest());
+        let mut logged = None;
         while metrics.wait_until(|metrics| metrics.state.is_leader()).await.is_ok() {
             let version = machine.version();
             if version.number == version::LATEST && version.types == newest {
@@ -48,7 +50,8 @@ impl LeaderOperations {
         if !self.local.raft.is_leader() {
             return Attempt::NotLeader;
         }
-        let (machine, membership) = (&self.network.machine, self.local.membership());
+        let machine = &self.network.machine;
+        let membership = self.local.membership();
         let asking = membership.nodes().map(|(&id, member)| async move {
             // A member that does not answer can run any version.
             let support = self.support_of(id, member).await;
@@ -90,7 +93,8 @@ impl LeaderOperations {
         members: Vec<(NodeId, Support)>,
         wanted: &[u8],
     ) -> Result<(Upgrade, Option<String>), String> {
-        let (version, typed) = (self.network.machine.version(), &self.network.machine.typed);
+        let version = self.network.machine.version();
+        let typed = &self.network.machine.typed;
         let oldest = members.iter().min_by_key(|(_, support)| support.number);
         let (oldest, number) =
             oldest.map(|(id, support)| (*id, support.number)).ok_or("the cluster has no members")?;

@@ -33,7 +33,8 @@ pub(super) async fn check_majority(
     let now = Instant::now();
     let end = now + (deadline.saturating_duration_since(now) / 2).min(4 * network.patience());
     let mut checks: FuturesUnordered<_> = voters.iter().map(|id| check(local, network, *id, end)).collect();
-    let (mut working, mut faults) = (0, BTreeSet::new());
+    let mut working = 0;
+    let mut faults = BTreeSet::new();
     while let Some(checked) = checks.next().await {
         match checked {
             Ok(()) => working += 1,

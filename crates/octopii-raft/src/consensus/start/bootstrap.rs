@@ -99,7 +99,8 @@ async fn send_hellos(
     let hellos = join_all(
         others.map(|(id, addr)| async move { (*id, addr, node.hello(*id, addr, HELLO_TIMEOUT).await) }),
     );
-    let (mut answers, mut missing) = (BTreeMap::new(), Vec::new());
+    let mut answers = BTreeMap::new();
+    let mut missing = Vec::new();
     let mut add_missing = |id: NodeId, addr: &Address, reason: String| {
         tracing::debug!(node = id, %addr, reason, "an initial member has not answered yet");
         missing.push(UnreachableMember { id, addr: addr.clone(), reason });

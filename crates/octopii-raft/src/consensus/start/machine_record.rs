@@ -46,8 +46,10 @@ pub(super) fn check(
 pub(super) async fn update(machine: &Arc<SharedMachine>, creates: bool) -> Result<bool, StartError> {
     let shared = Arc::clone(machine);
     let updating = move || {
-        let (vfs, dir) = (&**shared.store.vfs(), shared.store.dir());
-        let (stored, path) = (read(vfs, dir)?, dir.join(FILE));
+        let vfs = &**shared.store.vfs();
+        let dir = shared.store.dir();
+        let stored = read(vfs, dir)?;
+        let path = dir.join(FILE);
         if stored.map_or(creates, |stored| stored != shared.kind) {
             let written = write_file_durable(vfs, &path, shared.kind.as_bytes());
             written.map_err(|source| StartError::Store { path, source })?;
@@ -60,8 +62,11 @@ pub(super) async fn update(machine: &Arc<SharedMachine>, creates: bool) -> Resul
 /// Compares this node with the voters until they agree, and then writes a missing record. Stops consensus if a majority
 /// of them runs another kind. A record does not prevent that, because a leader of an earlier release admits any kind.
 pub(super) async fn adopt(node: LeaderOperations) {
-    let (node, machine) = (&node, &node.network.machine);
-    let (own, mut has_warned, mut rounds) = (machine.kind, false, 0_u32);
+    let machine = &node.network.machine;
+    let node = &node;
+    let own = machine.kind;
+    let mut has_warned = false;
+    let mut rounds = 0_u32;
     let updating = |creates| update(machine, creates).inspect_err(|error| tracing::warn!("{error}"));
     let Ok(has_record) = updating(false).await else { return };
     if !has_record && node.local.membership().voter_ids().eq([node.local.node_id]) {
@@ -102,7 +107,8 @@ pub(super) async fn adopt(node: LeaderOperations) {
 
 /// Stops consensus, because most voters run the kind `other`.
 async fn stop(node: &LeaderOperations, other: MachineKind) {
-    let (machine, shared) = (&node.network.machine, Arc::clone(&node.network.machine));
+    let machine = &node.network.machine;
+    let shared = Arc::clone(&node.network.machine);
     // A snapshot can lack the commands that this program has skipped. The record keeps the right one from continuing it.
     let has_snapshot = machine.executor.blocking(move || shared.end_snapshots()).await;
     let remedy = match update(machine, has_snapshot).await.inspect_err(|error| tracing::warn!("{error}")) {

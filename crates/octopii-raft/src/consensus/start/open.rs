@@ -52,7 +52,8 @@ impl Storage {
         let snapshots = SnapshotStore::open(Arc::clone(&self.vfs), &self.state_dir, |after, last| {
             log.holds(after, last)
         })?;
-        let (mut last, mut opened) = (snapshots.current().and_then(|(meta, _)| meta.last_log_id), None);
+        let mut last = snapshots.current().and_then(|(meta, _)| meta.last_log_id);
+        let mut opened = None;
         if let Some(machine) = on_disk {
             let (mut checkpoints, mut latest) = self.open_or_clear_store(&log, last)?;
             // A file comes from an earlier version, from a backup, or from a member that repairs this store.

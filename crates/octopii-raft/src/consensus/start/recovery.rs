@@ -45,7 +45,8 @@ impl SnapshotRecovery {
     /// or the record of a checkpoint. Returns the reason if none has within `bootstrap_timeout`.
     pub(crate) async fn replace(&self, damaged: &Path) -> Result<(), String> {
         let executor = self.endpoint.executor();
-        let (vfs, path) = (Arc::clone(&self.vfs), damaged.to_owned());
+        let vfs = Arc::clone(&self.vfs);
+        let path = damaged.to_owned();
         let meta = executor.blocking(move || file::read_unverified(&*vfs, &path)).await;
         let meta = meta.map_err(|e| format!("its list of members cannot be read: {e}"))?;
         let last = position(damaged).or(meta.last.map(Into::into)).ok_or("its log position is unknown")?;
@@ -98,7 +99,8 @@ impl SnapshotRecovery {
         let reply = asking.await.map_err(|status| status.to_string())?;
         let reply: SnapshotReply = wire::decode(&reply).map_err(|e| e.to_string())?;
         let path = received.take(id, &reply.digest).ok_or("the snapshot did not arrive")?;
-        let (vfs, dir) = (Arc::clone(&self.vfs), self.state_dir.clone());
+        let vfs = Arc::clone(&self.vfs);
+        let dir = self.state_dir.clone();
         let moving = self
             .endpoint
             .executor()

@@ -63,7 +63,8 @@ pub(crate) fn record(
     mark: Idempotency,
     reply: &[u8],
 ) -> Result<(), MachineError> {
-    let (weight, mut table) = (OVERHEAD + reply.len() as u64, table(state)?);
+    let weight = OVERHEAD + reply.len() as u64;
+    let mut table = table(state)?;
     state.put(&entry_key(token, mark.key), [&mark.command, reply].concat())?;
     state.put(&queue_key(state.revision()), wire::encode(&(token, mark.key, weight)))?;
     set_token_weight(state, token, token_weight(state, token)? + weight)?;

@@ -44,7 +44,8 @@ fn require(holds: bool, reason: impl FnOnce() -> String) -> Result<(), Rejected>
 }
 
 pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Change) -> Applied {
-    let (revision, membership) = (state.revision(), state.membership.cloned().unwrap_or_default());
+    let revision = state.revision();
+    let membership = state.membership.cloned().unwrap_or_default();
     match change {
         Change::Waive(node) => {
             state.put(&numbered(b"hg", node), wire::encode(&revision))?;
@@ -77,7 +78,8 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
             grant(state, &Leased::Version(name.to_owned()))
         }),
         Change::Hold { version, node } => edit(state, name, |_, record| {
-            let (version, member) = (find(record, version)?, membership.get_node(&node));
+            let version = find(record, version)?;
+            let member = membership.get_node(&node);
             let member = member.ok_or_else(|| Rejected::new(format_args!("node {node} is not a member")))?;
             let is_valid = |other, own| membership.get_node(&other).is_some_and(|it| it.incarnation == own);
             version.holders.retain(|&(other, own)| other != node && is_valid(other, own));
@@ -108,7 +110,8 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
             } else if record.head != Some(version) {
                 record.staged = Some(version);
             }
-            (record.ordered, record.keep) = (revision, keep.unwrap_or(record.keep));
+            record.ordered = revision;
+            record.keep = keep.unwrap_or(record.keep);
             require((1..=MAX_KEEP).contains(&record.keep), || format!("--keep must be 1 to {MAX_KEEP}"))?;
             if count(state, b"hb") == 0 {
                 collect(record, &reports.iter().filter_map(|it| it.current).collect());

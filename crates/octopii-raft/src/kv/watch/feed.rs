@@ -136,8 +136,9 @@ impl Shared {
     /// Changes the subscriptions, and wakes the tasks that have work afterwards.
     fn change<T>(&self, change: impl FnOnce(&mut Subscriptions) -> T) -> T {
         let mut all = self.subscriptions.lock();
-        let (result, ready, has_request) =
-            (change(&mut all), std::mem::take(&mut all.ready), all.has_request());
+        let result = change(&mut all);
+        let ready = std::mem::take(&mut all.ready);
+        let has_request = all.has_request();
         drop(all);
         ready.into_iter().for_each(Waker::wake);
         if has_request {
@@ -210,7 +211,8 @@ impl<S: Source> Task<S> {
                 update.ok_or_else(|| Status::new(Code::Unavailable, "the node has ended the feed"))??;
             let is_confirmed = update.is_confirmed;
             if is_confirmed || !update.events.is_empty() {
-                (self.failures, self.silence) = (0, SILENCE);
+                self.failures = 0;
+                self.silence = SILENCE;
                 searching.set(search(SILENCE));
                 self.shared.change(|all| all.set_interruption(None));
             }

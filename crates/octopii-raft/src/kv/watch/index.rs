@@ -34,7 +34,8 @@ impl<T: Ord + Copy> RangeIndex<T> {
     /// Adds a range. No other range may have the same value.
     pub(super) fn insert(&mut self, keys: Arc<KeyRange>, value: T) {
         let (before, after) = split(self.0.take(), (&keys.start, value));
-        let (farthest, priority) = (Arc::clone(&keys), rand::random());
+        let farthest = Arc::clone(&keys);
+        let priority = rand::random();
         let node = Node { keys, value, farthest, priority, left: None, right: None };
         self.0 = join(join(before, Some(Box::new(node))), after);
     }

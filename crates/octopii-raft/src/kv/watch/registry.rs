@@ -131,7 +131,8 @@ impl Observer for Registry {
         *latest = revision;
         while !events.is_empty() && !queues.is_empty() {
             let (revision, event) = next_event(&mut events)?;
-            let ((key, value), mut shared) = (split_event(event)?, None);
+            let (key, value) = split_event(event)?;
+            let mut shared = None;
             index.find(key, |(session, id)| {
                 if let Some(queue) = queues.get_mut(&session).filter(|queue| queue.news.missed_from.is_none())
                 {

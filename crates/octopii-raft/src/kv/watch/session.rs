@@ -101,7 +101,8 @@ impl Publisher {
 
     /// Waits for the next confirmation. A node that is cut off must not look like a store without changes.
     fn confirm(&self) -> BoxFuture<'static, ()> {
-        let (consensus, started) = (self.consensus.clone(), self.started);
+        let consensus = self.consensus.clone();
+        let started = self.started;
         async move {
             loop {
                 // All sessions ask at the same moments, and so share their requests to the leader.
@@ -226,7 +227,8 @@ impl Session {
             Some(pass) if from < pass.position => (&mut self.next_pass, Stage::InNextPass),
             _ => (&mut self.pass, Stage::InPass),
         };
-        (subscription.from, subscription.stage) = (from, stage);
+        subscription.from = from;
+        subscription.stage = stage;
         let pass = pass.get_or_insert_with(|| Pass { position: from, ids: BTreeSet::new() });
         pass.position = pass.position.min(from);
         pass.ids.insert(id);
@@ -256,7 +258,8 @@ impl Session {
     /// Advances the current pass by one page.
     async fn read_history(&mut self, update: &mut Update) -> Result<(), Status> {
         let Some(Pass { position: from, ids }) = &self.pass else { return Ok(()) };
-        let (from, mut next) = (*from, self.next_queued);
+        let from = *from;
+        let mut next = self.next_queued;
         if !ids.is_empty() {
             let machine = Arc::clone(self.publisher.consensus.machine());
             let bytes = 1 + self.publisher.registry.queue_bytes / PAGES_PER_QUEUE;
@@ -285,13 +288,15 @@ impl Session {
     fn set_stage(&mut self, pass: &Pass, stage: Stage, from: u64) {
         for id in &pass.ids {
             let subscription = self.subscriptions.get_mut(id).expect("`remove` also changes the passes");
-            (subscription.stage, subscription.from) = (stage, subscription.from.max(from));
+            subscription.stage = stage;
+            subscription.from = subscription.from.max(from);
         }
     }
 
     /// Adds the events for the current pass to `update`. Returns the first revision that did not fit, if any.
     fn select(&self, changes: Vec<KvChange>, update: &mut Update) -> Result<Option<u64>, Status> {
-        let (mut bytes, mut total_ids) = (0, 0);
+        let mut bytes = 0;
+        let mut total_ids = 0;
         for KvChange { revision, events } in changes {
             if bytes + size_of::<u64>() * total_ids > QUEUE_BYTES as usize {
                 return Ok(Some(revision));
@@ -328,7 +333,8 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        let (session, registry) = (self.id, Arc::clone(&self.publisher.registry));
+        let session = self.id;
+        let registry = Arc::clone(&self.publisher.registry);
         let subscriptions = std::mem::take(&mut self.subscriptions);
         registry.end(session);
         self.publisher.consensus.machine().executor.spawn(async move {

@@ -152,14 +152,15 @@ impl Subscriptions {
 
     pub(super) fn next_request(&mut self) -> Request {
         let first = self.removed.len().saturating_sub(REQUEST_BYTES / size_of::<u64>());
-        let (mut request, mut bytes) =
-            (Request { remove: self.removed.split_off(first), add: Vec::new() }, 0);
+        let mut request = Request { remove: self.removed.split_off(first), add: Vec::new() };
+        let mut bytes = 0;
         for (id, Subscription { keys, next, .. }) in self.by_id.range(self.last_sent + 1..) {
             // All removals come first, because they make room at the node.
             if bytes > REQUEST_BYTES || !self.removed.is_empty() {
                 break;
             }
-            (self.last_sent, bytes) = (*id, bytes + size_of::<NewSubscription>() + range_bytes(keys));
+            self.last_sent = *id;
+            bytes = bytes + size_of::<NewSubscription>() + range_bytes(keys);
             request.add.push(NewSubscription { id: *id, keys: KeyRange::clone(keys), from: *next });
         }
         request
@@ -201,7 +202,9 @@ impl Subscriptions {
             self.advance(id, self.position(id));
         }
         self.last_accepted = self.last_accepted.max(self.progress.last_id);
-        (self.last_sent, self.removed, self.progress) = (0, Vec::new(), Progress::default());
+        self.last_sent = 0;
+        self.removed = Vec::new();
+        self.progress = Progress::default();
     }
 
     /// Sets whether all watches have to poll, including later ones.
@@ -282,7 +285,8 @@ impl Subscriptions {
         let Some(subscription) = self.by_id.get(&id) else { return };
         let limit = self.buffer.saturating_mul(subscription.watches.len().min(MAX_SHARED_BUFFERS));
         let bytes: usize = change.events.iter().map(event_bytes).sum();
-        let (change, mut too_slow) = (Arc::new(change), Vec::new());
+        let change = Arc::new(change);
+        let mut too_slow = Vec::new();
         for watch_id in &subscription.watches {
             let Some(watch) = self.watches.get_mut(watch_id).filter(|it| it.from <= change.revision) else {
                 continue;
@@ -290,7 +294,8 @@ impl Subscriptions {
             watch.bytes += bytes;
             match watch.queue.first() {
                 Some(oldest) if watch.bytes > limit || watch.queue.len() >= MAX_CHANGES => {
-                    (watch.end, watch.queue) = (Some(End::Poll { from: oldest.revision }), Vec::new());
+                    watch.end = Some(End::Poll { from: oldest.revision });
+                    watch.queue = Vec::new();
                     too_slow.push(*watch_id);
                 }
                 _ => watch.queue.push(Arc::clone(&change)),
@@ -310,7 +315,8 @@ impl Subscriptions {
         for watch_id in watches {
             let Some(watch) = self.watches.get_mut(&watch_id) else { continue };
             let from = watch.from.max(position);
-            (watch.from, watch.end) = (from, reason(from));
+            watch.from = from;
+            watch.end = reason(from);
             if watch.end.is_some() {
                 self.ready.extend(watch.waker.take());
             } else {

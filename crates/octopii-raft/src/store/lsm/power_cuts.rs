@@ -64,7 +64,9 @@ impl Model {
 #[ignore = "needs root and mkfs.ext4: just power-cuts"]
 fn store_survives_power_cuts_on_ext4() {
     let cuts: u64 = std::env::var("OCTOPII_CUTS").map_or(15, |n| n.parse().unwrap());
-    let (mut image, mut model, mut random) = (Image::new(), Model::default(), StdRng::seed_from_u64(1));
+    let mut image = Image::new();
+    let mut model = Model::default();
+    let mut random = StdRng::seed_from_u64(1);
     assert_that_cuts_forget(&mut image);
     let mut store = model.recover(&image, 0);
     for _ in 0..cuts {
@@ -87,8 +89,10 @@ fn store_survives_power_cuts_on_ext4() {
 #[test]
 #[ignore = "needs root and mkfs.ext4: just power-cuts"]
 fn full_disk_does_not_damage_the_store() {
-    let (image, mut model) = (Image::new(), Model::default());
-    let (mut store, filler) = (model.recover(&image, 0), image.dir().with_file_name("filler"));
+    let image = Image::new();
+    let mut model = Model::default();
+    let mut store = model.recover(&image, 0);
+    let filler = image.dir().with_file_name("filler");
     for room in (1..40).map(|step| step * 100_000) {
         let len = RealVfs.free_space(&image.dir()).unwrap() - room;
         RealVfs.open(&filler, OpenMode::CreateNew).unwrap().allocate(len).unwrap();

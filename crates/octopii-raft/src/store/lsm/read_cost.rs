@@ -117,7 +117,8 @@ fn lookups_are_cheap_in_a_store_of_the_first_release() {
 #[test]
 fn overwrite_reads_only_its_value_and_leaves_it_out_of_the_cache() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut store, value) = (open(dir.path()), Some(Bytes::from(vec![7; 2000])));
+    let mut store = open(dir.path());
+    let value = Some(Bytes::from(vec![7; 2000]));
     store.apply(&(0..1000).map(|n| (key(n), value.clone())).collect()).unwrap();
     drop(store);
     let store = open(dir.path());
@@ -133,7 +134,8 @@ fn overwrite_reads_only_its_value_and_leaves_it_out_of_the_cache() {
 #[test]
 fn scan_of_keys_reads_no_long_values() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut store, value) = (open(dir.path()), Some(Bytes::from(vec![7; 100_000])));
+    let mut store = open(dir.path());
+    let value = Some(Bytes::from(vec![7; 100_000]));
     store.apply(&(0..20).map(|n| (key(n), value.clone())).collect()).unwrap();
     let view = store.view();
     let read = bytes_read_by(|| assert_eq!(view.keys(key(0), key(20)).filter(Result::is_ok).count(), 20));
@@ -162,7 +164,8 @@ fn snapshot_reads_many_values_at_once_and_leaves_them_out_of_the_cache() {
 #[test]
 fn snapshot_reads_longer_values_only_once() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut store, value) = (open(dir.path()), Some(Bytes::from(vec![7; 4096])));
+    let mut store = open(dir.path());
+    let value = Some(Bytes::from(vec![7; 4096]));
     store.apply(&(0..100).map(|n| (key(n), value.clone())).collect()).unwrap();
     let content = StateView::new(store.view(), 1).content();
     let read = bytes_read_by(|| assert_eq!(content.filter(Result::is_ok).count(), 100));
@@ -172,7 +175,8 @@ fn snapshot_reads_longer_values_only_once() {
 #[test]
 fn collector_reads_each_file_once() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut store, value) = (open(dir.path()), Bytes::from(vec![7; 300]));
+    let mut store = open(dir.path());
+    let value = Bytes::from(vec![7; 300]);
     // Each file has keys from the whole range.
     for part in 0..8 {
         store.apply(&(0..1000).map(|n| (key(8 * n + part), Some(value.clone()))).collect()).unwrap();

@@ -54,7 +54,9 @@ impl StateView {
     pub(super) fn search(&self, (start, end): (Key, Key), values: Values) -> Entries<'static> {
         let mut parts = self.gaps.outside(start.clone(), end.clone()).peekable();
         let Some(first) = parts.next() else { return Box::new(empty()) };
-        let (recent, writing, reports) = (self.recent.clone(), self.writing.clone(), self.reports.clone());
+        let recent = self.recent.clone();
+        let writing = self.writing.clone();
+        let reports = self.reports.clone();
         // A merge reads ahead in the store, so only the store can tell which stretch was slow there.
         let with_changes = move |(start, end): (Key, Key), stored| {
             let stored = reports.observe(start.clone(), end.clone(), stored);
@@ -63,7 +65,8 @@ impl StateView {
         let first = with_changes(first.clone(), values.scan(&*self.stored, first.0, first.1));
         // A long read must not keep the view. If the view ends, the search continues with this scan, through all gaps.
         let mut plain = parts.peek().map(|(start, _)| values.scan(&*self.stored, start.clone(), end.clone()));
-        let (view, last) = (Arc::downgrade(&self.stored), end.clone());
+        let view = Arc::downgrade(&self.stored);
+        let last = end.clone();
         let rest = parts.map_while(move |(start, end)| {
             let Some(view) = view.upgrade().filter(|_| plain.is_some()) else {
                 let from = start.clone();

@@ -73,7 +73,8 @@ impl<'de> Decoder<'de> {
         if value == Token::None || value == Token::Text(expected.name) {
             return Ok(());
         }
-        let (name, field) = (expected.name, &field[..field.floor_char_boundary(80)]);
+        let name = expected.name;
+        let field = &field[..field.floor_char_boundary(80)];
         Err(Error::new(format_args!(
             "{name} has no field {field:?}: use the same version of the type on both nodes"
         )))

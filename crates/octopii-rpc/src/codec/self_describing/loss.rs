@@ -147,9 +147,11 @@ impl<'a> Document<'a> {
         if !is_container {
             return Ok(value);
         }
-        let (level, number) = (level.deeper().map_err(Error::new)?, self.containers.len());
+        let level = level.deeper().map_err(Error::new)?;
+        let number = self.containers.len();
         self.containers.push(Container { at: value.at, end: 0, hash: 0 });
-        let (inside, mut sum) = (hash(place), 0u64);
+        let inside = hash(place);
+        let mut sum = 0u64;
         while !self.ends(value) {
             let first = match self.name(value)? {
                 Some(name) => name,
@@ -175,7 +177,8 @@ impl<'a> Document<'a> {
         let (mut value, is_container) = self.start()?;
         if is_container {
             let container = self.containers[self.containers.partition_point(|other| other.at < value.at)];
-            (self.reader.at, value.hash) = (container.end, container.hash);
+            self.reader.at = container.end;
+            value.hash = container.hash;
         }
         Ok(value)
     }
@@ -234,7 +237,8 @@ impl<'a> Comparison<'a> {
 
     /// Compares two lists in their order, and then as sets.
     fn elements(&mut self, before: Value<'a>, after: Value<'a>, level: Level<'_>) -> Result<Loss, Error> {
-        let (parts, others) = (self.before.parts(before)?, self.after.parts(after)?);
+        let parts = self.before.parts(before)?;
+        let others = self.after.parts(after)?;
         let mut in_order = None;
         for (index, (_, part)) in parts.iter().enumerate() {
             let loss = match others.get(index) {

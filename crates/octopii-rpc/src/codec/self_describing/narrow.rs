@@ -13,7 +13,8 @@ pub(crate) fn narrow(
     root: u32,
     level: Level<'_>,
 ) -> Result<(Vec<u8>, Option<String>), Error> {
-    let (reader, types) = (Reader::new(bytes), Types(types));
+    let reader = Reader::new(bytes);
+    let types = Types(types);
     let mut narrowing = Narrowing { bytes, reader, types, encoder: Encoder::default(), new_variant: None };
     narrowing.value(Some(At::Type(root)), level)?;
     Ok((narrowing.encoder.out, narrowing.new_variant.map(str::to_owned)))
@@ -31,8 +32,10 @@ struct Narrowing<'a> {
 impl<'a> Narrowing<'a> {
     /// Reads a value, and writes it if it has a position in the type. At an unknown position, it stays as it is.
     fn value(&mut self, at: Option<At<'a>>, level: Level<'_>) -> Result<(), Error> {
-        let (start, is_kept) = (self.reader.at, at.is_some());
-        let (token, tag) = (self.reader.token()?, self.bytes[start]);
+        let start = self.reader.at;
+        let is_kept = at.is_some();
+        let token = self.reader.token()?;
+        let tag = self.bytes[start];
         let name = match token {
             Token::Variant(name) => Some(name),
             Token::Text(name) if tag == token::UNIT_VARIANT => Some(name),
@@ -42,7 +45,8 @@ impl<'a> Narrowing<'a> {
             Some(name) if is_kept => self.encoder.variant(tag, name)?,
             _ => self.copy(start, is_kept),
         }
-        let (kind, other) = (self.types.kind(at.unwrap_or(At::Unknown)), at.and(Some(At::Unknown)));
+        let kind = self.types.kind(at.unwrap_or(At::Unknown));
+        let other = at.and(Some(At::Unknown));
         let content = match (name, kind) {
             (Some(name), Kind::Enum(variants, _)) => {
                 let variant = variants.iter().find(|variant| variant.name == name);
@@ -69,7 +73,8 @@ impl<'a> Narrowing<'a> {
             }
             Token::Struct => {
                 while !self.reader.skip(token::NO_NAME) {
-                    let (name, mut part) = (self.reader.name()?, other);
+                    let name = self.reader.name()?;
+                    let mut part = other;
                     if let Kind::Parts(Parts::Fields(fields)) = kind {
                         let field = fields.iter().find(|field| field.names().any(|known| known == name));
                         part = field.map(|field| At::Type(field.type_index));

@@ -36,7 +36,8 @@ pub(crate) async fn send_to_all(
     let places = Arc::new(Semaphore::new(AT_ONCE));
     let mut tasks = JoinSet::new();
     let mut results: Vec<_> = peers.iter().map(|_| Err(TransferError::ShuttingDown)).collect();
-    let (mut known, several) = (Vec::new(), peers.len() > 1);
+    let mut known = Vec::new();
+    let several = peers.len() > 1;
     for (peer, (addr, mut plan)) in peers.into_iter().enumerate() {
         let place = Arc::clone(&places).try_acquire_owned().ok();
         // A peer gets a separate transfer if its address is repeated, if the caller has chosen its id or node,
@@ -51,7 +52,9 @@ pub(crate) async fn send_to_all(
             group.join(peer);
         }
         let link = joins.then(|| group.link(peer));
-        let (shared, dir, places) = (Arc::clone(&shared), Arc::clone(&dir), Arc::clone(&places));
+        let shared = Arc::clone(&shared);
+        let dir = Arc::clone(&dir);
+        let places = Arc::clone(&places);
         let handle = shared.executor.handle().clone();
         let sending = async move {
             let _place = match place {

@@ -63,7 +63,8 @@ pub(super) async fn relay(
     let plans: Vec<_> = peers.iter().map(|(_, attempt)| &*attempt.plan).collect();
     let mut plan = chunk_plan(PACKS, chunk_meta(tree, number), &plans);
     plan.set_resume(false).set_compress(compress.filter(|_| fixed.is_none()));
-    let (started, idle) = (Instant::now(), plan.idle_timeout);
+    let started = Instant::now();
+    let idle = plan.idle_timeout;
     let addrs: Vec<_> = peers.iter().map(|(_, attempt)| attempt.addr).collect();
     let (tx, mut outcomes) = mpsc::channel(addrs.len());
     let source = SendSource::Chunk(ChunkSource::Memory(bytes));
@@ -88,7 +89,8 @@ pub(super) async fn relay(
         let delivery = match outcome.result {
             Ok(_) => {
                 let (messages, files) = unpack_messages(peer, number, &files, &parts);
-                let (sent_bytes, queued_guard) = (outcome.sent_bytes, queued_guard.clone());
+                let sent_bytes = outcome.sent_bytes;
+                let queued_guard = queued_guard.clone();
                 Delivery::Packs(UnpackMessages { messages, files, sent_bytes, queued_guard })
             }
             Err(error) => {
@@ -118,21 +120,26 @@ pub(super) async fn relay(
 
 /// Packs files into a chunk. Blocks.
 fn pack_all(root: &DirHandle, requested: Vec<SharedFile>, level: Option<i32>) -> Chunk {
-    let (mut compressor, buffers) = (level.and_then(Compressor::new), Arc::default());
+    let mut compressor = level.and_then(Compressor::new);
+    let buffers = Arc::default();
     // A buffer that grows would hold the chunk twice for a moment.
     let most: u64 = requested.iter().map(|shared| shared.file.size + RECORD_COST).sum();
-    let (mut bytes, mut parts, mut files, mut changed) =
-        (BytesMut::with_capacity(most as usize), Vec::new(), Vec::new(), Vec::new());
+    let mut bytes = BytesMut::with_capacity(most as usize);
+    let mut parts = Vec::new();
+    let mut files = Vec::new();
+    let mut changed = Vec::new();
     let mut rest = requested.into_iter();
     while !rest.as_slice().is_empty() {
-        let (mut together, mut size) = (Vec::new(), 0);
+        let mut together = Vec::new();
+        let mut size = 0;
         while let Some(SharedFile { file, .. }) =
             rest.as_slice().get(together.len()).filter(|_| size < SMALL && together.len() < RECORDS)
         {
             size += file.size + RECORD_COST;
             together.push(FileRequest { entry: together.len() as u64, ..file.clone() });
         }
-        let (pack, begin) = (pack::pack(root, &together, &buffers, compressor.as_mut()), files.len());
+        let pack = pack::pack(root, &together, &buffers, compressor.as_mut());
+        let begin = files.len();
         for (at, file) in rest.by_ref().take(together.len()).enumerate() {
             if pack.changed.binary_search(&at).is_ok() { changed.push(file) } else { files.push(file) }
         }
@@ -144,7 +151,8 @@ fn pack_all(root: &DirHandle, requested: Vec<SharedFile>, level: Option<i32>) ->
 
 /// Returns the unpack messages for a peer, and the number of files that it has requested.
 fn unpack_messages(peer: usize, chunk: u64, files: &[SharedFile], parts: &[Part]) -> (Vec<Bytes>, usize) {
-    let (mut messages, mut count) = (Vec::new(), 0);
+    let mut messages = Vec::new();
+    let mut count = 0;
     for (at, Part { offset, files: range }) in parts.iter().enumerate() {
         let last = at + 1 == parts.len();
         let wanted = |shared: &SharedFile| shared.by.contains(&peer).then_some(shared.file.entry);

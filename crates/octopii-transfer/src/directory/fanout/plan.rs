@@ -157,7 +157,8 @@ impl GroupPlan {
         if known < FULL && !is_quiet && known_below < u64::MAX {
             return Vec::new();
         }
-        let (mut bytes, mut files) = (0, 0);
+        let mut bytes = 0;
+        let mut files = 0;
         let taken = self.requests.extract_if(.., |file, _| {
             let fits = is_known(file) && bytes < MAX_CHUNK && files < MAX_FILES;
             if fits {
@@ -181,7 +182,8 @@ impl ReadyFiles {
         let mut peers: BTreeSet<usize> = files.iter().flat_map(|file| file.by.iter().copied()).collect();
         let is_shared = |file: &SharedFile, peers: &BTreeSet<usize>| file.by.intersection(peers).count() > 1;
         loop {
-            let (mut total, mut needs) = (0, peers.iter().map(|peer| (*peer, 0)).collect::<BTreeMap<_, _>>());
+            let mut total = 0;
+            let mut needs = peers.iter().map(|peer| (*peer, 0)).collect::<BTreeMap<_, _>>();
             for SharedFile { file, by } in files.iter().filter(|file| is_shared(file, &peers)) {
                 total += cost(file);
                 for peer in by {

@@ -155,7 +155,9 @@ impl Reader<'_> {
     pub(super) fn entry(&mut self, format: Format) -> Result<Entry, Malformed> {
         Ok(match self.u8()? {
             1 => {
-                let (name, mode, modified) = (self.name()?, self.mode()?, self.time()?);
+                let name = self.name()?;
+                let mode = self.mode()?;
+                let modified = self.time()?;
                 let size = self.u64()?;
                 // File offsets are signed.
                 if size > i64::MAX as u64 {
@@ -168,12 +170,14 @@ impl Reader<'_> {
             }
             kind @ (2 | 9) => Entry::Directory { name: self.name()?, is_optional: kind == 9 },
             3 => {
-                let (mode, modified) = (self.mode()?, self.time()?);
+                let mode = self.mode()?;
+                let modified = self.time()?;
                 let (is_incomplete, inode) = self.entry_extension(format)?;
                 Entry::End { mode, modified, is_incomplete, inode }
             }
             4 => {
-                let (name, len) = (self.name()?, self.u16()? as usize);
+                let name = self.name()?;
+                let len = self.u16()? as usize;
                 if len > MAX_TARGET {
                     return Err(Malformed("the target of a link is too long"));
                 }
@@ -184,7 +188,9 @@ impl Reader<'_> {
             5 => Entry::LeftOut { name: self.name()?, why: FailureReason::from_u16(self.u16()?) },
             6 => Entry::Kept { name: self.name()? },
             7 if format == Format::Extended => {
-                let (name, first, len) = (self.name()?, self.u64()?, self.u16()? as usize);
+                let name = self.name()?;
+                let first = self.u64()?;
+                let len = self.u16()? as usize;
                 if len > MAX_FIRST_PATH {
                     return Err(Malformed("the path in a hard link is too long"));
                 }
@@ -208,7 +214,8 @@ impl Reader<'_> {
 
     /// Returns the flag of the entry's kind, and the inode.
     fn entry_extension(&mut self, format: Format) -> Result<(bool, Option<Inode>), Malformed> {
-        let (known, reserved) = (FLAG_INODE | FLAG_OF_KIND, "reserved flags are set in an entry");
+        let known = FLAG_INODE | FLAG_OF_KIND;
+        let reserved = "reserved flags are set in an entry";
         let flags = if format == Format::Extended { self.flags(known, reserved)? } else { 0 };
         let inode = if flags & FLAG_INODE != 0 { Some(self.inode()?) } else { None };
         Ok((flags & FLAG_OF_KIND != 0, inode))

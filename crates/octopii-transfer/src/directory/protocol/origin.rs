@@ -53,7 +53,8 @@ impl Origin {
 
 /// Returns `None` without a creation time, because inodes repeat on other machines. Blocks.
 pub(crate) fn directory_mark(base: &dyn VfsDir, path: &Path) -> Option<Mark> {
-    let (created, inode) = (base.created(path).ok()??, base.attributes(path).ok()?.id.1);
+    let created = base.created(path).ok()??;
+    let inode = base.attributes(path).ok()?.id.1;
     Some(origin_mark(format!("{inode} {} {}", created.seconds, created.nanoseconds).as_bytes()))
 }
 

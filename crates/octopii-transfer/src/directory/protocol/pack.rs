@@ -50,7 +50,8 @@ pub(crate) fn compressed_pack(pack: &[u8], frame: &[u8]) -> Bytes {
 pub(crate) fn decode_pack(body: &Bytes) -> Result<Vec<Packed>, Malformed> {
     decode_records(body, |r| match (r.u64()?, r.u8()?) {
         (entry, 0) => {
-            let (digest, len) = (Digest(r.array()?), r.u32()?);
+            let digest = Digest(r.array()?);
+            let len = r.u32()?;
             if u64::from(len) > SMALL {
                 return Err(Malformed("a packed file is too large"));
             }

@@ -40,8 +40,10 @@ pub(crate) fn greeting(Greeting { reports_corrections, sends_digests, marks, who
 pub(crate) fn decode_greeting(body: &[u8]) -> Option<Greeting> {
     let numbers = std::str::from_utf8(body).ok()?.strip_prefix(SOURCE)?.split(' ');
     let mut numbers = numbers.map(|number| u64::from_str_radix(number, 16).ok());
-    let (flags, count) = (numbers.next()??, numbers.next()??);
-    let (reports_corrections, sends_digests) = (flags & 1 != 0, flags & 2 != 0);
+    let flags = numbers.next()??;
+    let count = numbers.next()??;
+    let reports_corrections = flags & 1 != 0;
+    let sends_digests = flags & 2 != 0;
     let numbers: Vec<_> = numbers.take(MAX_MARKS).collect::<Option<_>>()?;
     let (marks, whole) = numbers.split_at_checked(count.try_into().ok()?)?;
     Some(Greeting { reports_corrections, sends_digests, marks: marks.into(), whole: whole.into() })
@@ -58,7 +60,8 @@ pub(crate) fn decode_welcome(body: &[u8]) -> Result<u64, Malformed> {
 
 /// Encodes as many of the paths as fit into one message, and returns their number too. Paths are relative to the root.
 pub(crate) fn unlisted(paths: impl Iterator<Item = PathBuf>) -> (Bytes, usize) {
-    let (mut paths, mut count) = (paths.take(RECORDS), 0);
+    let mut paths = paths.take(RECORDS);
+    let mut count = 0;
     let encoded = message(Tag::Unlisted, |out| {
         while out.len() < PAGE_BYTES
             && let Some(path) = paths.next()

@@ -16,7 +16,9 @@ pub(super) const MAX_REMOVED: usize = 4096;
 
 /// Encodes the outcomes of removals. Paths are relative to the root.
 pub(crate) fn removed(outcomes: &[(PathBuf, EntryOutcome)]) -> Vec<Bytes> {
-    let (mut messages, mut body, mut count) = (Vec::new(), Vec::new(), 0_u16);
+    let mut messages = Vec::new();
+    let mut body = Vec::new();
+    let mut count = 0_u16;
     for (at, (path, outcome)) in outcomes.iter().enumerate() {
         match outcome {
             EntryOutcome::Failed(why) => put(&mut body, &[path, &1_u8, why]),

@@ -37,7 +37,9 @@ pub(crate) fn decode_unpack(body: &[u8]) -> Result<Unpack, Malformed> {
     let invalid = "an unpack message is invalid";
     let entry = |r: &mut Reader<'_>| r.u64().map(|entry| Some(entry).filter(|entry| *entry != NONE));
     decode(body, |r| {
-        let (chunk, offset, last) = (r.u64()?, r.u64()?, r.flags(FLAG_LAST, invalid)? != 0);
+        let chunk = r.u64()?;
+        let offset = r.u64()?;
+        let last = r.flags(FLAG_LAST, invalid)? != 0;
         Ok(Unpack { chunk, offset, last, entries: r.list(0..=RECORDS, invalid, entry)? })
     })
 }

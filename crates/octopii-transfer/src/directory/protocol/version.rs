@@ -48,7 +48,8 @@ pub(crate) fn new_version(NewVersion { entry, size, saved }: &NewVersion) -> Byt
 /// Decodes a grown or a saved message.
 pub(crate) fn decode_new_version(tag: Tag, body: &Bytes) -> Result<NewVersion, Malformed> {
     let saved = |r: &mut Reader<'_>, size| {
-        let (mode, modified) = (r.mode()?, r.time()?);
+        let mode = r.mode()?;
+        let modified = r.time()?;
         let flags = r.flags(FLAG_INODE | FLAG_ONLY_NAME, "reserved flags are set in a saved message")?;
         let inode = (flags & FLAG_INODE != 0).then(|| r.inode()).transpose()?;
         let content = || Ok((Digest(r.array()?), body.slice_ref(r.take(size as usize)?)));
@@ -56,7 +57,8 @@ pub(crate) fn decode_new_version(tag: Tag, body: &Bytes) -> Result<NewVersion, M
         Ok(Saved { mode, modified, inode, is_only_name: flags & FLAG_ONLY_NAME != 0, content })
     };
     decode(body, |r| {
-        let (entry, size) = (r.u64()?, r.u64()?);
+        let entry = r.u64()?;
+        let size = r.u64()?;
         i64::try_from(size).map_err(|_| Malformed("a file is too long"))?;
         Ok(NewVersion { entry, size, saved: (tag == Tag::Saved).then(|| saved(r, size)).transpose()? })
     })

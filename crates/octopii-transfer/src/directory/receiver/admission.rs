@@ -84,11 +84,14 @@ async fn accept(trees: &Arc<Trees>, connection: &Connection, mut open: Open) -> 
             format!("{} transfers are being received; try again later", shared.options.max_incoming);
         return Err(Refusal::new(FailureCode::Busy, message));
     };
-    let (peer, remote_addr) = (*connection.peer(), connection.remote_addr());
+    let peer = *connection.peer();
+    let remote_addr = connection.remote_addr();
     let name = PathBuf::from(OsString::from_vec(open.name.clone()));
-    let (purpose, meta) = (open.purpose.clone(), open.meta.clone());
+    let purpose = open.purpose.clone();
+    let meta = open.meta.clone();
     let offer = TreeOffer { id, delete, dry_run, purpose, name, meta, peer, remote_addr };
-    let (asked, question) = (Arc::clone(&policy), offer.clone());
+    let asked = Arc::clone(&policy);
+    let question = offer.clone();
     let rights = connection.rights().clone();
     let deciding = move || {
         if let Err(denied) = rights.check(Right::SendFiles)
@@ -194,7 +197,8 @@ async fn admit_link_dest(
     let question = TreeOffer { name: name.into(), dry_run: true, delete: false, ..offer.clone() };
     let policy = Arc::clone(policy);
     let to = trees.receiver.executor.blocking(move || policy.accept(&question)).await?;
-    let (vfs, inbox) = (Arc::clone(&trees.receiver.vfs), to.dir.clone());
+    let vfs = Arc::clone(&trees.receiver.vfs);
+    let inbox = to.dir.clone();
     if trees.receiver.executor.blocking(move || vfs.metadata(&inbox).is_err()).await {
         return Ok(None);
     }
@@ -214,7 +218,9 @@ async fn open_root(
 ) -> Result<Root, TransferError> {
     let until = trees.receiver.executor.deadline(patience);
     loop {
-        let (service, to, judge) = (Arc::clone(trees), to.clone(), judge.clone());
+        let service = Arc::clone(trees);
+        let to = to.clone();
+        let judge = judge.clone();
         let opening = trees.receiver.executor.blocking(move || {
             let _held = service.receiver.sweeper.opening.lock();
             Root::open(&service.receiver, &to, &claim, judge)

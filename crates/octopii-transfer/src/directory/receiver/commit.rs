@@ -253,7 +253,8 @@ fn set_archived(base: &DirHandle, archived: Option<&Archived>, at: &Path, path: 
 
 /// Creates the hard links in `deferred`, and adds their outcomes to `settled`. Returns the directories.
 fn create_hard_links(base: &DirHandle, deferred: Vec<Deferred>, settled: &mut Vec<Settled>) -> Vec<Closing> {
-    let (mut closing, mut recorded) = (Vec::new(), 0);
+    let mut closing = Vec::new();
+    let mut recorded = 0;
     for work in deferred {
         let (link, at) = match work {
             Deferred::Close(dir) => {

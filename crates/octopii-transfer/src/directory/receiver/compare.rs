@@ -226,7 +226,8 @@ impl Checker {
         let is_listed = level.collect_unlisted(Some(name), &mut self.extras)?;
         let path = level.path.join(OsStr::from_bytes(name));
         let is_folded = root.probe.is_folded(&path, level.similar.add(name));
-        let (parent, is_directory) = (level.state, matches!(entry, Entry::Directory { .. }));
+        let parent = level.state;
+        let is_directory = matches!(entry, Entry::Directory { .. });
         // A correct sender omits such a directory. The limit also applies to refused directories, because
         // they take memory too.
         if is_directory
@@ -350,7 +351,8 @@ impl Checker {
         }
         // A new directory inherits this bit.
         let mut special = self.levels.last().map_or(0, |parent| parent.special & SET_GROUP_ID);
-        let (mut found_mode, mut found_time) = (None, None);
+        let mut found_mode = None;
+        let mut found_time = None;
         // In a dry run, a file can still have the name of the directory above.
         let created =
             if self.open.dry_run && self.is_parent_fresh() { Ok(()) } else { root.base.create_dir(path) };
@@ -368,7 +370,8 @@ impl Checker {
                     return Err(EntryError::new(FailureReason::NameConflict, why));
                 }
                 root.enter(path, &found).map_err(failed("opening it"))?;
-                (special, found_mode) = (found.mode & (SET_GROUP_ID | STICKY), Some(found.mode));
+                special = found.mode & (SET_GROUP_ID | STICKY);
+                found_mode = Some(found.mode);
                 found_time = Some(found.modified);
                 DirState::Existing
             }

@@ -136,7 +136,8 @@ impl ReceiverDisk {
         if listed.has_grown || (size <= listed.size && saved.is_none()) {
             return Err(Malformed("a file has changed twice, or a grown one is not longer"));
         }
-        let (path, mut pack) = (listed.path.clone(), Vec::new());
+        let path = listed.path.clone();
+        let mut pack = Vec::new();
         if let Some(Saved { mode, modified, inode, is_only_name, content }) = saved {
             if inode.is_some() != listed.archived.is_some() {
                 return Err(Malformed("only one version of a file belongs to an archive"));
@@ -294,7 +295,8 @@ impl ReceiverDisk {
                 error => error,
             });
         }
-        let (removed, max_delete) = (self.ledger.tally.removed, self.checker.open.max_delete);
+        let removed = self.ledger.tally.removed;
+        let max_delete = self.checker.open.max_delete;
         match max_delete.into_iter().chain(terms.max_delete.map(|more| more.saturating_add(removed))).min() {
             Some(most) => removal.limited(most, removed, advance),
             None => Ok(removal),

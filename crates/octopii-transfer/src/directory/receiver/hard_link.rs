@@ -120,9 +120,10 @@ impl HardLink {
 
     /// Copies the file with its holes and metadata. Durable when this returns.
     fn copy(&self, base: &DirHandle, at: &Path) -> io::Result<()> {
-        let (status, attributes) =
-            (base.status(&self.first_path)?, base.extended_attributes(&self.first_path)?);
-        let (from, to) = (base.open(&self.first_path, OpenMode::Read)?, base.open(at, OpenMode::CreateNew)?);
+        let status = base.status(&self.first_path)?;
+        let attributes = base.extended_attributes(&self.first_path)?;
+        let from = base.open(&self.first_path, OpenMode::Read)?;
+        let to = base.open(at, OpenMode::CreateNew)?;
         copy_content(&*from, &*to, status.attributes.len, &|| true)?;
         let inode = Inode::new(&status, attributes, |cause| self.rules.warnings.add(&self.path, cause));
         if !self.rules.admit(inode, &self.path).apply(to.inode(), &self.path) {

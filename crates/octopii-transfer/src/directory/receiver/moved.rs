@@ -91,7 +91,8 @@ impl Search {
     /// Changes the verdict on each wanted file of a page for which the receiver may have the content. Blocks.
     pub(crate) fn suggest(&mut self, root: &Root, checker: &Checker, page: &mut PageResult) {
         let snapshot = checker.first_snapshot.clone().or_else(|| root.judge.as_ref()?.first_snapshot());
-        let (is_empty, place) = (root.fresh && snapshot.is_none(), Place { root, snapshot });
+        let is_empty = root.fresh && snapshot.is_none();
+        let place = Place { root, snapshot };
         if is_empty && !checker.has_bases {
             return;
         }
@@ -105,7 +106,9 @@ impl Search {
         let wanted: Vec<_> = wanted.collect();
         let has_many_changes = wanted.iter().filter(|(.., old)| old.is_some()).count() >= MANY_CHANGES;
         // After a swap or a rotation of names, the content is in another file that this page replaces.
-        let (mut replaced, mut alike, mut looks) = (BTreeSet::new(), BTreeMap::<_, u32>::new(), 0_u64);
+        let mut replaced = BTreeSet::new();
+        let mut alike = BTreeMap::<_, u32>::new();
+        let mut looks = 0_u64;
         for (_, _, file, old) in wanted.iter().filter(|_| !is_empty) {
             let old_file = old.filter(|old| old.kind == EntryKind::File);
             replaced.extend(old_file.map(|old| key(old.len, old.modified, &file.path)));
@@ -121,7 +124,8 @@ impl Search {
                 self.start.is_none() && (has_many_changes || !is_small(file.size))
             };
             if is_first {
-                let (start, held) = (Some(file.path.clone()), Arc::clone(&self.held));
+                let start = Some(file.path.clone());
+                let held = Arc::clone(&self.held);
                 *self = Self { start, is_for_missing: old.is_none(), held, ..Self::default() };
                 looks = looks.saturating_add(FIRST_LOOKS);
                 let above = file.path.ancestors().skip(1).filter(|dir| dir.starts_with(&root.path));
@@ -165,7 +169,8 @@ impl Search {
             };
             let by_size = || find(&self.files, &file, ANY_TIME).filter(is_likely);
             let Some((_, path)) = far.or(near).or_else(by_size) else { continue };
-            let (dir, path) = (Arc::clone(place.dir()), place.locate(&path).to_owned());
+            let dir = Arc::clone(place.dir());
+            let path = place.locate(&path).to_owned();
             let open = is_held.then(|| dir.open(&path, OpenMode::Read).ok()).flatten();
             let held = open.map(|open| (open, Arc::clone(&self.held)));
             *verdict = Verdict::Similar;
@@ -259,7 +264,8 @@ pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -
     // The ordinary way can wait for space, and names the cause if there is none.
     let room =
         checker.room(root, root.staging.mount_of(&wanted.path).as_deref()).ok().filter(|room| *room > 0)?;
-    let (at, advance) = (root.staging.beside(&wanted.path), || checker.pulse.work());
+    let at = root.staging.beside(&wanted.path);
+    let advance = || checker.pulse.work();
     let copied = || -> io::Result<bool> {
         let held = basis.held.as_ref().map(|(held, _)| Ok(Arc::clone(held)));
         let from = held.unwrap_or_else(|| basis.dir.open(&basis.path, OpenMode::Read))?;

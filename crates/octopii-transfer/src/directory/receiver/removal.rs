@@ -190,7 +190,8 @@ impl Removal {
             Some(_) => Names::default().chain(in_removal_order(&self.base, path, names)),
             None => names.chain(Vec::new()),
         };
-        let (stays, path) = (self.exclude.is_searched(below), path.to_owned());
+        let stays = self.exclude.is_searched(below);
+        let path = path.to_owned();
         self.emptying.push(EmptiedDir { path, before: status, names, stays });
         Ok(false)
     }

@@ -92,8 +92,13 @@ pub(crate) struct RequestedFiles {
 
 impl RequestedFiles {
     pub(crate) fn new() -> Self {
-        let (files, requested_bytes, offered, arrived) = Default::default();
-        Self { files, requested_bytes, offered, arrived, places: Arc::new(Semaphore::new(LARGE_AT_ONCE)) }
+        Self {
+            files: Mutex::default(),
+            requested_bytes: AtomicU64::default(),
+            offered: Mutex::default(),
+            arrived: Mutex::default(),
+            places: Arc::new(Semaphore::new(LARGE_AT_ONCE)),
+        }
     }
 
     pub(crate) fn get(&self, entry: u64) -> Option<RequestedFile> {

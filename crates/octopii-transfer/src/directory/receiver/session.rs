@@ -80,8 +80,11 @@ pub(super) async fn receive(
         is_judged: work.root.judge.is_some(),
         name,
     });
-    let (request, dry_run) = (Arc::clone(&work.checker.open), work.offer.dry_run);
-    let (peer, purpose, name) = (work.offer.remote_addr, &work.offer.purpose, Some(&*work.offer.name));
+    let request = Arc::clone(&work.checker.open);
+    let dry_run = work.offer.dry_run;
+    let peer = work.offer.remote_addr;
+    let purpose = &work.offer.purpose;
+    let name = Some(&*work.offer.name);
     let tracked =
         shared.tracker.begin_directory(&Subject { is_incoming: true, peer, purpose, name }, work.offer.id);
     if dry_run {
@@ -133,7 +136,8 @@ pub(super) async fn receive(
             recv.stop(u32::from(refusal.code.to_u16()));
             // Wait for files that are being renamed, before another transfer can open the directory.
             let _ = timeout(idle, finished(&mut receiving.committing)).await;
-            let (failed, is_settled) = (Arc::clone(&work), receiving.settled().is_some());
+            let failed = Arc::clone(&work);
+            let is_settled = receiving.settled().is_some();
             let ending = shared.executor.blocking(move || {
                 let mut work = failed.lock();
                 tracing::debug!(id = %work.offer.id, "receiving a directory failed: {error}");
@@ -376,9 +380,11 @@ impl TreeReceiver<'_> {
         while let Some(first) = work.closing.pop_front_if(|first| first.entry() < earliest) {
             closing.push(first);
         }
-        let (base, base_path, syncs_each) =
-            (Arc::clone(&work.root.base), work.root.base_path.clone(), work.root.syncs_each());
-        let (staging, warnings) = (Arc::clone(&work.root.staging), Arc::clone(&work.root.warnings));
+        let base = Arc::clone(&work.root.base);
+        let base_path = work.root.base_path.clone();
+        let syncs_each = work.root.syncs_each();
+        let staging = Arc::clone(&work.root.staging);
+        let warnings = Arc::clone(&work.root.warnings);
         // A slow disk can continue after the transfer has failed. The lock protects the files that it then
         // renames.
         let locked = work.root.lock();
@@ -386,7 +392,8 @@ impl TreeReceiver<'_> {
             let _locked = locked;
             commit::commit(&base, &base_path, syncs_each, (&staging, &warnings), staged, closing)
         };
-        let (executor, working) = (self.shared.executor.clone(), self.pulse.working());
+        let executor = self.shared.executor.clone();
+        let working = self.pulse.working();
         self.committing = Some(AbortOnDropHandle::new(self.shared.executor.spawn(async move {
             let _working = working;
             executor.blocking(committing).await
@@ -445,7 +452,8 @@ impl TreeReceiver<'_> {
             if !offer.dry_run {
                 root.complete().map_err(|e| TransferError::store("remembering", &root.base_path, e))?;
             }
-            let (name, earlier) = (root.path.clone(), PreviousAttempts::default());
+            let name = root.path.clone();
+            let earlier = PreviousAttempts::default();
             let report = std::mem::take(ledger).report(offer.id, name, manifest, duration, earlier);
             let path = root.base_path.join(&root.path);
             notify(|| policy.received(ReceivedTree { offer: offer.clone(), path, report }));

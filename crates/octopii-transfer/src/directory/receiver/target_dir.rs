@@ -75,7 +75,8 @@ impl Root {
         claim: &WriteRequest,
         judge: Option<Arc<dyn Judge>>,
     ) -> Result<Self, TransferError> {
-        let (vfs, wanted) = (&*shared.vfs, to.name.as_os_str());
+        let vfs = &*shared.vfs;
+        let wanted = to.name.as_os_str();
         if let Err(why) = check_entry_name(wanted.as_bytes()) {
             let message = format!("the directory's name cannot be used: {why}; send it under another name");
             return Err(TransferError::unacceptable(FailureCode::BadName, message));
@@ -354,7 +355,9 @@ impl Opening<'_> {
             }
             // The earlier source loses the directory. Otherwise, it could remove the new content under another policy.
             (Existing::Replace, Err(_)) => {
-                let (source, origin, node) = (claim.source, claim.origin, claim.peer.node_id);
+                let source = claim.source;
+                let origin = claim.origin;
+                let node = claim.peer.node_id;
                 return Ok(Ok(found.map(|earlier| Owner { source, origin, node, ..earlier })));
             }
             (Existing::Skip | Existing::Refuse, _) => return Err(to.existing.refusal()),

@@ -64,7 +64,8 @@ impl UnlistedPaths {
     }
 
     pub(crate) fn add(&mut self, path: &Path) -> Result<(), TransferError> {
-        let (dir, name) = (path.parent().unwrap_or(Path::new("")), path.file_name().unwrap_or_default());
+        let dir = path.parent().unwrap_or(Path::new(""));
+        let name = path.file_name().unwrap_or_default();
         let last = self.groups.back_mut().filter(|group| group.dir.as_os_str() == dir.as_os_str());
         self.bytes += name.len() + 1 + if last.is_some() { 0 } else { GROUP_COST + dir.as_os_str().len() };
         if self.bytes > MAX_BYTES {

@@ -27,7 +27,8 @@ pub(super) fn look_up(
     visited: &Visited,
     advance: &dyn Fn() -> bool,
 ) -> Vec<Option<EntryError>> {
-    let (exclude, mut answers) = (&plan.exclude, Vec::new());
+    let exclude = &plan.exclude;
+    let mut answers = Vec::new();
     let vanished = |why| EntryError::new(FailureReason::Vanished, why);
     for siblings in paths.chunk_by(|a, b| a.parent() == b.parent()).take_while(|_| advance()) {
         let dir = siblings[0].parent().unwrap_or(Path::new(""));

@@ -71,12 +71,15 @@ pub(crate) async fn send(
     plan: TransferPlan,
     group: Option<GroupLink>,
 ) -> Result<TreeReport, TransferError> {
-    let (started, plan) = (Instant::now(), Arc::new(plan));
+    let started = Instant::now();
+    let plan = Arc::new(plan);
     if plan.name.as_ref().is_some_and(|name| name.is_empty() || name.len() > MAX_NAME) {
         return Err(TransferError::InvalidOptions("the name of a directory must be 1 to 255 bytes long"));
     }
     plan.check_exclude().and_then(|()| plan.check())?;
-    let (service, dir, named) = (Arc::clone(&shared), Arc::clone(&source), Arc::clone(&plan));
+    let service = Arc::clone(&shared);
+    let dir = Arc::clone(&source);
+    let named = Arc::clone(&plan);
     let identify = move || SourceId::new(&service, &*dir.root, (&dir.path, &dir.typed), &named);
     let source_id = shared.executor.blocking(identify).await;
     let id = plan.id.unwrap_or_else(TransferId::random);
@@ -111,10 +114,12 @@ impl TreeSender {
     /// Retries until all entries have an outcome, or until a retry is useless or not allowed. Each attempt finds
     /// the files of earlier attempts unchanged.
     async fn run_with_retries(&mut self, started: Instant) -> Result<TreeReport, TransferError> {
-        let (mut retry, mut earlier) = (Retry::new(self.plan.retries), PreviousAttempts::default());
+        let mut retry = Retry::new(self.plan.retries);
+        let mut earlier = PreviousAttempts::default();
         let dry_run = self.plan.dry_run;
         loop {
-            let (source, plan) = (Arc::clone(&self.source), Arc::clone(&self.plan));
+            let source = Arc::clone(&self.source);
+            let plan = Arc::clone(&self.plan);
             let walk = self.shared.executor.blocking(move || source.walk(&plan)).await?;
             let outcome = self.run(walk).await.inspect(|_| self.report_progress());
             let ledger = std::mem::replace(self.state.get_mut(), SenderState::new(dry_run)).ledger;
@@ -136,7 +141,9 @@ impl TreeSender {
                     self.max_delete = self.max_delete.map(|most| most.saturating_sub(ledger.tally.removed));
                 }
             }
-            (self.pulse, self.large, self.meter) = Default::default();
+            self.pulse = Arc::default();
+            self.large = Arc::default();
+            self.meter = Meter::default();
             sleep(pause).await;
         }
     }

@@ -45,11 +45,14 @@ pub(crate) fn pack(
     buffers: &Arc<Buffers>,
     compressor: Option<&mut Compressor>,
 ) -> Pack {
-    let (mut message, mut file) = (buffers.take(0), buffers.take(0));
-    let (pack, content) = (message.as_mut_vec(), file.as_mut_vec());
+    let mut message = buffers.take(0);
+    let mut file = buffers.take(0);
+    let pack = message.as_mut_vec();
+    let content = file.as_mut_vec();
     pack.extend(protocol::begin_pack());
     pack.reserve(jobs.iter().map(|job| job.size + RECORD_COST).sum::<u64>() as usize);
-    let (mut bytes, mut omitted) = (0, Vec::new());
+    let mut bytes = 0;
+    let mut omitted = Vec::new();
     for (at, job) in jobs.iter().enumerate() {
         let read = job.read_small(root, content).or_else(|why| job.read_grown(root, content).ok_or(why));
         match read {

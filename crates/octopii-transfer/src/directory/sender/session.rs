@@ -142,7 +142,8 @@ impl TreeSender {
                 "the receiver accepted compressed packs, which were not offered",
             ));
         }
-        (walk.is_judged, self.state.lock().is_judged) = (is_judged, is_judged);
+        walk.is_judged = is_judged;
+        self.state.lock().is_judged = is_judged;
         let name = PathBuf::from(OsString::from_vec(name));
         let compress = self.plan.compress.filter(|_| decompresses);
         send.limit_backlog();
@@ -156,9 +157,11 @@ impl TreeSender {
         let (messages, incoming) = mpsc::channel(QUEUE);
         let listening = self.read_answers(incoming, out.clone(), Arc::clone(&walk.visited));
         tokio::pin!(listening);
-        let (pages, packs) = (out.clone(), out.clone());
-        let (vfs, source, plan) =
-            (Arc::clone(&self.shared.vfs), Arc::clone(&self.source), Arc::clone(&self.plan));
+        let pages = out.clone();
+        let packs = out.clone();
+        let vfs = Arc::clone(&self.shared.vfs);
+        let source = Arc::clone(&self.source);
+        let plan = Arc::clone(&self.plan);
         let copy = open.origin.map(|_| name.clone());
         let working = async move {
             if let Some(copy) = copy {
@@ -186,7 +189,8 @@ impl TreeSender {
         };
         let reading = read_messages(&mut recv, messages, &self.pulse);
         tokio::pin!(reading, working);
-        let (mut lost, mut worked) = (None, false);
+        let mut lost = None;
+        let mut worked = false;
         let digest = loop {
             tokio::select! {
                 biased;
@@ -314,8 +318,10 @@ impl TreeSender {
 
     /// Answers which of the paths that the receiver would remove are absent from the source. Reports the others.
     async fn confirm_absence(&self, paths: Vec<PathBuf>, visited: Arc<Visited>) -> Bytes {
-        let (root, plan) = (Arc::clone(&self.source.root), Arc::clone(&self.plan));
-        let (_working, pulse) = (self.pulse.working(), Arc::clone(&self.pulse));
+        let root = Arc::clone(&self.source.root);
+        let plan = Arc::clone(&self.plan);
+        let _working = self.pulse.working();
+        let pulse = Arc::clone(&self.pulse);
         let looking = move || (look_up(&root, &plan, &paths, &visited, &|| pulse.work()), paths);
         let (reasons, paths) = self.shared.executor.blocking(looking).await;
         let answers: Vec<_> = reasons.iter().map(Option::is_none).collect();
@@ -332,7 +338,8 @@ impl TreeSender {
         out: mpsc::Sender<Bytes>,
         visited: Arc<Visited>,
     ) -> Result<Option<Digest>, TransferError> {
-        let (mut warnings, mut advice) = (0, 0);
+        let mut warnings = 0;
+        let mut advice = 0;
         loop {
             let Some(Message { tag, body }) = incoming.recv().await else { return Ok(None) };
             let settled = match tag {
@@ -435,7 +442,8 @@ fn next_page(
     format: Format,
     pulse: &TransferActivity,
 ) -> Result<(Vec<ListedEntry>, Vec<u8>), TransferError> {
-    let (mut steps, mut body) = (Vec::new(), Vec::new());
+    let mut steps = Vec::new();
+    let mut body = Vec::new();
     while steps.len() < PAGE_ENTRIES && body.len() < PAGE_BYTES {
         let Some(step) = walk.next(&|| pulse.work())? else { break };
         protocol::put_entry(&mut body, &step.entry, format);

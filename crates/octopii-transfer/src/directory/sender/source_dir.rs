@@ -77,7 +77,8 @@ impl SourceDir {
 
     /// Starts to read the directory from the beginning. Blocks.
     pub(crate) fn walk(&self, plan: &Arc<TransferPlan>) -> Result<Walk, SourceError> {
-        let (vfs, root) = (Arc::clone(&self.vfs), Arc::clone(&self.root));
+        let vfs = Arc::clone(&self.vfs);
+        let root = Arc::clone(&self.root);
         let walk = Walk::new(vfs, self.path.clone(), root, Arc::clone(plan));
         let mut walk = walk.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => SourceError::Replaced(self.path.clone()),

@@ -33,7 +33,8 @@ impl SourceId {
         (real, typed): (&Path, &Path),
         plan: &TransferPlan,
     ) -> Self {
-        let (vfs, node) = (&*shared.vfs, shared.endpoint.node_id().to_le_bytes());
+        let vfs = &*shared.vfs;
+        let node = shared.endpoint.node_id().to_le_bytes();
         let text = match &plan.source_id {
             Some(own) => format!("octopii tree of {own}").into_bytes(),
             // Receivers have recorded these texts, so they cannot change.

@@ -100,7 +100,9 @@ impl FileRequest {
         archive: bool,
     ) -> Option<Current> {
         for _ in 0..LOOKS {
-            let (listed, dir, root) = (self.clone(), Arc::clone(root), Arc::clone(root));
+            let listed = self.clone();
+            let dir = Arc::clone(root);
+            let root = Arc::clone(root);
             let found = executor.blocking(move || listed.reopen(&dir, archive)).await.ok()?;
             if found.request.sample.is_none() && age(found.request.modified) < QUIET {
                 tokio::time::sleep(QUIET).await;
@@ -115,21 +117,24 @@ impl FileRequest {
     /// Opens the file as it is now. Blocks.
     fn reopen(self, root: &DirHandle, archive: bool) -> io::Result<Current> {
         let file = root.open(&self.path, OpenMode::Read)?;
-        let (now, mode) = (file.version()?, file.mode()?.map_or(self.mode, |mode| (mode & 0o777) as u16));
+        let now = file.version()?;
+        let mode = file.mode()?.map_or(self.mode, |mode| (mode & 0o777) as u16);
         let read = |offset, len| {
             let mut part = vec![0; len];
             file.read_exact_at(&mut part, offset).map(|()| part)
         };
         // After an error, the file has become shorter, or the next read reports the cause.
         let sample = (now.len > self.size).then(|| sample(now.len, read).ok()).flatten();
-        let (size, modified) = (now.len, Timestamp::from_nanos(now.modified_ns));
+        let size = now.len;
+        let modified = Timestamp::from_nanos(now.modified_ns);
         // A longer file gets no pause, so a write that follows at once can have its time. With the listed time, the next
         // transfer sends it again. Any other file needs its own time, or it could pass for the listed version.
         let stated = if sample.is_some() { self.modified } else { modified };
         let mut saved = Saved { mode, modified: stated, inode: None, is_only_name: false, content: None };
         if archive {
             let inode = file.inode()?;
-            let (status, attributes) = (inode.status()?, inode.extended_attributes()?);
+            let status = inode.status()?;
+            let attributes = inode.extended_attributes()?;
             let warn = |cause: &str| tracing::warn!("{}: {cause}", crate::display_path(&self.path));
             saved.inode = Some(Inode { modified: stated, ..Inode::new(&status, attributes, warn) });
             saved.is_only_name = status.links <= 1;

@@ -65,7 +65,8 @@ impl Visited {
 
     /// Returns whether the source has an entry that is older than the walk, and that the walk has not seen.
     fn find_missed(&self, root: &DirHandle, plan: &TransferPlan, advance: &dyn Fn() -> bool) -> bool {
-        let (mut inodes, mut todo) = (std::mem::take(&mut *self.inodes.lock()), vec![PathBuf::new()]);
+        let mut inodes = std::mem::take(&mut *self.inodes.lock());
+        let mut todo = vec![PathBuf::new()];
         inodes.sort_unstable();
         while let Some(dir) = todo.pop() {
             // The walk reports what cannot be read.

@@ -204,7 +204,8 @@ impl Walk {
 
     /// Lists a directory, and makes it the current one.
     fn enter(&mut self, path: &Path, status: &Status) -> io::Result<()> {
-        let (inode, mut names) = (self.inode(path, status)?, self.root.list(path)?);
+        let inode = self.inode(path, status)?;
+        let mut names = self.root.list(path)?;
         // On btrfs, a listing misses a file that a rename replaces meanwhile.
         let mut modified = status.attributes.modified;
         for _ in 1..LISTINGS {
@@ -239,7 +240,8 @@ impl Walk {
                 "was removed or replaced while it was read, so nothing in it is removed at the receiver";
             self.unlisted.push((self.path.clone(), EntryError::new(FailureReason::Changed, why)));
         }
-        let (mode, modified) = (permissions(attributes.mode), attributes.modified);
+        let mode = permissions(attributes.mode);
+        let modified = attributes.modified;
         let entry = Entry::End { mode, modified, is_incomplete, inode };
         let end = ListedEntry { entry, path: self.path.clone(), left_out: None, mark: UNKNOWN };
         self.path.pop();
@@ -332,7 +334,8 @@ impl Walk {
 
     /// Returns whether a directory is only searched, and the receiver need not know it.
     fn skips_searched(&mut self, dir: &Path, advance: &dyn Fn() -> bool) -> bool {
-        let (exclude, changed) = (&self.plan.exclude, self.plan.changed.as_ref());
+        let exclude = &self.plan.exclude;
+        let changed = self.plan.changed.as_ref();
         self.found.retain(|found| **found >= *dir);
         if !exclude.is_searched(dir) || self.found.iter().any(|found| found.starts_with(dir)) {
             return false;
@@ -369,7 +372,8 @@ impl Walk {
         if status.attributes.kind == EntryKind::Directory && self.skips_searched(path, advance) {
             return Err(WalkError::Excluded);
         }
-        let (attributes, changed) = (status.attributes, self.plan.changed.as_ref());
+        let attributes = status.attributes;
+        let changed = self.plan.changed.as_ref();
         match attributes.kind {
             EntryKind::File => {
                 let inode = self.inode(path, status).map_err(|e| failed(&name, e))?;

@@ -48,7 +48,8 @@ impl SupplierPlan {
 
     /// Returns the encodings in which `from` can supply `to`.
     pub(crate) fn encodings(&self, from: usize, to: usize) -> Encodings {
-        let (from, to) = (&self.receivers[from], &self.receivers[to]);
+        let from = &self.receivers[from];
+        let to = &self.receivers[to];
         let references = to.older.is_some() && to.older == from.older;
         Encodings { compressed: from.decompresses && to.decompresses, references }
     }
@@ -56,7 +57,8 @@ impl SupplierPlan {
     /// Records that the sender has supplied a block of `len` bytes, of which `new` bytes were no references.
     pub(crate) fn supplied(&mut self, i: usize, len: u64, new: u64) {
         let supplied = &mut self.receivers[i].supplied;
-        (supplied.content, supplied.new) = (supplied.content + len, supplied.new + new);
+        supplied.content += len;
+        supplied.new += new;
     }
 
     /// Moves the receivers whose supplier has left their chain. Returns them with their new suppliers.
@@ -129,7 +131,8 @@ impl SupplierPlan {
         let mut moves = Vec::new();
         for head in heads {
             let own = &self.receivers[head];
-            let (older, Supplied { content, new }) = (own.older, own.supplied);
+            let older = own.older;
+            let Supplied { content, new } = own.supplied;
             if own.stays_with_sender || older.is_some() && new <= COSTLY.max(content / 2) {
                 continue;
             }

@@ -120,7 +120,8 @@ impl Difference {
     /// A reference states how its distance from the older version differs from that of the previous one. That
     /// takes one byte for a file that was changed in place.
     pub(crate) fn table(&self, offset: u64) -> Vec<u8> {
-        let (mut out, mut expected) = (Vec::new(), offset);
+        let mut out = Vec::new();
+        let mut expected = offset;
         put_varint(&mut out, self.parts.len() as u64);
         for part in &self.parts {
             let len = u64::from(part.len);
@@ -141,7 +142,10 @@ impl Difference {
 
     /// Decodes the table and the literals of the block at `offset`. The older version has `older_len` bytes.
     pub(crate) fn decode(offset: u64, body: Bytes, older_len: u64) -> Result<Self, Malformed> {
-        let (mut r, mut parts, mut expected, mut whole) = (Reader(&body), Vec::new(), offset, 0);
+        let mut r = Reader(&body);
+        let mut parts = Vec::new();
+        let mut expected = offset;
+        let mut whole = 0;
         let count = r.varint()?;
         if !(1..=MAX_DIFFERENCE_PARTS as u64).contains(&count) || older_len == 0 {
             return Err(Malformed("a difference has no parts, too many parts, or no older version"));
@@ -169,7 +173,8 @@ impl Difference {
             parts.push(Part { source, len: len as u32 });
             expected = expected.wrapping_add(len);
         }
-        let (sent, needed) = (r.0.len(), literal_len(&parts));
+        let sent = r.0.len();
+        let needed = literal_len(&parts);
         if sent > needed || (sent == 0 && needed > 0) {
             return Err(Malformed("the parts of a block do not match its length"));
         }

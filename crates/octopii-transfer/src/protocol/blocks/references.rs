@@ -35,8 +35,10 @@ pub(crate) fn decode_parts(
     (len, in_message): (u32, usize),
     older_len: u64,
 ) -> Result<Vec<Part>, Malformed> {
-    let (mut r, mut parts) = (Reader(body), Vec::with_capacity(body.len() / PART));
-    let (mut whole, mut sent) = (0, 0);
+    let mut r = Reader(body);
+    let mut parts = Vec::with_capacity(body.len() / PART);
+    let mut whole = 0;
+    let mut sent = 0;
     while !r.0.is_empty() {
         let older = Some(r.u64()?).filter(|&older| older != IN_MESSAGE);
         let part = Part { source: older.map_or(Source::Literal, Source::Older), len: r.u32()? };

@@ -90,7 +90,8 @@ impl PieceCutter {
 
     /// Calls `found` with offset and content of each piece that these bytes complete.
     pub(crate) fn push(&mut self, mut bytes: &[u8], mut found: impl FnMut(u64, &[u8])) {
-        let (longest, mut rest) = (self.size.longest() as usize, std::mem::take(&mut self.rest));
+        let longest = self.size.longest() as usize;
+        let mut rest = std::mem::take(&mut self.rest);
         // Only the pieces that begin in earlier bytes need a copy.
         let earlier = rest.len();
         if earlier > 0 {
@@ -119,7 +120,8 @@ impl PieceCutter {
     fn cut(&mut self, bytes: &[u8], needed: usize, mut found: impl FnMut(u64, &[u8])) -> usize {
         let [shortest, average, longest] =
             [self.size.shortest(), self.size.average(), self.size.longest()].map(|len| len as usize);
-        let (mut ends, mut end) = (FastCDC::new(bytes, shortest, average, longest), 0);
+        let mut ends = FastCDC::new(bytes, shortest, average, longest);
+        let mut end = 0;
         while bytes.len() - end >= needed
             && let Some(piece) = ends.next()
         {
@@ -149,7 +151,8 @@ impl SignRequest {
         wanted.iter_mut().for_each(|range| range.end = range.end.min(older_len));
         wanted.retain(|range| !range.is_empty());
         wanted.sort_by_key(|range| range.start);
-        let (mut ranges, mut room) = (Vec::<Range<u64>>::new(), max_bytes(size));
+        let mut ranges = Vec::<Range<u64>>::new();
+        let mut room = max_bytes(size);
         for range in wanted {
             let start = ranges.last().map_or(0, |last| last.end).max(range.start);
             let len = range.end.saturating_sub(start).min(room);
@@ -186,11 +189,15 @@ impl SignRequest {
 
     pub(crate) fn decode(body: &[u8], older_len: u64) -> Result<Self, Malformed> {
         let mut r = Reader(body);
-        let (seed, size, flags) = (r.u64()?, PieceSize(r.u8()?), r.u8()?);
+        let seed = r.u64()?;
+        let size = PieceSize(r.u8()?);
+        let flags = r.u8()?;
         if !(PieceSize::FINE.0..=PieceSize::LARGEST.0).contains(&size.0) || flags > 1 {
             return Err(Malformed("a request for signatures has an unknown piece size or flag"));
         }
-        let (mut ranges, mut end, mut bytes) = (Vec::new(), 0, 0);
+        let mut ranges = Vec::new();
+        let mut end = 0;
+        let mut bytes = 0;
         while !r.0.is_empty() {
             let start = advance(end, r.varint()?, older_len)?;
             end = advance(start, r.varint()?, older_len)?;
@@ -230,9 +237,12 @@ pub(crate) fn signatures(pieces: &[Piece]) -> Vec<u8> {
 
 /// Decodes an answer with at most `most` pieces.
 pub(crate) fn decode_signatures(body: &[u8], most: usize, older_len: u64) -> Result<Vec<Piece>, Malformed> {
-    let (mut r, mut pieces, mut end) = (Reader(body), Vec::new(), 0);
+    let mut r = Reader(body);
+    let mut pieces = Vec::new();
+    let mut end = 0;
     while !r.0.is_empty() {
-        let (at, entry) = (end, r.varint()?);
+        let at = end;
+        let entry = r.varint()?;
         let len = entry >> 1;
         end = advance(at, len, older_len)?;
         if entry & 1 == 1 {

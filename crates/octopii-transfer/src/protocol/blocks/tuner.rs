@@ -65,7 +65,8 @@ impl Tuner {
     pub(crate) fn new() -> Self {
         // The first block outweighs the assumptions.
         let content = 64e3;
-        let (compressed, seconds) = (content * USUAL_RATIO, content * USUAL_COST);
+        let compressed = content * USUAL_RATIO;
+        let seconds = content * USUAL_COST;
         // Without a debt, each short file would begin with a trial.
         Self { content, compressed, seconds, debt: 1e6 * USUAL_COST, is_trial: false }
     }
@@ -73,7 +74,8 @@ impl Tuner {
     /// Returns the level for the next `len` bytes, or `None` to send them as they are.
     pub(crate) fn level(&mut self, len: usize, LinkWait { measured: wait, feared }: LinkWait) -> Option<i32> {
         self.debt = (self.debt - TRIALS * wait * len as f64).max(0.0);
-        let (cost, ratio) = (self.seconds / self.content, self.compressed / self.content);
+        let cost = self.seconds / self.content;
+        let ratio = self.compressed / self.content;
         self.is_trial = MARGIN * cost >= (1.0 - ratio) * feared;
         if self.is_trial {
             return (self.debt == 0.0).then_some(LEVELS[0].0);

@@ -66,8 +66,8 @@ impl ZeroPageMap {
         }
         let mut pages = Self { len: len as usize, map: [0; MAX_MAP] };
         pages.map[..map.len()].copy_from_slice(map);
-        let (count, marked) =
-            (pages.count(), map.iter().map(|byte| byte.count_ones() as usize).sum::<usize>());
+        let count = pages.count();
+        let marked = map.iter().map(|byte| byte.count_ones() as usize).sum::<usize>();
         if (0..count).filter(|&n| pages.has_content(n)).count() != marked {
             return Err(Malformed("a page map marks pages beyond the end of its block"));
         }
@@ -127,7 +127,8 @@ impl ZeroPageMap {
     /// Restores the whole block from the pages with content.
     pub(crate) fn fill(&self, parts: Vec<Bytes>) -> Vec<Bytes> {
         let mut content = parts.into_iter();
-        let (mut whole, mut rest) = (Vec::new(), Bytes::new());
+        let mut whole = Vec::new();
+        let mut rest = Bytes::new();
         for Run { range, has_content } in self.runs() {
             if !has_content {
                 whole.push(zeroes(range.len()));

@@ -139,7 +139,9 @@ impl PartialFile {
 
     fn open(vfs: &Arc<dyn Vfs>, dir: &Path, path: &Path, journal: Option<PathBuf>) -> io::Result<Self> {
         let (file, lock) = vfs.open_locked(path)?;
-        let (vfs, dir, path) = (Arc::clone(vfs), dir.to_owned(), path.to_owned());
+        let vfs = Arc::clone(vfs);
+        let dir = dir.to_owned();
+        let path = path.to_owned();
         Ok(Self {
             vfs,
             dir,

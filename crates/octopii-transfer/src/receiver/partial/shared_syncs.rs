@@ -80,15 +80,14 @@ impl SyncGroups {
         groups.retain(|_, group| group.strong_count() > 0);
         let known = groups.entry((sender, id)).or_default();
         Some(known.upgrade().filter(|group| group.failure.get().is_none()).unwrap_or_else(|| {
-            let (failure, turn, next, joined) = Default::default();
             let group = Arc::new(SyncGroup {
                 dir: handle,
                 sender,
                 all: Arc::clone(self),
-                failure,
-                turn,
-                next,
-                joined,
+                failure: OnceLock::new(),
+                turn: Mutex::default(),
+                next: Mutex::default(),
+                joined: Condvar::default(),
             });
             *known = Arc::downgrade(&group);
             group
@@ -106,7 +105,8 @@ impl SyncGroup {
         };
         self.joined.notify_one();
         if is_first {
-            let (_turn, mut next) = (self.turn.lock(), self.next.lock());
+            let _turn = self.turn.lock();
+            let mut next = self.next.lock();
             let offers = || self.all.offers.lock().get(&self.sender).map_or(0, Weak::strong_count);
             let expected = || Some(offers() + Arc::strong_count(self)).filter(|files| *files >= MIN_FILES);
             let mut pauses = 0;

@@ -37,8 +37,12 @@ pub(crate) struct Sweeper {
 
 impl Sweeper {
     pub(crate) fn new(service: &Arc<Shared>) -> Arc<Self> {
-        let (opening, swept, scheduled) = Default::default();
-        Arc::new(Self { service: Arc::clone(service), opening, swept, scheduled })
+        Arc::new(Self {
+            service: Arc::clone(service),
+            opening: Mutex::default(),
+            swept: Mutex::default(),
+            scheduled: Mutex::default(),
+        })
     }
 
     /// Sweeps the scheduled directories regularly. Never returns.
@@ -46,7 +50,8 @@ impl Sweeper {
         let period = (self.service.options.partial_file_ttl / 8).clamp(SHORTEST_SWEEP, LONGEST_SWEEP);
         loop {
             sleep(period).await;
-            let (sweeper, dirs) = (Arc::clone(&self), std::mem::take(&mut *self.scheduled.lock()));
+            let sweeper = Arc::clone(&self);
+            let dirs = std::mem::take(&mut *self.scheduled.lock());
             self.service.executor.blocking(move || dirs.iter().for_each(|dir| sweeper.sweep(dir))).await;
         }
     }
@@ -73,7 +78,8 @@ impl Sweeper {
     /// Removes the abandoned partial files in `dir`, except those that are kept for resuming.
     pub(crate) fn sweep(&self, dir: &Path) {
         let Shared { vfs, options, .. } = &*self.service;
-        let (count, bytes) = (options.max_partial_files, options.max_partial_bytes);
+        let count = options.max_partial_files;
+        let bytes = options.max_partial_bytes;
         let keeping = RetentionLimits { time: options.partial_file_ttl, count, bytes };
         let swept = sweep(&**vfs, dir, keeping, SystemTime::now());
         // Only `run` removes directories from the schedule, and it does so before the sweep. New partial files are
@@ -147,7 +153,8 @@ pub(crate) fn sweep(
         }
     }
     abandoned.sort();
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     for (age, path, journal, was_there) in abandoned {
         // If the file no longer exists, the lock creates an empty one, which is removed below.
         let (file, _held) = match vfs.open_locked(&path) {

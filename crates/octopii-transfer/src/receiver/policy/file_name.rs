@@ -33,7 +33,8 @@ pub(crate) fn number_at(name: &OsStr, at: usize, n: u64) -> OsString {
     if n == 0 {
         return name.to_owned();
     }
-    let ((stem, extension), number) = (name.as_bytes().split_at(at), format!(" ({n})"));
+    let (stem, extension) = name.as_bytes().split_at(at);
+    let number = format!(" ({n})");
     let room = MAX_NAME.saturating_sub(number.len() + extension.len());
     let kept = str::from_utf8(stem).map_or(room.min(stem.len()), |stem| stem.floor_char_boundary(room));
     OsString::from_vec([&stem[..kept], number.as_bytes(), extension].concat())
@@ -72,7 +73,8 @@ impl LatestNumbers {
 fn taken_numbers(mut is_taken: impl FnMut(u64) -> bool) -> Vec<u64> {
     /// Consecutive free powers of two that end the search.
     const PATIENCE: u32 = 8;
-    let (mut taken, mut bits) = (Vec::new(), 0);
+    let mut taken = Vec::new();
+    let mut bits = 0;
     for bit in 0..u64::BITS - 1 {
         if bit >= bits + PATIENCE {
             break;

@@ -49,7 +49,8 @@ pub(crate) struct FetchRequest {
 impl RelayFetch {
     pub(crate) fn open(shared: &Arc<Shared>, wanted: FetchRequest, activity: &Arc<TransferActivity>) -> Self {
         let (tx, blocks) = mpsc::channel(QUEUE);
-        let (service, activity) = (Arc::clone(shared), Arc::clone(activity));
+        let service = Arc::clone(shared);
+        let activity = Arc::clone(activity);
         let fetching = async move {
             if let Err(error) = fetch(&service, wanted, &tx, &activity).await {
                 tracing::debug!(relay = %wanted.addr, "fetching from another receiver failed: {error}");
@@ -144,7 +145,8 @@ pub(super) async fn read_encoded(
 ) -> Result<IncomingBlock, TransferError> {
     recv.start_copy(header);
     let block = read_block(recv, header, older_len, activity).await;
-    let (message, block) = (recv.take_copy(), block?);
+    let message = recv.take_copy();
+    let block = block?;
     let needs = match &block.encoding {
         ReceivedEncoding::Difference(difference) => {
             Encodings { compressed: difference.is_compressed(), references: true }

@@ -102,7 +102,8 @@ async fn copy(
             return Ok(now.end);
         }
         let until = now.verified.min(offset + block * STEP as u64);
-        let (held, connection) = (Arc::clone(held), connection.clone());
+        let held = Arc::clone(held);
+        let connection = connection.clone();
         let reading = move || {
             let read = |at| {
                 let span = Span { offset: at, len: (until - at).min(block) as u32 };

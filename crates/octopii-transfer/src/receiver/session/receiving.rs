@@ -53,8 +53,10 @@ impl Receiving<'_> {
         Requests { needs, again, pieces }: Requests,
     ) -> Received {
         let Self { shared, body: &OfferBody { size, block_size, relay, .. }, session, ref activity } = *self;
-        let (idle, verified) = (shared.options.idle_timeout, session.registration.verified());
-        let (from, required) = (sink.have.bytes, session.policy.required_digest(&session.offer));
+        let idle = shared.options.idle_timeout;
+        let verified = session.registration.verified();
+        let from = sink.have.bytes;
+        let required = session.policy.required_digest(&session.offer);
         let older = sink.checker.older.clone();
         let signer = older.clone().filter(|older| older.is_signed).map(|older| {
             Signer::start(&shared.executor, older, size.unwrap_or(0), Arc::clone(activity), pieces.clone())
@@ -65,7 +67,8 @@ impl Receiving<'_> {
             AbortOnDropHandle::new(shared.executor.spawn(list))
         });
         let damage = if relay.is_some() { DamagePolicy::Stop(again) } else { DamagePolicy::Ask(again) };
-        let (executor, relay_offer) = (shared.executor.clone(), session.relay_offer.clone());
+        let executor = shared.executor.clone();
+        let relay_offer = session.relay_offer.clone();
         let mut pipeline = WritePipeline::new(
             executor,
             Arc::clone(activity),
@@ -92,7 +95,8 @@ impl Receiving<'_> {
                 {
                     (WriteOutcome::Mismatch(good, rest, error), Ok(())) => {
                         tracing::debug!("{error}; requesting them again");
-                        (sink, pipeline) = (good, *rest);
+                        sink = good;
+                        pipeline = *rest;
                         assembler.rewind(sink.checker.offset()).await?;
                     }
                     (WriteOutcome::Mismatch(sink, ..), Err(error)) => {

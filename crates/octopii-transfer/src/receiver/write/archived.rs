@@ -107,7 +107,8 @@ impl Archived {
 
     /// Returns whether an existing entry changes. An owner counts only if the receiver can set it.
     pub(crate) fn corrects(&self, found: &Status, attributes: &ExtendedAttributes) -> bool {
-        let (own, has_failed) = (geteuid(), self.rules.cannot_set_owners.load(Ordering::Relaxed));
+        let own = geteuid();
+        let has_failed = self.rules.cannot_set_owners.load(Ordering::Relaxed);
         // Other users than root can only move their own entries into one of their groups.
         let is_own = |(user, group)| {
             found.owner.is_some_and(|(now, _)| [now, user] == [own.as_raw(); 2])

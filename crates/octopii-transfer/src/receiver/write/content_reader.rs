@@ -151,7 +151,8 @@ pub(crate) async fn read_block(
             (parts, pages.len(), pages.content_len(), ReceivedEncoding::Plain)
         }
         Tag::Compressed => {
-            let (len, wire_len) = (read_length(recv).await? as usize, rest - protocol::LENGTH);
+            let len = read_length(recv).await? as usize;
+            let wire_len = rest - protocol::LENGTH;
             if wire_len >= len {
                 return Err(TransferError::Protocol("a compressed block is not smaller than its content"));
             }

@@ -68,18 +68,21 @@ impl OpenDestination {
     ) -> Result<Opened, TransferError> {
         let Announced { size, block_size, .. } = announced;
         let mut checker = BlockVerifier::new(PrefixHasher::default(), 0, block_size);
-        let (mut journal, mut earlier, mut have) =
-            (None, Arc::<ResumedContent>::default(), ResumePoint::nothing());
+        let mut journal = None;
+        let mut earlier = Arc::<ResumedContent>::default();
+        let mut have = ResumePoint::nothing();
         let target = match to {
             Destination::File { dir, name, existing } => {
                 let mut temporary = match resume {
                     None => PartialFile::create(&with.vfs, dir)?,
                     Some(about) => {
-                        let Some(opened) = PartialFile::open_resumable(&with.vfs, dir, about)? else {
+                        let Some((temporary, its_journal, content)) =
+                            PartialFile::open_resumable(&with.vfs, dir, about)?
+                        else {
                             return Ok(Opened::InUse);
                         };
-                        let temporary;
-                        (temporary, journal, earlier) = (opened.0, Some(opened.1), Arc::new(opened.2));
+                        journal = Some(its_journal);
+                        earlier = Arc::new(content);
                         if let Some((known, hasher)) = earlier.have(block_size) {
                             checker = BlockVerifier::new(hasher, known.bytes, block_size);
                             have = known;
@@ -159,7 +162,9 @@ impl OpenDestination {
         checker.chains = Some(BTreeMap::new());
         let store =
             ChunkStorage { target: Target::Pipe { pipe: Box::new(pipe), limit }, cached: false, written: 0 };
-        let (journal, earlier, level) = (None, Arc::default(), AckLevel::Verified);
+        let journal = None;
+        let earlier = Arc::default();
+        let level = AckLevel::Verified;
         Ok(Box::new(Self {
             checker,
             store,
@@ -204,10 +209,8 @@ impl OpenDestination {
         match self.store.target {
             Target::File { temporary, name, existing, latest_numbers, attributes, .. } => {
                 let level = self.level.max(AckLevel::Verified);
-                let (metadata, path) = (
-                    FileMetadata { attributes, archived: self.archived, warnings: self.warnings },
-                    temporary.dir().join(&name),
-                );
+                let metadata = FileMetadata { attributes, archived: self.archived, warnings: self.warnings };
+                let path = temporary.dir().join(&name);
                 if existing == Existing::Replace {
                     metadata.advise(temporary.vfs(), &path);
                     if self.is_stream {
@@ -223,7 +226,8 @@ impl OpenDestination {
                 Ok(Finished { location: Location::Memory(Bytes::new()), digest, level: self.level, size })
             }
             Target::Memory { buffer, .. } => {
-                let (location, level) = (Location::Memory(buffer.into()), AckLevel::Verified);
+                let location = Location::Memory(buffer.into());
+                let level = AckLevel::Verified;
                 Ok(Finished { location, digest, level, size })
             }
         }

@@ -85,7 +85,9 @@ impl ExistingFile {
         let sample = offered.sample?;
         let stated = FileMetadata { attributes: offered.attributes, archived, warnings: Arc::default() };
         let metadata = if existing == Existing::Replace { stated.clone() } else { FileMetadata::default() };
-        let (vfs, dir, name) = (Arc::clone(&with.vfs), dir.to_owned(), name.to_owned());
+        let vfs = Arc::clone(&with.vfs);
+        let dir = dir.to_owned();
+        let name = name.to_owned();
         let latest_numbers = Arc::clone(&with.latest_numbers);
         let searching = move || {
             let path = |n| dir.join(numbered(&name, n));
@@ -128,9 +130,11 @@ impl ExistingFile {
         if is_older_version || failed_syncs.contains(&found.version) {
             return None;
         }
-        let (mut hasher, mut at) = (PrefixHasher::default(), 0);
+        let mut hasher = PrefixHasher::default();
+        let mut at = 0;
         while at < found.size {
-            let (file, end) = (FileHandle::clone(&found.file), found.size.min(at + STEP));
+            let file = FileHandle::clone(&found.file);
+            let end = found.size.min(at + STEP);
             let hashing = move || {
                 let hashed = hash(&*file, &mut hasher, at..end);
                 hashed.map(|()| hasher)
@@ -166,7 +170,8 @@ impl ExistingFile {
         if level == AckLevel::Durable {
             self.sync().inspect_err(|_| failed_syncs.insert(&self.version))?;
         }
-        let (location, level) = (Location::File(self.path), level.max(AckLevel::Verified));
+        let location = Location::File(self.path);
+        let level = level.max(AckLevel::Verified);
         Ok(Finished { location, digest: self.digest, level, size: self.size })
     }
 

@@ -63,8 +63,14 @@ impl OlderVersion {
     /// Returns `None` if the file is too short for references, or unreadable. Blocks the thread.
     pub(crate) fn new(file: FileHandle) -> Option<Self> {
         let len = file.len().ok().filter(|len| *len > WORTHWHILE)?;
-        let (omitted, damaged, buffers) = Default::default();
-        Some(Self { file, len, is_signed: false, omitted, damaged, buffers })
+        Some(Self {
+            file,
+            len,
+            is_signed: false,
+            omitted: Arc::default(),
+            damaged: Arc::default(),
+            buffers: Arc::default(),
+        })
     }
 
     /// Returns the sample of the file, or `None` if it cannot be read. Blocks the thread.
@@ -149,13 +155,17 @@ impl OlderVersion {
         messages: mpsc::Sender<Vec<u8>>,
     ) {
         let mut at = from.saturating_sub(BEFORE).min(self.len);
-        let (mut cutter, mut start, mut listed) = (PieceCutter::new(PieceSize::COARSE, at), at, 0);
+        let mut cutter = PieceCutter::new(PieceSize::COARSE, at);
+        let mut start = at;
+        let mut listed = 0;
         let is_needed = || {
             let received = verified.borrow().saturating_sub(from);
             received < PATIENCE || self.omitted() > 0
         };
         while at < self.len && listed < MAX_PIECES && is_needed() {
-            let (older, activity, range) = (self.clone(), Arc::clone(&activity), at..self.len.min(at + STEP));
+            let older = self.clone();
+            let activity = Arc::clone(&activity);
+            let range = at..self.len.min(at + STEP);
             at = range.end;
             let cutting = move || {
                 let mut pieces = Vec::new();

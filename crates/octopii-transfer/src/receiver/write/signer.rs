@@ -38,11 +38,13 @@ impl Signer {
         replies: mpsc::Sender<Vec<u8>>,
     ) -> Self {
         let (requests, mut queue) = mpsc::channel(QUEUE);
-        let (on, older_len) = (executor.clone(), older.len);
+        let on = executor.clone();
+        let older_len = older.len;
         let task = executor.spawn(async move {
             let mut open = None;
             while let Some(request) = queue.recv().await {
-                let (older, activity) = (older.clone(), Arc::clone(&activity));
+                let older = older.clone();
+                let activity = Arc::clone(&activity);
                 let signing = move || (signatures(&sign(&older, &request, &mut open, &activity)), open);
                 let answer;
                 (answer, open) = on.blocking(signing).await;

@@ -191,7 +191,8 @@ impl ChunkStorage {
                 if temporary.is_resumable() {
                     crcs.insert(offset, crc32c::crc32c(content));
                 }
-                let (file, cached) = (&**temporary.file(), self.cached);
+                let file = &**temporary.file();
+                let cached = self.cached;
                 let written = match (sparse_len, pages) {
                     (Some(end), Some(pages)) => {
                         write_around_holes(file, content, offset, cached, &pages, end)

@@ -52,7 +52,9 @@ impl Batch {
         let [mut before, after] = shifts.map(|shift| Side { shift, is_adjacent: false });
         // Both versions begin at the same place, as if a match ended there.
         before.is_adjacent = first.offset == 0;
-        let (mut gaps, mut at, mut settled) = (Vec::<Gap>::new(), first.offset, 0);
+        let mut gaps = Vec::<Gap>::new();
+        let mut at = first.offset;
+        let mut settled = 0;
         for found in &self.matches {
             if found.at >= at + shortest {
                 gaps.push(Gap { range: at..found.at, sides: [before, after] });
@@ -63,7 +65,8 @@ impl Batch {
                 for gap in &mut gaps[settled..] {
                     gap.sides[1] = Side { shift, is_adjacent: gap.range.end == found.at };
                 }
-                (before, settled) = (Side { shift, is_adjacent: true }, gaps.len());
+                before = Side { shift, is_adjacent: true };
+                settled = gaps.len();
             }
         }
         if last.end() >= at + shortest {
@@ -74,7 +77,8 @@ impl Batch {
 
     /// Searches pieces of the older version in the gaps. Returns the number of bytes found. Blocks the thread.
     pub(super) fn refine(&mut self, gaps: &[Gap], size: PieceSize, seed: u64, older: Vec<Piece>) -> u64 {
-        let (mut index, mut saved) = (Index::default(), 0);
+        let mut index = Index::default();
+        let mut saved = 0;
         index.extend(older);
         for gap in gaps {
             let mut shift = gap.sides[0].shift;
@@ -109,7 +113,8 @@ impl Gap {
         if self.len() <= 2 * END {
             return vec![self];
         }
-        let (Range { start, end }, [before, after]) = (self.range, self.sides);
+        let Range { start, end } = self.range;
+        let [before, after] = self.sides;
         vec![
             Self { range: start..start + END, sides: [before, Side { is_adjacent: false, ..before }] },
             Self { range: end - END..end, sides: [Side { is_adjacent: false, ..after }, after] },
@@ -118,13 +123,16 @@ impl Gap {
 
     /// Returns the ranges of the older version that can have content of the gap: one for each side.
     pub(super) fn older_ranges(&self, size: PieceSize) -> [Range<u64>; 2] {
-        let (slack, [before, after]) = (SLACK * size.average(), self.sides);
+        let slack = SLACK * size.average();
+        let [before, after] = self.sides;
         let shifted = |side: Side| {
             self.range.start.saturating_add_signed(side.shift)
                 ..self.range.end.saturating_add_signed(side.shift)
         };
-        let (first, second) = (shifted(before), shifted(after));
-        let (start, end) = (first.start, second.end);
+        let first = shifted(before);
+        let second = shifted(after);
+        let start = first.start;
+        let end = second.end;
         if before.is_adjacent && after.is_adjacent && start <= end {
             return [start..end.min(first.end + slack), start.max(second.start.saturating_sub(slack))..end];
         }
@@ -138,10 +146,12 @@ impl Gap {
 
 /// Cuts a range of consecutive blocks into pieces. Blocks the thread.
 pub(super) fn cut(blocks: &[Block], range: Range<u64>, size: PieceSize, seed: u64) -> Vec<Piece> {
-    let (mut cutter, mut pieces) = (PieceCutter::new(size, range.start), Vec::new());
+    let mut cutter = PieceCutter::new(size, range.start);
+    let mut pieces = Vec::new();
     let mut found = |at, bytes: &[u8]| pieces.push(Piece::of(at, bytes, seed));
     for block in blocks.iter().filter(|block| block.offset < range.end && range.start < block.end()) {
-        let (start, end) = (range.start.max(block.offset), range.end.min(block.end()));
+        let start = range.start.max(block.offset);
+        let end = range.end.min(block.end());
         cutter
             .push(&block.content[(start - block.offset) as usize..(end - block.offset) as usize], &mut found);
     }
@@ -151,9 +161,11 @@ pub(super) fn cut(blocks: &[Block], range: Range<u64>, size: PieceSize, seed: u6
 
 fn difference(block: &Block, matches: &[Match]) -> Option<Difference> {
     let first = matches.partition_point(|found| found.end() <= block.offset);
-    let (mut parts, mut at) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut at = 0;
     for found in matches[first..].iter().take_while(|found| found.at < block.end()) {
-        let (start, end) = (found.at.max(block.offset), found.end().min(block.end()));
+        let start = found.at.max(block.offset);
+        let end = found.end().min(block.end());
         push_literal(&mut parts, &block.content[at..(start - block.offset) as usize]);
         push_part(&mut parts, found.source.after(start - found.at), (end - start) as u32);
         at = (end - block.offset) as usize;

@@ -46,7 +46,8 @@ impl Index {
     pub(super) fn find(&self, piece: Piece, shift: i64) -> Option<Match> {
         let found = |source| Match { at: piece.at, len: piece.len.into(), source };
         let Some(hash) = piece.hash else { return Some(found(Source::Zeroes)) };
-        let (expected, key) = (piece.at.saturating_add_signed(shift), |at| (hash, piece.len, at));
+        let expected = piece.at.saturating_add_signed(shift);
+        let key = |at| (hash, piece.len, at);
         let before = self.0.range(key(0)..key(expected)).next_back();
         let after = self.0.range(key(expected)..=key(u64::MAX)).next();
         let nearest = before.into_iter().chain(after).min_by_key(|(.., at)| at.abs_diff(expected));

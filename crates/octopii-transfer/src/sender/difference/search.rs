@@ -169,7 +169,8 @@ impl<'a> Search<'a> {
 
     /// Returns the matches of the next pieces, and the position behind them.
     fn find(&self, pieces: &[Piece]) -> (Vec<Match>, Position) {
-        let (mut matches, mut position) = (Vec::new(), self.position);
+        let mut matches = Vec::new();
+        let mut position = self.position;
         for &piece in pieces {
             let Some(found) = self.pieces.index.find(piece, position.shift) else {
                 position.missed += u64::from(piece.len);
@@ -186,8 +187,10 @@ impl<'a> Search<'a> {
 
     /// Requests the pieces for a range of the new version at this shift. Returns the regions to wait for.
     async fn request_pieces(&mut self, range: &Range<u64>, shift: i64) -> Range<u64> {
-        let (len, older_len) = (PIECES_AT_ONCE * self.size.average(), self.requests.older_len);
-        let (start, end) = (range.start.saturating_add_signed(shift), range.end.saturating_add_signed(shift));
+        let len = PIECES_AT_ONCE * self.size.average();
+        let older_len = self.requests.older_len;
+        let start = range.start.saturating_add_signed(shift);
+        let end = range.end.saturating_add_signed(shift);
         let regions = |lead: u64| (end + lead).min(older_len).div_ceil(len);
         let needed = start / len..regions(LEAD);
         let is_new = |region: &u64| !self.pieces.has_requested(*region);
@@ -206,7 +209,9 @@ impl<'a> Search<'a> {
         let end =
             blocks.iter().max_by_key(|block| block.sent_len()).filter(|_| !self.requests.is_stopped())?.end();
         let range = end.saturating_sub(STRIDE + SAMPLE).max(blocks[0].offset)..end;
-        let (shift, blocks, seed) = (self.position.shift, blocks.to_vec(), self.requests.seed);
+        let shift = self.position.shift;
+        let blocks = blocks.to_vec();
+        let seed = self.requests.seed;
         let needed = self.request_samples(end.saturating_add_signed(shift).saturating_sub(1)).await;
         let pieces = self.executor.blocking(move || cut(&blocks, range, PieceSize::MEDIUM, seed)).await;
         self.samples.wait_for(needed.into_iter().flatten()).await;

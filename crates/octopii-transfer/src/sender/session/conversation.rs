@@ -182,7 +182,8 @@ impl SendSession {
         content: &mut dyn Content,
         repairs: mpsc::Sender<Repair>,
     ) -> Result<Acknowledgement, TransferError> {
-        let (mut repaired, mut warnings) = (0, 0);
+        let mut repaired = 0;
+        let mut warnings = 0;
         loop {
             let header = recv.header().await?;
             let body = recv.body(header).await?;
@@ -258,7 +259,8 @@ impl SendSession {
         let mut transit = InTransit::new(self.verified.subscribe());
         let mut compressor = BlockCompressor::new(level, self.plan.rate_limit);
         let mut next = None;
-        let (mut gathered, mut due) = (Vec::new(), Instant::now());
+        let mut gathered = Vec::new();
+        let mut due = Instant::now();
         loop {
             let ready = async {
                 if next.is_none() {
@@ -302,7 +304,8 @@ impl SendSession {
                     if gathered.is_empty() {
                         due = Instant::now() + GATHERING;
                     }
-                    let (end, prefix) = (block.end(), block.prefix);
+                    let end = block.end();
+                    let prefix = block.prefix;
                     gathered.extend(block.message().0.into_iter().chain(prefix.0));
                     self.sent.store(end, Ordering::Relaxed);
                     self.activity.advance();
@@ -338,7 +341,9 @@ impl SendSession {
         block: Block,
         pace: &mut RateLimiter,
     ) -> Result<(), TransferError> {
-        let (offset, len, prefix) = (block.offset, block.content.len() as u64, block.prefix);
+        let offset = block.offset;
+        let len = block.content.len() as u64;
+        let prefix = block.prefix;
         let (start, parts) = block.message();
         send.write_all(&start).await?;
         // A block in several parts counts when all of it was sent.

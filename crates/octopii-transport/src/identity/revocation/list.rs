@@ -52,7 +52,8 @@ impl Authorities {
     /// Returns the revocations with valid signatures, and the number of invalid ones. Stops when more than
     /// `max_unsigned` are invalid.
     pub(crate) fn verify(&self, entries: Vec<Revocation>, max_unsigned: usize) -> (Vec<Verified>, usize) {
-        let (mut signed, mut unsigned) = (Vec::new(), 0);
+        let mut signed = Vec::new();
+        let mut unsigned = 0;
         for revocation in entries {
             match self.signer(&revocation) {
                 Some(signer) => signed.push(Verified { revocation, signer }),
@@ -210,7 +211,8 @@ impl RevocationList {
         self.authorities = authorities;
         let count =
             |entries: &BTreeMap<_, BTreeMap<_, _>>| -> usize { entries.values().map(BTreeMap::len).sum() };
-        let (before, entries_before) = (self.entries.len(), count(&self.entries));
+        let before = self.entries.len();
+        let entries_before = count(&self.entries);
         self.entries.retain(|_, by| {
             by.retain(|signer, _| self.authorities.trust(signer));
             !by.is_empty()

@@ -59,7 +59,8 @@ impl System for Linux {
     }
 
     fn list(&self, dir: BorrowedFd<'_>) -> Result<Names, Errno> {
-        let (mut names, mut buffer) = (Names::default(), [MaybeUninit::uninit(); LIST_BUFFER]);
+        let mut names = Names::default();
+        let mut buffer = [MaybeUninit::uninit(); LIST_BUFFER];
         let mut entries = RawDir::new(dir, &mut buffer);
         while let Some(entry) = entries.next() {
             match entry {

@@ -172,7 +172,8 @@ impl SalvageScan {
     ) -> Result<(), OpenError> {
         let limit = next.map(|next| next.predecessor_end);
         let mut scanner = Scanner::new(file, header.salt);
-        let (mut offset, mut number) = (PAGE, header.first_frame);
+        let mut offset = PAGE;
+        let mut number = header.first_frame;
         while limit.is_none_or(|limit| offset < limit) {
             let is_checkpoint = number == header.first_frame;
             // The checkpoint of the first segment of a log is empty.
@@ -188,7 +189,8 @@ impl SalvageScan {
                         self.record(&location, &record, at, payload);
                     }
                 }
-                (offset, number) = (next_frame(offset, frame), number.wrapping_add(1));
+                offset = next_frame(offset, frame);
+                number = number.wrapping_add(1);
                 continue;
             }
             // After the last frame there may be an incomplete write that was never acknowledged.
@@ -213,7 +215,8 @@ impl SalvageScan {
                 self.is_unsure |= !self.damaged_frame(&location, own.map(|own| own.records_crc), body);
             }
             self.is_unsure |= next_number != number.wrapping_add(1);
-            (offset, number) = (end, next_number);
+            offset = end;
+            number = next_number;
         }
         Ok(())
     }
@@ -224,7 +227,8 @@ impl SalvageScan {
         let headers = record::split(body).flatten();
         let crc = headers.fold(0, |crc, (_, at, _)| crc32c::crc32c_append(crc, &body[at..at + HEADER_LEN]));
         let are_headers_whole = records_crc == Some(crc);
-        let (mut is_complete, mut end) = (true, 0);
+        let mut is_complete = true;
+        let mut end = 0;
         for item in record::split(body) {
             let Some((header, at, payload)) = item else { break };
             end = at + HEADER_LEN + payload.len();

@@ -57,8 +57,9 @@ impl Issuer {
         taken_ids: Vec<NodeId>,
         addresses: Vec<String>,
     ) -> Arc<Self> {
-        let (own_authority, store, issued) =
-            (Mutex::new(own_authority), Mutex::new(store), Mutex::new(issued));
+        let own_authority = Mutex::new(own_authority);
+        let store = Mutex::new(store);
+        let issued = Mutex::new(issued);
         Arc::new(Self { authority, own_authority, store, issued, taken_ids, addresses })
     }
 
@@ -144,7 +145,9 @@ impl Issuer {
             return Err(RenewError::TooOften(peer.node_id));
         }
         let by = if from.is_some() { IssuedBy::Renewal } else { IssuedBy::Own };
-        let (node_id, role, certificate) = (peer.node_id, peer.role, certified.hash());
+        let node_id = peer.node_id;
+        let role = peer.role;
+        let certificate = certified.hash();
         let issued = Issued { at, node_id, role, rights: rights.clone(), by, from, certificate };
         record.add(issued).map_err(RenewError::NotRecorded)?;
         Ok(certified)
@@ -152,8 +155,12 @@ impl Issuer {
 
     /// Records this node's own certificate, from any source.
     pub(crate) fn record_own(&self, identity: &Identity, now: SystemTime) -> std::io::Result<()> {
-        let (peer, certificate) = (identity.peer(), identity.hash());
-        let (node_id, role, rights, by) = (peer.node_id, peer.role, identity.rights().clone(), IssuedBy::Own);
+        let peer = identity.peer();
+        let certificate = identity.hash();
+        let node_id = peer.node_id;
+        let role = peer.role;
+        let rights = identity.rights().clone();
+        let by = IssuedBy::Own;
         let own = Issued { at: seconds(now), node_id, role, rights, by, from: None, certificate };
         self.issued.lock().add(own)
     }
@@ -214,7 +221,9 @@ impl Issuer {
             let mut store = self.store.lock();
             store.redeem(token, public_key, now, certify)?
         };
-        let (at, by, certificate) = (seconds(now), IssuedBy::Token, certified.hash());
+        let at = seconds(now);
+        let by = IssuedBy::Token;
+        let certificate = certified.hash();
         let issued = Issued { at, node_id, role, rights, by, from: Some(remote), certificate };
         // After this error, the same key can repeat the request and gets the same certificate.
         self.issued.lock().add(issued).map_err(|e| {

@@ -198,7 +198,8 @@ impl TokenStore {
         now: SystemTime,
         certify: impl FnOnce(NodeId, PeerRole, &Rights) -> Result<IssuedCertificate, JoinRefusal>,
     ) -> Result<(NodeId, PeerRole, Rights, IssuedCertificate), JoinRefusal> {
-        let (verifier, key) = (verifier.to_string(), HEXLOWER.encode(public_key));
+        let verifier = verifier.to_string();
+        let key = HEXLOWER.encode(public_key);
         let found = self.content.token.iter().position(|t| t.verifier == verifier);
         let at = found.ok_or(JoinRefusal::Unknown)?;
         let token = &self.content.token[at];

@@ -46,11 +46,14 @@ pub(super) async fn watch(
     let watched = Arc::new(Watched { vfs, share, below, requested: request.path });
     let opening = Arc::clone(&watched);
     let (path, id) = executor.blocking(move || opening.locate()).await?;
-    let (dir, unsent) =
-        (Arc::new(WatchedDir::new(path, exclude, executor.clone())), Arc::<Unsent>::default());
-    let (source, collected, requested) = (Arc::clone(&dir), [Arc::clone(&unsent)], watched.requested.clone());
+    let dir = Arc::new(WatchedDir::new(path, exclude, executor.clone()));
+    let unsent = Arc::<Unsent>::default();
+    let source = Arc::clone(&dir);
+    let collected = [Arc::clone(&unsent)];
+    let requested = watched.requested.clone();
     let watching: Pin<Box<dyn Future<Output = Status> + Send>> = Box::pin(async move {
-        let (_slot, (fail, mut failed)) = (slot, mpsc::channel(1));
+        let _slot = slot;
+        let (fail, mut failed) = mpsc::channel(1);
         // The first error ends the stream, so a full queue loses nothing.
         let fail = |error| drop(fail.try_send(error));
         tokio::select! {
@@ -59,7 +62,9 @@ pub(super) async fn watch(
         }
     });
     Ok(unfold(Some(watching), move |watching| {
-        let (executor, watched, unsent) = (executor.clone(), Arc::clone(&watched), Arc::clone(&unsent));
+        let executor = executor.clone();
+        let watched = Arc::clone(&watched);
+        let unsent = Arc::clone(&unsent);
         let dir = Arc::clone(&dir);
         async move {
             let mut watching = watching?;

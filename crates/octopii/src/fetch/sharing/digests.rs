@@ -58,7 +58,8 @@ impl Digests {
         // A file that is shared by its own name. Nothing else in its directory is searched.
         let single = shares.iter().find_map(|share| {
             let Ok(Opened::File(file)) = share.open(vfs, PathBuf::new()) else { return None };
-            let (parent, name) = (file.parent()?, Path::new(file.file_name()?));
+            let parent = file.parent()?;
+            let name = Path::new(file.file_name()?);
             let dir = SharedDir::open(vfs, parent).ok()?;
             let found = dir.attributes(name).ok()?;
             (self.digest(parent, &dir, name, &found, is_needed)? == wanted).then(|| (dir, name.to_owned()))

@@ -50,7 +50,8 @@ impl Download {
     pub fn read(self, range: Range<u64>) -> BoxStream<'static, Result<Bytes, Status>> {
         let this = Arc::new(self);
         let pieces = try_unfold((range.start, 0), move |(at, checksum)| {
-            let (this, range) = (Arc::clone(&this), range.clone());
+            let this = Arc::clone(&this);
+            let range = range.clone();
             async move {
                 if at >= range.end {
                     return Ok(None);

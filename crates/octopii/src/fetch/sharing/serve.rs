@@ -103,7 +103,8 @@ pub(crate) fn register(
             async move {
                 let found = server.shares.find(&context.peer, &request.path)?;
                 let slot = server.watches.acquire(context.peer.node_id).await?;
-                let (executor, vfs) = (server.transfer.executor().clone(), Arc::clone(&server.vfs));
+                let executor = server.transfer.executor().clone();
+                let vfs = Arc::clone(&server.vfs);
                 changes::watch(executor, vfs, found, request, slot).await
             }
         },
@@ -171,7 +172,8 @@ impl ShareServer {
         pull: PullRequest,
         progress: watch::Sender<FetchProgress>,
     ) -> Result<PullEvent, Status> {
-        let (request, options) = (pull.fetch.clone(), &pull.options);
+        let request = pull.fetch.clone();
+        let options = &pull.options;
         let mut all_sources = Arc::default();
         let (opened, digest) = match &request.content {
             Requested::Path(path) => {
@@ -201,7 +203,9 @@ impl ShareServer {
         };
         let _slot = self.fetches.acquire(context.peer.node_id).await?;
         if options.dry_run {
-            let (vfs, opened, call) = (Arc::clone(&self.vfs), opened.clone(), context.cancellation.clone());
+            let vfs = Arc::clone(&self.vfs);
+            let opened = opened.clone();
+            let call = context.cancellation.clone();
             let hashing =
                 self.transfer.executor().blocking(move || opened.hash(&vfs, &|| !call.is_cancelled()));
             if let Some((size, digest)) =
@@ -211,7 +215,8 @@ impl ShareServer {
             }
         }
         let is_whole_share = !matches!(&opened, Opened::Directory(_, below) if below != Path::new(""));
-        let (listed, requested) = (opened.clone(), request.content.to_string());
+        let listed = opened.clone();
+        let requested = request.content.to_string();
         let checking = self.transfer.executor().blocking(move || {
             pull.to_plan().and_then(|plan| listed.check_selected(plan.exclude(), &requested).map(|()| plan))
         });
@@ -270,7 +275,8 @@ impl ShareServer {
             return Err(nothing_shared(&context.peer));
         }
         let _searching = self.digests.searching.lock().await;
-        let (server, cancellation) = (Arc::clone(self), context.cancellation.clone());
+        let server = Arc::clone(self);
+        let cancellation = context.cancellation.clone();
         let searching = self.transfer.executor().blocking(move || {
             server.digests.find(&server.vfs, &shares, digest, &|| !cancellation.is_cancelled())
         });
@@ -283,7 +289,8 @@ impl ShareServer {
     pub(crate) async fn download(&self, peer: PeerIdentity, path: String) -> Result<Download, Status> {
         let (share, below) = self.shares.find(&peer, &path)?;
         let _slot = self.fetches.acquire(peer.node_id).await?;
-        let (vfs, executor) = (Arc::clone(&self.vfs), self.transfer.executor().clone());
+        let vfs = Arc::clone(&self.vfs);
+        let executor = self.transfer.executor().clone();
         let opening = self.transfer.executor().blocking(move || {
             let unreadable = |e: std::io::Error| io_status(&e, &path);
             let file = match share.open(&vfs, below).map_err(|e| source_status(&e, &path))? {

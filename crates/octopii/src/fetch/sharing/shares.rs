@@ -33,7 +33,8 @@ pub struct SharedPath {
 impl SharedPath {
     /// Shares `path` with all peers that have a certificate of the cluster.
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        let (path, all_sources) = (path.into(), Arc::default());
+        let path = path.into();
+        let all_sources = Arc::default();
         Self { path, name: None, permits: Arc::new(|_| true), allows_archive: false, all_sources }
     }
 
@@ -149,7 +150,8 @@ impl Shares {
 
     /// Fails if the path cannot be opened, or if its name is not unique. Blocks.
     fn check(&self, vfs: &Arc<dyn Vfs>, shared: &SharedPath) -> Result<Share, String> {
-        let (path, allows_archive) = (shared.path.clone(), shared.allows_archive);
+        let path = shared.path.clone();
+        let allows_archive = shared.allows_archive;
         let mut share =
             Share { name: String::new(), path, allows_archive, all_sources: Arc::clone(&shared.all_sources) };
         share.open(vfs, PathBuf::new()).map_err(|e| match e {

@@ -69,14 +69,26 @@ impl<'a> Run<'a> {
         records: watch::Receiver<Option<Record>>,
         reports: watch::Sender<Report>,
     ) -> Self {
-        let (current, (has_spoken, passed, done, troubles)) = (reports.borrow().current, Default::default());
-        Self { follow, site, records, reports, current, linked, has_spoken, passed, done, troubles }
+        let current = reports.borrow().current;
+        Self {
+            follow,
+            site,
+            records,
+            reports,
+            current,
+            linked,
+            has_spoken: false,
+            passed: BTreeSet::new(),
+            done: BTreeSet::new(),
+            troubles: BTreeMap::new(),
+        }
     }
 
     /// Returns `None` if the directory is gone.
     pub(super) async fn run(mut self) -> Result<Option<Installed>, Status> {
         let Follow { releases: Releases { desk, client, .. }, on_event, ends, .. } = self.follow;
-        let (mut ordered, executor) = (None, client.executor());
+        let mut ordered = None;
+        let executor = client.executor();
         loop {
             let current = self.current;
             if !ends && desk.on(&self.site, move |site| site.is_gone(current)).await {
@@ -86,7 +98,8 @@ impl<'a> Run<'a> {
             if let Some(record) = latest.as_ref().filter(|it| ordered != Some(it.ordered)) {
                 // The hook can have run before the first contact, and those attempts count.
                 if ordered.replace(record.ordered).is_some() {
-                    (self.done, self.troubles) = Default::default();
+                    self.done = BTreeSet::new();
+                    self.troubles = BTreeMap::new();
                 }
                 self.begin_order(record)?;
             }
@@ -166,7 +179,8 @@ impl<'a> Run<'a> {
     /// Returns false if a newer record has overtaken the step. An error comes with the number of attempts that it allows.
     async fn take(&mut self, (step, version): (Step, u64), record: &Record) -> Result<bool, (Status, u32)> {
         let Follow { releases: Releases { desk, .. }, check, exec, on_event, .. } = self.follow;
-        let (installed, endless) = (Installed::new(&self.site.shelf, version), |error| (error, u32::MAX));
+        let installed = Installed::new(&self.site.shelf, version);
+        let endless = |error| (error, u32::MAX);
         let failed =
             |what, why| Status::new(Code::FailedPrecondition, format!("the {what} has failed: {why}"));
         if step == Step::Announce {
@@ -213,7 +227,8 @@ impl<'a> Run<'a> {
                 return Ok(false);
             }
             Step::Switch => {
-                let (moved, is_first) = (record.moved.max(self.site.state().moved), !self.has_spoken);
+                let moved = record.moved.max(self.site.state().moved);
+                let is_first = !self.has_spoken;
                 let (switched, current) =
                     desk.on(&self.site, move |it| (it.switch(version, moved), it.current())).await;
                 self.current = current;
@@ -234,7 +249,9 @@ impl<'a> Run<'a> {
 
     async fn obtain(&self, version: u64, record: &Record) -> Result<bool, Status> {
         let Releases { client, desk, on_progress, .. } = &self.follow.releases;
-        let (shelf, name, content) = (&self.site.shelf, &record.name, record.versions[&version].content);
+        let shelf = &self.site.shelf;
+        let name = &record.name;
+        let content = record.versions[&version].content;
         let on_progress = on_progress.as_ref();
         let wanted =
             Wanted { shelf, name, version, content, depth: Depth::Quick, room: u64::MAX, on_progress };

@@ -28,7 +28,8 @@ fn reachable(bound: IpAddr) -> Vec<IpAddr> {
         source_for(Ipv6Addr::UNSPECIFIED, DISTANT_V6.into()),
     ];
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-    let (ipv4s, ipv6s) = (read("/proc/net/fib_trie"), read("/proc/net/if_inet6"));
+    let ipv4s = read("/proc/net/fib_trie");
+    let ipv6s = read("/proc/net/if_inet6");
     let found = routed.into_iter().flatten().chain(listed_ipv4s(&ipv4s)).chain(listed_ipv6s(&ipv6s));
     let mut addresses: Vec<IpAddr> = Vec::new();
     for ip in found.filter(|ip| is_usable(*ip) && (bound.is_ipv6() || ip.is_ipv4())) {
@@ -71,7 +72,8 @@ fn listed_ipv6s(table: &str) -> impl Iterator<Item = IpAddr> {
     table.lines().filter_map(|line| {
         let mut fields = line.split_whitespace();
         let ip = u128::from_str_radix(fields.next()?, 16).ok()?;
-        let (scope, flags) = (fields.nth(2)?, u8::from_str_radix(fields.next()?, 16).ok()?);
+        let scope = fields.nth(2)?;
+        let flags = u8::from_str_radix(fields.next()?, 16).ok()?;
         (scope == "00" && flags & UNUSABLE == 0).then(|| Ipv6Addr::from_bits(ip).into())
     })
 }

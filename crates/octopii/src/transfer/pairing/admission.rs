@@ -39,7 +39,8 @@ pub(super) fn node_id(public_key: &[u8; 32], side: Side) -> NodeId {
 
 impl TicketAuthority {
     pub(super) fn new(expires: Option<Instant>, reusable: bool) -> Result<Self, IdentityError> {
-        let (ticket, holder) = (OnceLock::new(), Mutex::default());
+        let ticket = OnceLock::new();
+        let holder = Mutex::default();
         Ok(Self { authority: ClusterAuthority::generate()?, ticket, expires, reusable, holder })
     }
 

@@ -210,7 +210,8 @@ impl Pairing {
         options: PairingOptions,
         settings: &Settings,
     ) -> Result<Self, PairingError> {
-        let (key, transport) = (own_key(runtime, &options).await?, settings.endpoint.transport);
+        let key = own_key(runtime, &options).await?;
+        let transport = settings.endpoint.transport;
         let joined = join_with_ticket_over(transport, runtime.executor(), ticket, key, JOIN_TIMEOUT).await;
         let (identity, issuer) = joined.map_err(|e| PairingError::of_join(e, ticket))?;
         let bind = crate::client::client_bind_address(&[issuer]);
@@ -429,7 +430,8 @@ impl Pairing {
             if let Some(next) = self.connected(addr).await {
                 if addr != current.addr {
                     // The earlier process may still run, in another terminal.
-                    let (messenger, earlier) = (self.node.parts.messenger.clone(), current.addr);
+                    let messenger = self.node.parts.messenger.clone();
+                    let earlier = current.addr;
                     self.node.executor().spawn(async move {
                         let replaced = Message::Replaced.encode();
                         if let Err(e) = messenger.send(earlier, replaced, MESSAGE_TIMEOUT).await {
@@ -500,7 +502,8 @@ fn start<'a>(
 ) -> BoxFuture<'a, Result<(OctopiiNode, TempDir), PairingError>> {
     let state_dir = options.state_dir.as_ref().map(|dir| dir.join("transfers"));
     let transfer = TransferOptions { state_dir, ..TransferOptions::default() };
-    let (identity, mut limits) = (IdentitySource::Identity(identity.clone()), Limits::default());
+    let identity = IdentitySource::Identity(identity.clone());
+    let mut limits = Limits::default();
     if authority.is_none() {
         // Only the holder opens connections. Other holders of the same ticket cannot connect to this one.
         limits.handshakes = 0;

@@ -25,10 +25,18 @@ impl Tree {
                 .open_dir(&Path::new(".").join(dir).join("."))
                 .map_err(|e| (3, format!("cannot open {dir:?}: {e}")))?;
         }
-        let ((arguments, places, layers, content), errors) =
-            (Default::default(), Errors::new(options, report));
-        let mut tree = Self { options: options.clone(), arguments, places, layers, content, errors };
-        let (filter, mut order, mut latest) = (scope::filter(options)?, 0, None);
+        let errors = Errors::new(options, report);
+        let mut tree = Self {
+            options: options.clone(),
+            arguments: Default::default(),
+            places: Default::default(),
+            layers: Default::default(),
+            content: Default::default(),
+            errors,
+        };
+        let filter = scope::filter(options)?;
+        let mut order = 0;
+        let mut latest = None;
         scope::arguments(options, sources, &mut |argument| {
             order += 1;
             let base = Path::new(".").join(&argument.base).components().collect::<PathBuf>();
@@ -66,7 +74,8 @@ impl Tree {
                 self.errors.notice("skipping directory .".to_owned());
             }
         }
-        let (options, implied) = (&self.options, name.ancestors().skip(1).collect::<Vec<_>>());
+        let options = &self.options;
+        let implied = name.ancestors().skip(1).collect::<Vec<_>>();
         let typed_rules = place.filter.clone();
         if options.relative {
             let above = place.filter.scan_above(Path::new(""), &read_rules)?;

@@ -74,7 +74,8 @@ impl Checker {
         };
         // A large file can have holes, or a partial file. Its offer shows how much space it needs.
         if is_small(wanted.size) || self.open.dry_run || wanted.size > self.service.options.max_sparse_size {
-            let (mount, may_free) = (root.staging.mount_of(&wanted.path), self.awaited.are_in_progress());
+            let mount = root.staging.mount_of(&wanted.path);
+            let may_free = self.awaited.are_in_progress();
             let mut room = self.rooms.get(&mount).copied().unwrap_or(0);
             if wanted.size > room {
                 // With several file systems, the requested files can be for another one.
@@ -104,7 +105,8 @@ impl Checker {
     /// Takes those files out of `pack` that must wait until earlier ones have replaced their older versions. Fails
     /// a file that does not fit, if no space can become free.
     pub(crate) fn postpone(&self, root: &Root, pack: &mut Vec<Packed>) -> Vec<Packed> {
-        let (mut may_free, mut measured) = (self.awaited.are_in_progress(), None);
+        let mut may_free = self.awaited.are_in_progress();
+        let mut measured = None;
         for (at, Packed { entry, content }) in pack.iter_mut().enumerate() {
             let Some(wanted) = self.awaited.get(*entry).filter(|it| content.is_ok() && is_small(it.size))
             else {
@@ -115,7 +117,10 @@ impl Checker {
             match &mut measured.get_or_insert_with(|| (mount.clone(), self.room(root, mount.as_deref()))).1 {
                 Ok(room) if may_free && wanted.size + OVERHEAD > *room => return pack.split_off(at),
                 Ok(room) if wanted.size > *room => *content = Err(self.lack_of_space(wanted.size, *room)),
-                Ok(room) => (*room, may_free) = (room.saturating_sub(wanted.size + OVERHEAD), true),
+                Ok(room) => {
+                    *room = room.saturating_sub(wanted.size + OVERHEAD);
+                    may_free = true;
+                }
                 Err(why) => *content = Err(why.clone()),
             }
         }

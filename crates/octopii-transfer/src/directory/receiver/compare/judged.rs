@@ -46,8 +46,9 @@ impl Checker {
             }
             _ => return Err(Malformed("the sender does not describe its entries").into()),
         };
-        let (is_root, is_directory, depth) =
-            (self.next == 0, kind == EntryKind::Directory, self.levels.len());
+        let is_root = self.next == 0;
+        let is_directory = kind == EntryKind::Directory;
+        let depth = self.levels.len();
         let level = self.levels.last_mut().ok_or(Malformed("entries follow the end of the directory"))?;
         // Directories follow all other entries, and sort as if they ended with a slash.
         let order = [&[u8::from(is_directory)][..], &name, if is_directory { b"/" } else { b"" }].concat();
@@ -70,7 +71,8 @@ impl Checker {
         }
         let unlisted = level.judged.as_mut().and_then(|dir| dir.unlisted.as_mut());
         let is_missing = unlisted.is_some_and(|names| !names.remove(OsStr::from_bytes(&name)));
-        let (parent, similar) = (level.state, level.similar.add(&name));
+        let parent = level.state;
+        let similar = level.similar.add(&name);
         let mut unentered = DirState::Refused;
         let outcome = inode.map_err(|why| EntryError::new(why, "omitted by the sender")).and_then(|inode| {
             // A new destination inside the source is no part of it.
@@ -86,7 +88,8 @@ impl Checker {
                 return Err(EntryError::new(FailureReason::NameConflict, why));
             }
             judge.prepare(&path, is_directory);
-            let (basis, linked) = (Cell::new(None), Cell::new(None));
+            let basis = Cell::new(None);
+            let linked = Cell::new(None);
             let suggest = &|dir: &DirHandle, at: &Path, may_be_equal| {
                 basis.set(Some(Basis::new(dir.clone(), at.to_owned(), may_be_equal)));
             };
@@ -99,7 +102,8 @@ impl Checker {
             // The listing can have this entry under a name that the file system treats as equal.
             self.levels[depth - 1].has_alias |= is_missing && found.is_some();
             let attributes = Attributes { kind, len, mode: inode.mode, modified: inode.modified, id: (0, 0) };
-            let (mut status, mut target) = (Status::from(attributes), &[][..]);
+            let mut status = Status::from(attributes);
+            let mut target = &[][..];
             match &node {
                 Some(Node::Link(to)) => target = to,
                 Some(Node::Special(kind)) => status.special = Some(*kind),
@@ -166,7 +170,9 @@ impl Checker {
                     Ok(Verdict::Wanted)
                 }
                 (Ruling::Store(setter), None) => {
-                    let (path, mode, modified) = (path.clone(), inode.mode, inode.modified);
+                    let path = path.clone();
+                    let mode = inode.mode;
+                    let modified = inode.modified;
                     let archived = Some(self.rules.judged(inode, setter));
                     let file = RequestedFile {
                         path,
@@ -249,7 +255,9 @@ impl Checker {
         if self.open.dry_run {
             checked.settled.push((path, EntryOutcome::Directory));
         } else {
-            let (entry, mode, modified) = (self.next, inode.mode, inode.modified);
+            let entry = self.next;
+            let mode = inode.mode;
+            let modified = inode.modified;
             let archived = Some(self.rules.judged(inode, setter));
             let closing = Closing { entry, path, mode, modified, archived, is_existing: true };
             checked.deferred.push(Deferred::Close(closing));

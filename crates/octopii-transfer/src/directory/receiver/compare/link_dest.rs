@@ -54,7 +54,9 @@ impl Checker {
         (older, kind): (&Path, EntryKind),
         path: &Path,
     ) -> io::Result<PathBuf> {
-        let (top, older, at) = (self.top()?, below_top(older), root.staging.beside(path));
+        let top = self.top()?;
+        let older = below_top(older);
+        let at = root.staging.beside(path);
         if kind == EntryKind::File && root.syncs_each() {
             // Another program can have written the snapshot just now.
             top.open(&older, OpenMode::Read)?.sync_all()?;

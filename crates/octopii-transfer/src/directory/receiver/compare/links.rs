@@ -151,7 +151,8 @@ impl Checker {
 /// Returns whether a new entry would get the same metadata as `found`. That differs from the manifest if this user or
 /// this file system cannot set all of it, which only an attempt with a hidden entry shows.
 fn is_like_new(root: &Root, path: &Path, found: &Status, archived: &Archived) -> io::Result<bool> {
-    let (base, at) = (&root.base, root.staging.beside(path));
+    let base = &root.base;
+    let at = root.staging.beside(path);
     match (found.attributes.kind, found.special) {
         (EntryKind::Link, _) => base.create_link(&at, OsStr::new("."))?,
         (_, Some(kind)) => base.create_special(&at, kind)?,

@@ -58,7 +58,8 @@ impl OpenDir {
         extras: &UnlistedPaths,
     ) -> Self {
         let present = present.map(Iterator::peekable);
-        let (earlier_extras, similar) = (extras.groups(), SimilarNames::default());
+        let earlier_extras = extras.groups();
+        let similar = SimilarNames::default();
         Self {
             path,
             last: Vec::new(),
@@ -95,7 +96,8 @@ impl OpenDir {
         else {
             return false;
         };
-        (found.attributes.mode, found.attributes.modified) = (found_mode, modified);
+        found.attributes.mode = found_mode;
+        found.attributes.modified = modified;
         archived.corrects(&found, &all)
     }
 

@@ -30,7 +30,8 @@ impl Sweeper {
     }
 
     fn try_sweep_trees(&self, dir: &Path) -> io::Result<()> {
-        let (vfs, own) = (&self.service.vfs, staging_name());
+        let vfs = &self.service.vfs;
+        let own = staging_name();
         let dir = vfs.canonicalize(dir)?;
         let base = &*vfs.open_dir(&dir)?;
         let sweep_staging =
@@ -60,7 +61,8 @@ impl Sweeper {
         // Version 0.1.0 has its files beside the directories.
         for name in base.list(Path::new(BESIDE)).unwrap_or_default() {
             let hidden = Path::new(BESIDE).join(name);
-            let (lock, _held) = (hidden.join("lock"), self.opening.lock());
+            let lock = hidden.join("lock");
+            let _held = self.opening.lock();
             if base.attributes(&lock).is_ok() {
                 report(&hidden, vfs.lock(&dir.join(lock)).and_then(|_lock| sweep_staging(&hidden)));
             }
@@ -88,9 +90,11 @@ pub(crate) fn search(
     let mut todo = vec![root.to_owned()];
     while let Some(dir) = todo.pop() {
         let Ok(names) = base.list(&dir) else { continue };
-        let (mut hidden, mut below) = (Leftovers::default(), Vec::new());
+        let mut hidden = Leftovers::default();
+        let mut below = Vec::new();
         for name in names {
-            let (path, name) = (dir.join(&name), name.as_bytes());
+            let path = dir.join(&name);
+            let name = name.as_bytes();
             let is_directory = base.attributes(&path).is_ok_and(|found| found.kind == EntryKind::Directory);
             match (is_own_name(name), is_directory) {
                 (true, true) if name.starts_with(STAGING_PREFIX.as_bytes()) => hidden.dirs.push(path),

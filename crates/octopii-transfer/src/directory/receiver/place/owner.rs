@@ -145,13 +145,18 @@ impl Owner {
     /// Decodes a record of any version.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut r = Reader(bytes);
-        let (version, flags) = (r.u8()?, r.u8()?);
+        let version = r.u8()?;
+        let flags = r.u8()?;
         if !(1..=VERSION).contains(&version) || flags & !(FLAG_COMPLETE | FLAG_DOUBTFUL) != 0 {
             return Err(Malformed("the record has an unknown version"));
         }
-        let (inode, created, source, node) = (r.u64()?, r.time()?, r.array()?, r.u64()?);
+        let inode = r.u64()?;
+        let created = r.time()?;
+        let source = r.array()?;
+        let node = r.u64()?;
         let transfer = if version >= 2 { Some(TransferId(u128::from_le_bytes(r.array()?))) } else { None };
-        let (mut origin, mut samples) = (Origin::default(), [0; SAMPLES]);
+        let mut origin = Origin::default();
+        let mut samples = [0; SAMPLES];
         if version >= 3 {
             origin = Origin::read(&mut r)?;
             for sample in &mut samples {
@@ -159,7 +164,8 @@ impl Owner {
             }
         }
         r.end()?;
-        let (complete, is_doubtful) = (flags & FLAG_COMPLETE != 0, flags & FLAG_DOUBTFUL != 0);
+        let complete = flags & FLAG_COMPLETE != 0;
+        let is_doubtful = flags & FLAG_DOUBTFUL != 0;
         Ok(Self { inode, created, samples, is_doubtful, source, origin, node, complete, transfer })
     }
 }

@@ -47,7 +47,8 @@ impl Probe {
 
     /// Returns whether `found` is what the file system makes of the time `wanted`, for the file at `path`.
     pub(crate) fn is_same_time(&self, path: &Path, found: Timestamp, wanted: Timestamp) -> bool {
-        let (found, wanted) = (nanoseconds(found), nanoseconds(wanted));
+        let found = nanoseconds(found);
+        let wanted = nanoseconds(wanted);
         let matches = |step: i128, start: Option<i128>| {
             found % step == 0 && (found - wanted.max(start.unwrap_or(wanted))).abs() < step
         };

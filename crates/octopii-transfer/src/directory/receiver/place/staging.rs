@@ -105,7 +105,8 @@ impl Staging {
     fn name(&self) -> &str {
         self.name.get_or_init(|| {
             let claim = |name: &&String| {
-                let (base, dir) = (&*self.base, self.root.join(name));
+                let base = &*self.base;
+                let dir = self.root.join(name);
                 let id = || base.attributes(&dir).ok().map(|found| found.id);
                 match with_write_access(base, &self.root, || base.create_dir(&dir)) {
                     // `create` tries again, and reports the error.
@@ -263,7 +264,8 @@ impl Staging {
     /// Ends a failed transfer. Keeps only the partial files. With them, and with `keeps_root`, the staging
     /// directory of the root stays too.
     pub(crate) fn abandon(&self, keeps_root: bool) -> io::Result<()> {
-        let (base, dirs) = (&*self.base, self.end());
+        let base = &*self.base;
+        let dirs = self.end();
         self.earlier.iter().try_for_each(|dir| remove_complete_files(base, dir))?;
         // Without a record, the staging directory of the root must outlast the removed files on the disk.
         let is_synced = || base.is_file_system_sync_reliable() && base.sync_file_system().is_ok();
@@ -293,7 +295,8 @@ impl Staging {
         if dirs.is_empty() && !self.was_interrupted {
             return record();
         }
-        let (base, own) = (&*self.base, self.root.join(self.name()));
+        let base = &*self.base;
+        let own = self.root.join(self.name());
         let remove = |dir: &Path, files: &[PathBuf], dirs: &[PathBuf]| {
             if let Err(e) = if_present(remove_hidden(base, dir, files, dirs)) {
                 tracing::warn!(dir = %self.absolute(dir).display(), "cannot remove hidden files: {e}");

@@ -127,8 +127,8 @@ impl TreeReceiver<'_> {
     fn removal(&self, paths: UnlistedPaths) -> Result<Removal, TransferError> {
         let work = self.work.lock();
         let own = Some(work.checker.terms.exclude.protected()?).filter(|own| !own.as_text().is_empty());
-        let (place, overlap) =
-            ((Arc::clone(&work.root.base), work.root.path.clone()), Arc::clone(&work.checker.overlap));
+        let place = (Arc::clone(&work.root.base), work.root.path.clone());
+        let overlap = Arc::clone(&work.checker.overlap);
         Ok(Removal::new(place, paths, own.unwrap_or_else(|| self.exclude.clone()), overlap)
             .judged(work.root.judge.clone()))
     }
@@ -138,7 +138,8 @@ impl TreeReceiver<'_> {
         if self.over_limit.is_some() {
             return Ok(None);
         }
-        let (removal, pulse) = (self.removal(paths)?, Arc::clone(&self.pulse));
+        let removal = self.removal(paths)?;
+        let pulse = Arc::clone(&self.pulse);
         match self.with_disk(move |work| work.limit(removal, &|| pulse.work())).await {
             Err(TransferError::Unacceptable(refusal)) if refusal.code == FailureCode::TooLarge => {
                 self.over_limit = Some(TransferError::Unacceptable(refusal));

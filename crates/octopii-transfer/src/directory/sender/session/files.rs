@@ -114,7 +114,8 @@ impl<'a> FileSender<'a> {
             }
             let is_waiting =
                 !self.large.is_empty() || self.group.as_ref().is_some_and(|group| group.waiting > 0);
-            let (has_group, is_limited) = (self.group.is_some(), sending.plan.rate_limit.is_some());
+            let has_group = self.group.is_some();
+            let is_limited = sending.plan.rate_limit.is_some();
             let has_room =
                 self.large.len() + self.group.as_ref().map_or(0, |group| group.large) < LARGE_AT_ONCE;
             // With a rate limit, only one transfer runs at a time. A group needs the requests in order.
@@ -186,7 +187,8 @@ impl<'a> FileSender<'a> {
         let rate_limit = sending.plan.rate_limit;
         let mut compressor =
             self.compressor.take_if(|compressor| compressor.tune(len, self.connection, rate_limit));
-        let (root, buffers) = (Arc::clone(&sending.source.root), Arc::clone(&self.buffers));
+        let root = Arc::clone(&sending.source.root);
+        let buffers = Arc::clone(&self.buffers);
         let packing = move || (pack(&root, &files, &buffers, compressor.as_mut()), compressor, files);
         let (pack, compressor, files) = sending.shared.executor.blocking(packing).await;
         self.compressor = compressor.or(self.compressor.take());
@@ -203,9 +205,11 @@ impl<'a> FileSender<'a> {
     /// Sends the digests of files that the receiver may have under another name.
     async fn send_digests(&self, files: Vec<FileRequest>) -> Result<(), TransferError> {
         let sending = self.sending;
-        let (root, pulse) = (Arc::clone(&sending.source.root), Arc::clone(&sending.pulse));
+        let root = Arc::clone(&sending.source.root);
+        let pulse = Arc::clone(&sending.pulse);
         let hash = move |file: FileRequest| (file.hash(&root, &|| pulse.work()), file);
-        let (_working, mut records) = (sending.pulse.working(), Vec::new());
+        let _working = sending.pulse.working();
+        let mut records = Vec::new();
         for (digest, file) in
             sending.shared.executor.blocking(|| Vec::from_iter(files.into_iter().map(hash))).await
         {
@@ -222,7 +226,8 @@ impl<'a> FileSender<'a> {
 
     /// Announces the current version of a file that differs from the manifest, or gives the file up.
     async fn announce(&mut self, listed: FileRequest) -> Result<(), TransferError> {
-        let (sending, entry) = (self.sending, listed.entry);
+        let sending = self.sending;
+        let entry = listed.entry;
         let SenderState { accepts_growth, destination, .. } = *sending.state.lock();
         let accepts_versions = destination.is_some();
         let _working = sending.pulse.working();
@@ -237,7 +242,8 @@ impl<'a> FileSender<'a> {
         else {
             return self.give_up(entry, &changed()).await;
         };
-        let (size, saved) = (request.size, accepts_versions.then_some(saved));
+        let size = request.size;
+        let saved = accepts_versions.then_some(saved);
         let is_sent = saved.is_some() && is_small(size);
         if is_sent {
             self.pace.take(size as usize).await;
@@ -265,8 +271,8 @@ impl<'a> FileSender<'a> {
             Delivery::Direct { files, .. } => (files.len(), count_large(files)),
         };
         if let Some(group) = &mut self.group {
-            (group.waiting, group.large) =
-                (group.waiting.saturating_sub(files), group.large.saturating_sub(large));
+            group.waiting = group.waiting.saturating_sub(files);
+            group.large = group.large.saturating_sub(large);
             if group.waiting == 0 {
                 group.working = None;
             }
@@ -290,7 +296,8 @@ impl<'a> FileSender<'a> {
 
     /// Sends files to this peer only, in packs of about `portion` bytes.
     async fn send_directly(&mut self, files: Vec<FileRequest>, portion: u64) -> Result<(), TransferError> {
-        let (mut pack, mut bytes) = (Vec::new(), 0);
+        let mut pack = Vec::new();
+        let mut bytes = 0;
         for file in files {
             if !is_small(file.size) {
                 self.send_large(file);
@@ -312,7 +319,8 @@ impl<'a> FileSender<'a> {
         let TransferPlan { node_id, compress, resume, retries, .. } = *sending.plan;
         let plan = chunk_plan(LARGE, chunk_meta(sending.id, file.entry), &[&sending.plan]);
         let mut plan = TransferPlan { node_id, compress, resume, retries, ..plan };
-        let (large, entry) = (Arc::clone(&sending.large), file.entry);
+        let large = Arc::clone(&sending.large);
+        let entry = file.entry;
         plan.on_progress(Arc::new(move |now| large.note(entry, &now)));
         let mut source = file.source(&sending.source.root, &sending.source.path);
         source.opened = self.opened.remove(&file.entry);

@@ -125,7 +125,8 @@ impl SenderState {
                 Entry::File { size, mode, modified, digest, inode, .. } => {
                     self.progress.found += 1;
                     self.progress.found_bytes += size;
-                    let (path, owner) = (PathBuf::new(), inode.and_then(|inode| inode.owner));
+                    let path = PathBuf::new();
+                    let owner = inode.and_then(|inode| inode.owner);
                     PendingKind::File(FileRequest {
                         entry: self.next,
                         path,
@@ -310,7 +311,8 @@ impl SenderState {
     /// Returns small files for one pack of about `portion` bytes, or one large file if it `has_room`. Without
     /// `keeps_order`, neither kind waits for the other.
     pub(super) fn take_jobs(&mut self, portion: u64, has_room: bool, keeps_order: bool) -> Jobs {
-        let (mut similar, mut bytes) = (Vec::new(), 0);
+        let mut similar = Vec::new();
+        let mut bytes = 0;
         while let Some(job) = self.similar.pop_front_if(|_| bytes < HASHED_AT_ONCE && similar.len() < RECORDS)
         {
             bytes += job.size;
@@ -323,12 +325,14 @@ impl SenderState {
         let first = |jobs: &VecDeque<FileRequest>| {
             jobs.front().filter(|_| keeps_order).map_or(u64::MAX, |job| job.entry)
         };
-        let (first_small, first_large) = (first(&self.small), first(&self.large));
+        let first_small = first(&self.small);
+        let first_large = first(&self.large);
         if let Some(job) = self.large.pop_front_if(|job| has_room && job.entry < first_small) {
             self.sent(job.entry);
             return Jobs::Large(job);
         }
-        let (mut small, mut bytes) = (Vec::new(), 0);
+        let mut small = Vec::new();
+        let mut bytes = 0;
         while let Some(job) = self.small.pop_front_if(|job| job.entry < first_large) {
             bytes += job.size + RECORD_COST;
             self.sent(job.entry);
