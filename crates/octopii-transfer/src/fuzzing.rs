@@ -141,7 +141,7 @@ fn parts(body: &[u8]) {
     let Some((encoded, content)) = rest.split_at_checked(end) else { return };
     let len = u32::from_le_bytes(*len);
     let sent = content.len().saturating_sub(protocol::DATA_SUFFIX);
-    let Ok(parts) = references::decode_parts(encoded, (len, sent), OLDER_LEN) else { return };
+    let Ok(parts) = references::decode_parts(encoded, len, sent, OLDER_LEN) else { return };
     assert_eq!(parts.iter().map(|part| u64::from(part.len)).sum::<u64>(), len.into());
     assert_within_limits(&parts);
 }

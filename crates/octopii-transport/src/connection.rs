@@ -26,6 +26,7 @@ use crate::connection::credit::{Credit, RecvAccount, SendAccount};
 use crate::connection::sampler::Sampler;
 use crate::connection::slots::{Class, Slots};
 use crate::connection::stream::{Diverter, lost};
+use crate::identity::tls::VerifiedPeer;
 use crate::socket::canonical;
 use crate::{
     CertificateHash, Identity, Limits, PeerIdentity, RecvStream, RequestQueue, Rights, SendStream,
@@ -104,7 +105,7 @@ pub struct ConnectionStats {
 impl Connection {
     pub(crate) fn new(
         inner: quinn::Connection,
-        (peer, certificate, rights): (PeerIdentity, CertificateHash, Rights),
+        peer: VerifiedPeer,
         dialled: bool,
         limits: &Limits,
         own: Arc<Identity>,
@@ -112,9 +113,9 @@ impl Connection {
     ) -> Self {
         let now = Instant::now();
         let state = State {
-            peer,
-            certificate,
-            rights,
+            peer: peer.identity,
+            certificate: peer.certificate,
+            rights: peer.rights,
             dialled,
             opened: now,
             activity: Arc::default(),

@@ -83,7 +83,8 @@ pub(crate) fn shortened(text: &str) -> String {
 impl Keeper {
     pub(crate) fn new(
         consensus: Consensus,
-        (endpoint, desk): (Endpoint, Desk),
+        endpoint: Endpoint,
+        desk: Desk,
         data_dir: PathBuf,
         root: Option<PathBuf>,
     ) -> Arc<Self> {

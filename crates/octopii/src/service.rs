@@ -294,7 +294,8 @@ pub(crate) async fn connect_to_member(
 
 /// Sends a request to one member after the other, until one of them carries it out. Returns the last error.
 pub(crate) async fn ask_any_member<R: DeserializeOwned>(
-    (endpoint, rpc): (&Endpoint, &RpcClient),
+    endpoint: &Endpoint,
+    rpc: &RpcClient,
     members: &[Address],
     method: &str,
     request: &(impl Serialize + Sync),

@@ -44,7 +44,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<ClusterCommand>) -> Res
         ClusterCommand::Revoked => return revoked(&client()?, output).await,
         ClusterCommand::Issued { id } => return issued(&client()?, output, id).await,
         ClusterCommand::Issue { authority, id, role, out, rights } => {
-            return issue(output, &authority, id, (role, rights.rights().map_err(Failure::failed)?), &out);
+            return issue(output, &authority, id, role, rights.rights().map_err(Failure::failed)?, &out);
         }
         ClusterCommand::Backup { file, releases } => {
             return backup::save(&client()?, output, &file, releases.as_deref()).await;
@@ -279,7 +279,8 @@ fn issue(
     output: Output,
     authority: &Path,
     id: NodeId,
-    (role, rights): (PeerRole, Rights),
+    role: PeerRole,
+    rights: Rights,
     out: &Path,
 ) -> Result<(), Failure> {
     let authority = read_authority(authority)?;

@@ -54,7 +54,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
         }
         KvCommand::Put { key, value, file, if_revision, ttl } => {
             let value = value.map_or_else(|| read_value(file.as_deref()), |value| Ok(value.into_vec()))?;
-            put(kv, output, (key.as_bytes(), value), if_revision, ttl).await?;
+            put(kv, output, key.as_bytes(), value, if_revision, ttl).await?;
         }
         KvCommand::Del { key, prefix: true, yes } => delete::run(kv, output, key.as_bytes(), yes).await?,
         KvCommand::Del { key, prefix: false, .. } => {
@@ -127,7 +127,8 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
 async fn put(
     kv: &octopii::Kv,
     output: Output,
-    (key, value): (&[u8], Vec<u8>),
+    key: &[u8],
+    value: Vec<u8>,
     if_revision: Option<u64>,
     ttl: Option<Duration>,
 ) -> Result<(), Failure> {

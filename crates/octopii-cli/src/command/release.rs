@@ -73,7 +73,7 @@ async fn execute(
         ReleaseCommand::Follow(args) => Box::pin(follow(&releases, output, args, end)).await?,
         ReleaseCommand::Use { name, version, guard, wait } => {
             releases.switch_to(&name, version, guard.if_current).await.map_err(failure)?;
-            switched(&releases, output, (&name, version), wait).await?;
+            switched(&releases, output, &name, version, wait).await?;
         }
         ReleaseCommand::Undo { name, wait } => {
             let version = releases.undo(&name).await.map_err(|mut status| {
@@ -83,7 +83,7 @@ async fn execute(
                 }
                 failure(status)
             })?;
-            switched(&releases, output, (&name, version), wait).await?;
+            switched(&releases, output, &name, version, wait).await?;
         }
         ReleaseCommand::Status { name } => {
             status::show(output, &releases.status(&name).await.map_err(failure)?);
@@ -137,23 +137,25 @@ async fn put(releases: &Releases, output: Output, args: ReleasePut) -> Result<()
     let mut object = json!(published);
     object["name"] = json!(name);
     output.result(format_args!("{name}: version {version}{staged} ({size}, {detail})"), &object);
-    wait(releases, output, (&name, version), limit).await
+    wait(releases, output, &name, version, limit).await
 }
 
 async fn switched(
     releases: &Releases,
     output: Output,
-    (name, version): (&str, u64),
+    name: &str,
+    version: u64,
     limit: WaitArgs,
 ) -> Result<(), Failure> {
     output.result(format_args!("{name}: version {version}"), &json!({ "name": name, "version": version }));
-    wait(releases, output, (name, version), limit).await
+    wait(releases, output, name, version, limit).await
 }
 
 async fn wait(
     releases: &Releases,
     output: Output,
-    (name, version): (&str, u64),
+    name: &str,
+    version: u64,
     args: WaitArgs,
 ) -> Result<(), Failure> {
     let Some(limit) = args.limit else { return Ok(()) };

@@ -160,8 +160,7 @@ async fn start(
         }
         Task::Release => {
             let hook: Hook = serde_json::from_slice(&job).map_err(Failure::failed)?;
-            let site = (client, expand(&typed)?);
-            Ok(builder.router(direct::serve(Arc::clone(&own), site, move |version| {
+            Ok(builder.router(direct::serve(Arc::clone(&own), client, expand(&typed)?, move |version| {
                 hook.clone().run(version, REMOTE_OUTPUT)
             })))
         }

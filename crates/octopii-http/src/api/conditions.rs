@@ -58,7 +58,8 @@ impl Tags {
 /// Answers a read of something that exists, and adds its `ETag` and `Last-Modified`. Calls `respond` only if the conditions hold.
 pub(super) async fn read_if(
     headers: &HeaderMap,
-    (tag, modified): (&str, Option<SystemTime>),
+    tag: &str,
+    modified: Option<SystemTime>,
     respond: impl Future<Output = Result<Response, ApiError>>,
 ) -> Result<Response, ApiError> {
     let now = SystemTime::UNIX_EPOCH + SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();

@@ -198,8 +198,7 @@ pub(super) async fn download(
 ) -> Result<Response, ApiError> {
     let file = open(&caller, &uri).await?;
     let tag = file.version();
-    read_if(&headers, (&tag, Some(file.modified())), async { Ok(content(file, &tag, &method, &headers)) })
-        .await
+    read_if(&headers, &tag, Some(file.modified()), async { Ok(content(file, &tag, &method, &headers)) }).await
 }
 
 pub(super) fn content(file: Download, tag: &str, method: &Method, headers: &HeaderMap) -> Response {
@@ -256,7 +255,7 @@ pub(super) struct Hashed {
 )]
 pub(super) async fn sha256(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
     let file = open(&caller, &uri).await?;
-    read_if(&headers, (&file.version(), Some(file.modified())), hash(&caller, file)).await
+    read_if(&headers, &file.version(), Some(file.modified()), hash(&caller, file)).await
 }
 
 async fn hash(caller: &Caller, file: Download) -> Result<Response, ApiError> {

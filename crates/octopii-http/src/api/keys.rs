@@ -49,7 +49,7 @@ pub(super) async fn get(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<
             false => whole(&caller.app, JSON, encode(&Found { revision: Id(revision), entry: entry.into() })),
         }
     };
-    read_if(&headers, (&tag, None), respond).await
+    read_if(&headers, &tag, None, respond).await
 }
 
 #[derive(Serialize, ToSchema)]

@@ -144,7 +144,7 @@ pub(super) async fn release_status(caller: Caller, uri: Uri) -> Result<Response,
 pub(super) async fn list_version(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
     let (held, _) = open(&caller, &uri).await?;
     let fields = format!(r#""version":{},"digest":"{}","#, held.version(), held.digest());
-    read_if(&headers, (&tag(&held), None), async { Ok(entries(&fields, held.list().await?, describe)) }).await
+    read_if(&headers, &tag(&held), None, async { Ok(entries(&fields, held.list().await?, describe)) }).await
 }
 
 /// Downloads a file of a version
@@ -174,7 +174,7 @@ pub(super) async fn download_from_version(
     let (held, path) = open(&caller, &uri).await?;
     let tag = tag(&held);
     let file = held.file(path).await?;
-    read_if(&headers, (&tag, None), async { Ok(content(file, &tag, &method, &headers)) }).await
+    read_if(&headers, &tag, None, async { Ok(content(file, &tag, &method, &headers)) }).await
 }
 
 /// Returns the `ETag` of a version and of all its files, which is the same on every member. There is no `Last-Modified`,

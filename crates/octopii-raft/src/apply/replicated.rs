@@ -171,10 +171,14 @@ impl ReplicatedState {
             }
             None => catch_panic_with(remedy, || match &mut self.application {
                 Application::InMemory(machine) => Ok(machine.apply(&command.payload)?),
-                Application::OnDisk(machine, state) => {
-                    let cluster = (version.number, Some(&self.header.meta.last_membership));
-                    state.apply_among(&**machine, revision, cluster, &command.payload, events)
-                }
+                Application::OnDisk(machine, state) => state.apply_among(
+                    &**machine,
+                    revision,
+                    version.number,
+                    Some(&self.header.meta.last_membership),
+                    &command.payload,
+                    events,
+                ),
             }),
         };
         let outcome = match applied? {

@@ -116,9 +116,10 @@ impl DiskStateMachine for KvStore {
         &self,
         state: &StateView,
         members: &BTreeMap<NodeId, u64>,
-        change: (&BTreeSet<NodeId>, Option<NodeId>),
+        voters: &BTreeSet<NodeId>,
+        removed: Option<NodeId>,
     ) -> io::Result<Option<String>> {
-        releases::check_voters(state, members, change)
+        releases::check_voters(state, members, voters, removed)
     }
 
     fn is_store(&self) -> bool {

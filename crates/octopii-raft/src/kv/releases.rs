@@ -228,7 +228,8 @@ pub(super) fn follower(state: &StateView, name: &str, report: &Report) -> io::Re
 pub(super) fn check_voters(
     state: &StateView,
     members: &BTreeMap<NodeId, u64>,
-    (voters, removed): (&BTreeSet<NodeId>, Option<NodeId>),
+    voters: &BTreeSet<NodeId>,
+    removed: Option<NodeId>,
 ) -> io::Result<Option<String>> {
     let waived = removed.map(|node| get::<u64>(state, &numbered(b"hg", node))).transpose()?.flatten();
     for Record { name, versions, .. } in records(state, None)?.into_iter().map(|it| it.among(members)) {

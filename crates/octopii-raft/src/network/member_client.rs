@@ -325,7 +325,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
                 let timeout = self.network.config.snapshot_timeout;
                 if let Err(status) = &sent {
                     let _audible = unmute();
-                    self.pause.record(self.target, (begun, room), status);
+                    self.pause.record(self.target, begun, room, status);
                 }
                 let vote = sent.map_err(|status| self.to_rpc_error(RPCTypes::InstallSnapshot, &status, timeout))?;
                 Ok(SnapshotResponse { vote: vote.into() })

@@ -37,7 +37,7 @@ impl SnapshotPause {
     }
 
     /// Begins a pause if an attempt has failed for lack of space. It has `begun` when the member had this `room`.
-    pub(super) fn record(&mut self, member: NodeId, (begun, room): (Instant, Option<i64>), error: &Status) {
+    pub(super) fn record(&mut self, member: NodeId, begun: Instant, room: Option<i64>, error: &Status) {
         // Released members have no code for this error.
         let text = error.message.to_lowercase();
         if ["disk space", "no space left", "quota exceeded"].iter().any(|words| text.contains(words)) {
@@ -66,7 +66,7 @@ mod tests {
         let pauses = |error: Error| {
             let mut pause = SnapshotPause::default();
             let status = Status::new(octopii_rpc::Code::Unavailable, error.to_string());
-            pause.record(2, (Instant::now(), None), &status);
+            pause.record(2, Instant::now(), None, &status);
             pause.since.is_some()
         };
         // The words are those of the system.

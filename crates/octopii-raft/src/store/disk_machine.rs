@@ -76,7 +76,8 @@ pub trait DiskStateMachine: Send + Sync + 'static {
         &self,
         _state: &StateView,
         _incarnations: &BTreeMap<NodeId, u64>,
-        _change: (&BTreeSet<NodeId>, Option<NodeId>),
+        _voters: &BTreeSet<NodeId>,
+        _removed: Option<NodeId>,
     ) -> io::Result<Option<String>> {
         Ok(None)
     }
@@ -150,7 +151,7 @@ impl StateView {
         command: &[u8],
         events: &mut Vec<u8>,
     ) -> Result<Bytes, MachineError> {
-        self.apply_among(machine, revision, (cluster_version, None), command, events)
+        self.apply_among(machine, revision, cluster_version, None, command, events)
     }
 
     /// Like [`apply`](Self::apply), with the cluster version and the membership at this position of the log.
@@ -158,7 +159,8 @@ impl StateView {
         &mut self,
         machine: &dyn DiskStateMachine,
         revision: u64,
-        (cluster_version, membership): (u32, Option<&StoredMembership>),
+        cluster_version: u32,
+        membership: Option<&StoredMembership>,
         command: &[u8],
         events: &mut Vec<u8>,
     ) -> Result<Bytes, MachineError> {

@@ -1,5 +1,6 @@
 //! Admission of offers: checks the limits, asks the policy and opens the destination.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::receiver::state::ReceiverState;
 use crate::receiver::status::status_registry::Registration;
 use crate::receiver::write::archived::ArchiveRules;
 use crate::receiver::write::destination::{OpenDestination, Opened};
-use crate::receiver::write::existing_file::ExistingFile;
+use crate::receiver::write::existing_file::{ExistingFile, OfferedFile};
 use crate::receiver::write::metadata::FileMetadata;
 use crate::receiver::write::older_version::OlderVersion;
 use crate::receiver::write::storage::{Announced, Resources};
@@ -155,7 +156,7 @@ async fn try_accept(
 
 pub(crate) fn track(shared: &ReceiverState, offer: &Offer) -> Tracked {
     let name = offer.name.as_deref().map(decode_name);
-    let name = name.as_deref().map(std::path::Path::new);
+    let name = name.as_deref().map(Path::new);
     let subject = Subject { is_incoming: true, peer: offer.remote_addr, purpose: &offer.purpose, name };
     shared.tracker.begin_chunk(&subject, offer.size, &offer.meta)
 }
@@ -174,31 +175,7 @@ async fn prepare(
         tracing::debug!(id = %offer.id, "cannot receive: {e}");
         e.to_peer()
     };
-    let (destination, is_privileged) = {
-        let service = Arc::clone(shared);
-        let policy = Arc::clone(policy);
-        let offer = Arc::clone(offer);
-        let attributes = body.extension.and_then(|it| it.attributes);
-        let inode = body.inode.clone();
-        let deciding = move || {
-            policy.compare(&offer, &|path| {
-                let rules = ArchiveRules::new(policy.is_privileged(&offer), 0o777, Arc::default());
-                let archived = inode.clone().map(|inode| rules.admit(inode, path));
-                let vfs = &service.resources.vfs;
-                let stated = FileMetadata { attributes, archived, ..Default::default() };
-                // Opening a named pipe would block.
-                vfs.metadata(path)
-                    .is_ok_and(|found| found.kind == FileKind::File && Some(found.len) == offer.size)
-                    && vfs.open(path, OpenMode::Read).is_ok_and(|file| stated.corrects(&*file))
-            });
-            let decided = policy.accept(&offer)?;
-            if let Destination::File { dir, .. } = &decided {
-                service.sweeper.sweep_once(dir);
-            }
-            Ok::<_, Refusal>((decided, policy.is_privileged(&offer)))
-        };
-        shared.executor.blocking(deciding).await?
-    };
+    let (destination, is_privileged) = ask_policy(shared, policy, offer, body).await?;
     let level = level(&destination, body.ack, policy.least_ack(), policy.syncs_later(offer))?;
     let admit =
         |inode| ArchiveRules::new(is_privileged, 0o777, Arc::clone(warnings)).admit(inode, "".as_ref());
@@ -208,17 +185,17 @@ async fn prepare(
         check_destination_name(name).map_err(refuse)?;
         let name = decode_name(name);
         let vfs = &shared.resources.vfs;
-        let target = (dir.as_path(), name.as_os_str(), *existing);
-        if let Some(offered) = body.size.zip(body.extension)
-            && let Some(mut file) = ExistingFile::find(
-                &shared.executor,
-                &shared.resources,
-                target,
-                offered,
-                archived.clone(),
-                &shared.failed_syncs,
-            )
-            .await
+        if let Some((size, extension)) = body.size.zip(body.extension)
+            && let offered = (OfferedFile {
+                dir,
+                name: &name,
+                existing: *existing,
+                size,
+                extension,
+                archived: archived.clone(),
+            })
+            && let Some(mut file) =
+                ExistingFile::find(&shared.executor, &shared.resources, offered, &shared.failed_syncs).await
             && policy.required_digest(offer).is_none_or(|required| required == file.digest)
         {
             file.metadata.warnings = Arc::clone(warnings);
@@ -251,11 +228,56 @@ async fn prepare(
     }
     let opened = match (&destination, policy.pipe(offer)) {
         (Destination::Memory { limit }, Some(pipe)) => {
-            OpenDestination::of_pipe(pipe, *limit, (body.size, body.block_size), about)
+            OpenDestination::of_pipe(pipe, *limit, body.size, body.block_size, about)
         }
         _ => open(shared, &resources, &Arc::new(destination), body, about, level).await,
     };
     let mut sink = opened.map_err(refuse)?;
+    sink.archived = archived;
+    sink.warnings = Arc::clone(warnings);
+    let (acceptance, relay_offer) = negotiate(shared, body, &mut sink, older).await;
+    Ok((Content::New(sink), acceptance, relay_offer))
+}
+
+/// Returns the destination that the policy chooses, and whether the sender is privileged.
+async fn ask_policy(
+    shared: &Arc<ReceiverState>,
+    policy: &Arc<dyn ReceivePolicy>,
+    offer: &Arc<Offer>,
+    body: &OfferBody,
+) -> Result<(Destination, bool), Refusal> {
+    let service = Arc::clone(shared);
+    let policy = Arc::clone(policy);
+    let offer = Arc::clone(offer);
+    let attributes = body.extension.and_then(|it| it.attributes);
+    let inode = body.inode.clone();
+    let deciding = move || {
+        policy.compare(&offer, &|path| {
+            let rules = ArchiveRules::new(policy.is_privileged(&offer), 0o777, Arc::default());
+            let archived = inode.clone().map(|inode| rules.admit(inode, path));
+            let vfs = &service.resources.vfs;
+            let stated = FileMetadata { attributes, archived, ..Default::default() };
+            // Opening a named pipe would block.
+            vfs.metadata(path)
+                .is_ok_and(|found| found.kind == FileKind::File && Some(found.len) == offer.size)
+                && vfs.open(path, OpenMode::Read).is_ok_and(|file| stated.corrects(&*file))
+        });
+        let decided = policy.accept(&offer)?;
+        if let Destination::File { dir, .. } = &decided {
+            service.sweeper.sweep_once(dir);
+        }
+        Ok((decided, policy.is_privileged(&offer)))
+    };
+    shared.executor.blocking(deciding).await
+}
+
+/// Turns on what both sides support: compression, relaying, and differences from an `older` version.
+async fn negotiate(
+    shared: &ReceiverState,
+    body: &OfferBody,
+    sink: &mut OpenDestination,
+    mut older: Option<OlderVersion>,
+) -> (Acceptance, Option<Arc<RelayOffer>>) {
     let decompresses = body.compressed && shared.options.decompress && sink.checker.enable_compression();
     let shelve = |key| {
         let file = Arc::clone(sink.store.file()?.file());
@@ -275,8 +297,6 @@ async fn prepare(
         None => None,
     };
     sink.checker.older = older;
-    sink.archived = archived;
-    sink.warnings = Arc::clone(warnings);
     let acceptance = Acceptance {
         shares,
         decompresses,
@@ -286,7 +306,7 @@ async fn prepare(
         older_sample,
         have: sink.have,
     };
-    Ok((Content::New(sink), acceptance, relay_offer))
+    (acceptance, relay_offer)
 }
 
 /// Returns the acknowledgement level of a chunk: the requested level or a higher one.

@@ -16,7 +16,7 @@ use crate::receiver::partial::partial_file::{check_destination_name, check_name_
 use crate::receiver::policy::notify;
 use crate::receiver::state::ReceiverState;
 use crate::receiver::write::destination::{Finished, OpenDestination, Opened};
-use crate::receiver::write::existing_file::ExistingFile;
+use crate::receiver::write::existing_file::{ExistingFile, OfferedFile};
 use crate::receiver::write::storage::Announced;
 use crate::receiver::write::verifier::BlockVerifier;
 use crate::{
@@ -152,13 +152,10 @@ async fn find_same(
         )
     });
     let (sink, sample) = sampling.await;
-    let target = (dir.as_path(), name.as_os_str(), *existing);
-    let offered = (size, Extension { sample, ..Extension::default() });
-    (
-        sink,
-        ExistingFile::find(&shared.executor, &shared.resources, target, offered, None, &shared.failed_syncs)
-            .await,
-    )
+    let extension = Extension { sample, ..Extension::default() };
+    let offered = OfferedFile { dir, name: &name, existing: *existing, size, extension, archived: None };
+    let found = ExistingFile::find(&shared.executor, &shared.resources, offered, &shared.failed_syncs).await;
+    (sink, found)
 }
 
 /// Hashes and writes each block while the next one arrives.

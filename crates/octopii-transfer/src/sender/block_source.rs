@@ -107,7 +107,7 @@ impl StoredSource {
             let resumes = resume && source.size() > CHECKPOINT && (source.file().is_some() || retries > 0);
             let checkpoints = match (source.file(), state) {
                 (Some((target, version)), Some(dir)) if resumes => {
-                    Checkpoints::of_file(&*vfs, &dir, target, version, (&purpose, &name))
+                    Checkpoints::of_file(&*vfs, &dir, target, version, &purpose, &name)
                 }
                 _ => Checkpoints::in_memory(),
             };

@@ -59,7 +59,8 @@ impl Checkpoints {
         dir: &Path,
         target: &Path,
         version: &FileVersion,
-        (purpose, name): (&str, &str),
+        purpose: &str,
+        name: &str,
     ) -> Self {
         let mut hasher = Sha256::new();
         for part in [target.as_os_str().as_encoded_bytes(), purpose.as_bytes(), name.as_bytes()] {
@@ -245,7 +246,7 @@ mod tests {
     }
 
     fn of(dir: &Path, version: &FileVersion) -> Checkpoints {
-        Checkpoints::of_file(&RealVfs, dir, Path::new("/a"), version, ("p", "n"))
+        Checkpoints::of_file(&RealVfs, dir, Path::new("/a"), version, "p", "n")
     }
 
     #[test]
@@ -262,7 +263,7 @@ mod tests {
         for unknown in [0, 1, CHECKPOINT - 1, 2 * CHECKPOINT, 4 * CHECKPOINT, u64::MAX] {
             assert_eq!(second.at(unknown), None);
         }
-        let other = Checkpoints::of_file(&RealVfs, &dir, Path::new("/a"), &version(5), ("p", "m"));
+        let other = Checkpoints::of_file(&RealVfs, &dir, Path::new("/a"), &version(5), "p", "m");
         assert_ne!(other.key, first.key);
         let changed = of(&dir, &version(6));
         assert_ne!(changed.key, first.key);

@@ -218,7 +218,7 @@ impl SendSession {
                 let has_all = self.sent.load(Ordering::Relaxed) >= size;
                 let peer = (self.addr, self.plan.node_id);
                 let idle = self.plan.idle_timeout;
-                match final_status(&self.shared, peer, self.id(), (size, has_all), idle).await {
+                match final_status(&self.shared, peer, self.id(), size, has_all, idle).await {
                     Some(TransferStatus::Finished(ack)) => return self.check(ack).map(Some),
                     Some(TransferStatus::Failed(refusal)) => {
                         is_open = false;
@@ -272,7 +272,7 @@ impl SendSession {
             let opening = vec![if is_older { protocol::VERSION } else { protocol::EXTENDED_VERSION }];
             let totals = || (connection.stats().bytes_sent, self.sent_bytes.load(Ordering::Relaxed));
             let before = totals();
-            let outcome = self.converse(&connection, (send, recv), opening, content).await;
+            let outcome = self.converse(&connection, send, recv, opening, content).await;
             // A stream takes megabytes after its receiver has died. If they have never left this node, the receiver
             // cannot have stored the chunk, and so can get another offer.
             if outcome.is_err() && connection.is_closed() && !content.is_relayed() {

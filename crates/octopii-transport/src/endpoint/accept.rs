@@ -72,7 +72,8 @@ pub(super) async fn accept_connections(shared: Arc<Shared>, _running: DropGuard)
         shared.executor.spawn(accept_connection(
             Arc::clone(&shared),
             incoming,
-            (permit, carrier),
+            permit,
+            carrier,
             Arc::clone(&connections),
         ));
     }
@@ -138,7 +139,8 @@ fn accept_join_request(
 async fn accept_connection(
     shared: Arc<Shared>,
     incoming: quinn::Incoming,
-    (handshake, carrier): (HandshakePermit, Option<Carrier>),
+    handshake: HandshakePermit,
+    carrier: Option<Carrier>,
     connections: Arc<Semaphore>,
 ) {
     let remote = carrier.as_ref().map_or(canonical(incoming.remote_address()), |it| it.remote);
@@ -158,7 +160,7 @@ async fn accept_connection(
     };
     drop(handshake);
     let connection = match tls::peer(&quic, &shared.credentials().identity) {
-        Ok(found) if found.0.cluster == shared.cluster => {
+        Ok(found) if found.identity.cluster == shared.cluster => {
             Connection::new(quic.clone(), found, false, &shared.options.limits, identity, shared.bulk.clone())
         }
         Ok(_) | Err(_) => {

@@ -103,7 +103,7 @@ impl Shared {
         };
         let (quic, own, welcome) = admitted.await.map_err(|e| connect_error(addr, &e))?;
         let reason = match tls::peer(&quic, &self.credentials().identity) {
-            Ok(found) if found.0.cluster == self.cluster => {
+            Ok(found) if found.identity.cluster == self.cluster => {
                 let identity = Arc::clone(&credentials.identity);
                 let connection = Connection::new(
                     quic.clone(),

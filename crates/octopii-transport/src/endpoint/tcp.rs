@@ -100,7 +100,7 @@ impl Tcp {
         let tcp = Arc::clone(self);
         self.executor.spawn(async move {
             // The dial can have ended meanwhile.
-            tcp.carry(stream, (remote, remote.port()), None, |it| drop(opened.send(it))).await;
+            tcp.carry(stream, remote, remote.port(), None, |it| drop(opened.send(it))).await;
         });
         carrier.await.map_err(io::Error::other)
     }
@@ -144,7 +144,7 @@ impl Tcp {
             Ok(Some((stream, listens))) => {
                 let offer = |carrier: Carrier| drop(self.waiting.lock().insert(carrier.tunnel, carrier));
                 let unverified = (place, limit.saturating_sub(begun.elapsed()));
-                self.carry(stream, (remote, listens), Some(unverified), offer).await;
+                self.carry(stream, remote, listens, Some(unverified), offer).await;
             }
             Err(e) => tracing::debug!(%remote, "closed a TCP connection: {e}"),
         }
@@ -165,7 +165,8 @@ impl Tcp {
     async fn carry(
         &self,
         stream: Stream,
-        (remote, listens): (SocketAddr, u16),
+        remote: SocketAddr,
+        listens: u16,
         unverified: Option<Unverified>,
         opened: impl FnOnce(Carrier),
     ) {

@@ -63,18 +63,25 @@ pub(crate) fn client_config(
     Ok(config)
 }
 
-/// Returns the identity of the peer, the hash of its certificate and its rights. The handshake has verified the
-/// certificate.
-pub(crate) fn peer(
-    connection: &quinn::Connection,
-    own: &Identity,
-) -> Result<(PeerIdentity, CertificateHash, Rights), IdentityError> {
+/// What the certificate of a peer says.
+pub(crate) struct VerifiedPeer {
+    pub(crate) identity: PeerIdentity,
+    pub(crate) certificate: CertificateHash,
+    pub(crate) rights: Rights,
+}
+
+/// Reads the certificate of the peer. The handshake has verified it.
+pub(crate) fn peer(connection: &quinn::Connection, own: &Identity) -> Result<VerifiedPeer, IdentityError> {
     let chain = connection
         .peer_identity()
         .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok())
         .ok_or(IdentityError::InvalidNodeName)?;
     let certificate = chain.first().ok_or(IdentityError::InvalidNodeName)?;
-    Ok((own.identify(certificate)?, CertificateHash::of(certificate), rights(certificate)?))
+    Ok(VerifiedPeer {
+        identity: own.identify(certificate)?,
+        certificate: CertificateHash::of(certificate),
+        rights: rights(certificate)?,
+    })
 }
 
 /// Verifies server certificates of external authorities. Checks the chain like the standard verifier, but

@@ -78,7 +78,7 @@ impl Watcher for Inotify {
                 Err(e) => return Err(e.into()),
             };
             let name = event.file_name().map(|name| OsStr::from_bytes(name.to_bytes()));
-            if !self.dirs.apply(&self.inotify, (event.wd(), event.events()), name, &mut changed)? {
+            if !self.dirs.apply(&self.inotify, event.wd(), event.events(), name, &mut changed)? {
                 return Ok(None);
             }
         }
@@ -91,7 +91,8 @@ impl WatchedDirs {
     fn apply(
         &mut self,
         inotify: &OwnedFd,
-        (id, flags): (i32, ReadFlags),
+        id: i32,
+        flags: ReadFlags,
         name: Option<&OsStr>,
         changed: &mut ChangedDirs,
     ) -> io::Result<bool> {

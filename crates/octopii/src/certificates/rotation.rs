@@ -125,7 +125,8 @@ impl Rotation {
         endpoint: Endpoint,
         rpc: RpcClient,
         vfs: Arc<dyn Vfs>,
-        (location, lease): (IdentityLocation, WriteLease),
+        location: IdentityLocation,
+        lease: WriteLease,
         issuer: Option<Arc<Issuer>>,
     ) -> Self {
         Self(Arc::new(Inner { endpoint, rpc, vfs, location, lease, issuer, changing: Arc::default() }))
@@ -259,7 +260,7 @@ impl Inner {
         // An issuing node issues its own certificate and ignores `issuer`.
         if let Some(own) = &self.issuer {
             let own = Arc::clone(own);
-            let renewing = move || own.renew((&peer, identity.rights()), &request, None, SystemTime::now());
+            let renewing = move || own.renew(&peer, identity.rights(), &request, None, SystemTime::now());
             let renewed = self.endpoint.executor().blocking(renewing).await;
             let certified = renewed.map_err(|e| RotateError::NotIssued(renew_status(&e)))?;
             tracing::info!(node_id = peer.node_id, certificate = %certified.hash(), "renewed the certificate of this node");

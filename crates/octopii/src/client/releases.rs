@@ -63,7 +63,8 @@ impl Client {
     /// nodes of this client come first, then the other members, or only those that hold the version `held` of `name`.
     pub(crate) async fn with_any_member<T, F: Future<Output = Result<T, Status>>>(
         &self,
-        (name, held): (&str, Option<u64>),
+        name: &str,
+        held: Option<u64>,
         is_local: fn(&Status) -> bool,
         attempt: impl Fn(SocketAddr) -> F,
     ) -> Result<T, Status> {
@@ -114,7 +115,7 @@ impl Client {
         member: SocketAddr,
         work: (&str, u64, Work),
     ) -> Result<Option<Call>, Status> {
-        Call::open((self.executor(), &self.rpc), member, WORK, &work).await.map_err(explain)
+        Call::open(self.executor(), &self.rpc, member, WORK, &work).await.map_err(explain)
     }
 
     /// Makes sure that a shelf has a version, verified and durable. Returns whether that has needed a transfer.
@@ -157,10 +158,10 @@ impl Client {
             let install = move |shelf: &Shelf| {
                 shelf.verify(&at, &content, depth).and_then(|()| shelf.install(&at, version))
             };
-            let installed = match Box::pin(self.with_any_member((name, Some(version)), is_transient, receive))
+            let installed = match Box::pin(self.with_any_member(name, Some(version), is_transient, receive))
                 .await
             {
-                Ok(shelf) => desk.on_locked((&shelf, &place), install).await,
+                Ok(shelf) => desk.on_locked(&shelf, &place, install).await,
                 Err(error) if is_transient(&error) => Err(Box::pin(self.blame(name, version, error)).await),
                 Err(error) => Err(error),
             };

@@ -102,10 +102,10 @@ impl OctopiiNode {
     }
 
     async fn ask_to_be_added(&self, members: &[Address], replaces: Option<NodeId>) -> Result<(), Status> {
-        let caller = (&self.parts.endpoint, self.rpc());
         let timeout = self.parts.config.raft.request_timeout.saturating_mul(2);
         if let Some(old) = replaces {
-            let cluster: NodeStatus = ask_any_member(caller, members, STATUS, &(), timeout).await?;
+            let cluster: NodeStatus =
+                ask_any_member(&self.parts.endpoint, self.rpc(), members, STATUS, &(), timeout).await?;
             if cluster.members.iter().all(|member| member.id != old) {
                 let message =
                     format!("node {old} is not a member, so this node cannot replace it: check its id");
@@ -116,7 +116,7 @@ impl OctopiiNode {
             Some(addr) => MembershipChange::Add { id: self.node_id(), addr },
             None => MembershipChange::AddCaller,
         };
-        ask_any_member(caller, members, MEMBER, &change, timeout).await
+        ask_any_member(&self.parts.endpoint, self.rpc(), members, MEMBER, &change, timeout).await
     }
 
     async fn retry<E, F: Future<Output = Result<(), E>>>(&self, attempt: impl Fn() -> F) -> Result<(), E> {

@@ -141,7 +141,8 @@ impl Arrivals {
     pub(super) fn expect(
         &self,
         from: NodeId,
-        (to, plan): (&Target, &TransferPlan),
+        to: &Target,
+        plan: &TransferPlan,
         history: &Arc<History>,
         digest: Option<Digest>,
     ) -> Expectation {

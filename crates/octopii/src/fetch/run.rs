@@ -115,7 +115,7 @@ impl Fetch {
             Requested::Path(_) => None,
             Requested::Digest(digest) => Some(Digest(*digest)),
         };
-        let expectation = self.node.arrivals.expect(node_id, (&self.to, &self.plan), history, digest);
+        let expectation = self.node.arrivals.expect(node_id, &self.to, &self.plan, history, digest);
         let mut request = PullRequest::new(expectation.id, self.content.clone(), &self.plan);
         let ended = self.call(peer, request.clone(), reports).await;
         if let Some((bytes, digest)) = reports.would_send.filter(|_| self.plan.dry_run()) {

@@ -103,7 +103,6 @@ impl Keeper {
             Work::Upload => {
                 let opening = self.shelves.read().await;
                 let shelf = self.shelf(&name).await?;
-                let from = (label(&name, version, true), context.peer.node_id);
                 // The publisher can have left between the end of an upload and its record.
                 let is_adopted = move |shelf: &Shelf| match shelf.has(version) {
                     true if shelf.adopt(version, &known.content, Depth::Full).is_ok() => Ok(true),
@@ -114,7 +113,17 @@ impl Keeper {
                     return self.change(&name, Change::Hold { version, node }).await.map(|()| done());
                 }
                 let (room, claim) = self.claim_room(&shelf, &known.content).await;
-                let received = self.desk.receive_upload(shelf, from, (version, known.content), room).await?;
+                let received = self
+                    .desk
+                    .receive_upload(
+                        shelf,
+                        label(&name, version, true),
+                        context.peer.node_id,
+                        version,
+                        known.content,
+                        room,
+                    )
+                    .await?;
                 drop(opening);
                 let holding = async move {
                     received.await?;

@@ -46,8 +46,7 @@ impl Advertiser {
         // the leader, which the others cannot reach.
         let others: Vec<_> = others.into_iter().map(|member| member.addr).collect();
         let change = MembershipChange::Move { id, addr: self.addr.clone() };
-        let remote =
-            pin!(ask_any_member((&self.endpoint, &self.rpc), &others, MEMBER, &change, self.timeout));
+        let remote = pin!(ask_any_member(&self.endpoint, &self.rpc, &others, MEMBER, &change, self.timeout));
         let local =
             pin!(async { self.consensus.move_member(id, self.addr.clone()).await.map_err(change_status) });
         match select(local, remote).await {

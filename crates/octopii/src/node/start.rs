@@ -99,15 +99,26 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
     http_tokens::register(&mut router, consensus.as_ref());
     let desk = Desk::install(&transfer, &vfs);
     let keeper = consensus.clone().map(|consensus| {
-        let parts = (endpoint.clone(), desk.clone());
-        let keeper = Keeper::new(consensus, parts, data_dir.path.clone(), settings.releases.dir.clone());
+        let keeper = Keeper::new(
+            consensus,
+            endpoint.clone(),
+            desk.clone(),
+            data_dir.path.clone(),
+            settings.releases.dir.clone(),
+        );
         keeper.register(&mut router);
         (Arc::clone(&keeper), executor.spawn(keeper.run()).abort_handle())
     });
     revocation::register(&mut router, &endpoint, issuer.as_ref());
     issuing::register(&mut router, &endpoint, consensus.as_ref(), issuer.as_ref());
-    let location = (identity_location(&config, &data_dir), data_dir.lease());
-    let rotation = Rotation::new(endpoint.clone(), rpc.clone(), Arc::clone(&vfs), location, issuer);
+    let rotation = Rotation::new(
+        endpoint.clone(),
+        rpc.clone(),
+        Arc::clone(&vfs),
+        identity_location(&config, &data_dir),
+        data_dir.lease(),
+        issuer,
+    );
     rotation.register(&mut router);
     router.add(service::ANY_ORDER, Right::Connect, &takes_any_order, async |takes, _, (): ()| Ok(takes));
     let server = Server::spawn(&endpoint, StreamKind::Rpc, router.finish(), config.rpc.clone()).expect(FRESH);

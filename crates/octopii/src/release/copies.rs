@@ -115,7 +115,7 @@ impl Releases {
             }
             Ok((outcome, total, lost))
         };
-        self.pinned(("", self.client.change_release("", Change::Pin).await?), Box::pin(mirroring)).await
+        self.pinned("", self.client.change_release("", Change::Pin).await?, Box::pin(mirroring)).await
     }
 
     async fn copy(&self, shelf: &Shelf, name: &str, version: u64, content: Content) -> Result<(), Status> {

@@ -57,7 +57,8 @@ struct Host {
 /// Returns the methods of a host for the node `sender`. The cell must get the node before the first call.
 pub fn serve<F>(
     node: Arc<OnceLock<OctopiiNode>>,
-    (sender, dir): (NodeId, PathBuf),
+    sender: NodeId,
+    dir: PathBuf,
     exec: impl Fn(Installed) -> F + Send + Sync + 'static,
 ) -> Router
 where
@@ -114,9 +115,16 @@ impl Host {
         let (version, content, switches) = work;
         let (desk, site) = self.open(&context).await?;
         if !switches {
-            let from = (label(NAME, 0, true), self.sender);
-            let received =
-                desk.receive_upload(site.shelf.clone(), from, (version, content), u64::MAX).await?;
+            let received = desk
+                .receive_upload(
+                    site.shelf.clone(),
+                    label(NAME, 0, true),
+                    self.sender,
+                    version,
+                    content,
+                    u64::MAX,
+                )
+                .await?;
             return Ok(respond(received, Arc::default()));
         }
         if site.state().announced == Some(version) && desk.on(site, Site::current).await == Some(version) {
@@ -216,7 +224,8 @@ impl Sender {
 
     async fn call(&self, host: SocketAddr, version: u64, switches: bool) -> Result<Option<Call>, Status> {
         Call::open(
-            (self.node.executor(), self.node.rpc()),
+            self.node.executor(),
+            self.node.rpc(),
             host,
             WORK,
             &(version, self.upload.content, switches),

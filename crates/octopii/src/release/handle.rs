@@ -260,7 +260,8 @@ impl Releases {
     /// Renews the `lease` of a new version or of a pin during `work`.
     pub(super) async fn pinned<T>(
         &self,
-        (name, lease): (&str, u64),
+        name: &str,
+        lease: u64,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let renewing = async {

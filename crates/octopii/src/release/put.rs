@@ -148,7 +148,7 @@ impl Put {
             releases.order(spread(&releases, &name, version, content).await?, version, order).await?;
             Ok(Published { version, is_new: true, staged: order.is_staged, files, bytes, sent_bytes })
         };
-        releases.pinned((&name, version), Box::pin(publishing)).await
+        releases.pinned(&name, version, Box::pin(publishing)).await
     }
 }
 
@@ -188,7 +188,7 @@ async fn upload(
     let mut failures = 0;
     loop {
         failures += 1;
-        match client.with_any_member((name, None), is_local, attempt).await {
+        match client.with_any_member(name, None, is_local, attempt).await {
             Err(error) if is_passing(&error) && failures < ATTEMPTS => {
                 tracing::info!("the upload is tried again: {}", error.message);
                 client.executor().sleep(RETRY.jittered(failures)).await;

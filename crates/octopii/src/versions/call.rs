@@ -61,7 +61,8 @@ pub(crate) struct Call(Executor, Responses<Step>);
 impl Call {
     /// Returns `None` if the peer has nothing to do.
     pub(crate) async fn open(
-        (executor, rpc): (&Executor, &Client),
+        executor: &Executor,
+        rpc: &Client,
         peer: SocketAddr,
         method: &str,
         request: &(impl Serialize + Sync),

@@ -132,7 +132,8 @@ impl Desk {
     /// Like [`on`](Self::on), when no transfer can write to `root` any more. End the expectation first.
     pub(crate) async fn on_locked(
         &self,
-        (shelf, root): (&Shelf, &Path),
+        shelf: &Shelf,
+        root: &Path,
         work: impl FnOnce(&Shelf) -> Result<(), Status> + Send + 'static,
     ) -> Result<(), Status> {
         let mut attempts = 0..LOCK_ATTEMPTS;

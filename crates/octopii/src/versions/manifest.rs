@@ -142,9 +142,11 @@ fn describe(root: &DirHandle, path: &Path, found: Attributes, known: Option<[u8;
 /// Checks that `manifest` describes `content`, and that `files` has its entries. Damage has the code `DataLoss`.
 pub(crate) fn check(
     manifest: &FileHandle,
-    (files, at): (&DirHandle, &Path),
+    files: &DirHandle,
+    at: &Path,
     content: &Content,
-    (depth, hashed): (Depth, &Hashed),
+    depth: Depth,
+    hashed: &Hashed,
 ) -> Result<(), Status> {
     let damaged = |path: &Path, why: &dyn std::fmt::Display| {
         Status::new(

@@ -134,7 +134,7 @@ impl Shelf {
                     format!("{} is damaged: {e}", display_path(&self.path.join(place))),
                 )
             })?;
-        manifest::check(&manifest, (&files, &at), content, (depth, &self.hashed))
+        manifest::check(&manifest, &files, &at, content, depth, &self.hashed)
     }
 
     /// Checks a version that has its name already, and makes it durable. Only `DataLoss` calls for a repair.

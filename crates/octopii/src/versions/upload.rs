@@ -62,8 +62,10 @@ impl Desk {
     pub(crate) async fn receive_upload(
         &self,
         shelf: Shelf,
-        (label, from): (Bytes, NodeId),
-        (version, content): (u64, Content),
+        label: Bytes,
+        from: NodeId,
+        version: u64,
+        content: Content,
         room: u64,
     ) -> Result<BoxFuture<'static, Result<(), Status>>, Status> {
         let place = unfinished(&content, true);
@@ -77,7 +79,7 @@ impl Desk {
         Ok(Box::pin(async move {
             expectation.ended().await?;
             let shelf = shelf.knowing(expectation.close());
-            desk.on_locked((&shelf, &root), move |shelf| shelf.seal(version, &content)).await
+            desk.on_locked(&shelf, &root, move |shelf| shelf.seal(version, &content)).await
         }))
     }
 }

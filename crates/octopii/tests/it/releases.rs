@@ -403,7 +403,7 @@ fn source_that_changes_after_its_digest_gives_no_version() {
         (home.path().join("page"), home.path().join("site"), Arc::new(OnceLock::new()));
     runtime.block_on(Box::pin(async {
         let own = plain_node(home.path(), "own").start(&runtime).await.unwrap();
-        let router = direct::serve(Arc::clone(&cell), (own.node_id(), site.clone()), async |_| Ok(()));
+        let router = direct::serve(Arc::clone(&cell), own.node_id(), site.clone(), async |_| Ok(()));
         let host = plain_node(home.path(), "host").router(router).start(&runtime).await.unwrap();
         cell.get_or_init(|| host.clone());
         fs::write(&source, "old").unwrap();

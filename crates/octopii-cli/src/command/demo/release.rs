@@ -19,9 +19,9 @@ pub(super) async fn show(demo: &DemoCluster) -> Result<(), Failure> {
         for page in ["old", "new"] {
             std::fs::write(&source, page.as_bytes()).map_err(|e| Failure::at(&source, e))?;
             let version = releases.put("site", &source).await?.version();
-            check(demo, &site, (version, page), "is published, and a majority holds it").await?;
+            check(demo, &site, version, page, "is published, and a majority holds it").await?;
         }
-        check(demo, &site, (releases.undo("site").await?, "old"), "is back after an undo").await
+        check(demo, &site, releases.undo("site").await?, "old", "is back after an undo").await
     };
     tokio::select! {
         biased;
@@ -30,12 +30,7 @@ pub(super) async fn show(demo: &DemoCluster) -> Result<(), Failure> {
     }
 }
 
-async fn check(
-    demo: &DemoCluster,
-    site: &Path,
-    (version, page): (u64, &str),
-    how: &str,
-) -> Result<(), Failure> {
+async fn check(demo: &DemoCluster, site: &Path, version: u64, page: &str, how: &str) -> Result<(), Failure> {
     demo.node.releases().wait("site", version, SWITCH_LIMIT).await?;
     let path = site.join("current/index.html");
     if std::fs::read(&path).map_err(|e| Failure::at(&path, e))? != page.as_bytes() {

@@ -57,7 +57,8 @@ pub(super) async fn run(client: &Client, output: Output, file: Option<&Path>) ->
     let leased = leased.map_err(refuse)?;
     copy.rewind().map_err(no_copy).map_err(refuse)?;
     let mut stop = Stop::listen()?;
-    let finding = pin!(find_room(kv, total_bytes.min(BATCH_BYTES), largest));
+    let (largest_size, largest_key) = largest;
+    let finding = pin!(find_room(kv, total_bytes.min(BATCH_BYTES), largest_size, largest_key));
     let room = stop.guard("stopped: nothing was imported", finding).await??;
     let stopped = "stopped: some keys may be set, repeat the import";
 
@@ -96,7 +97,7 @@ pub(super) async fn run(client: &Client, output: Output, file: Option<&Path>) ->
 /// Returns a size of transactions that the cluster accepts: `wanted` if possible, and at least that of the largest key.
 ///
 /// Only the nodes know their `max_command`. The test is a transaction whose put never runs.
-async fn find_room(kv: &Kv, wanted: usize, (largest, key): (usize, Vec<u8>)) -> Result<usize, Failure> {
+async fn find_room(kv: &Kv, wanted: usize, largest: usize, key: Vec<u8>) -> Result<usize, Failure> {
     let mut room = wanted.max(largest);
     // Without a key, the test would name the empty one, which a certificate may not permit.
     while room > 0 {

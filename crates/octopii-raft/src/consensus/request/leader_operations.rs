@@ -227,7 +227,7 @@ impl LeaderOperations {
         if voters.len() >= enough || !voters.insert(id) {
             return Attempt::Done(());
         }
-        if let Err(reason) = self.check_new_voters(&voters, (Some(id), None), deadline).await {
+        if let Err(reason) = self.check_new_voters(&voters, Some(id), None, deadline).await {
             return Attempt::Refused(reason);
         }
         self.commit_change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
@@ -332,7 +332,7 @@ impl LeaderOperations {
         }
         voters.remove(&old);
         voters.extend(successor);
-        if let Err(reason) = self.check_new_voters(&voters, (successor, Some(old)), deadline).await {
+        if let Err(reason) = self.check_new_voters(&voters, successor, Some(old), deadline).await {
             return Attempt::Refused(reason);
         }
         self.commit_change(ChangeMembers::ReplaceAllVoters(voters), false).await
@@ -343,7 +343,8 @@ impl LeaderOperations {
     async fn check_new_voters(
         &self,
         voters: &BTreeSet<NodeId>,
-        (added, removed): (Option<NodeId>, Option<NodeId>),
+        added: Option<NodeId>,
+        removed: Option<NodeId>,
         deadline: Instant,
     ) -> Result<(), String> {
         if let Some(id) = added {
@@ -371,7 +372,7 @@ impl LeaderOperations {
         let members = self.local.membership().nodes().map(|(id, member)| (*id, member.incarnation)).collect();
         let voters = voters.clone();
         let checking =
-            self.network.machine.read(move |state| machine.check_voters(state, &members, (&voters, removed)));
+            self.network.machine.read(move |state| machine.check_voters(state, &members, &voters, removed));
         checking.await.map_err(|error| error.to_string())?.map_or(Ok(()), Err)
     }
 

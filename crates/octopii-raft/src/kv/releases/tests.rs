@@ -30,7 +30,8 @@ impl Store {
         let applied = self.state.apply_among(
             &KvStore,
             revision,
-            (self.version, Some(&membership)),
+            self.version,
+            Some(&membership),
             command,
             &mut Vec::new(),
         );
@@ -135,7 +136,7 @@ fn new_voters_must_hold_the_versions_unless_they_are_given_up() {
     let version = store.put();
     let is_allowed = |store: &Store, voters: &[NodeId], removed| {
         let voters = voters.iter().copied().collect();
-        check_voters(&store.state, &store.members, (&voters, removed)).unwrap().is_none()
+        check_voters(&store.state, &store.members, &voters, removed).unwrap().is_none()
     };
     assert!(is_allowed(&store, &[1, 2, 4], Some(3)));
     assert!(!is_allowed(&store, &[1, 3], Some(2)) && !is_allowed(&store, &[1, 2, 3, 4], None));

@@ -138,14 +138,14 @@ async fn accept(trees: &Arc<Trees>, connection: &Connection, mut open: Open) -> 
     let turn = turn
         .map_err(|_| Refusal::new(FailureCode::Busy, "an earlier attempt has not ended; try again later"))?;
     let slot = (slot, turn.and_then(Result::ok));
-    let root = open_root(trees, &to, (claim, own.judge.clone()), patience).await.map_err(|e| {
+    let root = open_root(trees, &to, claim, own.judge.clone(), patience).await.map_err(|e| {
         tracing::debug!(%id, "cannot receive a directory: {e}");
         e.to_peer()
     })?;
     let policy = (!dry_run || own.reports_dry_run).then_some(policy);
     let service = Arc::clone(shared);
     let preparing = move || {
-        let mut checker = Checker::new(service, &root, Arc::new(open), (to, own, is_privileged))?;
+        let mut checker = Checker::new(service, &root, Arc::new(open), to, own, is_privileged)?;
         checker.open_snapshots(&root, missing);
         Ok::<_, TransferError>(ReceiverDisk::new(offer, policy, root, checker))
     };
@@ -204,7 +204,7 @@ async fn admit_link_dest(
     }
     let claim = WriteRequest { dry_run: true, delete: false, ..claim };
     let older =
-        open_root(trees, &to, (claim, None), Duration::ZERO).await.ok().filter(|older| older.path == to.name);
+        open_root(trees, &to, claim, None, Duration::ZERO).await.ok().filter(|older| older.path == to.name);
     let why = "this sender could not update it; leave --link-dest out, or have the receiver use `--existing replace`";
     older.map(|older| (!older.fresh).then(|| older.staging.absolute(&older.path))).ok_or_else(|| refuse(why))
 }
@@ -213,7 +213,8 @@ async fn admit_link_dest(
 async fn open_root(
     trees: &Arc<Trees>,
     to: &TreeDestination,
-    (claim, judge): (WriteRequest, Option<Arc<dyn Judge>>),
+    claim: WriteRequest,
+    judge: Option<Arc<dyn Judge>>,
     patience: Duration,
 ) -> Result<Root, TransferError> {
     let until = trees.receiver.executor.deadline(patience);

@@ -85,7 +85,8 @@ pub(crate) fn stage(
     root: &Root,
     awaited: &RequestedFiles,
     entry_count: u64,
-    (pack, threads): (Vec<Packed>, usize),
+    pack: Vec<Packed>,
+    threads: usize,
     staged: &mut Vec<Staged>,
 ) -> Result<Vec<Settled>, TransferError> {
     let mut files = Vec::with_capacity(pack.len());
@@ -162,7 +163,8 @@ pub(crate) fn commit(
     base: &Arc<dyn octopii_vfs::VfsDir>,
     base_path: &Path,
     syncs_each: bool,
-    (staging, warnings): (&Staging, &Warnings),
+    staging: &Staging,
+    warnings: &Warnings,
     staged: Vec<Staged>,
     deferred: Vec<Deferred>,
 ) -> Result<Vec<Settled>, TransferError> {

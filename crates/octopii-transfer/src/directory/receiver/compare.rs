@@ -82,7 +82,9 @@ impl Checker {
         service: Arc<ReceiverState>,
         root: &Root,
         open: Arc<Open>,
-        (to, terms, is_privileged): (TreeDestination, TreeTerms, bool),
+        to: TreeDestination,
+        terms: TreeTerms,
+        is_privileged: bool,
     ) -> Result<Self, TransferError> {
         let state = if root.fresh { DirState::Fresh } else { DirState::Existing };
         let present = (open.delete && !root.fresh && root.judge.is_none())
@@ -144,7 +146,7 @@ impl Checker {
                 return Err(TransferError::Cancelled);
             }
             let verdict = match &root.judge {
-                Some(judge) => self.judged_entry((root, &**judge), entry, &mut checked)?,
+                Some(judge) => self.judged_entry(root, &**judge, entry, &mut checked)?,
                 None => self.entry(root, entry, &mut checked)?,
             };
             match verdict {
@@ -188,7 +190,7 @@ impl Checker {
                 let own = if self.terms.is_release { 0o700 } else { 0 };
                 let mode = (u32::from(*mode) & self.to.mode_mask) | level.special | own;
                 let archived = inode.clone().map(|inode| self.rules.admit(inode, &level.path));
-                if level.is_corrected(root, (mode, *modified), archived.as_deref()) {
+                if level.is_corrected(root, mode, *modified, archived.as_deref()) {
                     checked.corrected.push((number, root.within(&level.path).to_owned()));
                 }
                 if self.open.dry_run {
@@ -286,14 +288,14 @@ impl Checker {
             Entry::Directory { .. } => self.directory(root, &path),
             Entry::Link { name: _, target, is_direct, inode } => {
                 let link = self.admit_link(&path, target, is_direct)?;
-                self.node(root, &path, (link, inode.map(|inode| self.rules.admit(inode, &path))), checked)
+                self.node(root, &path, link, inode.map(|inode| self.rules.admit(inode, &path)), checked)
             }
             Entry::Special { name: _, kind, inode } => {
                 let special = self.admit_special(kind)?;
-                self.node(root, &path, (special, Some(self.rules.admit(inode, &path))), checked)
+                self.node(root, &path, special, Some(self.rules.admit(inode, &path)), checked)
             }
             Entry::HardLink { name: _, first, first_path } => {
-                self.hard_link(root, &path, (first, &first_path), checked)
+                self.hard_link(root, &path, first, &first_path, checked)
             }
             Entry::LeftOut { why, .. } => Err(EntryError::new(why, "omitted by the sender")),
             Entry::End { .. } | Entry::Begin { .. } | Entry::Kept { .. } => Ok(Verdict::Noted),

@@ -173,7 +173,7 @@ impl ReceiverDisk {
         let before = self.staged.len();
         let told = self.checker.next();
         let settled =
-            commit::stage(&self.root, &self.checker.awaited, told, (pack, self.threads), &mut self.staged)?;
+            commit::stage(&self.root, &self.checker.awaited, told, pack, self.threads, &mut self.staged)?;
         self.staged_bytes += self.staged[before..].iter().map(|file| file.bytes).sum::<u64>();
         Ok(settled)
     }

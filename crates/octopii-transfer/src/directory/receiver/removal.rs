@@ -57,7 +57,8 @@ struct EmptiedDir {
 impl Removal {
     /// Removes `todo`, except excluded entries and the source itself.
     pub(crate) fn new(
-        (base, root): (DirHandle, PathBuf),
+        base: DirHandle,
+        root: PathBuf,
         todo: UnlistedPaths,
         exclude: Exclude,
         overlap: Arc<Overlap>,
@@ -91,9 +92,13 @@ impl Removal {
         advance: &dyn Fn() -> bool,
     ) -> Result<Self, TransferError> {
         let view = Arc::new(ReadOnlyDir::new(Arc::clone(&self.base)));
-        let place = (Arc::clone(&view) as DirHandle, self.root.clone());
-        let mut counting =
-            Self::new(place, self.todo.clone(), self.exclude.clone(), Arc::clone(&self.overlap));
+        let mut counting = Self::new(
+            Arc::clone(&view) as DirHandle,
+            self.root.clone(),
+            self.todo.clone(),
+            self.exclude.clone(),
+            Arc::clone(&self.overlap),
+        );
         let mut count = removed;
         while let Some((_, outcome)) = counting.next() {
             count += u64::from(outcome == EntryOutcome::Removed);

@@ -390,7 +390,7 @@ impl TreeReceiver<'_> {
         let locked = work.root.lock();
         let committing = move || {
             let _locked = locked;
-            commit::commit(&base, &base_path, syncs_each, (&staging, &warnings), staged, closing)
+            commit::commit(&base, &base_path, syncs_each, &staging, &warnings, staged, closing)
         };
         let executor = self.shared.executor.clone();
         let working = self.pulse.working();

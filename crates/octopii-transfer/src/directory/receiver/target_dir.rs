@@ -100,7 +100,7 @@ impl Root {
         let base = read_only.clone().map_or(base, |dir| dir as DirHandle);
         let opening = Opening { shared, to, claim, base, real_path, judge };
         if let Some(judge) = &opening.judge {
-            let record = Record::new(&shared.vfs, None, (&opening.base, &opening.real_path), Path::new(""));
+            let record = Record::new(&shared.vfs, None, &opening.base, &opening.real_path, Path::new(""));
             let root = opening.root(Path::new(""), judge.is_new(), record, None, Vec::new());
             let is_entered = match root.staging.enter(&root.path) {
                 // A directory that cannot be listed can be writable all the same.
@@ -215,8 +215,7 @@ impl Opening<'_> {
     fn try_name(&self, path: &Path, refusal: Option<&'static str>) -> Tried<Root> {
         let Self { shared, to, claim, base, real_path, .. } = self;
         let store = |doing, e| TransferError::store(doing, to.dir.join(path), e);
-        let mut record =
-            Record::new(&shared.vfs, shared.options.state_dir.as_deref(), (base, real_path), path);
+        let mut record = Record::new(&shared.vfs, shared.options.state_dir.as_deref(), base, real_path, path);
         let mut is_created = false;
         match (base.attributes(path).map(|found| found.kind), refusal) {
             // The directory of another sender is not even locked.
@@ -295,7 +294,7 @@ impl Opening<'_> {
         let is_incomplete = owner.map(|owner| !fresh && !owner.complete);
         let started = |owner| Owner { complete: false, transfer: Some(claim.transfer), ..owner };
         let judge = self.judge.clone();
-        let staging = Arc::new(Staging::new((base, &self.real_path), path, is_incomplete, earlier, judge));
+        let staging = Arc::new(Staging::new(base, &self.real_path, path, is_incomplete, earlier, judge));
         Root {
             base: Arc::clone(base),
             base_path: self.to.dir.clone(),

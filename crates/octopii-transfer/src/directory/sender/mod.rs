@@ -80,7 +80,7 @@ pub(crate) async fn send(
     let service = Arc::clone(&shared);
     let dir = Arc::clone(&source);
     let named = Arc::clone(&plan);
-    let identify = move || SourceId::new(&service, &*dir.root, (&dir.path, &dir.typed), &named);
+    let identify = move || SourceId::new(&service, &*dir.root, &dir.path, &dir.typed, &named);
     let source_id = shared.executor.blocking(identify).await;
     let id = plan.id.unwrap_or_else(TransferId::random);
     let name = plan.name.as_deref().map(Path::new).or(source.name.as_deref().map(Path::new));

@@ -55,7 +55,7 @@ impl TreeSender {
     pub(super) async fn run(&self, walk: Walk) -> Result<(PathBuf, Digest), TransferError> {
         let connection = connect(&self.shared, self.addr, self.plan.node_id).await?;
         self.connected.store(true, Ordering::Relaxed);
-        let stream = connection.open(StreamKind::Tree).await?;
+        let (send, recv) = connection.open(StreamKind::Tree).await?;
         let idle = self.plan.idle_timeout;
         let under_way = || {
             let TreeProgress { found_bytes, settled_bytes, .. } = self.state.lock().progress;
@@ -64,7 +64,7 @@ impl TreeSender {
         let _ending = self.pulse.end_on_drop();
         tokio::select! {
             biased;
-            result = self.run_stream(&connection, stream, walk) => result,
+            result = self.run_stream(&connection, send, recv, walk) => result,
             error = self.pulse.receiver_stalled(idle, under_way) => Err(error),
             never = self.large.on_each_change(|| self.report_progress()) => match never {},
         }
@@ -73,7 +73,8 @@ impl TreeSender {
     /// Sends the open message, and returns the answer.
     async fn offer(
         &self,
-        (send, recv): (&mut SendStream, &mut RecvStream),
+        send: &mut SendStream,
+        recv: &mut RecvStream,
         open: &Open,
     ) -> Result<Message, TransferError> {
         let sent = send.write_chunk(protocol::opening(open)).await;
@@ -92,11 +93,12 @@ impl TreeSender {
     async fn run_stream(
         &self,
         connection: &Connection,
-        (mut send, mut recv): (SendStream, RecvStream),
+        mut send: SendStream,
+        mut recv: RecvStream,
         mut walk: Walk,
     ) -> Result<(PathBuf, Digest), TransferError> {
         let mut open = self.opening(&walk)?;
-        let mut answer = self.offer((&mut send, &mut recv), &open).await?;
+        let mut answer = self.offer(&mut send, &mut recv, &open).await?;
         // A receiver of version 0.1.0 refuses the flags that it does not know.
         if answer.tag == Tag::Refuse
             && protocol::decode_refusal(&answer.body)?.code == FailureCode::Protocol
@@ -106,7 +108,7 @@ impl TreeSender {
             open = Open { origin: None, ..self.opening(&walk)? };
             drop((send, recv));
             (send, recv) = connection.open(StreamKind::Tree).await?;
-            answer = self.offer((&mut send, &mut recv), &open).await?;
+            answer = self.offer(&mut send, &mut recv, &open).await?;
         }
         let format = open.format();
         self.state.lock().is_extended = open.is_extended;

@@ -30,7 +30,8 @@ impl SourceId {
     pub(crate) fn new(
         shared: &Shared,
         dir: &dyn VfsDir,
-        (real, typed): (&Path, &Path),
+        real: &Path,
+        typed: &Path,
         plan: &TransferPlan,
     ) -> Self {
         let vfs = &*shared.vfs;

@@ -32,7 +32,8 @@ pub(crate) fn pieces(offset: u64, entries: &[[u32; 3]]) -> Vec<u8> {
 /// All references must be within the older version, which has `older_len` bytes.
 pub(crate) fn decode_parts(
     body: &[u8],
-    (len, in_message): (u32, usize),
+    len: u32,
+    in_message: usize,
     older_len: u64,
 ) -> Result<Vec<Part>, Malformed> {
     let mut r = Reader(body);

@@ -209,7 +209,8 @@ impl PartialFile {
     pub(crate) fn publish(
         mut self,
         name: &OsStr,
-        (existing, latest): (Existing, &LatestNumbers),
+        existing: Existing,
+        latest: &LatestNumbers,
         durable: bool,
     ) -> Result<PathBuf, TransferError> {
         if durable {

@@ -208,7 +208,7 @@ async fn read_references(
     let sent = sent.ok_or(TransferError::Protocol("a block has more parts than its message"))?;
     let mut parts = vec![0; count * protocol::PART];
     recv.read_exact(&mut parts).await?;
-    let parts = decode_parts(&parts, (len, sent), older_len)?;
+    let parts = decode_parts(&parts, len, sent, older_len)?;
     Ok(Difference { parts, literals: recv.parts(sent, activity).await?.concat().into() })
 }
 

@@ -150,7 +150,8 @@ impl OpenDestination {
     pub(crate) fn of_pipe(
         pipe: Pipe,
         limit: u64,
-        (size, block_size): (Option<u64>, u32),
+        size: Option<u64>,
+        block_size: u32,
         resume: Option<JournalHeader>,
     ) -> Result<Box<Self>, TransferError> {
         if size.is_some_and(|size| size > limit) {
@@ -218,8 +219,7 @@ impl OpenDestination {
                     }
                 }
                 metadata.apply(&**temporary.file(), &path)?;
-                let path =
-                    temporary.publish(&name, (existing, &latest_numbers), level == AckLevel::Durable)?;
+                let path = temporary.publish(&name, existing, &latest_numbers, level == AckLevel::Durable)?;
                 Ok(Finished { location: Location::File(path), digest, level, size })
             }
             Target::Pipe { .. } => {

@@ -67,6 +67,16 @@ impl FailedSyncs {
     }
 }
 
+/// A file that a sender offers, with the place that the policy has chosen for it.
+pub(crate) struct OfferedFile<'a> {
+    pub(crate) dir: &'a Path,
+    pub(crate) name: &'a OsStr,
+    pub(crate) existing: Existing,
+    pub(crate) size: u64,
+    pub(crate) extension: Extension,
+    pub(crate) archived: Option<Arc<Archived>>,
+}
+
 impl ExistingFile {
     /// Searches and hashes a file with the offered size and sample.
     ///
@@ -77,11 +87,10 @@ impl ExistingFile {
     pub(crate) async fn find(
         executor: &Executor,
         with: &Resources,
-        (dir, name, existing): (&Path, &OsStr, Existing),
-        (size, offered): (u64, Extension),
-        archived: Option<Arc<Archived>>,
+        file: OfferedFile<'_>,
         failed_syncs: &FailedSyncs,
     ) -> Option<Self> {
+        let OfferedFile { dir, name, existing, size, extension: offered, archived } = file;
         let sample = offered.sample?;
         let stated = FileMetadata { attributes: offered.attributes, archived, warnings: Arc::default() };
         let metadata = if existing == Existing::Replace { stated.clone() } else { FileMetadata::default() };

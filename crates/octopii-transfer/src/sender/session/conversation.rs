@@ -44,7 +44,8 @@ impl SendSession {
     pub(super) async fn converse(
         &self,
         connection: &Connection,
-        (mut send, recv): (SendStream, RecvStream),
+        mut send: SendStream,
+        recv: RecvStream,
         mut opening: Vec<u8>,
         content: &mut dyn Content,
     ) -> Result<Option<(Acknowledgement, SendStream)>, TransferError> {
@@ -132,7 +133,7 @@ impl SendSession {
             let verdict = tokio::select! {
                 biased;
                 verdict = &mut verdict => verdict,
-                Err(error) = self.send_content(connection, &mut send, (feed, level), requested) => match error {
+                Err(error) = self.send_content(connection, &mut send, feed, level, requested) => match error {
                     // The receiver has stopped reading, and sends the reason.
                     TransferError::Lost(StreamError::Stopped(_)) => verdict.await,
                     error => Err(error),
@@ -252,7 +253,8 @@ impl SendSession {
         &self,
         connection: &Connection,
         send: &mut SendStream,
-        (mut feed, level): (Box<dyn Feed>, Option<i32>),
+        mut feed: Box<dyn Feed>,
+        level: Option<i32>,
         mut repairs: mpsc::Receiver<Repair>,
     ) -> Result<Infallible, TransferError> {
         let mut pace = RateLimiter::new(self.plan.rate_limit);

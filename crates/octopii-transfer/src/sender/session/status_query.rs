@@ -100,7 +100,8 @@ pub(crate) async fn final_status(
     shared: &Shared,
     peer: (SocketAddr, Option<NodeId>),
     id: TransferId,
-    (size, has_all): (u64, bool),
+    size: u64,
+    has_all: bool,
     idle: Duration,
 ) -> Option<TransferStatus> {
     let mut until = shared.executor.deadline(if has_all { idle } else { SHORT.min(idle) });

@@ -133,7 +133,8 @@ impl Issuer {
     /// return.
     pub(crate) fn renew(
         &self,
-        (peer, rights): (&PeerIdentity, &Rights),
+        peer: &PeerIdentity,
+        rights: &Rights,
         request: &Renewal,
         from: Option<SocketAddr>,
         now: SystemTime,
@@ -366,7 +367,7 @@ mod tests {
         let join = || issuer.redeem(&token.verifier(), &key.public(), from, now);
         let new_key = NodeKey::generate().unwrap();
         let renewal = Renewal::new(&new_key, &member.peer()).unwrap();
-        let renew = || issuer.renew((&member.peer(), member.rights()), &renewal, Some(from), now);
+        let renew = || issuer.renew(&member.peer(), member.rights(), &renewal, Some(from), now);
         assert_eq!(join().unwrap_err(), JoinRefusal::Failed);
         assert!(matches!(renew().unwrap_err(), RenewError::NotRecorded(_)));
         assert!(issuer.issued(None, |_, _| false).entries.is_empty());
@@ -383,7 +384,7 @@ mod tests {
         for _ in 0..59 {
             let key = NodeKey::generate().unwrap();
             let request = Renewal::new(&key, &member.peer()).unwrap();
-            issuer.renew((&member.peer(), member.rights()), &request, Some(from), now).unwrap();
+            issuer.renew(&member.peer(), member.rights(), &request, Some(from), now).unwrap();
         }
         assert!(matches!(renew().unwrap_err(), RenewError::TooOften(7)));
     }

@@ -104,11 +104,17 @@ pub(crate) fn register(
         return;
     };
     let state = (Arc::clone(issuer), endpoint.clone());
-    let creator = (Arc::clone(issuer), endpoint.clone(), consensus.cloned());
+    let creator = TokenCreator {
+        issuer: Arc::clone(issuer),
+        endpoint: endpoint.clone(),
+        consensus: consensus.cloned(),
+    };
     router.add(CREATE_TOKEN, Right::Unlimited, &creator, |creator, context, request| {
-        create_token(creator, context, (request, String::new()))
+        create_token(creator, context, request, String::new())
     });
-    router.add(CREATE_LIMITED_TOKEN, Right::Unlimited, &creator, create_token);
+    router.add(CREATE_LIMITED_TOKEN, Right::Unlimited, &creator, |creator, context, (request, rights)| {
+        create_token(creator, context, request, rights)
+    });
     router.add(LIST_TOKENS, Right::Unlimited, &state, async |(issuer, endpoint), context, (): ()| {
         require_administrator(&context)?;
         Ok(endpoint.executor().blocking(move || issuer.list(SystemTime::now())).await)
@@ -124,7 +130,7 @@ pub(crate) fn register(
     router.add(RENEW, Right::Connect, &state, async |(issuer, endpoint), context, request: Renewal| {
         let Context { peer, rights, remote_addr: remote, .. } = context;
         // An attacker with a node's key can exchange it for another one. The record must show the result.
-        let renewing = move || issuer.renew((&peer, &rights), &request, Some(remote), SystemTime::now());
+        let renewing = move || issuer.renew(&peer, &rights, &request, Some(remote), SystemTime::now());
         let certified = endpoint.executor().blocking(renewing).await.map_err(|e| renew_status(&e))?;
         let certificate = certified.hash();
         tracing::info!(node_id = peer.node_id, role = %peer.role, %remote, %certificate, "renewed a certificate");
@@ -155,10 +161,19 @@ pub(crate) fn register(
         .describe_response::<bool>(REVOKE_TOKEN);
 }
 
+/// The parts of the issuing node that a new join token needs.
+#[derive(Clone)]
+struct TokenCreator {
+    issuer: Arc<Issuer>,
+    endpoint: Endpoint,
+    consensus: Option<Consensus>,
+}
+
 async fn create_token(
-    (issuer, endpoint, consensus): (Arc<Issuer>, Endpoint, Option<Consensus>),
+    TokenCreator { issuer, endpoint, consensus }: TokenCreator,
     context: Context,
-    (request, rights): (TokenRequest, String),
+    request: TokenRequest,
+    rights: String,
 ) -> Result<String, Status> {
     require_operator(&context)?;
     let used = used_ids(&endpoint, consensus.as_ref());

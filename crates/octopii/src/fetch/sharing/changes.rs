@@ -38,7 +38,8 @@ struct Watched {
 pub(super) async fn watch(
     executor: Executor,
     vfs: Arc<dyn Vfs>,
-    (share, below): (Share, PathBuf),
+    share: Share,
+    below: PathBuf,
     request: WatchRequest,
     slot: Slot,
 ) -> Result<impl Stream<Item = Result<Changes, Status>> + Send + 'static, Status> {

@@ -101,11 +101,11 @@ pub(crate) fn register(
         move |context: Context, request: WatchRequest| {
             let server = Arc::clone(&watching);
             async move {
-                let found = server.shares.find(&context.peer, &request.path)?;
+                let (share, below) = server.shares.find(&context.peer, &request.path)?;
                 let slot = server.watches.acquire(context.peer.node_id).await?;
                 let executor = server.transfer.executor().clone();
                 let vfs = Arc::clone(&server.vfs);
-                changes::watch(executor, vfs, found, request, slot).await
+                changes::watch(executor, vfs, share, below, request, slot).await
             }
         },
     );

@@ -25,7 +25,8 @@ use crate::{EntryError, EntryOutcome, FailureReason, TransferError};
 impl Checker {
     pub(super) fn judged_entry(
         &mut self,
-        (root, judge): (&Root, &dyn Judge),
+        root: &Root,
+        judge: &dyn Judge,
         entry: Entry,
         checked: &mut PageResult,
     ) -> Result<Verdict, TransferError> {
@@ -116,7 +117,7 @@ impl Checker {
             let in_the_way = in_the_way.map(|_| Replaced::new(root, &path));
             let is_blocked = in_the_way.as_ref().is_some_and(|dir| !dir.is_empty && !self.open.delete);
             let link = &|older: &Path| {
-                let create = || self.stage_link(root, (older, kind), &path).map(|at| linked.set(Some(at)));
+                let create = || self.stage_link(root, older, kind, &path).map(|at| linked.set(Some(at)));
                 !is_blocked && (self.open.dry_run || create().is_ok())
             };
             let listed = Listed {
@@ -154,7 +155,7 @@ impl Checker {
                 (Ruling::Enter(setter, prunes), _) => self.enter_judged(root, &path, &inode, setter, prunes),
                 _ if self.open.dry_run => Ok(Verdict::Wanted),
                 (Ruling::Link(first, first_path), _) => {
-                    self.defer_link(root, &path, (first, first_path), checked);
+                    self.defer_link(root, &path, first, first_path, checked);
                     Ok(Verdict::Linked)
                 }
                 (Ruling::Linked, _) => {

@@ -51,7 +51,8 @@ impl Checker {
     pub(super) fn stage_link(
         &self,
         root: &Root,
-        (older, kind): (&Path, EntryKind),
+        older: &Path,
+        kind: EntryKind,
         path: &Path,
     ) -> io::Result<PathBuf> {
         let top = self.top()?;
@@ -81,7 +82,7 @@ impl Checker {
             let is_equal = found.attributes.len == wanted.size && wanted.digest.map_or(has_time, has_digest);
             if is_equal && (has_time || self.terms.is_release) && self.can_share(top, &path, &found, wanted) {
                 let link = || {
-                    let at = self.stage_link(root, (&path, EntryKind::File), &wanted.path)?;
+                    let at = self.stage_link(root, &path, EntryKind::File, &wanted.path)?;
                     let renamed = root.base.rename(&at, &wanted.path, true);
                     // A rename keeps both names if they belong to one file.
                     renamed.and(if_present(root.base.remove_file(&at)))

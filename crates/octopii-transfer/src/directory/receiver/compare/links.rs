@@ -57,7 +57,8 @@ impl Checker {
         &mut self,
         root: &Root,
         path: &Path,
-        (node, archived): (Node, Option<Arc<Archived>>),
+        node: Node,
+        archived: Option<Arc<Archived>>,
         checked: &mut PageResult,
     ) -> Result<Verdict, EntryError> {
         if let Some(found) = self.existing(root, path, checked)? {
@@ -82,7 +83,8 @@ impl Checker {
         &mut self,
         root: &Root,
         path: &Path,
-        (first, first_path): (u64, &[u8]),
+        first: u64,
+        first_path: &[u8],
         checked: &mut PageResult,
     ) -> Result<Verdict, EntryError> {
         for name in first_path.split(|byte| *byte == b'/') {
@@ -104,7 +106,7 @@ impl Checker {
             return Ok(Verdict::Unchanged);
         }
         if !self.open.dry_run {
-            self.defer_link(root, path, (first, first_path), checked);
+            self.defer_link(root, path, first, first_path, checked);
         }
         Ok(Verdict::Wanted)
     }
@@ -114,7 +116,8 @@ impl Checker {
         &self,
         root: &Root,
         path: &Path,
-        (first, first_path): (u64, PathBuf),
+        first: u64,
+        first_path: PathBuf,
         checked: &mut PageResult,
     ) {
         let link = HardLink {

@@ -79,7 +79,8 @@ impl OpenDir {
     pub(super) fn is_corrected(
         &self,
         root: &Root,
-        (mode, modified): (u32, Timestamp),
+        mode: u32,
+        modified: Timestamp,
         archived: Option<&Archived>,
     ) -> bool {
         let Some(mut found_mode) = self.found_mode else { return false };

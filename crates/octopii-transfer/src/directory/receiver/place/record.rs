@@ -37,7 +37,8 @@ impl Record {
     pub(crate) fn new(
         vfs: &Arc<dyn Vfs>,
         state_dir: Option<&Path>,
-        (base, base_path): (&DirHandle, &Path),
+        base: &DirHandle,
+        base_path: &Path,
         name: &Path,
     ) -> Self {
         Self {

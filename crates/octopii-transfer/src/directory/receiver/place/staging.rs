@@ -71,7 +71,8 @@ struct State {
 impl Staging {
     /// `is_incomplete` is whether the record shows an interrupted transfer, and `None` without a record.
     pub(crate) fn new(
-        (base, base_path): (&DirHandle, &Path),
+        base: &DirHandle,
+        base_path: &Path,
         root: &Path,
         is_incomplete: Option<bool>,
         earlier: Option<PathBuf>,

@@ -127,10 +127,15 @@ impl TreeReceiver<'_> {
     fn removal(&self, paths: UnlistedPaths) -> Result<Removal, TransferError> {
         let work = self.work.lock();
         let own = Some(work.checker.terms.exclude.protected()?).filter(|own| !own.as_text().is_empty());
-        let place = (Arc::clone(&work.root.base), work.root.path.clone());
         let overlap = Arc::clone(&work.checker.overlap);
-        Ok(Removal::new(place, paths, own.unwrap_or_else(|| self.exclude.clone()), overlap)
-            .judged(work.root.judge.clone()))
+        Ok(Removal::new(
+            Arc::clone(&work.root.base),
+            work.root.path.clone(),
+            paths,
+            own.unwrap_or_else(|| self.exclude.clone()),
+            overlap,
+        )
+        .judged(work.root.judge.clone()))
     }
 
     /// Returns `None` if this removal or an earlier one exceeds the limit. Changes nothing.
