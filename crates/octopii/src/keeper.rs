@@ -4,7 +4,7 @@ mod service;
 mod spread;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -22,6 +22,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use self::spread::Callers;
 use crate::client::releases::Wanted;
+use crate::config::ReleaseSettings;
+use crate::service::builtins::Builtins;
 use crate::service::{change_status, query_status};
 use crate::versions::call::is_transient;
 use crate::versions::desk::Desk;
@@ -81,27 +83,30 @@ pub(crate) fn shortened(text: &str) -> String {
 }
 
 impl Keeper {
-    pub(crate) fn new(
+    /// Registers the methods for releases, and spawns the task that follows the records.
+    pub(crate) fn start(
+        router: &mut Builtins,
         consensus: Consensus,
-        endpoint: Endpoint,
-        desk: Desk,
-        data_dir: PathBuf,
-        root: Option<PathBuf>,
-    ) -> Arc<Self> {
-        let root = root.unwrap_or_else(|| data_dir.join("releases"));
-        let places = Semaphore::new(AT_ONCE);
-        Arc::new(Self {
+        endpoint: &Endpoint,
+        desk: &Desk,
+        data_dir: &Path,
+        settings: &ReleaseSettings,
+    ) -> (Arc<Self>, AbortHandle) {
+        let keeper = Arc::new(Self {
             consensus,
-            endpoint,
-            desk,
-            root,
-            data_dir,
-            places,
+            endpoint: endpoint.clone(),
+            desk: desk.clone(),
+            root: settings.dir.clone().unwrap_or_else(|| data_dir.join("releases")),
+            data_dir: data_dir.to_owned(),
+            places: Semaphore::new(AT_ONCE),
             callers: Callers::default(),
             claims: Mutex::default(),
             shelves: RwLock::default(),
             is_closed: watch::Sender::default(),
-        })
+        });
+        keeper.register(router);
+        let task = endpoint.executor().spawn(Arc::clone(&keeper).run());
+        (keeper, task.abort_handle())
     }
 
     /// Ends the `task` of [`run`](Self::run), and the calls that only wait.

@@ -165,6 +165,12 @@ pub(crate) fn register(router: &mut Builtins, endpoint: &Endpoint, publisher: Op
     commands::register(router, &consensus);
     renewals::register(router, &consensus);
     streams::register(router, publisher, endpoint.monitor());
+    register_requests(router, &consensus);
+    register_membership(router, endpoint, &consensus);
+}
+
+/// Registers the methods for proposals and queries.
+fn register_requests(router: &mut Builtins, consensus: &Consensus) {
     let mut register_raw = |method, right, handler: RawHandler| {
         let consensus = consensus.clone();
         router.require(method, right).register_raw(method, move |context: Context, body: Bytes| {
@@ -196,11 +202,15 @@ pub(crate) fn register(router: &mut Builtins, endpoint: &Endpoint, publisher: Op
             caller.consensus.query(&query).await.map_err(query_status)
         })
     });
-    router.add(INCARNATIONS, Right::Connect, &consensus, async |consensus, _, (): ()| {
+}
+
+/// Registers the methods that describe and change the cluster.
+fn register_membership(router: &mut Builtins, endpoint: &Endpoint, consensus: &Consensus) {
+    router.add(INCARNATIONS, Right::Connect, consensus, async |consensus, _, (): ()| {
         Ok(consensus.incarnations())
     });
-    router.add(FORMATION, Right::Connect, &consensus, async |consensus, _, (): ()| Ok(consensus.formation()));
-    router.add(CHECK_COMMIT, Right::Connect, &consensus, async |consensus, context, (): ()| {
+    router.add(FORMATION, Right::Connect, consensus, async |consensus, _, (): ()| Ok(consensus.formation()));
+    router.add(CHECK_COMMIT, Right::Connect, consensus, async |consensus, context, (): ()| {
         // A reader must not make the log grow.
         match context.rights.check(Right::Write) {
             Ok(()) => consensus.check_commit().await.map_err(query_status),

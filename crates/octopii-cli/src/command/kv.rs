@@ -41,11 +41,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
     let missing = |key: &OsString| {
         Failure::new(Kind::NoSuchKey, format!("no such key: {}", display_name(key.as_bytes())))
     };
-    if matches!(&args.command, KvCommand::Put { key, .. } | KvCommand::Hold { key, .. } if key.is_empty())
-        || matches!(&args.command, KvCommand::Lock { name, .. } if name.is_empty())
-    {
-        tracing::warn!(target: ADVICE, "the name is empty: check whether a variable is not set");
-    }
+    warn_of_empty_name(&args.command);
     match args.command {
         KvCommand::Get { key, raw } => {
             let (revision, entry) = kv.entry(key.as_bytes()).await?;
@@ -93,14 +89,7 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
                 forbid(from.is_some(), "the command runs at the start in any case: leave out --from")?;
                 return watch::run(kv, keys, &command, count).await;
             }
-            let mut stop = Stop::listen()?;
-            // This also reports an unreachable cluster, for which a watch would wait.
-            let now = kv.revision().await?;
-            let from = from.unwrap_or(now + 1);
-            if from > now + 1 {
-                tracing::warn!(target: ADVICE, "the store is only at revision {now}, so the watch skips all changes before {from}");
-            }
-            stop.end(pin!(watch::print(kv.watch(keys).from(from).await?, output, count))).await?;
+            print_changes(kv, output, keys, from, count).await?;
         }
         KvCommand::Export { prefix } => export::run(kv, output, prefix.text()?.as_bytes()).await?,
         KvCommand::Import { file } => import::run(&client, output, file.as_deref()).await?,
@@ -121,6 +110,36 @@ pub(crate) async fn run(cx: &mut Context, args: Targeted<KvCommand>) -> Result<(
             ));
         }
     }
+    Ok(())
+}
+
+fn warn_of_empty_name(command: &KvCommand) {
+    let is_empty = match command {
+        KvCommand::Put { key, .. } | KvCommand::Hold { key, .. } => key.is_empty(),
+        KvCommand::Lock { name, .. } => name.is_empty(),
+        _ => false,
+    };
+    if is_empty {
+        tracing::warn!(target: ADVICE, "the name is empty: check whether a variable is not set");
+    }
+}
+
+/// Prints the changes of `count` revisions, from the revision `from` or from now on.
+async fn print_changes(
+    kv: &octopii::Kv,
+    output: Output,
+    keys: KeyRange,
+    from: Option<u64>,
+    count: u64,
+) -> Result<(), Failure> {
+    let mut stop = Stop::listen()?;
+    // This also reports an unreachable cluster, for which a watch would wait.
+    let now = kv.revision().await?;
+    let from = from.unwrap_or(now + 1);
+    if from > now + 1 {
+        tracing::warn!(target: ADVICE, "the store is only at revision {now}, so the watch skips all changes before {from}");
+    }
+    stop.end(pin!(watch::print(kv.watch(keys).from(from).await?, output, count))).await?;
     Ok(())
 }
 

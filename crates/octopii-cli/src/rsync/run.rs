@@ -205,7 +205,7 @@ impl Host<'_> {
                 events(event);
             }
             number += 1;
-            if number % STABLE_CALLS == 0 {
+            if number.is_multiple_of(STABLE_CALLS) {
                 failures = 0;
             }
         }

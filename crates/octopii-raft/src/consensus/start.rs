@@ -208,21 +208,7 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
     let executor = endpoint.executor().clone();
     let raft = local.raft.clone();
     endpoint.monitor().declare_limits(&[stats::COMMAND_SIZE, stats::IN_FLIGHT, stats::STORE_SPACE]);
-    let is_member = {
-        let local = local.clone();
-        let log = log.clone();
-        // The leader can have joined while this node was away. Only its snapshot then contains the new membership.
-        let is_leader = move |from| log.vote().is_some_and(|vote| vote.leader_id.node_id == from);
-        move |from| {
-            local.membership().nodes().next().is_none() || local.member(from).is_some() || is_leader(from)
-        }
-    };
-    let received = ReceivedSnapshots::new(
-        Arc::clone(machine.store.vfs()),
-        machine.store.incoming(),
-        Box::new(is_member),
-    );
-    network.transfer.receive(SNAPSHOT_PURPOSE, SnapshotReceivePolicy(Arc::clone(&received)));
+    let received = receive_snapshots(&local, &network, &log);
     let operations = LeaderOperations {
         local: local.clone(),
         network: network.clone(),
@@ -250,13 +236,7 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
     let server = ServerOptions { max_deadline, request_timeout: ARRIVAL_TIMEOUT, ..ServerOptions::default() };
     let server = Server::spawn(&endpoint, StreamKind::Raft, service.router(), server)
         .map_err(|_| StartError::EndpointInUse)?;
-    let leader = LeaderClient {
-        read_index,
-        timers,
-        operations: operations.clone(),
-        network: network.clone(),
-        removal: Arc::clone(&removal),
-    };
+    let leader = LeaderClient { read_index, timers, operations, network, removal: Arc::clone(&removal) };
     let (proposals, proposed) = Queue::new(config.max_in_flight);
     let (queries, asked) = Queue::new(config.max_in_flight);
     let mut tasks = JoinSet::new();
@@ -264,23 +244,8 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
     let mut spawn = |task: BoxFuture<'static, ()>| tasks.spawn_on(task, executor.handle());
     spawn(Box::pin(propose_all(leader.clone(), proposed)));
     spawn(Box::pin(answer_all(leader.clone(), Arc::clone(&machine), asked)));
-    spawn(Box::pin(heartbeat::run(operations.clone(), Arc::clone(&removal))));
-    spawn(Box::pin(dead_leader.run(Arc::clone(&removal))));
-    spawn(Box::pin(silent_members::run(local.clone(), network.clone(), Arc::clone(&removal))));
-    spawn(Box::pin(events::run(local.clone(), network.clone(), Arc::clone(&removal))));
-    spawn(Box::pin(stop_second_cluster(local.clone(), log.clone())));
-    spawn(Box::pin(compaction::run(raft.clone(), network.clone())));
-    spawn(Box::pin(Arc::clone(&removal).watch()));
-    spawn(Box::pin(monitor_round_trips(local.clone(), network.clone())));
-    spawn(Box::pin(operations.clone().upgrade_when_possible()));
-    spawn(Box::pin(machine_record::adopt(operations.clone())));
-    spawn(Box::pin(operations.clone().complete_changes()));
-    if machine.is_on_disk {
-        // Their proposals have no deadline, so those of the application must not wait for them.
-        spawn(Box::pin(timers::run(leader.clone(), Proposer::new(rand::random()))));
-        spawn(Box::pin(full_members::run(operations)));
-        spawn(Box::pin(space::watch(local, network)));
-        spawn(Box::pin(space::reclaim(Arc::clone(&machine), log.wal().clone())));
+    for task in background_tasks(&leader, dead_leader, &log) {
+        spawn(task);
     }
     let tasks = Mutex::new(tasks);
     Ok(Inner {
@@ -300,6 +265,52 @@ fn serve(local: LocalNode, network: Network, log: LogStore) -> Result<Inner, Sta
         tasks,
         _server: server,
     })
+}
+
+/// Accepts the snapshots that members send.
+fn receive_snapshots(local: &LocalNode, network: &Network, log: &LogStore) -> Arc<ReceivedSnapshots> {
+    let local = local.clone();
+    let log = log.clone();
+    // The leader can have joined while this node was away. Only its snapshot then contains the new membership.
+    let is_leader = move |from| log.vote().is_some_and(|vote| vote.leader_id.node_id == from);
+    let is_member = move |from| {
+        local.membership().nodes().next().is_none() || local.member(from).is_some() || is_leader(from)
+    };
+    let store = &network.machine.store;
+    let received = ReceivedSnapshots::new(Arc::clone(store.vfs()), store.incoming(), Box::new(is_member));
+    network.transfer.receive(SNAPSHOT_PURPOSE, SnapshotReceivePolicy(Arc::clone(&received)));
+    received
+}
+
+/// Returns the tasks that run without a request.
+fn background_tasks(
+    leader: &LeaderClient,
+    dead_leader: Arc<DeadLeader>,
+    log: &LogStore,
+) -> Vec<BoxFuture<'static, ()>> {
+    let LeaderClient { operations, network, removal, .. } = leader;
+    let local = &operations.local;
+    let mut tasks: Vec<BoxFuture<'static, ()>> = vec![
+        Box::pin(heartbeat::run(operations.clone(), Arc::clone(removal))),
+        Box::pin(dead_leader.run(Arc::clone(removal))),
+        Box::pin(silent_members::run(local.clone(), network.clone(), Arc::clone(removal))),
+        Box::pin(events::run(local.clone(), network.clone(), Arc::clone(removal))),
+        Box::pin(stop_second_cluster(local.clone(), log.clone())),
+        Box::pin(compaction::run(local.raft.clone(), network.clone())),
+        Box::pin(Arc::clone(removal).watch()),
+        Box::pin(monitor_round_trips(local.clone(), network.clone())),
+        Box::pin(operations.clone().upgrade_when_possible()),
+        Box::pin(machine_record::adopt(operations.clone())),
+        Box::pin(operations.clone().complete_changes()),
+    ];
+    if network.machine.is_on_disk {
+        // Their proposals have no deadline, so those of the application must not wait for them.
+        tasks.push(Box::pin(timers::run(leader.clone(), Proposer::new(rand::random()))));
+        tasks.push(Box::pin(full_members::run(operations.clone())));
+        tasks.push(Box::pin(space::watch(local.clone(), network.clone())));
+        tasks.push(Box::pin(space::reclaim(Arc::clone(&network.machine), log.wal().clone())));
+    }
+    tasks
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "it is a map_err argument")]

@@ -32,63 +32,15 @@ pub(super) async fn check(
     let topic = wal.topic(TOPIC).map_err(log_error)?;
     let recorded = read_recorded(&topic);
     let is_blank = log.is_blank();
-    let check_unmarked = || match recorded.as_ref().map(|recorded| typed.is_unchanged(recorded)) {
-        Some(Err(difference)) => Err(StartError::Incompatible(format!(
-            "{difference}, and the members have not agreed on their types yet. Start every member with the previous types, \
-             wait for `upgrade` to succeed, and change the types after that"
-        ))),
-        _ => Ok(()),
-    };
+
     if let Some((meta, path)) = machine.store.current() {
         let shared = Arc::clone(machine);
         machine.executor.blocking(move || shared.install_file(&meta, &path)).await?;
         if machine.version().types.is_empty() {
-            check_unmarked()?;
+            check_unmarked(&**typed, recorded.as_deref())?;
         }
     }
-    let mut since = machine.version().since;
-    let mut is_marked = !machine.version().types.is_empty();
-    let first = machine.applied().borrow().index.map_or(0, |index| index + 1);
-    let mut entries = pin!(log.entries_stream(first..).await);
-    let mut has_unmarked = false;
-    while let Some(entry) = entries.try_next().await? {
-        let (index, EntryPayload::Normal(content)) = (entry.log_id.index, entry.payload) else { continue };
-        // No member applies a command that is refused or settled.
-        let mut commands = content
-            .as_slice()
-            .iter()
-            .filter(|command| !command.is_refused && command.id.sequence >= command.id.settled)
-            .peekable();
-        let checked = match &content {
-            Commands::Upgrade(upgrade) if upgrade.replaces == since => {
-                since = index;
-is_marked = !upgrade.types.is_empty();
-                version::check_number(upgrade.number).and_then(|()| check_types(Some(&**typed), &upgrade.types))
-            }
-            Commands::Marked { since: marked, .. } if *marked == since => {
-                commands.try_for_each(|command| typed.check(&command.payload, true)).map_err(|reason| {
-                    format!("in entry {index}, {reason}. Start this node with the types that wrote it, or with a migration from them")
-                })
-            }
-            Commands::Batch(_) | Commands::Legacy(_) if !is_marked && commands.peek().is_some() => {
-                if !std::mem::replace(&mut has_unmarked, true) {
-                    check_unmarked()?;
-                }
-                // With the recorded types, this node has rejected the same commands before.
-                let is_checked = recorded.is_some() || typed.rejects_undecodable();
-                commands.try_for_each(|command| if is_checked { Ok(()) } else { typed.check(&command.payload, false) }).map_err(|reason| {
-                    format!(
-                        "in entry {index}, {reason}. If the data belongs to another program, start that one. \
-                         If the types have changed, start every member with the previous ones once, \
-                         or with a migration from them. If the command was invalid from the beginning, start once with \
-                         `ReplicaBuilder::reject_undecodable_commands`"
-                    )
-                })
-            }
-            _ => Ok(()),
-        };
-        checked.map_err(StartError::Incompatible)?;
-    }
+    let has_unmarked = check_entries(log, machine, &**typed, recorded.as_deref()).await?;
     let mut records = Vec::new();
     if (has_unmarked || machine.version().types.is_empty()) && recorded.as_deref() != Some(typed.supported())
     {
@@ -114,6 +66,70 @@ is_marked = !upgrade.types.is_empty();
         wal.commit_async(batch).await.map_err(log_error)?.durable().await.map_err(log_error)?;
     }
     Ok(())
+}
+
+/// Checks the entries behind the snapshot. Returns whether some commands are from before the members agreed on types.
+async fn check_entries(
+    log: &mut LogStore,
+    machine: &SharedMachine,
+    typed: &dyn TypedMachine,
+    recorded: Option<&[u8]>,
+) -> Result<bool, StartError> {
+    let mut since = machine.version().since;
+    let mut is_marked = !machine.version().types.is_empty();
+    let first = machine.applied().borrow().index.map_or(0, |index| index + 1);
+    let mut entries = pin!(log.entries_stream(first..).await);
+    let mut has_unmarked = false;
+    while let Some(entry) = entries.try_next().await? {
+        let (index, EntryPayload::Normal(content)) = (entry.log_id.index, entry.payload) else { continue };
+        // No member applies a command that is refused or settled.
+        let mut commands = content
+            .as_slice()
+            .iter()
+            .filter(|command| !command.is_refused && command.id.sequence >= command.id.settled)
+            .peekable();
+        let checked = match &content {
+            Commands::Upgrade(upgrade) if upgrade.replaces == since => {
+                since = index;
+is_marked = !upgrade.types.is_empty();
+                version::check_number(upgrade.number).and_then(|()| check_types(Some(typed), &upgrade.types))
+            }
+            Commands::Marked { since: marked, .. } if *marked == since => {
+                commands.try_for_each(|command| typed.check(&command.payload, true)).map_err(|reason| {
+                    format!("in entry {index}, {reason}. Start this node with the types that wrote it, or with a migration from them")
+                })
+            }
+            Commands::Batch(_) | Commands::Legacy(_) if !is_marked && commands.peek().is_some() => {
+                if !std::mem::replace(&mut has_unmarked, true) {
+                    check_unmarked(typed, recorded)?;
+                }
+                // With the recorded types, this node has rejected the same commands before.
+                let is_checked = recorded.is_some() || typed.rejects_undecodable();
+                commands.try_for_each(|command| if is_checked { Ok(()) } else { typed.check(&command.payload, false) }).map_err(|reason| {
+                    format!(
+                        "in entry {index}, {reason}. If the data belongs to another program, start that one. \
+                         If the types have changed, start every member with the previous ones once, \
+                         or with a migration from them. If the command was invalid from the beginning, start once with \
+                         `ReplicaBuilder::reject_undecodable_commands`"
+                    )
+                })
+            }
+            _ => Ok(()),
+        };
+        checked.map_err(StartError::Incompatible)?;
+    }
+    Ok(has_unmarked)
+}
+
+/// Data from before that agreement needs the types that this node has `recorded`.
+fn check_unmarked(typed: &dyn TypedMachine, recorded: Option<&[u8]>) -> Result<(), StartError> {
+    match recorded.map(|recorded| typed.is_unchanged(recorded)) {
+        Some(Err(difference)) => Err(StartError::Incompatible(format!(
+            "{difference}, and the members have not agreed on their types yet. Start every member with the previous types, \
+             wait for `upgrade` to succeed, and change the types after that"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 fn key(part: usize) -> String {

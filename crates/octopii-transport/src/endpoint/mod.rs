@@ -8,6 +8,7 @@ mod dial;
 mod paths;
 pub(crate) mod port;
 mod revocations;
+mod setup;
 mod shared;
 mod tcp;
 mod welcome;
@@ -18,7 +19,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quinn_proto::HashedConnectionIdGenerator;
 use tokio_util::sync::CancellationToken;
 
 use self::accept::accept_connections;
@@ -26,6 +26,7 @@ use self::acceptor::Dispatch;
 pub use self::acceptor::{Acceptor, AcceptorTaken, Incoming};
 use self::credentials::Credentials;
 use self::revocations::{apply, store, subjects};
+use self::setup::{load_revocations, open_socket, quic_config};
 use self::shared::Shared;
 use self::tcp::Tcp;
 use crate::bulk::{Bulk, BulkRoute};
@@ -33,14 +34,13 @@ use crate::connection::stats;
 use crate::endpoint::connections::Connections;
 use crate::endpoint::port::Port;
 use crate::identity::public_key_of;
-use crate::identity::revocation::{Authorities, RevocationList};
-use crate::identity::tls;
+use crate::identity::revocation::Authorities;
 use crate::join::JoinServer;
 use crate::pool::Pool;
 use crate::pool::names::Names;
 use crate::socket::batch::Batching;
 use crate::socket::closed_ports::ClosedPorts;
-use crate::socket::{self, Adapted, canonical, with_port};
+use crate::socket::{self, canonical, with_port};
 use crate::{
     Address, BindError, ClusterAuthority, ClusterId, ConnectError, Connection, EndpointOptions, Executor,
     Identity, IdentityError, Monitor, NodeId, PeerStats, Revocation, RevokeError, StreamKind, Transport,
@@ -91,14 +91,7 @@ impl Endpoint {
         let mtu = options.largest_payload();
         let bind_addr = options.bind;
         let closed_ports = ClosedPorts::default();
-        let socket = match &options.socket {
-            Some(simulated) => {
-                let closed_ports = closed_ports.clone();
-                simulated.report_closed_ports(Box::new(move |addr| closed_ports.report(addr)));
-                Arc::new(Adapted(Arc::clone(simulated)))
-            }
-            None => socket::bind(bind_addr, mtu, options.profile().socket_buffer(), executor, &closed_ports)?,
-        };
+        let socket = open_socket(executor, &options, &closed_ports)?;
         // A peer may send datagrams of this size. A setting limits them in both directions, and so over TCP too.
         let is_large = tunnels.is_some() || options.socket.is_none() && options.mtu.is_none();
         let largest = if is_large { mtu.max(Tunnels::MAX_DATAGRAM) } else { mtu };
@@ -115,23 +108,8 @@ impl Endpoint {
         let port = socket.and_then(|socket| Port::new(socket, Arc::clone(&monitor)));
         let port = port.map_err(|source| BindError::Socket { addr: bind_addr, source })?;
         let (credentials, server) = Credentials::new(identity, &options, mtu, &port.arrivals)?;
-        let mut revoked = RevocationList::new(Authorities::of(identity));
-        let kept = revoked.unknown(&options.revocations).map_err(|_| BindError::Revocations)?;
-        let (kept, unsigned) = revoked.authorities().verify(kept, usize::MAX);
-        if unsigned > 0 {
-            tracing::warn!("ignored {unsigned} stored revocations: no trusted authority has signed them");
-        }
-        revoked.add(kept);
-        let stored_generation = (unsigned == 0).then_some(revoked.generation());
-        let secret =
-            options.reset_secret.map_or_else(|| identity.key_bytes().to_vec(), |secret| secret.to_vec());
-        let mut config = quinn::EndpointConfig::new(tls::reset_key(&secret));
-        let cid_key = tls::connection_id_key(&secret);
-        config
-            .max_udp_payload_size(largest)
-            .expect("the size is within the limits of quinn")
-            .rng_seed(options.rng_seed)
-            .cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(cid_key)));
+        let (revoked, stored_generation) = load_revocations(identity, &options)?;
+        let config = quic_config(identity, &options, largest);
 
         let entered = executor.handle().enter();
         let quic = quinn::Endpoint::new_with_abstract_socket(

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use octopii_raft::watch::{Feed, Publisher};
 use octopii_raft::{AnyStateMachine, BootstrapError, Consensus, ConsensusOptions, adopt_backup};
-use octopii_rpc::{Client as RpcClient, Messenger, Server, StreamKind};
+use octopii_rpc::{Client as RpcClient, Messenger, Router, Server, StreamKind};
 use octopii_transfer::{Transfer, TreeInbox};
 use octopii_transport::{
     Address, Admission, BindError, ClusterAuthority, Endpoint, EndpointOptions, Executor, NodeId, PeerRole,
@@ -66,11 +66,7 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
     let (disk, shares) = prepare(executor, &mut builder).await?;
     let NodeBuilder { settings, router, state_machine, policies, vfs, network, takes_any_order, .. } =
         builder;
-    for name in router.methods().filter(|name| name.starts_with("octopii.")) {
-        tracing::warn!(
-            "rename the handler {name:?}: the prefix is reserved, and a built-in method of that name would replace it"
-        );
-    }
+    warn_of_reserved_names(&router);
     let mut router = Builtins::new(router);
     let endpoint = bind(executor, &disk, &settings.endpoint, network.tunnels).await?;
     let (transfer, inbox) = start_transfers(&endpoint, &vfs, &disk, builder.is_temporary);
@@ -84,13 +80,7 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
     let listens = endpoint.local_addr();
     // An address at which no member reaches this node must not be used again at the next start.
     if consensus.as_ref().is_none_or(|own| unreachable_member_address(own, listens, advertised).is_none()) {
-        let vfs = Arc::clone(&vfs);
-        let config = config.clone();
-        let recording = move || {
-            data_dir.record_start(&*vfs, &config, listens.port());
-            data_dir
-        };
-        data_dir = executor.blocking(recording).await;
+        data_dir = record_start(executor, &vfs, data_dir, &config, listens.port()).await;
     }
     let rpc = RpcClient::with_options(&endpoint, StreamKind::Rpc, settings.client.clone());
     let publisher = consensus.as_ref().map(|consensus| Publisher::new(consensus, settings.watches.max));
@@ -99,38 +89,19 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
     http_tokens::register(&mut router, consensus.as_ref());
     let desk = Desk::install(&transfer, &vfs);
     let keeper = consensus.clone().map(|consensus| {
-        let keeper = Keeper::new(
-            consensus,
-            endpoint.clone(),
-            desk.clone(),
-            data_dir.path.clone(),
-            settings.releases.dir.clone(),
-        );
-        keeper.register(&mut router);
-        (Arc::clone(&keeper), executor.spawn(keeper.run()).abort_handle())
+        Keeper::start(&mut router, consensus, &endpoint, &desk, &data_dir.path, &settings.releases)
     });
     revocation::register(&mut router, &endpoint, issuer.as_ref());
     issuing::register(&mut router, &endpoint, consensus.as_ref(), issuer.as_ref());
-    let rotation = Rotation::new(
-        endpoint.clone(),
-        rpc.clone(),
-        Arc::clone(&vfs),
-        identity_location(&config, &data_dir),
-        data_dir.lease(),
-        issuer,
-    );
+    let location = identity_location(&config, &data_dir);
+    let rotation =
+        Rotation::new(endpoint.clone(), rpc.clone(), Arc::clone(&vfs), location, data_dir.lease(), issuer);
     rotation.register(&mut router);
     router.add(service::ANY_ORDER, Right::Connect, &takes_any_order, async |takes, _, (): ()| Ok(takes));
     let server = Server::spawn(&endpoint, StreamKind::Rpc, router.finish(), config.rpc.clone()).expect(FRESH);
-    let waits = settings.no_form && consensus.as_ref().is_some_and(|own| own.status().members.is_empty());
-    let members = if waits { BTreeMap::new() } else { config.members.clone() };
+    let members = initial_members(&config, &settings, consensus.as_ref());
     let must_wait = members.len() == 1 && !uses_local_authority(&config);
-    let timeout = config.raft.request_timeout.saturating_mul(2);
-    let advertiser = advertised.cloned().zip(consensus.clone()).map(|(addr, consensus)| {
-        let endpoint = endpoint.clone();
-        let rpc = rpc.clone();
-        Advertiser { addr, consensus, endpoint, rpc, timeout }
-    });
+    let advertiser = advertiser(&config, &settings, consensus.as_ref(), &endpoint, &rpc);
     let (begin, joining, joined) =
         spawn_join(executor, consensus.clone(), members, members_given, advertiser);
     let parts = Parts {
@@ -317,6 +288,58 @@ fn spawn_join(
         }
     });
     (begin, joining.abort_handle(), joined)
+}
+
+fn warn_of_reserved_names(router: &Router) {
+    for name in router.methods().filter(|name| name.starts_with("octopii.")) {
+        tracing::warn!(
+            "rename the handler {name:?}: the prefix is reserved, and a built-in method of that name would replace it"
+        );
+    }
+}
+
+/// Stores the settings of this start, as the defaults of the next one.
+async fn record_start(
+    executor: &Executor,
+    vfs: &Arc<dyn Vfs>,
+    mut data_dir: DataDir,
+    config: &Config,
+    port: u16,
+) -> DataDir {
+    let vfs = Arc::clone(vfs);
+    let config = config.clone();
+    let recording = move || {
+        data_dir.record_start(&*vfs, &config, port);
+        data_dir
+    };
+    executor.blocking(recording).await
+}
+
+/// Returns the members with which the node forms a cluster. With `no_form`, a blank node waits to be added instead.
+fn initial_members(
+    config: &Config,
+    settings: &Settings,
+    consensus: Option<&Consensus>,
+) -> BTreeMap<NodeId, Address> {
+    let waits = settings.no_form && consensus.is_some_and(|own| own.status().members.is_empty());
+    if waits { BTreeMap::new() } else { config.members.clone() }
+}
+
+/// Returns `None` unless the node is a member with an address to advertise.
+fn advertiser(
+    config: &Config,
+    settings: &Settings,
+    consensus: Option<&Consensus>,
+    endpoint: &Endpoint,
+    rpc: &RpcClient,
+) -> Option<Advertiser> {
+    Some(Advertiser {
+        addr: settings.advertise.clone()?,
+        consensus: consensus?.clone(),
+        endpoint: endpoint.clone(),
+        rpc: rpc.clone(),
+        timeout: config.raft.request_timeout.saturating_mul(2),
+    })
 }
 
 /// Returns whether the node belongs to the nodes of one user on one machine, which are for experiments and tests.

@@ -224,7 +224,7 @@ impl Destination {
             }
             let mut wanted = rules.wanted(source, place);
             if !is_last {
-                wanted.mode = wanted.mode | 0o700;
+                wanted.mode |= 0o700;
                 wanted.modified = None;
             }
             if let (Err(e), true) = (target.and_then(|it| rules.apply(&*it, &wanted, old_time)), is_last) {

@@ -77,20 +77,9 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
             record.versions.insert(revision, Version { content, created, ..Version::default() });
             grant(state, &Leased::Version(name.to_owned()))
         }),
-        Change::Hold { version, node } => edit(state, name, |_, record| {
-            let version = find(record, version)?;
-            let member = membership.get_node(&node);
-            let member = member.ok_or_else(|| Rejected::new(format_args!("node {node} is not a member")))?;
-            let is_valid = |other, own| membership.get_node(&other).is_some_and(|it| it.incarnation == own);
-            version.holders.retain(|&(other, own)| other != node && is_valid(other, own));
-            if version.is_committed && version.holders.is_empty() {
-                // The others have only lacked a holder.
-                version.troubles.clear();
-            }
-            version.holders.push((node, member.incarnation));
-            version.troubles.remove(&node);
-            Ok(())
-        }),
+        Change::Hold { version, node } => {
+            edit(state, name, |_, record| add_holder(find(record, version)?, node, &membership))
+        }
         Change::Lack { version, node, trouble } => edit(state, name, |_, record| {
             let version = find(record, version)?;
             version.holders.retain(|(other, _)| *other != node);
@@ -118,23 +107,39 @@ pub(in crate::kv) fn apply(state: &mut StateWriter<'_>, name: &str, change: Chan
             }
             Ok(())
         }),
-        Change::Remove(version) => edit(state, name, |state, record| {
-            require(count(state, b"hb") == 0, || {
-                "a backup copies the releases: wait for its end".to_owned()
-            })?;
-            let Some(version) = version else {
-                record.versions.clear();
-                return Ok(());
-            };
-            require(record.head != Some(version), || {
-                format!("version {version} is the current one of {name}: first use another one")
-            })?;
-            record.versions.remove(&version);
-            record.previous.take_if(|previous| *previous == version);
-            record.staged.take_if(|staged| *staged == version);
-            Ok(())
-        }),
+        Change::Remove(version) => edit(state, name, |state, record| remove(state, name, record, version)),
     }
+}
+
+/// Records that `node` holds a version, and forgets the holders that have left or lost their data.
+fn add_holder(version: &mut Version, node: u64, membership: &StoredMembership) -> Applied {
+    let member = membership.get_node(&node);
+    let member = member.ok_or_else(|| Rejected::new(format_args!("node {node} is not a member")))?;
+    let is_valid = |other, own| membership.get_node(&other).is_some_and(|it| it.incarnation == own);
+    version.holders.retain(|&(other, own)| other != node && is_valid(other, own));
+    if version.is_committed && version.holders.is_empty() {
+        // The others have only lacked a holder.
+        version.troubles.clear();
+    }
+    version.holders.push((node, member.incarnation));
+    version.troubles.remove(&node);
+    Ok(())
+}
+
+/// Removes one version of the release `name`, or all.
+fn remove(state: &StateView, name: &str, record: &mut Record, version: Option<u64>) -> Applied {
+    require(count(state, b"hb") == 0, || "a backup copies the releases: wait for its end".to_owned())?;
+    let Some(version) = version else {
+        record.versions.clear();
+        return Ok(());
+    };
+    require(record.head != Some(version), || {
+        format!("version {version} is the current one of {name}: first use another one")
+    })?;
+    record.versions.remove(&version);
+    record.previous.take_if(|previous| *previous == version);
+    record.staged.take_if(|staged| *staged == version);
+    Ok(())
 }
 
 /// Fails for a lease of releases, because the right to write keys must not end a pin.

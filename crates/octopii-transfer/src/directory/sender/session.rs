@@ -113,37 +113,7 @@ impl TreeSender {
         let format = open.format();
         self.state.lock().is_extended = open.is_extended;
         self.state.lock().accepts_growth = open.origin.is_some();
-        let Message { tag, body } = answer;
-        let Ready { decompresses, is_judged, name } = match tag {
-            Tag::Ready => protocol::decode_ready(&body)?,
-            Tag::Refuse => {
-                let mut refusal = protocol::decode_refusal(&body)?;
-                if refusal.code == FailureCode::Protocol && !self.plan.link_dest.is_empty() {
-                    "its version cannot link to older copies: update it, or send without the option `--link-dest`"
-                        .clone_into(&mut refusal.message);
-                } else if refusal.code == FailureCode::Protocol && self.plan.archive {
-                    "its version cannot receive archives: update it, or send without the option `--archive`"
-                        .clone_into(&mut refusal.message);
-                } else if refusal.code == FailureCode::Protocol && self.max_delete.is_some() {
-                    "its version cannot limit removals: update it, or send without the limit"
-                        .clone_into(&mut refusal.message);
-                }
-                return Err(TransferError::from_peer(self.addr, refusal, false));
-            }
-            Tag::Fail => {
-                return Err(TransferError::from_peer(self.addr, protocol::decode_refusal(&body)?, true));
-            }
-            _ => {
-                return Err(TransferError::Protocol(
-                    "the receiver must accept or refuse the directory first",
-                ));
-            }
-        };
-        if decompresses && self.plan.compress.is_none() {
-            return Err(TransferError::Protocol(
-                "the receiver accepted compressed packs, which were not offered",
-            ));
-        }
+        let Ready { decompresses, is_judged, name } = self.read_ready(answer)?;
         walk.is_judged = is_judged;
         self.state.lock().is_judged = is_judged;
         let name = PathBuf::from(OsString::from_vec(name));
@@ -161,30 +131,9 @@ impl TreeSender {
         tokio::pin!(listening);
         let pages = out.clone();
         let packs = out.clone();
-        let vfs = Arc::clone(&self.shared.vfs);
-        let source = Arc::clone(&self.source);
-        let plan = Arc::clone(&self.plan);
         let copy = open.origin.map(|_| name.clone());
         let working = async move {
-            if let Some(copy) = copy {
-                let greeting =
-                    self.shared.executor.blocking(move || greet(&*vfs, &source.path, &copy, &plan));
-                let (greeting, if_earlier) = greeting.await;
-                enqueue(&pages, protocol::greeting(&greeting)).await?;
-                if let Some(overlap) = if_earlier
-                    && !self.is_receiver_current(OVERLAP_WAIT).await
-                {
-                    return Err(overlap);
-                }
-            }
-            let protected = match self.plan.exclude.protected() {
-                protected if self.plan.delete => Some(protected?),
-                // The patterns also limit the search for moved files.
-                protected => protected.ok().filter(|_| open.origin.is_some()),
-            };
-            if let Some(protected) = protected.filter(|patterns| !patterns.as_text().is_empty()) {
-                enqueue(&pages, protocol::exclude(&protected)).await?;
-            }
+            self.send_preamble(&pages, copy).await?;
             let serving = FileSender::start(self, connection, packs, compress).await;
             tokio::try_join!(self.send_manifest(walk, format, pages), serving.run())?;
             Ok::<_, TransferError>(())
@@ -219,14 +168,95 @@ impl TreeSender {
                 () = connection.closed() => {}
             }
         }
-        if self.plan.delete && !open.is_extended && self.state.lock().ledger.tally.failed > 0 {
-            let why = "nothing was removed, because the version of the receiver needs a transfer without omitted or \
-                       failed entries: update it";
-            self.settle_unlisted(vec![(PathBuf::new(), EntryError::new(FailureReason::Limit, why))]);
+        if !open.is_extended {
+            self.explain_missing_removal();
         }
         // The receiver has everything, so errors at the end of the stream do not matter.
         let _ = timeout(Duration::from_secs(1), &mut writing).await;
         Ok((name, digest))
+    }
+
+    /// A receiver of version 0.1.0 silently removes nothing after an entry has failed.
+    fn explain_missing_removal(&self) {
+        if self.plan.delete && self.state.lock().ledger.tally.failed > 0 {
+            let why = "nothing was removed, because the version of the receiver needs a transfer without omitted or \
+                       failed entries: update it";
+            self.settle_unlisted(vec![(PathBuf::new(), EntryError::new(FailureReason::Limit, why))]);
+        }
+    }
+
+    /// Reads the answer to the offer.
+    fn read_ready(&self, Message { tag, body }: Message) -> Result<Ready, TransferError> {
+        let ready = match tag {
+            Tag::Ready => protocol::decode_ready(&body)?,
+            Tag::Refuse => {
+                let refusal = self.explain_refusal(protocol::decode_refusal(&body)?);
+                return Err(TransferError::from_peer(self.addr, refusal, false));
+            }
+            Tag::Fail => {
+                return Err(TransferError::from_peer(self.addr, protocol::decode_refusal(&body)?, true));
+            }
+            _ => {
+                return Err(TransferError::Protocol(
+                    "the receiver must accept or refuse the directory first",
+                ));
+            }
+        };
+        if ready.decompresses && self.plan.compress.is_none() {
+            return Err(TransferError::Protocol(
+                "the receiver accepted compressed packs, which were not offered",
+            ));
+        }
+        Ok(ready)
+    }
+
+    /// Names the option that an earlier version has refused as a violation of the protocol.
+    fn explain_refusal(&self, refusal: Refusal) -> Refusal {
+        if refusal.code != FailureCode::Protocol {
+            return refusal;
+        }
+        let message = if !self.plan.link_dest.is_empty() {
+            "its version cannot link to older copies: update it, or send without the option `--link-dest`"
+        } else if self.plan.archive {
+            "its version cannot receive archives: update it, or send without the option `--archive`"
+        } else if self.max_delete.is_some() {
+            "its version cannot limit removals: update it, or send without the limit"
+        } else {
+            return refusal;
+        };
+        Refusal::new(refusal.code, message)
+    }
+
+    /// Sends what precedes the manifest: the greeting and the patterns. `copy` is the name of the directory at the
+    /// receiver, or `None` for version 0.1.0, which gets no greeting.
+    async fn send_preamble(
+        &self,
+        pages: &mpsc::Sender<Bytes>,
+        copy: Option<PathBuf>,
+    ) -> Result<(), TransferError> {
+        let is_greeted = copy.is_some();
+        if let Some(copy) = copy {
+            let vfs = Arc::clone(&self.shared.vfs);
+            let source = Arc::clone(&self.source);
+            let plan = Arc::clone(&self.plan);
+            let greeting = self.shared.executor.blocking(move || greet(&*vfs, &source.path, &copy, &plan));
+            let (greeting, if_earlier) = greeting.await;
+            enqueue(pages, protocol::greeting(&greeting)).await?;
+            if let Some(overlap) = if_earlier
+                && !self.is_receiver_current(OVERLAP_WAIT).await
+            {
+                return Err(overlap);
+            }
+        }
+        let protected = match self.plan.exclude.protected() {
+            protected if self.plan.delete => Some(protected?),
+            // The patterns also limit the search for moved files.
+            protected => protected.ok().filter(|_| is_greeted),
+        };
+        if let Some(protected) = protected.filter(|patterns| !patterns.as_text().is_empty()) {
+            enqueue(pages, protocol::exclude(&protected)).await?;
+        }
+        Ok(())
     }
 
     fn opening(&self, walk: &Walk) -> Result<Open, TransferError> {

@@ -117,19 +117,7 @@ impl OpenDestination {
                     sparse_len,
                 }
             }
-            Destination::Memory { limit } => {
-                if size.is_some_and(|size| size > *limit) {
-                    return Err(too_large(*limit));
-                }
-                let bytes = size.unwrap_or(*limit);
-                let reservation = with.memory.reserve(bytes).ok_or_else(|| no_memory(bytes, &with.memory))?;
-                Target::Memory {
-                    buffer: Vec::new(),
-                    limit: *limit,
-                    announced: size,
-                    _reservation: reservation,
-                }
-            }
+            Destination::Memory { limit } => Self::in_memory(with, size, *limit)?,
         };
         let store = ChunkStorage { target, cached: false, written: 0 };
         Ok(Opened::Sink(Box::new(Self {
@@ -144,6 +132,16 @@ impl OpenDestination {
             warnings: Arc::default(),
             is_stream: size.is_none(),
         })))
+    }
+
+    /// Reserves memory for content of this `size`, or for the `limit` if the size is unknown.
+    fn in_memory(with: &Resources, size: Option<u64>, limit: u64) -> Result<Target, TransferError> {
+        let bytes = size.unwrap_or(limit);
+        if bytes > limit {
+            return Err(too_large(limit));
+        }
+        let reservation = with.memory.reserve(bytes).ok_or_else(|| no_memory(bytes, &with.memory))?;
+        Ok(Target::Memory { buffer: Vec::new(), limit, announced: size, _reservation: reservation })
     }
 
     /// Opens a pipe for at most `limit` bytes. With `resume`, continues near the end of its earlier content.

@@ -13,7 +13,7 @@ use super::SendSession;
 use crate::plan::progress::Phase;
 use crate::protocol::blocks::difference::Difference;
 use crate::protocol::stream::MessageReader;
-use crate::protocol::{self, Acknowledgement, MAX_REPAIRS, OfferBody, Tag};
+use crate::protocol::{self, Acceptance, Acknowledgement, MAX_REPAIRS, OfferBody, Tag};
 use crate::sender::content::{Content, Feed, Next};
 use crate::sender::encoding::{Block, BlockCompressor};
 use crate::sender::session::in_transit::InTransit;
@@ -54,25 +54,7 @@ impl SendSession {
             let mut offer = self.offer();
             content.reached(connection);
             content.describe(connection.peer().node_id, &mut offer);
-            if self.is_released.load(Ordering::Relaxed) {
-                offer.inode = None;
-                offer.compressed &= offer.relay.is_none();
-                offer.extension.iter_mut().for_each(|extension| extension.differences = false);
-            }
-            let has_differences = offer.extension.is_some_and(|extension| extension.differences);
-            let relays_compressed = offer.relay.is_some() && offer.compressed;
-            self.has_new_field
-                .store(offer.inode.is_some() || has_differences || relays_compressed, Ordering::Relaxed);
-            self.has_inode.store(offer.inode.is_some(), Ordering::Relaxed);
-            offer.extension = match self.is_older.load(Ordering::Relaxed) {
-                true => None,
-                false => Some(offer.extension.unwrap_or_default()),
-            };
-            if let Some(extension) = &mut offer.extension
-                && self.other_content.load(Ordering::Relaxed) > 0
-            {
-                extension.sample = None;
-            }
+            let has_differences = self.adapt_to_peer(&mut offer);
             opening.extend(protocol::offer(&offer));
             let sent = send.write_all(&opening).await;
             let (accepted, is_corrected) = match read_acceptance(&mut recv, self.addr, &self.activity).await {
@@ -85,16 +67,7 @@ impl SendSession {
             self.activity.advance();
             let _in_flight = connection.queue(StreamKind::Transfer).start();
             let have = accepted.have.bytes;
-            let is_expected = match accepted.exists {
-                true => {
-                    Some(have) == self.size
-                        && offer.extension.is_some_and(|extension| extension.sample.is_some())
-                }
-                false => have <= self.size.unwrap_or(0) && (have == 0 || offer.resume.is_some()),
-            };
-            if !is_expected || accepted.lists_older || (accepted.older_len.is_some() && !has_differences) {
-                return Err(TransferError::Protocol("the receiver has content that was not offered"));
-            }
+            self.check_acceptance(&offer, &accepted, has_differences)?;
             // Hashing this content can take longer than the idle timeout.
             let hashing = self.activity.pause_reading();
             let exists = accepted.exists;
@@ -111,11 +84,7 @@ impl SendSession {
                 if exists {
                     // The next offer can have the same id, so the receiver must end this transfer first. Its
                     // partial file stays valid.
-                    while let Ok(header) = recv.header().await
-                        && header.tag == Tag::Progress
-                    {
-                        recv.body(header).await?;
-                    }
+                    skip_progress(&mut recv).await?;
                 } else {
                     content.renew().await;
                 }
@@ -155,6 +124,49 @@ impl SendSession {
             }
         };
         Ok(acknowledged.map(|ack| (ack, send)))
+    }
+
+    /// Removes from an offer what the peer has refused before. Returns whether differences are still on offer.
+    fn adapt_to_peer(&self, offer: &mut OfferBody) -> bool {
+        if self.is_released.load(Ordering::Relaxed) {
+            offer.inode = None;
+            offer.compressed &= offer.relay.is_none();
+            offer.extension.iter_mut().for_each(|extension| extension.differences = false);
+        }
+        let has_differences = offer.extension.is_some_and(|extension| extension.differences);
+        let relays_compressed = offer.relay.is_some() && offer.compressed;
+        self.has_new_field
+            .store(offer.inode.is_some() || has_differences || relays_compressed, Ordering::Relaxed);
+        self.has_inode.store(offer.inode.is_some(), Ordering::Relaxed);
+        offer.extension = match self.is_older.load(Ordering::Relaxed) {
+            true => None,
+            false => Some(offer.extension.unwrap_or_default()),
+        };
+        if let Some(extension) = &mut offer.extension
+            && self.other_content.load(Ordering::Relaxed) > 0
+        {
+            extension.sample = None;
+        }
+        has_differences
+    }
+
+    fn check_acceptance(
+        &self,
+        offer: &OfferBody,
+        accepted: &Acceptance,
+        has_differences: bool,
+    ) -> Result<(), TransferError> {
+        let have = accepted.have.bytes;
+        let is_expected = match accepted.exists {
+            true => {
+                Some(have) == self.size && offer.extension.is_some_and(|extension| extension.sample.is_some())
+            }
+            false => have <= self.size.unwrap_or(0) && (have == 0 || offer.resume.is_some()),
+        };
+        if !is_expected || accepted.lists_older || (accepted.older_len.is_some() && !has_differences) {
+            return Err(TransferError::Protocol("the receiver has content that was not offered"));
+        }
+        Ok(())
     }
 
     /// Returns an offer without a description of the content.
@@ -409,4 +421,14 @@ fn repair(offset: u64, content: Bytes, pages: &[u64]) -> Repair {
         Some(patch) => (protocol::patch_start(offset, &patch), patch.literals),
         None => (protocol::repair_start(offset, content.len()), content),
     }
+}
+
+/// Waits for the first message that is no progress, or for the end of the stream.
+async fn skip_progress(recv: &mut MessageReader) -> Result<(), TransferError> {
+    while let Ok(header) = recv.header().await
+        && header.tag == Tag::Progress
+    {
+        recv.body(header).await?;
+    }
+    Ok(())
 }

@@ -236,21 +236,8 @@ impl ShareServer {
         };
         let sent = self.transfer.execute(source, vec![context.remote_addr], plan).await.pop();
         let sent = sent.unwrap_or(Err(TransferError::ShuttingDown));
-        sent.map(|receipt| PullEvent::Sent(Summary::of(&receipt))).map_err(|error| {
-            match (error, &request.content) {
-                (TransferError::Source(error), Requested::Path(path)) => source_status(&error, path),
-                (TransferError::Source(_) | TransferError::SourceChanged(_), _) => {
-                    Status::new(Code::Aborted, "the file changed while it was being sent: fetch it again")
-                }
-                (TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. }, _) => {
-                    refusal_status(&refusal)
-                }
-                (TransferError::StorageFull(message), _) => {
-                    refusal_status(&Refusal::new(FailureCode::StorageFull, message))
-                }
-                (error, _) => Status::new(Code::Aborted, error.to_string()),
-            }
-        })
+        sent.map(|receipt| PullEvent::Sent(Summary::of(&receipt)))
+            .map_err(|error| transfer_status(error, &request.content))
     }
 
     /// Waits until this node can open streams on the connection of the caller. That can take a moment longer than
@@ -405,6 +392,23 @@ fn shared_file(name: String, found: &Attributes) -> SharedFile {
         EntryKind::Special => SharedKind::Special,
     };
     SharedFile { name, kind, size: found.len, modified: found.modified.seconds }
+}
+
+/// Converts the error of a transfer for the caller that has `requested` it.
+fn transfer_status(error: TransferError, requested: &Requested) -> Status {
+    match (error, requested) {
+        (TransferError::Source(error), Requested::Path(path)) => source_status(&error, path),
+        (TransferError::Source(_) | TransferError::SourceChanged(_), _) => {
+            Status::new(Code::Aborted, "the file changed while it was being sent: fetch it again")
+        }
+        (TransferError::Refused { refusal, .. } | TransferError::PeerFailed { refusal, .. }, _) => {
+            refusal_status(&refusal)
+        }
+        (TransferError::StorageFull(message), _) => {
+            refusal_status(&Refusal::new(FailureCode::StorageFull, message))
+        }
+        (error, _) => Status::new(Code::Aborted, error.to_string()),
+    }
 }
 
 #[cfg(test)]
