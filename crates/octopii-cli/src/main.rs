@@ -54,7 +54,9 @@ fn purge_delay_ms(command: &Command) -> u8 {
         Command::Rsync { .. } => 10,
         // Content can arrive through a tunnel. quinn copies each of its large datagrams, and would fault on each page.
         Command::Remote(_) | Command::Get(_) => 1,
-        Command::Recv(_) if listens_on_tcp || transport == octopii::network::Transport::Tcp => 1,
+        // Without an address, it can have a ticket that leads to TCP.
+        Command::Recv(recv) if recv.bind.is_none() => 1,
+        _ if listens_on_tcp || transport == octopii::network::Transport::Tcp => 1,
         _ => 0,
     }
 }

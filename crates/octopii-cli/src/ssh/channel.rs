@@ -82,15 +82,8 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Channel<R, W> {
 /// Enlarges the buffer of a pipe of the kernel, so that the processes at its ends wait less for each other.
 #[cfg(target_os = "linux")]
 pub(super) fn enlarge(end: impl std::os::fd::AsFd) {
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
-    /// All pipes of a user share 64 MiB, so a command with many hosts gives only this number of them the largest size.
-    const LARGEST_PIPES: usize = 8;
-    static ENLARGED: AtomicUsize = AtomicUsize::new(0);
-
-    let size = if ENLARGED.fetch_add(1, Ordering::Relaxed) < LARGEST_PIPES { 1 << 20 } else { pipe::BUFFER };
     // It can be a socket, or the user can be at the limit for pipes.
-    if let Err(e) = rustix::pipe::fcntl_setpipe_size(end, size) {
+    if let Err(e) = rustix::pipe::fcntl_setpipe_size(end, pipe::BUFFER) {
         tracing::debug!("a pipe keeps its size: {e}");
     }
 }
