@@ -1,14 +1,16 @@
 //! `octopii rsync`: rsync's command line, on Octopii's transfers.
 //!
 //! A run is one transfer of one directory. The sender reads through a view that shows rsync's file list, and the
-//! receiver asks a judge about each entry. Both ends parse the same options, and the command prints their events.
+//! receiver follows the rules in [`destination`]. Both ends parse the same options, and the command prints their events.
 
 mod change;
 mod chmod;
+mod destination;
 mod ends;
+mod error;
 mod filter;
+mod flags;
 mod host;
-mod judge;
 mod keep;
 mod names;
 mod options;
@@ -25,8 +27,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use self::error::{Error, ExitCode};
 pub(crate) use self::host::serve;
-use self::options::{Options, Refusal};
+use self::options::Options;
 use self::output::Printer;
 use self::paths::Paths;
 use crate::context::Context;
@@ -61,13 +64,13 @@ pub(crate) fn words() -> Option<Vec<OsString>> {
 
 /// Returns the exit code.
 pub(crate) async fn run(cx: &mut Context, words: &[OsString]) -> u8 {
-    try_run(cx, words).await.unwrap_or_else(|(code, why)| {
+    try_run(cx, words).await.unwrap_or_else(|Error { code, message: why }| {
         STDERR.line(format_args!("octopii rsync: {}", one_line(why)));
-        code
+        code.0
     })
 }
 
-async fn try_run(cx: &mut Context, words: &[OsString]) -> Result<u8, Refusal> {
+async fn try_run(cx: &mut Context, words: &[OsString]) -> Result<u8, Error> {
     let options = Arc::new(Options::parse(words)?);
     if options.help || options.version {
         write(
@@ -82,6 +85,6 @@ async fn try_run(cx: &mut Context, words: &[OsString]) -> Result<u8, Refusal> {
     let events = Arc::new(move |event| shared.lock().print(event));
     let outcome = run::run(cx, options, paths, events).await;
     let mut printer = printer.lock();
-    outcome.unwrap_or_else(|(code, why)| printer.fail(code, &why));
+    outcome.unwrap_or_else(|Error { code, message: why }| printer.fail(code, &why));
     Ok(printer.finish())
 }

@@ -236,15 +236,10 @@ impl TransferError {
     }
 }
 
-/// Remedies for an entry that a healthy disk refuses: by its permissions, or for its name or type.
-const GIVE_ACCESS: &str = "give the receiver's user access";
-const CHECK_SUPPORT: &str = "check what its file system allows";
-
-/// Returns whether a message of [`failed_at_receiver`] describes a refusal by a healthy disk. The code of the failure
-/// cannot tell that, because released programs expect the code of an I/O error.
-pub(crate) fn is_refused_by_disk(message: &str) -> bool {
-    message.contains(GIVE_ACCESS) || message.contains(CHECK_SUPPORT)
-}
+/// Remedies for an entry that a healthy disk refuses: by its permissions, or for its name or type. Peers match these
+/// words, so they must stay.
+pub(crate) const GIVE_ACCESS: &str = "give the receiver's user access";
+pub(crate) const CHECK_SUPPORT: &str = "check what its file system allows";
 
 /// Describes an error of the receiver's disk for the sender. `doing` is the text that precedes the path in the
 /// receiver's own message. The sender gets no path.

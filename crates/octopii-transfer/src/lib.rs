@@ -36,6 +36,7 @@ mod plan;
 mod protocol;
 mod receipt;
 mod receiver;
+mod released_text;
 mod sender;
 mod service;
 mod shared;
@@ -53,7 +54,20 @@ pub use directory::decode_tree_message;
 #[doc(hidden)]
 pub use directory::hash::hash_file;
 #[doc(hidden)]
-pub use directory::judge;
+pub mod rules {
+    //! Lets `octopii rsync` and releases choose what the receiver of a directory does.
+
+    pub use crate::directory::receiver::failure::EntryFailure;
+    pub use crate::directory::receiver::manifest::{Content, Listed, Order};
+    pub use crate::directory::receiver::metadata::{Metadata, SetMetadata};
+    pub use crate::directory::receiver::place::kind::{RootKind, SharedRoot};
+    pub use crate::directory::receiver::requested::Basis;
+    pub use crate::directory::receiver::rules::{
+        Action, Conventions, Decision, Node, Place, RestoredTimes, RuleSet, Rules, open_snapshot,
+    };
+    pub use crate::protocol::inode::Inode;
+    pub use crate::receiver::write::inode::{AttributeScope, WantedAttributes, WantedInode, Written};
+}
 #[doc(hidden)]
 pub use directory::sender::view_error::ViewError;
 pub use directory::{

@@ -1,8 +1,13 @@
 //! What the receiving end of a run reports. The command turns it into output and an exit code.
 
+use std::ops::{Index, IndexMut};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+
+use super::flags::{Class, Flags};
 
 /// Gets the changes of a run in rsync's order, with the removals last. It runs on blocking threads.
 pub(super) type Report = Arc<dyn Fn(Change) + Send + Sync>;
@@ -27,10 +32,9 @@ pub(crate) enum Change {
 }
 
 /// One line of `-i`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Item {
-    /// The 11 characters of `%i`, such as `>f.st......` or `*deleting  `. In a push, rsync prints `<` for `>`.
-    pub(super) flags: String,
+    pub(super) flags: Flags,
     /// Path below the destination, as `%n` prints it: a directory ends with a slash, and the destination is `./`.
     pub(super) path: Vec<u8>,
     /// What `%L` prints: ` -> TARGET`, ` => FIRST NAME`, or nothing.
@@ -42,8 +46,41 @@ pub(crate) struct Item {
     pub(super) owner: (u32, u32),
 }
 
-/// Numbers of regular files, directories, symbolic links, devices and special files.
-pub(super) type Counts = [u64; 5];
+impl Item {
+    /// Returns an item without metadata.
+    pub(super) fn new(flags: Flags, path: &Path, class: Class) -> Self {
+        let mut path = if path == "" { b".".to_vec() } else { path.as_os_str().as_bytes().to_vec() };
+        if class == Class::Directory {
+            path.push(b'/');
+        }
+        Self { flags, path, link: Vec::new(), size: 0, mode: 0, modified: 0, owner: (0, 0) }
+    }
+}
+
+/// A number of entries for each [`Class`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(super) struct Counts([u64; Class::ALL.len()]);
+
+impl Counts {
+    pub(super) fn total(self) -> u64 {
+        self.0.into_iter().fold(0, u64::saturating_add)
+    }
+}
+
+impl Index<Class> for Counts {
+    type Output = u64;
+
+    fn index(&self, class: Class) -> &u64 {
+        &self.0[class as usize]
+    }
+}
+
+impl IndexMut<Class> for Counts {
+    fn index_mut(&mut self, class: Class) -> &mut u64 {
+        &mut self.0[class as usize]
+    }
+}
 
 /// The numbers of `--stats`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,4 +95,39 @@ pub(crate) struct Totals {
     pub(super) transferred_bytes: u64,
     /// Number of entries that `--max-delete` has kept. If there are any, the exit code is 25.
     pub(super) over_limit: u64,
+}
+
+impl Totals {
+    /// Counts an entry that is done.
+    pub(super) fn add(&mut self, item: &Item) {
+        if let Flags::Listed { class, changes: None, .. } = item.flags {
+            self.created[class] += 1;
+        }
+        if item.flags.is_transfer() {
+            self.transferred += 1;
+            self.transferred_bytes = self.transferred_bytes.saturating_add(item.size);
+        }
+    }
+}
+
+/// The numbers of `--progress`. A host sends them as an array.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(from = "[u64; 4]", into = "[u64; 4]")]
+pub(super) struct Progress {
+    pub(super) done_bytes: u64,
+    pub(super) found_bytes: u64,
+    pub(super) done_entries: u64,
+    pub(super) found_entries: u64,
+}
+
+impl From<[u64; 4]> for Progress {
+    fn from([done_bytes, found_bytes, done_entries, found_entries]: [u64; 4]) -> Self {
+        Self { done_bytes, found_bytes, done_entries, found_entries }
+    }
+}
+
+impl From<Progress> for [u64; 4] {
+    fn from(progress: Progress) -> Self {
+        [progress.done_bytes, progress.found_bytes, progress.done_entries, progress.found_entries]
+    }
 }

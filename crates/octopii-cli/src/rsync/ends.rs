@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use octopii::transfer::rules::{RootKind, RuleSet};
 use octopii::transfer::{
     self, EntryOutcome, FailedEntry, FailureCode, FailureReason, INBOX, ReceivedTree, TransferPlan,
     TreeDestination, TreeOffer, TreePolicy, TreeReport, TreeTerms, display_path,
@@ -20,9 +21,10 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::change::{Change, Report};
-use super::judge::{Destination, PRELUDE};
-use super::options::{Options, Refusal};
+use super::change::{Change, Progress, Report};
+use super::destination::{Destination, FIRST_PASS};
+use super::error::{Error, ExitCode};
+use super::options::Options;
 use super::scope::Scope;
 use super::source::Source;
 
@@ -49,10 +51,9 @@ pub(super) enum Event {
     Change(Change),
     /// The only file has this name at the source, and another one at the destination.
     Renamed(Vec<u8>),
-    /// Bytes that are done and found, and files that are done and found.
-    Progress([u64; 4]),
+    Progress(Progress),
     /// Something has failed, with this exit code.
-    Failed(u8, String),
+    Failed(ExitCode, String),
     /// The last event, with the numbers of content bytes that were sent.
     End(u64),
 }
@@ -72,7 +73,7 @@ pub(super) struct Receiver {
     /// Whether the first offer was for one file. A later one for the directory could follow the link that it has left.
     is_one_file: Arc<OnceLock<bool>>,
     /// What the latest transfer lacks. A host that reports no error does not have the last word.
-    pub(super) defect: Arc<Mutex<Option<Refusal>>>,
+    pub(super) defect: Arc<Mutex<Option<Error>>>,
     /// The name that a single file gets, unless the destination is a directory.
     pub(super) file_name: Option<OsString>,
     pub(super) local_source: LocalSource,
@@ -85,7 +86,7 @@ impl Receiver {
         sources: &[OsString],
         path: &Path,
         events: &Events,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, Error> {
         let last = path.as_os_str().as_bytes().rsplit(|byte| *byte == b'/').next().map(OsStr::from_bytes);
         let is_missing = |e: std::io::Error| e.kind() == std::io::ErrorKind::NotFound;
         let can_be_file = path.metadata().map_or_else(is_missing, |found| !found.is_dir());
@@ -120,8 +121,10 @@ impl Receiver {
 impl TreePolicy for Receiver {
     fn accept(&self, offer: &TreeOffer) -> Result<TreeDestination, transfer::Refusal> {
         let is_one_file = offer.purpose == ONE_FILE || offer.purpose == ONE_DIRECTORY && !self.has_existed;
-        *self.defect.lock() =
-            Some((12, "the host has not completed the transfer: repeat the command".to_owned()));
+        *self.defect.lock() = Some(Error::new(
+            ExitCode::PROTOCOL,
+            "the host has not completed the transfer: repeat the command",
+        ));
         if *self.is_one_file.get_or_init(|| is_one_file) != is_one_file {
             return Err(transfer::Refusal::rejected(
                 "the sources have changed their kind: repeat the command",
@@ -135,16 +138,18 @@ impl TreePolicy for Receiver {
 
     fn terms(&self, _: &TreeOffer) -> TreeTerms {
         let mut terms = TreeTerms::default();
-        terms.judge = Some(Arc::clone(self.chosen()) as _);
+        terms.root = RootKind::Shared(Arc::clone(self.chosen()) as _);
+        terms.rules = RuleSet::Custom(Arc::clone(self.chosen()) as _);
         terms.reports_dry_run = true;
         terms.local_source = self.local_source.get().cloned();
         terms
     }
 
     fn received(&self, tree: ReceivedTree) {
-        if tree.offer.meta != PRELUDE {
+        if tree.offer.meta != FIRST_PASS {
             let failed = tree.report.failed;
-            *self.defect.lock() = (failed > 0).then(|| (23, format!("{failed} entries were not copied")));
+            *self.defect.lock() = (failed > 0)
+                .then(|| Error::new(ExitCode::PARTIAL, format!("{failed} entries were not copied")));
         }
         self.chosen().end(true);
     }
@@ -179,7 +184,7 @@ impl Sender {
         let limit = sender.options.time_limit().unwrap_or(LONGEST_WAIT);
         let Ok(opened) = timeout(limit, executor.blocking(move || own.open())).await else {
             let why = "the sources have not answered within the --timeout".to_owned();
-            executor.blocking(move || (sender.events)(Event::Failed(30, why))).await;
+            executor.blocking(move || (sender.events)(Event::Failed(ExitCode::TIMEOUT, why))).await;
             return 0;
         };
         let Some((source, plan)) = opened else { return 0 };
@@ -187,13 +192,13 @@ impl Sender {
         // A destination that can be a file has no entries yet, but an older snapshot has.
         let has_names =
             sender.file_name.is_none() || !options.link_dest.is_empty() && plan.purpose() == INBOX;
-        let has_prelude = options.hard_links && has_names;
+        let needs_names = options.hard_links && has_names;
         let transfer =
             async |plan: TransferPlan| Ok(node.transfer(source.content(), to).plan(plan).await?.tree);
-        let prelude = async |removes: bool| -> Outcome {
+        let first_pass = async |removes: bool| -> Outcome {
             let mut plan = plan.clone();
             let removes = removes && plan.delete();
-            plan.set_meta(Bytes::from_static(PRELUDE)).set_checksum(false).set_delete(removes);
+            plan.set_meta(Bytes::from_static(FIRST_PASS)).set_checksum(false).set_delete(removes);
             source.show_only_hard_links(!removes);
             let outcome = transfer(plan).await;
             source.show_only_hard_links(false);
@@ -218,13 +223,13 @@ impl Sender {
         let mut removals = None;
         let mut sent_before = 0;
         let sending = async {
-            if options.delete_before || has_prelude {
-                removals = prelude(options.delete_before).await?.filter(|_| options.delete_before);
+            if options.delete_before || needs_names {
+                removals = first_pass(options.delete_before).await?.filter(|_| options.delete_before);
             }
             let outcome = copy().await;
             // rsync removes as it goes, and so needs less space.
             if lacks_space(&outcome) && options.may_remove_first() && !options.delete_before {
-                removals = prelude(true).await?;
+                removals = first_pass(true).await?;
                 if removals.as_ref().is_some_and(|it| it.removed > 0) {
                     sent_before = outcome.ok().flatten().map_or(0, |report| report.sent_bytes);
                     return copy().await;
@@ -235,20 +240,13 @@ impl Sender {
         let outcome = Box::pin(sending).await;
         let concluding = move || match outcome {
             Ok(Some(report)) => {
-                let known: BTreeSet<_> = report.failures.iter().map(|failure| &failure.path).collect();
-                let earlier =
-                    removals.iter().flat_map(|it| &it.failures).filter(|it| !known.contains(&it.path));
-                earlier.chain(&report.failures).for_each(|failure| (sender.events)(explain_entry(failure)));
-                if let unlisted @ 1.. = report.failed.saturating_sub(report.failures.len() as u64) {
-                    let code = if report.failed == report.omitted { 24 } else { 23 };
-                    (sender.events)(Event::Failed(code, format!("{unlisted} more entries were not copied")));
-                }
+                sender.report_failures(&report, removals.as_deref());
                 source.remove_stored();
                 sent_before + report.sent_bytes
             }
             Ok(None) => 0,
             Err(error) => {
-                let (code, message) = explain(&error);
+                let Error { code, message } = explain(&error);
                 (sender.events)(Event::Failed(code, message));
                 0
             }
@@ -256,12 +254,24 @@ impl Sender {
         executor.blocking(concluding).await
     }
 
+    /// Reports each entry that has failed, in the copy or in the pass with the `removals`. Blocks.
+    fn report_failures(&self, report: &TreeReport, removals: Option<&TreeReport>) {
+        let known: BTreeSet<_> = report.failures.iter().map(|failure| &failure.path).collect();
+        let earlier = removals.iter().flat_map(|it| &it.failures).filter(|it| !known.contains(&it.path));
+        earlier.chain(&report.failures).for_each(|failure| (self.events)(explain_entry(failure)));
+        if let unlisted @ 1.. = report.failed.saturating_sub(report.failures.len() as u64) {
+            let code = if report.failed == report.omitted { ExitCode::VANISHED } else { ExitCode::PARTIAL };
+            (self.events)(Event::Failed(code, format!("{unlisted} more entries were not copied")));
+        }
+    }
+
     /// Returns `None` if there is nothing to send. Blocks.
     fn open(&self) -> Option<(Arc<Source>, TransferPlan)> {
         let options = &*self.options;
         let mut plan = TransferPlan::push();
         let source = Source::new(options, &self.sources, changes(&self.events));
-        let source = source.map_err(|(code, why)| (self.events)(Event::Failed(code, why))).ok()?;
+        let source =
+            source.map_err(|Error { code, message: why }| (self.events)(Event::Failed(code, why))).ok()?;
         if let Some((new, old)) = self.file_name.clone().zip(source.single_file()) {
             (self.events)(Event::Renamed(old.as_bytes().to_owned()));
             plan.set_purpose(
@@ -293,7 +303,7 @@ impl Sender {
         &self,
         source: &Arc<Source>,
         mut plan: TransferPlan,
-    ) -> (TransferPlan, Arc<Mutex<Option<[u64; 4]>>>) {
+    ) -> (TransferPlan, Arc<Mutex<Option<Progress>>>) {
         let source = Arc::clone(source);
         let latest = Arc::<Mutex<_>>::default();
         plan.on_entry(Arc::new(move |_, path, outcome| {
@@ -305,7 +315,12 @@ impl Sender {
             let latest = Arc::clone(&latest);
             plan.on_progress(Arc::new(move |now| {
                 let tree = now.tree.unwrap_or_default();
-                *latest.lock() = Some([now.verified, tree.found_bytes, tree.settled, tree.found]);
+                *latest.lock() = Some(Progress {
+                    done_bytes: now.verified,
+                    found_bytes: tree.found_bytes,
+                    done_entries: tree.settled,
+                    found_entries: tree.found,
+                });
             }));
         }
         (plan, latest)
@@ -332,10 +347,12 @@ fn explain_entry(failure: &FailedEntry) -> Event {
     let path = display_path(path);
     let why = &failure.error.message;
     match failure.error.reason {
-        FailureReason::Vanished => Event::Failed(24, format!("file has vanished: \"{path}\"")),
-        FailureReason::StorageFull if is_root => Event::Failed(11, NO_SPACE.to_owned()),
-        FailureReason::StorageFull => Event::Failed(11, format!("{path}: {why}")),
-        _ => Event::Failed(23, format!("{path}: {why}")),
+        FailureReason::Vanished => {
+            Event::Failed(ExitCode::VANISHED, format!("file has vanished: \"{path}\""))
+        }
+        FailureReason::StorageFull if is_root => Event::Failed(ExitCode::FILE_IO, NO_SPACE.to_owned()),
+        FailureReason::StorageFull => Event::Failed(ExitCode::FILE_IO, format!("{path}: {why}")),
+        _ => Event::Failed(ExitCode::PARTIAL, format!("{path}: {why}")),
     }
 }
 
@@ -345,20 +362,26 @@ fn changes(events: &Events) -> Report {
 }
 
 /// Returns rsync's exit code for an error. The message has no address of a node, which the user has never seen.
-fn explain(error: &TransferError) -> Refusal {
+fn explain(error: &TransferError) -> Error {
     match error {
         TransferError::Refused { refusal, .. }
         | TransferError::PeerFailed { refusal, .. }
         | TransferError::Unacceptable(refusal) => match refusal.code {
-            FailureCode::StorageFull | FailureCode::Io => (11, refusal.message.clone()),
-            FailureCode::Rejected | FailureCode::Exists => (3, refusal.message.clone()),
-            FailureCode::Stalled => (30, refusal.message.clone()),
-            _ => (12, refusal.message.clone()),
+            FailureCode::StorageFull | FailureCode::Io => {
+                Error::new(ExitCode::FILE_IO, refusal.message.clone())
+            }
+            FailureCode::Rejected | FailureCode::Exists => {
+                Error::new(ExitCode::SELECTION, refusal.message.clone())
+            }
+            FailureCode::Stalled => Error::new(ExitCode::TIMEOUT, refusal.message.clone()),
+            _ => Error::new(ExitCode::PROTOCOL, refusal.message.clone()),
         },
-        TransferError::StorageFull(_) => (11, error.to_string()),
-        TransferError::Source(_) | TransferError::SourceChanged(_) => (23, error.to_string()),
-        TransferError::Stalled { .. } => (30, error.to_string()),
-        _ => (12, error.to_string()),
+        TransferError::StorageFull(_) => Error::new(ExitCode::FILE_IO, error.to_string()),
+        TransferError::Source(_) | TransferError::SourceChanged(_) => {
+            Error::new(ExitCode::PARTIAL, error.to_string())
+        }
+        TransferError::Stalled { .. } => Error::new(ExitCode::TIMEOUT, error.to_string()),
+        _ => Error::new(ExitCode::PROTOCOL, error.to_string()),
     }
 }
 

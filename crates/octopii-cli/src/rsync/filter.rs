@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
+use super::error::{Error, ExitCode};
 use super::pattern::Pattern;
 
 /// Maximum number of files that the rules of the command, or of one directory, merge.
@@ -18,9 +19,6 @@ const NAMES: &str = "-exclude +include .merge :dir-merge Hhide Sshow Pprotect Rr
 
 /// Returns the content of a file with rules.
 pub(super) type Read<'a> = &'a dyn Fn(&Path) -> io::Result<Vec<u8>>;
-
-/// rsync's exit code, and the message.
-type Failure = (u8, String);
 
 /// The rules that are in effect in one directory. A clone is cheap.
 #[derive(Debug, Clone, Default)]
@@ -92,7 +90,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Adds the rules in a file. `modifiers` are those of the rule that names the file.
-    pub(super) fn add_file(&mut self, name: &Path, modifiers: &[u8]) -> Result<(), Failure> {
+    pub(super) fn add_file(&mut self, name: &Path, modifiers: &[u8]) -> Result<(), Error> {
         let path = self.dir.join(name);
         self.add_content(&path, (self.read)(&path), modifiers)
     }
@@ -102,20 +100,22 @@ impl<'a> Parser<'a> {
         path: &Path,
         content: io::Result<Vec<u8>>,
         modifiers: &[u8],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         self.merged += 1;
         self.has_changed = true;
         if self.merged > MAX_MERGED {
-            return Err((
-                1,
+            return Err(Error::new(
+                ExitCode::USAGE,
                 format!("{path:?} is one of more than {MAX_MERGED} merged files: does it merge itself?"),
             ));
         }
-        let content = content.map_err(|e| (11, format!("cannot read the rules in {path:?}: {e}")))?;
-        self.add_all(&content, modifiers).map_err(|(code, why)| (code, format!("in {path:?}: {why}")))
+        let content = content
+            .map_err(|e| Error::new(ExitCode::FILE_IO, format!("cannot read the rules in {path:?}: {e}")))?;
+        self.add_all(&content, modifiers)
+            .map_err(|Error { code, message: why }| Error::new(code, format!("in {path:?}: {why}")))
     }
 
-    fn add_all(&mut self, content: &[u8], modifiers: &[u8]) -> Result<(), Failure> {
+    fn add_all(&mut self, content: &[u8], modifiers: &[u8]) -> Result<(), Error> {
         if !has_any(modifiers, b"wC") {
             return lines(content, self.filter.from0).try_for_each(|line| self.add(line, modifiers));
         }
@@ -130,13 +130,17 @@ impl<'a> Parser<'a> {
     }
 
     /// Adds one rule, which has the `inherited` modifiers beside its own.
-    pub(super) fn add(&mut self, line: &[u8], inherited: &[u8]) -> Result<(), Failure> {
-        let wrong =
-            |code, why: &str| Err((code, format!("the filter rule {:?} {why}", OsStr::from_bytes(line))));
+    pub(super) fn add(&mut self, line: &[u8], inherited: &[u8]) -> Result<(), Error> {
+        let wrong = |code, why: &str| {
+            Err(Error::new(code, format!("the filter rule {:?} {why}", OsStr::from_bytes(line))))
+        };
         let (kind, own, text) = match line {
             [] => return Ok(()),
             _ if line.len() > MAX_RULE => {
-                return Err((1, format!("a filter rule has more than {MAX_RULE} bytes")));
+                return Err(Error::new(
+                    ExitCode::USAGE,
+                    format!("a filter rule has more than {MAX_RULE} bytes"),
+                ));
             }
             b"!" if has_any(inherited, b"oC") => (b'!', &[][..], None),
             [kind @ (b'+' | b'-'), b' ', text @ ..] if inherited.contains(&b'o') => {
@@ -156,7 +160,7 @@ impl<'a> Parser<'a> {
                 self.is_cleared = true;
                 return Ok(());
             }
-            _ => return wrong(1, "is unknown: see FILTER RULES in `man rsync`"),
+            _ => return wrong(ExitCode::USAGE, "is unknown: see FILTER RULES in `man rsync`"),
         };
         let is_merge = matches!(kind, b'.' | b':');
         let passed_on = inherited.iter().filter(|letter| b"/psr".contains(letter));
@@ -166,12 +170,15 @@ impl<'a> Parser<'a> {
             || has(b'+') && has_any(own, b"-C")
             || has_any(inherited, b"sr") && (has_any(own, b"sr") || !side.is_empty())
         {
-            return wrong(1, "has an invalid modifier: see FILTER RULES in `man rsync`");
+            return wrong(ExitCode::USAGE, "has an invalid modifier: see FILTER RULES in `man rsync`");
         } else if has(b'x') || has(b'C') && !is_merge {
-            return wrong(4, "of --filter has the modifier x or C, which Octopii does not support");
+            return wrong(
+                ExitCode::UNSUPPORTED,
+                "of --filter has the modifier x or C, which Octopii does not support",
+            );
         }
         let Some(text) = text.filter(|text| !text.is_empty()).or(has(b'C').then_some(b".cvsignore")) else {
-            return wrong(1, "lacks its pattern");
+            return wrong(ExitCode::USAGE, "lacks its pattern");
         };
         if !is_merge {
             self.rules.push(Rule::Match(Arc::new(self.compile(text, b"-HP".contains(&kind), &modifiers))));
@@ -214,13 +221,16 @@ impl<'a> Parser<'a> {
         rules: &[Rule],
         is_due: &dyn Fn(&Path) -> bool,
         seen: &mut Vec<PathBuf>,
-    ) -> Result<Vec<Rule>, Failure> {
+    ) -> Result<Vec<Rule>, Error> {
         let mut merged = Vec::new();
         for rule in rules {
             match rule {
                 Rule::PerDirectory(merge, _) if seen.contains(&merge.0) => {}
                 Rule::PerDirectory(..) if seen.len() == MAX_MERGED => {
-                    return Err((1, format!("{:?} has more than {MAX_MERGED} `dir-merge` rules", self.dir)));
+                    return Err(Error::new(
+                        ExitCode::USAGE,
+                        format!("{:?} has more than {MAX_MERGED} `dir-merge` rules", self.dir),
+                    ));
                 }
                 Rule::PerDirectory(merge, inherited) if is_due(&merge.0) => {
                     let (name, modifiers) = &**merge;
@@ -264,12 +274,12 @@ impl Filter {
     }
 
     /// Adds the rules of the directory at `path` in the transfer. These must be the rules of its parent.
-    pub(super) fn enter(&self, path: &Path, read: Read<'_>) -> Result<Self, Failure> {
+    pub(super) fn enter(&self, path: &Path, read: Read<'_>) -> Result<Self, Error> {
         self.merge(&normalize(&self.root.join(path)), &|_| true, read)
     }
 
     /// Adds the rules that a name such as `/.rsync-filter` finds above the first directory, which is at `path`.
-    pub(super) fn scan_above(&self, path: &Path, read: Read<'_>) -> Result<Self, Failure> {
+    pub(super) fn scan_above(&self, path: &Path, read: Read<'_>) -> Result<Self, Error> {
         let first = normalize(&self.root.join(path));
         let above: Vec<_> = first.ancestors().skip(1).collect();
         above.into_iter().rev().try_fold(self.clone(), |filter, dir| {
@@ -293,7 +303,7 @@ impl Filter {
         decide(&self.rules, &is_match) == Some(true)
     }
 
-    fn merge(&self, dir: &Path, is_due: &dyn Fn(&Path) -> bool, read: Read<'_>) -> Result<Self, Failure> {
+    fn merge(&self, dir: &Path, is_due: &dyn Fn(&Path) -> bool, read: Read<'_>) -> Result<Self, Error> {
         if !self.has_merges() {
             return Ok(self.clone());
         }

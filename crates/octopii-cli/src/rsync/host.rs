@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use super::change::Change;
 use super::ends::{Event, Events, Receiver, Sender};
-use super::options::{Options, Refusal};
+use super::error::{Error, ExitCode};
+use super::options::Options;
 use crate::ssh::LOGIN_HOME;
 
 /// Returns the next events for a growing number, and the same ones again for the same number.
@@ -44,7 +45,7 @@ pub(super) struct Job {
 }
 
 /// The answer to a job, with the [`Receiver::file_name`] of the host.
-pub(super) type Answer = Result<Option<OsString>, Refusal>;
+pub(super) type Answer = Result<Option<OsString>, Error>;
 
 /// The events that wait, and the latest answer with its number.
 type Queue = Mutex<(mpsc::Receiver<Event>, Option<u64>, Vec<Event>)>;
@@ -85,8 +86,13 @@ pub(crate) fn serve(
     (builder.router(router), serde_json::json!(answer).to_string())
 }
 
-fn open(job: &[u8], events: &Events) -> Result<(Sender, Option<Receiver>), Refusal> {
-    let unknown = |e| (4, format!("the job is unknown here ({e}): run the same Octopii on both sides"));
+fn open(job: &[u8], events: &Events) -> Result<(Sender, Option<Receiver>), Error> {
+    let unknown = |e| {
+        Error::new(
+            ExitCode::UNSUPPORTED,
+            format!("the job is unknown here ({e}): run the same Octopii on both sides"),
+        )
+    };
     let Job { words, lists, mut sources, destination, is_pull, file_name } =
         Bincode::decode(job).map_err(unknown)?;
     let paths = sources.iter().chain([&destination]).cloned().collect();
@@ -98,7 +104,10 @@ fn open(job: &[u8], events: &Events) -> Result<(Sender, Option<Receiver>), Refus
         sources = sources.iter().map(|path| expand(path)).collect::<Result<Vec<_>, _>>()?.concat();
     } else {
         let [path] = &expand(&destination)?[..] else {
-            return Err((3, format!("{} matches several destinations: name one", destination.display())));
+            return Err(Error::new(
+                ExitCode::SELECTION,
+                format!("{} matches several destinations: name one", destination.display()),
+            ));
         };
         receiver = Some(Receiver::new(&options, &sources, path.as_ref(), events)?);
     }
@@ -137,7 +146,7 @@ fn take(queue: &Queue, number: u64) -> Vec<Event> {
 }
 
 /// Lets the shell expand wildcards and a leading `~`, as it does for rsync. All other characters are quoted.
-fn expand(typed: &OsStr) -> Result<Vec<OsString>, Refusal> {
+fn expand(typed: &OsStr) -> Result<Vec<OsString>, Error> {
     let is_wild = |byte: &u8| b"*?[]".contains(byte);
     if !typed.as_bytes().starts_with(b"~") && !typed.as_bytes().iter().any(is_wild) {
         return Ok(vec![typed.to_owned()]);
@@ -163,7 +172,8 @@ fn expand(typed: &OsStr) -> Result<Vec<OsString>, Refusal> {
         .arg("-c")
         .arg(OsString::from_vec(line))
         .envs(std::env::var_os(LOGIN_HOME).map(|home| ("HOME", home)));
-    let failed = |why: String| (3, format!("cannot expand {}: {why}", typed.display()));
+    let failed =
+        |why: String| Error::new(ExitCode::SELECTION, format!("cannot expand {}: {why}", typed.display()));
     let output = shell.stdin(Stdio::null()).output().map_err(|e| failed(e.to_string()))?;
     let paths = output.stdout.strip_suffix(b"\0").filter(|_| output.status.success());
     let paths = paths.ok_or_else(|| failed(String::from_utf8_lossy(&output.stderr).into()))?;

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::error::{Error, ExitCode};
+
 /// Maximum size of all lists and rule files of a run, in bytes.
 pub(super) const MAX_LISTS: usize = 128 << 20;
 
@@ -125,9 +127,6 @@ const ALWAYS_ON: &str = "dry-run n list-only remove-source-files help version V"
 /// The names in `--info`.
 const INFO: &str = "backup copy del flist misc mount name nonreg progress remove skip stats symsafe";
 
-/// Why the words are refused: rsync's exit code, and the message.
-pub(super) type Refusal = (u8, String);
-
 fn has(names: &str, name: &str) -> bool {
     names.split(' ').any(|known| known == name)
 }
@@ -156,7 +155,7 @@ pub(super) fn listing() -> String {
 }
 
 impl Options {
-    pub(super) fn parse(words: &[OsString]) -> Result<Self, Refusal> {
+    pub(super) fn parse(words: &[OsString]) -> Result<Self, Error> {
         let mut options = Self { implied_dirs: true, compress: true, ..Self::default() };
         let mut rest = words.iter();
         let mut given = Vec::new();
@@ -184,18 +183,28 @@ impl Options {
             for name in names.into_iter().map(String::from_utf8_lossy) {
                 let typed = format!("{}{name}", if is_long { "--" } else { "-" });
                 if takes_value(&name) && value.is_none() {
-                    let next = rest.next().ok_or_else(|| (1, format!("{typed} needs a value")))?;
+                    let next = rest
+                        .next()
+                        .ok_or_else(|| Error::new(ExitCode::USAGE, format!("{typed} needs a value")))?;
                     options.words.push(next.clone());
                     value = Some(next.as_bytes());
                 }
                 if takes_value(&name) {
                     let value = OsStr::from_bytes(value.unwrap_or_default());
-                    let wrong = || (1, format!("{typed} cannot have the value {value:?}: see `man rsync`"));
+                    let wrong = || {
+                        Error::new(
+                            ExitCode::USAGE,
+                            format!("{typed} cannot have the value {value:?}: see `man rsync`"),
+                        )
+                    };
                     options.set_value(&name, value).ok_or_else(wrong)?;
                 } else if is_long && name.len() == 1 || options.set(&name).is_none() {
-                    return Err((4, format!("Octopii has no option {typed}: see --help, or use rsync")));
+                    return Err(Error::new(
+                        ExitCode::UNSUPPORTED,
+                        format!("Octopii has no option {typed}: see --help, or use rsync"),
+                    ));
                 } else if is_long && value.is_some() {
-                    return Err((1, format!("{typed} takes no value")));
+                    return Err(Error::new(ExitCode::USAGE, format!("{typed} takes no value")));
                 }
                 given.push(name);
             }
@@ -335,7 +344,7 @@ impl Options {
     }
 
     /// Sets what the options imply, and refuses those that contradict each other.
-    fn imply(&mut self, is_given: impl Fn(&str) -> bool) -> Result<(), Refusal> {
+    fn imply(&mut self, is_given: impl Fn(&str) -> bool) -> Result<(), Error> {
         self.list_only |= self.paths.len() == 1;
         if self.files_from.is_some() {
             self.recursive &= is_given("recursive r");
@@ -376,7 +385,7 @@ impl Options {
             }
             () => return Ok(()),
         };
-        Err((1, conflict.to_owned()))
+        Err(Error::new(ExitCode::USAGE, conflict))
     }
 }
 

@@ -9,9 +9,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use self::format::{Format, escape, now};
-use super::change::{Change, Counts, Item, Totals};
+use super::change::{Change, Counts, Item, Progress, Totals};
 use super::ends::Event;
-use super::options::{Options, Refusal};
+use super::error::{Error, ExitCode};
+use super::flags::{Class, Flags};
+use super::options::Options;
 use super::paths::Paths;
 use crate::exit::one_line;
 use crate::output::log::{LAST_WAIT, STDERR};
@@ -20,7 +22,6 @@ use crate::output::{write, write_error};
 pub(super) struct Printer {
     options: Arc<Options>,
     format: Format,
-    is_push: bool,
     destination: Vec<u8>,
     log: Option<File>,
     /// See [`Event::Renamed`].
@@ -28,29 +29,30 @@ pub(super) struct Printer {
     totals: Totals,
     started: Instant,
     /// The latest progress, the number of transferred files, and whether its line is unfinished.
-    progress: [u64; 4],
+    progress: Progress,
     transferred: u64,
     shows_progress: bool,
-    code: Option<u8>,
+    code: Option<ExitCode>,
 }
 
 impl Printer {
-    pub(super) fn new(options: &Arc<Options>, paths: &Paths) -> Result<Self, Refusal> {
+    pub(super) fn new(options: &Arc<Options>, paths: &Paths) -> Result<Self, Error> {
         let open = |path: &std::ffi::OsString| {
             let log = File::options().append(true).create(true).open(path);
-            log.map_err(|e| (11, format!("cannot open the log {}: {e}", path.display())))
+            log.map_err(|e| {
+                Error::new(ExitCode::FILE_IO, format!("cannot open the log {}: {e}", path.display()))
+            })
         };
         let destination = paths.destination.as_bytes();
         let mut printer = Self {
             options: Arc::clone(options),
-            format: Format::new(options, if paths.is_pull { "recv" } else { "send" })?,
-            is_push: paths.host.is_some() && !paths.is_pull,
+            format: Format::new(options, paths)?,
             destination: escape(destination.strip_suffix(b"/").unwrap_or(destination), options),
             log: options.log_file.as_ref().map(open).transpose()?,
             source_name: None,
             totals: Totals::default(),
             started: Instant::now(),
-            progress: [0; 4],
+            progress: Progress::default(),
             transferred: 0,
             shows_progress: false,
             code: None,
@@ -90,7 +92,7 @@ impl Printer {
                 self.log(&line);
                 self.line(&line);
             }
-            Event::Change(Change::Error(why)) => self.fail(23, &why),
+            Event::Change(Change::Error(why)) => self.fail(ExitCode::PARTIAL, &why),
             Event::Change(Change::Totals(totals)) => self.totals = totals,
             Event::Renamed(name) => {
                 self.source_name = Some(name);
@@ -105,13 +107,14 @@ impl Printer {
         }
     }
 
-    /// Prints an error. An error of the whole run outweighs those of entries, and 23 outweighs 24 and 25.
-    pub(super) fn fail(&mut self, code: u8, why: &str) {
-        let rank = |code: &u8| if matches!(code, 23..=25) { *code } else { 0 };
+    /// Prints an error.
+    pub(super) fn fail(&mut self, code: ExitCode, why: &str) {
         // The code can come from the host.
-        self.code = self.code.into_iter().chain([if code == 0 { 12 } else { code }]).min_by_key(rank);
-        // Tools recognize this line by its beginning.
-        self.warn(&format!("{}{}", if code == 24 { "" } else { "octopii rsync: " }, one_line(why)));
+        let code = if code == ExitCode::SUCCESS { ExitCode::PROTOCOL } else { code };
+        self.code = self.code.into_iter().chain([code]).min_by_key(ExitCode::rank);
+        // Tools recognize the line of a vanished file by its beginning.
+        let prefix = if code == ExitCode::VANISHED { "" } else { "octopii rsync: " };
+        self.warn(&format!("{prefix}{}", one_line(why)));
     }
 
     fn warn(&mut self, line: &str) {
@@ -130,21 +133,17 @@ impl Printer {
 
     /// Returns the exit code.
     pub(super) fn finish(&mut self) -> u8 {
-        write_error().inspect(|failure| self.fail(13, &failure.to_string()));
-        self.code.unwrap_or(0)
+        write_error().inspect(|failure| self.fail(ExitCode::DIAGNOSTICS, &failure.to_string()));
+        self.code.unwrap_or(ExitCode::SUCCESS).0
     }
 
     fn item(&mut self, mut item: Item) {
-        let is_removal = item.flags.starts_with('*');
+        let is_removal = item.flags == Flags::Removed;
         if let Some(name) = self.source_name.as_ref().filter(|_| !is_removal) {
             let slash: &[u8] = if item.path.ends_with(b"/") { b"/" } else { b"" };
             item.path = [if name.is_empty() { b"." } else { &name[..] }, slash].concat();
         }
-        let is_transfer = item.flags.starts_with('>');
-        if is_transfer && self.is_push {
-            item.flags.replace_range(..1, "<");
-        }
-        self.transferred += u64::from(is_transfer);
+        self.transferred += u64::from(item.flags.is_transfer());
         if let Some(line) = self.log.as_ref().and_then(|_| self.format.logged(&item)) {
             self.log(&line);
         }
@@ -154,7 +153,8 @@ impl Printer {
     }
 
     fn show_progress(&mut self, is_last: bool) {
-        let [done, all, settled, found] = self.progress;
+        let Progress { done_bytes: done, found_bytes: all, done_entries: settled, found_entries: found } =
+            self.progress;
         let done = if is_last && self.code.is_none() { all } else { done };
         let elapsed = self.started.elapsed();
         let rate = done as f64 / elapsed.as_secs_f64();
@@ -196,15 +196,21 @@ impl Printer {
         let Totals { listed, created, deleted, transferred, listed_bytes, transferred_bytes, over_limit } =
             self.totals;
         if over_limit > 0 {
-            self.fail(25, &format!("deletions stopped due to --max-delete limit ({over_limit} skipped)"));
+            self.fail(
+                ExitCode::DELETE_LIMIT,
+                &format!("deletions stopped due to --max-delete limit ({over_limit} skipped)"),
+            );
         }
-        let (sent, received) = if self.format.operation == "recv" { (0, content) } else { (content, 0) };
+        let (sent, received) = if self.format.is_pull { (0, content) } else { (content, 0) };
         let number = |n| self.format.number(n);
         let mut text = String::new();
         let counts = |counts: Counts| {
-            let kinds = ["reg", "dir", "link", "dev", "special"].iter().zip(counts).filter(|(_, n)| *n > 0);
+            let kinds = ["reg", "dir", "link", "dev", "special"]
+                .iter()
+                .zip(Class::ALL.map(|class| counts[class]))
+                .filter(|(_, n)| *n > 0);
             let kinds: Vec<_> = kinds.map(|(kind, n)| format!("{kind}: {}", self.format.count(n))).collect();
-            let all = self.format.count(counts.into_iter().fold(0, u64::saturating_add));
+            let all = self.format.count(counts.total());
             if kinds.is_empty() { all } else { format!("{all} ({})", kinds.join(", ")) }
         };
         if self.options.level("stats") > 1 {
@@ -262,7 +268,7 @@ impl Printer {
         let start = format!("{} [{}] ", now(), std::process::id());
         if let Err(e) = log.write_all(&[start.as_bytes(), line, b"\n"].concat()) {
             self.log = None;
-            self.fail(13, &format!("cannot write to the log: {e}"));
+            self.fail(ExitCode::DIAGNOSTICS, &format!("cannot write to the log: {e}"));
         }
     }
 }

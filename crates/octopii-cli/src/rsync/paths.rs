@@ -3,7 +3,8 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
-use super::options::{Options, Refusal};
+use super::error::{Error, ExitCode};
+use super::options::Options;
 use crate::ssh::{HostPath, Launch};
 
 /// The paths of a run, without their host.
@@ -15,8 +16,8 @@ pub(super) struct Paths {
 }
 
 impl Paths {
-    pub(super) fn new(options: &Options) -> Result<Self, Refusal> {
-        let usage = |message: &str| Err((1, message.to_owned()));
+    pub(super) fn new(options: &Options) -> Result<Self, Error> {
+        let usage = |message: &str| Err(Error::new(ExitCode::USAGE, message));
         let (typed, destination) = match &options.paths[..] {
             [] => return usage("name a source and a destination, or type --help"),
             all if all.iter().any(|path| path.is_empty()) => {
@@ -26,9 +27,9 @@ impl Paths {
             [sources @ .., last] => (sources, last.as_os_str()),
         };
         if options.files_from.as_deref().is_some_and(|list| colon(list).is_some()) {
-            return Err((
-                4,
-                "Octopii reads no --files-from on a host: pipe the list into --files-from=-".to_owned(),
+            return Err(Error::new(
+                ExitCode::UNSUPPORTED,
+                "Octopii reads no --files-from on a host: pipe the list into --files-from=-",
             ));
         }
         let (from, first) = split(&typed[0], None)?;
@@ -62,19 +63,21 @@ fn colon(typed: &OsStr) -> Option<usize> {
 }
 
 /// Splits a path into its host and the rest. `:PATH` is on the host of the `first` source.
-fn split(typed: &OsStr, first: Option<&HostPath>) -> Result<(Option<HostPath>, OsString), Refusal> {
+fn split(typed: &OsStr, first: Option<&HostPath>) -> Result<(Option<HostPath>, OsString), Error> {
     let Some(at) = colon(typed) else { return Ok((None, typed.to_owned())) };
     let (login, path) = typed.as_bytes().split_at(at + 1);
     let shown = typed.display();
     if path.starts_with(b":") || login.eq_ignore_ascii_case(b"rsync:") && path.starts_with(b"//") {
-        return Err((
-            4,
+        return Err(Error::new(
+            ExitCode::UNSUPPORTED,
             format!("{shown} is on an rsync daemon, which Octopii does not support: write host:path"),
         ));
     }
-    let host = HostPath::parse(OsStr::from_bytes(login)).map_err(|why| (1, why))?;
+    let host = HostPath::parse(OsStr::from_bytes(login)).map_err(|why| Error::new(ExitCode::USAGE, why))?;
     let host = host.or(first.filter(|_| at == 0).cloned());
-    let host = host.ok_or_else(|| (1, format!("{shown} names no host: write ./{shown} for a local path")))?;
+    let host = host.ok_or_else(|| {
+        Error::new(ExitCode::USAGE, format!("{shown} names no host: write ./{shown} for a local path"))
+    })?;
     Ok((Some(host), OsStr::from_bytes(if path.is_empty() { b"." } else { path }).to_owned()))
 }
 
@@ -90,7 +93,7 @@ pub(super) fn login_program(options: &Options) -> OsString {
 }
 
 /// Puts Octopii in the place of the last word of `--rsync-path`.
-pub(super) fn launch(options: &Options) -> Result<Launch, Refusal> {
+pub(super) fn launch(options: &Options) -> Result<Launch, Error> {
     let Some(line) = &options.rsync_path else { return Ok(Launch::Script) };
     let line = line.to_str().unwrap_or_default().trim_end();
     let (before, last) = line.split_at(line.rfind([' ', '\t', '\n', ';', '&', '|']).map_or(0, |at| at + 1));
@@ -103,14 +106,16 @@ pub(super) fn launch(options: &Options) -> Result<Launch, Refusal> {
         Some("rsync")
             if before.split_whitespace().skip_while(|it| !it.ends_with("sudo")).any(starts_shell) =>
         {
-            Err((
-                4,
-                "--rsync-path cannot have sudo -i or -s before rsync: use sudo -H, or end it with octopii"
-                    .to_owned(),
+            Err(Error::new(
+                ExitCode::UNSUPPORTED,
+                "--rsync-path cannot have sudo -i or -s before rsync: use sudo -H, or end it with octopii",
             ))
         }
         Some("rsync") => Ok(Launch::Behind(before.to_owned())),
         Some("octopii") => Ok(Launch::Program(line.to_owned())),
-        _ => Err((4, "Octopii supports --rsync-path only if its last word is rsync or octopii".to_owned())),
+        _ => Err(Error::new(
+            ExitCode::UNSUPPORTED,
+            "Octopii supports --rsync-path only if its last word is rsync or octopii",
+        )),
     }
 }

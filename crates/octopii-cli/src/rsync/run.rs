@@ -11,10 +11,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::change::Change;
+use super::destination;
 use super::ends::{Event, Events, Receiver, Sender};
+use super::error::{Error, ExitCode};
 use super::host::{Answer, END, EVENTS, Job, WAIT};
-use super::judge;
-use super::options::{Options, Refusal};
+use super::options::Options;
 use super::paths::{self, Paths};
 use super::scope::Scope;
 use crate::args::Transport;
@@ -39,11 +40,11 @@ pub(super) async fn run(
     options: Arc<Options>,
     paths: Paths,
     events: Events,
-) -> Result<(), Refusal> {
+) -> Result<(), Error> {
     let Paths { sources, mut destination, host, is_pull } = paths;
     // This reads the lists, and finds wrong rules and values before a login.
     Scope::new(&options, &sources, None)?;
-    judge::check(&options)?;
+    destination::check(&options)?;
     if options.list_only {
         let dir = ssh::private_dir().map_err(no_temporary_directory).map_err(refusal)?;
         destination = dir.path().join("list/").into();
@@ -76,7 +77,7 @@ pub(super) async fn run(
         task: Task::Rsync,
         file: None,
         more: Vec::new(),
-        job: job.map_err(|e| (1, e.to_string()))?,
+        job: job.map_err(|e| Error::new(ExitCode::USAGE, e.to_string()))?,
         launch: paths::launch(&options)?,
         program: paths::login_program(&options),
         may_upload: true,
@@ -87,7 +88,7 @@ pub(super) async fn run(
     let host = Host { session: &session, addr: session.addr(), retries, limit: options.time_limit() };
     let outcome = match serde_json::from_str::<Answer>(&session.shared()[0]) {
         Err(e) => Err(Failure::failed(format!("the answer of the host is unknown: {e}"))),
-        Ok(Err((code, why))) => {
+        Ok(Err(Error { code, message: why })) => {
             events(Event::Failed(code, format!("{}: {why}", hosts.paths[0].login())));
             Ok(())
         }
@@ -100,9 +101,11 @@ pub(super) async fn run(
 }
 
 /// Only the variable selects the transport, because the options are those of rsync.
-fn transport() -> Result<Transport, Refusal> {
+fn transport() -> Result<Transport, Error> {
     let Some(word) = std::env::var_os("OCTOPII_TRANSPORT") else { return Ok(Transport::Auto) };
-    let unknown = |_| (1, format!("OCTOPII_TRANSPORT is {word:?}: set it to auto, udp, tcp or ssh"));
+    let unknown = |_| {
+        Error::new(ExitCode::USAGE, format!("OCTOPII_TRANSPORT is {word:?}: set it to auto, udp, tcp or ssh"))
+    };
     Transport::from_str(&word.to_string_lossy(), false).map_err(unknown)
 }
 
@@ -130,14 +133,14 @@ async fn until_stopped<T>(
 }
 
 /// Returns rsync's exit code for a failure of the connection.
-fn refusal(failure: Failure) -> Refusal {
+fn refusal(failure: Failure) -> Error {
     let code = match failure.kind {
-        Kind::Stopped => 20,
-        Kind::Unreachable => 255,
-        Kind::Unknown => 30,
-        _ => 12,
+        Kind::Stopped => ExitCode::INTERRUPTED,
+        Kind::Unreachable => ExitCode::UNREACHABLE,
+        Kind::Unknown => ExitCode::TIMEOUT,
+        _ => ExitCode::PROTOCOL,
     };
-    (code, failure.to_string())
+    Error::new(code, failure.to_string())
 }
 
 fn lost(why: &str) -> Failure {
@@ -189,7 +192,9 @@ impl Host<'_> {
                     Event::End(_) if lacks_events => return Err(lost("its last messages are missing")),
                     Event::End(sent) => {
                         let defect = receiver.filter(|_| !has_failed).and_then(|it| it.defect.lock().take());
-                        defect.into_iter().for_each(|(code, why)| events(Event::Failed(code, why)));
+                        defect
+                            .into_iter()
+                            .for_each(|Error { code, message: why }| events(Event::Failed(code, why)));
                         return Ok(*sent);
                     }
                     Event::Failed(..) | Event::Change(Change::Error(_)) => has_failed = true,
@@ -198,7 +203,11 @@ impl Host<'_> {
                         return Err(lost("it reports on the destination"));
                     }
                     // The lost attempt has left this time.
-                    Event::Change(Change::Item(item)) if was_lost && item.flags == ".d..t......" => continue,
+                    Event::Change(Change::Item(item))
+                        if was_lost && item.flags.is_only_time_of_directory() =>
+                    {
+                        continue;
+                    }
                     Event::Change(Change::Totals(_)) => lacks_events = false,
                     _ => {}
                 }

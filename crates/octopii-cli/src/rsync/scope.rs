@@ -11,8 +11,9 @@ use std::sync::OnceLock;
 use octopii_vfs::{RealVfs, read_file};
 use parking_lot::Mutex;
 
+use super::error::{Error, ExitCode};
 use super::filter::{Filter, Parser, Question, lines, normalize};
-use super::options::{Options, Refusal, Rule};
+use super::options::{Options, Rule};
 use super::pattern::{Pattern, has_wildcards};
 
 /// Maximum size of a rule file in a directory, in bytes.
@@ -62,7 +63,7 @@ pub(super) struct Scope {
 }
 
 /// Parses the rules of the command.
-pub(super) fn filter(options: &Options) -> Result<Filter, Refusal> {
+pub(super) fn filter(options: &Options) -> Result<Filter, Error> {
     let read = |name: &Path| options.read(name.as_os_str());
     let mut parser = Parser::new(options.from0, options.delete_excluded, &read);
     options.rules.iter().try_for_each(|rule| match rule {
@@ -89,14 +90,19 @@ pub(super) fn arguments(
     options: &Options,
     sources: &[OsString],
     each: &mut dyn FnMut(Argument),
-) -> Result<(), Refusal> {
+) -> Result<(), Error> {
     let Some(list) = &options.files_from else {
         return sources.iter().try_for_each(|source| split(source.as_bytes(), options).map(&mut *each));
     };
     let [dir] = sources else {
-        return Err((1, format!("--files-from needs one directory, not {sources:?}")));
+        return Err(Error::new(
+            ExitCode::USAGE,
+            format!("--files-from needs one directory, not {sources:?}"),
+        ));
     };
-    let content = options.read(list).map_err(|e| (1, format!("cannot read the list {list:?}: {e}")))?;
+    let content = options
+        .read(list)
+        .map_err(|e| Error::new(ExitCode::USAGE, format!("cannot read the list {list:?}: {e}")))?;
     lines(&content, options.from0).try_for_each(|line| {
         let argument = split(line, options)?;
         let base = normalize(&argument.base);
@@ -105,7 +111,7 @@ pub(super) fn arguments(
     })
 }
 
-fn split(typed: &[u8], options: &Options) -> Result<Argument, Refusal> {
+fn split(typed: &[u8], options: &Options) -> Result<Argument, Error> {
     let path = |bytes| Path::new(OsStr::from_bytes(bytes));
     let last = typed.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
     let role = if matches!(last, b"" | b"." | b"..") { Role::Content } else { Role::Named };
@@ -116,7 +122,10 @@ fn split(typed: &[u8], options: &Options) -> Result<Argument, Refusal> {
     };
     let (base, name) = typed.split_at(cut);
     if options.files_from.is_none() && path(name).components().any(|part| part == Component::ParentDir) {
-        return Err((1, format!("-R cannot repeat the `..` in {:?}: write `/./` behind it", path(typed))));
+        return Err(Error::new(
+            ExitCode::USAGE,
+            format!("-R cannot repeat the `..` in {:?}: write `/./` behind it", path(typed)),
+        ));
     }
     let implies_root = name.starts_with(b"./");
     let name = normalize(path(name));
@@ -130,7 +139,7 @@ impl Scope {
         options: &Options,
         sources: &[OsString],
         rename: Option<&OsStr>,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, Error> {
         // Only in a pull do the sources that the command has typed differ from these, by their host.
         let expands =
             !options.is_remote && options.files_from.is_none() && sources.first() != options.paths.first();
@@ -157,7 +166,7 @@ impl Scope {
         if home.is_some() && options.relative {
             let why =
                 "with -R, the host would choose the directories of `~`: write `~/./PATH`, or the whole path";
-            return Err((4, why.to_owned()));
+            return Err(Error::new(ExitCode::UNSUPPORTED, why));
         }
         if let Some(name) = rename {
             roles = [(name.to_owned(), 1 << Role::Named as u8)].into();
@@ -224,7 +233,7 @@ impl Scope {
     pub(super) fn enter(&self, root: &Path, dir: &Path) -> io::Result<Filter> {
         let dir = if self.filter.has_merges() { dir } else { Path::new("") };
         let mut entered = self.entered.lock();
-        let failed = |(_, why): Refusal| io::Error::other(why);
+        let failed = |error: Error| io::Error::other(error.message);
         let missing: Vec<_> =
             dir.ancestors().take_while(|dir| !entered.contains_key(dir.as_os_str())).collect();
         if entered.len() + missing.len() > MAX_ENTERED {

@@ -19,7 +19,8 @@ pub(super) use self::removal::is_same_file;
 pub(super) use self::tree::is_unsafe;
 use self::tree::{Found, Tree};
 use super::change::Report;
-use super::options::{Options, Refusal};
+use super::error::{Error, ExitCode};
+use super::options::Options;
 
 /// The attribute of a root for which no source stands. The destination then keeps its metadata.
 pub(super) const NO_SOURCE: &str = "octopii.no-source";
@@ -36,7 +37,7 @@ pub(super) struct Source {
 
 impl Source {
     /// Looks the sources up. `report` hears of those that are missing or skipped, and of later errors.
-    pub(super) fn new(options: &Options, sources: &[OsString], report: Report) -> Result<Arc<Self>, Refusal> {
+    pub(super) fn new(options: &Options, sources: &[OsString], report: Report) -> Result<Arc<Self>, Error> {
         let tree = Tree::new(options, sources, report)?;
         Ok(Arc::new(Self {
             tree,

@@ -12,12 +12,9 @@
 
 pub(crate) mod fanout;
 pub(crate) mod hash;
-#[doc(hidden)]
-pub mod judge;
 pub(crate) mod messages;
 pub(crate) mod overlap;
 pub(crate) mod path;
-pub(crate) mod policy;
 pub(crate) mod protocol;
 pub(crate) mod receiver;
 pub(crate) mod report;
@@ -41,8 +38,9 @@ use crate::receiver::state::ReceiverState;
 pub(crate) use fanout::send_to_all;
 #[cfg(feature = "fuzzing")]
 pub use fuzzing::decode_tree_message;
-pub use policy::{ReceivedTree, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy, TreeTerms};
 pub(crate) use receiver::admission::serve;
+pub use receiver::destination::{TreeDestination, TreeLimits};
+pub use receiver::policy::{ReceivedTree, TreeInbox, TreeOffer, TreePolicy, TreeTerms};
 pub use shared_dir::SharedDir;
 
 /// State that all incoming directories of a service share.
@@ -51,8 +49,8 @@ pub(crate) struct Trees {
     pub(crate) receiver: Arc<ReceiverState>,
     policies: RwLock<BTreeMap<String, Arc<dyn TreePolicy>>>,
     sessions: Arc<Sessions>,
-    /// One permit for all transfers with a judge. Their root has no lock, and a judge follows one manifest at a time.
-    judged: Arc<Semaphore>,
+    /// One permit for all transfers into a shared root. It has no lock, and its rules follow one manifest at a time.
+    shared_root: Arc<Semaphore>,
 }
 
 impl Trees {
@@ -70,7 +68,7 @@ impl Trees {
             receiver: Arc::clone(receiver),
             policies: RwLock::default(),
             sessions,
-            judged: Arc::new(Semaphore::new(1)),
+            shared_root: Arc::new(Semaphore::new(1)),
         }
     }
 

@@ -84,8 +84,8 @@ const MAX_OPTIONS: usize = 2 + MAX_LINK_DESTS * (3 + MAX_LINK_DEST);
 
 /// Flag of the ready message: packs can be compressed.
 const FLAG_DECOMPRESSES: u8 = 1;
-/// Flag of the ready message: the receiver has a judge. Earlier senders refuse it.
-const FLAG_JUDGED: u8 = 2;
+/// Flag of the ready message: the receiver wants the order of rsync. Earlier senders refuse it.
+const FLAG_DIRECTORIES_LAST: u8 = 2;
 
 messages! {
     /// Types of messages.
@@ -161,8 +161,8 @@ impl Open {
 pub(crate) struct Ready {
     /// Whether the sender can compress packs.
     pub(crate) decompresses: bool,
-    /// Whether the receiver has a judge, which needs another manifest.
-    pub(crate) is_judged: bool,
+    /// Whether the receiver wants the manifest in the order of rsync.
+    pub(crate) has_directories_last: bool,
     /// Name of the directory at the receiver.
     pub(crate) name: Vec<u8>,
 }
@@ -170,7 +170,7 @@ pub(crate) struct Ready {
 /// Decision of the receiver about an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Nothing more follows. Used for the start of a directory, and for an entry that a judge leaves out.
+    /// Nothing more follows. Used for the start of a directory, and for an entry that the rules of rsync leave out.
     Noted,
     /// The receiver already has the file or link.
     Unchanged,
@@ -225,10 +225,13 @@ pub(crate) fn opening(open: &Open) -> Bytes {
     [&[VERSION][..], &opening].concat().into()
 }
 
-pub(crate) fn ready(Ready { decompresses, is_judged, name }: &Ready) -> Bytes {
+pub(crate) fn ready(Ready { decompresses, has_directories_last, name }: &Ready) -> Bytes {
     encode(
         Tag::Ready,
-        &[&flags(&[(*decompresses, FLAG_DECOMPRESSES), (*is_judged, FLAG_JUDGED)]), &Name(name)],
+        &[
+            &flags(&[(*decompresses, FLAG_DECOMPRESSES), (*has_directories_last, FLAG_DIRECTORIES_LAST)]),
+            &Name(name),
+        ],
     )
 }
 
@@ -360,12 +363,12 @@ pub(crate) fn decode_open(body: &[u8]) -> Result<Open, Malformed> {
 pub(crate) fn decode_ready(body: &[u8]) -> Result<Ready, Malformed> {
     decode(body, |r| {
         let flags = r.flags(
-            FLAG_DECOMPRESSES | FLAG_JUDGED,
+            FLAG_DECOMPRESSES | FLAG_DIRECTORIES_LAST,
             "reserved flags are set in the answer to the open message",
         )?;
         Ok(Ready {
             decompresses: flags & FLAG_DECOMPRESSES != 0,
-            is_judged: flags & FLAG_JUDGED != 0,
+            has_directories_last: flags & FLAG_DIRECTORIES_LAST != 0,
             name: r.name()?,
         })
     })

@@ -1,24 +1,9 @@
 //! Counts of the outcomes of entries.
 
-use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::error::failed_at_receiver;
 use crate::{Digest, EntryError, EntryOutcome, FailedEntry, FailureReason, TransferId, TreeReport};
-
-/// Converts an error of the receiver's disk for the sender. Omits the path.
-pub(crate) fn failed(doing: &'static str) -> impl FnOnce(io::Error) -> EntryError {
-    move |e| {
-        use io::ErrorKind::{FileTooLarge, IsADirectory, NotADirectory, QuotaExceeded, StorageFull};
-        let reason = match e.kind() {
-            StorageFull | QuotaExceeded | FileTooLarge => FailureReason::StorageFull,
-            NotADirectory | IsADirectory | io::ErrorKind::DirectoryNotEmpty => FailureReason::NameConflict,
-            _ => FailureReason::Io,
-        };
-        EntryError::new(reason, failed_at_receiver(doing, &e))
-    }
-}
 
 /// Numbers of entries by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -2,10 +2,8 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::Arc;
-use std::{fmt, io};
 
-use octopii_vfs::{ExtendedAttributes, Status, Timestamp, VfsInode};
+use octopii_vfs::{ExtendedAttributes, Status, Timestamp};
 
 use super::framing::{Malformed, Reader, fields, put};
 
@@ -30,18 +28,6 @@ pub struct Inode {
     pub owner: Option<(u32, u32)>,
     /// Extended attributes, ACLs included.
     pub attributes: ExtendedAttributes,
-}
-
-/// Gives an inode its metadata, from that of the source. A directory is set before its content too, with `false`.
-#[derive(Clone)]
-pub struct Setter(pub Arc<SetFn>);
-
-type SetFn = dyn Fn(io::Result<Box<dyn VfsInode>>, &Inode, bool) + Send + Sync;
-
-impl fmt::Debug for Setter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Setter")
-    }
 }
 
 impl Inode {

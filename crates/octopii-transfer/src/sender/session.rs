@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep};
 use crate::plan::progress::{Meter, Phase, Progress};
 use crate::protocol::transfer_activity::TransferActivity;
 use crate::protocol::{self, Acknowledgement, TransferStatus};
+use crate::released_text::is_limit_of_names;
 use crate::sender::SendOutcome;
 use crate::sender::content::{Content, Whole};
 use crate::sender::session::retry::{Retry, is_busy, within};
@@ -318,7 +319,7 @@ impl SendSession {
     /// Replaces the messages with which version 0.1.0 refuses a valid name.
     fn explain_bad_name(&self, refusal: Refusal) -> Refusal {
         let is_valid = self.plan.name.as_deref().is_some_and(|name| check_file_name(name).is_ok());
-        if !is_valid || !["NUL", "longer than 240"].iter().any(|reason| refusal.message.contains(reason)) {
+        if !is_valid || !is_limit_of_names(&refusal.message) {
             return refusal;
         }
         let message = "the receiver takes only names of up to 240 bytes in UTF-8: update Octopii there, or send the file inside a directory";

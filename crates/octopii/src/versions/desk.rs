@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_rpc::{Code, Status};
+use octopii_transfer::rules::{RootKind, RuleSet};
 use octopii_transfer::{
     Digest, Existing, FailureCode, FailureReason, RELEASE, ReceivedTree, Refusal, Transfer, TransferError,
     TransferId, TransferPlan, TreeDestination, TreeLimits, TreeOffer, TreePolicy, TreeReport, TreeTerms,
@@ -202,7 +203,8 @@ impl TreePolicy for Policy {
     fn terms(&self, offer: &TreeOffer) -> TreeTerms {
         let mut terms = TreeTerms::default();
         let expected = self.find(offer);
-        terms.is_release = true;
+        terms.root = RootKind::Unrecorded;
+        terms.rules = RuleSet::Release;
         terms.refuses_archive = true;
         terms.link_dest = expected.map(|it| it.permit.link_dest.clone()).unwrap_or_default();
         terms

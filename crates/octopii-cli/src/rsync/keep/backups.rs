@@ -24,11 +24,20 @@ pub(super) struct Backups {
     /// Real path of `--backup-dir`.
     dir: Option<PathBuf>,
     suffix: OsString,
-    /// Whether the run keeps users, groups, ACLs and other extended attributes.
-    kept: [bool; 4],
+    kept: KeptMetadata,
     /// Hashes of the real paths that look like backups and must stay: the copies of source files, and the backups of
     /// this run.
     taken: Mutex<BTreeSet<u64>>,
+}
+
+/// What the options of the run keep.
+#[derive(Debug, Clone, Copy, Default)]
+struct KeptMetadata {
+    user: bool,
+    group: bool,
+    acls: bool,
+    /// Extended attributes other than ACLs.
+    others: bool,
 }
 
 impl Backups {
@@ -36,7 +45,12 @@ impl Backups {
         let resolve = |dir: &OsString| place.resolve(place.dir.clone(), dir.as_ref(), &mut Vec::new());
         let dir = options.backup_dir.as_ref().map(resolve).transpose()?;
         let suffix = options.suffix.clone();
-        let kept = [options.owner, options.group, options.acls, options.xattrs];
+        let kept = KeptMetadata {
+            user: options.owner,
+            group: options.group,
+            acls: options.acls,
+            others: options.xattrs,
+        };
         Ok(Self { place, dir, suffix, kept, taken: Mutex::default() })
     }
 
@@ -130,7 +144,8 @@ impl Backups {
         let original = below.unwrap_or(Path::new(""));
         let inode = top.open_inode(dir)?;
         let like = self.place.status(original)?;
-        let [user, group, acls, others] = self.kept.map(|it| it && below.is_some());
+        let KeptMetadata { user, group, acls, others } =
+            if below.is_some() { self.kept } else { KeptMetadata::default() };
         if let Some((old, new)) = like.owner.zip(inode.status()?.owner).filter(|_| user || group) {
             tolerate(inode.set_owner(if user { old.0 } else { new.0 }, if group { old.1 } else { new.1 }));
         }

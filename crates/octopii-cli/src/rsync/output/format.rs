@@ -6,14 +6,17 @@ use std::sync::Arc;
 use chrono::{DateTime, Local};
 
 use crate::rsync::change::Item;
-use crate::rsync::options::{Options, Refusal};
+use crate::rsync::error::{Error, ExitCode};
+use crate::rsync::flags::{Class, Flags, Update};
+use crate::rsync::options::Options;
+use crate::rsync::paths::Paths;
 
 const TIME: &str = "%Y/%m/%d %H:%M:%S";
 
 pub(super) struct Format {
     options: Arc<Options>,
-    /// What `%o` prints for an entry that stays.
-    pub(super) operation: &'static str,
+    pub(super) is_pull: bool,
+    is_push: bool,
     printed: Option<Vec<u8>>,
     logged: Vec<u8>,
     /// Whether the printed lines have `%i`.
@@ -37,7 +40,7 @@ fn has(format: &[u8], letters: &[u8]) -> bool {
 }
 
 impl Format {
-    pub(super) fn new(options: &Arc<Options>, operation: &'static str) -> Result<Self, Refusal> {
+    pub(super) fn new(options: &Arc<Options>, paths: &Paths) -> Result<Self, Error> {
         let printed = match &options.out_format {
             Some(format) => Some(format.as_bytes()),
             None if options.itemize_changes > 0 => Some(&b"%i %n%L"[..]),
@@ -46,12 +49,16 @@ impl Format {
         let logged =
             options.log_file_format.as_ref().map_or(&b"%i %n%L"[..], |format| format.as_bytes()).to_vec();
         if printed.into_iter().chain([&logged[..]]).any(|format| has(format, b"cC")) {
-            return Err((4, "Octopii has no checksums for --out-format: leave out %c and %C".to_owned()));
+            return Err(Error::new(
+                ExitCode::UNSUPPORTED,
+                "Octopii has no checksums for --out-format: leave out %c and %C",
+            ));
         }
         let is_itemizing = printed.is_some_and(|format| has(format, b"i"));
         Ok(Self {
             options: Arc::clone(options),
-            operation,
+            is_pull: paths.is_pull,
+            is_push: paths.host.is_some() && !paths.is_pull,
             printed: printed.map(Into::into),
             logged,
             is_itemizing,
@@ -60,36 +67,49 @@ impl Format {
 
     /// Returns the line for standard output, if there is one.
     pub(super) fn printed(&self, item: &Item) -> Option<Vec<u8>> {
-        let flags = item.flags.as_bytes();
         let options = &*self.options;
-        if options.list_only {
-            let kind = [(b'd', 'd'), (b'L', 'l'), (b'D', 'c'), (b'S', 'p')]
-                .into_iter()
-                .find(|it| flags.get(1) == Some(&it.0));
-            let size = self.number(item.size);
-            let width = if options.has_plain_numbers { 11 } else { 14 };
-            let kind = kind.map_or('-', |it| it.1);
-            let time = time(item.modified, TIME);
-            let start = format!("{kind}{} {size:>width$} {time} ", permissions(item.mode));
-            let link = if options.lists_targets && kind == 'l' { &item.link[..] } else { &[] };
-            return Some([start.into_bytes(), escape(&[unslashed(item), link].concat(), options)].concat());
-        }
+        let format = self.printed.as_deref();
+        let formatted = || format.map(|format| self.expand(format, item));
         let named = |before: &str, after: &str| {
             escape(&[before.as_bytes(), &item.path, after.as_bytes()].concat(), options)
         };
-        let format = self.printed.as_deref();
-        match flags {
-            [b'*', ..] if !format.is_some_and(|format| has(format, b"io")) => {
-                (options.level("del") > 0 || options.out_format.is_some()).then(|| named("deleting ", ""))
+        let Flags::Listed { update, class, changes } = item.flags else {
+            if format.is_some_and(|format| has(format, b"io")) {
+                return formatted();
             }
-            _ if self.is_itemizing => Some(self.expand(format?, item)),
-            [b'.', b'd', _, _, b't', ..] => Some(self.expand(format?, item)),
-            [b'.', b'd', ..] => None,
-            [b'.', ..] | [b'h', _, b' ', ..] if item.link.is_empty() || flags[0] == b'.' => {
-                (options.level("name") > 1).then(|| named("", " is uptodate"))
-            }
-            _ => Some(self.expand(format?, item)),
+            return (options.level("del") > 0 || options.out_format.is_some())
+                .then(|| named("deleting ", ""));
+        };
+        if options.list_only {
+            return Some(self.listing(item, class));
         }
+        if self.is_itemizing {
+            return formatted();
+        }
+        let up_to_date = || (options.level("name") > 1).then(|| named("", " is uptodate"));
+        match update {
+            Update::Kept if class != Class::Directory => up_to_date(),
+            Update::Kept if !changes.is_some_and(|changes| changes.time) => None,
+            Update::HardLinked if item.flags.is_unchanged() && item.link.is_empty() => up_to_date(),
+            _ => formatted(),
+        }
+    }
+
+    /// Returns the line of `--list-only`.
+    fn listing(&self, item: &Item, class: Class) -> Vec<u8> {
+        let options = &*self.options;
+        let kind = match class {
+            Class::File => '-',
+            Class::Directory => 'd',
+            Class::Link => 'l',
+            Class::Device => 'c',
+            Class::Special => 'p',
+        };
+        let size = self.number(item.size);
+        let width = if options.has_plain_numbers { 11 } else { 14 };
+        let start = format!("{kind}{} {size:>width$} {} ", permissions(item.mode), time(item.modified, TIME));
+        let link = if options.lists_targets && class == Class::Link { &item.link[..] } else { &[] };
+        [start.into_bytes(), escape(&[unslashed(item), link].concat(), options)].concat()
     }
 
     pub(super) fn logged(&self, item: &Item) -> Option<Vec<u8>> {
@@ -109,10 +129,12 @@ impl Format {
                 b'n' => item.path.clone(),
                 b'f' => unslashed(item).into(),
                 b'L' => item.link.clone(),
-                b'i' => item.flags.clone().into(),
-                b'o' => if item.flags.starts_with('*') { "del." } else { self.operation }.into(),
+                b'i' if self.is_push => item.flags.to_string().replace('>', "<").into(),
+                b'i' => item.flags.to_string().into(),
+                b'o' if item.flags == Flags::Removed => b"del.".into(),
+                b'o' => if self.is_pull { b"recv" } else { b"send" }.into(),
                 b'l' => number(item.size).into(),
-                b'b' => number(if item.flags.starts_with(['<', '>']) { item.size } else { 0 }).into(),
+                b'b' => number(if item.flags.is_transfer() { item.size } else { 0 }).into(),
                 b'B' => permissions(item.mode).into(),
                 b'M' => time(item.modified, "%Y/%m/%d-%H:%M:%S").into(),
                 b't' => now().into(),

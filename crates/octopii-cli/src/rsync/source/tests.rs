@@ -50,7 +50,7 @@ impl Home {
     }
 
     /// Returns the scope of a pull.
-    fn scope(&self, words: &str) -> Result<Scope, Refusal> {
+    fn scope(&self, words: &str) -> Result<Scope, Error> {
         let (mut options, sources) = self.options(words);
         options.paths[0] = "host:".into();
         Scope::new(&options, &sources, None)
@@ -152,7 +152,7 @@ fn unsupported_and_wrong_rules_are_refused() {
     let home = Home::new("s/ sided=H_a");
     fs::write(home.path("self"), format!(". {}", home.path("self").display())).unwrap();
     let codes = ["-x_a", "-C", "a", "-", "!a", "Hr_a", ":!_a", ".s_@sided", "._@self", "._@missing"]
-        .map(|rule| home.scope(&format!("-r -f{rule} @s/")).unwrap_err().0);
+        .map(|rule| home.scope(&format!("-r -f{rule} @s/")).unwrap_err().code.0);
     assert_eq!(codes, [4, 4, 1, 1, 1, 1, 1, 1, 1, 11]);
 }
 

@@ -294,7 +294,7 @@ impl Tree {
             let all = if dir == Path::new("") && !self.has_root() { Vec::new() } else { self.find_all(dir)? };
             let entered = all.into_iter().filter(|found| found.has_content).filter_map(|found| {
                 let filter = found.filter.enter(dir, &read_rules);
-                Some(Found { filter: filter.map_err(|(_, why)| self.errors.gap(why)).ok()?, ..found })
+                Some(Found { filter: filter.map_err(|error| self.errors.gap(error.message)).ok()?, ..found })
             });
             layers = entered.collect::<Arc<[_]>>();
             let mut cache = self.layers.lock();

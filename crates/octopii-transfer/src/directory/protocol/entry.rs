@@ -47,7 +47,7 @@ pub(crate) enum Entry {
     ///
     /// The receiver ignores an optional directory that it does not have.
     Directory { name: Vec<u8>, is_optional: bool },
-    /// Start of a directory, for a receiver with a judge. The first entry is then the root, with an empty name.
+    /// Start of a directory, in the order of rsync. The first entry is then the root, with an empty name.
     Begin { name: Vec<u8>, inode: Inode },
     /// End of the current directory. The last entry of a manifest is the end of the root.
     End {

@@ -8,21 +8,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::OptionFuture;
 use octopii_transport::{Connection, Incoming, Right};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::compare::Checker;
+use super::checker::{Checker, Grant};
+use super::destination::TreeDestination;
 use super::disk::ReceiverDisk;
-use super::incoming_files::Session;
+use super::incoming_files::{Arrival, Registered, Session};
+use super::place::kind::RootKind;
 use super::place::owner::WriteRequest;
+use super::policy::{TreeOffer, TreePolicy};
 use super::session::{Accepted, receive};
 use super::target_dir::Root;
 use crate::directory::Trees;
-use crate::directory::judge::Judge;
 use crate::directory::messages::{finish, read_opening};
-use crate::directory::policy::{TreeDestination, TreeOffer, TreePolicy};
 use crate::directory::protocol::chunk::PACKS_AT_ONCE;
 use crate::directory::protocol::{self, Open};
 use crate::protocol::blocks::compression::Decompressor;
@@ -90,26 +90,8 @@ async fn accept(trees: &Arc<Trees>, connection: &Connection, mut open: Open) -> 
     let purpose = open.purpose.clone();
     let meta = open.meta.clone();
     let offer = TreeOffer { id, delete, dry_run, purpose, name, meta, peer, remote_addr };
-    let asked = Arc::clone(&policy);
-    let question = offer.clone();
-    let rights = connection.rights().clone();
-    let deciding = move || {
-        if let Err(denied) = rights.check(Right::SendFiles)
-            && !asked.admits_limited(&question, &rights)
-        {
-            return Err(Refusal::new(FailureCode::Rejected, denied.to_string()));
-        }
-        let to = asked.accept(&question)?;
-        Ok::<_, Refusal>((to, asked.is_fresh(), asked.is_privileged(&question), asked.terms(&question)))
-    };
-    let (mut to, is_fresh, is_privileged, mut own) = shared.executor.blocking(deciding).await?;
-    open.max_delete = open.max_delete.into_iter().chain(own.max_delete).min();
-    // Only archive transfers have set-id and sticky bits.
-    to.mode_mask &= 0o777;
-    if delete && !to.delete {
-        let message = "nothing is removed here: send it without that, or have the receiver allow it";
-        return Err(Refusal::new(FailureCode::Rejected, message));
-    }
+    let (mut grant, is_fresh) = ask_policy(trees, &policy, &offer, connection).await?;
+    open.max_delete = open.max_delete.into_iter().chain(grant.terms.max_delete).min();
     let claim = WriteRequest {
         transfer: id,
         source: open.source,
@@ -118,65 +100,99 @@ async fn accept(trees: &Arc<Trees>, connection: &Connection, mut open: Open) -> 
         delete,
         dry_run,
         is_fresh,
-        uses_empty: own.uses_empty_directory,
-        is_recorded: !own.is_release,
+        uses_empty: grant.terms.uses_empty_directory,
     };
-    let mut missing = None;
     for dir in std::mem::take(&mut open.link_dest) {
-        let admitted = match own.allows_any_link_dest {
+        let admitted = match grant.terms.allows_any_link_dest {
             true => Some(dir.clone()),
             false => admit_link_dest(trees, &policy, &offer, claim, &dir).await?,
         };
-        missing = missing.or(admitted.is_none().then_some(dir));
-        own.link_dest.extend(admitted);
+        match admitted {
+            Some(real) => grant.terms.link_dest.push(real),
+            None => grant.missing_snapshot = grant.missing_snapshot.or(Some(dir)),
+        }
     }
     // A sender can start again before this node has noticed the lost connection.
     let is_restarted = !dry_run && trees.sessions.supersede(peer.node_id, id);
     let patience = if is_restarted { ENDING } else { LOCKED };
-    let waiting = own.judge.as_ref().map(|_| timeout(patience, Arc::clone(&trees.judged).acquire_owned()));
-    let turn = OptionFuture::from(waiting).await.transpose();
-    let turn = turn
-        .map_err(|_| Refusal::new(FailureCode::Busy, "an earlier attempt has not ended; try again later"))?;
-    let slot = (slot, turn.and_then(Result::ok));
-    let root = open_root(trees, &to, claim, own.judge.clone(), patience).await.map_err(|e| {
+    let mut turn = None;
+    if grant.terms.root.is_shared() {
+        let busy = |_| Refusal::new(FailureCode::Busy, "an earlier attempt has not ended; try again later");
+        turn = timeout(patience, Arc::clone(&trees.shared_root).acquire_owned()).await.map_err(busy)?.ok();
+    }
+    let root = open_root(trees, &grant.to, claim, grant.terms.root.clone(), patience).await.map_err(|e| {
         tracing::debug!(%id, "cannot receive a directory: {e}");
         e.to_peer()
     })?;
-    let policy = (!dry_run || own.reports_dry_run).then_some(policy);
+    let policy = (!dry_run || grant.terms.reports_dry_run).then_some(policy);
     let service = Arc::clone(shared);
     let preparing = move || {
-        let mut checker = Checker::new(service, &root, Arc::new(open), to, own, is_privileged)?;
-        checker.open_snapshots(&root, missing);
+        let checker = Checker::new(&service, &root, Arc::new(open), grant)?;
         Ok::<_, TransferError>(ReceiverDisk::new(offer, policy, root, checker))
     };
     let mut work = shared.executor.blocking(preparing).await.map_err(|e| e.to_peer())?;
     if !shared.executor.is_simulated() {
-        work.threads = super::parallel::THREADS;
+        work.threads = super::apply::parallel::THREADS;
     }
     let (arrived, arrivals) = mpsc::unbounded_channel();
     // In a dry run, the verdicts are the result. No file is requested.
-    let mut session = None;
-    if !dry_run {
-        let state = Session {
-            awaited: Arc::clone(&work.checker.awaited),
-            base: Arc::clone(&work.root.base),
-            staging: Arc::clone(&work.root.staging),
-            syncs_each: Arc::clone(&work.root.syncs_each),
-            arrived,
-            superseded: Notify::new(),
-            packs_places: Arc::new(Semaphore::new(PACKS_AT_ONCE)),
-            packs: Arc::clone(&work.packs),
-        };
-        session = trees.sessions.register(peer.node_id, id, state);
-        if session.is_none() {
-            let message = "a transfer of a directory with this id is in progress";
-            return Err(Refusal::new(FailureCode::DuplicateId, message));
-        }
-        if work.checker.open.compressed && shared.options.decompress {
-            work.decompressor = Decompressor::new();
-        }
+    let session = if dry_run { None } else { Some(register(trees, &work, arrived)?) };
+    if !dry_run && work.checker.open.compressed && shared.options.decompress {
+        work.decompressor = Decompressor::new();
     }
-    Ok(Accepted { work, arrivals, session, slot })
+    Ok(Accepted { work, arrivals, session, slot: (slot, turn) })
+}
+
+/// Returns what the policy grants, and whether it wants a fresh directory.
+async fn ask_policy(
+    trees: &Trees,
+    policy: &Arc<dyn TreePolicy>,
+    offer: &TreeOffer,
+    connection: &Connection,
+) -> Result<(Grant, bool), Refusal> {
+    let asked = Arc::clone(policy);
+    let question = offer.clone();
+    let rights = connection.rights().clone();
+    let deciding = move || {
+        if let Err(denied) = rights.check(Right::SendFiles)
+            && !asked.admits_limited(&question, &rights)
+        {
+            return Err(Refusal::new(FailureCode::Rejected, denied.to_string()));
+        }
+        let mut to = asked.accept(&question)?;
+        // Only archive transfers have set-id and sticky bits.
+        to.mode_mask &= 0o777;
+        let is_fresh = asked.is_fresh();
+        let is_privileged = asked.is_privileged(&question);
+        let terms = asked.terms(&question);
+        if question.delete && !to.delete {
+            let message = "nothing is removed here: send it without that, or have the receiver allow it";
+            return Err(Refusal::new(FailureCode::Rejected, message));
+        }
+        Ok((Grant { to, terms, is_privileged, missing_snapshot: None }, is_fresh))
+    };
+    trees.receiver.executor.blocking(deciding).await
+}
+
+/// Lets the large files and the shared packs of a transfer find it. They arrive as chunks.
+fn register(
+    trees: &Trees,
+    work: &ReceiverDisk,
+    arrived: mpsc::UnboundedSender<Arrival>,
+) -> Result<Registered, Refusal> {
+    let state = Session {
+        awaited: Arc::clone(&work.checker.applier.requests.awaited),
+        base: Arc::clone(&work.root.base),
+        staging: Arc::clone(&work.root.staging),
+        syncs_each: Arc::clone(&work.root.syncs_each),
+        arrived,
+        superseded: Notify::new(),
+        packs_places: Arc::new(Semaphore::new(PACKS_AT_ONCE)),
+        packs: Arc::clone(&work.packs),
+    };
+    let duplicate =
+        || Refusal::new(FailureCode::DuplicateId, "a transfer of a directory with this id is in progress");
+    trees.sessions.register(work.offer.peer.node_id, work.offer.id, state).ok_or_else(duplicate)
 }
 
 /// Returns the real path of the older copy `dir`, if a dry run shows that the sender could update it. A hard link
@@ -203,8 +219,10 @@ async fn admit_link_dest(
         return Ok(None);
     }
     let claim = WriteRequest { dry_run: true, delete: false, ..claim };
-    let older =
-        open_root(trees, &to, claim, None, Duration::ZERO).await.ok().filter(|older| older.path == to.name);
+    let older = open_root(trees, &to, claim, RootKind::Recorded, Duration::ZERO)
+        .await
+        .ok()
+        .filter(|older| older.path == to.name);
     let why = "this sender could not update it; leave --link-dest out, or have the receiver use `--existing replace`";
     older.map(|older| (!older.fresh).then(|| older.staging.absolute(&older.path))).ok_or_else(|| refuse(why))
 }
@@ -214,17 +232,17 @@ async fn open_root(
     trees: &Arc<Trees>,
     to: &TreeDestination,
     claim: WriteRequest,
-    judge: Option<Arc<dyn Judge>>,
+    kind: RootKind,
     patience: Duration,
 ) -> Result<Root, TransferError> {
     let until = trees.receiver.executor.deadline(patience);
     loop {
         let service = Arc::clone(trees);
         let to = to.clone();
-        let judge = judge.clone();
+        let kind = kind.clone();
         let opening = trees.receiver.executor.blocking(move || {
             let _held = service.receiver.sweeper.opening.lock();
-            Root::open(&service.receiver, &to, &claim, judge)
+            Root::open(&service.receiver, &to, &claim, kind)
         });
         match opening.await {
             Err(TransferError::Unacceptable(refusal))

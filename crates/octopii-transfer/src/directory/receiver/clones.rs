@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 use octopii_vfs::{DirHandle, OpenMode, clone_content};
 
-use super::commit::discard;
-use super::compare::{Checker, PageResult};
+use super::apply::commit::discard;
+use super::apply::page::PageResult;
+use super::checker::Checker;
 use super::requested::Basis;
 use super::target_dir::Root;
 use crate::directory::protocol::Verdict;
@@ -25,15 +26,16 @@ impl Clones {
     /// Changes the verdict on each wanted file of a page that can be cloned. Blocks.
     pub(crate) fn suggest(&mut self, root: &Root, checker: &Checker, page: &mut PageResult) {
         let Some(source) = &checker.terms.local_source else { return };
+        let awaited = &checker.applier.requests.awaited;
         for (entry, verdict) in (page.first..).zip(&mut page.verdicts) {
             if *verdict != Verdict::Wanted {
                 continue;
             }
-            let Some(file) = checker.awaited.get(entry).filter(|file| !is_small(file.size)) else { continue };
+            let Some(file) = awaited.get(entry).filter(|file| !is_small(file.size)) else { continue };
             // After an error, the file takes the ordinary way, which reports the cause.
             if self.can_clone(root, source, &file.path).unwrap_or(false) {
                 let basis = Basis::new(Arc::clone(source), root.within(&file.path).to_owned(), true);
-                checker.awaited.set_basis(
+                awaited.set_basis(
                     entry,
                     Some(Basis { fallback: file.basis.map(Box::new), is_source: true, ..basis }),
                 );

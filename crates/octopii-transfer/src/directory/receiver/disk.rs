@@ -8,24 +8,27 @@ use bytes::Bytes;
 use octopii_vfs::{Attributes, OpenMode, Vfs};
 
 use crate::directory::overlap::Overlap;
-use crate::directory::policy::{TreeOffer, TreePolicy};
 use crate::directory::protocol::{
     self, ATTRIBUTE_WINDOW, Entry, Greeting, Header, NewVersion, Packed, Saved, Tag, Unpack,
 };
+use crate::directory::receiver::apply::commit::{self, Staged};
+use crate::directory::receiver::apply::page::{Deferred, PageResult, Settled};
+use crate::directory::receiver::apply::removal::Removal;
+use crate::directory::receiver::apply::requests::Unpacked;
+use crate::directory::receiver::checker::Checker;
 use crate::directory::receiver::clones::Clones;
-use crate::directory::receiver::commit::{self, Settled, Staged};
-use crate::directory::receiver::compare::{Checker, Deferred, PageResult};
+use crate::directory::receiver::failure::{EntryFailure, Outcome};
 use crate::directory::receiver::incoming_files::{Arrival, ReceivedPacks};
+use crate::directory::receiver::metadata::Stated;
 use crate::directory::receiver::moved::{self, Search};
-use crate::directory::receiver::removal::Removal;
+use crate::directory::receiver::policy::{TreeOffer, TreePolicy};
 use crate::directory::receiver::requested::RequestedFile;
 use crate::directory::receiver::target_dir::Root;
 use crate::directory::report::OutcomeLog;
-use crate::error::is_refused_by_disk;
 use crate::protocol::blocks::compression::Decompressor;
 use crate::protocol::framing::{HEADER_LEN, Malformed};
 use crate::receiver::policy::notify;
-use crate::{Digest, EntryError, EntryOutcome, FailureCode, FailureReason, TransferError};
+use crate::{Digest, EntryOutcome, FailureCode, FailureReason, TransferError};
 
 /// State for the disk operations. It is locked on blocking threads, or for a short time only.
 pub(super) struct ReceiverDisk {
@@ -44,7 +47,7 @@ pub(super) struct ReceiverDisk {
     pub(super) staged: Vec<Staged>,
     pub(super) staged_bytes: u64,
     /// Files of the last pack that wait for disk space. No further message is read meanwhile.
-    pub(super) postponed: Vec<Packed>,
+    pub(super) postponed: Vec<Unpacked>,
     /// Hard links, and directories without mode and time, in order of their entries.
     pub(super) closing: VecDeque<Deferred>,
     /// `None` if the sender cannot send digests in place of files.
@@ -88,9 +91,9 @@ impl ReceiverDisk {
         let root = &self.root;
         let missing = self.checker.terms.stands_for.as_ref().map(|dir| dir.join(&root.path));
         let path = missing.unwrap_or_else(|| root.staging.absolute(&root.path));
-        if root.judge.is_some() {
-            self.checker.overlap = Arc::new(Overlap::allowed(vfs, &path, place));
-            return Ok(self.checker.overlap.destination);
+        if root.is_shared() {
+            self.checker.applier.overlap = Arc::new(Overlap::allowed(vfs, &path, place));
+            return Ok(self.checker.applier.overlap.destination);
         }
         let overlap = Overlap::check(vfs, &path, place).inspect_err(|_| {
             // The new directory would be a part of the source.
@@ -98,8 +101,8 @@ impl ReceiverDisk {
                 tracing::debug!("cannot remove the directory of a refused transfer: {e}");
             }
         })?;
-        self.checker.overlap = Arc::new(overlap);
-        Ok(self.checker.overlap.destination)
+        self.checker.applier.overlap = Arc::new(overlap);
+        Ok(self.checker.applier.overlap.destination)
     }
 
     /// Checks a page. Also returns wanted entries that have already failed.
@@ -113,14 +116,14 @@ impl ReceiverDisk {
         if let Some(policy) = &self.policy {
             checked.corrected.iter().for_each(|(_, path)| notify(|| policy.corrected(&self.offer, path)));
         }
-        checked.settled.iter().for_each(|(path, outcome)| self.record(path, outcome));
+        for Settled { path, outcome, .. } in checked.settled.drain(..) {
+            self.record(&path, outcome);
+        }
         let mut failed = Vec::new();
-        for (entry, path, node, archived) in checked.nodes.drain(..) {
-            match commit::stage_node(&self.root, &path, &node) {
-                Ok(at) => {
-                    self.staged.push(Staged { is_link: true, archived, ..Staged::new(entry, at, path, 0) });
-                }
-                Err(why) => failed.push(Settled::failed(entry, path, why)),
+        for node in checked.nodes.drain(..) {
+            match commit::stage_node(&self.root, node) {
+                Ok(staged) => self.staged.push(staged),
+                Err(settled) => failed.push(settled),
             }
         }
         Ok((checked, failed))
@@ -132,48 +135,50 @@ impl ReceiverDisk {
         &mut self,
         NewVersion { entry, size, saved }: NewVersion,
     ) -> Result<Option<Result<Vec<Packed>, Settled>>, Malformed> {
-        let Some(mut listed) = self.checker.awaited.take(entry) else { return Ok(None) };
+        let Some(mut listed) = self.checker.applier.requests.awaited.take(entry) else { return Ok(None) };
         if listed.has_grown || (size <= listed.size && saved.is_none()) {
             return Err(Malformed("a file has changed twice, or a grown one is not longer"));
         }
         let path = listed.path.clone();
         let mut pack = Vec::new();
         if let Some(Saved { mode, modified, inode, is_only_name, content }) = saved {
-            if inode.is_some() != listed.archived.is_some() {
+            if inode.is_some() != listed.metadata.archived.is_some() {
                 return Err(Malformed("only one version of a file belongs to an archive"));
             }
             // The window of the sender does not cover these attributes.
-            let rules = &self.checker.rules;
+            let rules = &self.checker.archive;
             if inode.as_ref().is_some_and(|inode| inode.cost() > 0) && rules.cost() > ATTRIBUTE_WINDOW / 2 {
                 let why = "changed while too many extended attributes were in transfer: send it again";
                 return Ok(Some(Err(Settled::failed(
                     entry,
                     path,
-                    EntryError::new(FailureReason::Changed, why),
+                    EntryFailure::new(FailureReason::Changed, why),
                 ))));
             }
             if is_only_name {
-                self.checker.originals.set_failed(entry);
+                self.checker.applier.originals.set_failed(entry);
             }
-            listed.mode = u32::from(mode) & rules.mode_mask;
-            listed.modified = modified;
-            listed.archived =
-                inode.map(|inode| match listed.archived.as_ref().and_then(|it| it.setter.clone()) {
-                    Some(setter) => rules.judged(inode, setter),
-                    None => rules.admit(inode, &path),
-                });
+            let stated = Stated { mode: mode.into(), modified, inode };
+            listed.metadata = listed.metadata.renewed(rules, &path, stated);
             pack.extend(content.map(|content| Packed { entry, content: Ok(content) }));
         }
-        let requested = self.checker.grow(&self.root, entry, listed, size);
+        let requested = self.checker.applier.requests.grow(&self.root, entry, listed, size);
         Ok(Some(requested.map(|()| pack).map_err(|why| Settled::failed(entry, path, why))))
     }
 
-    pub(super) fn stage(&mut self, mut pack: Vec<Packed>) -> Result<Vec<Settled>, TransferError> {
-        self.postponed = self.checker.postpone(&self.root, &mut pack);
+    pub(super) fn stage(&mut self, pack: Vec<impl Into<Unpacked>>) -> Result<Vec<Settled>, TransferError> {
+        let mut pack = pack.into_iter().map(Into::into).collect();
+        self.postponed = self.checker.applier.requests.postpone(&self.root, &mut pack);
         let before = self.staged.len();
-        let told = self.checker.next();
-        let settled =
-            commit::stage(&self.root, &self.checker.awaited, told, pack, self.threads, &mut self.staged)?;
+        let told = self.checker.manifest.count();
+        let settled = commit::stage(
+            &self.root,
+            &self.checker.applier.requests.awaited,
+            told,
+            pack,
+            self.threads,
+            &mut self.staged,
+        )?;
         self.staged_bytes += self.staged[before..].iter().map(|file| file.bytes).sum::<u64>();
         Ok(settled)
     }
@@ -223,7 +228,7 @@ impl ReceiverDisk {
             }
             let wanted = pack.into_iter().zip(entries);
             let wanted = wanted.filter_map(|(packed, entry)| Some(Packed { entry: entry?, ..packed }));
-            settled = self.stage(wanted.collect())?;
+            settled = self.stage(Vec::from_iter(wanted))?;
         }
         if last {
             // Remove the file first, because the next chunk can arrive after `forget`.
@@ -256,24 +261,26 @@ impl ReceiverDisk {
 
     pub(super) fn arrived(&mut self, Arrival { entry, wanted, digest }: Arrival) -> Option<Settled> {
         let at = self.root.staging.large(&wanted);
-        let RequestedFile { path, size, mode, modified, digest: told, archived, .. } = wanted;
+        let RequestedFile { path, size, metadata, digest: told, .. } = wanted;
         if told.is_some_and(|told| told != digest) {
             // If this fails, the next transfer to the same directory removes the file.
             let _ = self.root.base.remove_file(&at);
-            let why = EntryError::new(FailureReason::Changed, "does not match its announcement");
+            let why = EntryFailure::new(FailureReason::Changed, "does not match its announcement");
             return Some(Settled::failed(entry, path, why));
         }
         if let Some(policy) = &self.policy
             && let Ok(file) = self.root.base.attributes(&at)
         {
-            notify(|| policy.hashed(&self.offer, Attributes { mode, modified, ..file }, digest));
+            notify(|| {
+                policy.hashed(
+                    &self.offer,
+                    Attributes { mode: metadata.mode, modified: metadata.modified, ..file },
+                    digest,
+                );
+            });
         }
         self.staged_bytes += size;
-        self.staged.push(Staged {
-            attributes: Some((mode, modified)),
-            archived,
-            ..Staged::new(entry, at, path, size)
-        });
+        self.staged.push(Staged { metadata: Some(metadata), ..Staged::new(entry, at, path, size) });
         None
     }
 
@@ -285,7 +292,10 @@ impl ReceiverDisk {
     ) -> Result<Removal, TransferError> {
         let terms = self.policy.as_ref().map(|policy| policy.terms(&self.offer)).unwrap_or_default();
         // The only entry is the end of the root.
-        if terms.refuses_empty_source && self.checker.is_complete() && self.checker.next() == 1 {
+        if terms.refuses_empty_source
+            && self.checker.manifest.is_complete()
+            && self.checker.manifest.count() == 1
+        {
             return removal.limited(0, 0, advance).map_err(|error| match error {
                 TransferError::Unacceptable(refusal) if refusal.code == FailureCode::TooLarge => {
                     let message =
@@ -323,45 +333,42 @@ impl ReceiverDisk {
         Ok(self.settle_removed(outcomes))
     }
 
-    /// Records outcomes of removals. Converts their paths to paths inside the root.
+    /// Records outcomes of removals. Returns them for the sender, with paths inside the root.
     pub(super) fn settle_removed(
         &mut self,
-        mut outcomes: Vec<(PathBuf, EntryOutcome)>,
+        outcomes: Vec<(PathBuf, Outcome)>,
     ) -> Vec<(PathBuf, EntryOutcome)> {
-        for (path, outcome) in &mut outcomes {
-            *path = self.root.within(path).to_owned();
-            self.record(path, outcome);
-        }
-        outcomes
+        let record =
+            |(path, outcome): (PathBuf, _)| (self.root.within(&path).to_owned(), self.record(&path, outcome));
+        outcomes.into_iter().map(record).collect()
     }
 
-    /// Records outcomes of entries. Converts their paths to paths inside the root.
-    pub(super) fn settle(&mut self, mut settled: Vec<Settled>) -> Vec<Settled> {
-        for Settled { entry, path, outcome } in &mut settled {
-            self.checker.awaited.settle(*entry);
-            let has_failed = matches!(outcome, EntryOutcome::Failed(_));
-            self.root.judge.iter().for_each(|judge| judge.settle(*entry, has_failed));
-            if has_failed {
-                self.checker.originals.set_failed(*entry);
+    /// Records outcomes of entries, and returns them.
+    pub(super) fn settle(&mut self, settled: Vec<Settled>) -> Vec<Settled> {
+        for Settled { entry, path, outcome } in &settled {
+            self.checker.applier.requests.awaited.settle(*entry);
+            self.checker.rules.settle(*entry, outcome.is_err());
+            if outcome.is_err() {
+                self.checker.applier.originals.set_failed(*entry);
             }
-            *path = self.root.within(path).to_owned();
-            self.record(path, outcome);
+            self.record(path, outcome.clone());
         }
         settled
     }
 
-    /// Counts an outcome and reports it to the policy.
-    fn record(&mut self, path: &Path, outcome: &EntryOutcome) {
-        if let Some(policy) = &self.policy {
-            notify(|| policy.entry(&self.offer, path, outcome));
-        }
-        if let EntryOutcome::Failed(why) = outcome
-            && matches!(why.reason, FailureReason::StorageFull | FailureReason::Io)
-            // Such an entry fails in every transfer, and so would stop removals for ever.
-            && !is_refused_by_disk(&why.message)
+    /// Counts the outcome of the entry at `path`, below the base, and reports it to the policy.
+    fn record(&mut self, path: &Path, outcome: Outcome) -> EntryOutcome {
+        if let Err(why) = &outcome
+            && why.stops_removals()
         {
-            self.disk_failure.get_or_insert(why.reason);
+            self.disk_failure.get_or_insert(why.error.reason);
         }
-        self.ledger.settle(path, outcome);
+        let path = self.root.within(path);
+        let outcome = outcome.unwrap_or_else(|why| EntryOutcome::Failed(why.error));
+        if let Some(policy) = &self.policy {
+            notify(|| policy.entry(&self.offer, path, &outcome));
+        }
+        self.ledger.settle(path, &outcome);
+        outcome
     }
 }

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use octopii_vfs::{DirHandle, EntryKind, OpenMode, copy_content};
 use parking_lot::Mutex;
 
+use crate::FailureReason;
 use crate::directory::path::stays_inside;
-use crate::directory::report::failed;
+use crate::directory::receiver::failure::{EntryFailure, failed};
 use crate::protocol::inode::Inode;
 use crate::receiver::write::archived::ArchiveRules;
-use crate::{EntryError, FailureReason};
 
 /// Maximum number of ids in [`Originals`]. They take about 30 bytes each.
 const MAX_KEPT: usize = 1 << 20;
@@ -60,9 +60,9 @@ impl Originals {
     }
 
     /// Fails if the entry has failed. Its path can then have an older version.
-    pub(crate) fn check(&self, entry: u64) -> Result<(), EntryError> {
+    pub(crate) fn check(&self, entry: u64) -> Result<(), EntryFailure> {
         match self.0.lock().failed.contains(entry) {
-            true => Err(EntryError::new(
+            true => Err(EntryFailure::new(
                 FailureReason::Link,
                 "a hard link to an entry that has failed or was replaced",
             )),
@@ -95,14 +95,14 @@ pub(crate) struct HardLink {
 
 impl HardLink {
     /// Creates the link under the hidden name `at`. Blocks.
-    pub(crate) fn stage(&self, base: &DirHandle, at: &Path) -> Result<(), EntryError> {
+    pub(crate) fn stage(&self, base: &DirHandle, at: &Path) -> Result<(), EntryFailure> {
         self.originals.check(self.first)?;
         let kind = base.attributes(&self.first_path).map_err(failed("looking at its first name"))?.kind;
         // A relative target has another meaning in another directory.
         if kind == EntryKind::Link && !self.rules.is_privileged {
             let target = base.read_link(&self.first_path).map_err(failed("reading the link"))?;
             if !self.allows_links || !stays_inside(target.as_bytes(), self.depth) {
-                return Err(EntryError::new(FailureReason::Link, "the link may lead out of the directory"));
+                return Err(EntryFailure::new(FailureReason::Link, "the link may lead out of the directory"));
             }
         }
         match base.create_hard_link(at, &self.first_path) {

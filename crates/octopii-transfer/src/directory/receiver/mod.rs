@@ -1,18 +1,29 @@
-//! Receiving a directory: comparison with the existing files, storage and removal.
+//! Receives a directory. Each entry passes one pipeline, which [`checker`] drives:
+//!
+//! 1. [`manifest`] checks its place in the order of the sender.
+//! 2. [`rules`] decide about it, without a change of the disk: those of a mirror, of a release or of `octopii rsync`.
+//! 3. [`apply`] carries the decision out, or only reports it in a dry run.
+//! 4. [`metadata`] gives it its owner, attributes, mode and time.
+//!
+//! [`admission`] accepts the transfer, [`session`] exchanges the messages, and [`disk`] has the state for blocking threads.
 
 pub(crate) mod admission;
+mod apply;
+mod checker;
 mod clones;
-pub(crate) mod commit;
-pub(crate) mod compare;
-pub(crate) mod disk;
-pub(crate) mod hard_link;
+pub(crate) mod destination;
+mod disk;
+pub(crate) mod failure;
+mod hard_link;
 pub(crate) mod incoming_files;
-pub(crate) mod moved;
-mod parallel;
+pub(crate) mod manifest;
+pub(crate) mod metadata;
+mod moved;
 pub(crate) mod place;
+pub(crate) mod policy;
 pub(crate) mod read_only_dir;
-pub(crate) mod removal;
 pub(crate) mod requested;
+pub(crate) mod rules;
 pub(crate) mod session;
 pub(crate) mod target_dir;
 pub(crate) mod unlisted;

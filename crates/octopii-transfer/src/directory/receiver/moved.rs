@@ -14,8 +14,9 @@ use octopii_vfs::{
     Attributes, DirHandle, EntryKind, Names, OpenMode, Timestamp, clone_content, copy_content,
 };
 
-use super::commit::{Staged, discard};
-use super::compare::{Checker, PageResult};
+use super::apply::commit::{Staged, discard};
+use super::apply::page::PageResult;
+use super::checker::Checker;
 use super::requested::{Basis, RequestedFile};
 use super::target_dir::Root;
 use crate::Digest;
@@ -72,6 +73,40 @@ impl Place<'_> {
     }
 }
 
+/// A requested file of a page.
+struct Wanted<'a> {
+    entry: u64,
+    verdict: &'a mut Verdict,
+    file: RequestedFile,
+    /// What the searched directory has under its name.
+    old: Option<Attributes>,
+}
+
+/// What the requested files of one page say about each other.
+#[derive(Default)]
+struct PagePeers {
+    /// Their older versions. After a swap or a rotation of names, one of these has the content.
+    replaced: BTreeSet<Key>,
+    /// Number of files with each size and time.
+    alike: BTreeMap<(u64, Timestamp), u32>,
+}
+
+impl PagePeers {
+    fn of(wanted: &[Wanted<'_>]) -> Self {
+        let mut peers = Self::default();
+        // Tiny files count too, because a rotation leaves an empty file in the place of the content.
+        for Wanted { file, old, .. } in wanted {
+            if let Some(old) = old
+                && old.kind == EntryKind::File
+            {
+                peers.replaced.insert(key(old.len, old.modified, &file.path));
+            }
+            *peers.alike.entry((file.size, file.metadata.modified)).or_default() += 1;
+        }
+        peers
+    }
+}
+
 /// The files of a [`Place`], as far as the search has come. It begins with the first file that is worth it.
 #[derive(Debug, Default)]
 pub(crate) struct Search {
@@ -90,48 +125,62 @@ pub(crate) struct Search {
 impl Search {
     /// Changes the verdict on each wanted file of a page for which the receiver may have the content. Blocks.
     pub(crate) fn suggest(&mut self, root: &Root, checker: &Checker, page: &mut PageResult) {
-        let snapshot = checker.first_snapshot.clone().or_else(|| root.judge.as_ref()?.first_snapshot());
-        let is_empty = root.fresh && snapshot.is_none();
-        let place = Place { root, snapshot };
-        if is_empty && !checker.has_bases {
+        let requests = &checker.applier.requests;
+        let place = Place { root, snapshot: checker.rules.first_snapshot() };
+        let is_empty = root.fresh && place.snapshot.is_none();
+        if is_empty && !requests.has_bases {
             return;
         }
-        let wanted = (page.first..).zip(&mut page.verdicts).filter(|(_, it)| **it == Verdict::Wanted);
-        let wanted =
-            wanted.filter_map(|(entry, verdict)| Some((entry, verdict, checker.awaited.get(entry)?)));
-        let wanted = wanted.map(|(entry, verdict, file)| {
-            let old = if is_empty { None } else { place.attributes(&file.path) };
-            (entry, verdict, file, old)
-        });
-        let wanted: Vec<_> = wanted.collect();
-        let has_many_changes = wanted.iter().filter(|(.., old)| old.is_some()).count() >= MANY_CHANGES;
-        // After a swap or a rotation of names, the content is in another file that this page replaces.
-        let mut replaced = BTreeSet::new();
-        let mut alike = BTreeMap::<_, u32>::new();
-        let mut looks = 0_u64;
-        for (_, _, file, old) in wanted.iter().filter(|_| !is_empty) {
-            let old_file = old.filter(|old| old.kind == EntryKind::File);
-            replaced.extend(old_file.map(|old| key(old.len, old.modified, &file.path)));
-            // A rotation leaves an empty file in the place of the content.
-            if file.size <= TINY {
-                continue;
+        let mut wanted = Vec::new();
+        for (entry, verdict) in (page.first..).zip(&mut page.verdicts) {
+            if *verdict == Verdict::Wanted
+                && let Some(file) = requests.awaited.get(entry)
+            {
+                let old = if is_empty { None } else { place.attributes(&file.path) };
+                wanted.push(Wanted { entry, verdict, file, old });
             }
-            *alike.entry((file.size, file.modified)).or_default() += 1;
+        }
+        if !is_empty {
+            let mut looks = self.plan_looks(root, checker, &wanted);
+            while looks > 0 && checker.pulse.work() && self.step(&place, checker).is_some() {
+                looks -= 1;
+            }
+        }
+        let peers = PagePeers::of(&wanted);
+        for wanted in wanted.into_iter().filter(|it| it.file.size > TINY) {
+            if wanted.file.basis.as_ref().is_some_and(|basis| basis.may_be_equal) {
+                *wanted.verdict = Verdict::Similar;
+            } else if let Some(guess) = self.guess(&place, checker, &wanted, &peers) {
+                *wanted.verdict = Verdict::Similar;
+                let fallback = wanted.file.basis.map(Box::new);
+                requests.awaited.set_basis(wanted.entry, Some(Basis { fallback, ..guess }));
+            }
+        }
+    }
+
+    /// Starts the search if one of the files is worth it. Returns the number of entries that they pay for.
+    fn plan_looks(&mut self, root: &Root, checker: &Checker, wanted: &[Wanted<'_>]) -> u64 {
+        let has_many_changes = wanted.iter().filter(|it| it.old.is_some()).count() >= MANY_CHANGES;
+        let mut looks = 0_u64;
+        for Wanted { file, old, .. } in wanted.iter().filter(|it| it.file.size > TINY) {
             // Most files that exist have only changed, so they get a shorter search, which a missing file replaces.
-            let is_first = if old.is_none() {
-                !self.is_for_missing
-            } else {
-                self.start.is_none() && (has_many_changes || !is_small(file.size))
+            let is_first = match old {
+                None => !self.is_for_missing,
+                Some(_) => self.start.is_none() && (has_many_changes || !is_small(file.size)),
             };
             if is_first {
-                let start = Some(file.path.clone());
                 let held = Arc::clone(&self.held);
-                *self = Self { start, is_for_missing: old.is_none(), held, ..Self::default() };
+                *self = Self {
+                    start: Some(file.path.clone()),
+                    is_for_missing: old.is_none(),
+                    held,
+                    ..Self::default()
+                };
                 looks = looks.saturating_add(FIRST_LOOKS);
                 let above = file.path.ancestors().skip(1).filter(|dir| dir.starts_with(&root.path));
-                above
-                    .filter(|dir| is_searched(root, checker, dir, true))
-                    .for_each(|dir| self.queue(dir.to_owned()));
+                for dir in above.filter(|dir| is_searched(root, checker, dir, true)) {
+                    self.queue(dir.to_owned());
+                }
             }
             if old.is_none() {
                 looks = looks.saturating_add(LOOKS_PER_FILE + file.size / BYTES_PER_LOOK);
@@ -139,47 +188,46 @@ impl Search {
                 looks = looks.saturating_add(LOOKS_PER_CHANGE);
             }
         }
-        while looks > 0 && checker.pulse.work() && self.step(&place, checker).is_some() {
-            looks -= 1;
+        looks
+    }
+
+    /// Returns the file that most likely has the wanted content under another name.
+    fn guess(
+        &self,
+        place: &Place<'_>,
+        checker: &Checker,
+        wanted: &Wanted<'_>,
+        peers: &PagePeers,
+    ) -> Option<Basis> {
+        let Wanted { file, old, .. } = wanted;
+        let modified = file.metadata.modified;
+        let fits = |it: Attributes| it.len == file.size && it.modified == modified;
+        // Size and time say nothing if other content has them too, and a wrong guess delays the difference.
+        if old.is_some_and(|old| old.kind != EntryKind::File || fits(old)) {
+            return None;
         }
-        for (entry, verdict, file, old) in wanted.into_iter().filter(|it| it.2.size > TINY) {
-            let fits = |it: Attributes| (it.len, it.modified) == (file.size, file.modified);
-            if file.basis.as_ref().is_some_and(|basis| basis.may_be_equal) {
-                *verdict = Verdict::Similar;
-                continue;
-            }
-            // Size and time say nothing if other content has them too, and a wrong guess delays the difference.
-            if old.is_some_and(|old| old.kind != EntryKind::File || fits(old)) {
-                continue;
-            }
-            let has_its_name = |path: &PathBuf| path.file_name() == file.path.file_name();
-            let is_distinct = old.is_none() || alike[&(file.size, file.modified)] == 1;
-            let by_time =
-                |files| find(files, &file, file.modified).filter(|(_, it)| is_distinct || has_its_name(it));
-            let near = by_time(&replaced).filter(|(_, path)| is_searched(root, checker, path, false));
-            // An earlier page can have replaced what the search has seen.
-            let far = by_time(&self.files).filter(|(end, path)| {
-                near.as_ref().is_none_or(|(near, _)| end > near) && place.attributes(path).is_some_and(fits)
-            });
-            let most = if is_small(file.size) { MAX_HELD / 2 } else { MAX_HELD };
-            let is_held = near.is_some() && far.is_none() && Arc::strong_count(&self.held) <= most;
-            // Small files share a size by chance, and pieces of a large one by design.
-            let is_likely = |(_, path): &(_, PathBuf)| {
-                old.is_none() && (has_its_name(path) || (!is_small(file.size) && self.has_one_of(file.size)))
-            };
-            let by_size = || find(&self.files, &file, ANY_TIME).filter(is_likely);
-            let Some((_, path)) = far.or(near).or_else(by_size) else { continue };
-            let dir = Arc::clone(place.dir());
-            let path = place.locate(&path).to_owned();
-            let open = is_held.then(|| dir.open(&path, OpenMode::Read).ok()).flatten();
-            let held = open.map(|open| (open, Arc::clone(&self.held)));
-            *verdict = Verdict::Similar;
-            let fallback = file.basis.map(Box::new);
-            checker.awaited.set_basis(
-                entry,
-                Some(Basis { dir, path, may_be_equal: true, held, fallback, is_source: false }),
-            );
+        let has_its_name = |path: &PathBuf| path.file_name() == file.path.file_name();
+        let is_distinct = old.is_none() || peers.alike[&(file.size, modified)] == 1;
+        let by_time = |files| find(files, file, modified).filter(|(_, it)| is_distinct || has_its_name(it));
+        let near = by_time(&peers.replaced).filter(|(_, path)| is_searched(place.root, checker, path, false));
+        // An earlier page can have replaced what the search has seen.
+        let far = by_time(&self.files).filter(|(end, path)| {
+            near.as_ref().is_none_or(|(near, _)| end > near) && place.attributes(path).is_some_and(fits)
+        });
+        let most = if is_small(file.size) { MAX_HELD / 2 } else { MAX_HELD };
+        let is_held = near.is_some() && far.is_none() && Arc::strong_count(&self.held) <= most;
+        // Small files share a size by chance, and pieces of a large one by design.
+        let is_likely = |(_, path): &(_, PathBuf)| {
+            old.is_none() && (has_its_name(path) || (!is_small(file.size) && self.has_one_of(file.size)))
+        };
+        let by_size = || find(&self.files, file, ANY_TIME).filter(is_likely);
+        let (_, path) = far.or(near).or_else(by_size)?;
+
+        let mut basis = Basis::new(Arc::clone(place.dir()), place.locate(&path).to_owned(), true);
+        if is_held && let Ok(open) = basis.dir.open(&basis.path, OpenMode::Read) {
+            basis.held = Some((open, Arc::clone(&self.held)));
         }
+        Some(basis)
     }
 
     /// Returns whether exactly one file of a release has this size.
@@ -215,7 +263,8 @@ impl Search {
         match found.kind {
             EntryKind::Directory if !is_queued && is_allowed() => self.queue(path),
             EntryKind::File if found.len > TINY && is_allowed() => {
-                for time in [found.modified].into_iter().chain(checker.terms.is_release.then_some(ANY_TIME)) {
+                let any_time = checker.applier.conventions.finds_moved_by_size.then_some(ANY_TIME);
+                for time in [found.modified].into_iter().chain(any_time) {
                     self.file_bytes += PATH_COST + path.as_os_str().len();
                     self.files.insert(key(found.len, time, &path));
                 }
@@ -249,21 +298,21 @@ fn is_searched(root: &Root, checker: &Checker, path: &Path, is_directory: bool) 
     let path = root.within(path);
     let is_excluded =
         [&checker.terms.exclude, &checker.protected].iter().any(|it| it.matches(path, is_directory));
-    (path == "" || !is_excluded)
-        && root.judge.as_ref().is_none_or(|judge| judge.is_searched(path, is_directory))
+    (path == "" || !is_excluded) && checker.rules.is_searched(path, is_directory)
 }
 
 /// Copies the basis of a wanted file under a hidden name, if it has this `digest`. Returns `None` if the sender must
 /// send the content after all. Blocks.
 pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -> Option<Staged> {
-    let wanted = checker.awaited.get(entry)?;
+    let requests = &checker.applier.requests;
+    let wanted = requests.awaited.get(entry)?;
     let basis = wanted.basis.as_ref().filter(|basis| basis.may_be_equal)?;
     // A sender gets one copy for each file.
     let older = basis.fallback.as_deref().or(basis.older_version()).cloned();
-    checker.awaited.set_basis(entry, older.map(|older| Basis::new(older.dir, older.path, false)));
+    requests.awaited.set_basis(entry, older.map(|older| Basis::new(older.dir, older.path, false)));
     // The ordinary way can wait for space, and names the cause if there is none.
     let room =
-        checker.room(root, root.staging.mount_of(&wanted.path).as_deref()).ok().filter(|room| *room > 0)?;
+        requests.room(root, root.staging.mount_of(&wanted.path).as_deref()).ok().filter(|room| *room > 0)?;
     let at = root.staging.beside(&wanted.path);
     let advance = || checker.pulse.work();
     let copied = || -> io::Result<bool> {
@@ -282,10 +331,10 @@ pub(crate) fn copy(root: &Root, checker: &Checker, entry: u64, digest: Digest) -
     };
     let is_verified =
         copied().inspect_err(|e| tracing::debug!("cannot copy a moved file: {e}")).unwrap_or(false);
-    if !is_verified || checker.awaited.take(entry).is_none() {
+    if !is_verified || requests.awaited.take(entry).is_none() {
         discard(&root.base, &at);
         return None;
     }
-    let RequestedFile { path, size, mode, modified, archived, .. } = wanted;
-    Some(Staged { attributes: Some((mode, modified)), archived, ..Staged::new(entry, at, path, size) })
+    let RequestedFile { path, size, metadata, .. } = wanted;
+    Some(Staged { metadata: Some(metadata), ..Staged::new(entry, at, path, size) })
 }

@@ -10,9 +10,9 @@ use octopii_vfs::{DirHandle, FileHandle, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use super::metadata::Metadata;
 use crate::Digest;
 use crate::directory::protocol::chunk::{LARGE_AT_ONCE, is_small};
-use crate::receiver::write::archived::Archived;
 
 /// A requested file.
 #[derive(Debug, Clone)]
@@ -20,11 +20,8 @@ pub(crate) struct RequestedFile {
     /// Path below the base of the destination.
     pub(crate) path: PathBuf,
     pub(crate) size: u64,
-    pub(crate) mode: u32,
-    pub(crate) modified: Timestamp,
+    pub(crate) metadata: Metadata,
     pub(crate) digest: Option<Digest>,
-    /// Further metadata, in an archive transfer.
-    pub(crate) archived: Option<Arc<Archived>>,
     /// Whether `size` is a new length. A file gets only one, because each can leave a hidden file.
     pub(crate) has_grown: bool,
     pub(crate) basis: Option<Basis>,
@@ -32,7 +29,7 @@ pub(crate) struct RequestedFile {
 
 /// A file at another place of the receiver, which can supply the content or parts of it.
 #[derive(Debug, Clone)]
-pub(crate) struct Basis {
+pub struct Basis {
     pub(crate) dir: DirHandle,
     pub(crate) path: PathBuf,
     /// Whether it is worth a comparison of the digests.
@@ -46,7 +43,8 @@ pub(crate) struct Basis {
 }
 
 impl Basis {
-    pub(crate) fn new(dir: DirHandle, path: PathBuf, may_be_equal: bool) -> Self {
+    /// Names a file by its directory and path. If it `may_be_equal`, the receiver first compares the digests.
+    pub fn new(dir: DirHandle, path: PathBuf, may_be_equal: bool) -> Self {
         Self { dir, path, may_be_equal, held: None, fallback: None, is_source: false }
     }
 
@@ -62,7 +60,7 @@ impl RequestedFile {
     /// The name is unique for each version of a file. A chunk from an earlier attempt can thus arrive while
     /// the next attempt sends a newer version.
     pub(crate) fn hidden_name(&self) -> String {
-        let Timestamp { seconds, nanoseconds } = self.modified;
+        let Timestamp { seconds, nanoseconds } = self.metadata.modified;
         let version = [
             &self.size.to_le_bytes()[..],
             &seconds.to_le_bytes(),

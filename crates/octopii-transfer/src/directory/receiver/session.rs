@@ -18,14 +18,15 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::commit::{self, Settled};
-use super::compare::{PageResult, Replaced};
+use super::apply::commit::Commit;
+use super::apply::page::{PageResult, Replaced, Settled};
 use super::disk::ReceiverDisk;
 use super::incoming_files::{Arrival, Registered};
+use super::manifest::Order;
 use super::unlisted::UnlistedPaths;
 use crate::directory::messages::{Message, enqueue, read_messages, send_last, write_messages};
-use crate::directory::policy::ReceivedTree;
 use crate::directory::protocol::{self, ATTRIBUTE_WINDOW, Open, RECORDS, Ready, Tag, Verdict, WINDOW};
+use crate::directory::receiver::policy::ReceivedTree;
 use crate::directory::report::PreviousAttempts;
 use crate::plan::exclude::Exclude;
 use crate::protocol::transfer_activity::TransferActivity;
@@ -56,7 +57,7 @@ pub(super) struct Accepted {
     pub(super) arrivals: mpsc::UnboundedReceiver<Arrival>,
     /// `None` in a dry run, which requests no large files.
     pub(super) session: Option<Registered>,
-    /// The slot of the service, and the turn of a transfer with a judge.
+    /// The slot of the service, and the turn of a transfer into a shared root.
     pub(super) slot: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
 }
 
@@ -77,7 +78,7 @@ pub(super) async fn receive(
     let name = work.root.path.as_os_str().as_bytes().to_vec();
     let ready = protocol::ready(&Ready {
         decompresses: work.decompressor.is_some(),
-        is_judged: work.root.judge.is_some(),
+        has_directories_last: work.checker.applier.conventions.order == Order::DirectoriesLast,
         name,
     });
     let request = Arc::clone(&work.checker.open);
@@ -134,20 +135,7 @@ pub(super) async fn receive(
             let refusal = error.to_peer();
             count_refusal(shared.endpoint.monitor(), &refusal);
             recv.stop(u32::from(refusal.code.to_u16()));
-            // Wait for files that are being renamed, before another transfer can open the directory.
-            let _ = timeout(idle, finished(&mut receiving.committing)).await;
-            let failed = Arc::clone(&work);
-            let is_settled = receiving.settled().is_some();
-            let ending = shared.executor.blocking(move || {
-                let mut work = failed.lock();
-                tracing::debug!(id = %work.offer.id, "receiving a directory failed: {error}");
-                let Some(policy) = work.policy.clone() else { return };
-                if !dry_run {
-                    work.abandon(is_settled);
-                }
-                notify(|| policy.failed(&work.offer, &error));
-            });
-            ending.await;
+            receiving.abandon(error).await;
             protocol::fail(&refusal)
         }
     };
@@ -197,7 +185,7 @@ impl TreeReceiver<'_> {
         enqueue(self.out, ready).await?;
         loop {
             if let Some(manifest) = self.settled() {
-                let finish = |work: &mut ReceiverDisk| work.root.judge.iter().try_for_each(|it| it.finish());
+                let finish = |work: &mut ReceiverDisk| work.checker.rules.finish();
                 self.with_disk(finish)
                     .await
                     .map_err(|e| TransferError::store("renaming a file in", ".", e))?;
@@ -219,7 +207,7 @@ impl TreeReceiver<'_> {
                     full,
                     closable || !work.staged.is_empty(),
                     (has_part(EARLY_COMMIT) && !work.has_copies)
-                        || (self.ended.is_some() && work.checker.awaited.is_empty()),
+                        || (self.ended.is_some() && work.checker.applier.requests.awaited.is_empty()),
                 )
             };
             if self.committing.is_none() && has_work && (full || is_due) {
@@ -258,7 +246,7 @@ impl TreeReceiver<'_> {
 
     async fn handle_message(&mut self, Message { tag, body }: Message) -> Result<(), TransferError> {
         match tag {
-            Tag::Exclude if self.work.lock().checker.next() == 0 => {
+            Tag::Exclude if self.work.lock().checker.manifest.count() == 0 => {
                 let Some(greeting) = protocol::decode_greeting(&body) else {
                     self.exclude = protocol::decode_exclude(&body)?;
                     self.work.lock().checker.protected = self.exclude.clone();
@@ -309,7 +297,7 @@ impl TreeReceiver<'_> {
             Tag::End if self.ended.is_none() => {
                 let (entries, manifest, is_complete) = protocol::decode_end(&body)?;
                 let mut work = self.work.lock();
-                if !work.checker.is_complete() || entries != work.checker.next() {
+                if !work.checker.manifest.is_complete() || entries != work.checker.manifest.count() {
                     return Err(TransferError::Protocol("the manifest ended early"));
                 }
                 let own = Digest(self.manifest.clone().finalize().into());
@@ -320,7 +308,7 @@ impl TreeReceiver<'_> {
                 }
                 if !is_complete {
                     // The manifest is incomplete, so unlisted files can exist at the source.
-                    work.checker.extras = UnlistedPaths::default();
+                    work.checker.applier.extras = UnlistedPaths::default();
                 }
                 self.ended = Some(manifest);
                 Ok(())
@@ -335,7 +323,7 @@ impl TreeReceiver<'_> {
         self.manifest.update(&body[2..]);
         let (next, cost) = {
             let checker = &self.work.lock().checker;
-            (checker.next(), checker.rules.cost())
+            (checker.manifest.count(), checker.archive.cost())
         };
         let oldest =
             self.open.first().into_iter().chain(self.unclosed.first()).min().copied().unwrap_or(next);
@@ -380,17 +368,13 @@ impl TreeReceiver<'_> {
         while let Some(first) = work.closing.pop_front_if(|first| first.entry() < earliest) {
             closing.push(first);
         }
-        let base = Arc::clone(&work.root.base);
-        let base_path = work.root.base_path.clone();
-        let syncs_each = work.root.syncs_each();
-        let staging = Arc::clone(&work.root.staging);
-        let warnings = Arc::clone(&work.root.warnings);
+        let commit = Commit::new(&work.root);
         // A slow disk can continue after the transfer has failed. The lock protects the files that it then
         // renames.
         let locked = work.root.lock();
         let committing = move || {
             let _locked = locked;
-            commit::commit(&base, &base_path, syncs_each, &staging, &warnings, staged, closing)
+            commit.run(staged, closing)
         };
         let executor = self.shared.executor.clone();
         let working = self.pulse.working();
@@ -460,6 +444,24 @@ impl TreeReceiver<'_> {
             Ok(protocol::done(&tally, manifest))
         })
         .await
+    }
+
+    /// Ends a failed transfer: removes its hidden files, and informs the policy.
+    async fn abandon(&mut self, error: TransferError) {
+        // Wait for files that are being renamed, before another transfer can open the directory.
+        let _ = timeout(self.shared.options.idle_timeout, finished(&mut self.committing)).await;
+        let failed = Arc::clone(&self.work);
+        let is_settled = self.settled().is_some();
+        let ending = self.shared.executor.blocking(move || {
+            let mut work = failed.lock();
+            tracing::debug!(id = %work.offer.id, "receiving a directory failed: {error}");
+            let Some(policy) = work.policy.clone() else { return };
+            if !work.offer.dry_run {
+                work.abandon(is_settled);
+            }
+            notify(|| policy.failed(&work.offer, &error));
+        });
+        ending.await;
     }
 
     async fn with_disk<T: Send + 'static>(

@@ -12,15 +12,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use octopii_vfs::{Attributes, DirHandle, EntryKind, LockGuard, create_dir_all_durable};
 
+use super::destination::TreeDestination;
+use super::place::kind::RootKind;
 use super::place::numbers::Numbers;
 use super::place::owner::{Owner, WriteRequest};
 use super::place::probe::Probe;
 use super::place::record::Record;
 use super::place::staging::Staging;
 use super::read_only_dir::ReadOnlyDir;
-use crate::directory::judge::Judge;
 use crate::directory::path::{check_entry_name, is_own_name};
-use crate::directory::policy::TreeDestination;
 use crate::receiver::policy::file_name::number_at;
 use crate::shared::Shared;
 use crate::warnings::{Warnings, is_refusal};
@@ -41,7 +41,6 @@ pub(crate) struct Root {
     pub(crate) warnings: Arc<Warnings>,
     /// Shared with the policy for large files.
     pub(crate) syncs_each: Arc<AtomicBool>,
-    pub(crate) judge: Option<Arc<dyn Judge>>,
     record: Record,
     /// `None` if another program has created the root, and in a dry run.
     owner: Option<Owner>,
@@ -59,7 +58,7 @@ struct Opening<'a> {
     base: DirHandle,
     /// Path of `base`, without symbolic links.
     real_path: PathBuf,
-    judge: Option<Arc<dyn Judge>>,
+    kind: RootKind,
 }
 
 /// The root of the transfer, or the reason why the name belongs to something else.
@@ -73,7 +72,7 @@ impl Root {
         shared: &Shared,
         to: &TreeDestination,
         claim: &WriteRequest,
-        judge: Option<Arc<dyn Judge>>,
+        kind: RootKind,
     ) -> Result<Self, TransferError> {
         let vfs = &*shared.vfs;
         let wanted = to.name.as_os_str();
@@ -94,38 +93,25 @@ impl Root {
             }
             _ => store("opening directory", e),
         })?;
-        let view = judge.as_ref().map(|judge| judge.open(Arc::clone(&base), &real_path)).transpose();
-        let base = view.map_err(|e| store("opening directory", e))?.unwrap_or(base);
+        let base = match &kind {
+            RootKind::Shared(root) => {
+                root.open(base, &real_path).map_err(|e| store("opening directory", e))?
+            }
+            RootKind::Recorded | RootKind::Unrecorded => base,
+        };
         let read_only = claim.dry_run.then(|| Arc::new(ReadOnlyDir::new(Arc::clone(&base))));
         let base = read_only.clone().map_or(base, |dir| dir as DirHandle);
-        let opening = Opening { shared, to, claim, base, real_path, judge };
-        if let Some(judge) = &opening.judge {
-            let record = Record::new(&shared.vfs, None, &opening.base, &opening.real_path, Path::new(""));
-            let root = opening.root(Path::new(""), judge.is_new(), record, None, Vec::new());
-            let is_entered = match root.staging.enter(&root.path) {
-                // A directory that cannot be listed can be writable all the same.
-                Err(e) if e.kind() == io::ErrorKind::PermissionDenied => false,
-                entered => entered.map(|_| true).map_err(|e| store("opening", e))?,
-            };
-            root.syncs_each
-                .store(!is_entered || !root.base.is_file_system_sync_reliable(), Ordering::Relaxed);
-            return Ok(Self { read_only, ..root });
-        }
-        let numbers = Numbers::new(vfs, shared.options.state_dir.as_deref(), &opening.real_path.join(wanted));
-        let mut mismatch = None;
-        for n in numbers.candidates(claim) {
-            // The user expects a mirror under the name. A copy beside it would leave the old content in use.
-            let refusal = mismatch.filter(|_| claim.delete && !claim.is_fresh);
-            match opening.try_name(Path::new(&number_at(wanted, wanted.len(), n)), refusal)? {
-                Ok(root) => {
-                    root.owner.iter().for_each(|owner| numbers.note(n, owner));
-                    return Ok(Self { read_only, ..root });
-                }
-                Err(why) => mismatch = mismatch.or(Some(why)),
-            }
-        }
-        let message = "all numbered names of the directory exist; send it under another name";
-        Err(TransferError::unacceptable(FailureCode::Rejected, message))
+        let opening = Opening { shared, to, claim, base, real_path, kind };
+        let root = match &opening.kind {
+            RootKind::Shared(root) => opening.share(root.is_new())?,
+            RootKind::Recorded | RootKind::Unrecorded => opening.claim_name()?,
+        };
+        Ok(Self { read_only, ..root })
+    }
+
+    /// Returns whether other transfers and programs can write to the root at the same time.
+    pub(crate) fn is_shared(&self) -> bool {
+        self.staging.kind.is_shared()
     }
 
     /// Returns the part of a path behind the root. Compares bytes, because it runs for each entry.
@@ -211,11 +197,49 @@ impl Root {
 }
 
 impl Opening<'_> {
+    /// Uses the base itself as the root.
+    fn share(&self, is_new: bool) -> Result<Root, TransferError> {
+        let path = Path::new("");
+        let record = Record::new(&self.shared.vfs, None, &self.base, &self.real_path, path);
+        let root = self.root(path, is_new, record, None, Vec::new());
+        let is_entered = match root.staging.enter(path) {
+            Ok(_) => true,
+            // A directory that cannot be listed can be writable all the same.
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => false,
+            Err(e) => return Err(TransferError::store("opening", &self.to.dir, e)),
+        };
+        root.syncs_each.store(!is_entered || !root.base.is_file_system_sync_reliable(), Ordering::Relaxed);
+        Ok(root)
+    }
+
+    /// Locks the first name that the sender may write to: the wanted one, or one with a number.
+    fn claim_name(&self) -> Result<Root, TransferError> {
+        let Self { shared, to, claim, .. } = self;
+        let wanted = to.name.as_os_str();
+        let numbers =
+            Numbers::new(&*shared.vfs, shared.options.state_dir.as_deref(), &self.real_path.join(wanted));
+        let mut mismatch = None;
+        for n in numbers.candidates(claim) {
+            // The user expects a mirror under the name. A copy beside it would leave the old content in use.
+            let refusal = mismatch.filter(|_| claim.delete && !claim.is_fresh);
+            match self.try_name(Path::new(&number_at(wanted, wanted.len(), n)), refusal)? {
+                Ok(root) => {
+                    root.owner.iter().for_each(|owner| numbers.note(n, owner));
+                    return Ok(root);
+                }
+                Err(why) => mismatch = mismatch.or(Some(why)),
+            }
+        }
+        let message = "all numbered names of the directory exist; send it under another name";
+        Err(TransferError::unacceptable(FailureCode::Rejected, message))
+    }
+
     /// `refusal` is set if the root must not be created.
     fn try_name(&self, path: &Path, refusal: Option<&'static str>) -> Tried<Root> {
         let Self { shared, to, claim, base, real_path, .. } = self;
         let store = |doing, e| TransferError::store(doing, to.dir.join(path), e);
         let mut record = Record::new(&shared.vfs, shared.options.state_dir.as_deref(), base, real_path, path);
+        let is_recorded = matches!(self.kind, RootKind::Recorded);
         let mut is_created = false;
         match (base.attributes(path).map(|found| found.kind), refusal) {
             // The directory of another sender is not even locked.
@@ -232,7 +256,9 @@ impl Opening<'_> {
                 return Ok(Ok(self.root(path, true, record, None, Vec::new())));
             }
             (Err(_), None) => {
-                claim.is_recorded.then(|| record.announce());
+                if is_recorded {
+                    record.announce();
+                }
                 match base.create_dir(path) {
                     Err(e) if e.kind() == io::ErrorKind::AlreadyExists => return Err(busy()),
                     created => created.map_err(|e| store("creating", e))?,
@@ -247,7 +273,7 @@ impl Opening<'_> {
         // Another transfer can have come before the lock.
         let fresh = is_created && is_empty(base, path);
         let owner = match fresh {
-            true => claim.is_recorded.then(|| Owner::new(claim)),
+            true => is_recorded.then(|| Owner::new(claim)),
             false => match self.check_owner(path, &mut record)? {
                 Ok(owner) => owner,
                 Err(why) => return Ok(Err(why)),
@@ -293,8 +319,8 @@ impl Opening<'_> {
         let earlier = Some(record.beside()).filter(has_partial_files);
         let is_incomplete = owner.map(|owner| !fresh && !owner.complete);
         let started = |owner| Owner { complete: false, transfer: Some(claim.transfer), ..owner };
-        let judge = self.judge.clone();
-        let staging = Arc::new(Staging::new(base, &self.real_path, path, is_incomplete, earlier, judge));
+        let kind = self.kind.clone();
+        let staging = Arc::new(Staging::new(base, &self.real_path, path, is_incomplete, earlier, kind));
         Root {
             base: Arc::clone(base),
             base_path: self.to.dir.clone(),
@@ -304,7 +330,6 @@ impl Opening<'_> {
             staging,
             warnings: Arc::default(),
             syncs_each: Arc::default(),
-            judge: self.judge.clone(),
             record,
             owner: owner.filter(|_| !claim.dry_run).map(started),
             locks: Arc::new(locks),

@@ -113,9 +113,9 @@ impl TreeSender {
         let format = open.format();
         self.state.lock().is_extended = open.is_extended;
         self.state.lock().accepts_growth = open.origin.is_some();
-        let Ready { decompresses, is_judged, name } = self.read_ready(answer)?;
-        walk.is_judged = is_judged;
-        self.state.lock().is_judged = is_judged;
+        let Ready { decompresses, has_directories_last, name } = self.read_ready(answer)?;
+        walk.has_directories_last = has_directories_last;
+        self.state.lock().has_directories_last = has_directories_last;
         let name = PathBuf::from(OsString::from_vec(name));
         let compress = self.plan.compress.filter(|_| decompresses);
         send.limit_backlog();

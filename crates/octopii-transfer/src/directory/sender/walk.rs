@@ -58,9 +58,9 @@ pub(crate) struct Walk {
     plan: Arc<TransferPlan>,
     /// Whether the receiver gets extended pages.
     pub(crate) is_extended: bool,
-    /// Whether the receiver has a judge. Subdirectories then follow all other entries and begin with their metadata,
+    /// Whether the receiver wants the order of rsync. Subdirectories then follow all other entries and begin with their metadata,
     /// and each name of a file is a full entry.
-    pub(crate) is_judged: bool,
+    pub(crate) has_directories_last: bool,
     /// Whether all files have digests.
     pub(crate) checksum: bool,
     max_depth: usize,
@@ -107,7 +107,7 @@ impl Walk {
             levels: Vec::new(),
             path: PathBuf::new(),
             is_extended: plan.links || plan.delete || plan.archive || has_replaced(&plan),
-            is_judged: false,
+            has_directories_last: false,
             checksum: plan.checksum,
             plan,
             max_depth: MAX_DEPTH,
@@ -154,12 +154,13 @@ impl Walk {
     fn find_next(&mut self, advance: &dyn Fn() -> bool) -> Result<Option<ListedEntry>, TransferError> {
         loop {
             let Some(level) = self.levels.last_mut() else { return Ok(None) };
-            if let Some(inode) = level.inode.as_ref().filter(|_| self.is_judged && self.next == 0) {
+            if let Some(inode) = level.inode.as_ref().filter(|_| self.has_directories_last && self.next == 0)
+            {
                 let entry = Entry::Begin { name: Vec::new(), inode: inode.clone() };
                 return Ok(Some(ListedEntry { entry, path: PathBuf::new(), left_out: None, mark: UNKNOWN }));
             }
             let first = level.names.next();
-            let may_wait = self.is_judged && first.is_some();
+            let may_wait = self.has_directories_last && first.is_some();
             let later =
                 || level.later.pop_first().map(|name| OsString::from_vec(name[..name.len() - 1].to_vec()));
             let Some(name) = first.or_else(later) else { return self.leave() };
@@ -307,7 +308,7 @@ impl Walk {
             return Err(WalkError::Excluded);
         }
         // The order has no place for a directory that has become something else.
-        if self.is_judged && !may_wait && !is_directory && status.is_ok() {
+        if self.has_directories_last && !may_wait && !is_directory && status.is_ok() {
             return Err(WalkError::Vanished(name));
         }
         status.iter().filter(|_| self.plan.delete).for_each(|found| self.visited.add(&found.attributes));
@@ -315,7 +316,7 @@ impl Walk {
             return Err(WalkError::LeftOut(name, EntryError::new(FailureReason::BadName, why)));
         }
         let status = status.map_err(|e| failed(&name, e))?;
-        let has_links = self.plan.archive && status.links > 1 && !is_directory && !self.is_judged;
+        let has_links = self.plan.archive && status.links > 1 && !is_directory && !self.has_directories_last;
         if has_links && let Some(link) = self.hard_link(&name, &status) {
             return Ok(link);
         }
@@ -406,7 +407,11 @@ impl Walk {
             EntryKind::Directory => {
                 self.enter(path, status).map_err(|e| failed(&name, e))?;
                 Ok(
-                    match self.levels.last().filter(|_| self.is_judged).and_then(|level| level.inode.clone())
+                    match self
+                        .levels
+                        .last()
+                        .filter(|_| self.has_directories_last)
+                        .and_then(|level| level.inode.clone())
                     {
                         Some(inode) => Entry::Begin { name, inode },
                         None => Entry::Directory { name, is_optional: self.is_optional(path) },

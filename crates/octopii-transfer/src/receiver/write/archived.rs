@@ -2,6 +2,7 @@
 //!
 //! Everything else causes a warning, never a failure: the content has arrived and stays.
 
+use std::borrow::Cow;
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -12,11 +13,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use octopii_vfs::{EntryKind, ExtendedAttributes, Status, VfsInode};
 use rustix::process::{getegid, geteuid, getgroups};
 
-use crate::protocol::inode::{ACLS, Inode, Setter, is_portable};
+use super::inode::{AttributeScope, Part, SET_GROUP_ID, SET_ID, WantedAttributes, WantedInode};
+use crate::protocol::inode::{ACLS, Inode, is_portable};
 use crate::warnings::Warnings;
-
-const SET_ID: u32 = 0o6000;
-const SET_GROUP_ID: u32 = 0o2000;
 
 /// Rules of the receiver for the metadata in one transfer.
 #[derive(Debug)]
@@ -35,10 +34,8 @@ pub(crate) struct ArchiveRules {
 /// Metadata that an entry gets.
 #[derive(Debug)]
 pub(crate) struct Archived {
-    inode: Inode,
+    pub(crate) inode: Inode,
     rules: Arc<ArchiveRules>,
-    /// Replaces all rules here, if the receiver has a judge.
-    pub(crate) setter: Option<Setter>,
 }
 
 impl ArchiveRules {
@@ -61,7 +58,7 @@ impl ArchiveRules {
         }
         inode.mode &= self.mode_mask | 0o7000;
         let count = inode.attributes.len();
-        inode.attributes.retain(|(name, _)| self.allows(name));
+        inode.attributes.retain(|(name, _)| self.includes(name));
         if inode.attributes.len() < count {
             let message = match self.mode_mask {
                 0o777 => {
@@ -71,26 +68,23 @@ impl ArchiveRules {
             };
             self.warnings.add(path, message);
         }
-        self.hold(inode, None)
+        self.hold(inode)
     }
 
-    /// Returns metadata that the setter of a judge applies.
-    pub(crate) fn judged(self: &Arc<Self>, inode: Inode, setter: Setter) -> Arc<Archived> {
-        self.hold(inode, Some(setter))
-    }
-
-    fn hold(self: &Arc<Self>, inode: Inode, setter: Option<Setter>) -> Arc<Archived> {
+    /// Counts the memory of an inode until the result is dropped.
+    pub(crate) fn hold(self: &Arc<Self>, inode: Inode) -> Arc<Archived> {
         self.cost.fetch_add(inode.cost(), Ordering::Relaxed);
-        Arc::new(Archived { inode, rules: Arc::clone(self), setter })
+        Arc::new(Archived { inode, rules: Arc::clone(self) })
     }
 
     /// Returns the memory for the extended attributes of unfinished entries, in bytes.
     pub(crate) fn cost(&self) -> usize {
         self.cost.load(Ordering::Relaxed)
     }
+}
 
-    /// Returns whether the sender can set and remove this extended attribute.
-    fn allows(&self, name: &OsStr) -> bool {
+impl AttributeScope for ArchiveRules {
+    fn includes(&self, name: &OsStr) -> bool {
         match ACLS.iter().any(|acl| name == *acl) {
             // An ACL could grant permissions that the mask forbids.
             true => self.mode_mask == 0o777,
@@ -123,96 +117,57 @@ impl Archived {
     fn matches_but_for_owner(&self, found: &Status, attributes: &ExtendedAttributes) -> bool {
         found.attributes.modified == self.inode.modified
             && self.mode(found) == found.attributes.mode
-            && self.changes(attributes).next().is_none()
+            && self.attributes().changes(attributes).next().is_none()
     }
 
     /// Warns if the entry at `path`, which has the extended attributes `present`, loses an ACL.
     pub(crate) fn advise_of_acls(&self, path: &Path, present: &ExtendedAttributes) {
-        if self.changes(present).any(|(name, value)| value.is_none() && ACLS.iter().any(|acl| name == *acl)) {
+        if self.attributes().removes_acl(present) {
             self.rules.warnings.advise_of_acl(path);
         }
     }
 
     /// Sets the metadata. `path` is for warnings. Returns false if the inode is not accessible. Blocks.
     pub(crate) fn apply(&self, target: io::Result<Box<dyn VfsInode>>, path: &Path) -> bool {
-        if let Some(Setter(set)) = &self.setter {
-            set(target, &self.inode, true);
-            return true;
-        }
         let applied = target.and_then(|target| self.apply_to(&*target, path));
-        self.check(applied, "owners and extended attributes", path)
+        applied.inspect_err(|e| self.warn(path, "owners and extended attributes", e)).is_ok()
     }
 
     fn apply_to(&self, target: &dyn VfsInode, path: &Path) -> io::Result<()> {
-        let mut found = target.status()?;
-        // First, because a new owner clears set-id bits and capabilities.
-        if !self.has_owner(&found) {
-            match self.inode.owner.filter(|_| self.rules.is_privileged) {
-                Some((user, group)) => {
-                    self.check(target.set_owner(user, group), "owners", path);
-                    found = target.status()?;
-                    self.rules.cannot_set_owners.fetch_or(!self.has_owner(&found), Ordering::Relaxed);
-                }
-                None => {
-                    let message = "owners were not kept: the receiver lacks the option `--privileged`";
-                    self.rules.warnings.add(path, message);
-                }
-            }
+        let rules = &self.rules;
+        let found = target.status()?;
+        if !rules.is_privileged && !self.has_owner(&found) {
+            rules.warnings.add(path, "owners were not kept: the receiver lacks the option `--privileged`");
         }
-        let changed = self.set_extended_attributes(target, &found, path);
-        let mode = self.mode(&found);
-        if found.attributes.kind != EntryKind::Link && (changed || mode != found.attributes.mode) {
-            self.check(target.set_mode(mode), "modes", path);
+        let owner = if rules.is_privileged { self.inode.owner } else { None };
+        let mut with_owner = found;
+        with_owner.owner = owner.or(found.owner);
+        let wanted = WantedInode {
+            owner,
+            attributes: Some(self.attributes()),
+            mode: self.mode(&with_owner),
+            modified: Some(self.inode.modified),
+        };
+
+        let written = wanted.write(target, found)?;
+        rules.cannot_set_owners.fetch_or(written.lacks_owner, Ordering::Relaxed);
+        if written.has_lost_acl {
+            rules.warnings.advise_of_acl(path);
         }
-        if found.attributes.modified != self.inode.modified {
-            self.check(target.set_modified(self.inode.modified), "times", path);
+        for (part, error) in &written.errors {
+            let what = match part {
+                Part::Owner => "owners",
+                Part::Attributes => "extended attributes or ACLs",
+                Part::Mode => "modes",
+                Part::Time => "times",
+            };
+            self.warn(path, what, error);
         }
         Ok(())
     }
 
-    /// Returns whether the mode can have changed.
-    fn set_extended_attributes(&self, target: &dyn VfsInode, found: &Status, path: &Path) -> bool {
-        let mut changed = false;
-        // Only root can read and write attributes of `user.` without these permissions.
-        let mut grant_access = || {
-            let is_granted = found.attributes.mode & 0o600 == 0o600;
-            if !std::mem::replace(&mut changed, true) && !is_granted {
-                self.check(target.set_mode(found.attributes.mode | 0o600), "modes", path);
-            }
-        };
-        let present = target.extended_attributes().or_else(|_| {
-            grant_access();
-            target.extended_attributes()
-        });
-        let changed_all = present.map(|present| {
-            self.advise_of_acls(path, &present);
-            let mut changes: Vec<_> = self.changes(&present).collect();
-            // An ACL can take the permissions away again.
-            changes.sort_by_key(|(name, _)| *name == ACLS[0]);
-            for (name, value) in changes {
-                grant_access();
-                self.check(target.set_extended_attribute(name, value), "extended attributes or ACLs", path);
-            }
-        });
-        self.check(changed_all, "extended attributes or ACLs", path);
-        changed
-    }
-
-    /// Returns the extended attributes to remove, and those to set with their values.
-    fn changes<'a>(
-        &'a self,
-        present: &'a ExtendedAttributes,
-    ) -> impl Iterator<Item = (&'a OsStr, Option<&'a [u8]>)> {
-        let wanted = &self.inode.attributes;
-        let is_extra = |name: &OsStr| {
-            // With SELinux, every file has a label.
-            self.rules.allows(name)
-                && name != "security.selinux"
-                && wanted.binary_search_by(|(other, _)| other.as_os_str().cmp(name)).is_err()
-        };
-        let extra = present.iter().filter(move |(name, _)| is_extra(name)).map(|(name, _)| (&**name, None));
-        let missing = wanted.iter().filter(|attribute| present.binary_search(attribute).is_err());
-        extra.chain(missing.map(|(name, value)| (&**name, Some(&**value))))
+    fn attributes(&self) -> WantedAttributes<'_> {
+        WantedAttributes { values: Cow::Borrowed(&self.inode.attributes), scope: &*self.rules }
     }
 
     fn has_owner(&self, found: &Status) -> bool {
@@ -233,12 +188,8 @@ impl Archived {
         }
     }
 
-    /// Converts an error to a warning. Returns whether there was none.
-    fn check(&self, result: io::Result<()>, what: &str, path: &Path) -> bool {
-        let warn = |e: &io::Error| {
-            self.rules.warnings.add(path, &format!("the receiver cannot set {what}: {}", e.kind()));
-        };
-        result.inspect_err(warn).is_ok()
+    fn warn(&self, path: &Path, what: &str, error: &io::Error) {
+        self.rules.warnings.add(path, &format!("the receiver cannot set {what}: {}", error.kind()));
     }
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod content_reader;
 pub(crate) mod destination;
 pub(crate) mod earlier_content;
 pub(crate) mod existing_file;
+pub(crate) mod inode;
 pub(crate) mod memory_budget;
 pub(crate) mod metadata;
 pub(crate) mod older_version;

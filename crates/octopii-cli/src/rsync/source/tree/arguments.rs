@@ -10,8 +10,9 @@ use octopii_vfs::{RealVfs, Vfs};
 
 use super::{Errors, Place, Tree, split};
 use crate::rsync::change::Report;
+use crate::rsync::error::{Error, ExitCode};
 use crate::rsync::filter::{Filter, Question};
-use crate::rsync::options::{Options, Refusal};
+use crate::rsync::options::Options;
 use crate::rsync::scope::{self, Argument, Role, read_rules};
 
 impl Tree {
@@ -19,11 +20,11 @@ impl Tree {
         options: &Options,
         sources: &[OsString],
         report: Report,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, Error> {
         if let (Some(_), [dir]) = (&options.files_from, sources) {
             RealVfs
                 .open_dir(&Path::new(".").join(dir).join("."))
-                .map_err(|e| (3, format!("cannot open {dir:?}: {e}")))?;
+                .map_err(|e| Error::new(ExitCode::SELECTION, format!("cannot open {dir:?}: {e}")))?;
         }
         let errors = Errors::new(options, report);
         let mut tree = Self {
@@ -45,7 +46,7 @@ impl Tree {
             latest.take_if(|(known, dir, _): &mut (Arc<Path>, _, _)| **known != *base || *dir != parent);
             let (base, _, filter) =
                 latest.get_or_insert_with(|| (base.as_path().into(), parent, filter.at(&base))).clone();
-            if let Err((_, why)) =
+            if let Err(Error { message: why, .. }) =
                 tree.add(&argument, Place { order, base, role: argument.role, filter, id: None })
             {
                 tree.errors.gap(why);
@@ -55,11 +56,7 @@ impl Tree {
         Ok(tree)
     }
 
-    fn add(
-        &mut self,
-        Argument { name, implies_root, .. }: &Argument,
-        mut place: Place,
-    ) -> Result<(), Refusal> {
+    fn add(&mut self, Argument { name, implies_root, .. }: &Argument, mut place: Place) -> Result<(), Error> {
         if *implies_root
             && self.options.implied_dirs
             && !self.has_root()
@@ -86,7 +83,7 @@ impl Tree {
             Err(e) => {
                 let why = format!("cannot read the source {:?}: {e}", place.base.join(name));
                 if e.kind() != ErrorKind::NotFound || !place.base.is_dir() {
-                    return Err((23, why));
+                    return Err(Error::new(ExitCode::PARTIAL, why));
                 } else if !options.ignore_missing_args {
                     self.errors.once(why);
                 }

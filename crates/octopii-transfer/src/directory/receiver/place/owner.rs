@@ -62,8 +62,6 @@ pub(crate) struct WriteRequest {
     pub(crate) is_fresh: bool,
     /// Whether the receiver's policy treats an empty directory like a missing one.
     pub(crate) uses_empty: bool,
-    /// Whether a new directory gets a record. Each version of a release would leave one behind.
-    pub(crate) is_recorded: bool,
 }
 
 impl Owner {

@@ -16,10 +16,10 @@ use std::sync::{Arc, Once, OnceLock};
 use octopii_vfs::{DirHandle, LockGuard, staging_name};
 use parking_lot::Mutex;
 
+use super::kind::RootKind;
 use super::leftovers::{
     TEMPORARY_SUFFIX, remove_complete_files, remove_hidden, remove_hidden_dir, search, with_write_access,
 };
-use crate::directory::judge::Judge;
 use crate::directory::path::MAX_DIRECTORY_PATH;
 use crate::directory::receiver::requested::RequestedFile;
 use crate::protocol::name::TEMPORARY_PREFIX;
@@ -42,7 +42,7 @@ pub(crate) struct Staging {
     name: OnceLock<String>,
     /// If other transfers can use the root at the same time: the names to try, those in use or left over first.
     shared_names: Vec<String>,
-    judge: Option<Arc<dyn Judge>>,
+    pub(crate) kind: RootKind,
     /// Lock on the staging directory of such a root.
     lock: Mutex<Option<Box<dyn LockGuard>>>,
     /// Keeps the names apart from those of other machines, which a lock does not reach.
@@ -76,12 +76,14 @@ impl Staging {
         root: &Path,
         is_incomplete: Option<bool>,
         earlier: Option<PathBuf>,
-        judge: Option<Arc<dyn Judge>>,
+        kind: RootKind,
     ) -> Self {
         let exists = |name: &String| base.attributes(&root.join(name)).is_ok();
-        let names = judge.iter().map(|judge| format!("{}-{:x}-", staging_name(), judge.key()));
-        let mut shared_names: Vec<_> =
-            names.flat_map(|start| (0..SHARED_NAMES).map(move |number| format!("{start}{number}"))).collect();
+        let mut shared_names = Vec::new();
+        if let RootKind::Shared(shared) = &kind {
+            let start = format!("{}-{:x}-", staging_name(), shared.key());
+            shared_names.extend((0..SHARED_NAMES).map(|number| format!("{start}{number}")));
+        }
         shared_names.sort_by_cached_key(|name| !exists(name));
         Self {
             was_interrupted: is_incomplete == Some(true)
@@ -92,7 +94,7 @@ impl Staging {
             root: root.to_owned(),
             name: OnceLock::new(),
             shared_names,
-            judge,
+            kind,
             lock: Mutex::default(),
             random: rand::random(),
             earlier,
@@ -124,7 +126,7 @@ impl Staging {
             };
             match self.shared_names.iter().find(claim) {
                 Some(free) => free.clone(),
-                None if self.judge.is_some() => format!("{}-r{:x}", staging_name(), self.random),
+                None if self.kind.is_shared() => format!("{}-r{:x}", staging_name(), self.random),
                 None => staging_name(),
             }
         })
@@ -165,7 +167,7 @@ impl Staging {
         };
         // Other threads wait, because the staging directory shows after a crash that hidden files can be left.
         self.begun.call_once(|| self.begin());
-        let (start, dot) = if self.judge.is_some() { (self.name(), ".") } else { (TEMPORARY_PREFIX, "") };
+        let (start, dot) = if self.kind.is_shared() { (self.name(), ".") } else { (TEMPORARY_PREFIX, "") };
         path.with_file_name(format!("{start}{dot}{:x}-{count:x}{TEMPORARY_SUFFIX}", self.random))
     }
 
@@ -208,10 +210,12 @@ impl Staging {
     }
 
     pub(crate) fn absolute(&self, path: &Path) -> PathBuf {
-        self.judge
-            .as_ref()
-            .and_then(|judge| judge.behind_link(path))
-            .unwrap_or_else(|| self.base_path.join(path))
+        if let RootKind::Shared(shared) = &self.kind
+            && let Some(real) = shared.behind_link(path)
+        {
+            return real;
+        }
+        self.base_path.join(path)
     }
 
     fn create(&self, dir: &Path) -> io::Result<()> {
@@ -240,7 +244,7 @@ impl Staging {
     pub(crate) fn release(&self, dir: &Path) {
         let mut state = self.state.lock();
         // A shared root can be `/`, so nothing searches it. Leftovers go from the directories of the manifest.
-        if self.was_interrupted && self.judge.is_some() {
+        if self.was_interrupted && self.kind.is_shared() {
             for name in self.base.list(dir).unwrap_or_default() {
                 match name.as_bytes().strip_prefix(self.name().as_bytes()) {
                     Some([]) => drop(state.dirs.insert(dir.to_owned())),
@@ -305,7 +309,7 @@ impl Staging {
         };
         let has_own = dirs.remove(&self.root) || self.was_interrupted;
         dirs.iter().for_each(|dir| remove(dir, &[], &[dir.join(self.name())]));
-        if self.was_interrupted && self.judge.is_none() {
+        if self.was_interrupted && !self.kind.is_shared() {
             let searched = search(base, &self.root, |dir, mut found| {
                 found.dirs.retain(|dir| *dir != own);
                 remove(dir, &found.files, &found.dirs);

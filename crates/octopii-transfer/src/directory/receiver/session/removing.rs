@@ -9,11 +9,12 @@ use tokio::sync::mpsc::Receiver;
 use super::TreeReceiver;
 use crate::directory::messages::Message;
 use crate::directory::protocol::{self, Tag};
-use crate::directory::receiver::compare::{Deferred, Replaced};
+use crate::directory::receiver::apply::page::{Deferred, Replaced};
+use crate::directory::receiver::apply::removal::Removal;
 use crate::directory::receiver::disk::ReceiverDisk;
-use crate::directory::receiver::removal::Removal;
+use crate::directory::receiver::failure::EntryFailure;
 use crate::directory::receiver::unlisted::UnlistedPaths;
-use crate::{EntryError, EntryOutcome, FailureCode, TransferError};
+use crate::{FailureCode, TransferError};
 
 /// Maximum number of entries that one call on a blocking thread removes.
 const REMOVED_AT_ONCE: usize = 1024;
@@ -55,7 +56,7 @@ impl TreeReceiver<'_> {
             return Ok(());
         }
         if self.request.max_delete.is_some() && self.over_limit.is_none() {
-            let mut known = self.work.lock().checker.extras.clone();
+            let mut known = self.work.lock().checker.applier.extras.clone();
             dirs.iter().try_for_each(|dir| known.add(&dir.path))?;
             self.prepare(known).await?;
         }
@@ -71,7 +72,7 @@ impl TreeReceiver<'_> {
     ) -> Result<(), TransferError> {
         let (extras, has_failures, disk_failure, root) = {
             let work = &mut *self.work.lock();
-            let extras = std::mem::take(&mut work.checker.extras);
+            let extras = std::mem::take(&mut work.checker.applier.extras);
             (extras, work.ledger.tally.failed > 0, work.disk_failure, work.root.path.clone())
         };
         match disk_failure {
@@ -80,7 +81,7 @@ impl TreeReceiver<'_> {
             Some(reason) => {
                 let why = "nothing was removed, because an entry that has failed can be the new name of an old one: \
                            correct the cause, and send again";
-                let outcomes = vec![(root, EntryOutcome::Failed(EntryError::new(reason, why)))];
+                let outcomes = vec![(root, Err(EntryFailure::new(reason, why)))];
                 let outcomes = self.with_disk(move |work| work.settle_removed(outcomes)).await;
                 self.tell(protocol::removed(&outcomes)).await?;
             }
@@ -127,15 +128,15 @@ impl TreeReceiver<'_> {
     fn removal(&self, paths: UnlistedPaths) -> Result<Removal, TransferError> {
         let work = self.work.lock();
         let own = Some(work.checker.terms.exclude.protected()?).filter(|own| !own.as_text().is_empty());
-        let overlap = Arc::clone(&work.checker.overlap);
+        let overlap = Arc::clone(&work.checker.applier.overlap);
         Ok(Removal::new(
             Arc::clone(&work.root.base),
             work.root.path.clone(),
             paths,
             own.unwrap_or_else(|| self.exclude.clone()),
             overlap,
-        )
-        .judged(work.root.judge.clone()))
+            Arc::clone(&work.checker.rules),
+        ))
     }
 
     /// Returns `None` if this removal or an earlier one exceeds the limit. Changes nothing.

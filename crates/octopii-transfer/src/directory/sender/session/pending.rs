@@ -77,14 +77,14 @@ pub(crate) struct SenderState {
     pub(super) dry_run: bool,
     /// Whether the receiver has accepted extended pages.
     pub(super) is_extended: bool,
-    /// Whether the receiver has a judge, which can leave entries out.
-    pub(super) is_judged: bool,
+    /// Whether the manifest has the order of rsync. The receiver can then leave entries out.
+    pub(super) has_directories_last: bool,
     /// Cost of the extended attributes in `unsettled`.
     pub(super) cost: usize,
     pub(super) unsettled: BTreeMap<u64, PendingEntry>,
     pub(super) next: u64,
     /// All entries below this number have a verdict.
-    pub(super) judged: u64,
+    pub(super) answered: u64,
     /// Whether the receiver accepts a new length for a file.
     pub(super) accepts_growth: bool,
     /// Mark from the welcome of the receiver. Only such a receiver accepts any new version of a file.
@@ -157,7 +157,7 @@ impl SenderState {
         verdicts: Vec<Verdict>,
     ) -> Result<Vec<(PathBuf, EntryOutcome)>, TransferError> {
         let mut settled = Vec::new();
-        self.judged = self.judged.max(first.saturating_add(verdicts.len() as u64));
+        self.answered = self.answered.max(first.saturating_add(verdicts.len() as u64));
         for (entry, verdict) in (first..).zip(verdicts) {
             let Some(PendingEntry { what, path, stage, .. }) = self.unsettled.get_mut(&entry) else {
                 return Err(TransferError::Protocol("the receiver sent a verdict for an unknown entry"));
@@ -202,7 +202,7 @@ impl SenderState {
                 (Verdict::Noted, PendingKind::Beginning(_) | PendingKind::Directory) => {
                     self.remove(entry);
                 }
-                (Verdict::Noted, PendingKind::File(_) | PendingKind::Link) if self.is_judged => {
+                (Verdict::Noted, PendingKind::File(_) | PendingKind::Link) if self.has_directories_last => {
                     self.progress.count(&std::mem::replace(what, PendingKind::Link));
                     self.remove(entry);
                 }
@@ -355,9 +355,9 @@ impl SenderState {
 
     /// Returns a number below which all wanted files have been taken once.
     pub(super) fn taken(&self) -> u64 {
-        let judged = match self.manifest {
-            Some(_) if self.judged >= self.next => u64::MAX,
-            _ => self.judged,
+        let answered = match self.manifest {
+            Some(_) if self.answered >= self.next => u64::MAX,
+            _ => self.answered,
         };
         self.small
             .iter()
@@ -365,8 +365,8 @@ impl SenderState {
             .filter(|job| !job.is_announced)
             .map(|job| job.entry)
             .min()
-            .unwrap_or(judged)
-            .min(judged)
+            .unwrap_or(answered)
+            .min(answered)
     }
 
     fn sent(&mut self, entry: u64) {

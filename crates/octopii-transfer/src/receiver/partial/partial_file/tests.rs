@@ -24,7 +24,7 @@ fn a_taken_name_is_numbered_and_never_touched() {
         let tmp = PartialFile::create(&vfs, dir.path()).unwrap();
         tmp.file().write_all_at(&[i as u8], 0).unwrap();
         assert_eq!(
-            tmp.publish("a.txt".as_ref(), (Existing::KeepBoth, &LatestNumbers::default()), true).unwrap(),
+            tmp.publish("a.txt".as_ref(), Existing::KeepBoth, &LatestNumbers::default(), true).unwrap(),
             dir.path().join(expected)
         );
     }

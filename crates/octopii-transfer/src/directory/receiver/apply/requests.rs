@@ -1,49 +1,62 @@
 //! Requests the files that the receiver lacks, within its limits and its disk space.
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use octopii_vfs::EntryKind;
+use bytes::Bytes;
 
-use super::{Checker, PageResult};
+use crate::Digest;
+use crate::FailureReason;
+use crate::directory::protocol::Packed;
 use crate::directory::protocol::chunk::is_small;
-use crate::directory::protocol::{Packed, Verdict};
-use crate::directory::receiver::requested::RequestedFile;
+use crate::directory::receiver::failure::{EntryFailure, failed};
+use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
 use crate::directory::receiver::target_dir::Root;
-use crate::directory::report::failed;
-use crate::{EntryError, FailureReason};
+use crate::receiver::state::ReceiverState;
 
 /// Disk space that a small file can take beyond its size, for its last block and its name.
 const OVERHEAD: u64 = 8 << 10;
 
-impl Checker {
-    pub(super) fn file(
-        &mut self,
-        root: &Root,
-        mut wanted: RequestedFile,
-        checked: &mut PageResult,
-    ) -> Result<Verdict, EntryError> {
-        let mut freed = 0;
-        if let Some(found) = self.existing(root, &wanted.path, checked)? {
-            root.warnings.advise_of_mode(&wanted.path, &found.attributes, wanted.mode);
-            if self.is_unchanged(root, &wanted, &found)? {
-                return Ok(Verdict::Unchanged);
-            }
-            if let Some(archived) =
-                wanted.archived.as_ref().filter(|_| found.attributes.kind == EntryKind::File)
-            {
-                archived.advise_of_acls(
-                    &wanted.path,
-                    &root.base.extended_attributes(&wanted.path).unwrap_or_default(),
-                );
-            }
-            freed = if found.links > 1 { 0 } else { found.attributes.len };
+/// The files that a transfer has requested, and the space that they take. All methods block.
+pub(crate) struct Requests {
+    service: Arc<ReceiverState>,
+    /// Limit of the policy for `wanted_bytes`.
+    max_bytes: u64,
+    is_dry_run: bool,
+    wanted_bytes: u64,
+    /// For each mount, the bytes that remain when all requested files have replaced their older versions.
+    rooms: BTreeMap<Option<PathBuf>, u64>,
+    pub(crate) awaited: Arc<RequestedFiles>,
+    /// Whether a requested file has had a basis in an older snapshot.
+    pub(crate) has_bases: bool,
+}
+
+/// A file of a pack that has arrived, or that has failed.
+#[derive(Debug)]
+pub(crate) struct Unpacked {
+    pub(crate) entry: u64,
+    pub(crate) content: Result<(Digest, Bytes), EntryFailure>,
+}
+
+impl From<Packed> for Unpacked {
+    fn from(packed: Packed) -> Self {
+        Self { entry: packed.entry, content: packed.content.map_err(EntryFailure::of_sender) }
+    }
+}
+
+impl Requests {
+    pub(super) fn new(service: Arc<ReceiverState>, max_bytes: u64, is_dry_run: bool) -> Self {
+        Self {
+            service,
+            max_bytes,
+            is_dry_run,
+            wanted_bytes: 0,
+            rooms: BTreeMap::new(),
+            awaited: Arc::new(RequestedFiles::new()),
+            has_bases: false,
         }
-        let has_room = checked.in_the_way.last().is_none_or(|(entry, _)| *entry != self.next);
-        if has_room && self.link_older(root, &mut wanted) {
-            return Ok(Verdict::Unchanged);
-        }
-        self.request(root, self.next, wanted, freed).map(|()| Verdict::Wanted)
     }
 
     /// Requests a file again, with the length of its new version.
@@ -53,7 +66,7 @@ impl Checker {
         entry: u64,
         listed: RequestedFile,
         size: u64,
-    ) -> Result<(), EntryError> {
+    ) -> Result<(), EntryFailure> {
         self.wanted_bytes -= listed.size;
         let counted = if is_small(listed.size) { listed.size } else { 0 };
         self.request(root, entry, RequestedFile { size, digest: None, has_grown: true, ..listed }, counted)
@@ -66,14 +79,14 @@ impl Checker {
         entry: u64,
         wanted: RequestedFile,
         freed: u64,
-    ) -> Result<(), EntryError> {
-        let total = self.wanted_bytes.checked_add(wanted.size).filter(|sum| *sum <= self.to.limits.bytes);
+    ) -> Result<(), EntryFailure> {
+        let total = self.wanted_bytes.checked_add(wanted.size).filter(|sum| *sum <= self.max_bytes);
         let Some(total) = total else {
-            let why = format!("the receiver accepts at most {} bytes", self.to.limits.bytes);
-            return Err(EntryError::new(FailureReason::Limit, why));
+            let why = format!("the receiver accepts at most {} bytes", self.max_bytes);
+            return Err(EntryFailure::new(FailureReason::Limit, why));
         };
         // A large file can have holes, or a partial file. Its offer shows how much space it needs.
-        if is_small(wanted.size) || self.open.dry_run || wanted.size > self.service.options.max_sparse_size {
+        if is_small(wanted.size) || self.is_dry_run || wanted.size > self.service.options.max_sparse_size {
             let mount = root.staging.mount_of(&wanted.path);
             let may_free = self.awaited.are_in_progress();
             let mut room = self.rooms.get(&mount).copied().unwrap_or(0);
@@ -86,8 +99,8 @@ impl Checker {
             // Files in progress can free more space. `postpone` then decides.
             if wanted.size > room && !(is_small(wanted.size) && may_free) {
                 let mut why = self.lack_of_space(wanted.size, room);
-                if self.open.dry_run && !is_small(wanted.size) {
-                    why.message += " (a dry run counts holes as content)";
+                if self.is_dry_run && !is_small(wanted.size) {
+                    why.error.message += " (a dry run counts holes as content)";
                 }
                 return Err(why);
             }
@@ -95,7 +108,7 @@ impl Checker {
         }
         self.wanted_bytes = total;
         self.has_bases |= wanted.basis.is_some();
-        match self.open.dry_run {
+        match self.is_dry_run {
             true => drop(self.awaited.requested_bytes.fetch_add(wanted.size, Ordering::Relaxed)),
             false => self.awaited.add(entry, wanted),
         }
@@ -104,10 +117,10 @@ impl Checker {
 
     /// Takes those files out of `pack` that must wait until earlier ones have replaced their older versions. Fails
     /// a file that does not fit, if no space can become free.
-    pub(crate) fn postpone(&self, root: &Root, pack: &mut Vec<Packed>) -> Vec<Packed> {
+    pub(crate) fn postpone(&self, root: &Root, pack: &mut Vec<Unpacked>) -> Vec<Unpacked> {
         let mut may_free = self.awaited.are_in_progress();
         let mut measured = None;
-        for (at, Packed { entry, content }) in pack.iter_mut().enumerate() {
+        for (at, Unpacked { entry, content }) in pack.iter_mut().enumerate() {
             let Some(wanted) = self.awaited.get(*entry).filter(|it| content.is_ok() && is_small(it.size))
             else {
                 continue;
@@ -128,13 +141,13 @@ impl Checker {
     }
 
     /// Returns the free space of a mount beyond the reserve, in bytes.
-    pub(crate) fn room(&self, root: &Root, mount: Option<&Path>) -> Result<u64, EntryError> {
+    pub(crate) fn room(&self, root: &Root, mount: Option<&Path>) -> Result<u64, EntryFailure> {
         let free = self.service.vfs.free_space(&root.base_path.join(mount.unwrap_or(Path::new(""))));
         Ok(free.map_err(failed("asking the free space"))?.saturating_sub(self.service.options.min_free_space))
     }
 
-    fn lack_of_space(&self, size: u64, room: u64) -> EntryError {
+    fn lack_of_space(&self, size: u64, room: u64) -> EntryFailure {
         let why = crate::error::lack_of_space(size, room, self.service.options.min_free_space);
-        EntryError::new(FailureReason::StorageFull, why)
+        EntryFailure::new(FailureReason::StorageFull, why)
     }
 }

@@ -1,40 +1,71 @@
 //! The result of checking a page: verdicts, and the work that follows from them.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use octopii_vfs::{SpecialFile, Timestamp};
-
-use crate::EntryOutcome;
-use crate::directory::protocol::Verdict;
+use crate::directory::protocol::{EntryResult, Verdict};
+use crate::directory::receiver::failure::{EntryFailure, Outcome};
 use crate::directory::receiver::hard_link::HardLink;
+use crate::directory::receiver::manifest::Listed;
+use crate::directory::receiver::metadata::Metadata;
+use crate::directory::receiver::rules::Node;
 use crate::directory::receiver::target_dir::Root;
-use crate::receiver::write::archived::Archived;
 
 /// Result for one page.
 #[derive(Debug, Default)]
 pub(crate) struct PageResult {
     pub(crate) first: u64,
     pub(crate) verdicts: Vec<Verdict>,
-    /// Symbolic links and special files to create, with the numbers of their entries.
-    pub(crate) nodes: Vec<(u64, PathBuf, Node, Option<Arc<Archived>>)>,
+    pub(crate) nodes: Vec<NewNode>,
     pub(crate) deferred: Vec<Deferred>,
     /// Directories that wanted entries replace, by the number of the entry.
     pub(crate) in_the_way: Vec<(u64, Replaced)>,
     /// Entries that already have an outcome.
-    pub(crate) settled: Vec<(PathBuf, EntryOutcome)>,
+    pub(crate) settled: Vec<Settled>,
     /// Entries of which only the metadata changes.
     pub(crate) corrected: Vec<(u64, PathBuf)>,
 }
 
-/// An entry that the receiver creates from the manifest alone.
+/// An entry with its outcome.
 #[derive(Debug)]
-pub(crate) enum Node {
-    /// A symbolic link with its target.
-    Link(Vec<u8>),
-    Special(SpecialFile),
+pub(crate) struct Settled {
+    pub(crate) entry: u64,
+    /// Path below the base.
+    pub(crate) path: PathBuf,
+    pub(crate) outcome: Outcome,
+}
+
+impl Settled {
+    pub(crate) fn failed(entry: u64, path: PathBuf, why: EntryFailure) -> Self {
+        Self { entry, path, outcome: Err(why) }
+    }
+
+    /// Converts the outcome for the sender.
+    pub(crate) fn to_wire(&self) -> EntryResult {
+        let result = self.outcome.as_ref().map(drop).map_err(|why| why.error.clone());
+        EntryResult { entry: self.entry, result }
+    }
+}
+
+/// A new entry that needs no content from the sender.
+#[derive(Debug)]
+pub(crate) struct NewNode {
+    pub(crate) entry: u64,
+    pub(crate) path: PathBuf,
+    pub(crate) source: NodeSource,
+    pub(crate) metadata: Option<Metadata>,
+}
+
+#[derive(Debug)]
+pub(crate) enum NodeSource {
+    Manifest(Node),
     /// A hard link that exists under this hidden path.
     Staged(PathBuf),
+}
+
+impl NewNode {
+    pub(super) fn new(listed: &Listed, source: NodeSource, metadata: Option<Metadata>) -> Self {
+        Self { entry: listed.number, path: listed.path.clone(), source, metadata }
+    }
 }
 
 /// A directory that gets its mode and time when all its entries have an outcome.
@@ -42,9 +73,7 @@ pub(crate) enum Node {
 pub(crate) struct Closing {
     pub(crate) entry: u64,
     pub(crate) path: PathBuf,
-    pub(crate) mode: u32,
-    pub(crate) modified: Timestamp,
-    pub(crate) archived: Option<Arc<Archived>>,
+    pub(crate) metadata: Metadata,
     /// Whether it has existed before, and so can have its mode and time already.
     pub(crate) is_existing: bool,
 }

@@ -1,8 +1,22 @@
 //! The receiving end of a run. It applies the options itself, so that a pull need not trust the host.
+//!
+//! [`decision`] takes each [`entry`] through these steps:
+//!
+//! 1. [`skip`]: do the options leave it out?
+//! 2. [`metadata`]: which mode, owner, time and attributes does it get?
+//! 3. [`survey`] and [`compare`]: how do the existing entry and those of `--link-dest` differ from that? With `-H`, [`hard_links`] knows its other names.
+//! 4. [`choice`]: is it kept, linked or stored?
+//! 5. [`itemize`]: what does `-i` print?
 
+mod choice;
+mod compare;
+mod decision;
 mod entry;
 mod hard_links;
+mod itemize;
 mod metadata;
+mod skip;
+mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
@@ -10,49 +24,70 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
-use octopii::transfer::judge::{Judge, Listed, Ruling, open_snapshot};
+use octopii::transfer::rules::{
+    Conventions, Decision, EntryFailure, Listed, Order, Place, RestoredTimes, Rules, SharedRoot,
+    open_snapshot,
+};
 use octopii::transfer::{Digest, EntryError, FailureCode, Refusal, TreeDestination, TreeOffer, display_path};
 use octopii_vfs::{DirHandle, EntryKind, RealVfs, SpecialFile, Status, Vfs};
 use parking_lot::Mutex;
 
+use self::compare::Snapshot;
+use self::decision::Decided;
+use self::entry::{Entry, Lookup};
 use self::hard_links::HardLinks;
-use self::metadata::Rules;
+use self::metadata::MetadataRules;
 use super::change::{Change, Item, Report, Totals};
+use super::error::{Error, ExitCode};
+use super::flags::{Class, Flags};
 use super::keep::Keep;
 use super::options::{self, Options};
 use super::scope::Scope;
 
-/// The `meta` of a *prelude*: a transfer that stores nothing. It removes entries early, and finds the existing names of
-/// hard links.
-pub(super) const PRELUDE: &[u8] = b"prelude";
+/// The `meta` of a transfer that precedes the copy, and stores nothing. See [`Pass`].
+pub(super) const FIRST_PASS: &[u8] = b"prelude";
 
 /// Receives the transfers of one run into a directory.
 pub(super) struct Destination {
-    rules: Arc<Rules>,
+    rules: Arc<MetadataRules>,
     dir: PathBuf,
     scope: Scope,
     report: Report,
     /// Lines to report when the first transfer begins.
     notices: Vec<String>,
-    older: OnceLock<Vec<Snapshot>>,
+    snapshots: OnceLock<Vec<Snapshot>>,
     state: Mutex<State>,
     keep: Mutex<Keep>,
 }
 
-/// Real path and handle of a directory of `--link-dest`.
-type Snapshot = (PathBuf, DirHandle);
+/// The purpose of a transfer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Pass {
+    /// Finds the existing names of hard links. A single pass would learn the later names too late.
+    Scan,
+    /// Also removes what the source lacks, before the copy needs the space.
+    ScanAndRemove,
+    #[default]
+    Copy,
+}
+
+/// The report of an entry, which waits until all earlier entries are done.
+#[derive(Debug)]
+struct Waiting {
+    change: Change,
+    is_done: bool,
+}
 
 #[derive(Debug, Default)]
 struct State {
     /// Whether the run has created the directory, and no transfer into it has ended yet.
     is_new: bool,
     real_dir: PathBuf,
-    is_prelude: bool,
-    /// Whether this transfer is a prelude that must not remove entries, and whether a prelude has removed them.
-    only_looks: bool,
+    pass: Pass,
+    /// Whether a first pass has removed what the source lacks.
     has_removed: bool,
-    /// Changes by entry, each with whether it is done. The window of the transfer limits their number.
-    waiting: BTreeMap<u64, (Change, bool)>,
+    /// By the number of the entry. The window of the transfer limits their number.
+    waiting: BTreeMap<u64, Waiting>,
     /// Number of entries that this attempt has seen, and the most that an earlier one has seen.
     seen: u64,
     seen_before: u64,
@@ -65,19 +100,14 @@ struct State {
 }
 
 /// Refuses options that the receiving end would refuse.
-pub(super) fn check(options: &Options) -> Result<(), options::Refusal> {
-    Rules::new(options).map(drop)
+pub(super) fn check(options: &Options) -> Result<(), Error> {
+    MetadataRules::new(options).map(drop)
 }
 
 impl Destination {
     /// Changes nothing: the first transfer creates `dir`.
-    pub(super) fn new(
-        options: &Options,
-        dir: PathBuf,
-        scope: Scope,
-        report: Report,
-    ) -> Result<Self, options::Refusal> {
-        let mut rules = Rules::new(options)?;
+    pub(super) fn new(options: &Options, dir: PathBuf, scope: Scope, report: Report) -> Result<Self, Error> {
+        let mut rules = MetadataRules::new(options)?;
         let notices = rules.resolve_chown();
         let rules = Arc::new(rules);
         Ok(Self {
@@ -86,7 +116,7 @@ impl Destination {
             scope,
             report,
             notices,
-            older: OnceLock::new(),
+            snapshots: OnceLock::new(),
             state: Mutex::default(),
             keep: Mutex::default(),
         })
@@ -99,21 +129,26 @@ impl Destination {
         if offer.dry_run != options.dry_run {
             return Err(Refusal::new(FailureCode::Rejected, "the two ends disagree about --dry-run"));
         }
-        let (existing, real) = self.create(self.older.get().is_none())?;
+        let (existing, real) = self.create(self.snapshots.get().is_none())?;
         let open = |typed: &Path| {
             let name = display_path(typed);
             let advice = "a relative path begins at the destination";
-            let opened = open_snapshot(&RealVfs, &real, typed);
+            let opened = open_snapshot(&RealVfs, &real, typed).map(|(path, dir)| Snapshot { path, dir });
             opened.map_err(|e| warn(format!("--link-dest cannot use {name}: {e}; {advice}"))).ok()
         };
-        self.older.get_or_init(|| {
+        self.snapshots.get_or_init(|| {
             self.notices.iter().cloned().for_each(warn);
             options.link_dest.iter().filter_map(|typed| open(typed.as_ref())).collect()
         });
         let state = &mut *self.state.lock();
         state.real_dir = real;
-        state.is_prelude = offer.meta == PRELUDE;
-        state.only_looks = state.is_prelude && !(offer.delete && options.may_remove_first());
+        state.pass = if offer.meta != FIRST_PASS {
+            Pass::Copy
+        } else if offer.delete && options.may_remove_first() {
+            Pass::ScanAndRemove
+        } else {
+            Pass::Scan
+        };
         let mut to = TreeDestination::new(existing, "destination");
         to.delete = options.delete || options.force;
         to.limits.entries = u64::from(u32::MAX);
@@ -157,16 +192,21 @@ impl Destination {
         Ok((if options.dry_run { real } else { own.clone() }, own))
     }
 
+    fn snapshots(&self) -> &[Snapshot] {
+        self.snapshots.get().map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns whether `--no-implied-dirs` applies: the directory only leads to a source of `-R`.
+    fn is_only_implied(&self, path: &Path) -> bool {
+        !self.rules.options.implied_dirs && self.scope.is_implied(path)
+    }
+
     /// Reports the changes that are done, as far as all earlier ones are.
     fn flush(&self, state: &mut State) {
-        while let Some(next) = state.waiting.first_entry().filter(|next| next.get().1) {
-            let (change, _) = next.remove();
-            if let Change::Item(Item { flags, size, .. }) = &change {
-                let kind = "fdLDS".find(&flags[1..2]).unwrap_or(0);
-                state.totals.created[kind] += u64::from(flags.ends_with('+'));
-                state.totals.transferred += u64::from(flags.starts_with('>'));
-                let size = if flags.starts_with('>') { *size } else { 0 };
-                state.totals.transferred_bytes = state.totals.transferred_bytes.saturating_add(size);
+        while let Some(next) = state.waiting.first_entry().filter(|next| next.get().is_done) {
+            let change = next.remove().change;
+            if let Change::Item(item) = &change {
+                state.totals.add(item);
             }
             (self.report)(change);
         }
@@ -178,24 +218,26 @@ impl Destination {
             (self.report)(Change::Warning(format!("a hidden file of --delay-updates stays: {e}")));
         }
         let state = &mut *self.state.lock();
-        state.waiting.retain(|_, (_, is_done)| *is_done);
+        state.waiting.retain(|_, waiting| waiting.is_done);
         self.flush(state);
         state.replaced = BTreeSet::new();
         state.new_mode = None;
         state.hard_links.forget_firsts();
-        if state.is_prelude {
-            state.has_removed |= is_complete && !state.only_looks;
-        } else {
-            state.is_new = false;
-            state.seen_before = state.seen.max(state.seen_before);
-            (self.report)(Change::Totals(state.totals));
+        match state.pass {
+            Pass::Scan => {}
+            Pass::ScanAndRemove => state.has_removed |= is_complete,
+            Pass::Copy => {
+                state.is_new = false;
+                state.seen_before = state.seen.max(state.seen_before);
+                (self.report)(Change::Totals(state.totals));
+            }
         }
         state.totals.listed = Default::default();
-        state.totals.listed_bytes = Default::default();
+        state.totals.listed_bytes = 0;
     }
 }
 
-impl Judge for Destination {
+impl SharedRoot for Destination {
     fn is_new(&self) -> bool {
         self.state.lock().is_new
     }
@@ -210,22 +252,45 @@ impl Judge for Destination {
         Ok(view)
     }
 
-    fn prepare(&self, path: &Path, is_directory: bool) {
-        let options = &self.rules.options;
-        let keep = self.keep.lock();
-        keep.prepare(
-            path,
-            is_directory,
-            options.keep_dirlinks || !options.implied_dirs && self.scope.is_implied(path),
-        );
-    }
-
     fn behind_link(&self, path: &Path) -> Option<PathBuf> {
         self.keep.lock().behind_link(path)
     }
+}
+
+impl Rules for Destination {
+    fn conventions(&self) -> Conventions {
+        let keeps_times = self.rules.sets_time(Class::Directory);
+        Conventions {
+            order: Order::DirectoriesLast,
+            directory_mode: 0,
+            fails_content_of_failed: false,
+            needs_listing: false,
+            refuses_aliases: false,
+            predicts_space: false,
+            finds_moved_by_size: false,
+            restored_times: if keeps_times { RestoredTimes::Listed } else { RestoredTimes::None },
+            not_empty: "a directory with this name is not empty: add `--force` to replace it",
+        }
+    }
+
+    fn decide<'a>(
+        &'a self,
+        listed: &'a Listed,
+        place: &'a Place<'a>,
+    ) -> Result<Box<dyn Decision + 'a>, EntryFailure> {
+        let mut entry = Entry::new(listed)?;
+        let follows_link = self.rules.options.keep_dirlinks || self.is_only_implied(entry.path);
+        self.keep.lock().prepare(entry.path, entry.is_directory(), follows_link);
+        // Only now, because the view can have begun to follow a link under this name.
+        entry.occupant = place.found()?;
+        match self.decide_entry(entry, place)? {
+            Decided::Final(action) => Ok(Box::new(action)),
+            Decided::Tentative(decision) => Ok(decision),
+        }
+    }
 
     fn first_snapshot(&self) -> Option<DirHandle> {
-        self.older.get()?.first().map(|(_, dir)| dir.clone())
+        self.snapshots.get()?.first().map(|first| first.dir.clone())
     }
 
     fn is_searched(&self, path: &Path, is_directory: bool) -> bool {
@@ -247,25 +312,12 @@ impl Judge for Destination {
         self.keep.lock().finish(true)
     }
 
-    fn rule(&self, base: &DirHandle, listed: &Listed<'_>) -> Result<Ruling, EntryError> {
-        let state = &mut *self.state.lock();
-        let (ruling, change) = self.decide(state, base, listed)?;
-        state.totals.listed[class(&listed.status)] += 1;
-        state.totals.listed_bytes = state.totals.listed_bytes.saturating_add(size(listed));
-        state.seen = listed.entry + 1;
-        // The earlier attempt can have failed to create a directory.
-        let was_entered =
-            matches!(ruling, Ruling::Enter(..)) && (listed.found.is_some() || self.rules.options.dry_run);
-        let is_repeated = listed.entry < state.seen_before
-            && (was_entered || matches!(ruling, Ruling::Skip | Ruling::Keep));
-        state.waiting.extend(change.filter(|_| !is_repeated).map(|change| (listed.entry, (change, false))));
-        Ok(ruling)
-    }
-
     fn settle(&self, entry: u64, has_failed: bool) {
         let state = &mut *self.state.lock();
-        if let Some((change, _)) = state.waiting.remove(&entry).filter(|_| !has_failed) {
-            state.waiting.insert(entry, (change, true));
+        if has_failed {
+            state.waiting.remove(&entry);
+        } else if let Some(waiting) = state.waiting.get_mut(&entry) {
+            waiting.is_done = true;
         }
         self.flush(state);
     }
@@ -287,7 +339,7 @@ impl Judge for Destination {
         if replaced.remove(path) {
             return remove().map(|()| true);
         }
-        if self.rules.options.max_delete.is_some_and(|most| totals.deleted.iter().sum::<u64>() >= most) {
+        if self.rules.options.max_delete.is_some_and(|most| totals.deleted.total() >= most) {
             totals.over_limit += 1;
             return Ok(false);
         }
@@ -302,13 +354,9 @@ impl Judge for Destination {
             }
             removed => removed?,
         }
-        totals.deleted[class(found)] += 1;
-        (self.report)(Change::Item(item("*deleting  ".into(), path, found.attributes.kind)));
+        totals.deleted[Class::of(found)] += 1;
+        (self.report)(Change::Item(Item::new(Flags::Removed, path, Class::of(found))));
         Ok(true)
-    }
-
-    fn keeps_times(&self) -> bool {
-        self.rules.sets_time(EntryKind::Directory)
     }
 }
 
@@ -316,27 +364,6 @@ impl fmt::Debug for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Destination").field("dir", &self.dir).finish_non_exhaustive()
     }
-}
-
-/// Returns the position of the entry's kind in [`Counts`](super::change::Counts).
-fn class(status: &Status) -> usize {
-    match (status.attributes.kind, status.special) {
-        (EntryKind::File, _) => 0,
-        (EntryKind::Directory, _) => 1,
-        (EntryKind::Link, _) => 2,
-        (_, Some(SpecialFile::Pipe | SpecialFile::Socket)) => 4,
-        _ => 3,
-    }
-}
-
-fn size(listed: &Listed<'_>) -> u64 {
-    listed.status.attributes.len + listed.target.len() as u64
-}
-
-fn item(flags: String, path: &Path, kind: EntryKind) -> Item {
-    let name = if path.as_os_str().is_empty() { b"." } else { path.as_os_str().as_bytes() };
-    let path = [name, if kind == EntryKind::Directory { b"/" } else { b"" }].concat();
-    Item { flags, path, ..Item::default() }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 use parking_lot::Mutex;
 
 /// Threads that write the files of one transfer.
-pub(super) const THREADS: usize = 4;
+pub(crate) const THREADS: usize = 4;
 
 /// Number of items that justify the start of a thread.
 const PER_THREAD: usize = 4;

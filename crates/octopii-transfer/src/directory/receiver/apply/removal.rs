@@ -10,14 +10,15 @@ use std::{io, vec};
 
 use octopii_vfs::{Attributes, DirHandle, EntryKind, Names, Status};
 
-use super::read_only_dir::ReadOnlyDir;
-use super::unlisted::UnlistedPaths;
-use crate::directory::judge::Judge;
 use crate::directory::overlap::Overlap;
-use crate::directory::report::failed;
+use crate::directory::receiver::failure::{EntryFailure, Outcome, failed};
+use crate::directory::receiver::manifest::Order;
+use crate::directory::receiver::read_only_dir::ReadOnlyDir;
+use crate::directory::receiver::rules::{RestoredTimes, Rules};
+use crate::directory::receiver::unlisted::UnlistedPaths;
 use crate::plan::exclude::Exclude;
 use crate::warnings::Warnings;
-use crate::{EntryError, EntryOutcome, FailureCode, FailureReason, TransferError};
+use crate::{EntryOutcome, FailureCode, FailureReason, TransferError};
 
 /// A removal in progress. It resolves all paths below the base and never follows links. All methods block.
 ///
@@ -39,7 +40,9 @@ pub(crate) struct Removal {
     syncs_each: bool,
     /// First error of such a sync.
     failed_sync: Option<io::Error>,
-    judge: Option<Arc<dyn Judge>>,
+    rules: Arc<dyn Rules>,
+    /// Whether this removal only counts. The rules would take each entry as removed, so they are not asked.
+    is_counting: bool,
 }
 
 /// A directory that is being emptied.
@@ -48,7 +51,7 @@ struct EmptiedDir {
     path: PathBuf,
     /// Original attributes.
     before: Status,
-    /// Names that still exist. With a judge, they are in the second part.
+    /// Names that still exist. In the order of rsync, they are in the second part.
     names: Chain<Names, vec::IntoIter<OsString>>,
     /// Whether it contains excluded files, and therefore stays.
     stays: bool,
@@ -62,6 +65,7 @@ impl Removal {
         todo: UnlistedPaths,
         exclude: Exclude,
         overlap: Arc<Overlap>,
+        rules: Arc<dyn Rules>,
     ) -> Self {
         Self {
             syncs_each: !base.is_file_system_sync_reliable(),
@@ -74,13 +78,9 @@ impl Removal {
             parents: BTreeMap::new(),
             allowed: u64::MAX,
             failed_sync: None,
-            judge: None,
+            rules,
+            is_counting: false,
         }
-    }
-
-    /// Also asks a judge about each entry.
-    pub(crate) fn judged(self, judge: Option<Arc<dyn Judge>>) -> Self {
-        Self { judge, ..self }
     }
 
     /// Counts the entries to remove, and fails if there are more than `most` with those that the transfer has
@@ -98,10 +98,12 @@ impl Removal {
             self.todo.clone(),
             self.exclude.clone(),
             Arc::clone(&self.overlap),
+            Arc::clone(&self.rules),
         );
+        counting.is_counting = true;
         let mut count = removed;
         while let Some((_, outcome)) = counting.next() {
-            count += u64::from(outcome == EntryOutcome::Removed);
+            count += u64::from(outcome.is_ok());
             if count > most {
                 let what = if removed == 0 { "nothing was" } else { "only replaced directories were" };
                 let message = format!(
@@ -119,11 +121,11 @@ impl Removal {
     }
 
     /// Removes up to `most` entries and returns their outcomes. Returns nothing at the end.
-    pub(crate) fn step(&mut self, most: usize) -> Vec<(PathBuf, EntryOutcome)> {
+    pub(crate) fn step(&mut self, most: usize) -> Vec<(PathBuf, Outcome)> {
         std::iter::from_fn(|| self.next()).take(most).collect()
     }
 
-    fn next(&mut self) -> Option<(PathBuf, EntryOutcome)> {
+    fn next(&mut self) -> Option<(PathBuf, Outcome)> {
         loop {
             let (path, removed) = match self.emptying.last_mut() {
                 Some(dir) => match dir.names.next() {
@@ -155,10 +157,10 @@ impl Removal {
                 }
             };
             match removed {
-                Ok(true) => return Some((path, EntryOutcome::Removed)),
+                Ok(true) => return Some((path, Ok(EntryOutcome::Removed))),
                 Ok(false) => {}
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                Err(e) => return Some((path, EntryOutcome::Failed(not_removed(e)))),
+                Err(e) => return Some((path, Err(not_removed(e)))),
             }
         }
     }
@@ -174,11 +176,9 @@ impl Removal {
         let can_be_directory = is_directory || found.kind == EntryKind::Link;
         let is_excluded =
             self.exclude.matches(below, is_directory) || self.exclude.matches(below, can_be_directory);
-        let protects =
-            |judge: &Arc<dyn Judge>| judge.protects(&self.base, path, &status, !self.emptying.is_empty());
-        if is_excluded
-            || self.judge.as_ref().is_some_and(protects)
-            || is_directory && self.overlap.is_source(&*self.base, path, &found)
+        let is_inner = !self.emptying.is_empty();
+        let is_protected = || !self.is_counting && self.rules.protects(&self.base, path, &status, is_inner);
+        if is_excluded || is_protected() || is_directory && self.overlap.is_source(&*self.base, path, &found)
         {
             self.keep_parent();
             return Ok(false);
@@ -191,9 +191,9 @@ impl Removal {
         }
         self.make_writable(path, &found)?;
         let names = self.base.list(path).inspect_err(|_| self.restore_attributes(path, &status))?;
-        let names = match self.judge {
-            Some(_) => Names::default().chain(in_removal_order(&self.base, path, names)),
-            None => names.chain(Vec::new()),
+        let names = match self.rules.conventions().order {
+            Order::DirectoriesLast => Names::default().chain(in_removal_order(&self.base, path, names)),
+            Order::ByName => names.chain(Vec::new()),
         };
         let stays = self.exclude.is_searched(below);
         let path = path.to_owned();
@@ -208,9 +208,9 @@ impl Removal {
             EntryKind::Directory => self.base.remove_dir(path),
             _ => self.base.remove_file(path),
         };
-        let is_removed = match &self.judge {
-            Some(judge) => judge.remove(path, found, &remove)?,
-            None => remove().map(|()| true)?,
+        let is_removed = match self.is_counting {
+            true => remove().map(|()| true)?,
+            false => self.rules.remove(path, found, &remove)?,
         };
         match is_removed {
             true => self.allowed = allowed,
@@ -238,7 +238,8 @@ impl Removal {
     /// removal is reported anyway.
     fn restore_attributes(&self, dir: &Path, before: &Status) {
         let Attributes { mode, modified, .. } = before.attributes;
-        if let Err(e) = self.base.set_attributes(dir, mode, Some(modified).filter(|_| self.judge.is_none())) {
+        let restores_time = self.rules.conventions().restored_times == RestoredTimes::All;
+        if let Err(e) = self.base.set_attributes(dir, mode, restores_time.then_some(modified)) {
             tracing::debug!(path = %dir.display(), "cannot restore mode and time of a directory: {e}");
         }
     }
@@ -263,18 +264,20 @@ impl Removal {
 
     /// Restores modes and times of directories, and makes all removals durable. Returns the directories that
     /// could not be restored.
-    pub(crate) fn finish(mut self, warnings: &Warnings) -> io::Result<Vec<(PathBuf, EntryOutcome)>> {
+    pub(crate) fn finish(mut self, warnings: &Warnings) -> io::Result<Vec<(PathBuf, Outcome)>> {
         let mut outcomes = Vec::new();
         for (path, found) in std::mem::take(&mut self.parents).into_iter().rev() {
-            let restored = match self.judge.as_ref().is_none_or(|judge| judge.keeps_times()) {
-                true => warnings.set_attributes_at(&*self.base, &path, found.mode, found.modified),
-                false if found.mode & 0o700 == 0o700 => Ok(()),
-                false => self.base.set_attributes(&path, found.mode, None),
+            let restored = match self.rules.conventions().restored_times {
+                RestoredTimes::All | RestoredTimes::Listed => {
+                    warnings.set_attributes_at(&*self.base, &path, found.mode, found.modified)
+                }
+                RestoredTimes::None if found.mode & 0o700 == 0o700 => Ok(()),
+                RestoredTimes::None => self.base.set_attributes(&path, found.mode, None),
             };
             self.sync_remaining(&path);
             if let Err(e) = restored {
                 let why = failed("setting mode and time")(e);
-                outcomes.push((path, EntryOutcome::Failed(why)));
+                outcomes.push((path, Err(why)));
             }
         }
         if !self.syncs_each {
@@ -303,12 +306,12 @@ pub(crate) fn in_removal_order(
 #[error("not removed, because new entries have appeared and the limit is reached: send again")]
 struct LimitReached;
 
-fn not_removed(error: io::Error) -> EntryError {
+fn not_removed(error: io::Error) -> EntryFailure {
     match error.kind() {
         _ if error.get_ref().is_some_and(|cause| cause.is::<LimitReached>()) => {
-            EntryError::new(FailureReason::Limit, error.to_string())
+            EntryFailure::new(FailureReason::Limit, error.to_string())
         }
-        io::ErrorKind::CrossesDevices => EntryError::new(
+        io::ErrorKind::CrossesDevices => EntryFailure::new(
             FailureReason::NameConflict,
             "another file system is mounted there: unmount it, or keep it elsewhere",
         ),

@@ -1,10 +1,13 @@
-//! A receiver with a judge, and a sender that breaks its rules.
+//! A receiver with a shared root and the order of rsync, and a sender that breaks the format.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_transfer::judge::{Judge, Listed, Ruling, Setter};
+use octopii_transfer::rules::{
+    Action, Content, Conventions, Decision, EntryFailure, Listed, Node as NewNode, Order, Place, RootKind,
+    RuleSet, Rules, SharedRoot,
+};
 use octopii_transfer::{
     EntryError, ReceivedTree, Refusal, TreeDestination, TreeOffer, TreePolicy, TreeTerms,
 };
@@ -13,7 +16,7 @@ use octopii_vfs::{DirHandle, EntryKind, Status};
 use super::raw_tree::{READY, RawTree, link, opening, time};
 use crate::nodes::Node;
 
-/// Stores everything in a directory.
+/// Stores the directories and links in a directory.
 #[derive(Debug, Clone)]
 struct Lenient(PathBuf);
 
@@ -24,14 +27,15 @@ impl TreePolicy for Lenient {
 
     fn terms(&self, _: &TreeOffer) -> TreeTerms {
         let mut terms = TreeTerms::default();
-        terms.judge = Some(Arc::new(self.clone()));
+        terms.root = RootKind::Shared(Arc::new(self.clone()));
+        terms.rules = RuleSet::Custom(Arc::new(self.clone()));
         terms
     }
 
     fn received(&self, _: ReceivedTree) {}
 }
 
-impl Judge for Lenient {
+impl SharedRoot for Lenient {
     fn is_new(&self) -> bool {
         false
     }
@@ -44,38 +48,24 @@ impl Judge for Lenient {
         Ok(base)
     }
 
-    fn prepare(&self, _: &Path, _: bool) {}
-
     fn behind_link(&self, _: &Path) -> Option<PathBuf> {
         None
     }
+}
 
-    fn is_searched(&self, _: &Path, _: bool) -> bool {
-        false
+impl Rules for Lenient {
+    fn conventions(&self) -> Conventions {
+        Conventions { order: Order::DirectoriesLast, ..Conventions::default() }
     }
 
-    fn finish(&self) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn rule(&self, _: &DirHandle, listed: &Listed<'_>) -> Result<Ruling, EntryError> {
-        let setter = Setter(Arc::new(|_, _, _| ()));
-        let is_directory = listed.status.attributes.kind == EntryKind::Directory;
-        Ok(if is_directory { Ruling::Enter(setter, false) } else { Ruling::Store(setter) })
-    }
-
-    fn settle(&self, _: u64, _: bool) {}
-
-    fn protects(&self, _: &DirHandle, _: &Path, _: &Status, _: bool) -> bool {
-        true
-    }
-
-    fn remove(&self, _: &Path, _: &Status, _: &dyn Fn() -> io::Result<()>) -> io::Result<bool> {
-        Ok(false)
-    }
-
-    fn keeps_times(&self) -> bool {
-        false
+    fn decide(&self, listed: &Listed, _: &Place<'_>) -> Result<Box<dyn Decision>, EntryFailure> {
+        Ok(Box::new(match &listed.content {
+            Content::Directory { .. } => Action::Enter { setter: None, prunes: false },
+            Content::Link { target, .. } => {
+                Action::Create { node: NewNode::Link(target.clone()), metadata: None }
+            }
+            _ => Action::Skip,
+        }))
     }
 }
 
@@ -115,7 +105,7 @@ async fn directory_cannot_have_the_name_of_a_link() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn judge_gets_one_transfer_at_a_time() {
+async fn shared_root_gets_one_transfer_at_a_time() {
     let (a, b) = nodes();
     let mut first = offer(&a, &b, 1).await;
     assert_eq!(first.read().await.0, READY);

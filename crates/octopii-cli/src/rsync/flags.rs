@@ -1,0 +1,202 @@
+//! What has happened to an entry, and the eleven characters with which `-i` shows it.
+
+use std::fmt::{self, Write};
+
+use octopii_vfs::{EntryKind, SpecialFile, Status};
+use serde::{Deserialize, Serialize};
+
+/// The kinds of entries that rsync tells apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Class {
+    File,
+    Directory,
+    Link,
+    Device,
+    /// A pipe or a socket.
+    Special,
+}
+
+/// A host sends the flags as their text, such as `>f.st......`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub(super) enum Flags {
+    Removed,
+    Listed {
+        update: Update,
+        class: Class,
+        /// `None` for a new entry.
+        changes: Option<Changes>,
+    },
+}
+
+/// How an entry has got its content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Update {
+    Transferred,
+    /// Made at the destination, without content from the source.
+    Created,
+    HardLinked,
+    Kept,
+}
+
+/// The parts of an entry that differ from its source.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Changes {
+    /// The checksum of a file, the target of a link, or the number of a device.
+    pub(super) value: bool,
+    pub(super) size: bool,
+    pub(super) time: bool,
+    /// Whether the new time is that of the transfer, instead of that of the source.
+    pub(super) is_time_now: bool,
+    pub(super) mode: bool,
+    pub(super) user: bool,
+    pub(super) group: bool,
+    pub(super) acls: bool,
+    pub(super) attributes: bool,
+}
+
+impl Class {
+    pub(super) const ALL: [Self; 5] = [Self::File, Self::Directory, Self::Link, Self::Device, Self::Special];
+
+    pub(super) fn of(status: &Status) -> Self {
+        match (status.attributes.kind, status.special) {
+            (EntryKind::File, _) => Self::File,
+            (EntryKind::Directory, _) => Self::Directory,
+            (EntryKind::Link, _) => Self::Link,
+            (_, Some(SpecialFile::Pipe | SpecialFile::Socket)) => Self::Special,
+            _ => Self::Device,
+        }
+    }
+
+    fn letter(self) -> char {
+        match self {
+            Self::File => 'f',
+            Self::Directory => 'd',
+            Self::Link => 'L',
+            Self::Device => 'D',
+            Self::Special => 'S',
+        }
+    }
+}
+
+impl Update {
+    const ALL: [Self; 4] = [Self::Transferred, Self::Created, Self::HardLinked, Self::Kept];
+
+    fn letter(self) -> char {
+        match self {
+            Self::Transferred => '>',
+            Self::Created => 'c',
+            Self::HardLinked => 'h',
+            Self::Kept => '.',
+        }
+    }
+}
+
+impl Changes {
+    pub(super) fn is_empty(self) -> bool {
+        self == Self::default()
+    }
+}
+
+impl Flags {
+    pub(super) fn is_transfer(self) -> bool {
+        matches!(self, Self::Listed { update: Update::Transferred, .. })
+    }
+
+    /// Returns whether the entry is equal to the one that it was compared with.
+    pub(super) fn is_unchanged(self) -> bool {
+        !self.is_transfer()
+            && matches!(self, Self::Listed { changes: Some(changes), .. } if changes.is_empty())
+    }
+
+    pub(super) fn is_only_time_of_directory(self) -> bool {
+        let changes = Some(Changes { time: true, ..Changes::default() });
+        self == Self::Listed { update: Update::Kept, class: Class::Directory, changes }
+    }
+}
+
+impl fmt::Display for Flags {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self::Listed { update, class, changes } = self else { return f.write_str("*deleting  ") };
+        f.write_char(update.letter())?;
+        f.write_char(class.letter())?;
+        let Some(changes) = changes else { return f.write_str("+++++++++") };
+        let columns = [
+            ('c', changes.value),
+            ('s', changes.size),
+            (if changes.is_time_now { 'T' } else { 't' }, changes.time),
+            ('p', changes.mode),
+            ('o', changes.user),
+            ('g', changes.group),
+            // Times of access are not copied.
+            ('u', false),
+            ('a', changes.acls),
+            ('x', changes.attributes),
+        ];
+        let unset = if self.is_unchanged() { ' ' } else { '.' };
+        columns.into_iter().try_for_each(|(letter, is_set)| f.write_char(if is_set { letter } else { unset }))
+    }
+}
+
+impl From<Flags> for String {
+    fn from(flags: Flags) -> Self {
+        flags.to_string()
+    }
+}
+
+/// Ignores the letters that this version does not know.
+impl From<String> for Flags {
+    fn from(text: String) -> Self {
+        let mut letters = text.chars();
+        let update = letters.next();
+        let class = letters.next();
+        if update == Some('*') {
+            return Self::Removed;
+        }
+        let has = |letter| letters.as_str().contains(letter);
+        let changes = Changes {
+            value: has('c'),
+            size: has('s'),
+            time: has('t') || has('T'),
+            is_time_now: has('T'),
+            mode: has('p'),
+            user: has('o'),
+            group: has('g'),
+            acls: has('a'),
+            attributes: has('x'),
+        };
+        Self::Listed {
+            update: Update::ALL.into_iter().find(|it| update == Some(it.letter())).unwrap_or(Update::Kept),
+            class: Class::ALL.into_iter().find(|it| class == Some(it.letter())).unwrap_or(Class::File),
+            changes: (!has('+')).then_some(changes),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_of_a_host_keep_their_text() {
+        for text in [
+            "*deleting  ",
+            ">f+++++++++",
+            ">f.........",
+            ">fcstpog.ax",
+            ">f..T......",
+            ".d..t......",
+            ".d         ",
+            "hS         ",
+            "cLc.t......",
+            "cD+++++++++",
+        ] {
+            let flags = Flags::from(text.to_owned());
+            assert_eq!(flags.to_string(), text);
+            assert_eq!(flags.is_only_time_of_directory(), text == ".d..t......");
+        }
+        for unknown in ["", "é", "??????????????"] {
+            assert!(Flags::from(unknown.to_owned()).is_unchanged());
+        }
+    }
+}

@@ -1,0 +1,309 @@
+//! Carries out the decisions of the rules. A dry run returns the same verdicts, and changes nothing. All methods block.
+//!
+//! Directories and corrections take effect at once. New entries wait under hidden names for the next [`commit`], and the
+//! [`removal`] of old ones waits for the end of the transfer.
+
+pub(super) mod commit;
+pub(super) mod directories;
+pub(super) mod open_dir;
+pub(super) mod page;
+pub(super) mod parallel;
+pub(super) mod removal;
+pub(super) mod requests;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use octopii_vfs::{DirHandle, EntryKind, OpenMode, Vfs};
+
+use self::open_dir::{DirState, OpenDir};
+use self::page::{Deferred, NewNode, NodeSource, PageResult, Replaced};
+use self::requests::Requests;
+use super::destination::TreeDestination;
+use super::failure::{EntryFailure, failed};
+use super::hard_link::{HardLink, Originals};
+use super::manifest::Order;
+use super::metadata::Metadata;
+use super::requested::{Basis, RequestedFile};
+use super::rules::snapshots::below_top;
+use super::rules::{Action, Conventions, Decision, Place};
+use super::unlisted::UnlistedPaths;
+use crate::FailureReason;
+use crate::directory::overlap::Overlap;
+use crate::directory::protocol::{Open, Verdict};
+use crate::receiver::partial::sweep::if_present;
+use crate::receiver::state::ReceiverState;
+
+/// The changes of one transfer to its directory.
+pub(crate) struct Applier {
+    vfs: Arc<dyn Vfs>,
+    open: Arc<Open>,
+    pub(super) to: TreeDestination,
+    pub(super) conventions: Conventions,
+    pub(super) requests: Requests,
+    pub(super) originals: Arc<Originals>,
+    /// The entries to remove.
+    pub(super) extras: UnlistedPaths,
+    pub(super) overlap: Arc<Overlap>,
+    /// The directories whose end has not arrived, from the root on.
+    dirs: Vec<OpenDir>,
+    /// The directory `/`, because a hard link needs both names below one handle.
+    top: Option<DirHandle>,
+}
+
+/// Why an action has not worked.
+enum Obstacle {
+    /// Another action can still work.
+    OfAction(EntryFailure),
+    /// The entry fails.
+    OfEntry(EntryFailure),
+}
+
+impl From<EntryFailure> for Obstacle {
+    fn from(failure: EntryFailure) -> Self {
+        Self::OfEntry(failure)
+    }
+}
+
+impl Applier {
+    pub(super) fn new(
+        service: &Arc<ReceiverState>,
+        open: Arc<Open>,
+        to: TreeDestination,
+        conventions: Conventions,
+        originals: Arc<Originals>,
+    ) -> Self {
+        Self {
+            vfs: Arc::clone(&service.vfs),
+            requests: Requests::new(Arc::clone(service), to.limits.bytes, open.dry_run),
+            overlap: Arc::new(Overlap::of_origin(open.origin)),
+            open,
+            to,
+            conventions,
+            originals,
+            extras: UnlistedPaths::default(),
+            dirs: Vec::new(),
+            top: None,
+        }
+    }
+
+    /// Carries out the best action of `decision` that works. Adds the work that must wait to `page`.
+    pub(super) fn carry_out(
+        &mut self,
+        place: &Place<'_>,
+        decision: &mut dyn Decision,
+        page: &mut PageResult,
+    ) -> Result<Verdict, EntryFailure> {
+        loop {
+            match self.attempt(place, decision.action(), page) {
+                Ok(verdict) => return Ok(verdict),
+                Err(Obstacle::OfEntry(failure)) => return Err(failure),
+                Err(Obstacle::OfAction(failure)) => {
+                    let has_another = decision.fall_back();
+                    if !has_another {
+                        return Err(failure);
+                    }
+                }
+            }
+        }
+    }
+
+    fn attempt(
+        &mut self,
+        place: &Place<'_>,
+        action: Action,
+        page: &mut PageResult,
+    ) -> Result<Verdict, Obstacle> {
+        let is_new_entry = matches!(
+            action,
+            Action::Request { .. }
+                | Action::Create { .. }
+                | Action::LinkToEarlier { .. }
+                | Action::LinkToExisting { .. }
+        );
+        let in_the_way =
+            if is_new_entry { self.directory_in_the_way(place).map_err(Obstacle::OfAction)? } else { None };
+        let verdict = match action {
+            Action::Skip => Verdict::Noted,
+            Action::Look => {
+                self.pass_over(place.listed, DirState::Imagined);
+                Verdict::Noted
+            }
+            Action::Enter { setter, prunes } => {
+                self.enter(place, setter, prunes)?;
+                Verdict::Noted
+            }
+            Action::Keep { correction } => {
+                self.keep(place, correction)?;
+                Verdict::Unchanged
+            }
+            Action::LinkUnchanged { original } => {
+                self.link_at_once(place, &original)?;
+                Verdict::Unchanged
+            }
+            Action::Request { metadata, basis } => {
+                self.request(place, metadata, basis)?;
+                Verdict::Wanted
+            }
+            Action::Create { .. } | Action::LinkToEarlier { .. } | Action::LinkToExisting { .. }
+                if self.open.dry_run =>
+            {
+                Verdict::Wanted
+            }
+            Action::Create { node, metadata } => {
+                page.nodes.push(NewNode::new(place.listed, NodeSource::Manifest(node), metadata));
+                Verdict::Wanted
+            }
+            Action::LinkToEarlier { first, first_path } => self.defer_link(place, first, first_path, page),
+            Action::LinkToExisting { original, correction } => {
+                let hidden = self.stage_link(place, &original).map_err(not_linked)?;
+                if let Some(metadata) = correction {
+                    metadata.set_inode(|| self.top()?.open_inode(below_top(&original)), &place.listed.path);
+                }
+                page.nodes.push(NewNode::new(place.listed, NodeSource::Staged(hidden), None));
+                Verdict::Linked
+            }
+        };
+        page.in_the_way.extend(in_the_way.map(|dir| (place.listed.number, dir)));
+        Ok(verdict)
+    }
+
+    /// Returns the directory that has the name of a new entry. It stays until that entry has arrived.
+    fn directory_in_the_way(&self, place: &Place<'_>) -> Result<Option<Replaced>, EntryFailure> {
+        if place.found()?.is_none_or(|found| found.attributes.kind != EntryKind::Directory) {
+            return Ok(None);
+        }
+        let dir = Replaced::new(place.root, &place.listed.path);
+        let may_remove = self.open.delete && self.open.is_extended;
+        if !dir.is_empty && !may_remove {
+            return Err(EntryFailure::new(FailureReason::NameConflict, self.conventions.not_empty));
+        }
+        Ok(Some(dir))
+    }
+
+    fn keep(&self, place: &Place<'_>, correction: Option<Metadata>) -> Result<(), Obstacle> {
+        if self.open.dry_run {
+            return Ok(());
+        }
+        let root = place.root;
+        let path = &place.listed.path;
+        match correction {
+            Some(metadata) if metadata.archived.is_some() => {
+                let is_set = metadata.set_inode(|| root.base.open_inode(path), path);
+                if !is_set {
+                    return Err(Obstacle::OfAction(EntryFailure::new(
+                        FailureReason::Io,
+                        "its metadata is not accessible",
+                    )));
+                }
+            }
+            Some(metadata) => {
+                let set = metadata.set_in_place(&*root.base, path, false, &root.warnings);
+                set.map_err(failed("setting its mode and time"))?;
+            }
+            None => {}
+        }
+        // Another program can have written the file just now.
+        if place.listed.is_file() && root.syncs_each() {
+            root.base.sync_entry(path).map_err(failed("syncing")).map_err(Obstacle::OfAction)?;
+        }
+        Ok(())
+    }
+
+    fn request(
+        &mut self,
+        place: &Place<'_>,
+        metadata: Metadata,
+        basis: Option<Basis>,
+    ) -> Result<(), EntryFailure> {
+        if self.open.dry_run && !self.conventions.predicts_space {
+            return Ok(());
+        }
+        let freed = match place.found()? {
+            Some(old) if old.links <= 1 && old.attributes.kind != EntryKind::Directory => old.attributes.len,
+            _ => 0,
+        };
+        let listed = place.listed;
+        let file = RequestedFile {
+            path: listed.path.clone(),
+            size: listed.size(),
+            digest: listed.digest(),
+            metadata,
+            has_grown: false,
+            basis,
+        };
+        self.requests.request(place.root, listed.number, file, freed)
+    }
+
+    /// Has the commit after its first name create a hard link.
+    fn defer_link(
+        &self,
+        place: &Place<'_>,
+        first: u64,
+        first_path: PathBuf,
+        page: &mut PageResult,
+    ) -> Verdict {
+        let listed = place.listed;
+        let link = HardLink {
+            entry: listed.number,
+            path: listed.path.clone(),
+            depth: listed.depth,
+            first,
+            first_path,
+            originals: Arc::clone(&self.originals),
+            rules: Arc::clone(place.archive),
+            allows_links: self.to.links,
+        };
+        page.deferred.push(Deferred::HardLink(link, place.root.staging.beside(&listed.path)));
+        match self.conventions.order {
+            Order::ByName => Verdict::Wanted,
+            // This sender does not know that the entry is a hard link, and would send its content.
+            Order::DirectoriesLast => Verdict::Linked,
+        }
+    }
+
+    /// Gives `original` the name of the entry. The end of the directory makes that durable.
+    fn link_at_once(&mut self, place: &Place<'_>, original: &Path) -> Result<(), Obstacle> {
+        if self.open.dry_run {
+            return Ok(());
+        }
+        let Place { root, listed, .. } = place;
+        let linked = self.stage_link(place, original).and_then(|hidden| {
+            let renamed = root.base.rename(&hidden, &listed.path, true);
+            // A rename keeps both names if they belong to one file.
+            renamed.and(if_present(root.base.remove_file(&hidden)))
+        });
+        if let Err(e) = &linked {
+            root.warnings.add(
+                &listed.path,
+                &format!("the receiver stored a copy in place of a hard link: {}", e.kind()),
+            );
+        }
+        linked.map_err(not_linked)
+    }
+
+    /// Gives `original` a hidden name beside the entry, and returns that name.
+    fn stage_link(&mut self, place: &Place<'_>, original: &Path) -> io::Result<PathBuf> {
+        let Place { root, listed, .. } = place;
+        let top = self.top()?;
+        let hidden = root.staging.beside(&listed.path);
+        if listed.is_file() && root.syncs_each() {
+            // Another program can have written the original just now.
+            top.open(below_top(original), OpenMode::Read)?.sync_all()?;
+        }
+        top.create_hard_link(below_top(&root.staging.absolute(&hidden)), below_top(original))?;
+        Ok(hidden)
+    }
+
+    fn top(&mut self) -> io::Result<&DirHandle> {
+        match &mut self.top {
+            Some(top) => Ok(top),
+            unopened => Ok(unopened.insert(self.vfs.open_dir(Path::new("/"))?)),
+        }
+    }
+}
+
+fn not_linked(error: io::Error) -> Obstacle {
+    Obstacle::OfAction(failed("making a hard link")(error))
+}

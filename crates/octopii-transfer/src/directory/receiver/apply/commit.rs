@@ -1,0 +1,304 @@
+//! Makes thousands of files durable together.
+//!
+//! The receiver first writes files under hidden names. Then it syncs the whole file system, renames the
+//! files, and syncs again. The second sync makes the new names durable, including those of new directories.
+//! Only then does the receiver report the files.
+//!
+//! On the machine of `docs/reference/benchmarks.md`, this takes 0.08 s for 10,000 files of 4 KiB. Separate syncs take
+//! 0.5 to 1.7 s, with up to 32 in parallel.
+//!
+//! A sync of the whole file system is not reliable everywhere. The receiver then syncs each file before its
+//! rename, and each directory above it afterwards.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use octopii_vfs::{DirHandle, OpenMode};
+
+use super::page::{Closing, Deferred, NewNode, NodeSource, Settled};
+use super::parallel::in_parallel;
+use super::requests::Unpacked;
+use crate::directory::protocol::chunk::is_small;
+use crate::directory::receiver::failure::{EntryFailure, failed};
+use crate::directory::receiver::metadata::Metadata;
+use crate::directory::receiver::place::staging::Staging;
+use crate::directory::receiver::requested::{RequestedFile, RequestedFiles};
+use crate::directory::receiver::rules::Node;
+use crate::directory::receiver::target_dir::Root;
+use crate::protocol::framing::Malformed;
+use crate::warnings::Warnings;
+use crate::{Digest, EntryOutcome, FailureReason, TransferError};
+
+/// A written and verified file or link before its rename.
+#[derive(Debug)]
+pub(crate) struct Staged {
+    pub(crate) entry: u64,
+    /// Hidden path, below the base.
+    pub(crate) at: PathBuf,
+    /// Final path, below the base.
+    pub(crate) path: PathBuf,
+    pub(crate) bytes: u64,
+    /// `None` if it is set already.
+    pub(crate) metadata: Option<Metadata>,
+    /// Whether it is a link or a special file, which cannot be synced itself.
+    pub(crate) is_link: bool,
+}
+
+impl Staged {
+    /// Returns a regular file that has all its metadata.
+    pub(crate) fn new(entry: u64, at: PathBuf, path: PathBuf, bytes: u64) -> Self {
+        Self { entry, at, path, bytes, metadata: None, is_link: false }
+    }
+}
+
+/// Verifies the files of a pack and writes them under hidden names, on up to `threads` threads. `entry_count` is the
+/// number of entries so far. Blocks.
+pub(crate) fn stage(
+    root: &Root,
+    awaited: &RequestedFiles,
+    entry_count: u64,
+    pack: Vec<Unpacked>,
+    threads: usize,
+    staged: &mut Vec<Staged>,
+) -> Result<Vec<Settled>, TransferError> {
+    let mut files = Vec::with_capacity(pack.len());
+    for Unpacked { entry, content } in pack {
+        match awaited.take(entry) {
+            Some(wanted) => files.push((entry, wanted, content)),
+            // The sender has given up a large file that had in fact arrived. This is not an error.
+            None if content.is_err() && entry < entry_count => {}
+            None => return Err(Malformed("a file was not requested").into()),
+        }
+    }
+    let write = |(_, wanted, content): &(u64, RequestedFile, Result<(Digest, Bytes), EntryFailure>)| {
+        let (digest, content) = content.as_ref().map_err(EntryFailure::clone)?;
+        if !is_small(wanted.size) {
+            return Err(EntryFailure::new(FailureReason::Limit, "too large for a pack"));
+        }
+        if content.len() as u64 != wanted.size || wanted.digest.is_some_and(|told| told != *digest) {
+            return Err(EntryFailure::new(FailureReason::Changed, "does not match its announcement"));
+        }
+        if Digest::of(content) != *digest {
+            return Err(EntryFailure::new(FailureReason::DigestMismatch, "was damaged in transit"));
+        }
+        write(root, wanted, content)
+    };
+    let mut settled = Vec::new();
+    for (done, (entry, wanted, _)) in in_parallel(&files, threads, write).into_iter().zip(files) {
+        match done {
+            Ok(at) => staged.push(Staged::new(entry, at, wanted.path, wanted.size)),
+            Err(why) => settled.push(Settled::failed(entry, wanted.path, why)),
+        }
+    }
+    Ok(settled)
+}
+
+fn write(root: &Root, wanted: &RequestedFile, content: &[u8]) -> Result<PathBuf, EntryFailure> {
+    let at = root.staging.beside(&wanted.path);
+    let file = root.base.open(&at, OpenMode::CreateNew).map_err(failed("creating a file"))?;
+    // The mode is set last. Until then, no other user can read the file.
+    let written = file
+        .write_all_at(content, 0)
+        .and_then(|()| wanted.metadata.set_on_file(&*file, &wanted.path, &root.warnings));
+    // Through this handle, because some file systems report a failed write to no other one.
+    let written = written.and_then(|()| if root.syncs_each() { file.sync_all() } else { Ok(()) });
+    drop(file);
+    if let Err(e) = written {
+        discard(&root.base, &at);
+        return Err(failed("writing")(e));
+    }
+    Ok(at)
+}
+
+/// Creates a symbolic link or a special file under a hidden name. Blocks.
+pub(crate) fn stage_node(
+    root: &Root,
+    NewNode { entry, path, source, metadata }: NewNode,
+) -> Result<Staged, Settled> {
+    let hidden = match source {
+        NodeSource::Staged(at) => Ok(at),
+        NodeSource::Manifest(node) => create_node(root, &path, &node),
+    };
+    match hidden {
+        Ok(at) => Ok(Staged { is_link: true, metadata, ..Staged::new(entry, at, path, 0) }),
+        Err(why) => Err(Settled::failed(entry, path, why)),
+    }
+}
+
+fn create_node(root: &Root, path: &Path, node: &Node) -> Result<PathBuf, EntryFailure> {
+    let at = root.staging.beside(path);
+    match node {
+        Node::Link(target) => {
+            root.base.create_link(&at, OsStr::from_bytes(target)).map_err(failed("making a link"))?;
+        }
+        Node::Special(kind) => {
+            root.base.create_special(&at, *kind).map_err(failed("making a special file"))?;
+        }
+    }
+    Ok(at)
+}
+
+/// One commit. It runs while the receiver writes further files, so it has its own handles to the root.
+pub(crate) struct Commit {
+    base: DirHandle,
+    base_path: PathBuf,
+    syncs_each: bool,
+    staging: Arc<Staging>,
+    warnings: Arc<Warnings>,
+    settled: Vec<Settled>,
+}
+
+impl Commit {
+    pub(crate) fn new(root: &Root) -> Self {
+        Self {
+            base: Arc::clone(&root.base),
+            base_path: root.base_path.clone(),
+            syncs_each: root.syncs_each(),
+            staging: Arc::clone(&root.staging),
+            warnings: Arc::clone(&root.warnings),
+            settled: Vec::new(),
+        }
+    }
+
+    /// Renames the files in `staged`, and then does the `deferred` work. Durable when this returns. Blocks.
+    ///
+    /// After an error, the state of all these entries is unknown, and the caller must not write to the directory again.
+    pub(crate) fn run(
+        mut self,
+        staged: Vec<Staged>,
+        deferred: Vec<Deferred>,
+    ) -> Result<Vec<Settled>, TransferError> {
+        self.steps(staged, deferred).map_err(|e| TransferError::store("syncing", &self.base_path, e))?;
+        Ok(self.settled)
+    }
+
+    /// Fails only if a sync does.
+    fn steps(&mut self, staged: Vec<Staged>, deferred: Vec<Deferred>) -> io::Result<()> {
+        let ready: Vec<_> = staged.into_iter().filter_map(|file| self.set_metadata(file)).collect();
+        self.sync_content(&ready)?;
+        for file in ready {
+            self.rename(file);
+        }
+        let closing = create_hard_links(&self.base, deferred, &mut self.settled);
+        let synced = self.close_directories(closing)?;
+        self.sync_names(&synced)
+    }
+
+    /// Returns `None` if the file has failed.
+    fn set_metadata(&mut self, file: Staged) -> Option<Staged> {
+        let Some(metadata) = &file.metadata else { return Some(file) };
+        if file.is_link {
+            metadata.set_inode(|| self.base.open_inode(&file.at), &file.path);
+        } else if let Err(e) = metadata.set_on_hidden(&*self.base, &file.at, &file.path, &self.warnings) {
+            self.fail(file, failed("setting mode and time")(e));
+            return None;
+        }
+        Some(file)
+    }
+
+    fn sync_content(&self, files: &[Staged]) -> io::Result<()> {
+        if files.is_empty() {
+            return Ok(());
+        }
+        // A link cannot be opened, so the sync of its directory covers it. Small files are synced with their metadata.
+        let unsynced = files.iter().filter_map(|file| match file.is_link {
+            true => file.at.parent(),
+            false => file.metadata.is_some().then_some(file.at.as_path()),
+        });
+        self.sync(&unsynced.collect())
+            .inspect_err(|_| files.iter().for_each(|file| discard(&self.base, &file.at)))
+    }
+
+    fn rename(&mut self, file: Staged) {
+        if let Err(e) = self.base.rename(&file.at, &file.path, true) {
+            return self.fail(file, failed("renaming")(e));
+        }
+        let outcome = Ok(EntryOutcome::Stored { bytes: file.bytes });
+        self.settled.push(Settled { entry: file.entry, path: file.path, outcome });
+    }
+
+    /// Gives the directories their metadata. Returns those that it has synced.
+    fn close_directories(&mut self, closing: Vec<Closing>) -> io::Result<BTreeSet<PathBuf>> {
+        let mut synced = BTreeSet::new();
+        for Closing { entry, path, metadata, is_existing } in closing {
+            self.staging.release(&path);
+            let set = metadata.set_in_place(&*self.base, &path, is_existing, &self.warnings);
+            // At once, because the mode of the directory above can forbid access later.
+            if self.syncs_each && set.is_ok() {
+                self.base.sync_entry(&path)?;
+                synced.insert(path.clone());
+            }
+            let outcome = set.map(|()| EntryOutcome::Directory).map_err(failed("setting mode and time"));
+            self.settled.push(Settled { entry, path, outcome });
+        }
+        Ok(synced)
+    }
+
+    /// Syncs all directories above the stored entries, because each can be new.
+    fn sync_names(&self, synced: &BTreeSet<PathBuf>) -> io::Result<()> {
+        if !self.syncs_each {
+            return self.base.sync_file_system();
+        }
+        let mut above = BTreeSet::new();
+        for entry in self.settled.iter().filter(|entry| entry.outcome.is_ok()) {
+            // The name of the root is durable already.
+            let mut dirs = entry.path.ancestors().skip(1).filter(|dir| dir.starts_with(&self.staging.root));
+            while dirs.next().is_some_and(|dir| above.insert(dir)) {}
+        }
+        above.retain(|dir| !synced.contains(*dir));
+        self.sync(&above)
+    }
+
+    fn sync(&self, entries: &BTreeSet<&Path>) -> io::Result<()> {
+        match self.syncs_each {
+            true => entries.iter().rev().try_for_each(|path| self.base.sync_entry(path)),
+            false => self.base.sync_file_system(),
+        }
+    }
+
+    fn fail(&mut self, file: Staged, why: EntryFailure) {
+        discard(&self.base, &file.at);
+        self.settled.push(Settled::failed(file.entry, file.path, why));
+    }
+}
+
+/// Creates the hard links in `deferred`, and adds their outcomes to `settled`. Returns the directories.
+fn create_hard_links(base: &DirHandle, deferred: Vec<Deferred>, settled: &mut Vec<Settled>) -> Vec<Closing> {
+    let mut closing = Vec::new();
+    let mut recorded = 0;
+    for work in deferred {
+        let (link, at) = match work {
+            Deferred::Close(dir) => {
+                closing.push(dir);
+                continue;
+            }
+            Deferred::HardLink(link, at) => (link, at),
+        };
+        for Settled { entry, outcome, .. } in &settled[recorded..] {
+            if outcome.is_err() {
+                link.originals.set_failed(*entry);
+            }
+        }
+        recorded = settled.len();
+        let renamed = link
+            .stage(base, &at)
+            .and_then(|()| base.rename(&at, &link.path, true).map_err(failed("renaming")));
+        let outcome = renamed.inspect_err(|_| discard(base, &at));
+        let outcome = outcome.map(|()| EntryOutcome::Stored { bytes: 0 });
+        settled.push(Settled { entry: link.entry, path: link.path, outcome });
+    }
+    closing
+}
+
+/// Removes a file that will not be renamed. If this fails, the next transfer to the same directory removes
+/// it.
+pub(crate) fn discard(base: &DirHandle, at: &Path) {
+    if let Err(e) = base.remove_file(at) {
+        tracing::debug!(path = %at.display(), "cannot remove a temporary file: {e}");
+    }
+}

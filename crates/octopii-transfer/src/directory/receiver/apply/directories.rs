@@ -1,0 +1,227 @@
+//! Enters and leaves the directories of a manifest.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use octopii_vfs::{Attributes, EntryKind};
+
+use super::Applier;
+use super::open_dir::{DirState, OpenDir};
+use super::page::{Closing, Deferred, PageResult, Settled};
+use crate::directory::path::MAX_DEPTH;
+use crate::directory::protocol::Verdict;
+use crate::directory::receiver::failure::{EntryFailure, failed};
+use crate::directory::receiver::manifest::{DirEnd, Listed};
+use crate::directory::receiver::metadata::{Metadata, SetMetadata};
+use crate::directory::receiver::place::probe::Similar;
+use crate::directory::receiver::rules::Place;
+use crate::directory::receiver::target_dir::Root;
+use crate::receiver::write::archived::ArchiveRules;
+use crate::receiver::write::inode::SET_GROUP_ID;
+use crate::{EntryOutcome, FailureReason, TransferError};
+
+const STICKY: u32 = 0o1000;
+
+/// What its directory knows about an entry.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Surroundings {
+    pub(crate) parent: DirState,
+    /// Whether the receiver has listed the directory, and has not seen this name.
+    pub(crate) is_absent: bool,
+    /// How the name resembles earlier ones.
+    pub(crate) similar: Similar,
+}
+
+impl Applier {
+    /// Enters the root of a manifest that has no entry for it.
+    pub(crate) fn enter_unlisted_root(&mut self, root: &Root) -> io::Result<()> {
+        let mut dir = self.open_root(root);
+        self.begin_pruning(root, &mut dir)?;
+        self.dirs.push(dir);
+        Ok(())
+    }
+
+    /// Notes that the source has an entry, so that nothing under its name is removed.
+    pub(crate) fn begin_entry(
+        &mut self,
+        root: &Root,
+        listed: &Listed,
+    ) -> Result<Surroundings, TransferError> {
+        let Some(parent) = self.dirs.last_mut() else {
+            return Ok(Surroundings {
+                parent: state_of(root),
+                is_absent: false,
+                similar: Similar::default(),
+            });
+        };
+        let is_absent = parent.tick_off(&listed.name, &mut self.extras)?;
+        Ok(Surroundings { parent: parent.state, is_absent, similar: parent.similar.add(&listed.name) })
+    }
+
+    /// Notes that the entry exists under a name that the listing lacks. Nothing beside it is then removed.
+    pub(crate) fn note_alias(&mut self, listed: &Listed) {
+        self.dirs[listed.depth].has_alias = true;
+    }
+
+    /// Notes the verdict on an entry. A directory that no action has entered is passed over.
+    pub(crate) fn end_entry(&mut self, listed: &Listed, verdict: &Verdict) {
+        self.pass_over(listed, DirState::Refused);
+        let changes_parent = match listed.is_directory() {
+            true => self.dirs.last().is_some_and(|own| own.state == DirState::Fresh),
+            false => matches!(verdict, Verdict::Wanted | Verdict::Linked),
+        };
+        if changes_parent {
+            self.dirs[listed.depth].found_time = None;
+        }
+    }
+
+    /// Follows the manifest into a directory without entering it. Does nothing for another entry, or an entered directory.
+    pub(super) fn pass_over(&mut self, listed: &Listed, state: DirState) {
+        let above = if listed.is_root() { 0 } else { listed.depth + 1 };
+        if listed.is_directory() && self.dirs.len() == above {
+            self.dirs.push(OpenDir::new(listed.path.clone(), state, &self.extras));
+        }
+    }
+
+    pub(super) fn enter(
+        &mut self,
+        place: &Place<'_>,
+        setter: Option<Arc<dyn SetMetadata>>,
+        prunes: bool,
+    ) -> Result<(), EntryFailure> {
+        let Place { root, listed, .. } = place;
+        let mut dir = if listed.is_root() { self.open_root(root) } else { self.create_or_open(place)? };
+        if !self.open.dry_run
+            && let Some(setter) = &setter
+            && let Some(inode) = &listed.inode
+        {
+            setter.prepare_directory(root.base.open_inode(&listed.path), inode);
+        }
+        dir.setter = setter;
+        let listing = if prunes { self.begin_pruning(root, &mut dir) } else { Ok(()) };
+        if listing.is_ok() || !self.conventions.needs_listing {
+            self.dirs.push(dir);
+        }
+        listing.map_err(failed("listing it"))
+    }
+
+    /// Ends the innermost directory. It gets its metadata when all its entries have an outcome.
+    pub(crate) fn leave(
+        &mut self,
+        root: &Root,
+        archive: &Arc<ArchiveRules>,
+        end: DirEnd,
+        page: &mut PageResult,
+    ) -> Result<Verdict, TransferError> {
+        let mut dir = self.dirs.pop().ok_or(TransferError::Protocol("more ends than directories"))?;
+        dir.end_pruning(&root.base, end.is_incomplete, &mut self.extras)?;
+        if matches!(dir.state, DirState::Refused | DirState::Imagined) {
+            return Ok(Verdict::Noted);
+        }
+        let mut metadata = Metadata::new(archive, &dir.path, end.stated, dir.setter.clone());
+        metadata.mode |= dir.special | self.conventions.directory_mode;
+        // Rules with a setter report their own changes.
+        if dir.setter.is_none() && dir.is_corrected(root, &metadata) {
+            page.corrected.push((end.number, root.within(&dir.path).to_owned()));
+        }
+        if self.open.dry_run {
+            page.settled.push(Settled {
+                entry: end.number,
+                path: dir.path,
+                outcome: Ok(EntryOutcome::Directory),
+            });
+        } else {
+            let is_existing = dir.state == DirState::Existing;
+            page.deferred.push(Deferred::Close(Closing {
+                entry: end.number,
+                path: dir.path,
+                metadata,
+                is_existing,
+            }));
+        }
+        Ok(Verdict::Wanted)
+    }
+
+    fn begin_pruning(&self, root: &Root, dir: &mut OpenDir) -> io::Result<()> {
+        if self.open.delete && dir.state == DirState::Existing {
+            dir.begin_pruning(root.base.list(&dir.path)?, self.conventions.order);
+        }
+        Ok(())
+    }
+
+    fn open_root(&self, root: &Root) -> OpenDir {
+        match root.base.attributes(&root.path) {
+            Ok(found) => self.open_dir(&root.path, state_of(root), &found),
+            // In a dry run, a new root does not exist.
+            Err(_) => OpenDir::new(root.path.clone(), state_of(root), &self.extras),
+        }
+    }
+
+    fn open_dir(&self, path: &Path, state: DirState, found: &Attributes) -> OpenDir {
+        let mut dir = OpenDir::new(path.to_owned(), state, &self.extras);
+        dir.special = found.mode & (SET_GROUP_ID | STICKY);
+        if state == DirState::Existing {
+            dir.found_mode = Some(found.mode);
+            dir.found_time = Some(found.modified);
+        }
+        dir
+    }
+
+    fn create_or_open(&self, place: &Place<'_>) -> Result<OpenDir, EntryFailure> {
+        let root = place.root;
+        let Listed { path, depth, .. } = place.listed;
+        let limit = self.to.limits.depth.min(MAX_DEPTH);
+        if *depth >= limit {
+            let why = format!("the receiver accepts at most {limit} nested directories");
+            return Err(EntryFailure::new(FailureReason::Limit, why));
+        }
+        let Some(found) = self.create(place)? else {
+            let mut dir = OpenDir::new(path.clone(), DirState::Fresh, &self.extras);
+            // A new directory inherits this bit.
+            dir.special = self.dirs[*depth].special & SET_GROUP_ID;
+            return Ok(dir);
+        };
+        if self.overlap.is_source(&*root.base, path, &found) {
+            let why = "at the receiver, this directory is the source itself: choose another destination";
+            return Err(EntryFailure::new(FailureReason::NameConflict, why));
+        }
+        root.enter(path, &found).map_err(failed("opening it"))?;
+        Ok(self.open_dir(path, DirState::Existing, &found))
+    }
+
+    /// Creates a directory, also in place of a file or a link. Returns the attributes of a directory that exists already.
+    fn create(&self, place: &Place<'_>) -> Result<Option<Attributes>, EntryFailure> {
+        let base = place.base();
+        let path = &place.listed.path;
+        // In a dry run, a file can still have the name of the directory above.
+        if self.open.dry_run && place.is_new {
+            return Ok(None);
+        }
+        match base.create_dir(path) {
+            Ok(()) => return Ok(None),
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
+            Err(e) => return Err(failed("creating the directory")(e)),
+        }
+        let found = base.attributes(path).map_err(failed("looking at it"))?;
+        if found.kind == EntryKind::Directory {
+            return Ok(Some(found));
+        }
+        // In a new directory, the file system has taken two names of the source for one.
+        if place.is_new {
+            return Err(EntryFailure::new(
+                FailureReason::NameConflict,
+                "the name exists and is not a directory",
+            ));
+        }
+        if !self.open.dry_run {
+            base.remove_file(path).map_err(failed("removing the file with this name"))?;
+            base.create_dir(path).map_err(failed("creating the directory"))?;
+        }
+        Ok(None)
+    }
+}
+
+fn state_of(root: &Root) -> DirState {
+    if root.fresh { DirState::Fresh } else { DirState::Existing }
+}

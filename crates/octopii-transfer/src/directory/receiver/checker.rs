@@ -1,0 +1,313 @@
+//! Passes each entry of a manifest through the pipeline, and enforces what holds under all rules: valid names, the limits and
+//! the terms of the policy. All methods block.
+
+use std::cell::OnceCell;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use octopii_vfs::EntryKind;
+
+use super::apply::Applier;
+use super::apply::directories::Surroundings;
+use super::apply::open_dir::DirState;
+use super::apply::page::{PageResult, Settled};
+use super::destination::TreeDestination;
+use super::failure::EntryFailure;
+use super::manifest::{Content, Item, Listed, Manifest, Order};
+use super::policy::TreeTerms;
+use super::rules::mirror::{AllowedLinks, Mirror};
+use super::rules::snapshots::Snapshots;
+use super::rules::{Place, RuleSet, Rules, release};
+use super::target_dir::Root;
+use crate::directory::path::check_entry_name;
+use crate::directory::protocol::{Entry, Open, Verdict};
+use crate::protocol::framing::Malformed;
+use crate::protocol::transfer_activity::TransferActivity;
+use crate::receiver::state::ReceiverState;
+use crate::receiver::write::archived::ArchiveRules;
+use crate::{EntryOutcome, Exclude, FailureCode, FailureReason, TransferError, display_path};
+
+const FOLDED: &str =
+    "the receiver's file system treats this name as equal to an earlier one: rename one of them";
+const ALIAS: &str =
+    "the file system treats this name as equal to an existing one, or another program has just created it";
+
+/// What the policy has granted a transfer.
+pub(super) struct Grant {
+    pub(super) to: TreeDestination,
+    pub(super) terms: TreeTerms,
+    pub(super) is_privileged: bool,
+    /// The first older snapshot of the sender that does not exist.
+    pub(super) missing_snapshot: Option<PathBuf>,
+}
+
+/// Checks the pages of a manifest in order.
+pub(crate) struct Checker {
+    pub(super) manifest: Manifest,
+    pub(super) rules: Arc<dyn Rules>,
+    pub(super) applier: Applier,
+    /// The options of the sender. In a dry run, wanted entries count as stored, because nothing follows.
+    pub(super) open: Arc<Open>,
+    pub(super) terms: TreeTerms,
+    pub(super) archive: Arc<ArchiveRules>,
+    /// Patterns of the sender.
+    pub(super) protected: Exclude,
+    /// Activity of the transfer.
+    pub(super) pulse: Arc<TransferActivity>,
+}
+
+impl Checker {
+    pub(super) fn new(
+        service: &Arc<ReceiverState>,
+        root: &Root,
+        open: Arc<Open>,
+        grant: Grant,
+    ) -> Result<Self, TransferError> {
+        let originals = Arc::default();
+        let snapshots = grant.open_snapshots(service, root);
+        let mirror =
+            || Mirror::new(Arc::clone(&open), Arc::clone(&originals), snapshots, grant.allowed_links());
+        let rules: Arc<dyn Rules> = match &grant.terms.rules {
+            RuleSet::Mirror => Arc::new(mirror()),
+            RuleSet::Release => Arc::new(release::rules(mirror())),
+            RuleSet::Custom(rules) => Arc::clone(rules),
+        };
+        let conventions = rules.conventions();
+        let archive = ArchiveRules::new(grant.is_privileged, grant.to.mode_mask, Arc::clone(&root.warnings));
+        let mut applier = Applier::new(service, Arc::clone(&open), grant.to, conventions, originals);
+        if conventions.order == Order::ByName {
+            applier
+                .enter_unlisted_root(root)
+                .map_err(|e| TransferError::store("listing", &root.base_path, e))?;
+        }
+        Ok(Self {
+            manifest: Manifest::new(conventions.order, &root.path),
+            rules,
+            applier,
+            open,
+            terms: grant.terms,
+            archive,
+            protected: Exclude::default(),
+            pulse: Arc::default(),
+        })
+    }
+
+    /// Checks a page. If checksums are compared, it reads all existing files. Fails with
+    /// [`TransferError::Cancelled`] if the result is no longer needed.
+    pub(super) fn page(&mut self, root: &Root, entries: Vec<Entry>) -> Result<PageResult, TransferError> {
+        let mut page = PageResult { first: self.manifest.count(), ..PageResult::default() };
+        for (number, entry) in (page.first..).zip(entries) {
+            if !self.pulse.work() {
+                return Err(TransferError::Cancelled);
+            }
+            if self.terms.refuses_archive && entry.is_archived() {
+                return Err(
+                    Malformed("the sender sends an archive, which the receiver has not requested").into()
+                );
+            }
+            let verdict = match self.manifest.read(entry)? {
+                Item::Entry(listed) => self.entry(root, listed, &mut page)?,
+                Item::End(end) => self.applier.leave(root, &self.archive, end, &mut page)?,
+            };
+            // Beyond the limit, an entry must not take memory.
+            if number < self.applier.to.limits.entries {
+                match verdict {
+                    Verdict::Wanted | Verdict::Similar | Verdict::Linked => {
+                        self.applier.originals.set_wanted(number);
+                    }
+                    Verdict::Refused(_) => self.applier.originals.set_failed(number),
+                    Verdict::Noted | Verdict::Unchanged => {}
+                }
+            }
+            page.verdicts.push(verdict);
+        }
+        Ok(page)
+    }
+
+    fn entry(
+        &mut self,
+        root: &Root,
+        listed: Listed,
+        page: &mut PageResult,
+    ) -> Result<Verdict, TransferError> {
+        let around = self.applier.begin_entry(root, &listed)?;
+        self.check_terms(root, &listed)?;
+        let result = match self.is_ignored(root, &listed, around.parent)? {
+            true => Ok(Verdict::Noted),
+            false => self
+                .admit(root, &listed, around)
+                .and_then(|()| self.decide_and_apply(root, &listed, around, page)),
+        };
+        let verdict = result.clone().unwrap_or_else(|failure| Verdict::Refused(failure.error));
+        self.applier.end_entry(&listed, &verdict);
+
+        let outcome = match result {
+            Ok(Verdict::Noted) => None,
+            Ok(Verdict::Unchanged) => Some(Ok(EntryOutcome::Unchanged)),
+            Ok(_) if self.open.dry_run => Some(Ok(EntryOutcome::Stored { bytes: listed.size() })),
+            // A commit settles the entry.
+            Ok(_) => return Ok(verdict),
+            Err(failure) => Some(Err(failure)),
+        };
+        self.rules.settle(listed.number, matches!(verdict, Verdict::Refused(_)));
+        page.settled.extend(outcome.map(|outcome| Settled {
+            entry: listed.number,
+            path: listed.path,
+            outcome,
+        }));
+        Ok(verdict)
+    }
+
+    fn decide_and_apply(
+        &mut self,
+        root: &Root,
+        listed: &Listed,
+        around: Surroundings,
+        page: &mut PageResult,
+    ) -> Result<Verdict, EntryFailure> {
+        let is_new = matches!(around.parent, DirState::Fresh | DirState::Imagined);
+        let place = Place {
+            root,
+            listed,
+            is_new,
+            archive: &self.archive,
+            pulse: &self.pulse,
+            found: OnceCell::new(),
+        };
+        let decision = self.rules.decide(listed, &place);
+        if around.is_absent && matches!(place.found.get(), Some(Some(_))) {
+            self.applier.note_alias(listed);
+        }
+        let mut decision = decision?;
+        let verdict = self.applier.carry_out(&place, &mut *decision, page);
+        decision.confirm();
+        if verdict.is_ok() && decision.is_correction() {
+            page.corrected.push((listed.number, root.within(&listed.path).to_owned()));
+        }
+        verdict
+    }
+
+    /// Ends the transfer at an entry that the sender must not list.
+    fn check_terms(&self, root: &Root, listed: &Listed) -> Result<(), TransferError> {
+        let path = root.within(&listed.path);
+        let is_written = !matches!(listed.content, Content::Kept | Content::LeftOut(_));
+        if is_written && self.terms.exclude.matches(path, listed.is_directory()) {
+            return Err(Malformed("the sender lists an entry that the receiver has excluded").into());
+        }
+        if listed.is_directory() && !root.is_shared() {
+            self.applier.overlap.check_listed(path)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether an entry has no outcome, whatever the rules would decide.
+    fn is_ignored(&self, root: &Root, listed: &Listed, parent: DirState) -> Result<bool, TransferError> {
+        let is_in_refused = parent == DirState::Refused;
+        let is_optional = match listed.content {
+            Content::LeftOut(_) => return Ok(false),
+            Content::Directory { is_optional } => is_optional,
+            // Without a search, the sender cannot know whether a searched directory had anything to send.
+            Content::Kept => self.protected.is_searched(root.within(&listed.path)),
+            _ => false,
+        };
+        if is_optional && check_entry_name(&listed.name).is_ok() {
+            return Ok(is_in_refused || !has_directory(root, &listed.path)?);
+        }
+        if is_in_refused {
+            return Ok(!self.applier.conventions.fails_content_of_failed);
+        }
+        if matches!(listed.content, Content::Kept) && !has_directory(root, &listed.path)? {
+            let message = "an unchanged directory is missing at the receiver: send all directories";
+            return Err(TransferError::unacceptable(FailureCode::Rejected, message));
+        }
+        // A new destination inside the source is no part of it.
+        Ok(root.fresh && self.is_shared_root_itself(root, listed))
+    }
+
+    /// Fails an entry that no rules may see.
+    fn admit(&mut self, root: &Root, listed: &Listed, around: Surroundings) -> Result<(), EntryFailure> {
+        let omission = match listed.content {
+            Content::LeftOut(why) => Err(EntryFailure::new(why, "omitted by the sender")),
+            _ => Ok(()),
+        };
+        // With directories last, an omitted entry has no place in the order, and only the reason of the sender counts.
+        if listed.is_root() || (omission.is_err() && self.applier.conventions.order == Order::DirectoriesLast)
+        {
+            return omission;
+        }
+        check_entry_name(&listed.name).map_err(|why| EntryFailure::new(FailureReason::BadName, why))?;
+        let is_alias =
+            self.applier.conventions.refuses_aliases && around.is_absent && is_alias(root, &listed.path);
+        if is_alias {
+            self.applier.note_alias(listed);
+        }
+        if around.parent == DirState::Refused {
+            return Err(EntryFailure::new(FailureReason::InRefusedDirectory, "its directory was refused"));
+        }
+        let limit = self.applier.to.limits.entries;
+        if listed.number >= limit {
+            return Err(EntryFailure::new(
+                FailureReason::Limit,
+                format!("the receiver accepts at most {limit} entries"),
+            ));
+        }
+        let conflict = |why| Err(EntryFailure::new(FailureReason::NameConflict, why));
+        if self.is_shared_root_itself(root, listed) {
+            return conflict("this is the destination itself: exclude it");
+        }
+        if root.probe.is_folded(&listed.path, around.similar) {
+            return conflict(FOLDED);
+        }
+        if is_alias { conflict(ALIAS) } else { omission }
+    }
+
+    /// Returns whether a shared root lies inside the source, at this entry. Any other root ends such a transfer.
+    fn is_shared_root_itself(&self, root: &Root, listed: &Listed) -> bool {
+        root.is_shared() && !listed.is_root() && self.applier.overlap.check_listed(&listed.path).is_err()
+    }
+}
+
+impl Grant {
+    fn allowed_links(&self) -> AllowedLinks {
+        if self.is_privileged {
+            AllowedLinks::Any
+        } else if self.to.links {
+            AllowedLinks::Inside
+        } else {
+            AllowedLinks::None
+        }
+    }
+
+    /// Only warns of a missing directory, because the first snapshot has no older one.
+    fn open_snapshots(&self, service: &ReceiverState, root: &Root) -> Snapshots {
+        let own = match &self.terms.stands_for {
+            Some(dir) => dir.join(&root.path),
+            None => root.staging.absolute(&root.path),
+        };
+        let (snapshots, unreadable) = Snapshots::open(&*service.vfs, &own, &self.terms.link_dest);
+        if let Some(dir) = self.missing_snapshot.as_deref().or(unreadable).map(display_path) {
+            let advice = "a relative path begins at the new copy, as in ../yesterday";
+            root.warnings.advise(format!(
+                "--link-dest {dir} is no readable directory, so nothing is linked from it; {advice}"
+            ));
+        }
+        snapshots
+    }
+}
+
+fn has_directory(root: &Root, path: &Path) -> Result<bool, TransferError> {
+    match root.base.attributes(path) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(TransferError::store("looking at", path, e)),
+        found => Ok(found.is_ok_and(|found| found.kind == EntryKind::Directory)),
+    }
+}
+
+/// Returns whether something can exist under a name that the listing of the directory lacks.
+///
+/// Some file systems treat different names as equal. The listing then contains the file under the other name.
+/// Removing that name would delete the new file.
+fn is_alias(root: &Root, path: &Path) -> bool {
+    use io::ErrorKind::{InvalidFilename, InvalidInput, NotFound};
+    !root.base.attributes(path).is_err_and(|e| matches!(e.kind(), NotFound | InvalidFilename | InvalidInput))
+}

@@ -1,0 +1,79 @@
+//! Why an entry has failed at the receiver, and whether that stops the removals of the transfer.
+
+use std::io;
+
+use crate::error::failed_at_receiver;
+use crate::released_text::is_refused_by_disk;
+use crate::{EntryError, EntryOutcome, FailureReason};
+
+/// The failure of one entry.
+#[derive(Debug, Clone)]
+pub struct EntryFailure {
+    pub(crate) error: EntryError,
+    /// Whether a healthy disk refuses the entry: by its permissions, or for its name or type. The reason in `error` cannot
+    /// tell that, because released programs expect that of an I/O error.
+    is_refused: bool,
+}
+
+/// The outcome of one entry, before the receiver reports it.
+pub(crate) type Outcome = Result<EntryOutcome, EntryFailure>;
+
+/// Converts an error of the receiver's disk. The message omits the path.
+pub(crate) fn failed(doing: &'static str) -> impl FnOnce(io::Error) -> EntryFailure {
+    use io::ErrorKind as Kind;
+    move |e| {
+        let reason = match e.kind() {
+            Kind::StorageFull | Kind::QuotaExceeded | Kind::FileTooLarge => FailureReason::StorageFull,
+            Kind::NotADirectory | Kind::IsADirectory | Kind::DirectoryNotEmpty => FailureReason::NameConflict,
+            _ => FailureReason::Io,
+        };
+        let is_refused = matches!(
+            e.kind(),
+            Kind::PermissionDenied | Kind::InvalidFilename | Kind::InvalidInput | Kind::Unsupported
+        );
+        EntryFailure { error: EntryError::new(reason, failed_at_receiver(doing, &e)), is_refused }
+    }
+}
+
+impl EntryFailure {
+    /// Creates a failure that is no error of the system.
+    pub fn new(reason: FailureReason, message: impl Into<String>) -> Self {
+        Self { error: EntryError::new(reason, message), is_refused: false }
+    }
+
+    /// Converts the reason for which the sender has given a file up.
+    pub(crate) fn of_sender(error: EntryError) -> Self {
+        Self { is_refused: is_refused_by_disk(&error.message), error }
+    }
+
+    /// Returns whether a disk is full or broken. The entry can then be the new name of something that the receiver would
+    /// remove. A refused entry does not count: it fails in every transfer, and so would stop removals for ever.
+    pub(crate) fn stops_removals(&self) -> bool {
+        matches!(self.error.reason, FailureReason::StorageFull | FailureReason::Io) && !self.is_refused
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_full_or_broken_disk_stops_removals() {
+        use io::ErrorKind::*;
+        for (kind, stops) in [
+            (StorageFull, true),
+            (QuotaExceeded, true),
+            (ReadOnlyFilesystem, true),
+            (Other, true),
+            (PermissionDenied, false),
+            (InvalidFilename, false),
+            (InvalidInput, false),
+            (Unsupported, false),
+            (IsADirectory, false),
+        ] {
+            let own = failed("writing")(kind.into());
+            assert_eq!(own.stops_removals(), stops, "{kind}");
+            assert_eq!(EntryFailure::of_sender(own.error).stops_removals(), stops, "{kind} of a large file");
+        }
+    }
+}

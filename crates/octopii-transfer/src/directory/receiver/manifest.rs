@@ -1,0 +1,286 @@
+//! Checks the order and the nesting of a manifest, and gives each entry its path. Never looks at the disk.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use octopii_vfs::{SpecialFile, Timestamp};
+
+use super::metadata::Stated;
+use crate::directory::path::{MAX_DEPTH, MAX_DIRECTORY_PATH};
+use crate::directory::protocol::Entry;
+use crate::protocol::framing::Malformed;
+use crate::protocol::inode::Inode;
+use crate::{Digest, FailureReason};
+
+const DISORDER: Malformed = Malformed("names in a directory are not in order");
+const BEHIND_THE_END: Malformed = Malformed("entries follow the end of the directory");
+
+/// The two forms of a manifest. `docs/formats/tree.md` describes both.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Order {
+    /// The names of a directory ascend. The root has only an end.
+    ByName,
+    /// The order of rsync: subdirectories follow all other entries. The root is the first entry, and every entry has an inode.
+    DirectoriesLast,
+}
+
+/// An entry of a manifest.
+#[derive(Debug)]
+pub struct Listed {
+    /// Position in the manifest, from 0.
+    pub number: u64,
+    /// Path below the base. Rules see only paths of plain names.
+    pub path: PathBuf,
+    /// Kind of the entry.
+    pub content: Content,
+    /// Metadata at the source, in an archive transfer.
+    pub inode: Option<Inode>,
+    /// As the sender has chosen it. Only the root has an empty one.
+    pub(crate) name: Vec<u8>,
+    /// Number of directories between the root and the entry.
+    pub(crate) depth: usize,
+}
+
+/// The kind of a listed entry. The fields are those of the format.
+#[derive(Debug)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "`Entry` describes them")]
+pub enum Content {
+    File { size: u64, mode: u32, modified: Timestamp, digest: Option<Digest> },
+    Directory { is_optional: bool },
+    Link { target: Vec<u8>, is_direct: bool },
+    Special(SpecialFile),
+    HardLink { first: u64, first_path: Vec<u8> },
+    Kept,
+    LeftOut(FailureReason),
+}
+
+/// The end of the innermost open directory.
+#[derive(Debug)]
+pub(crate) struct DirEnd {
+    pub(crate) number: u64,
+    pub(crate) stated: Stated,
+    /// Whether the source can have unlisted entries in or below the directory.
+    pub(crate) is_incomplete: bool,
+}
+
+#[derive(Debug)]
+pub(crate) enum Item {
+    Entry(Listed),
+    End(DirEnd),
+}
+
+/// The position in a manifest.
+#[derive(Debug)]
+pub(crate) struct Manifest {
+    order: Order,
+    count: u64,
+    /// The directories whose end has not arrived, from the root on.
+    levels: Vec<Level>,
+}
+
+#[derive(Debug, Default)]
+struct Level {
+    path: PathBuf,
+    /// Length of the part of `path` below the root, with a final slash.
+    prefix_len: usize,
+    /// Sort key of the latest entry.
+    last: Vec<u8>,
+    /// Names of the symbolic links. With directories last, the order does not show if a directory has one of them too.
+    links: BTreeSet<Vec<u8>>,
+}
+
+impl Listed {
+    pub(crate) fn is_root(&self) -> bool {
+        self.number == 0 && self.name.is_empty()
+    }
+
+    pub(crate) fn is_directory(&self) -> bool {
+        matches!(self.content, Content::Directory { .. })
+    }
+
+    pub(crate) fn is_file(&self) -> bool {
+        matches!(self.content, Content::File { .. })
+    }
+
+    /// Returns the length of a file, and 0 for any other entry.
+    pub(crate) fn size(&self) -> u64 {
+        match self.content {
+            Content::File { size, .. } => size,
+            _ => 0,
+        }
+    }
+
+    /// Returns the SHA-256 of a file, if the sender compares checksums.
+    pub(crate) fn digest(&self) -> Option<Digest> {
+        match self.content {
+            Content::File { digest, .. } => digest,
+            _ => None,
+        }
+    }
+}
+
+impl Manifest {
+    pub(crate) fn new(order: Order, root: &Path) -> Self {
+        Self { order, count: 0, levels: vec![Level { path: root.to_owned(), ..Level::default() }] }
+    }
+
+    /// Returns the number of entries so far.
+    pub(crate) fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// Returns whether the end of the root has arrived.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.levels.is_empty()
+    }
+
+    /// Takes the next entry. An error ends the transfer.
+    pub(crate) fn read(&mut self, entry: Entry) -> Result<Item, Malformed> {
+        self.check_kind(&entry)?;
+        let number = self.count;
+        self.count += 1;
+        let (name, content, inode) = match entry {
+            Entry::End { mode, modified, is_incomplete, inode } => {
+                self.levels.pop().ok_or(BEHIND_THE_END)?;
+                let stated = Stated { mode: mode.into(), modified, inode };
+                return Ok(Item::End(DirEnd { number, stated, is_incomplete }));
+            }
+            Entry::File { name, size, mode, modified, digest, inode } => {
+                (name, Content::File { size, mode: mode.into(), modified, digest }, inode)
+            }
+            Entry::Directory { name, is_optional } => (name, Content::Directory { is_optional }, None),
+            Entry::Begin { name, inode } => (name, Content::Directory { is_optional: false }, Some(inode)),
+            Entry::Link { name, target, is_direct, inode } => {
+                (name, Content::Link { target, is_direct }, inode)
+            }
+            Entry::Special { name, kind, inode } => (name, Content::Special(kind), Some(inode)),
+            Entry::HardLink { name, first, first_path } => {
+                (name, Content::HardLink { first, first_path }, None)
+            }
+            Entry::Kept { name } => (name, Content::Kept, None),
+            Entry::LeftOut { name, why } => (name, Content::LeftOut(why), None),
+        };
+        let depth = self.levels.len().checked_sub(1).ok_or(BEHIND_THE_END)?;
+        let parent = &mut self.levels[depth];
+        let path = parent.path.join(OsStr::from_bytes(&name));
+        let listed = Listed { number, path, content, inode, name, depth };
+        match self.order {
+            Order::ByName => parent.advance(&listed.name)?,
+            Order::DirectoriesLast => parent.advance_with_directories_last(&listed)?,
+        }
+        if listed.is_directory() && !listed.is_root() {
+            let len = parent.prefix_len + listed.name.len();
+            // A correct sender omits such a directory. The limit also applies to refused directories, because they take memory too.
+            if depth >= MAX_DEPTH || len > MAX_DIRECTORY_PATH {
+                return Err(Malformed("directories are nested too deeply"));
+            }
+            self.levels.push(Level { path: listed.path.clone(), prefix_len: len + 1, ..Level::default() });
+        }
+        Ok(Item::Entry(listed))
+    }
+
+    /// Fails for an entry that only the other order has.
+    fn check_kind(&self, entry: &Entry) -> Result<(), Malformed> {
+        let is_described = match entry {
+            Entry::File { inode, .. } | Entry::Link { inode, .. } => inode.is_some(),
+            Entry::End { inode, .. } => inode.is_some() && self.count > 0,
+            Entry::Begin { .. } | Entry::Special { .. } | Entry::LeftOut { .. } => true,
+            Entry::Directory { .. } | Entry::HardLink { .. } | Entry::Kept { .. } => false,
+        };
+        match self.order {
+            Order::ByName if matches!(entry, Entry::Begin { .. }) => {
+                Err(Malformed("the receiver has not asked for the order of rsync"))
+            }
+            Order::DirectoriesLast if !is_described => {
+                Err(Malformed("the sender does not describe its entries"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Level {
+    /// Keys must ascend strictly, so a comparison with the last one also detects duplicates.
+    fn advance(&mut self, key: &[u8]) -> Result<(), Malformed> {
+        if *key <= *self.last {
+            return Err(DISORDER);
+        }
+        key.clone_into(&mut self.last);
+        Ok(())
+    }
+
+    fn advance_with_directories_last(&mut self, listed: &Listed) -> Result<(), Malformed> {
+        let name = &listed.name[..];
+        if (listed.number == 0) != (listed.is_directory() && name.is_empty()) {
+            return Err(DISORDER);
+        }
+        match listed.content {
+            // The sender can give a directory up after it has listed the other entries.
+            Content::LeftOut(_) => Ok(()),
+            Content::Directory { .. } if listed.is_root() => Ok(()),
+            // The link would replace the directory while its files arrive.
+            Content::Directory { .. } if self.links.contains(name) => {
+                Err(Malformed("a name is listed twice"))
+            }
+            // Directories sort as if they ended with a slash.
+            Content::Directory { .. } => self.advance(&[&[1], name, b"/"].concat()),
+            _ => {
+                if matches!(listed.content, Content::Link { .. }) {
+                    self.links.insert(name.to_owned());
+                }
+                self.advance(&[&[0], name].concat())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `a/` begins a directory, `<` ends one, `a@` is a link, and any other word is a pipe.
+    fn is_valid(order: Order, words: &str) -> bool {
+        let modified = Timestamp::default();
+        let entry = |word: &str| {
+            let name = word.trim_end_matches(['/', '@']).into();
+            let inode = Inode { mode: 0, modified, owner: None, attributes: Vec::new() };
+            match word.chars().last().unwrap() {
+                '<' => Entry::End { mode: 0, modified, is_incomplete: false, inode: Some(inode) },
+                '/' if order == Order::ByName => Entry::Directory { name, is_optional: false },
+                '/' => Entry::Begin { name, inode },
+                '@' => Entry::Link { name, target: b"x".into(), is_direct: false, inode: Some(inode) },
+                _ => Entry::Special { name, kind: SpecialFile::Pipe, inode },
+            }
+        };
+        let mut manifest = Manifest::new(order, Path::new(""));
+        words.split(' ').all(|word| manifest.read(entry(word)).is_ok()) && manifest.is_complete()
+    }
+
+    #[test]
+    fn each_order_accepts_only_its_own_manifests() {
+        use Order::{ByName, DirectoriesLast};
+        for (words, valid_in) in [
+            ("<", Some(ByName)),
+            ("a/ z < b <", Some(ByName)),
+            ("a/ < a.b/ < <", Some(ByName)),
+            ("/ <", Some(DirectoriesLast)),
+            ("/ b a/ z < <", Some(DirectoriesLast)),
+            ("/ a.b/ < a/ < <", Some(DirectoriesLast)),
+            ("a a <", None),
+            ("b a <", None),
+            ("< a", None),
+            ("/ < <", None),
+            ("/ / < <", None),
+            ("/ a/ < b <", None),
+            ("/ a@ a/ < <", None),
+        ] {
+            for order in [ByName, DirectoriesLast] {
+                assert_eq!(is_valid(order, words), valid_in == Some(order), "{words} in {order:?}");
+            }
+        }
+    }
+}

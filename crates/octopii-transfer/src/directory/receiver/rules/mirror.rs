@@ -1,0 +1,296 @@
+//! The rules that make a directory a copy of its source.
+//!
+//! A mirror never follows a link, and never changes a file with several names, which can lie outside the directory. It
+//! stores a new file instead. Links and hard links can therefore lead anywhere without harm.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
+
+use octopii_vfs::{DirHandle, EntryKind, ExtendedAttributes, SpecialFile, Status};
+
+use super::snapshots::Snapshots;
+use super::trials::{is_like_new, is_needed_copy};
+use super::{Action, Conventions, Decision, Node, Place, Rules};
+use crate::FailureReason;
+use crate::directory::path::{check_entry_name, direct_target, stays_inside};
+use crate::directory::protocol::Open;
+use crate::directory::receiver::failure::{EntryFailure, failed};
+use crate::directory::receiver::hard_link::Originals;
+use crate::directory::receiver::manifest::{Content, Listed};
+use crate::directory::receiver::metadata::{Metadata, Stated};
+
+#[derive(Debug)]
+pub(crate) struct Mirror {
+    /// The options of the sender.
+    open: Arc<Open>,
+    originals: Arc<Originals>,
+    pub(super) snapshots: Snapshots,
+    pub(super) links: AllowedLinks,
+    /// Returns the mode of a file, from that which the policy allows.
+    pub(super) file_mode: fn(u32) -> u32,
+    pub(super) conventions: Conventions,
+}
+
+/// The symbolic links that a sender can create.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum AllowedLinks {
+    None,
+    Inside,
+    Any,
+}
+
+type Decided<'a> = Result<Box<dyn Decision + 'a>, EntryFailure>;
+
+/// An existing entry that can stay.
+#[derive(Default)]
+struct Kept {
+    correction: Option<Metadata>,
+    /// Its status and extended attributes before a correction, if an archive transfer could read them.
+    before: Option<(Status, ExtendedAttributes)>,
+}
+
+/// Prefers the existing entry. Otherwise, `replace` returns one way after the other to a new one.
+struct KeepOrReplace<F> {
+    action: Action,
+    before: Option<(Status, ExtendedAttributes)>,
+    replace: F,
+}
+
+impl Rules for Mirror {
+    fn conventions(&self) -> Conventions {
+        self.conventions
+    }
+
+    fn decide<'a>(&'a self, listed: &'a Listed, place: &'a Place<'a>) -> Decided<'a> {
+        match &listed.content {
+            &Content::File { mode, modified, .. } => {
+                self.file(place, Stated { mode, modified, inode: listed.inode.clone() })
+            }
+            Content::Directory { .. } => Ok(Box::new(Action::Enter { setter: None, prunes: true })),
+            Content::Link { target, is_direct } => {
+                self.node(place, self.admit_link(place, target, *is_direct)?)
+            }
+            Content::Special(kind) => self.node(place, admit_special(place, *kind)?),
+            Content::HardLink { first, first_path } => {
+                Ok(Box::new(self.hard_link(place, *first, first_path)?))
+            }
+            Content::Kept | Content::LeftOut(_) => Ok(Box::new(Action::Skip)),
+        }
+    }
+
+    fn first_snapshot(&self) -> Option<DirHandle> {
+        self.snapshots.first.clone()
+    }
+}
+
+impl Mirror {
+    pub(crate) fn new(
+        open: Arc<Open>,
+        originals: Arc<Originals>,
+        snapshots: Snapshots,
+        links: AllowedLinks,
+    ) -> Self {
+        Self {
+            open,
+            originals,
+            snapshots,
+            links,
+            file_mode: |mode| mode,
+            conventions: Conventions::default(),
+        }
+    }
+
+    /// Keeps an equal file, or else links one from a snapshot, or else requests the content.
+    fn file<'a>(&'a self, place: &'a Place<'a>, stated: Stated) -> Decided<'a> {
+        let path = &place.listed.path;
+        let mut metadata = Metadata::new(place.archive, path, stated, None);
+        metadata.mode = (self.file_mode)(metadata.mode);
+        let found = place.found()?;
+        let found_kind = found.map(|found| found.attributes.kind);
+        let mut kept = None;
+        if let Some(found) = &found {
+            place.root.warnings.advise_of_mode(path, &found.attributes, metadata.mode);
+            if has_content(place, found, &metadata) {
+                kept = self.keep(place, found, &metadata);
+            }
+        }
+        let mut search = self.snapshots.search(&self.originals);
+        let replace = move || {
+            if found_kind == Some(EntryKind::File)
+                && let Some(archived) = &metadata.archived
+            {
+                archived.advise_of_acls(path, &place.base().extended_attributes(path).unwrap_or_default());
+            }
+            // A link would need the name at once, but a directory stays until its replacement has arrived.
+            if found_kind != Some(EntryKind::Directory)
+                && let Some(link) = search.next_link(place, &metadata)
+            {
+                return link;
+            }
+            Action::Request { metadata: metadata.clone(), basis: search.basis.take() }
+        };
+        Ok(Box::new(KeepOrReplace::new(kept, replace)))
+    }
+
+    /// Keeps an equal link or special file, or else creates it.
+    fn node<'a>(&self, place: &Place<'_>, node: Node) -> Decided<'a> {
+        let Listed { path, inode, .. } = place.listed;
+        let metadata =
+            inode.clone().map(|inode| Metadata::new(place.archive, path, Stated::of_inode(inode), None));
+        let mut kept = None;
+        if let Some(found) = place.found()?
+            && is_node(place, &found, &node)?
+        {
+            kept = match &metadata {
+                Some(metadata) => self.keep(place, &found, metadata),
+                None => Some(Kept::default()),
+            };
+        }
+        let replace = move || Action::Create { node: node.clone(), metadata: metadata.clone() };
+        Ok(Box::new(KeepOrReplace::new(kept, replace)))
+    }
+
+    /// Compares the metadata of an entry with the right content. Returns `None` if a new entry must replace it.
+    fn keep(&self, place: &Place<'_>, found: &Status, wanted: &Metadata) -> Option<Kept> {
+        let path = &place.listed.path;
+        let has_other_names = found.links > 1;
+        let Some(archived) = &wanted.archived else {
+            if found.attributes.mode == wanted.mode && has_time(place, found, wanted) {
+                return Some(Kept::default());
+            }
+            return (!has_other_names).then(|| Kept { correction: Some(wanted.clone()), before: None });
+        };
+        let attributes = place.base().extended_attributes(path).ok();
+        let is_current = attributes.as_ref().is_some_and(|all| archived.matches(found, all));
+        if !has_other_names {
+            let correction = (!is_current).then(|| wanted.clone());
+            return Some(Kept { correction, before: attributes.map(|all| (*found, all)) });
+        }
+        // A new file would be no better if this user or this file system cannot set what differs.
+        let is_final = || match self.open.dry_run {
+            true => attributes.is_some_and(|all| !archived.corrects(found, &all)),
+            false => is_like_new(place.root, path, found, archived).unwrap_or(false),
+        };
+        let can_stay = (is_current || is_final()) && self.originals.keep(found.attributes.id);
+        can_stay.then(Kept::default)
+    }
+
+    fn hard_link(&self, place: &Place<'_>, first: u64, first_path: &[u8]) -> Result<Action, EntryFailure> {
+        let Place { root, listed, .. } = place;
+        for name in first_path.split(|byte| *byte == b'/') {
+            check_entry_name(name).map_err(|why| EntryFailure::new(FailureReason::BadName, why))?;
+        }
+        if first >= listed.number {
+            return Err(EntryFailure::new(FailureReason::Link, "a hard link to a later entry"));
+        }
+        self.originals.check(first)?;
+        let first_path = root.path.join(OsStr::from_bytes(first_path));
+        if let Some(Status { attributes: found, .. }) = place.found()?
+            && found.kind != EntryKind::Directory
+            && !self.originals.is_wanted(first)
+            && let Ok(original) = root.base.attributes(&first_path)
+        {
+            // A file system without hard links has got a copy.
+            let may_be_copy = original.kind == EntryKind::File
+                && original.len == found.len
+                && !self.open.checksum
+                && !self.open.dry_run;
+            if original.id == found.id || (may_be_copy && is_needed_copy(root, &listed.path, &first_path)) {
+                return Ok(Action::Keep { correction: None });
+            }
+        }
+        Ok(Action::LinkToEarlier { first, first_path })
+    }
+
+    /// Returns the link to create, if the policy allows one.
+    fn admit_link(&self, place: &Place<'_>, target: &[u8], is_direct: bool) -> Result<Node, EntryFailure> {
+        let Listed { path, depth, .. } = place.listed;
+        let refuse = |why| Err(EntryFailure::new(FailureReason::Link, why));
+        match self.links {
+            AllowedLinks::Any => return Ok(Node::Link(target.to_owned())),
+            AllowedLinks::None => {
+                return refuse("the receiver does not accept symbolic links without its option `--links`");
+            }
+            AllowedLinks::Inside => {}
+        }
+        if stays_inside(target, *depth) {
+            return Ok(Node::Link(target.to_owned()));
+        }
+        // `a/../b` could lead outside later, when `a` has become a link.
+        let direct = direct_target(target);
+        if is_direct && stays_inside(&direct, *depth) {
+            place.root.warnings.add(path, "the receiver shortened targets of links such as a/../b to b");
+            return Ok(Node::Link(direct));
+        }
+        refuse("the link may lead out of the directory, and the receiver lacks the option `--privileged`")
+    }
+}
+
+impl<F: FnMut() -> Action> KeepOrReplace<F> {
+    fn new(kept: Option<Kept>, mut replace: F) -> Self {
+        match kept {
+            Some(Kept { correction, before }) => {
+                Self { action: Action::Keep { correction }, before, replace }
+            }
+            None => Self { action: replace(), before: None, replace },
+        }
+    }
+}
+
+impl<F: FnMut() -> Action> Decision for KeepOrReplace<F> {
+    fn action(&self) -> Action {
+        self.action.clone()
+    }
+
+    fn fall_back(&mut self) -> bool {
+        let is_last = matches!(self.action, Action::Request { .. } | Action::Create { .. });
+        if !is_last {
+            self.action = (self.replace)();
+        }
+        !is_last
+    }
+
+    fn is_correction(&self) -> bool {
+        let Action::Keep { correction: Some(metadata) } = &self.action else { return false };
+        match (&metadata.archived, &self.before) {
+            // Only the attempt has shown whether this user can set the owner.
+            (Some(archived), Some((found, attributes))) => archived.corrects(found, attributes),
+            _ => true,
+        }
+    }
+}
+
+fn admit_special(place: &Place<'_>, kind: SpecialFile) -> Result<Node, EntryFailure> {
+    if !place.archive.is_privileged && !matches!(kind, SpecialFile::Pipe | SpecialFile::Socket) {
+        let why = "the receiver does not accept devices without its option `--privileged`";
+        return Err(EntryFailure::new(FailureReason::UnsupportedType, why));
+    }
+    Ok(Node::Special(kind))
+}
+
+/// Returns whether `found` is the listed file: by its digest if the sender has stated one, and otherwise by its time.
+fn has_content(place: &Place<'_>, found: &Status, wanted: &Metadata) -> bool {
+    if found.attributes.kind != EntryKind::File || found.attributes.len != place.listed.size() {
+        return false;
+    }
+    match place.listed.digest() {
+        Some(_) => place.has_digest(place.base(), &place.listed.path),
+        None => has_time(place, found, wanted),
+    }
+}
+
+fn has_time(place: &Place<'_>, found: &Status, wanted: &Metadata) -> bool {
+    place.root.probe.is_same_time(&place.listed.path, found.attributes.modified, wanted.modified)
+}
+
+fn is_node(place: &Place<'_>, found: &Status, node: &Node) -> Result<bool, EntryFailure> {
+    match node {
+        Node::Link(target) if found.attributes.kind == EntryKind::Link => {
+            let own = place.base().read_link(&place.listed.path).map_err(failed("reading the link"))?;
+            Ok(own.as_bytes() == target)
+        }
+        Node::Link(_) => Ok(false),
+        Node::Special(kind) => Ok(found.special == Some(*kind)),
+    }
+}

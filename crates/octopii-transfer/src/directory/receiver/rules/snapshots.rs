@@ -1,0 +1,113 @@
+//! Takes the files of a mirror from older snapshots, as hard links. See [`TransferPlan::link_dest`](crate::TransferPlan::link_dest).
+//!
+//! Nothing writes to a snapshot. A linked file has several names, so no later transfer changes it either.
+
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+use std::{io, slice};
+
+use octopii_vfs::{DirHandle, EntryKind, Status, Vfs};
+
+use super::{Action, Place};
+use crate::directory::receiver::hard_link::Originals;
+use crate::directory::receiver::metadata::Metadata;
+use crate::directory::receiver::requested::Basis;
+
+/// The older snapshots of a transfer.
+#[derive(Debug)]
+pub(crate) struct Snapshots {
+    /// Their real paths, the preferred one first.
+    dirs: Vec<PathBuf>,
+    /// The directory `/`, if there are snapshots.
+    top: Option<DirHandle>,
+    pub(super) first: Option<DirHandle>,
+    /// Whether a file with the right content is linked only if it has the time of its source too.
+    pub(super) needs_same_time: bool,
+}
+
+/// The search for one file in the snapshots. It yields a link to each equal file, and reads no further until that has failed.
+pub(super) struct Search<'a> {
+    snapshots: &'a Snapshots,
+    remaining: slice::Iter<'a, PathBuf>,
+    originals: &'a Originals,
+    /// The best older version so far.
+    pub(super) basis: Option<Basis>,
+}
+
+/// Opens the older snapshot `typed`, and also returns its real path. A relative path begins at the new copy `own`, a
+/// real path that can be missing in a dry run. Blocks.
+pub fn open_snapshot(vfs: &dyn Vfs, own: &Path, typed: &Path) -> io::Result<(PathBuf, DirHandle)> {
+    let mut dir = own.to_owned();
+    let mut parts = typed.components().peekable();
+    while parts.next_if_eq(&Component::ParentDir).is_some() {
+        dir.pop();
+    }
+    dir.extend(parts);
+    let real = vfs.canonicalize(&dir)?;
+    vfs.open_dir(&real).map(|dir| (real, dir))
+}
+
+/// Returns an absolute path as a path in the directory `/`.
+pub(crate) fn below_top(path: &Path) -> &Path {
+    path.strip_prefix("/").unwrap_or(path)
+}
+
+impl Snapshots {
+    /// Opens the `typed` directories for the new copy `own`. Also returns the first one that cannot be read. Blocks.
+    pub(crate) fn open<'a>(vfs: &dyn Vfs, own: &Path, typed: &'a [PathBuf]) -> (Self, Option<&'a Path>) {
+        let mut snapshots = Self { dirs: Vec::new(), top: None, first: None, needs_same_time: true };
+        let mut unreadable = None;
+        for typed in typed {
+            match open_snapshot(vfs, own, typed) {
+                Ok((real, dir)) => {
+                    snapshots.dirs.push(real);
+                    snapshots.first.get_or_insert(dir);
+                }
+                Err(_) => unreadable = unreadable.or(Some(typed.as_path())),
+            }
+        }
+        if !snapshots.dirs.is_empty() {
+            snapshots.top = vfs.open_dir(Path::new("/")).ok();
+        }
+        (snapshots, unreadable)
+    }
+
+    pub(super) fn search<'a>(&'a self, originals: &'a Originals) -> Search<'a> {
+        Search { snapshots: self, remaining: self.dirs.iter(), originals, basis: None }
+    }
+}
+
+impl Search<'_> {
+    /// Returns a link to the next file that has the listed content and the `wanted` metadata.
+    pub(super) fn next_link(&mut self, place: &Place<'_>, wanted: &Metadata) -> Option<Action> {
+        let Place { root, listed, .. } = place;
+        let top = self.snapshots.top.as_ref()?;
+        while let Some(dir) = self.remaining.next() {
+            let original = dir.join(root.within(&listed.path));
+            let path = below_top(&original);
+            let Some(found) = top.status(path).ok().filter(|it| it.attributes.kind == EntryKind::File) else {
+                continue;
+            };
+            let has_time = root.probe.is_same_time(&listed.path, found.attributes.modified, wanted.modified);
+            let has_content = found.attributes.len == listed.size()
+                && if listed.digest().is_some() { place.has_digest(top, path) } else { has_time };
+            if self.basis.as_ref().is_none_or(|earlier| has_content && !earlier.may_be_equal) {
+                self.basis = Some(Basis::new(Arc::clone(top), path.to_owned(), has_content));
+            }
+            if has_content
+                && (has_time || !self.snapshots.needs_same_time)
+                && self.can_share(top, path, &found, wanted)
+            {
+                return Some(Action::LinkUnchanged { original });
+            }
+        }
+        None
+    }
+
+    /// Returns whether the file has all the metadata that a new one would get.
+    fn can_share(&self, top: &DirHandle, path: &Path, found: &Status, wanted: &Metadata) -> bool {
+        let Some(archived) = &wanted.archived else { return found.attributes.mode == wanted.mode };
+        top.extended_attributes(path).is_ok_and(|all| !archived.corrects(found, &all))
+            && self.originals.keep(found.attributes.id)
+    }
+}

@@ -1,0 +1,14 @@
+//! Recognizes sentences of peers, where the released formats have no code. No other module of this crate reads a message.
+
+use crate::error::{CHECK_SUPPORT, GIVE_ACCESS};
+
+/// Returns whether a large file has failed because a healthy disk refuses it. The sender of a directory passes that back
+/// with the code of an I/O error.
+pub(crate) fn is_refused_by_disk(message: &str) -> bool {
+    message.contains(GIVE_ACCESS) || message.contains(CHECK_SUPPORT)
+}
+
+/// Returns whether version 0.1.0 has refused a name for its length or its encoding.
+pub(crate) fn is_limit_of_names(message: &str) -> bool {
+    message.contains("NUL") || message.contains("longer than 240")
+}
