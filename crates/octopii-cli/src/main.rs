@@ -18,6 +18,7 @@ mod members;
 mod output;
 mod plan;
 mod process;
+mod released_text;
 mod rsync;
 mod ssh;
 mod ticket;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::FuturesUnordered;
-use octopii::metrics::{Report, Verdict};
+use octopii::internal::{Report, Verdict};
 use octopii::raft::{Member, NodeStatus};
 use octopii::{Address, Client, Code, Status};
 use tokio::time::timeout;

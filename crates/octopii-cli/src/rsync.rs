@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use self::error::{Error, ExitCode};
+use self::error::Error;
 pub(crate) use self::host::serve;
 use self::options::Options;
 use self::output::Printer;

@@ -8,9 +8,9 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Method, header};
 use octopii::identity::{HttpToken, Right, Rights};
+use octopii::internal::Held;
 use octopii::kv::KeyRange;
 use octopii::release::Release;
-use octopii::release::held::Held;
 use octopii::{Code, Guest, Kv};
 
 use crate::access::Remote;

@@ -22,15 +22,14 @@ mod api;
 mod app;
 mod caller;
 mod error;
+#[doc(hidden)]
+pub mod internal;
 mod memory;
 mod monitoring;
 mod revision;
 mod routes;
 mod server;
 
-#[cfg(feature = "fuzzing")]
-#[doc(hidden)]
-pub use api::fuzzing;
 pub use error::HttpError;
 pub use monitoring::prometheus::prometheus_text;
 pub use server::HttpServer;

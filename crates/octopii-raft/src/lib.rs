@@ -24,10 +24,13 @@ mod config;
 mod consensus;
 mod core;
 mod error;
+#[doc(hidden)]
+pub mod internal;
 mod kv;
 mod log;
 mod network;
 mod protocol;
+mod released_text;
 mod snapshot;
 mod state_machine;
 mod stats;
@@ -37,40 +40,20 @@ pub mod testing;
 #[doc(hidden)]
 pub use compat::*;
 pub use config::RaftConfig;
-#[doc(hidden)]
-pub use consensus::formation::Formation;
 pub use consensus::status::{MemberStatus, PeerProgress, Role, Status};
 pub use consensus::{Consensus, ConsensusOptions};
 pub use error::{BootstrapError, ConsensusError, SnapshotError, StartError, UnreachableMember};
-#[doc(hidden)]
-pub use kv::access::message::{HttpToken, Idempotency, TokenRefusal};
 pub use kv::command::{LockCommand, LockLease, LockReply, LockState};
 pub use kv::machine::KvStore;
 pub use kv::message::{
     Condition, KeyRange, KvChange, KvCommand, KvDecodeError, KvEntry, KvEvent, KvQuery, KvReply, KvResponse,
     KvTransaction, Operation,
 };
-#[doc(hidden)]
-pub use kv::release_requests::surviving_releases;
-#[doc(hidden)]
-pub use kv::releases;
-#[doc(hidden)]
-pub use kv::rights::StoreCaller;
-#[doc(hidden)]
-pub use kv::token_requests::staged_http_tokens;
-#[doc(hidden)]
-pub use kv::watch;
 pub use log::incarnation::{ensure_incarnation, incarnation};
-#[doc(hidden)]
-pub use log::store::TOPIC;
 pub use protocol::proposal::{OpenProposal, Proposer};
 pub use snapshot::restore::{Survivor, adopt_backup, stage_backup};
 pub use snapshot::stream::BackupVerifier;
-#[doc(hidden)]
-pub use state_machine::typed::TypedMachine;
 pub use state_machine::{Rejected, SnapshotSource, StateMachine};
-#[doc(hidden)]
-pub use stats::Troubles;
 pub use stats::{RequestStats, Stats};
 pub use store::Entries;
 pub use store::disk_machine::{AnyStateMachine, DiskStateMachine, MachineError};

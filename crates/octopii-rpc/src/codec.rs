@@ -212,7 +212,7 @@ impl SelfDescribing {
         found.map_err(cannot_decode)?.map_err(cannot_decode)
     }
 
-    /// Removes the fields that the type `root` of [`describe`](crate::describe) lacks. Also returns the first variant
+    /// Removes the fields that the type `root` of [`describe`](crate::internal::describe) lacks. Also returns the first variant
     /// that it lacks.
     #[doc(hidden)]
     pub fn narrow(

@@ -98,7 +98,7 @@ fn self_describing(data: &[u8]) {
     let _ = SelfDescribing::find_loss(before, after);
     let _ = SelfDescribing::decode_whole::<Vec<MethodInfo>>(data, None);
     static TYPES: std::sync::LazyLock<(Vec<crate::TypeInfo>, u32)> =
-        std::sync::LazyLock::new(crate::describe::<Vec<MethodInfo>>);
+        std::sync::LazyLock::new(crate::internal::describe::<Vec<MethodInfo>>);
     if let Ok((narrowed, _)) = SelfDescribing::narrow(data, &TYPES.0, TYPES.1) {
         let again =
             SelfDescribing::narrow(&narrowed, &TYPES.0, TYPES.1).expect("a narrowed value is malformed");

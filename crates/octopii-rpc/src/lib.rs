@@ -24,6 +24,8 @@ mod compat;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
+#[doc(hidden)]
+pub mod internal;
 mod message;
 mod middleware;
 mod reflection;
@@ -42,8 +44,6 @@ pub use codec::{Bincode, Codec, CodecError, Encoding, Json, SelfDescribing};
 pub use message::{Message, Messenger, MessengerOptions};
 pub use middleware::{Call, Channel, HandlerService};
 pub use octopii_transport::{Address, StreamKind};
-#[doc(hidden)]
-pub use reflection::describe;
 pub use reflection::{METHODS, MethodInfo};
 pub use router::Router;
 pub use server::local::LocalCall;

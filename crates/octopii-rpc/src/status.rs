@@ -251,3 +251,13 @@ impl From<Box<dyn std::error::Error + Send + Sync>> for Status {
         }
     }
 }
+
+/// Returns the nested `Unavailable` of a request that the cluster refuses because the caller is revoked.
+pub fn caller_revoked(message: &str) -> Status {
+    Status { details: mark::revoked(), ..Status::new(Code::Unavailable, message) }
+}
+
+/// Returns whether `status` comes from [`caller_revoked`] in this process.
+pub fn is_caller_revoked(status: &Status) -> bool {
+    mark::is_revoked(&status.details)
+}

@@ -32,6 +32,8 @@ mod fanout;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+#[doc(hidden)]
+pub mod internal;
 mod plan;
 mod protocol;
 mod receipt;
@@ -51,25 +53,7 @@ pub use compat::*;
 pub use digest::Digest;
 #[cfg(feature = "fuzzing")]
 pub use directory::decode_tree_message;
-#[doc(hidden)]
-pub use directory::hash::hash_file;
-#[doc(hidden)]
-pub mod rules {
-    //! Lets `octopii rsync` and releases choose what the receiver of a directory does.
 
-    pub use crate::directory::receiver::failure::EntryFailure;
-    pub use crate::directory::receiver::manifest::{Content, Listed, Order};
-    pub use crate::directory::receiver::metadata::{Metadata, SetMetadata};
-    pub use crate::directory::receiver::place::kind::{RootKind, SharedRoot};
-    pub use crate::directory::receiver::requested::Basis;
-    pub use crate::directory::receiver::rules::{
-        Action, Conventions, Decision, Node, Place, RestoredTimes, RuleSet, Rules, open_snapshot,
-    };
-    pub use crate::protocol::inode::Inode;
-    pub use crate::receiver::write::inode::{AttributeScope, WantedAttributes, WantedInode, Written};
-}
-#[doc(hidden)]
-pub use directory::sender::view_error::ViewError;
 pub use directory::{
     ReceivedTree, SharedDir, TreeDestination, TreeInbox, TreeLimits, TreeOffer, TreePolicy, TreeTerms,
 };
@@ -77,7 +61,7 @@ pub use error::{FailureCode, Refusal, SourceError, StartError, TransferError};
 pub use plan::exclude::{Depth, Exclude};
 pub use plan::existing::Existing;
 pub use plan::progress::{Phase, Progress, ProgressFn, ProgressStream, TreeProgress};
-pub use plan::{INBOX, RELEASE, Topology, TransferPlan};
+pub use plan::{INBOX, Topology, TransferPlan};
 pub use protocol::display::{display_path, display_text};
 pub use protocol::id::TransferId;
 pub use protocol::name::check_file_name;
@@ -87,8 +71,6 @@ pub use receipt::{EntryError, EntryOutcome, FailedEntry, FailureReason, Receipt,
 pub use receiver::pipe::Pipe;
 pub use receiver::policy::inbox::InboxPolicy;
 pub use receiver::policy::{Destination, Location, Offer, ReceivePolicy, ReceivedChunk};
-#[doc(hidden)]
-pub use sender::session::retry::Retry;
 pub use sender::source::ChunkSource;
 pub use service::Transfer;
 pub use service::source::Source;

@@ -29,7 +29,6 @@ use crate::{
 pub const INBOX: &str = "inbox";
 
 /// Purpose of the versions of releases. They keep all symbolic links, without the other parts of an archive.
-#[doc(hidden)]
 pub const RELEASE: &str = "octopii.release";
 
 /// Maximum number of paths in [`TransferPlan::link_dest`], and their maximum length in bytes.

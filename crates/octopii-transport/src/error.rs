@@ -134,9 +134,14 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// The reason of [`NotTrusted`](Self::NotTrusted) if the peer says that this side is revoked. The peer proves nothing.
-    #[doc(hidden)]
-    pub const REVOKED: &str = "the certificate of this node is revoked";
+    /// The reason of [`NotTrusted`](Self::NotTrusted) if the peer has closed the connection with the code for a revocation.
+    pub(crate) const REVOKED: &str = "the certificate of this node is revoked";
+}
+
+/// Returns whether the peer says that this side is revoked. The peer proves nothing. Programs expect `NotTrusted`
+/// for that, and a released variant can get no further field.
+pub fn claims_revocation(error: &ConnectError) -> bool {
+    matches!(error, ConnectError::NotTrusted { reason, .. } if reason == ConnectError::REVOKED)
 }
 
 /// Lets functions take any type that converts to an address, with or without parsing.

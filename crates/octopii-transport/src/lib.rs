@@ -27,6 +27,8 @@ mod endpoint;
 mod error;
 mod executor;
 mod identity;
+#[doc(hidden)]
+pub mod internal;
 mod join;
 mod limits;
 mod monitor;
@@ -56,28 +58,11 @@ pub use join::{
     Admission, Applicant, JoinError, JoinRefusal, JoinToken, Ticket, TicketError, TicketUse, TokenError,
     TokenVerifier, join, join_with_ticket,
 };
-#[doc(hidden)]
-pub use join::{join_over, join_with_ticket_over};
 pub use limits::Limits;
-#[doc(hidden)]
-pub use monitor::Traffic;
 pub use monitor::latency::{Histogram, Sample, Sampler};
 pub use monitor::{Event, EventKind, Monitor};
 pub use options::EndpointOptions;
 pub use pool::names::Resolve;
 pub use socket::DatagramSocket;
-#[doc(hidden)]
-pub use socket::pipe;
-#[doc(hidden)]
-pub use socket::tcp::HEAD_START;
 pub use socket::tcp::Transport;
 pub use socket::tunnels::Tunnels;
-
-/// Items for the other crates of Octopii. They are no part of the API.
-#[doc(hidden)]
-pub mod internal {
-    #[cfg(feature = "fuzzing")]
-    pub use crate::bulk::fuzzing;
-    pub use crate::bulk::{BulkRoute, MemoryLink};
-    pub use crate::monitor::bulk::{BulkTotals, BulkTraffic};
-}

@@ -6,7 +6,6 @@ use crate::VfsFile;
 
 /// Copies the first `len` bytes of `from` into the empty file `to`, with their holes. Calls `advance` for each block,
 /// and fails if it returns false.
-#[doc(hidden)]
 pub fn copy_content(
     from: &dyn VfsFile,
     to: &dyn VfsFile,

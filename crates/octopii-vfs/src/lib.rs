@@ -22,6 +22,8 @@ mod copy;
 mod dir;
 mod durable;
 mod inode;
+#[doc(hidden)]
+pub mod internal;
 mod layer;
 mod names;
 mod real;
@@ -39,7 +41,6 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 pub use content::{decode_text, describe_content, read_text};
-pub use copy::copy_content;
 pub use dir::{DirHandle, NOTE, VfsDir};
 pub use durable::{
     create_dir_all_durable, create_file_durable, read_file, read_private_file, write_file_durable,
@@ -47,7 +48,7 @@ pub use durable::{
 pub use inode::{Attributes, EntryKind, ExtendedAttributes, SpecialFile, Status, Timestamp, VfsInode};
 pub use layer::{DirLayer, FileLayer, VfsLayer};
 pub use names::Names;
-pub use real::{RealVfs, clone_content};
+pub use real::RealVfs;
 pub use staging::{STAGING_PREFIX, staging_name};
 pub use watch::{ChangedDirs, DirWatcher};
 

@@ -14,8 +14,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use octopii_raft::watch::Feed;
-use octopii_raft::{HttpToken, KeyRange, KvReply, Proposer};
+use octopii_raft::internal::HttpToken;
+use octopii_raft::internal::watch::Feed;
+use octopii_raft::{KeyRange, KvReply, Proposer};
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Status, StreamKind};
 use octopii_transport::{
     Address, BindError, ConnectError, Endpoint, EndpointOptions, Executor, Identity, IdentityError,
@@ -499,7 +500,7 @@ impl Client {
         let executor = self.endpoint.executor();
         let end = executor.deadline(self.timeout);
         let connecting = executor.timeout(self.timeout, connect_to_member(&self.endpoint, node));
-        let connection = connecting.await.unwrap_or_else(|| Err(no_answer(node)))?;
+        let connection = connecting.await.ok_or_else(|| no_answer(node))??;
         self.wait_for_start(&connection, end).await?;
         self.call(&connection, method, body, end, RetryRule::ReadOnly).await
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use octopii_raft::Consensus;
-use octopii_raft::releases::{Change, Content, MAX_TEXT, Record, Version, check_name};
+use octopii_raft::internal::releases::{Change, Content, MAX_TEXT, Record, Version, check_name};
 use octopii_rpc::{Code, Status};
 use octopii_transport::{Backoff, Endpoint};
 use parking_lot::Mutex;

@@ -25,8 +25,9 @@ mod transaction;
 mod watch;
 
 use bytes::Bytes;
-pub use octopii_raft::watch::WatchStats;
-pub use octopii_raft::{Condition, KeyRange, KvChange, KvEntry, KvEvent, Operation, TokenRefusal};
+pub use octopii_raft::internal::TokenRefusal;
+pub use octopii_raft::internal::watch::WatchStats;
+pub use octopii_raft::{Condition, KeyRange, KvChange, KvEntry, KvEvent, Operation};
 use octopii_raft::{Consensus, ConsensusError, KvCommand, KvQuery, KvReply, KvResponse, Role};
 use octopii_rpc::{Code, Status};
 use octopii_transport::Executor;
@@ -37,8 +38,6 @@ pub use self::list::List;
 pub use self::lock::Lock;
 pub use self::transaction::{Committed, Transaction};
 pub use self::watch::{KeyWatch, WatchError, WatchRequest};
-#[doc(hidden)]
-pub use crate::client::deny_if_revoked;
 pub use crate::config::WatchSettings;
 use crate::service::{explain, nested_query_status};
 use crate::{Client, OctopiiNode};

@@ -91,6 +91,8 @@ mod config;
 mod data_dir;
 mod error;
 mod fetch;
+#[doc(hidden)]
+pub mod internal;
 mod keeper;
 pub mod kv;
 #[cfg(doctest)]
@@ -98,6 +100,7 @@ mod manual;
 pub mod metrics;
 mod node;
 pub mod release;
+mod released_text;
 mod replicated;
 mod runtime;
 mod service;
@@ -109,17 +112,11 @@ pub use bytes::Bytes;
 pub use client::Client;
 #[doc(hidden)]
 pub use compat::*;
-#[cfg(feature = "fuzzing")]
-#[doc(hidden)]
-pub use config::parse_values;
 pub use config::{
     Config, ConfigError, HttpSettings, IdentitySource, Settings, expand_home, parse_duration, parse_list,
     parse_size,
 };
 pub use error::{DataDirError, StartError};
-#[cfg(feature = "fuzzing")]
-#[doc(hidden)]
-pub use fetch::fuzzing;
 pub use kv::Kv;
 pub use node::guest::Guest;
 pub use node::peer::Peer;
@@ -131,9 +128,6 @@ pub use octopii_transport::{Address, NodeId};
 pub use octopii_wal::WriteAheadLog;
 pub use replicated::{Replica, Replicated};
 pub use runtime::{OctopiiRuntime, RuntimeOptions};
-#[cfg(feature = "fuzzing")]
-#[doc(hidden)]
-pub use versions::manifest::parse_manifest;
 
 /// Calls and messages: handlers, streams, deadlines, metadata, retries and reflection.
 ///
@@ -173,9 +167,6 @@ pub mod rpc {
         NotATraceparent, Reply, Request, Shape,
     };
 
-    #[doc(hidden)]
-    pub use octopii_rpc::describe;
-
     pub use crate::service::ECHO;
 }
 
@@ -203,7 +194,7 @@ pub mod raft {
 /// Certificates, join tokens, revocation and renewal. The program `examples/join_and_revoke.rs` shows all of
 /// them.
 pub mod identity {
-    pub use octopii_raft::HttpToken;
+    pub use octopii_raft::internal::HttpToken;
     pub use octopii_transport::{
         CertificateHash, ClusterAuthority, ClusterId, Denied, Identity, IdentityError, JoinError,
         JoinRefusal, JoinToken, NameRules, PeerIdentity, PeerRole, Revocation, RevocationSubject,
@@ -235,8 +226,6 @@ pub mod network {
         Address, BindError, Congestion, ConnectError, DatagramSocket, Executor, Health, Limits, NodeId,
         NotAnAddress, PeerStats, Profile, Resolve, Transport, Tunnels,
     };
-    #[doc(hidden)]
-    pub use octopii_transport::{internal, pipe};
 
     pub use crate::client::client_bind_address;
     pub use crate::config::EndpointSettings;
@@ -257,6 +246,7 @@ pub mod wal {
         SalvagedTopic, SegmentInfo, Stats, Tail, Ticket, Topic, TopicInfo, Verification, WriteAheadLog, dump,
         inspect, salvage, verify,
     };
+    // Earlier names, which stay like those in `compat.rs`.
     #[doc(hidden)]
     pub use octopii_wal::{Appending, Dumped, Laggard, Ready};
 

@@ -13,19 +13,18 @@
 //! ```
 
 mod releases;
-mod verdict;
+pub(crate) mod verdict;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 pub use self::releases::ReleaseMetrics;
+use crate::service::health::Report;
 pub use octopii_raft::{RequestStats, Stats as ConsensusStats};
 pub use octopii_rpc::ServerStats;
 pub use octopii_transfer::{RunningTransfer, TransferStats, TransferTotals};
 pub use octopii_transport::{Event, EventKind, Histogram, Monitor};
-#[doc(hidden)]
-pub use {self::verdict::Verdict, crate::service::health::Report};
 
 use futures_util::future::join;
 use octopii_raft::{PeerProgress, Role, Status as ConsensusStatus};

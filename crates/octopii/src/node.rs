@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use octopii_raft::watch::{Feed, Publisher};
+use octopii_raft::internal::watch::{Feed, Publisher};
 use octopii_raft::{BootstrapError, Consensus, ConsensusError, PeerProgress, Status as ConsensusStatus};
 use octopii_rpc::{Client as RpcClient, Messenger, Server};
 use octopii_transfer::Transfer as TransferService;

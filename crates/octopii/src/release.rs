@@ -16,12 +16,10 @@
 //! ```
 
 mod copies;
-#[doc(hidden)]
-pub mod direct;
+pub(crate) mod direct;
 mod follow;
 mod handle;
-#[doc(hidden)]
-pub mod held;
+pub(crate) mod held;
 mod hook;
 mod put;
 mod status;
@@ -33,5 +31,3 @@ pub use self::hook::Installed;
 pub use self::put::{Published, Put};
 pub use self::status::{Follower, Release, Version};
 pub use crate::config::ReleaseSettings;
-#[doc(hidden)]
-pub use octopii_raft::releases::check_name;

@@ -12,8 +12,9 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use octopii_raft::internal::TypedMachine;
 use octopii_raft::testing::Violation;
-use octopii_raft::{ConsensusError, Rejected, TypedMachine};
+use octopii_raft::{ConsensusError, Rejected};
 use octopii_rpc::{Codec, SelfDescribing};
 
 pub use self::definition::Replicated;

@@ -15,9 +15,11 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
-use octopii_raft::watch::Publisher;
-use octopii_raft::{Consensus, ConsensusError, Formation, Role, StoreCaller};
+use octopii_raft::internal::watch::Publisher;
+use octopii_raft::internal::{Formation, StoreCaller};
+use octopii_raft::{Consensus, ConsensusError, Role};
 use octopii_rpc::{Bincode, Client as RpcClient, Code, Codec, Context, Status};
+use octopii_transport::internal::claims_revocation;
 use octopii_transport::{Address, Connection, Endpoint, NodeId, PeerRole, Right};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -274,13 +276,32 @@ pub(crate) fn require_operator(context: &Context) -> Result<(), Status> {
     Err(Status::new(Code::PermissionDenied, message))
 }
 
+/// Why a node has given no connection.
+pub(crate) struct DialError {
+    pub(crate) status: Status,
+    /// Whether the node has called this side revoked.
+    pub(crate) claims_revocation: bool,
+}
+
+impl From<Status> for DialError {
+    fn from(status: Status) -> Self {
+        Self { status, claims_revocation: false }
+    }
+}
+
+impl From<DialError> for Status {
+    fn from(error: DialError) -> Self {
+        error.status
+    }
+}
+
 /// Connects to the member at `addr`. Fails if the peer there has another role: a client also has a
 /// certificate, but must not answer for the cluster. An error is `Unavailable`, because no request was
 /// sent, unless the own certificate has expired.
 pub(crate) async fn connect_to_member(
     endpoint: &Endpoint,
     addr: impl Into<Address>,
-) -> Result<Connection, Status> {
+) -> Result<Connection, DialError> {
     let addr = addr.into();
     let unavailable = |reason: String| Status::new(Code::Unavailable, reason).nested();
     let connection = endpoint.connect(&addr).await.map_err(|e| {
@@ -288,16 +309,17 @@ pub(crate) async fn connect_to_member(
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         if endpoint.identity().rights().expires().is_some_and(|end| end < now) {
             let message = "the certificate of this node has expired: start again with a new one";
-            return Status::new(Code::PermissionDenied, message).nested();
+            return Status::new(Code::PermissionDenied, message).nested().into();
         }
-        unavailable(e.to_string())
+        DialError { status: unavailable(e.to_string()), claims_revocation: claims_revocation(&e) }
     })?;
     let peer = connection.peer();
     if peer.role != PeerRole::Member {
         return Err(unavailable(format!(
             "{} {} answers at {addr} instead of a member of the cluster: correct the address",
             peer.role, peer.node_id
-        )));
+        ))
+        .into());
     }
     Ok(connection)
 }

@@ -33,10 +33,6 @@ mod setters;
 mod source;
 mod watch;
 
-#[doc(hidden)]
-pub use octopii_transfer::ViewError;
-#[doc(hidden)]
-pub use octopii_transfer::rules;
 pub use octopii_transfer::{
     AckLevel, ChunkSource, Depth, Destination, Digest, EntryError, EntryOutcome, Exclude, Existing,
     FailedEntry, FailureCode, FailureReason, InboxPolicy, Location, Offer, Phase, Pipe, Progress,

@@ -8,5 +8,5 @@ use octopii_fuzz::LimitedAllocator;
 static ALLOCATOR: LimitedAllocator = LimitedAllocator;
 
 fuzz_target!(|data: &[u8]| {
-    octopii::fuzzing::decode_fetch_message(data);
+    octopii::internal::fuzzing::decode_fetch_message(data);
 });

@@ -8,5 +8,5 @@ use octopii_fuzz::LimitedAllocator;
 static ALLOCATOR: LimitedAllocator = LimitedAllocator;
 
 fuzz_target!(|data: &[u8]| {
-    octopii_http::fuzzing::parse_request(data);
+    octopii_http::internal::fuzzing::parse_request(data);
 });

@@ -11,7 +11,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
 use libfuzzer_sys::fuzz_target;
-use octopii_transport::pipe;
+use octopii_transport::internal::pipe;
 
 fuzz_target!(|data: &[u8]| {
     let (mut buffer, mut encoded) = (bytes::BytesMut::new(), Vec::new());

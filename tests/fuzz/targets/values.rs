@@ -8,7 +8,7 @@ mod dump;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|data: &[u8]| {
-    octopii::parse_values(&String::from_utf8_lossy(data));
+    octopii::internal::parse_values(&String::from_utf8_lossy(data));
 
     let keys = |file: &[u8]| {
         let mut keys = Vec::new();
@@ -21,7 +21,8 @@ fuzz_target!(|data: &[u8]| {
     let found = keys(data);
     // A text has the same keys in UTF-16.
     if let Some(text) = str::from_utf8(data).ok().filter(|text| !text.contains(['\0', '\u{feff}'])) {
-        let utf16: Vec<_> = [0xfeff].into_iter().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect();
+        let utf16: Vec<_> =
+            [0xfeff].into_iter().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect();
         assert_eq!(keys(&utf16), found);
     }
 });

@@ -24,7 +24,7 @@ fn member(text: &str) -> Result<MemberName, String> {
 }
 
 pub(super) fn release(text: &str) -> Result<String, String> {
-    if text == "*" { Ok(()) } else { octopii::release::check_name(text) }.map(|()| text.to_owned())
+    if text == "*" { Ok(()) } else { octopii::internal::check_name(text) }.map(|()| text.to_owned())
 }
 
 #[derive(Debug, Args)]

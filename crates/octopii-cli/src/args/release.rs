@@ -18,7 +18,7 @@ Both commands run in sh, in the directory of the version, with these variables:
 Example: octopii release follow site /srv/site --check './test' --exec 'nginx -s reload'";
 
 fn name(text: &str) -> Result<String, String> {
-    octopii::release::check_name(text).map(|()| text.to_owned())
+    octopii::internal::check_name(text).map(|()| text.to_owned())
 }
 
 #[derive(Debug, Subcommand)]

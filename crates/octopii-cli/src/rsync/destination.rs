@@ -24,24 +24,24 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
-use octopii::transfer::rules::{
+use octopii::internal::rules::{
     Conventions, Decision, EntryFailure, Listed, Order, Place, RestoredTimes, Rules, SharedRoot,
     open_snapshot,
 };
-use octopii::transfer::{Digest, EntryError, FailureCode, Refusal, TreeDestination, TreeOffer, display_path};
-use octopii_vfs::{DirHandle, EntryKind, RealVfs, SpecialFile, Status, Vfs};
+use octopii::transfer::{Digest, FailureCode, Refusal, TreeDestination, TreeOffer, display_path};
+use octopii_vfs::{DirHandle, EntryKind, RealVfs, Status, Vfs};
 use parking_lot::Mutex;
 
 use self::compare::Snapshot;
 use self::decision::Decided;
-use self::entry::{Entry, Lookup};
+use self::entry::Entry;
 use self::hard_links::HardLinks;
 use self::metadata::MetadataRules;
 use super::change::{Change, Item, Report, Totals};
-use super::error::{Error, ExitCode};
+use super::error::Error;
 use super::flags::{Class, Flags};
 use super::keep::Keep;
-use super::options::{self, Options};
+use super::options::Options;
 use super::scope::Scope;
 
 /// The `meta` of a transfer that precedes the copy, and stores nothing. See [`Pass`].

@@ -10,7 +10,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use octopii::transfer::rules::{RootKind, RuleSet};
+use octopii::internal::rules::{RootKind, RuleSet};
 use octopii::transfer::{
     self, EntryOutcome, FailedEntry, FailureCode, FailureReason, INBOX, ReceivedTree, TransferPlan,
     TreeDestination, TreeOffer, TreePolicy, TreeReport, TreeTerms, display_path,

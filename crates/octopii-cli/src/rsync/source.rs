@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
-use octopii::transfer::{self, ViewError};
+use octopii::internal::ViewError;
+use octopii::transfer::{self};
 use octopii_vfs::{Attributes, ExtendedAttributes, FileHandle, Names, OpenMode, Status, Timestamp, VfsDir};
 use parking_lot::Mutex;
 
@@ -19,7 +20,7 @@ pub(super) use self::removal::is_same_file;
 pub(super) use self::tree::is_unsafe;
 use self::tree::{Found, Tree};
 use super::change::Report;
-use super::error::{Error, ExitCode};
+use super::error::Error;
 use super::options::Options;
 
 /// The attribute of a root for which no source stands. The destination then keeps its metadata.

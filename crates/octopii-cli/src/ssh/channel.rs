@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use octopii::network::pipe::{self, Frames, Kind, Pipe};
+use octopii::internal::pipe::{self, Frames, Kind, Pipe};
 use sha2::{Digest, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 

@@ -9,8 +9,8 @@ use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
+use octopii::internal::pipe::Pipe;
 use octopii::network::Tunnels;
-use octopii::network::pipe::Pipe;
 use octopii::rpc::ECHO;
 use octopii::{Bytes, NodeId, OctopiiNode};
 use serde_json::json;

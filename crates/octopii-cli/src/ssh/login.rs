@@ -20,6 +20,7 @@ use crate::args::Transport;
 use crate::exit::Failure;
 use crate::files::{Measured, measure};
 use crate::output::{Output, bytes};
+use crate::released_text::is_missing_path;
 
 /// Maximum number of logins in progress. By default, the sshd of a jump host refuses more than ten.
 const MAX_LOGINS: usize = 8;
@@ -121,7 +122,7 @@ impl Logins {
         if request.file.as_ref().is_some_and(|(name, _)| names_file(&request.path, name)) {
             let sharing = Request { task: Task::Share { archive: false }, ..request.clone() };
             let login = self.request(host, sharing).await.map_err(|failure| match failure.to_string() {
-                text if text.ends_with("(os error 2)") => Failure::failed(format!("{text}; {NO_FULL_PATH}")),
+                text if is_missing_path(&text) => Failure::failed(format!("{text}; {NO_FULL_PATH}")),
                 _ => failure,
             })?;
             if login.started.more.is_some() {

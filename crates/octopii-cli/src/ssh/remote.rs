@@ -10,10 +10,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use octopii::identity::Identity;
+use octopii::internal::BulkRoute;
+use octopii::internal::direct;
+use octopii::internal::pipe::Pipe;
 use octopii::network::Tunnels;
-use octopii::network::internal::BulkRoute;
-use octopii::network::pipe::Pipe;
-use octopii::release::direct;
 use octopii::transfer::{
     Destination, Digest, Existing, INBOX, InboxPolicy, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree,
     Refusal, SharedPath, TreeDestination, TreeInbox, TreeOffer, TreePolicy, TreeTerms, display_path,

@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use octopii::identity::{ClusterAuthority, PeerRole};
-use octopii::network::internal::{BulkRoute, MemoryLink};
-use octopii::network::pipe::Pipe;
+use octopii::internal::pipe::Pipe;
+use octopii::internal::{BulkRoute, MemoryLink};
 use octopii::network::{Tunnels, client_bind_address};
 use octopii::{Address, NodeBuilder, NodeId, OctopiiNode};
 use serde_json::json;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::http::{HeaderMap, Method, Uri};
 use axum::response::Response;
-use octopii::release::held::{Held, Listed};
+use octopii::internal::{Held, Listed};
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use utoipa::ToSchema;

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::UNIX_EPOCH;
 
-use octopii::metrics::{ConsensusMetrics, Histogram, Metrics, ReleaseMetrics, Verdict};
+use octopii::internal::Verdict;
+use octopii::metrics::{ConsensusMetrics, Histogram, Metrics, ReleaseMetrics};
 use octopii::raft::Role;
 
 /// Formats the figures of a node like the route `/metrics`, for a program with its own HTTP server.

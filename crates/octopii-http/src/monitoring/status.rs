@@ -6,9 +6,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use axum::Json;
 use axum::extract::State;
 use futures_util::future::{join, join_all};
-use octopii::metrics::{
-    ConsensusMetrics, Event, Histogram, ReleaseMetrics, Report, RunningTransfer, Verdict,
-};
+use octopii::internal::{Report, Verdict};
+use octopii::metrics::{ConsensusMetrics, Event, Histogram, ReleaseMetrics, RunningTransfer};
 use octopii::raft::NodeStatus;
 use octopii::{Address, NodeId, OctopiiNode};
 use serde::de::DeserializeOwned;

@@ -1,4 +1,4 @@
-//! Methods for the cluster version, and for the commands of a [`TypedMachine`](crate::TypedMachine).
+//! Methods for the cluster version, and for the commands of a [`TypedMachine`](crate::internal::TypedMachine).
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ impl Consensus {
         upgraded.await.unwrap_or_else(|| Err(ConsensusError::stopped(SHUTTING_DOWN)))
     }
 
-    /// Proposes a command that the [`TypedMachine`](crate::TypedMachine) has encoded for the agreed types.
+    /// Proposes a command that the [`TypedMachine`](crate::internal::TypedMachine) has encoded for the agreed types.
     #[doc(hidden)]
     pub async fn propose_typed(&self, command: Bytes) -> Result<Bytes, ConsensusError> {
         self.submit(Command { is_typed: true, ..Command::new(ProposalId::default(), command) }, true).await

@@ -8,6 +8,8 @@ use octopii_rpc::Status;
 use octopii_transport::NodeId;
 use tokio::time::Instant;
 
+use crate::released_text::lacks_space;
+
 /// Shortest and longest pause after a member had no room for a snapshot.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
 const LONGEST_PAUSE: Duration = Duration::from_secs(300);
@@ -38,9 +40,7 @@ impl SnapshotPause {
 
     /// Begins a pause if an attempt has failed for lack of space. It has `begun` when the member had this `room`.
     pub(super) fn record(&mut self, member: NodeId, begun: Instant, room: Option<i64>, error: &Status) {
-        // Released members have no code for this error.
-        let text = error.message.to_lowercase();
-        if ["disk space", "no space left", "quota exceeded"].iter().any(|words| text.contains(words)) {
+        if lacks_space(error) {
             // The first shortage may have been brief. After that, even a large store is in transit only a tenth of the time.
             let least = self.since.map_or(FIRST_PAUSE, |_| 10 * begun.elapsed());
             self.length = (3 * self.length).min(LONGEST_PAUSE).max(least);

@@ -39,7 +39,7 @@ pub(crate) struct ProposalId {
 pub(crate) struct Command {
     pub(crate) id: ProposalId,
     pub(crate) payload: Bytes,
-    /// Whether a [`TypedMachine`](crate::TypedMachine) has encoded the payload. Clients cannot set this, because only
+    /// Whether a [`TypedMachine`](crate::internal::TypedMachine) has encoded the payload. Clients cannot set this, because only
     /// a batch contains it.
     pub(crate) is_typed: bool,
     /// Whether the leader has replaced the payload by the reason why it refuses the command. The sessions then reject

@@ -22,7 +22,7 @@ pub(crate) const LATEST: u32 = FOURTH;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterVersion {
     pub(crate) number: u32,
-    /// Description of the types of a [`TypedMachine`](crate::TypedMachine). Empty before the first agreement, and for
+    /// Description of the types of a [`TypedMachine`](crate::internal::TypedMachine). Empty before the first agreement, and for
     /// other state machines.
     #[serde(with = "serde_bytes")]
     pub(crate) types: Vec<u8>,
@@ -52,7 +52,7 @@ pub(crate) struct Upgrade {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Support {
     pub(crate) number: u32,
-    /// Output of [`TypedMachine::supported`](crate::TypedMachine::supported), or empty.
+    /// Output of [`TypedMachine::supported`](crate::internal::TypedMachine::supported), or empty.
     #[serde(with = "serde_bytes")]
     pub(crate) types: Vec<u8>,
 }

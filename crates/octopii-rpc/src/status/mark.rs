@@ -11,6 +11,9 @@ use parking_lot::{Mutex, MutexGuard};
 /// Marked empty details point between these two bytes, where no other value can begin or end.
 static EMPTY: [u8; 2] = [0; 2];
 
+/// The same for the details of a nested operation that has failed because its caller is revoked.
+static REVOKED: [u8; 2] = [1; 2];
+
 /// Addresses of all marked details that are not empty. Only few statuses have such details.
 static ADDRESSES: Mutex<BTreeSet<usize>> = Mutex::new(BTreeSet::new());
 
@@ -45,15 +48,34 @@ pub(super) fn marked(details: &[u8]) -> Bytes {
 
 pub(super) fn is_marked(details: &[u8]) -> bool {
     if details.is_empty() {
-        details.as_ptr() == EMPTY[1..].as_ptr()
+        details.as_ptr() == EMPTY[1..].as_ptr() || is_revoked(details)
     } else {
         addresses().contains(&details.as_ptr().addr())
     }
 }
 
+/// Returns empty details that also have the mark of a revoked caller.
+pub(super) fn revoked() -> Bytes {
+    Bytes::from_static(&REVOKED[1..1])
+}
+
+pub(super) fn is_revoked(details: &[u8]) -> bool {
+    details.as_ptr() == REVOKED[1..].as_ptr()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_revocation_is_known_by_its_mark_and_not_by_its_text() {
+        use crate::status::{Code, Status, caller_revoked, is_caller_revoked};
+        let revoked = caller_revoked("why");
+        let lookalike = Status::new(Code::Unavailable, "why").nested();
+        assert_eq!(revoked, lookalike);
+        assert!(is_caller_revoked(&revoked.clone().nested()) && revoked.is_nested());
+        assert!(!is_caller_revoked(&lookalike));
+    }
 
     #[test]
     fn the_mark_survives_clones_and_ends_with_the_last_one() {

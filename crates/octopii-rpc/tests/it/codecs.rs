@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt::Debug;
 
-use octopii_rpc::{Bincode, Codec, CodecError, Json, SelfDescribing, TypeInfo, describe};
+use octopii_rpc::internal::describe;
+use octopii_rpc::{Bincode, Codec, CodecError, Json, SelfDescribing, TypeInfo};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde::de::DeserializeOwned;

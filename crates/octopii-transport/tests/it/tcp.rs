@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use octopii_transport::pipe::{Kind, encode};
+use octopii_transport::internal::pipe::{Kind, encode};
 use octopii_transport::{
     Acceptor, BindError, ClusterAuthority, ConnectError, Connection, Endpoint, EndpointOptions, Limits,
     StreamKind, Transport,

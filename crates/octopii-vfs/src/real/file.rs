@@ -176,7 +176,6 @@ impl VfsFile for RealFile {
 }
 
 /// Lets the empty file `to` share all blocks of `from`, as XFS and btrfs can. Returns false if the content must be copied.
-#[doc(hidden)]
 pub fn clone_content(from: &dyn VfsFile, to: &dyn VfsFile) -> bool {
     from.descriptor().zip(to.descriptor()).is_some_and(|(from, to)| system().clone_content(from, to).is_ok())
 }

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use octopii_raft::releases::check_name;
-use octopii_raft::{Consensus, HttpToken};
+use octopii_raft::Consensus;
+use octopii_raft::internal::HttpToken;
+use octopii_raft::internal::releases::check_name;
 use octopii_rpc::{Code, Context, Status};
 use octopii_transfer::Digest;
 use octopii_transport::{PeerRole, Right};

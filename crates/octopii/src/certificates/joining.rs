@@ -38,14 +38,16 @@ pub(crate) async fn join_into(
     let own_token = token.clone();
     let prepared = executor.blocking(move || prepare(&*own_vfs, &own_dir, &own_token)).await?;
     let Some(Prepared { key, current, _lock }) = prepared else { return Ok(()) };
-    let joined =
-        match (octopii_transport::join_over(transport, executor, token, key, TIMEOUT).await, &current) {
-            // A token does not show its node id.
-            (Ok(new), Some(current)) if new.node_id() != current.node_id() => {
-                Err(JoinClusterError::OtherNode { found: new.node_id(), expected: current.node_id() })
-            }
-            (joined, _) => joined.map_err(JoinClusterError::Join),
-        };
+    let joined = match (
+        octopii_transport::internal::join_over(transport, executor, token, key, TIMEOUT).await,
+        &current,
+    ) {
+        // A token does not show its node id.
+        (Ok(new), Some(current)) if new.node_id() != current.node_id() => {
+            Err(JoinClusterError::OtherNode { found: new.node_id(), expected: current.node_id() })
+        }
+        (joined, _) => joined.map_err(JoinClusterError::Join),
+    };
     let is_valid = current.is_some_and(|current| current.rights().expires() >= Some(now()));
     let identity = match joined {
         // That is a restart with the token of the current certificate.

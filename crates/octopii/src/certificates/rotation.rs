@@ -274,8 +274,9 @@ impl Inner {
         // of the issuing node.
         let answer = loop {
             tries += 1;
-            let connection =
-                connect_to_member(&self.endpoint, &addr).await.map_err(RotateError::NotIssued)?;
+            let connection = connect_to_member(&self.endpoint, &addr)
+                .await
+                .map_err(|e| RotateError::NotIssued(e.status))?;
             match self.rpc.call_on(&connection, RENEW, request.clone(), RENEW_TIMEOUT).await {
                 Err(status) if tries < RENEW_TRIES && status.code.is_outcome_unknown() => {}
                 answered => break answered.map_err(RotateError::NotIssued)?,

@@ -9,14 +9,14 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use octopii_raft::Formation;
+use octopii_raft::internal::Formation;
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transport::{Address, Connection, NodeId};
 use tokio::time::Instant;
 
 use super::failover::RetryRule;
 use super::{Client, no_answer};
-use crate::service::{FORMATION, NodeStatus, QUORUM, STATUS, connect_to_member};
+use crate::service::{DialError, FORMATION, NodeStatus, QUORUM, STATUS, connect_to_member};
 
 /// Time after which the client asks a node without an id again, because its cluster can adopt one.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
@@ -54,7 +54,7 @@ impl Client {
         node: &Address,
         end: Instant,
         is_for_issuer: bool,
-    ) -> Result<Connection, Status> {
+    ) -> Result<Connection, DialError> {
         let connection = connect_to_member(&self.endpoint, node).await?;
         let accepted = self.belonging.lock().accepted.get(&connection.peer().node_id).copied();
         let is_accepted = accepted.is_some_and(|(instance, expires)| {
@@ -71,7 +71,9 @@ impl Client {
     pub(super) async fn adopt_id(&self, node: &Address) {
         while self.belonging.lock().id.is_none() {
             self.executor().sleep(ASK_AGAIN).await;
-            if let Err(status) = self.connect(node, self.executor().deadline(self.timeout), false).await {
+            if let Err(DialError { status, .. }) =
+                self.connect(node, self.executor().deadline(self.timeout), false).await
+            {
                 return tracing::debug!("the node of the watches does not name its cluster: {status}");
             }
         }

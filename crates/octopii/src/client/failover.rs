@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
+use octopii_rpc::internal::{caller_revoked, is_caller_revoked};
 use octopii_rpc::{Code, Status};
 use octopii_transport::{Address, ConnectError, Connection};
 use tokio::time::Instant;
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 use super::{Client, no_answer};
 use crate::certificates::issuing::ADMINISTRATION;
 use crate::certificates::revocation::REVOKE;
+use crate::service::DialError;
 use crate::service::{ECHO, QUORUM};
 
 /// Condition for sending a request to the next node when a node has not answered.
@@ -46,7 +48,7 @@ const REVOKED: &str =
 ///
 /// Single requests keep `Unavailable`, because scripts can rely on its exit code.
 pub fn deny_if_revoked(status: Status) -> Status {
-    if status.message == REVOKED { Status::new(Code::PermissionDenied, REVOKED).nested() } else { status }
+    if is_caller_revoked(&status) { Status::new(Code::PermissionDenied, REVOKED).nested() } else { status }
 }
 
 impl Client {
@@ -195,7 +197,7 @@ pub(super) struct MemberConnections<'a> {
     /// The nodes so far. The addresses of a host name replace it.
     nodes: VecDeque<Address>,
     waiting: VecDeque<Address>,
-    dialing: FuturesUnordered<BoxFuture<'a, (Address, Result<Dialled, Status>)>>,
+    dialing: FuturesUnordered<BoxFuture<'a, (Address, Result<Dialled, DialError>)>>,
     /// The address that was dialled last, unless it is a host name.
     latest: Option<SocketAddr>,
     pub(super) end: Instant,
@@ -236,7 +238,7 @@ impl<'a> MemberConnections<'a> {
         let no_node = || Status::new(Code::InvalidArgument, "the client has no node addresses");
         // Any peer can claim that, so a stray one must not end the watches during an outage.
         if self.revoking.last().is_some_and(|last| self.is_majority(self.revoking.len(), last)) {
-            return Status::new(Code::Unavailable, REVOKED).nested();
+            return caller_revoked(REVOKED);
         }
         let foreign = self.foreign.len();
         let Some((last, status)) = self.foreign.pop() else { return self.failed.unwrap_or_else(no_node) };
@@ -300,9 +302,10 @@ impl<'a> MemberConnections<'a> {
                     }
                     self.dial();
                 }
-                Some((node, Err(status))) => {
-                    self.revoking
-                        .extend(status.message.ends_with(ConnectError::REVOKED).then(|| node.clone()));
+                Some((node, Err(DialError { status, claims_revocation }))) => {
+                    if claims_revocation {
+                        self.revoking.push(node.clone());
+                    }
                     match status.code {
                         Code::FailedPrecondition => self.foreign.push((node, status)),
                         _ => self.failed = Some(status),
@@ -326,7 +329,7 @@ impl<'a> MemberConnections<'a> {
         self.failed.get_or_insert_with(|| no_answer(&node));
         self.latest = node.ip();
         let Self { client, end, is_for_issuer, .. } = *self;
-        let unknown = |e: ConnectError| Status::new(Code::Unavailable, e.to_string()).nested();
+        let unknown = |e: ConnectError| Status::new(Code::Unavailable, e.to_string()).nested().into();
         self.dialing.push(Box::pin(async move {
             let dialled = match node.host() {
                 Some(_) => client.endpoint.resolve(&node).await.map(Dialled::Name).map_err(unknown),

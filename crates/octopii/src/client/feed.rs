@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use octopii_raft::KeyRange;
-use octopii_raft::watch::{Feed, Request, Source, Subscriber, Update};
+use octopii_raft::internal::watch::{Feed, Request, Source, Subscriber, Update};
 use octopii_rpc::Status;
 use octopii_transport::Address;
 
@@ -49,7 +49,7 @@ impl Source for Members {
         let opening = async move {
             let end = client.executor().deadline(client.timeout);
             let connecting = client.executor().timeout(client.timeout, client.connect(&node, end, false));
-            let addr = connecting.await.unwrap_or_else(|| Err(no_answer(&node)))?.remote_addr();
+            let addr = connecting.await.ok_or_else(|| no_answer(&node))??.remote_addr();
             let (mut sender, updates) = client.rpc.bidirectional(addr, FEED, LONG_READ_TIMEOUT).await?;
             let sending = async move {
                 while let Some(request) = requests.next().await

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii_raft::releases::{Change, Content};
+use octopii_raft::internal::releases::{Change, Content};
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transfer::{Transfer, TransferOptions};
 use octopii_transport::Address;
@@ -107,7 +107,7 @@ impl Client {
     /// Connects to one member, and returns the address for calls.
     pub(crate) async fn reach(&self, member: &Address) -> Result<SocketAddr, Status> {
         let connecting = self.executor().timeout(self.timeout, connect_to_member(&self.endpoint, member));
-        Ok(connecting.await.unwrap_or_else(|| Err(no_answer(member)))?.remote_addr())
+        Ok(connecting.await.ok_or_else(|| no_answer(member))??.remote_addr())
     }
 
     pub(crate) async fn begin_work(

@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use octopii_raft::{
-    BackupVerifier, HttpToken, SnapshotError, Survivor, stage_backup, staged_http_tokens, surviving_releases,
-};
+use octopii_raft::internal::{HttpToken, staged_http_tokens, surviving_releases};
+use octopii_raft::{BackupVerifier, SnapshotError, Survivor, stage_backup};
 use octopii_rpc::{Code, Status};
 use octopii_transport::NodeId;
 use octopii_vfs::{LockGuard, RealVfs, Vfs, create_dir_all_durable};

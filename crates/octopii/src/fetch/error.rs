@@ -8,6 +8,7 @@ use octopii_transfer::{FailureCode, Refusal, TransferError};
 use octopii_transport::ConnectError;
 
 use super::message::refusal_of;
+use crate::released_text::quotes_escaped_name;
 
 /// Error of [`OctopiiNode::fetch`](crate::OctopiiNode::fetch) and of listing shared files. Nothing exists under the
 /// final name.
@@ -95,8 +96,7 @@ impl FetchError {
                 let message = "this node does not support fetching: update Octopii there".to_owned();
                 Self::Refused { peer, status: Status { message, ..status } }
             }
-            // The message quotes the path, with the escapes of `encode_name`.
-            Code::NotFound if status.message.contains(r"\0") => {
+            Code::NotFound if quotes_escaped_name(&status.message) => {
                 let hint = "version 0.1.0 sends a name that is not UTF-8 only with its directory";
                 let message = format!("{}; {hint}", status.message);
                 Self::Refused { peer, status: Status { message, ..status } }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use octopii_rpc::{Code, Responses, Status};
-use octopii_transfer::{Digest, Existing, Retry, TransferError, TransferPlan};
+use octopii_transfer::internal::Retry;
+use octopii_transfer::{Digest, Existing, TransferError, TransferPlan};
 use octopii_transport::{Address, Executor};
 use serde::de::DeserializeOwned;
 

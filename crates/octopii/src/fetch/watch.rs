@@ -7,7 +7,8 @@ use std::net::SocketAddr;
 
 use futures_util::FutureExt;
 use octopii_rpc::{Code, Responses, Status};
-use octopii_transfer::{Existing, Retry, TransferError, TreeReport};
+use octopii_transfer::internal::Retry;
+use octopii_transfer::{Existing, TransferError, TreeReport};
 use octopii_transport::{Address, Backoff};
 use octopii_vfs::ChangedDirs;
 

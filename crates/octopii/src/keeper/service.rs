@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use octopii_raft::ConsensusError;
-use octopii_raft::releases::{Change, check_name};
+use octopii_raft::internal::releases::{Change, check_name};
 use octopii_rpc::{Code, Context, Status};
 use octopii_transport::Right;
 

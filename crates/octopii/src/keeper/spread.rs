@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt};
-use octopii_raft::releases::Content;
+use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Code, Context, Status};
 use octopii_transfer::{Progress, TransferPlan, TreeProgress};
 use octopii_transport::PeerRole;

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use octopii_raft::{ConsensusError, HttpToken, Idempotency};
+use octopii_raft::ConsensusError;
+use octopii_raft::internal::{HttpToken, Idempotency};
 use octopii_rpc::Status;
 use octopii_transfer::Digest;
 

@@ -9,7 +9,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
-use octopii_raft::watch::{Delivery, End, Publisher, Request, Source, Subscriber, Update, WatchStats};
+use octopii_raft::internal::watch::{
+    Delivery, End, Publisher, Request, Source, Subscriber, Update, WatchStats,
+};
 use octopii_raft::{KeyRange, KvChange, KvReply, KvResponse};
 use octopii_rpc::{Code, Status};
 

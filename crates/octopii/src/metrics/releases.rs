@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use octopii_raft::releases::{Follower, Report};
+use octopii_raft::internal::releases::{Follower, Report};
 use octopii_raft::{Consensus, ConsensusError};
 
 /// Maximum number of errors of followers for one release.

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use octopii_raft::watch::{Feed, Publisher};
+use octopii_raft::internal::watch::{Feed, Publisher};
 use octopii_raft::{AnyStateMachine, BootstrapError, Consensus, ConsensusOptions, adopt_backup};
 use octopii_rpc::{Client as RpcClient, Messenger, Router, Server, StreamKind};
 use octopii_transfer::{Transfer, TreeInbox};
@@ -128,7 +128,7 @@ async fn start(mut builder: NodeBuilder, runtime: OctopiiRuntime) -> Result<Octo
         inbox,
         arrivals,
         renewals: service::renewals::Renewals::default(),
-        lent_wal: wal.as_ref().map(|wal| wal.protecting(octopii_raft::TOPIC)),
+        lent_wal: wal.as_ref().map(|wal| wal.protecting(octopii_raft::internal::TOPIC)),
         wal,
         rotation,
         endpoint,

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use futures_util::future::{BoxFuture, join_all};
-use octopii_raft::releases::{Change, Content};
+use octopii_raft::internal::releases::{Change, Content};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::display_path;
 use octopii_transport::{Address, NodeId};
@@ -100,7 +100,7 @@ impl Releases {
             let mut total = (0, 0);
             let mut lost = Vec::new();
             for record in self.client.read_releases(&Read::default()).await?.records {
-                octopii_raft::releases::check_name(&record.name)
+                octopii_raft::internal::releases::check_name(&record.name)
                     .map_err(|why| Status::new(Code::DataLoss, why))?;
                 let path = dir.join(&record.name);
                 let shelf = self.desk.on(&self.desk.vfs, move |vfs| Shelf::create(vfs, &path)).await?;

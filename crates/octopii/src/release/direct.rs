@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use octopii_raft::releases::Content;
+use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Code, Context, Router, Status};
 use octopii_transfer::TransferPlan;
 use octopii_transport::{Backoff, NodeId};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use octopii_raft::releases::{Change, Record, Report};
+use octopii_raft::internal::releases::{Change, Record, Report};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{Digest, display_path};
 use octopii_transport::Backoff;
@@ -173,7 +173,8 @@ impl Follow {
         last: &mut Option<watch::Receiver<Report>>,
     ) -> Result<Option<Installed>, Status> {
         let Self { releases: Releases { desk, client, .. }, name, .. } = self;
-        octopii_raft::releases::check_name(name).map_err(|why| Status::new(Code::InvalidArgument, why))?;
+        octopii_raft::internal::releases::check_name(name)
+            .map_err(|why| Status::new(Code::InvalidArgument, why))?;
         client.rights().check_release(name, !self.ends)?;
         let was_own = last.is_some();
         let site = self.open_site(was_own).await?;

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use octopii_raft::releases::{Change, Record, Report, check_name};
+use octopii_raft::internal::releases::{Change, Record, Report, check_name};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{TransferOptions, TreeProgress};
 use octopii_transport::NodeId;
@@ -296,7 +296,7 @@ fn no_release(name: &str) -> Status {
 pub(super) fn find(
     record: &Record,
     version: Option<u64>,
-) -> Result<(u64, &octopii_raft::releases::Version), Status> {
+) -> Result<(u64, &octopii_raft::internal::releases::Version), Status> {
     let name = &record.name;
     let number = version.or(record.head);
     let found =

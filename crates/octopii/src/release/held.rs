@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, try_unfold};
-use octopii_raft::releases::Content;
+use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Code, Status};
 use octopii_transfer::{Digest, display_path};
 use octopii_transport::Executor;
@@ -37,6 +37,7 @@ pub struct Held {
 
 /// An entry of a version, with its path.
 #[derive(Debug)]
+#[expect(missing_docs, reason = "the fields are those of a manifest")]
 pub enum Listed {
     Directory { path: Vec<u8>, mode: u32 },
     File { path: Vec<u8>, mode: u32, size: u64, digest: Digest },
@@ -76,10 +77,12 @@ impl Guest {
 }
 
 impl Held {
+    /// Returns the number of the version.
     pub fn version(&self) -> u64 {
         self.version
     }
 
+    /// Returns the digest of its content.
     pub fn digest(&self) -> Digest {
         Digest(self.content.digest)
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use octopii_raft::releases::{Change, Content, MAX_KEEP, Record};
+use octopii_raft::internal::releases::{Change, Content, MAX_KEEP, Record};
 use octopii_rpc::{Code, Status};
 use octopii_transfer::TransferPlan;
 use octopii_transport::Backoff;

@@ -3,7 +3,7 @@
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 
-use octopii_raft::releases::{Record, Report};
+use octopii_raft::internal::releases::{Record, Report};
 use octopii_transfer::Digest;
 use octopii_transport::NodeId;
 use serde::Serialize;

@@ -4,7 +4,8 @@ use std::io::{self, Read, Write};
 use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
 
 use bytes::Bytes;
-use octopii_raft::{Rejected, SnapshotSource, StateMachine, TypedMachine};
+use octopii_raft::internal::TypedMachine;
+use octopii_raft::{Rejected, SnapshotSource, StateMachine};
 use octopii_rpc::SelfDescribing;
 use octopii_transport::NodeId;
 use parking_lot::Mutex;

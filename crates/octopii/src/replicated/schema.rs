@@ -26,7 +26,7 @@ pub(super) struct Described {
 
 impl Described {
     pub(super) fn of<T: DeserializeOwned>() -> Self {
-        let (types, root) = octopii_rpc::describe::<T>();
+        let (types, root) = octopii_rpc::internal::describe::<T>();
         Self { types, root }
     }
 

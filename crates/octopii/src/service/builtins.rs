@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// A router that takes a method only with the right that a limited certificate needs for it. If its request names keys, the
-/// handler must also pass them to a [`StoreCaller`](octopii_raft::StoreCaller).
+/// handler must also pass them to a [`StoreCaller`](octopii_raft::internal::StoreCaller).
 pub(crate) struct Builtins(Router);
 
 impl Builtins {

@@ -1,7 +1,8 @@
 //! Methods for commands that name a position of the log, so that no copy is applied after its session was evicted.
 
 use bytes::{Buf, Bytes};
-use octopii_raft::{Consensus, StoreCaller};
+use octopii_raft::Consensus;
+use octopii_raft::internal::StoreCaller;
 use octopii_rpc::{Code, Context, Status};
 use octopii_transport::Right;
 

@@ -5,8 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use octopii_raft::{Consensus, Troubles};
-use octopii_transport::{Endpoint, NodeId, PeerRole, Revocation, RevocationSubject, Right, Traffic};
+use octopii_raft::Consensus;
+use octopii_raft::internal::Troubles;
+use octopii_transport::internal::Traffic;
+use octopii_transport::{Endpoint, NodeId, PeerRole, Revocation, RevocationSubject, Right};
 use octopii_vfs::Vfs;
 use serde::{Deserialize, Serialize};
 

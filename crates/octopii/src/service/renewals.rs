@@ -3,7 +3,8 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use octopii_raft::{Consensus, StoreCaller};
+use octopii_raft::Consensus;
+use octopii_raft::internal::StoreCaller;
 use octopii_rpc::{Code, Status};
 use octopii_transport::{Executor, Right};
 use parking_lot::Mutex;

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use octopii_rpc::{Code, Status};
-use octopii_transfer::rules::{RootKind, RuleSet};
+use octopii_transfer::internal::RELEASE;
+use octopii_transfer::internal::rules::{RootKind, RuleSet};
 use octopii_transfer::{
-    Digest, Existing, FailureCode, FailureReason, RELEASE, ReceivedTree, Refusal, Transfer, TransferError,
-    TransferId, TransferPlan, TreeDestination, TreeLimits, TreeOffer, TreePolicy, TreeReport, TreeTerms,
+    Digest, Existing, FailureCode, FailureReason, ReceivedTree, Refusal, Transfer, TransferError, TransferId,
+    TransferPlan, TreeDestination, TreeLimits, TreeOffer, TreePolicy, TreeReport, TreeTerms,
 };
 use octopii_transport::{NodeId, PeerRole, Rights};
 use octopii_vfs::{Attributes, Vfs};

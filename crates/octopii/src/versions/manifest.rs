@@ -6,9 +6,10 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use octopii_raft::releases::Content;
+use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Bincode, Code, Codec, Status};
-use octopii_transfer::{display_path, hash_file};
+use octopii_transfer::display_path;
+use octopii_transfer::internal::hash_file;
 use octopii_vfs::{Attributes, DirHandle, EntryKind, FileHandle, Timestamp};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_raft::releases::Content;
+use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Bincode, Code, Codec, Status};
 use octopii_transfer::{Digest, display_path};
 use octopii_vfs::{

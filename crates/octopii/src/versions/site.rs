@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use octopii_raft::releases::Content;
+use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Code, Status};
 use octopii_transfer::display_path;
 use octopii_vfs::{DirHandle, EntryKind, LockGuard, Vfs, read_file, write_file_durable};

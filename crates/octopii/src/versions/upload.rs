@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
-use octopii_raft::releases::Content;
+use octopii_raft::internal::releases::Content;
 use octopii_rpc::{Code, Status};
 use octopii_transfer::TransferPlan;
 use octopii_transport::NodeId;

@@ -80,7 +80,7 @@ fn client_follows_a_restore_but_not_a_cluster_that_was_restored_earlier() {
         let id = async |node: &OctopiiNode| {
             let asking = client(&configs[0], &[], SOON, &runtime);
             let found = asking.rpc().call(node.local_addr(), "octopii.formation", &(), SOON).await;
-            found.map(|found: octopii_raft::Formation| found.id.unwrap()).unwrap()
+            found.map(|found: octopii_raft::internal::Formation| found.id.unwrap()).unwrap()
         };
         let other = start("other").await;
         other.kv().put("key", "other").await.unwrap();

@@ -6,7 +6,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use octopii::identity::{ClusterAuthority, RevocationSubject};
-use octopii::metrics::{EventKind, Metrics, NotReady, Verdict};
+use octopii::internal::Verdict;
+use octopii::metrics::{EventKind, Metrics, NotReady};
 use octopii::rpc::{Context, Router};
 use octopii::vfs::{RealVfs, Vfs};
 use octopii::{Bytes, Code, Config, IdentitySource, OctopiiNode, OctopiiRuntime, Status, testing};

@@ -11,9 +11,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use octopii::identity::{PeerRole, Rights, local_authority};
+use octopii::internal::direct;
 use octopii::kv::KeyRange;
 use octopii::raft::Recovery;
-use octopii::release::{Follow, Release, Releases, direct};
+use octopii::release::{Follow, Release, Releases};
 use octopii::testing::{self, Configs};
 use octopii::transfer::TransferPlan;
 use octopii::vfs::RealVfs;

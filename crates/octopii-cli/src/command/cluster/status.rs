@@ -4,7 +4,7 @@ mod health;
 
 use std::collections::BTreeSet;
 
-use octopii::metrics::{Report, Verdict};
+use octopii::internal::{Report, Verdict};
 use octopii::raft::{Member, NodeStatus};
 use octopii::{Address, Client, NodeId};
 use serde_json::json;

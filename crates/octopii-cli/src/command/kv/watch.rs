@@ -5,7 +5,8 @@ use std::pin::pin;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use octopii::kv::{KeyRange, KeyWatch, KvChange, WatchError, deny_if_revoked};
+use octopii::internal::deny_if_revoked;
+use octopii::kv::{KeyRange, KeyWatch, KvChange, WatchError};
 use octopii::{Code, Kv, Status};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::SignalKind;

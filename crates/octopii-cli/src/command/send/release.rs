@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use octopii::release::direct::Sender;
+use octopii::internal::direct::Sender;
 use serde_json::json;
 
 use crate::delivery::Delivery;

@@ -1,7 +1,7 @@
 //! The decision about one entry. It changes no file: the receiver carries its action out.
 
+use octopii::internal::rules::{Action, Basis, Decision, EntryFailure, Metadata};
 use octopii::transfer::FailureReason;
-use octopii::transfer::rules::{Action, Basis, Decision, EntryFailure, Metadata};
 
 use super::choice::{Choice, Facts};
 use super::entry::{Entry, Lookup};

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use octopii::internal::rules::{Content, EntryFailure, Inode, Listed, Metadata, Node, Place, SetMetadata};
 use octopii::transfer::FailureReason;
-use octopii::transfer::rules::{Content, EntryFailure, Inode, Listed, Metadata, Node, Place, SetMetadata};
 use octopii_vfs::{DirHandle, SpecialFile, Status};
 
 use crate::rsync::flags::Class;

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use octopii::internal::rules::EntryFailure;
 use octopii::transfer::FailureReason;
-use octopii::transfer::rules::EntryFailure;
 use octopii_vfs::{DirHandle, RealVfs, Status, Vfs};
 
 use super::compare::{Compared, FileId};

@@ -1,15 +1,15 @@
 //! The metadata that an entry gets at the destination.
 
 use std::borrow::Cow;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fmt, io};
 
+use octopii::internal::rules::{AttributeScope, Inode, SetMetadata, WantedAttributes, WantedInode};
 use octopii::transfer::display_path;
-use octopii::transfer::rules::{AttributeScope, Inode, SetMetadata, WantedAttributes, WantedInode};
-use octopii_vfs::{EntryKind, ExtendedAttributes, Status, Timestamp, VfsInode};
+use octopii_vfs::{ExtendedAttributes, Timestamp, VfsInode};
 use rustix::fs::Mode;
 use rustix::process::{getegid, geteuid, getgroups, umask};
 

@@ -1,6 +1,6 @@
 //! The rules of the receiving end, without a transfer.
 
-use octopii::transfer::rules::{Action, Inode, Metadata, SetMetadata};
+use octopii::internal::rules::{Action, Inode, Metadata, SetMetadata};
 use octopii_vfs::{Attributes, Timestamp};
 
 use super::choice::{Choice, Facts};

@@ -10,7 +10,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{self as vfs, EntryKind, OpenMode, Status, VfsDir, copy_content};
+use octopii_vfs::internal::copy_content;
+use octopii_vfs::{self as vfs, EntryKind, OpenMode, Status, VfsDir};
 use parking_lot::Mutex;
 
 use super::place::Place;

@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use octopii::transfer::ViewError;
+use octopii::internal::ViewError;
 use parking_lot::Mutex;
 
 use crate::rsync::change::{Change, Report};

@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii::transfer::ViewError;
+use octopii::internal::ViewError;
 use octopii_vfs::{
     Attributes, DirHandle, EntryKind, FileHandle, Names, OpenMode, RealVfs, Status, Timestamp, Vfs,
 };

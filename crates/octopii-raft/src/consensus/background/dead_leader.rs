@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use octopii_transport::{Connection, HEAD_START};
+use octopii_transport::Connection;
+use octopii_transport::internal::HEAD_START;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use parking_lot::Mutex;

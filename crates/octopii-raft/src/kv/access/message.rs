@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::kv::releases::Change;
 use crate::protocol::wire;
+use crate::released_text::is_rejection;
 
 /// Start of a prefix that names a release. The stored form of a token thus stays the same, and an earlier node sees a token
 /// that is limited to keys which nobody uses.
@@ -109,7 +110,7 @@ impl TokenRefusal {
     /// Returns whether `status` is this refusal.
     pub fn is(self, status: &Status) -> bool {
         let (code, message) = self.describe();
-        status.code == code && status.message == message
+        is_rejection(status, code, message)
     }
 
     fn describe(self) -> (Code, &'static str) {

@@ -8,7 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{DirHandle, OpenMode, clone_content};
+use octopii_vfs::internal::clone_content;
+use octopii_vfs::{DirHandle, OpenMode};
 
 use super::apply::commit::discard;
 use super::apply::page::PageResult;

@@ -6,7 +6,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{DirHandle, EntryKind, OpenMode, copy_content};
+use octopii_vfs::internal::copy_content;
+use octopii_vfs::{DirHandle, EntryKind, OpenMode};
 use parking_lot::Mutex;
 
 use crate::FailureReason;

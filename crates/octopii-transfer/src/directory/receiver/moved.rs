@@ -10,9 +10,8 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_vfs::{
-    Attributes, DirHandle, EntryKind, Names, OpenMode, Timestamp, clone_content, copy_content,
-};
+use octopii_vfs::internal::{clone_content, copy_content};
+use octopii_vfs::{Attributes, DirHandle, EntryKind, Names, OpenMode, Timestamp};
 
 use super::apply::commit::{Staged, discard};
 use super::apply::page::PageResult;

@@ -3,7 +3,6 @@
 use std::io;
 
 /// Why a [view](crate::Source::view) has no entry at a path. It is the cause of an [`io::Error`].
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ViewError {
     /// The view has listed the name, but leaves the entry out. That is no failure.

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use octopii_transfer::rules::{
+use octopii_transfer::internal::rules::{
     Action, Content, Conventions, Decision, EntryFailure, Listed, Node as NewNode, Order, Place, RootKind,
     RuleSet, Rules, SharedRoot,
 };

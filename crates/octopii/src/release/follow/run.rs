@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use octopii_raft::releases::{Record, Report};
+use octopii_raft::internal::releases::{Record, Report};
 use octopii_rpc::{Code, Status};
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -15,9 +15,9 @@ use octopii_transfer::{
     Destination, FailureCode, Offer, ReceivePolicy, ReceivedChunk, ReceivedTree, Refusal, TransferOptions,
     TreeDestination, TreeOffer, TreePolicy,
 };
+use octopii_transport::internal::join_with_ticket_over;
 use octopii_transport::{
     ConnectError, Connection, Identity, Limits, NodeId, NodeKey, PeerRole, Ticket, TicketUse,
-    join_with_ticket_over,
 };
 use octopii_vfs::RealVfs;
 use tempfile::TempDir;

@@ -9,7 +9,8 @@ use octopii_vfs::{EntryKind, Status};
 use super::{Walk, WalkError, failed};
 use crate::directory::path::{direct_target, stays_inside};
 use crate::directory::protocol::{Entry, MAX_TARGET, encode_special};
-use crate::{EntryError, FailureReason, RELEASE};
+use crate::internal::RELEASE;
+use crate::{EntryError, FailureReason};
 
 impl Walk {
     pub(super) fn link(&self, path: &Path, name: Vec<u8>, status: &Status) -> Result<Entry, WalkError> {

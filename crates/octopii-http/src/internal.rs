@@ -1,0 +1,4 @@
+//! Items for the other crates of Octopii. They are no part of the API, and can change with every version.
+
+#[cfg(feature = "fuzzing")]
+pub use crate::api::fuzzing;

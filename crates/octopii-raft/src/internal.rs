@@ -1,0 +1,12 @@
+//! Items for the other crates of Octopii. They are no part of the API, and can change with every version.
+
+pub use crate::consensus::formation::Formation;
+pub use crate::kv::access::message::{HttpToken, Idempotency, TokenRefusal};
+pub use crate::kv::release_requests::surviving_releases;
+pub use crate::kv::releases;
+pub use crate::kv::rights::StoreCaller;
+pub use crate::kv::token_requests::staged_http_tokens;
+pub use crate::kv::watch;
+pub use crate::log::store::TOPIC;
+pub use crate::state_machine::typed::TypedMachine;
+pub use crate::stats::Troubles;

@@ -1,0 +1,21 @@
+//! Items for the other crates of Octopii. They are no part of the API, and can change with every version.
+
+pub use crate::directory::hash::hash_file;
+pub use crate::directory::sender::view_error::ViewError;
+pub use crate::plan::RELEASE;
+pub use crate::sender::session::retry::Retry;
+
+pub mod rules {
+    //! Lets `octopii rsync` and releases choose what the receiver of a directory does.
+
+    pub use crate::directory::receiver::failure::EntryFailure;
+    pub use crate::directory::receiver::manifest::{Content, Listed, Order};
+    pub use crate::directory::receiver::metadata::{Metadata, SetMetadata};
+    pub use crate::directory::receiver::place::kind::{RootKind, SharedRoot};
+    pub use crate::directory::receiver::requested::Basis;
+    pub use crate::directory::receiver::rules::{
+        Action, Conventions, Decision, Node, Place, RestoredTimes, RuleSet, Rules, open_snapshot,
+    };
+    pub use crate::protocol::inode::Inode;
+    pub use crate::receiver::write::inode::{AttributeScope, WantedAttributes, WantedInode, Written};
+}

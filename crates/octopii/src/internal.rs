@@ -1,0 +1,23 @@
+//! Items for the other crates of Octopii. They are no part of the API, and can change with every version.
+
+pub use octopii_raft::internal::releases::check_name;
+pub use octopii_rpc::internal::describe;
+pub use octopii_transfer::internal::{ViewError, rules};
+pub use octopii_transport::internal::{BulkRoute, BulkTotals, MemoryLink, pipe};
+
+pub use crate::client::deny_if_revoked;
+#[cfg(feature = "fuzzing")]
+pub use crate::config::parse_values;
+#[cfg(feature = "fuzzing")]
+pub use crate::fetch::fuzzing;
+pub use crate::metrics::verdict::Verdict;
+pub use crate::release::held::{Held, Listed};
+pub use crate::service::health::Report;
+#[cfg(feature = "fuzzing")]
+pub use crate::versions::manifest::parse_manifest;
+
+pub mod direct {
+    //! Releases without a cluster, for `octopii send --release`.
+
+    pub use crate::release::direct::{Sender, serve};
+}
